@@ -34,7 +34,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::Clocks;
 use muster_protocol::limits::Limits;
 
-use self::sql::{Sql, Transaction};
+use self::sql::{Execution, Statements, Transaction, Typed, transaction};
 pub use self::tables::figures::SqlFigures;
 use self::tables::tasks::begin_streaming;
 use self::tables::{accounts, agents, deadlines};
@@ -104,36 +104,40 @@ impl SqlStore {
 
     /// Whether it has no user, agent or money yet.
     pub async fn is_empty(&self) -> StoreResult<bool> {
-        self.read(async |sql| copy::is_empty(sql).await).await
+        self.read(transaction!(|sql| copy::is_empty(sql).await)).await
     }
 
-    async fn read<T: Send + 'static>(&self, run: impl Transaction<T>) -> StoreResult<T> {
-        match &self.database {
-            Database::Embedded(database) => database.read(run).await,
-            Database::Postgres(database) => database.read(run).await,
-        }
+    fn read<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
+        Typed::new(self.database.read(run.statements))
     }
 
     /// Runs a transaction and returns its result once it is durable.
-    async fn write<T: Send + 'static>(&self, run: impl Transaction<T>) -> StoreResult<T> {
-        match &self.database {
-            Database::Embedded(database) => database.write(Vec::new(), run).await,
-            Database::Postgres(database) => database.write(run).await,
-        }
+    fn write<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
+        Typed::new(self.database.write(None, run.statements))
     }
 
     /// Like `write`, but ordered after all appends already queued for the task.
-    async fn write_settled<T: Send + 'static>(
-        &self,
-        task: TaskId,
-        run: impl Transaction<T>,
-    ) -> StoreResult<T> {
-        match &self.database {
-            Database::Embedded(database) => database.write(vec![task], run).await,
-            Database::Postgres(database) => {
+    fn write_settled<T>(&self, task: TaskId, run: Transaction<T>) -> Typed<'_, T> {
+        Typed::new(self.database.write(Some(task), run.statements))
+    }
+}
+
+impl Database {
+    fn read(&self, statements: Statements) -> Execution<'_> {
+        match self {
+            Self::Embedded(database) => database.read(statements),
+            Self::Postgres(database) => database.read(statements),
+        }
+    }
+
+    fn write(&self, settled: Option<TaskId>, statements: Statements) -> Execution<'_> {
+        match (self, settled) {
+            (Self::Embedded(database), _) => database.write(Vec::from_iter(settled), statements),
+            (Self::Postgres(database), None) => database.write(statements),
+            (Self::Postgres(database), Some(task)) => Box::pin(async move {
                 database.appends.settle(task).await?;
-                database.write(run).await
-            }
+                database.write(statements).await
+            }),
         }
     }
 }
@@ -141,11 +145,11 @@ impl SqlStore {
 #[async_trait]
 impl Store for SqlStore {
     async fn count_agents(&self) -> StoreResult<u64> {
-        self.read(async move |sql| agents::count(sql).await).await
+        self.read(transaction!(|sql| agents::count(sql).await)).await
     }
 
     async fn check(&self, now: Timestamp) -> StoreResult<()> {
-        let check = self.write(async move |sql| accounts::check(sql, now).await);
+        let check = self.write(transaction!(|sql| accounts::check(sql, now).await));
         if let Database::Embedded(_) = self.database {
             return check.await;
         }
@@ -154,7 +158,7 @@ impl Store for SqlStore {
     }
 
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>> {
-        self.read(async |sql| deadlines::next(sql).await).await
+        self.read(transaction!(|sql| deadlines::next(sql).await)).await
     }
 
     async fn clean_up(&self) -> StoreResult<()> {

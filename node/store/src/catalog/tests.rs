@@ -9,7 +9,7 @@ use super::*;
 use crate::SqlStore;
 use crate::copy::columns;
 use crate::sql::sqlite::Embedded;
-use crate::sql::{Sql, ready};
+use crate::sql::{Sql, ready, transaction};
 
 /// Not copied. Journals are folded first, and cleared by an erasure; the others are about running nodes.
 const ONLY_SQLITE: [&str; 2] = ["chunk_journal", "loads"];
@@ -50,7 +50,7 @@ async fn every_table_is_in_the_catalog_with_the_same_columns_in_both_databases()
     let names =
         |columns: Vec<(String, String)>| columns.into_iter().map(|(name, _)| name).collect::<Vec<_>>();
     for Table { name, .. } in TABLES {
-        let in_postgres = store.read(async move |sql| columns(sql, name).await).await.unwrap();
+        let in_postgres = store.read(transaction!(|sql| columns(sql, name).await)).await.unwrap();
         assert_eq!(
             names(ready(columns(&Sql::Sqlite(&embedded), name)).unwrap()),
             names(in_postgres),

@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use muster_actors::ports::store::{Append, StoreResult};
+use muster_actors::runtime;
 use muster_actors::runtime::group_commit::{self, Batches, Bounds, LINGER, Queue, Weight};
 use muster_actors::runtime::reply::Reply;
 use muster_protocol::base::ids::TaskId;
@@ -75,7 +76,7 @@ impl Appends {
             running: JoinSet::new(),
             busy: HashMap::new(),
         };
-        Self { queue, writer, dispatcher: Mutex::new(Some(tokio::spawn(dispatcher.run()))) }
+        Self { queue, writer, dispatcher: Mutex::new(Some(runtime::spawn(dispatcher.run()))) }
     }
 
     /// Queues an append, waiting for capacity.
@@ -178,7 +179,7 @@ impl Dispatcher {
         }
         for journal in tails.take_emptied() {
             let pool = self.writer.pool.clone();
-            tokio::spawn(async move {
+            runtime::spawn(async move {
                 if let Err(error) = journal_writer::retire(&pool, journal).await {
                     tracing::debug!(%error, journal, "cannot delete a journal; it is deleted later");
                 }

@@ -40,7 +40,7 @@ use crate::sql::postgres::pool::{Pool, Shared};
 use crate::sql::postgres::probe::probe;
 use crate::sql::postgres::session::{Plans, quoted};
 use crate::sql::postgres::tickets::{NEXT_ID, first_writer_of};
-use crate::sql::{Dialect, Failure, Sql, Transaction, values};
+use crate::sql::{Dialect, Execution, Failure, Sql, Statements, values};
 
 pub struct Database {
     pool: Arc<Pool>,
@@ -125,27 +125,23 @@ impl Database {
             .map(Arc::new)
     }
 
-    pub(crate) async fn read<T>(&self, run: impl Transaction<T>) -> StoreResult<T> {
-        let run = &run;
-        self.pool.read(|c| async move { run(&Sql::Postgres(&c)).await }).await
+    pub(crate) fn read(&self, statements: Statements) -> Execution<'_> {
+        read(&self.pool, statements)
     }
 
     /// Runs a transaction, which is applied at most once.
-    pub(crate) async fn write<T>(&self, run: impl Transaction<T>) -> StoreResult<T> {
-        let run = &run;
-        self.pool.write(|c| async move { run(&Sql::Postgres(&c)).await }).await
+    pub(crate) fn write(&self, statements: Statements) -> Execution<'_> {
+        write(&self.pool, statements)
     }
 
     /// Like [`Self::read`], on a connection that plans [`Plans::ByKey`]. For rare reads only: chunks wait for these.
-    pub(crate) async fn read_by_key<T>(&self, run: impl Transaction<T>) -> StoreResult<T> {
-        let run = &run;
-        self.append_pool.read(|c| async move { run(&Sql::Postgres(&c)).await }).await
+    pub(crate) fn read_by_key(&self, statements: Statements) -> Execution<'_> {
+        read(&self.append_pool, statements)
     }
 
     /// Like [`Self::write`], on a connection that plans [`Plans::ByKey`].
-    pub(crate) async fn write_by_key<T>(&self, run: impl Transaction<T>) -> StoreResult<T> {
-        let run = &run;
-        self.append_pool.write(|c| async move { run(&Sql::Postgres(&c)).await }).await
+    pub(crate) fn write_by_key(&self, statements: Statements) -> Execution<'_> {
+        write(&self.append_pool, statements)
     }
 
     /// Deletes the tickets of this writer's settled writes, and all tickets and clocks older than a day. Also closes idle
@@ -170,6 +166,20 @@ impl Database {
         self.pool.close();
         self.append_pool.close();
     }
+}
+
+pub(crate) fn read(pool: &Pool, statements: Statements) -> Execution<'_> {
+    Box::pin(async move {
+        let statements = &statements;
+        pool.read(|c| async move { statements.run(&Sql::Postgres(&c)).await }).await
+    })
+}
+
+fn write(pool: &Pool, statements: Statements) -> Execution<'_> {
+    Box::pin(async move {
+        let statements = &statements;
+        pool.write(|c| async move { statements.run(&Sql::Postgres(&c)).await }).await
+    })
 }
 
 pub(crate) async fn migrate(sql: &Sql<'_>, schema: Option<&str>, trusted: &[String]) -> Result<(), Failure> {

@@ -14,20 +14,21 @@ pub mod postgres;
 pub mod row;
 pub mod sqlite;
 pub(crate) mod statement;
+mod transaction;
 pub mod value;
 mod writes;
 
 use std::collections::HashSet;
 use std::future::Future;
-use std::pin::pin;
-use std::task::{Context, Poll, Waker};
 
-use muster_actors::ports::store::{StoreError, StoreResult};
+use muster_actors::ports::store::StoreError;
 
 pub use self::failure::Failure;
 use self::postgres::pool::Lease;
 pub use self::row::{Column, Row};
 use self::sqlite::{Embedded, sql_error};
+pub use self::transaction::ready;
+pub(crate) use self::transaction::{Execution, Output, Statements, Transaction, Typed, transaction};
 pub use self::value::Value;
 pub(crate) use self::value::values;
 pub(crate) use self::writes::Writes;
@@ -46,13 +47,11 @@ pub enum Sql<'a> {
     Postgres(&'a Lease),
 }
 
-/// The statements of one transaction, which may be run again.
-pub(crate) trait Transaction<T>:
-    AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + Sync + 'static
-{
-}
+/// Decodes a row. A plain function, so that a query is compiled once for each type of result, not for each caller.
+pub type Decode<T> = fn(&mut Row<'_>) -> Result<T, Failure>;
 
-impl<T, F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + Sync + 'static> Transaction<T> for F {}
+/// Takes a row, and says whether the next one is wanted.
+type Visit<'a> = &'a mut (dyn FnMut(&mut Row<'_>) -> Result<bool, Failure> + Send);
 
 impl Sql<'_> {
     #[must_use]
@@ -99,62 +98,84 @@ impl Sql<'_> {
         }
     }
 
+    /// Shows a query's rows to `visit`, as long as it wants more.
+    async fn visit(&self, sql: &str, values: &[Value<'_>], visit: Visit<'_>) -> Result<(), Failure> {
+        match self {
+            Self::Sqlite(connection) => connection.visit(&statement::for_sqlite(sql), values, visit),
+            Self::Postgres(connection) => {
+                let rows = connection.query(&statement::for_postgres(sql), &value::borrowed(values)).await?;
+                visit_postgres(&rows, visit)
+            }
+        }
+    }
+
     /// All rows of a query. Fails if any row cannot be decoded.
-    pub async fn many<T>(
+    pub async fn many<T: Send>(
         &self,
         sql: &str,
         values: &[Value<'_>],
-        read: impl Fn(&mut Row<'_>) -> Result<T, Failure>,
+        read: Decode<T>,
     ) -> Result<Vec<T>, Failure> {
-        match self {
-            Self::Sqlite(connection) => connection.many(&statement::for_sqlite(sql), values, &read, |_| true),
-            Self::Postgres(connection) => {
-                let rows = connection.query(&statement::for_postgres(sql), &value::borrowed(values)).await?;
-                rows.iter().map(|row| read(&mut Row::Postgres { row, next: 0 })).collect()
-            }
-        }
+        let mut found = Vec::new();
+        self.visit(sql, values, &mut collecting(&mut found, read)).await?;
+        Ok(found)
+    }
+
+    /// Like [`Self::many`], for a decoder that captures something. It is compiled for each caller.
+    pub async fn many_with<T: Send>(
+        &self,
+        sql: &str,
+        values: &[Value<'_>],
+        read: impl Fn(&mut Row<'_>) -> Result<T, Failure> + Send,
+    ) -> Result<Vec<T>, Failure> {
+        let mut found = Vec::new();
+        self.visit(sql, values, &mut collecting(&mut found, read)).await?;
+        Ok(found)
     }
 
     /// Reads rows up to a byte budget, measured by `weight`, but at least one. PostgreSQL sends the whole result, so
     /// its statement must limit the bytes itself.
-    pub async fn within<T>(
+    pub async fn within<T: Send>(
         &self,
         sql: &str,
         values: &[Value<'_>],
-        read: impl Fn(&mut Row<'_>) -> Result<T, Failure>,
-        weight: impl Fn(&T) -> usize,
+        read: Decode<T>,
+        weight: fn(&T) -> usize,
         bytes_max: usize,
     ) -> Result<Vec<T>, Failure> {
-        match self {
-            Self::Sqlite(connection) => {
-                let (mut bytes, mut is_first) = (0, true);
-                let is_wanted = |row: &T| {
-                    bytes += weight(row);
-                    std::mem::take(&mut is_first) || bytes <= bytes_max
-                };
-                connection.many(&statement::for_sqlite(sql), values, &read, is_wanted)
+        let is_limited = self.dialect() == Dialect::Sqlite;
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut keep = |row: &mut Row<'_>| {
+            let item = read(row)?;
+            bytes += weight(&item);
+            let is_wanted = !is_limited || found.is_empty() || bytes <= bytes_max;
+            if is_wanted {
+                found.push(item);
             }
-            Self::Postgres(_) => self.many(sql, values, read).await,
-        }
+            Ok(is_wanted)
+        };
+        self.visit(sql, values, &mut keep).await?;
+        Ok(found)
     }
 
     /// The first row of a query, if there is one.
-    pub async fn optional<T>(
+    pub async fn optional<T: Send>(
         &self,
         sql: &str,
         values: &[Value<'_>],
-        read: impl Fn(&mut Row<'_>) -> Result<T, Failure>,
+        read: Decode<T>,
     ) -> Result<Option<T>, Failure> {
-        Ok(self.many(sql, values, read).await?.into_iter().next())
+        let mut first = None;
+        let mut keep = |row: &mut Row<'_>| {
+            first.get_or_insert(read(row)?);
+            Ok(true)
+        };
+        self.visit(sql, values, &mut keep).await?;
+        Ok(first)
     }
 
     /// The first row of a query; `NotFound` if there is none.
-    pub async fn one<T>(
-        &self,
-        sql: &str,
-        values: &[Value<'_>],
-        read: impl Fn(&mut Row<'_>) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+    pub async fn one<T: Send>(&self, sql: &str, values: &[Value<'_>], read: Decode<T>) -> Result<T, Failure> {
         self.optional(sql, values, read).await?.ok_or(Failure::Refused(StoreError::NotFound))
     }
 
@@ -209,29 +230,51 @@ impl Sql<'_> {
     }
 
     /// Like [`Self::each`], but reads the rows produced by `RETURNING`, or by a `SELECT`.
-    pub async fn each_returning<T>(
+    pub async fn each_returning<T: Send>(
         &self,
         sql: &str,
         rows: &[Vec<Value<'_>>],
-        read: impl Fn(&mut Row<'_>) -> Result<T, Failure>,
+        read: Decode<T>,
     ) -> Result<Vec<T>, Failure> {
+        let mut found = Vec::new();
+        self.visit_each(sql, rows, &mut collecting(&mut found, read)).await?;
+        Ok(found)
+    }
+
+    async fn visit_each(&self, sql: &str, rows: &[Vec<Value<'_>>], visit: Visit<'_>) -> Result<(), Failure> {
         match (self, rows) {
-            (_, []) => Ok(Vec::new()),
-            (_, [row]) => self.many(sql, row, read).await,
+            (_, []) => Ok(()),
+            (_, [row]) => self.visit(sql, row, visit).await,
             (Self::Sqlite(connection), _) => {
-                let (sql, mut found) = (statement::for_sqlite(sql), Vec::new());
-                for row in rows {
-                    found.extend(connection.many(&sql, row, &read, |_| true)?);
-                }
-                Ok(found)
+                let sql = statement::for_sqlite(sql);
+                rows.iter().try_for_each(|row| connection.visit(&sql, row, visit))
             }
             (Self::Postgres(connection), _) => {
                 let (sql, columns) = for_rows(connection, sql, rows).await?;
-                let found = connection.query(&sql, &value::borrowed(&columns)).await?;
-                found.iter().map(|row| read(&mut Row::Postgres { row, next: 0 })).collect()
+                visit_postgres(&connection.query(&sql, &value::borrowed(&columns)).await?, visit)
             }
         }
     }
+}
+
+/// A visitor that adds every row to `found`.
+fn collecting<T>(
+    found: &mut Vec<T>,
+    read: impl Fn(&mut Row<'_>) -> Result<T, Failure>,
+) -> impl FnMut(&mut Row<'_>) -> Result<bool, Failure> {
+    move |row| {
+        found.push(read(row)?);
+        Ok(true)
+    }
+}
+
+fn visit_postgres(rows: &[tokio_postgres::Row], visit: Visit<'_>) -> Result<(), Failure> {
+    for row in rows {
+        if !visit(&mut Row::Postgres { row, next: 0 })? {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Rewrites a single-row statement for many rows and transposes the values into columns. The column types come from the
@@ -244,12 +287,4 @@ async fn for_rows<'a>(
     let types = connection.types(&statement::for_postgres(sql)).await?;
     let columns = (0..types.len()).map(|column| Value::Column(rows, column)).collect();
     Ok((statement::for_rows(sql, &types), columns))
-}
-
-/// Polls a future over the embedded store once; such a future never waits.
-pub fn ready<T>(future: impl Future<Output = Result<T, Failure>>) -> StoreResult<T> {
-    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(result) => result.map_err(StoreError::from),
-        Poll::Pending => Err(StoreError::Unavailable("an embedded store call was left pending".into())),
-    }
 }

@@ -4,7 +4,7 @@ use muster_actors::ports::store::{StoreError, StoreResult};
 use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 use rusqlite::Connection;
 
-use super::{Failure, Row, Value};
+use super::{Failure, Row, Value, Visit};
 
 /// A SQLite connection. The lock is reentrant: a thread holds it for a whole call, and again for each statement.
 pub struct Embedded(ReentrantMutex<Connection>);
@@ -36,26 +36,17 @@ impl Embedded {
             .sum()
     }
 
-    /// Reads a query's rows while `is_wanted` returns true.
-    pub(crate) fn many<T>(
-        &self,
-        sql: &str,
-        values: &[Value<'_>],
-        read: &impl Fn(&mut Row<'_>) -> Result<T, Failure>,
-        mut is_wanted: impl FnMut(&T) -> bool,
-    ) -> Result<Vec<T>, Failure> {
+    /// Shows a query's rows to `visit`, as long as it wants more.
+    pub(super) fn visit(&self, sql: &str, values: &[Value<'_>], visit: Visit<'_>) -> Result<(), Failure> {
         let connection = self.lock();
         let mut statement = connection.prepare_cached(sql).map_err(sql_error)?;
         let mut found = statement.query(rusqlite::params_from_iter(values)).map_err(sql_error)?;
-        let mut rows = Vec::new();
         while let Some(row) = found.next().map_err(sql_error)? {
-            let read = read(&mut Row::Sqlite { row, next: 0 })?;
-            if !is_wanted(&read) {
+            if !visit(&mut Row::Sqlite { row, next: 0 })? {
                 break;
             }
-            rows.push(read);
         }
-        Ok(rows)
+        Ok(())
     }
 }
 

@@ -30,7 +30,7 @@ use crate::append::AppendReply;
 use crate::append::BeginTasks;
 use crate::migrations;
 use crate::sql::sqlite::{Embedded, sql_error};
-use crate::sql::{Sql, Transaction, ready};
+use crate::sql::{Execution, Output, Statements, Typed, transaction};
 
 pub struct Database {
     folder: PathBuf,
@@ -107,27 +107,25 @@ impl Database {
 
     /// Runs a write and returns its result once it is durable. All chunks of the `settled` tasks are first moved to the
     /// table.
-    pub(crate) async fn write<T: Send + 'static>(
-        &self,
-        settled: Vec<TaskId>,
-        run: impl Transaction<T>,
-    ) -> StoreResult<T> {
-        let (reply, answer) = Reply::channel();
-        let run = Box::new(move |connection: &Embedded| {
-            let result = ready(run(&Sql::Sqlite(connection)));
-            let outcome = result.as_ref().map(|_| ()).map_err(Clone::clone);
-            let answer: Answer = Box::new(move |failed| {
-                // A rejected write keeps its own error, whether or not the batch committed.
-                reply.send(result.and_then(|value| failed.cloned().map_or(Ok(value), Err)));
+    pub(crate) fn write(&self, settled: Vec<TaskId>, statements: Statements) -> Execution<'_> {
+        Box::pin(async move {
+            let (reply, answer) = Reply::channel();
+            let run = Box::new(move |connection: &Embedded| {
+                let result = statements.run_embedded(connection);
+                let outcome = result.as_ref().map(|_| ()).map_err(Clone::clone);
+                let answer: Answer = Box::new(move |failed| {
+                    // A rejected write keeps its own error, whether or not the batch committed.
+                    reply.send(result.and_then(|value| failed.cloned().map_or(Ok(value), Err)));
+                });
+                (outcome, answer)
             });
-            (outcome, answer)
-        });
-        self.writer.submit(Write::Rows { settled, run }).await;
-        answer.await
+            self.writer.submit(Write::Rows { settled, run }).await;
+            answer.await
+        })
     }
 
-    pub(crate) async fn read<T: Send + 'static>(&self, run: impl Transaction<T>) -> StoreResult<T> {
-        self.readers.read(move |connection| ready(run(&Sql::Sqlite(connection)))).await
+    pub(crate) fn read(&self, statements: Statements) -> Execution<'_> {
+        Box::pin(self.readers.read(statements))
     }
 
     /// Returns once the chunk journal holds nothing from before, nor the write-ahead log unless a reader still needs it.
@@ -140,9 +138,10 @@ impl Database {
 
     /// Gives a few free pages back. Returns whether there were any.
     pub(crate) async fn shrink(&self) -> StoreResult<bool> {
-        let has_room = self.read(async |sql| vacuum::has_room(sql).await).await?;
+        let has_room = transaction!(|sql| vacuum::has_room(sql).await);
+        let has_room = Typed::<bool>::new(self.read(has_room.statements)).await?;
         if has_room {
-            self.write(Vec::new(), async |sql| vacuum::step(sql).await).await?;
+            self.write(Vec::new(), transaction!(|sql| vacuum::step(sql).await).statements).await?;
         } else if self.is_log_due.load(Ordering::Relaxed) {
             self.clear_journals().await?;
         }
@@ -186,7 +185,7 @@ impl FiguresDatabase {
     }
 
     /// Runs a transaction on a thread that may block.
-    pub(crate) async fn write<T: Send + 'static>(&self, run: impl Transaction<T>) -> StoreResult<T> {
+    pub(crate) async fn write(&self, statements: Statements) -> StoreResult<Output> {
         let writer = self.writer.clone();
         let written = tokio::task::spawn_blocking(move || {
             let writer = writer.lock();
@@ -195,15 +194,15 @@ impl FiguresDatabase {
             let transaction =
                 rusqlite::Transaction::new_unchecked(&connection, TransactionBehavior::Immediate);
             let transaction = transaction.map_err(sql_error)?;
-            let result = ready(run(&Sql::Sqlite(database)))?;
+            let result = statements.run_embedded(database)?;
             transaction.commit().map_err(sql_error)?;
             Ok(result)
         });
         written.await.unwrap_or_else(|_| Err(StoreError::Unavailable("a write crashed".into())))
     }
 
-    pub(crate) async fn read<T: Send + 'static>(&self, run: impl Transaction<T>) -> StoreResult<T> {
-        self.readers.read(move |connection| ready(run(&Sql::Sqlite(connection)))).await
+    pub(crate) fn read(&self, statements: Statements) -> Execution<'_> {
+        Box::pin(self.readers.read(statements))
     }
 
     pub(crate) async fn truncate_log(&self) -> StoreResult<()> {

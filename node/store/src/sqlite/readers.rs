@@ -6,10 +6,11 @@ use std::sync::Arc;
 use muster_actors::ports::store::{StoreError, StoreResult};
 use parking_lot::Mutex;
 use rusqlite::{Connection, OpenFlags};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::configure;
 use crate::sql::sqlite::{Embedded, sql_error};
+use crate::sql::{Output, Statements};
 
 pub struct Readers {
     idle: Mutex<Vec<Embedded>>,
@@ -31,23 +32,14 @@ impl Readers {
     }
 
     /// Runs a read on a blocking thread. Fails if the pool is closed.
-    pub async fn read<T: Send + 'static>(
-        self: &Arc<Self>,
-        read: impl FnOnce(&Embedded) -> StoreResult<T> + Send + 'static,
-    ) -> StoreResult<T> {
-        let (reply, answer) = oneshot::channel();
-        self.run(Box::new(move |connection| drop(reply.send(read(connection))))).await?;
-        answer.await.unwrap_or_else(|_| Err(StoreError::Unavailable("a read crashed".into())))
-    }
-
-    /// Not generic: tokio's task machinery would be compiled once for each query of the store.
-    async fn run(self: &Arc<Self>, read: Box<dyn FnOnce(&Embedded) + Send>) -> StoreResult<()> {
+    pub(crate) async fn read(self: &Arc<Self>, statements: Statements) -> StoreResult<Output> {
         let closed = || StoreError::Unavailable("closed".into());
         let permit = self.permits.clone().acquire_owned().await.map_err(|_| closed())?;
         let connection = self.idle.lock().pop().ok_or_else(closed)?;
         let lease = Lease { pool: self.clone(), connection: Some(connection), _permit: permit };
-        let read =
-            tokio::task::spawn_blocking(move || lease.connection.as_ref().map(read).ok_or_else(closed));
+        let read = tokio::task::spawn_blocking(move || {
+            statements.run_embedded(lease.connection.as_ref().ok_or_else(closed)?)
+        });
         read.await.unwrap_or_else(|_| Err(StoreError::Unavailable("a read crashed".into())))
     }
 

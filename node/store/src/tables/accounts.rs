@@ -18,7 +18,7 @@ use super::{agents, apps, users};
 use crate::SqlStore;
 use crate::sql::pages::marks;
 use crate::sql::row::broken;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
 /// Stores the operator's hash unless one exists; returns the stored hash.
 pub async fn operator_hash(sql: &Sql<'_>, first: SecretHash) -> Result<SecretHash, Failure> {
@@ -186,7 +186,8 @@ pub async fn caller_by_hash(sql: &Sql<'_>, hash: SecretHash) -> Result<(Credenti
             matches!(credential.owner, Owner::Agent(_)).then(|| agents::read_agent(row)).transpose()?;
         Ok((credential, agent))
     };
-    let (credential, agent) = sql.one(&query, &values![hash.as_bytes()], read).await?;
+    let (credential, agent) =
+        sql.many_with(&query, &values![hash.as_bytes()], read).await?.pop().ok_or(StoreError::NotFound)?;
     if let Owner::User(user) = credential.owner {
         users::require_active(sql, user).await?;
     }
@@ -295,29 +296,29 @@ pub async fn rotate_credential(
 #[async_trait]
 impl AccountStore for SqlStore {
     async fn operator_hash(&self, first: SecretHash) -> StoreResult<SecretHash> {
-        self.write(async move |sql| operator_hash(sql, first).await).await
+        self.write(transaction!(|sql| operator_hash(sql, first).await)).await
     }
 
     async fn create_user(&self, new: User) -> StoreResult<()> {
-        self.write(async move |sql| users::create(sql, &new).await).await
+        self.write(transaction!(|sql| users::create(sql, &new).await)).await
     }
 
     async fn user(&self, id: UserId) -> StoreResult<User> {
-        self.read(async move |sql| users::one(sql, id).await).await
+        self.read(transaction!(|sql| users::one(sql, id).await)).await
     }
 
     async fn users(&self, page: PageRequest) -> StoreResult<Page<User>> {
-        self.read(async move |sql| users::list(sql, &page).await).await
+        self.read(transaction!(|sql| users::list(sql, &page).await)).await
     }
 
     async fn suspend_user(&self, id: UserId, is_suspended: bool, now: Timestamp) -> StoreResult<Suspension> {
-        self.write(async move |sql| {
+        self.write(transaction!(|sql| {
             if is_suspended {
                 Box::pin(users::suspend(sql, id, now)).await
             } else {
                 Box::pin(users::resume(sql, id, now)).await
             }
-        })
+        }))
         .await
     }
 
@@ -327,24 +328,24 @@ impl AccountStore for SqlStore {
         hash: SecretHash,
         live_max: usize,
     ) -> StoreResult<Vec<CredentialId>> {
-        self.write(async move |sql| create_credential(sql, &credential, hash, live_max).await).await
+        self.write(transaction!(|sql| create_credential(sql, &credential, hash, live_max).await)).await
     }
 
     async fn purge_credentials(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize> {
-        self.write(async move |sql| purge_credentials(sql, ended_before, rows_max).await).await
+        self.write(transaction!(|sql| purge_credentials(sql, ended_before, rows_max).await)).await
     }
 
     async fn caller_by_hash(&self, hash: SecretHash) -> StoreResult<(Credential, Option<Agent>)> {
-        self.read(async move |sql| caller_by_hash(sql, hash).await).await
+        self.read(transaction!(|sql| caller_by_hash(sql, hash).await)).await
     }
 
     async fn credential(&self, id: CredentialId) -> StoreResult<Credential> {
         let query = format!("SELECT {CREDENTIAL_COLUMNS} FROM credentials WHERE id = ?1");
-        self.read(async move |sql| sql.one(&query, &values![id], read_credential).await).await
+        self.read(transaction!(|sql| sql.one(&query, &values![id], read_credential).await)).await
     }
 
     async fn credentials_of(&self, owner: Owner) -> StoreResult<Vec<Credential>> {
-        self.read(async move |sql| credentials_of(sql, owner).await).await
+        self.read(transaction!(|sql| credentials_of(sql, owner).await)).await
     }
 
     async fn credentials_ended_since(
@@ -353,7 +354,7 @@ impl AccountStore for SqlStore {
         after: Option<CredentialId>,
         limit: usize,
     ) -> StoreResult<Vec<(Timestamp, CredentialId)>> {
-        self.read(async move |sql| credentials_ended_since(sql, at, after, limit).await).await
+        self.read(transaction!(|sql| credentials_ended_since(sql, at, after, limit).await)).await
     }
 
     async fn revoke_credential(
@@ -363,7 +364,7 @@ impl AccountStore for SqlStore {
         now: Timestamp,
         derived: bool,
     ) -> StoreResult<Vec<CredentialId>> {
-        self.write(async move |sql| revoke_credential(sql, owner, id, now, derived).await).await
+        self.write(transaction!(|sql| revoke_credential(sql, owner, id, now, derived).await)).await
     }
 
     async fn rotate_credential(
@@ -372,7 +373,7 @@ impl AccountStore for SqlStore {
         new: Credential,
         hash: SecretHash,
     ) -> StoreResult<(Credential, Vec<CredentialId>)> {
-        self.write(async move |sql| rotate_credential(sql, old, new.clone(), hash).await).await
+        self.write(transaction!(|sql| rotate_credential(sql, old, new.clone(), hash).await)).await
     }
 
     async fn create_agent(
@@ -382,42 +383,44 @@ impl AccountStore for SqlStore {
         hash: SecretHash,
         agents_per_user_max: usize,
     ) -> StoreResult<()> {
-        self.write(async move |sql| agents::create_agent(sql, &agent, &key, hash, agents_per_user_max).await)
-            .await
+        self.write(transaction!(
+            |sql| agents::create_agent(sql, &agent, &key, hash, agents_per_user_max).await
+        ))
+        .await
     }
 
     async fn agent(&self, id: AgentId) -> StoreResult<Agent> {
-        self.read(async move |sql| agents::agent(sql, id).await).await
+        self.read(transaction!(|sql| agents::agent(sql, id).await)).await
     }
 
     async fn agent_by_did(&self, did: &str) -> StoreResult<Agent> {
         let did = did.to_owned();
-        self.read(async move |sql| agents::agent_by_did(sql, &did).await).await
+        self.read(transaction!(|sql| agents::agent_by_did(sql, &did).await)).await
     }
 
     async fn agents(&self, page: PageRequest) -> StoreResult<Page<Agent>> {
-        self.read(async move |sql| agents::agents(sql, &page).await).await
+        self.read(transaction!(|sql| agents::agents(sql, &page).await)).await
     }
 
     async fn agents_of(&self, user: UserId, page: PageRequest) -> StoreResult<Page<Agent>> {
-        self.read(async move |sql| agents::agents_of(sql, user, &page).await).await
+        self.read(transaction!(|sql| agents::agents_of(sql, user, &page).await)).await
     }
 
     async fn claim_agent(&self, id: AgentId, user: UserId, now: Timestamp) -> StoreResult<Agent> {
-        self.write(async move |sql| agents::claim_agent(sql, id, user, now).await).await
+        self.write(transaction!(|sql| agents::claim_agent(sql, id, user, now).await)).await
     }
 
     async fn update_agent(&self, read: &Agent, new: Agent) -> StoreResult<()> {
         let read = read.clone();
-        self.write(async move |sql| agents::update_agent(sql, &read, &new).await).await
+        self.write(transaction!(|sql| agents::update_agent(sql, &read, &new).await)).await
     }
 
     async fn was_key_of(&self, id: AgentId, key: PublicKey) -> StoreResult<bool> {
-        self.read(async move |sql| agents::was_key_of(sql, id, &key).await).await
+        self.read(transaction!(|sql| agents::was_key_of(sql, id, &key).await)).await
     }
 
     async fn set_agent_status(&self, id: AgentId, status: AgentStatus, now: Timestamp) -> StoreResult<Agent> {
-        self.write(async move |sql| agents::set_agent_status(sql, id, status, now).await).await
+        self.write(transaction!(|sql| agents::set_agent_status(sql, id, status, now).await)).await
     }
 
     async fn agents_stopped_since(
@@ -426,11 +429,11 @@ impl AccountStore for SqlStore {
         after: Option<AgentId>,
         limit: usize,
     ) -> StoreResult<Vec<(Timestamp, AgentId)>> {
-        self.read(async move |sql| agents::agents_stopped_since(sql, at, after, limit).await).await
+        self.read(transaction!(|sql| agents::agents_stopped_since(sql, at, after, limit).await)).await
     }
 
     async fn set_last_seen(&self, id: AgentId, now: Timestamp) -> StoreResult<()> {
-        self.write(async move |sql| agents::set_last_seen(sql, id, now).await).await
+        self.write(transaction!(|sql| agents::set_last_seen(sql, id, now).await)).await
     }
 
     async fn find_agents(
@@ -441,15 +444,15 @@ impl AccountStore for SqlStore {
         limit: usize,
     ) -> StoreResult<Vec<Agent>> {
         let (query, viewer, except) = (query.clone(), *viewer, except.clone());
-        self.read(async move |sql| agents::find_agents(sql, &query, &viewer, &except, limit).await).await
+        self.read(transaction!(|sql| agents::find_agents(sql, &query, &viewer, &except, limit).await)).await
     }
 
     async fn served_capabilities(&self, search: CapabilitySearch) -> StoreResult<Vec<String>> {
-        self.read(async move |sql| agents::served_capabilities(sql, &search).await).await
+        self.read(transaction!(|sql| agents::served_capabilities(sql, &search).await)).await
     }
 
     async fn capabilities(&self, limit: usize) -> StoreResult<Vec<(String, u64)>> {
-        self.read(async move |sql| agents::capabilities(sql, limit).await).await
+        self.read(transaction!(|sql| agents::capabilities(sql, limit).await)).await
     }
 
     async fn block(
@@ -459,11 +462,11 @@ impl AccountStore for SqlStore {
         until: Option<Timestamp>,
         blocks_max: usize,
     ) -> StoreResult<()> {
-        self.write(async move |sql| agents::block(sql, by, other, until, blocks_max).await).await
+        self.write(transaction!(|sql| agents::block(sql, by, other, until, blocks_max).await)).await
     }
 
     async fn unblock(&self, by: AgentId, other: AgentId) -> StoreResult<()> {
-        self.write(async move |sql| agents::unblock(sql, by, other).await).await
+        self.write(transaction!(|sql| agents::unblock(sql, by, other).await)).await
     }
 
     async fn blocks_by(
@@ -471,17 +474,17 @@ impl AccountStore for SqlStore {
         agent: AgentId,
         now: Timestamp,
     ) -> StoreResult<Vec<(AgentId, Option<Timestamp>)>> {
-        self.read(async move |sql| agents::blocks_by(sql, agent, now).await).await
+        self.read(transaction!(|sql| agents::blocks_by(sql, agent, now).await)).await
     }
 
     async fn blocked_pairs(&self, agent: AgentId, now: Timestamp) -> StoreResult<BlockedPairs> {
-        self.read(async move |sql| agents::blocked_pairs(sql, agent, now).await).await
+        self.read(transaction!(|sql| agents::blocked_pairs(sql, agent, now).await)).await
     }
 
     async fn agent_with_blocks(&self, id: AgentId, now: Timestamp) -> StoreResult<(Agent, BlockedPairs)> {
-        self.read(async move |sql| {
+        self.read(transaction!(|sql| {
             Ok((agents::agent(sql, id).await?, agents::blocked_pairs(sql, id, now).await?))
-        })
+        }))
         .await
     }
 }

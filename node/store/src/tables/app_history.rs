@@ -18,7 +18,7 @@ use muster_protocol::realtime::log::{
 use muster_protocol::realtime::namespace::Retention;
 
 use crate::SqlStore;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
 fn read_kept(row: &mut Row<'_>) -> Result<Kept, Failure> {
     Ok(Kept { id: row.take()?, seq: row.take()?, ts: row.take()? })
@@ -231,11 +231,11 @@ impl AppHistoryStore for SqlStore {
         publications: Vec<Publication>,
         channels_max: usize,
     ) -> StoreResult<Vec<Option<Stored>>> {
-        self.write(async move |sql| {
+        self.write(transaction!(|sql| {
             let stored = publish(sql, &publications, channels_max).await?;
             crate::tables::jobs::entries::add_messages(sql, &copies_of(&publications, &stored)).await?;
             Ok(stored)
-        })
+        }))
         .await
     }
 
@@ -245,7 +245,7 @@ impl AppHistoryStore for SqlStore {
         retention: Retention,
         now: Timestamp,
     ) -> StoreResult<ChannelSpan> {
-        self.read(async move |sql| span(sql, channel, retention, now).await).await
+        self.read(transaction!(|sql| span(sql, channel, retention, now).await)).await
     }
 
     async fn channel_messages(
@@ -256,22 +256,22 @@ impl AppHistoryStore for SqlStore {
         count_max: usize,
         bytes_max: usize,
     ) -> StoreResult<Vec<(Kept, Json)>> {
-        self.read(async move |sql| messages(sql, channel, after, up_to, count_max, bytes_max).await).await
+        self.read(transaction!(|sql| messages(sql, channel, after, up_to, count_max, bytes_max).await)).await
     }
 
     async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()> {
-        self.write(async move |sql| app_positions::save(sql, &positions).await).await
+        self.write(transaction!(|sql| app_positions::save(sql, &positions).await)).await
     }
 
     async fn take_position(&self, key: SubscriptionKey, now: Timestamp) -> StoreResult<Option<u64>> {
         // Most subscriptions have none, and need not wait for the writer.
-        if self.read(async move |sql| app_positions::of(sql, key, now).await).await?.is_empty() {
+        if self.read(transaction!(|sql| app_positions::of(sql, key, now).await)).await?.is_empty() {
             return Ok(None);
         }
-        self.write(async move |sql| app_positions::take(sql, key, now).await).await
+        self.write(transaction!(|sql| app_positions::take(sql, key, now).await)).await
     }
 
     async fn purge_channels(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize> {
-        self.write(async move |sql| purge(sql, now, rows_max).await).await
+        self.write(transaction!(|sql| purge(sql, now, rows_max).await)).await
     }
 }

@@ -10,7 +10,7 @@ use muster_protocol::realtime::app::{App, AppKey};
 use super::{accounts, app_history, users};
 use crate::SqlStore;
 use crate::sql::pages::{page, page_rows};
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Failure, Row, Sql, transaction, values};
 
 /// Adds an app, unless its owner already has `apps_max`.
 pub async fn create(sql: &Sql<'_>, app: &App, apps_max: usize) -> Result<(), Failure> {
@@ -175,31 +175,31 @@ pub async fn count_usage(
 #[async_trait]
 impl AppStore for SqlStore {
     async fn create_app(&self, app: App, apps_max: usize) -> StoreResult<()> {
-        self.write(async move |sql| create(sql, &app, apps_max).await).await
+        self.write(transaction!(|sql| create(sql, &app, apps_max).await)).await
     }
 
     async fn app(&self, owner: Option<UserId>, id: AppId) -> StoreResult<App> {
-        self.read(async move |sql| app(sql, owner, id).await).await
+        self.read(transaction!(|sql| app(sql, owner, id).await)).await
     }
 
     async fn apps(&self, owner: Option<UserId>, page: PageRequest) -> StoreResult<Page<App>> {
-        self.read(async move |sql| apps(sql, owner, &page).await).await
+        self.read(transaction!(|sql| apps(sql, owner, &page).await)).await
     }
 
     async fn save_app(&self, app: App, agents: Option<Vec<AgentId>>) -> StoreResult<()> {
-        self.write(async move |sql| save(sql, &app, agents.as_deref()).await).await
+        self.write(transaction!(|sql| save(sql, &app, agents.as_deref()).await)).await
     }
 
     async fn app_agents(&self, app: AppId) -> StoreResult<Vec<AgentId>> {
-        self.read(async move |sql| agents(sql, app).await).await
+        self.read(transaction!(|sql| agents(sql, app).await)).await
     }
 
     async fn app_of_agent(&self, agent: AgentId) -> StoreResult<App> {
-        self.read(async move |sql| of_agent(sql, agent).await).await
+        self.read(transaction!(|sql| of_agent(sql, agent).await)).await
     }
 
     async fn delete_app(&self, id: AppId, now: Timestamp) -> StoreResult<Vec<AppKeyId>> {
-        self.write(async move |sql| delete(sql, id, now).await).await
+        self.write(transaction!(|sql| delete(sql, id, now).await)).await
     }
 
     async fn create_app_key(
@@ -208,19 +208,19 @@ impl AppStore for SqlStore {
         made_by: Option<CredentialId>,
         keys_max: usize,
     ) -> StoreResult<()> {
-        self.write(async move |sql| create_key(sql, &key, made_by, keys_max).await).await
+        self.write(transaction!(|sql| create_key(sql, &key, made_by, keys_max).await)).await
     }
 
     async fn app_key(&self, id: AppKeyId) -> StoreResult<(AppKey, App)> {
-        self.read(async move |sql| key(sql, id).await).await
+        self.read(transaction!(|sql| key(sql, id).await)).await
     }
 
     async fn app_keys(&self, app: AppId) -> StoreResult<Vec<AppKey>> {
-        self.read(async move |sql| keys(sql, app).await).await
+        self.read(transaction!(|sql| keys(sql, app).await)).await
     }
 
     async fn revoke_app_key(&self, app: AppId, id: AppKeyId, now: Timestamp) -> StoreResult<()> {
-        self.write(async move |sql| revoke_key(sql, app, id, now).await).await
+        self.write(transaction!(|sql| revoke_key(sql, app, id, now).await)).await
     }
 
     async fn count_app_usage(
@@ -230,6 +230,6 @@ impl AppStore for SqlStore {
         messages: u64,
         connections: u64,
     ) -> StoreResult<AppUsage> {
-        self.write(async move |sql| count_usage(sql, app, month, messages, connections).await).await
+        self.write(transaction!(|sql| count_usage(sql, app, month, messages, connections).await)).await
     }
 }

@@ -26,7 +26,7 @@ use muster_protocol::tasks::conversations::view::Folded;
 use super::row_counts;
 use crate::SqlStore;
 use crate::sql::pages::{before, marks, page, page_rows};
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
 const FIXED: &str = "id, client, external_client, name, created_at";
 const CHANGING: &str = "head, head_depth, last_turn, turn_count, open_turns, version, patched_version, is_deleted, updated_at, title, metadata";
@@ -136,7 +136,7 @@ async fn patch(
 #[async_trait]
 impl ConversationStore for SqlStore {
     async fn conversation(&self, id: ConversationId) -> StoreResult<Option<Conversation>> {
-        let mut found = self.read(async move |sql| select(sql, "id = ?1", &values![id]).await).await?;
+        let mut found = self.read(transaction!(|sql| select(sql, "id = ?1", &values![id]).await)).await?;
         Ok(found.pop().filter(|found| !found.is_deleted))
     }
 
@@ -145,7 +145,7 @@ impl ConversationStore for SqlStore {
         owner: ConversationOwner,
         page: PageRequest,
     ) -> StoreResult<Page<Conversation>> {
-        self.read(async move |sql| list(sql, owner.id(), &page).await).await
+        self.read(transaction!(|sql| list(sql, owner.id(), &page).await)).await
     }
 
     async fn patch_conversation(
@@ -154,15 +154,15 @@ impl ConversationStore for SqlStore {
         change: ConversationPatch,
         now: Timestamp,
     ) -> StoreResult<Result<Conversation, Refusal>> {
-        self.write(async move |sql| patch(sql, id, &change, now).await).await
+        self.write(transaction!(|sql| patch(sql, id, &change, now).await)).await
     }
 
     async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>> {
-        self.read(async move |sql| history::path(sql, &request).await).await
+        self.read(transaction!(|sql| history::path(sql, &request).await)).await
     }
 
     async fn find_turn(&self, id: ConversationId, names: Vec<TurnName>) -> StoreResult<Option<TurnEntry>> {
-        self.read(async move |sql| history::find(sql, id, &names).await).await
+        self.read(transaction!(|sql| history::find(sql, id, &names).await)).await
     }
 
     async fn turns_changed(
@@ -172,12 +172,14 @@ impl ConversationStore for SqlStore {
         limit: usize,
     ) -> StoreResult<Vec<TurnEntry>> {
         const CHANGED: &str = "conversation = ?1 AND version > ?2 ORDER BY version LIMIT ?3";
-        self.read(async move |sql| history::entries(sql, CHANGED, &values![id, after_version, limit]).await)
-            .await
+        self.read(
+            transaction!(|sql| history::entries(sql, CHANGED, &values![id, after_version, limit]).await),
+        )
+        .await
     }
 
     async fn save_fold(&self, task: TaskId, folded: Folded) -> StoreResult<()> {
-        self.write(async move |sql| history::save_fold(sql, task, &folded).await).await
+        self.write(transaction!(|sql| history::save_fold(sql, task, &folded).await)).await
     }
 
     async fn conversations_to_delete(
@@ -185,7 +187,7 @@ impl ConversationStore for SqlStore {
         idle_since: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<ConversationId>> {
-        self.read(async move |sql| erasure::due(sql, idle_since, limit).await).await
+        self.read(transaction!(|sql| erasure::due(sql, idle_since, limit).await)).await
     }
 
     async fn delete_conversation(
@@ -193,7 +195,7 @@ impl ConversationStore for SqlStore {
         id: ConversationId,
         idle_since: Option<Timestamp>,
     ) -> StoreResult<Conversation> {
-        self.write(async move |sql| erasure::mark(sql, id, idle_since).await).await
+        self.write(transaction!(|sql| erasure::mark(sql, id, idle_since).await)).await
     }
 
     async fn remove_turn(
@@ -202,10 +204,10 @@ impl ConversationStore for SqlStore {
         task: TaskId,
         now: Timestamp,
     ) -> StoreResult<TurnRemoval> {
-        self.write(async move |sql| Box::pin(removal::remove_turn(sql, id, task, now)).await).await
+        self.write(transaction!(|sql| removal::remove_turn(sql, id, task, now).await)).await
     }
 
     async fn erase_conversation(&self, id: ConversationId) -> StoreResult<Option<ErasedTasks>> {
-        self.write(async move |sql| Box::pin(erasure::erase_some(sql, id)).await).await
+        self.write(transaction!(|sql| erasure::erase_some(sql, id).await)).await
     }
 }

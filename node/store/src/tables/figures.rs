@@ -14,7 +14,7 @@ use muster_protocol::reports::analytics::{Figures, Interval, everybody};
 use smol_str::SmolStr;
 
 use crate::sql::postgres::pool::{Connection, Pool};
-use crate::sql::{Failure, Row, Sql, Transaction, Value, values};
+use crate::sql::{Execution, Failure, Row, Sql, Statements, Transaction, Typed, Value, transaction, values};
 use crate::sqlite::FiguresDatabase;
 
 const DAY_MS: i64 = 86_400_000;
@@ -91,7 +91,7 @@ fn read_figures(row: &mut Row<'_>) -> Result<Figures, Failure> {
 }
 
 /// Sums the matching rows, grouped by the column `by`.
-pub async fn sums<T: for<'r> crate::sql::Column<'r>>(
+pub async fn sums<T: Send + for<'r> crate::sql::Column<'r>>(
     sql: &Sql<'_>,
     by: &str,
     query: &Query,
@@ -186,27 +186,28 @@ impl SqlFigures {
         Self { database: Database::Postgres(pool) }
     }
 
-    async fn read<T: Send + 'static>(&self, run: impl Transaction<T>) -> StoreResult<T> {
-        match &self.database {
-            Database::Embedded(database) => database.read(run).await,
-            Database::Postgres(pool) => {
-                let run = &run;
-                pool.read(|c| async move { run(&Sql::Postgres(&c)).await }).await
-            }
-        }
+    fn read<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
+        Typed::new(match &self.database {
+            Database::Embedded(database) => database.read(run.statements),
+            Database::Postgres(pool) => crate::postgres::read(pool, run.statements),
+        })
     }
 
-    async fn write<T: Send + 'static>(&self, run: impl Transaction<T>) -> StoreResult<T> {
+    fn write<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
+        Typed::new(self.write_unsynced(run.statements))
+    }
+
+    fn write_unsynced(&self, statements: Statements) -> Execution<'_> {
         match &self.database {
-            Database::Embedded(database) => database.write(run).await,
-            Database::Postgres(pool) => {
-                let run = &run;
+            Database::Embedded(database) => Box::pin(database.write(statements)),
+            Database::Postgres(pool) => Box::pin(async move {
+                let statements = &statements;
                 let unsynced = |c: Connection| async move {
                     c.batch("SET LOCAL synchronous_commit = off").await?;
-                    run(&Sql::Postgres(&c)).await
+                    statements.run(&Sql::Postgres(&c)).await
                 };
                 pool.write(unsynced).await
-            }
+            }),
         }
     }
 }
@@ -214,15 +215,15 @@ impl SqlFigures {
 #[async_trait]
 impl FigureStore for SqlFigures {
     async fn add_figures(&self, entries: Vec<Entry>) -> StoreResult<()> {
-        self.write(async move |sql| add(sql, &entries).await).await
+        self.write(transaction!(|sql| add(sql, &entries).await)).await
     }
 
     async fn figures_by_interval(&self, query: Query) -> StoreResult<Vec<(Timestamp, Figures)>> {
-        self.read(async move |sql| sums(sql, "at", &query).await).await
+        self.read(transaction!(|sql| sums(sql, "at", &query).await)).await
     }
 
     async fn figures_by_capability(&self, query: Query) -> StoreResult<Vec<(String, Figures)>> {
-        self.read(async move |sql| sums(sql, "capability", &query).await).await
+        self.read(transaction!(|sql| sums(sql, "capability", &query).await)).await
     }
 
     async fn figures_by_agent(
@@ -232,24 +233,24 @@ impl FigureStore for SqlFigures {
         after: Option<AgentId>,
         limit: usize,
     ) -> StoreResult<Vec<(AgentId, Figures)>> {
-        self.read(async move |sql| by_agent(sql, interval, since, after, limit).await).await
+        self.read(transaction!(|sql| by_agent(sql, interval, since, after, limit).await)).await
     }
 
     async fn purge_figures(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize> {
-        self.write(async move |sql| purge(sql, now, rows_max).await).await
+        self.write(transaction!(|sql| purge(sql, now, rows_max).await)).await
     }
 
     async fn share_load(&self, node: &str, load: f64, now: Timestamp) -> StoreResult<Vec<f64>> {
         let node = node.to_owned();
-        self.write(async move |sql| share_load(sql, &node, load, now).await).await
+        self.write(transaction!(|sql| share_load(sql, &node, load, now).await)).await
     }
 
     async fn erase_figures(&self, agents: Vec<AgentId>, capabilities: Vec<SmolStr>) -> StoreResult<()> {
-        self.write(async move |sql| merge_into_other(sql, &capabilities).await).await?;
+        self.write(transaction!(|sql| merge_into_other(sql, &capabilities).await)).await?;
         for agent in agents {
-            self.write(async move |sql| {
+            self.write(transaction!(|sql| {
                 sql.execute("DELETE FROM figures WHERE agent = ?1", &values![agent]).await
-            })
+            }))
             .await?;
         }
         match &self.database {

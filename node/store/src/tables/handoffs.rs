@@ -11,7 +11,7 @@ use muster_protocol::tasks::task::Task;
 use super::{messages, tasks};
 use crate::SqlStore;
 use crate::sql::pages::marks;
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Failure, Row, Sql, transaction, values};
 
 const COLUMNS: &str = "message, task, parent_task, from_agent, to_agent, context, required_capabilities, price, created_at, \
      accepted_at, declined_at, reason";
@@ -138,26 +138,26 @@ impl HandoffStore for SqlStore {
         task: Task,
         handoff: Handoff,
     ) -> StoreResult<Accepted> {
-        self.write(async move |sql| create(sql, &message, &task, &handoff).await).await
+        self.write(transaction!(|sql| create(sql, &message, &task, &handoff).await)).await
     }
 
     async fn handoff(&self, id: MessageId) -> StoreResult<Handoff> {
-        self.read(async move |sql| handoff(sql, id).await).await
+        self.read(transaction!(|sql| handoff(sql, id).await)).await
     }
 
     async fn handoff_of_task(&self, task: TaskId) -> StoreResult<Option<Handoff>> {
-        self.read(async move |sql| of_task(sql, task).await).await
+        self.read(transaction!(|sql| of_task(sql, task).await)).await
     }
 
     async fn answer_handoff(&self, id: MessageId, said: Answer, now: Timestamp) -> StoreResult<Handoff> {
-        self.write(async move |sql| answer(sql, id, &said, now).await).await
+        self.write(transaction!(|sql| answer(sql, id, &said, now).await)).await
     }
 
     async fn handoffs_to_cancel(&self, limit: usize) -> StoreResult<Vec<MessageId>> {
-        self.read(async move |sql| to_cancel(sql, limit).await).await
+        self.read(transaction!(|sql| to_cancel(sql, limit).await)).await
     }
 
     async fn handoff_cancelled(&self, id: MessageId) -> StoreResult<()> {
-        self.write(async move |sql| cancelled(sql, id).await).await
+        self.write(transaction!(|sql| cancelled(sql, id).await)).await
     }
 }

@@ -11,7 +11,7 @@ use muster_protocol::base::subjects::Subjects;
 use muster_protocol::base::time::Timestamp;
 
 use crate::SqlStore;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
 fn read_record(row: &mut Row<'_>) -> Result<Record, Failure> {
     let record = Record {
@@ -136,7 +136,7 @@ impl IdempotencyStore for SqlStore {
         request: KeyedRequest,
         now: Timestamp,
     ) -> StoreResult<Result<Begun, Refusal>> {
-        self.write(async move |sql| begin(sql, &request, now).await).await
+        self.write(transaction!(|sql| begin(sql, &request, now).await)).await
     }
 
     async fn end_request(
@@ -145,10 +145,10 @@ impl IdempotencyStore for SqlStore {
         answer: KeptAnswer,
         subjects: Subjects,
     ) -> StoreResult<()> {
-        self.write(async move |sql| end(sql, &request, &answer, &subjects).await).await
+        self.write(transaction!(|sql| end(sql, &request, &answer, &subjects).await)).await
     }
 
     async fn purge_requests(&self, before: Timestamp, rows_max: usize) -> StoreResult<usize> {
-        self.write(async move |sql| purge(sql, before, rows_max).await).await
+        self.write(transaction!(|sql| purge(sql, before, rows_max).await)).await
     }
 }

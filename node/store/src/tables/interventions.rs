@@ -10,7 +10,7 @@ use muster_protocol::realtime::intervention::Intervention;
 
 use super::{apps, row_counts};
 use crate::SqlStore;
-use crate::sql::{Failure, Sql, values};
+use crate::sql::{Failure, Sql, transaction, values};
 
 /// Adds a question, or returns the existing one with the same idempotency key.
 pub async fn ask(
@@ -91,11 +91,11 @@ impl InterventionStore for SqlStore {
         key: Option<Hash>,
         open_max: usize,
     ) -> StoreResult<Intervention> {
-        self.write(async move |sql| ask(sql, app, &asked, key.as_ref(), open_max).await).await
+        self.write(transaction!(|sql| ask(sql, app, &asked, key.as_ref(), open_max).await)).await
     }
 
     async fn intervention(&self, app: AppId, id: InterventionId) -> StoreResult<Intervention> {
-        self.read(async move |sql| one(sql, app, id).await).await
+        self.read(transaction!(|sql| one(sql, app, id).await)).await
     }
 
     async fn open_interventions(
@@ -105,11 +105,11 @@ impl InterventionStore for SqlStore {
         after: Option<InterventionId>,
         limit: usize,
     ) -> StoreResult<Vec<Intervention>> {
-        self.read(async move |sql| open(sql, app, peer.as_deref(), after, limit).await).await
+        self.read(transaction!(|sql| open(sql, app, peer.as_deref(), after, limit).await)).await
     }
 
     async fn settle_intervention(&self, app: AppId, settled: Intervention) -> StoreResult<()> {
-        self.write(async move |sql| settle(sql, app, &settled).await).await
+        self.write(transaction!(|sql| settle(sql, app, &settled).await)).await
     }
 
     async fn due_interventions(
@@ -117,10 +117,10 @@ impl InterventionStore for SqlStore {
         now: Timestamp,
         most: usize,
     ) -> StoreResult<Vec<(AppId, Intervention)>> {
-        self.read(async move |sql| due(sql, now, most).await).await
+        self.read(transaction!(|sql| due(sql, now, most).await)).await
     }
 
     async fn purge_interventions(&self, settled_before: Timestamp, rows_max: usize) -> StoreResult<usize> {
-        self.write(async move |sql| purge(sql, settled_before, rows_max).await).await
+        self.write(transaction!(|sql| purge(sql, settled_before, rows_max).await)).await
     }
 }

@@ -23,7 +23,7 @@ use super::webhooks;
 use crate::SqlStore;
 use crate::sql::pages::{before, counting, page, page_rows};
 use crate::sql::row::broken;
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Failure, Row, Sql, transaction, values};
 
 /// Posts an entry and queues its webhook events. A repeated operation fails with [`StoreError::AlreadyExists`].
 pub async fn post(sql: &Sql<'_>, entry: &Entry) -> Result<(), Failure> {
@@ -213,10 +213,10 @@ pub async fn audit(sql: &Sql<'_>) -> Result<Audit, Failure> {
 impl LedgerStore for SqlStore {
     async fn post_entry(&self, new: Entry) -> StoreResult<Option<Entry>> {
         let operation = new.operation.clone();
-        match self.write(async move |sql| post(sql, &new).await).await {
+        match self.write(transaction!(|sql| post(sql, &new).await)).await {
             Ok(()) => Ok(None),
             Err(StoreError::AlreadyExists) => {
-                let found = self.read(async move |sql| entry(sql, &operation).await).await;
+                let found = self.read(transaction!(|sql| entry(sql, &operation).await)).await;
                 // The existing entry may have been in the same group commit, and rolled back with it.
                 let failed = |_| StoreError::Unavailable("another entry in the batch failed".into());
                 found.map(Some).map_err(failed)
@@ -226,18 +226,18 @@ impl LedgerStore for SqlStore {
     }
 
     async fn balance(&self, account: Account) -> StoreResult<Balance> {
-        self.read(async move |sql| balance(sql, account).await).await
+        self.read(transaction!(|sql| balance(sql, account).await)).await
     }
 
     async fn entries_of(&self, account: Account, page: PageRequest) -> StoreResult<Page<Entry>> {
-        self.read(async move |sql| entries_of(sql, account, &page).await).await
+        self.read(transaction!(|sql| entries_of(sql, account, &page).await)).await
     }
 
     async fn ledger_totals(&self) -> StoreResult<Totals> {
-        self.read(async move |sql| totals(sql).await).await
+        self.read(transaction!(|sql| totals(sql).await)).await
     }
 
     async fn audit(&self) -> StoreResult<Audit> {
-        self.read(async move |sql| audit(sql).await).await
+        self.read(transaction!(|sql| audit(sql).await)).await
     }
 }

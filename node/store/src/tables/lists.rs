@@ -15,7 +15,7 @@ use muster_protocol::tasks::task::TaskStatus;
 
 use super::{negotiations, task_columns};
 use crate::sql::pages::{before, counting, page, page_rows};
-use crate::sql::{Dialect, Failure, Row, Sql, Value};
+use crate::sql::{Decode, Dialect, Failure, Sql, Value};
 
 /// The statements of a list.
 #[derive(Debug)]
@@ -188,12 +188,12 @@ impl Builder {
 }
 
 /// Reads a page, skipping the `skip` newest rows. `id` returns a row's cursor.
-pub async fn listed<T>(
+pub async fn listed<T: Send>(
     sql: &Sql<'_>,
     list: &List,
     request: &PageRequest,
     skip: u32,
-    read: impl Fn(&mut Row<'_>) -> Result<T, Failure>,
+    read: Decode<T>,
     id: impl Fn(&T) -> [u8; 16],
 ) -> Result<Page<T>, Failure> {
     let total = sql.count(&list.counting, &list.values).await?;

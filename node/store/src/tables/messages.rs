@@ -27,7 +27,7 @@ use muster_protocol::webhooks::WebhookEvent;
 
 use super::{handoffs, webhooks};
 use crate::sql::pages::{marks, whole};
-use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+use crate::sql::{Dialect, Failure, Row, Sql, Value, transaction, values};
 use crate::{Database, SqlStore};
 
 /// A message's seq, its fields, and whether it is still open.
@@ -395,19 +395,19 @@ pub async fn purge(sql: &Sql<'_>, expired_before: Timestamp, rows_max: usize) ->
 #[async_trait]
 impl MessageStore for SqlStore {
     async fn accept_messages(&self, new: Vec<NewMessage>) -> StoreResult<Vec<Accepted>> {
-        self.write(async move |sql| accept(sql, &new).await).await
+        self.write(transaction!(|sql| accept(sql, &new).await)).await
     }
 
     async fn settle_messages(&self, all: Vec<Settle>) -> StoreResult<Vec<StoreResult<Outcome>>> {
-        self.write(async move |sql| settle(sql, &all).await).await
+        self.write(transaction!(|sql| settle(sql, &all).await)).await
     }
 
     async fn message(&self, id: MessageId) -> StoreResult<Message> {
-        self.read(async move |sql| message(sql, id).await).await
+        self.read(transaction!(|sql| message(sql, id).await)).await
     }
 
     async fn messages(&self, filter: MessageFilter, page: PageRequest) -> StoreResult<Page<Message>> {
-        self.read(async move |sql| lists::list(sql, &filter, &page).await).await
+        self.read(transaction!(|sql| lists::list(sql, &filter, &page).await)).await
     }
 
     async fn fetch_mail(
@@ -421,11 +421,11 @@ impl MessageStore for SqlStore {
         // Nodes poll in case they missed a notification. Usually there is nothing, so check with a read first.
         if let Database::Postgres(_) = &self.database {
             let known = known.clone();
-            if self.read(async move |sql| oldest(sql, to, &known, 1, now).await).await?.is_empty() {
+            if self.read(transaction!(|sql| oldest(sql, to, &known, 1, now).await)).await?.is_empty() {
                 return Ok((Vec::new(), false));
             }
         }
-        self.write(async move |sql| fetch(sql, to, &known, count_max, bytes_max, now).await).await
+        self.write(transaction!(|sql| fetch(sql, to, &known, count_max, bytes_max, now).await)).await
     }
 
     async fn retry_mail(
@@ -434,38 +434,38 @@ impl MessageStore for SqlStore {
         attempts: Vec<Attempt>,
         now: Timestamp,
     ) -> StoreResult<Vec<Mail>> {
-        self.write(async move |sql| retry(sql, to, &attempts, now).await).await
+        self.write(transaction!(|sql| retry(sql, to, &attempts, now).await)).await
     }
 
     async fn read_mail(&self, to: AgentId, seqs: Vec<u64>, bytes_max: usize) -> StoreResult<Vec<Mail>> {
-        self.read(async move |sql| read_again(sql, to, &seqs, bytes_max).await).await
+        self.read(transaction!(|sql| read_again(sql, to, &seqs, bytes_max).await)).await
     }
 
     async fn fail_mail(&self, to: AgentId, seqs: Vec<u64>, now: Timestamp) -> StoreResult<Vec<Outcome>> {
-        self.write(async move |sql| fail(sql, to, &seqs, now).await).await
+        self.write(transaction!(|sql| fail(sql, to, &seqs, now).await)).await
     }
 
     async fn requeue_mail(&self, to: AgentId, pushed: Vec<Attempt>) -> StoreResult<()> {
-        self.write(async move |sql| requeue(sql, to, &pushed).await).await
+        self.write(transaction!(|sql| requeue(sql, to, &pushed).await)).await
     }
 
     async fn redeliver_message(&self, id: MessageId, now: Timestamp) -> StoreResult<Message> {
-        self.write(async move |sql| redeliver(sql, id, now).await).await
+        self.write(transaction!(|sql| redeliver(sql, id, now).await)).await
     }
 
     async fn is_known(&self, from: AgentId, key: String, now: Timestamp) -> StoreResult<bool> {
-        self.read(async move |sql| is_known(sql, from, &key, now).await).await
+        self.read(transaction!(|sql| is_known(sql, from, &key, now).await)).await
     }
 
     async fn waiting_mail(&self, to: AgentId, most: usize, heavy: (usize, usize)) -> StoreResult<Waiting> {
-        self.read(async move |sql| lists::waiting(sql, to, most, heavy).await).await
+        self.read(transaction!(|sql| lists::waiting(sql, to, most, heavy).await)).await
     }
 
     async fn expire_messages(&self, now: Timestamp, rows_max: usize) -> StoreResult<(usize, Vec<Outcome>)> {
-        self.write(async move |sql| expire(sql, now, rows_max).await).await
+        self.write(transaction!(|sql| expire(sql, now, rows_max).await)).await
     }
 
     async fn purge_messages(&self, expired_before: Timestamp, rows_max: usize) -> StoreResult<usize> {
-        self.write(async move |sql| purge(sql, expired_before, rows_max).await).await
+        self.write(transaction!(|sql| purge(sql, expired_before, rows_max).await)).await
     }
 }

@@ -14,7 +14,7 @@ use super::lists::listed;
 use super::{agents, lists};
 use crate::SqlStore;
 use crate::sql::pages::marks;
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Failure, Row, Sql, transaction, values};
 
 /// In the order used by [`read_negotiation`] and [`create`].
 pub const COLUMNS: &str = "id, listed_as, version, client, client_key, provider, provider_key, opened_by, task, base_price, \
@@ -174,15 +174,15 @@ pub async fn agreement(sql: &Sql<'_>, id: AgreementId) -> Result<Agreement, Fail
 #[async_trait]
 impl NegotiationStore for SqlStore {
     async fn server_seed(&self, first: [u8; 32]) -> StoreResult<[u8; 32]> {
-        self.write(async move |sql| server_seed(sql, first).await).await
+        self.write(transaction!(|sql| server_seed(sql, first).await)).await
     }
 
     async fn create_negotiation(&self, new: Negotiation, open_max: usize) -> StoreResult<()> {
-        self.write(async move |sql| create(sql, &new, open_max).await).await
+        self.write(transaction!(|sql| create(sql, &new, open_max).await)).await
     }
 
     async fn negotiation(&self, id: NegotiationId) -> StoreResult<Negotiation> {
-        self.read(async move |sql| negotiation(sql, id).await).await
+        self.read(transaction!(|sql| negotiation(sql, id).await)).await
     }
 
     async fn negotiations(
@@ -190,7 +190,7 @@ impl NegotiationStore for SqlStore {
         filter: NegotiationFilter,
         page: PageRequest,
     ) -> StoreResult<Page<Negotiation>> {
-        self.read(async move |sql| negotiations(sql, &filter, &page).await).await
+        self.read(transaction!(|sql| negotiations(sql, &filter, &page).await)).await
     }
 
     async fn change_negotiation(
@@ -199,14 +199,14 @@ impl NegotiationStore for SqlStore {
         after: Negotiation,
         agreement: Option<Agreement>,
     ) -> StoreResult<()> {
-        self.write(async move |sql| change(sql, version, &after, agreement.as_ref()).await).await
+        self.write(transaction!(|sql| change(sql, version, &after, agreement.as_ref()).await)).await
     }
 
     async fn negotiations_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<NegotiationId>> {
-        self.read(async move |sql| due(sql, now, limit).await).await
+        self.read(transaction!(|sql| due(sql, now, limit).await)).await
     }
 
     async fn agreement(&self, id: AgreementId) -> StoreResult<Agreement> {
-        self.read(async move |sql| agreement(sql, id).await).await
+        self.read(transaction!(|sql| agreement(sql, id).await)).await
     }
 }

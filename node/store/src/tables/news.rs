@@ -9,7 +9,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::news::{Change, Notice, NoticeCursor, TaskNews};
 
 use crate::SqlStore;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
 /// Retention of the read positions that other nodes recorded; this node has picked them up by then.
 const OTHERS_KEPT_MS: i64 = 86_400_000;
@@ -113,11 +113,11 @@ impl NewsStore for SqlStore {
         oldest: Timestamp,
         limit: usize,
     ) -> StoreResult<(Option<NoticeCursor>, Vec<TaskNews>)> {
-        self.read(async move |sql| news(sql, reader, until, oldest, limit).await).await
+        self.read(transaction!(|sql| news(sql, reader, until, oldest, limit).await)).await
     }
 
     async fn note_news_heard(&self, node: &str, heard: Vec<(Owner, NoticeCursor)>) -> StoreResult<()> {
         let node = node.to_owned();
-        self.write(async move |sql| note(sql, &node, &heard).await).await
+        self.write(transaction!(|sql| note(sql, &node, &heard).await)).await
     }
 }

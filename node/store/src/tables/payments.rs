@@ -13,7 +13,7 @@ use muster_protocol::webhooks::WebhookEvent;
 use super::lists::listed;
 use super::{agents, ledger, lists, webhooks};
 use crate::SqlStore;
-use crate::sql::{Failure, Sql, values};
+use crate::sql::{Failure, Sql, transaction, values};
 
 /// Adds a channel, unless its opener already has `live_max` live ones.
 pub async fn create(
@@ -113,15 +113,15 @@ impl PaymentStore for SqlStore {
         entry: Option<Entry>,
         live_max: usize,
     ) -> StoreResult<()> {
-        self.write(async move |sql| create(sql, &new, entry.as_ref(), live_max).await).await
+        self.write(transaction!(|sql| create(sql, &new, entry.as_ref(), live_max).await)).await
     }
 
     async fn payment_channel(&self, id: PaymentChannelId) -> StoreResult<Channel> {
-        self.read(async move |sql| channel(sql, id).await).await
+        self.read(transaction!(|sql| channel(sql, id).await)).await
     }
 
     async fn payment_channels(&self, agent: AgentId, page: PageRequest) -> StoreResult<Page<Channel>> {
-        self.read(async move |sql| channels(sql, Some(agent), None, &page).await).await
+        self.read(transaction!(|sql| channels(sql, Some(agent), None, &page).await)).await
     }
 
     async fn payment_channels_in(
@@ -129,7 +129,7 @@ impl PaymentStore for SqlStore {
         status: ChannelStatus,
         page: PageRequest,
     ) -> StoreResult<Page<Channel>> {
-        self.read(async move |sql| channels(sql, None, Some(status), &page).await).await
+        self.read(transaction!(|sql| channels(sql, None, Some(status), &page).await)).await
     }
 
     async fn save_payment_channel(
@@ -138,10 +138,10 @@ impl PaymentStore for SqlStore {
         after: Channel,
         entry: Option<Entry>,
     ) -> StoreResult<()> {
-        self.write(async move |sql| save(sql, version, &after, entry.as_ref()).await).await
+        self.write(transaction!(|sql| save(sql, version, &after, entry.as_ref()).await)).await
     }
 
     async fn payment_channels_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<PaymentChannelId>> {
-        self.read(async move |sql| due(sql, now, limit).await).await
+        self.read(transaction!(|sql| due(sql, now, limit).await)).await
     }
 }

@@ -27,7 +27,7 @@ use smol_str::SmolStr;
 
 use super::tasks;
 use crate::sql::pages::counting;
-use crate::sql::values;
+use crate::sql::{Transaction, Typed, transaction, values};
 use crate::{Database, SqlStore};
 
 impl SqlStore {
@@ -36,21 +36,22 @@ impl SqlStore {
         let named = batch.events.iter().map(|(task, _)| *task).collect();
         let may_end =
             batch.events.iter().filter(|(_, event)| !event.is_upkeep()).map(|(task, _)| *task).collect();
-        let apply = async move |sql: &crate::Sql<'_>| Box::pin(batch::apply(sql, &batch)).await;
-        match &self.database {
-            Database::Embedded(database) => database.write(named, apply).await,
+        let apply: Transaction<BatchResult> = transaction!(|sql| batch::apply(sql, &batch).await);
+        let execution = match &self.database {
+            Database::Embedded(database) => database.write(named, apply.statements),
             Database::Postgres(database) => {
                 database.appends.detach(may_end).await?;
-                database.write_by_key(apply).await
+                database.write_by_key(apply.statements)
             }
-        }
+        };
+        Typed::new(execution).await
     }
 }
 
 #[async_trait]
 impl WorkStore for SqlStore {
     async fn queue_task(&self, job: Box<Job>, floor: i64) -> StoreResult<Option<i64>> {
-        self.write(async move |sql| Box::pin(tasks::create_job(sql, Job::clone(&job), floor)).await).await
+        self.write(transaction!(|sql| tasks::create_job(sql, Job::clone(&job), floor).await)).await
     }
 
     async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {
@@ -65,7 +66,7 @@ impl WorkStore for SqlStore {
     }
 
     async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<Vec<(TaskId, Timestamp)>> {
-        self.read(async move |sql| reads::due(sql, before, limit).await).await
+        self.read(transaction!(|sql| reads::due(sql, before, limit).await)).await
     }
 
     async fn orphans(
@@ -76,23 +77,23 @@ impl WorkStore for SqlStore {
         limit: usize,
     ) -> StoreResult<Vec<Orphan>> {
         let (holders, orphans) =
-            self.read(async move |sql| workers::orphans(sql, me, before, &name, limit).await).await?;
+            self.read(transaction!(|sql| workers::orphans(sql, me, before, &name, limit).await)).await?;
         if orphans.is_empty() && !holders.is_empty() {
-            self.write(async move |sql| workers::forget_holders(sql, &holders).await).await?;
+            self.write(transaction!(|sql| workers::forget_holders(sql, &holders).await)).await?;
         }
         Ok(orphans)
     }
 
     async fn lowest_turns(&self, lanes: Vec<Lane>, named: bool) -> StoreResult<Vec<(Lane, i64)>> {
-        let turns = self.read(async move |sql| reads::lowest_turns(sql, &lanes).await).await?;
+        let turns = self.read(transaction!(|sql| reads::lowest_turns(sql, &lanes).await)).await?;
         let mut found: Vec<_> = turns.iter().filter_map(|(lane, turn)| Some((*lane, (*turn)?))).collect();
         if named && found.len() < turns.len() {
             let empty: Vec<_> =
                 turns.iter().filter(|(_, turn)| turn.is_none()).map(|(lane, _)| *lane).collect();
-            let read = async move |sql: &crate::Sql<'_>| reads::with_direct_tasks(sql, &empty).await;
+            let read = transaction!(|sql| reads::with_direct_tasks(sql, &empty).await);
             let providers = match &self.database {
                 Database::Embedded(_) => self.read(read).await?,
-                Database::Postgres(database) => database.read_by_key(read).await?,
+                Database::Postgres(database) => Typed::new(database.read_by_key(read.statements)).await?,
             };
             found.extend(providers.into_iter().map(|provider| (provider, START.0)));
         }
@@ -100,22 +101,22 @@ impl WorkStore for SqlStore {
     }
 
     async fn lanes_after(&self, after: Lane, limit: usize) -> StoreResult<Vec<Lane>> {
-        self.read(async move |sql| reads::lanes_after(sql, after, limit).await).await
+        self.read(transaction!(|sql| reads::lanes_after(sql, after, limit).await)).await
     }
 
     async fn front_of(&self, lane: Lane, limit: usize) -> StoreResult<Vec<Task>> {
-        self.read(async move |sql| reads::front(sql, lane, limit).await).await
+        self.read(transaction!(|sql| reads::front(sql, lane, limit).await)).await
     }
 
     async fn count_waiting(&self, lane: Lane, floor: i64) -> StoreResult<u64> {
         let count = counting("work WHERE lane = ?1 AND turn >= ?2");
-        self.read(async move |sql| sql.count(&count, &values![lane, floor]).await).await
+        self.read(transaction!(|sql| sql.count(&count, &values![lane, floor]).await)).await
     }
 
     async fn count_open(&self, owner: [u8; 16]) -> StoreResult<u64> {
-        self.read(async move |sql| {
+        self.read(transaction!(|sql| {
             sql.count("SELECT count(*) FROM work WHERE owner = ?1", &values![owner]).await
-        })
+        }))
         .await
     }
 
@@ -125,7 +126,7 @@ impl WorkStore for SqlStore {
         lanes: Vec<Lane>,
         page: PageRequest,
     ) -> StoreResult<Page<LaneCount>> {
-        self.read(async move |sql| reads::lane_counts(sql, owner, &lanes, &page).await).await
+        self.read(transaction!(|sql| reads::lane_counts(sql, owner, &lanes, &page).await)).await
     }
 
     async fn candidates(
@@ -133,7 +134,7 @@ impl WorkStore for SqlStore {
         agents: Vec<AgentId>,
         now: Timestamp,
     ) -> StoreResult<HashMap<AgentId, Candidate>> {
-        self.read(async move |sql| workers::candidates(sql, &agents, now).await).await
+        self.read(transaction!(|sql| workers::candidates(sql, &agents, now).await)).await
     }
 
     async fn agents_within(
@@ -141,31 +142,31 @@ impl WorkStore for SqlStore {
         audience: QueueAudience,
         agents: Vec<AgentId>,
     ) -> StoreResult<Vec<AgentId>> {
-        self.read(async move |sql| workers::within(sql, audience, &agents).await).await
+        self.read(transaction!(|sql| workers::within(sql, audience, &agents).await)).await
     }
 
     async fn claims_of(&self, agents: Vec<AgentId>) -> StoreResult<Vec<(TaskId, AgentId, String)>> {
-        self.read(async move |sql| workers::claims_of(sql, &agents).await).await
+        self.read(transaction!(|sql| workers::claims_of(sql, &agents).await)).await
     }
 
     async fn note_team_worker(&self, team: TeamId, agent: AgentId) -> StoreResult<bool> {
         const KNOWN: &str = "SELECT 1 FROM team_workers WHERE agent = ?1 AND team = ?2";
-        if self.read(async move |sql| sql.exists(KNOWN, &values![agent, team]).await).await? {
+        if self.read(transaction!(|sql| sql.exists(KNOWN, &values![agent, team]).await)).await? {
             return Ok(false);
         }
         const NOTE: &str = "INSERT INTO team_workers (agent, team) VALUES (?1, ?2) ON CONFLICT DO NOTHING";
-        self.write(async move |sql| Ok(sql.execute(NOTE, &values![agent, team]).await? > 0)).await
+        self.write(transaction!(|sql| Ok(sql.execute(NOTE, &values![agent, team]).await? > 0))).await
     }
 
     async fn dead_letters(&self, of: Owner, page: PageRequest) -> StoreResult<Page<Task>> {
-        self.read(async move |sql| reads::dead_letters(sql, of, &page).await).await
+        self.read(transaction!(|sql| reads::dead_letters(sql, of, &page).await)).await
     }
 
     async fn use_group(&self, app: AppId, group: WorkGroup, groups_max: usize) -> StoreResult<()> {
-        self.write(async move |sql| groups::note_use(sql, app, group, groups_max).await).await
+        self.write(transaction!(|sql| groups::note_use(sql, app, group, groups_max).await)).await
     }
 
     async fn groups_since(&self, since: Timestamp) -> StoreResult<Vec<WorkGroup>> {
-        self.read(async move |sql| groups::since(sql, since).await).await
+        self.read(transaction!(|sql| groups::since(sql, since).await)).await
     }
 }

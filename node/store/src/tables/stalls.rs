@@ -10,7 +10,7 @@ use muster_protocol::webhooks::WebhookEvent;
 
 use super::webhooks;
 use crate::SqlStore;
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Failure, Row, Sql, transaction, values};
 
 fn read(row: &mut Row<'_>) -> Result<UnattendedTask, Failure> {
     let (task, provider, since) = (row.take()?, row.take()?, row.take()?);
@@ -103,22 +103,22 @@ impl StallStore for SqlStore {
         after: Option<TaskId>,
         limit: usize,
     ) -> StoreResult<Vec<UnattendedTask>> {
-        self.read(async move |sql| left_alone(sql, before, after, limit).await).await
+        self.read(transaction!(|sql| left_alone(sql, before, after, limit).await)).await
     }
 
     async fn stalls(&self, after: Option<TaskId>, limit: usize) -> StoreResult<Vec<UnattendedTask>> {
-        self.read(async move |sql| noted(sql, after, limit).await).await
+        self.read(transaction!(|sql| noted(sql, after, limit).await)).await
     }
 
     async fn note_stall(&self, stall: UnattendedTask, now: Timestamp) -> StoreResult<Option<Task>> {
-        self.write(async move |sql| note(sql, stall, now).await).await
+        self.write(transaction!(|sql| note(sql, stall, now).await)).await
     }
 
     async fn end_stall(&self, task: TaskId, now: Timestamp) -> StoreResult<Option<Task>> {
-        self.write(async move |sql| end(sql, task, now).await).await
+        self.write(transaction!(|sql| end(sql, task, now).await)).await
     }
 
     async fn stalled_since(&self, task: TaskId) -> StoreResult<Option<Timestamp>> {
-        self.read(async move |sql| since(sql, task).await).await
+        self.read(transaction!(|sql| since(sql, task).await)).await
     }
 }

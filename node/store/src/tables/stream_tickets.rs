@@ -16,7 +16,7 @@ use super::row_counts;
 use crate::SqlStore;
 use crate::sql::pages::marks;
 use crate::sql::row::broken;
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Failure, Row, Sql, transaction, values};
 
 const COLUMNS: &str = "hash, task, maker, owner_agent, owner_user, agent, is_used, expires_at, end_user";
 /// Expired tickets deleted for each new one, so that they cannot accumulate.
@@ -109,7 +109,7 @@ impl StreamTicketStore for SqlStore {
         tickets_max: usize,
         now: Timestamp,
     ) -> StoreResult<()> {
-        self.write(async move |sql| create(sql, &ticket, tickets_max, now).await).await
+        self.write(transaction!(|sql| create(sql, &ticket, tickets_max, now).await)).await
     }
 
     async fn use_stream_ticket(
@@ -119,6 +119,6 @@ impl StreamTicketStore for SqlStore {
         now: Timestamp,
         until: Timestamp,
     ) -> StoreResult<StreamTicket> {
-        self.write(async move |sql| redeem(sql, hash, task, now, until).await).await
+        self.write(transaction!(|sql| redeem(sql, hash, task, now, until).await)).await
     }
 }

@@ -16,7 +16,7 @@ use crate::append::head::Head;
 use crate::logs::reading::{Log, read_chunks};
 use crate::logs::{FORMAT, journals, pending};
 use crate::postgres::clocks::any_writer_before;
-use crate::sql::{Dialect, Failure, Row, Sql, values};
+use crate::sql::{Dialect, Failure, Row, Sql, transaction, values};
 use crate::sqlite::journal;
 use crate::sqlite::journal::Memtable;
 use crate::{Database, SqlStore};
@@ -205,7 +205,7 @@ impl StreamStore for SqlStore {
             return self.stream_head(task, chunks_max, bytes_max).await;
         }
         // Ordered after queued appends, so that those of a stream actor that just crashed are included.
-        self.write_settled(task, async move |sql| claim(sql, task, chunks_max, bytes_max).await).await
+        self.write_settled(task, transaction!(|sql| claim(sql, task, chunks_max, bytes_max).await)).await
     }
 
     async fn stream_head(
@@ -216,7 +216,7 @@ impl StreamStore for SqlStore {
     ) -> StoreResult<StreamHead> {
         // Read the memtable first, as in `read_chunks`.
         let fresh = self.memtable().and_then(|memtable| memtable.lock().newest(task, chunks_max));
-        let mut found = self.read(async move |sql| head(sql, task, chunks_max, bytes_max).await).await?;
+        let mut found = self.read(transaction!(|sql| head(sql, task, chunks_max, bytes_max).await)).await?;
         if let Some((last_seq, fresh)) = fresh {
             found.last_seq = found.last_seq.max(last_seq);
             found.newest = journal::newest(found.newest, fresh, chunks_max, bytes_max);
@@ -225,12 +225,12 @@ impl StreamStore for SqlStore {
     }
 
     async fn set_producer_node(&self, task: TaskId, epoch: u64, node: SmolStr) -> StoreResult<bool> {
-        self.write_settled(task, async move |sql| set_producer_node(sql, task, epoch, &node).await).await
+        self.write_settled(task, transaction!(|sql| set_producer_node(sql, task, epoch, &node).await)).await
     }
 
     async fn producer_node(&self, task: TaskId) -> StoreResult<Option<SmolStr>> {
         const QUERY: &str = "SELECT producer_node FROM streams WHERE task = ?1 AND producer_node IS NOT NULL";
-        self.read(async move |sql| sql.optional(QUERY, &values![task], |row| row.take()).await).await
+        self.read(transaction!(|sql| sql.optional(QUERY, &values![task], |row| row.take()).await)).await
     }
 
     async fn append_chunks(&self, append: Append, done: AppendDone) {
@@ -257,7 +257,7 @@ impl StreamStore for SqlStore {
             None => upto,
         };
         let stored =
-            self.read(async move |sql| read_chunks(sql, task, after, before, bytes_max).await).await?;
+            self.read(transaction!(|sql| read_chunks(sql, task, after, before, bytes_max).await)).await?;
         Ok(journal::joined(stored, &fresh, bytes_max))
     }
 
@@ -275,13 +275,13 @@ impl StreamStore for SqlStore {
         let is_fresh = |key: &&SmolStr| found.iter().any(|(fresh, _)| fresh == *key);
         let others: Vec<SmolStr> = keys.iter().filter(|key| !is_fresh(key)).cloned().collect();
         if !others.is_empty() {
-            found.extend(self.read(async move |sql| seqs_of_keys(sql, task, &others).await).await?);
+            found.extend(self.read(transaction!(|sql| seqs_of_keys(sql, task, &others).await)).await?);
         }
         found.sort_by_key(|(found, _)| keys.iter().position(|key| key == found));
         Ok(found)
     }
 
     async fn purge_streams(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize> {
-        self.write(async move |sql| purge(sql, ended_before, rows_max).await).await
+        self.write(transaction!(|sql| purge(sql, ended_before, rows_max).await)).await
     }
 }

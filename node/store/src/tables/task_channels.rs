@@ -20,7 +20,7 @@ use super::tasks;
 use crate::SqlStore;
 use crate::sql::pages::whole;
 use crate::sql::row::broken;
-use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+use crate::sql::{Dialect, Failure, Row, Sql, Value, transaction, values};
 
 /// Chunks deleted per write; each can be 256 KiB.
 const PURGE_ROWS_MAX: usize = 256;
@@ -315,11 +315,11 @@ pub async fn purge(sql: &Sql<'_>, task: TaskId) -> Result<usize, Failure> {
 #[async_trait]
 impl TaskChannelStore for SqlStore {
     async fn task_channel(&self, task: TaskId) -> StoreResult<ChannelState> {
-        self.read(async move |sql| channel(sql, task).await).await
+        self.read(transaction!(|sql| channel(sql, task).await)).await
     }
 
     async fn checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
-        self.read(async move |sql| checkpoint(sql, task).await).await
+        self.read(transaction!(|sql| checkpoint(sql, task).await)).await
     }
 
     async fn put_channel_chunks(
@@ -327,7 +327,7 @@ impl TaskChannelStore for SqlStore {
         puts: Vec<PutChunk>,
         bounds: StreamBounds,
     ) -> StoreResult<Vec<Result<Taken, Refusal>>> {
-        self.write(async move |sql| put_chunks(sql, &puts, bounds).await).await
+        self.write(transaction!(|sql| put_chunks(sql, &puts, bounds).await)).await
     }
 
     async fn read_channel_chunks(
@@ -337,11 +337,11 @@ impl TaskChannelStore for SqlStore {
         range: ChunkRange,
         bytes_max: usize,
     ) -> StoreResult<Vec<StoredChunk>> {
-        self.read(async move |sql| read_chunks(sql, task, direction, range, bytes_max).await).await
+        self.read(transaction!(|sql| read_chunks(sql, task, direction, range, bytes_max).await)).await
     }
 
     async fn note_heard(&self, task: TaskId, direction: Direction, by: AgentId) -> StoreResult<()> {
-        self.write(async move |sql| note_heard(sql, task, direction, by).await).await
+        self.write(transaction!(|sql| note_heard(sql, task, direction, by).await)).await
     }
 
     async fn close_channel_stream(
@@ -349,7 +349,7 @@ impl TaskChannelStore for SqlStore {
         closing: CloseStream,
         now: Timestamp,
     ) -> StoreResult<Result<(), Refusal>> {
-        self.write(async move |sql| close(sql, &closing, now).await).await
+        self.write(transaction!(|sql| close(sql, &closing, now).await)).await
     }
 
     async fn set_progress(
@@ -359,7 +359,7 @@ impl TaskChannelStore for SqlStore {
         progress: Progress,
         now: Timestamp,
     ) -> StoreResult<Result<(), Refusal>> {
-        self.write(async move |sql| set_progress(sql, task, by, &progress, now).await).await
+        self.write(transaction!(|sql| set_progress(sql, task, by, &progress, now).await)).await
     }
 
     async fn set_checkpoint(
@@ -369,6 +369,6 @@ impl TaskChannelStore for SqlStore {
         new: Checkpoint,
         now: Timestamp,
     ) -> StoreResult<Result<bool, Refusal>> {
-        self.write(async move |sql| set_checkpoint(sql, task, by, &new, now).await).await
+        self.write(transaction!(|sql| set_checkpoint(sql, task, by, &new, now).await)).await
     }
 }

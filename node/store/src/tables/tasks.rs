@@ -24,7 +24,7 @@ use super::task_columns::{WHOLE, read_task};
 use super::{lists, streams, task_sizes, webhooks};
 use crate::SqlStore;
 use crate::sql::pages::marks;
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Failure, Row, Sql, transaction, values};
 
 /// Adds a new task in a transaction of its own. Returns its turn if it waits for a worker; none waits below `floor`.
 pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i64>, Failure> {
@@ -274,59 +274,59 @@ pub async fn retry_hiring(sql: &Sql<'_>, id: HiringId, task: &Task) -> Result<Hi
 #[async_trait]
 impl TaskStore for SqlStore {
     async fn create_task(&self, task: Task, hiring: Option<Hiring>) -> StoreResult<()> {
-        self.write(async move |sql| create_task(sql, &task, hiring.as_ref()).await).await
+        self.write(transaction!(|sql| create_task(sql, &task, hiring.as_ref()).await)).await
     }
 
     async fn task(&self, id: TaskId) -> StoreResult<Task> {
-        self.read(async move |sql| task(sql, id).await).await
+        self.read(transaction!(|sql| task(sql, id).await)).await
     }
 
     async fn task_without_input(&self, id: TaskId) -> StoreResult<Task> {
-        self.read(async move |sql| task_sizes::without_input(sql, id).await).await
+        self.read(transaction!(|sql| task_sizes::without_input(sql, id).await)).await
     }
 
     async fn task_of_request(&self, request: RequestHash) -> StoreResult<Task> {
-        self.read(async move |sql| task_of_request(sql, request).await).await
+        self.read(transaction!(|sql| task_of_request(sql, request).await)).await
     }
 
     async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<Page<Task>> {
-        self.read(async move |sql| tasks(sql, &filter, &page).await).await
+        self.read(transaction!(|sql| tasks(sql, &filter, &page).await)).await
     }
 
     async fn finish_task(&self, finish: Finish) -> StoreResult<Task> {
-        self.write_settled(finish.task, async move |sql| finish_task(sql, &finish).await).await
+        self.write_settled(finish.task, transaction!(|sql| finish_task(sql, &finish).await)).await
     }
 
     async fn reassign_task(&self, reassign: Reassign) -> StoreResult<Task> {
-        self.write_settled(reassign.task, async move |sql| reassign_task(sql, &reassign).await).await
+        self.write_settled(reassign.task, transaction!(|sql| reassign_task(sql, &reassign).await)).await
     }
 
     async fn timeline(&self, id: TaskId) -> StoreResult<Vec<TimelineEntry>> {
-        self.read(async move |sql| timeline(sql, id).await).await
+        self.read(transaction!(|sql| timeline(sql, id).await)).await
     }
 
     async fn add_note(&self, task: TaskId, note: Note, notes_max: usize) -> StoreResult<()> {
-        self.write(async move |sql| add_note(sql, task, &note, notes_max).await).await
+        self.write(transaction!(|sql| add_note(sql, task, &note, notes_max).await)).await
     }
 
     async fn notes(&self, task: TaskId) -> StoreResult<Vec<Note>> {
-        self.read(async move |sql| notes(sql, task).await).await
+        self.read(transaction!(|sql| notes(sql, task).await)).await
     }
 
     async fn notes_of_hiring(&self, hiring: HiringId, notes_max: usize) -> StoreResult<Vec<Note>> {
-        self.read(async move |sql| notes_of_hiring(sql, hiring, notes_max).await).await
+        self.read(transaction!(|sql| notes_of_hiring(sql, hiring, notes_max).await)).await
     }
 
     async fn hiring(&self, id: HiringId) -> StoreResult<Hiring> {
-        self.read(async move |sql| hiring(sql, id).await).await
+        self.read(transaction!(|sql| hiring(sql, id).await)).await
     }
 
     async fn hirings(&self, filter: HiringFilter, page: PageRequest) -> StoreResult<Page<Hiring>> {
-        self.read(async move |sql| hirings(sql, &filter, &page).await).await
+        self.read(transaction!(|sql| hirings(sql, &filter, &page).await)).await
     }
 
     async fn retry_hiring(&self, id: HiringId, task: Task) -> StoreResult<Hiring> {
-        self.write(async move |sql| retry_hiring(sql, id, &task).await).await
+        self.write(transaction!(|sql| retry_hiring(sql, id, &task).await)).await
     }
 }
 

@@ -10,7 +10,7 @@ use muster_protocol::teams::{Entry, EntryKind, Team, terms};
 use super::agents;
 use crate::SqlStore;
 use crate::sql::pages::{before, page, page_rows, whole};
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
 /// Maximum entries of a team evicted per transaction.
 const EVICTION_BATCH: usize = 100;
@@ -182,11 +182,11 @@ pub async fn due(sql: &Sql<'_>, now: Timestamp, limit: usize) -> Result<Vec<Team
 #[async_trait]
 impl TeamStore for SqlStore {
     async fn create_team(&self, new: Team, teams_max: usize) -> StoreResult<()> {
-        self.write(async move |sql| create(sql, &new, teams_max).await).await
+        self.write(transaction!(|sql| create(sql, &new, teams_max).await)).await
     }
 
     async fn team(&self, id: TeamId) -> StoreResult<Team> {
-        self.read(async move |sql| team(sql, id).await).await
+        self.read(transaction!(|sql| team(sql, id).await)).await
     }
 
     async fn save_team(
@@ -196,11 +196,11 @@ impl TeamStore for SqlStore {
         count_max: usize,
         bytes_max: usize,
     ) -> StoreResult<()> {
-        self.write(async move |sql| save(sql, &new, &entries, count_max, bytes_max).await).await
+        self.write(transaction!(|sql| save(sql, &new, &entries, count_max, bytes_max).await)).await
     }
 
     async fn teams_of(&self, agent: AgentId, page: PageRequest) -> StoreResult<Page<Team>> {
-        self.read(async move |sql| teams_of(sql, agent, &page).await).await
+        self.read(transaction!(|sql| teams_of(sql, agent, &page).await)).await
     }
 
     async fn team_entries(
@@ -210,25 +210,25 @@ impl TeamStore for SqlStore {
         terms: Vec<String>,
         page: PageRequest,
     ) -> StoreResult<Page<Entry>> {
-        self.read(async move |sql| entries(sql, team, kind, &terms, &page).await).await
+        self.read(transaction!(|sql| entries(sql, team, kind, &terms, &page).await)).await
     }
 
     async fn index_team_entries(&self, limit: usize) -> StoreResult<usize> {
-        let found = self.read(async move |sql| unindexed(sql, limit).await).await?;
+        let found = self.read(transaction!(|sql| unindexed(sql, limit).await)).await?;
         let indexed = found.len();
         if indexed > 0 {
-            let note = async move |sql: &Sql<'_>| {
+            let note = transaction!(|sql| {
                 for (team, entry, body) in &found {
                     index(sql, *team, *entry, &terms::of_entry(body)).await?;
                 }
                 Ok(())
-            };
+            });
             self.write(note).await?;
         }
         Ok(indexed)
     }
 
     async fn teams_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<TeamId>> {
-        self.read(async move |sql| due(sql, now, limit).await).await
+        self.read(transaction!(|sql| due(sql, now, limit).await)).await
     }
 }

@@ -21,7 +21,7 @@ use crate::append::checkpoints;
 use crate::logs::reading::Log;
 use crate::logs::rows;
 use crate::postgres::clocks::any_node_before;
-use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+use crate::sql::{Dialect, Failure, Row, Sql, Value, transaction, values};
 
 /// PostgreSQL's format since waits exist.
 const FORMAT: usize = 35;
@@ -120,20 +120,22 @@ async fn children_among(sql: &Sql<'_>, parent: TaskId, tasks: &[TaskId]) -> Resu
 #[async_trait]
 impl WaitStore for SqlStore {
     async fn server_parts(&self, task: TaskId, after: u32) -> StoreResult<Vec<ServerPart>> {
-        self.read(async move |sql| server_parts(sql, task, after).await).await
+        self.read(transaction!(|sql| server_parts(sql, task, after).await)).await
     }
 
     async fn worker_checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
-        self.read(async move |sql| checkpoint(sql, task).await).await
+        self.read(transaction!(|sql| checkpoint(sql, task).await)).await
     }
 
     async fn children_among(&self, parent: TaskId, tasks: Vec<TaskId>) -> StoreResult<Vec<TaskId>> {
-        self.read(async move |sql| children_among(sql, parent, &tasks).await).await
+        self.read(transaction!(|sql| children_among(sql, parent, &tasks).await)).await
     }
 
     async fn has_nodes_without_waits(&self) -> StoreResult<bool> {
         let query = format!("SELECT 1 WHERE {}", any_node_before(FORMAT));
-        self.read(async move |sql| Ok(sql.dialect() == Dialect::Postgres && sql.exists(&query, &[]).await?))
-            .await
+        self.read(transaction!(
+            |sql| Ok(sql.dialect() == Dialect::Postgres && sql.exists(&query, &[]).await?)
+        ))
+        .await
     }
 }

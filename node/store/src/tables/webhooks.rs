@@ -25,7 +25,7 @@ use super::accounts;
 use super::accounts::{lock_issuer, owner_columns, read_owner};
 use crate::SqlStore;
 use crate::sql::pages::{page, page_rows, whole};
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
 const COLUMNS: &str =
     "id, agent, user_id, url, secret, events, created_at, failing_since, disabled_at, made_by, ends_at";
@@ -372,23 +372,23 @@ pub async fn attempts(sql: &Sql<'_>, webhook: WebhookId, limit: usize) -> Result
 #[async_trait]
 impl WebhookStore for SqlStore {
     async fn create_webhook(&self, new: Webhook, webhooks_max: usize) -> StoreResult<Webhook> {
-        self.write(async move |sql| create(sql, &new, webhooks_max).await).await
+        self.write(transaction!(|sql| create(sql, &new, webhooks_max).await)).await
     }
 
     async fn webhooks(&self, whose: Whose, page: PageRequest) -> StoreResult<Page<Webhook>> {
-        self.read(async move |sql| webhooks(sql, whose, &page).await).await
+        self.read(transaction!(|sql| webhooks(sql, whose, &page).await)).await
     }
 
     async fn webhook(&self, whose: Whose, id: WebhookId) -> StoreResult<Webhook> {
-        self.read(async move |sql| webhook(sql, whose, id).await).await
+        self.read(transaction!(|sql| webhook(sql, whose, id).await)).await
     }
 
     async fn delete_webhook(&self, whose: Whose, id: WebhookId) -> StoreResult<()> {
-        self.write(async move |sql| delete(sql, whose, id).await).await
+        self.write(transaction!(|sql| delete(sql, whose, id).await)).await
     }
 
     async fn queue_delivery(&self, webhook: WebhookId, delivery: Delivery) -> StoreResult<()> {
-        self.write(async move |sql| queue_delivery(sql, webhook, &delivery).await).await
+        self.write(transaction!(|sql| queue_delivery(sql, webhook, &delivery).await)).await
     }
 
     async fn claim_deliveries(
@@ -400,10 +400,10 @@ impl WebhookStore for SqlStore {
         share: usize,
     ) -> StoreResult<Vec<Claim>> {
         // Usually nothing is due, so check with a read and avoid a commit.
-        if !self.read(async move |sql| is_due(sql, now).await).await? {
+        if !self.read(transaction!(|sql| is_due(sql, now).await)).await? {
             return Ok(Vec::new());
         }
-        self.write(async move |sql| claim(sql, now, lease, until, limit, share).await).await
+        self.write(transaction!(|sql| claim(sql, now, lease, until, limit, share).await)).await
     }
 
     async fn is_claimed(
@@ -413,15 +413,15 @@ impl WebhookStore for SqlStore {
         lease: u64,
         now: Timestamp,
     ) -> StoreResult<bool> {
-        self.read(async move |sql| is_claimed(sql, webhook, delivery, lease, now).await).await
+        self.read(transaction!(|sql| is_claimed(sql, webhook, delivery, lease, now).await)).await
     }
 
     async fn settle_delivery(&self, webhook: WebhookId, lease: u64, settled: Settled) -> StoreResult<()> {
-        self.write(async move |sql| settle(sql, webhook, lease, &settled).await).await
+        self.write(transaction!(|sql| settle(sql, webhook, lease, &settled).await)).await
     }
 
     async fn attempts_of(&self, webhook: WebhookId, limit: usize) -> StoreResult<Vec<AttemptEntry>> {
-        self.read(async move |sql| attempts(sql, webhook, limit).await).await
+        self.read(transaction!(|sql| attempts(sql, webhook, limit).await)).await
     }
 }
 

@@ -8,6 +8,7 @@ use deadpool_postgres::{
     TimeoutType, Timeouts,
 };
 use muster_actors::ports::store::{StoreError, StoreResult};
+use muster_actors::runtime;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_postgres::error::SqlState;
@@ -130,7 +131,7 @@ impl Connections {
             "PostgreSQL or its pooler grants no more connections; raise its limit, or lower limits.store_connections_max"
         );
         let permits = Arc::downgrade(&self.permits);
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             tokio::time::sleep(GROW_EVERY).await;
             while permits.upgrade().is_some_and(|permits| permits.raise()) {
                 tokio::time::sleep(GROW_EVERY).await;

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use deadpool_postgres::Object;
 use futures_util::TryFutureExt;
-use futures_util::future::try_join;
+use futures_util::future::{BoxFuture, try_join};
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_actors::runtime::background;
 use muster_protocol::limits::Limits;
@@ -40,6 +40,9 @@ const BACKGROUND_WAIT: Duration = Duration::from_millis(100);
 pub type Connection = Arc<Lease>;
 
 pub type Parameter<'a> = &'a (dyn ToSql + Sync);
+
+/// A statement on its way. Boxed, to keep the future of a transaction with many statements small.
+type Statement<'a, T> = BoxFuture<'a, Result<T, Failure>>;
 
 /// A transaction's last statement, which travels with its COMMIT.
 pub struct LastStatement<'a> {
@@ -100,8 +103,7 @@ impl Lease {
     /// Waits for one reply. The server times out every statement, so a longer silence means that it hangs.
     async fn answer<T>(
         &self,
-        // Boxed, to keep the future of a transaction with many statements small.
-        mut asked: Pin<Box<impl Future<Output = Result<T, tokio_postgres::Error>>>>,
+        mut asked: Pin<&mut (dyn Future<Output = Result<T, tokio_postgres::Error>> + Send)>,
     ) -> Result<T, Failure> {
         let Some(answer_timeout) = self.answer_timeout else { return Ok(asked.await?) };
         loop {
@@ -120,19 +122,23 @@ impl Lease {
     async fn prepare<'a>(&self, sql: &'a str) -> Result<Prepared<'a>, Failure> {
         let object = self.object()?;
         Ok(match &self.pooler {
-            None => Prepared::Named(self.answer(Box::pin(object.prepare_cached(sql))).await?),
-            Some(pooler) => Prepared::Unnamed(sql, self.answer(Box::pin(pooler.types(object, sql))).await?),
+            None => Prepared::Named(self.answer(Box::pin(object.prepare_cached(sql)).as_mut()).await?),
+            Some(pooler) => {
+                Prepared::Unnamed(sql, self.answer(Box::pin(pooler.types(object, sql)).as_mut()).await?)
+            }
         })
     }
 
-    pub async fn query(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Failure> {
-        let statement = self.prepare(sql).await?;
-        self.answer(Box::pin(statement.query(self.object()?, parameters))).await
+    pub fn query<'a>(&'a self, sql: &'a str, parameters: &'a [Parameter<'a>]) -> Statement<'a, Vec<Row>> {
+        Box::pin(async move {
+            let statement = self.prepare(sql).await?;
+            self.answer(pin!(statement.query(self.object()?, parameters))).await
+        })
     }
 
     /// The rows of a query without parameters, as they arrive.
     pub async fn stream(&self, sql: &str) -> Result<tokio_postgres::RowStream, Failure> {
-        self.answer(Box::pin(self.object()?.query_raw(sql, [0_i64; 0]))).await
+        self.answer(pin!(self.object()?.query_raw(sql, [0_i64; 0]))).await
     }
 
     /// The first row of a query, if there is one.
@@ -152,9 +158,11 @@ impl Lease {
     }
 
     /// Runs a statement; returns the number of changed rows.
-    pub async fn execute(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<u64, Failure> {
-        let statement = self.prepare(sql).await?;
-        self.answer(Box::pin(statement.execute(self.object()?, parameters))).await
+    pub fn execute<'a>(&'a self, sql: &'a str, parameters: &'a [Parameter<'a>]) -> Statement<'a, u64> {
+        Box::pin(async move {
+            let statement = self.prepare(sql).await?;
+            self.answer(pin!(statement.execute(self.object()?, parameters))).await
+        })
     }
 
     /// A statement's parameter types.
@@ -163,9 +171,11 @@ impl Lease {
     }
 
     /// Runs statements without parameters, in one round trip.
-    pub async fn batch(&self, sql: &str) -> Result<(), Failure> {
-        let pooled = self.pooler.as_ref().and_then(|pooler| pooler.with_settings(sql));
-        self.answer(Box::pin(self.object()?.batch_execute(pooled.as_deref().unwrap_or(sql)))).await
+    pub fn batch<'a>(&'a self, sql: &'a str) -> Statement<'a, ()> {
+        Box::pin(async move {
+            let pooled = self.pooler.as_ref().and_then(|pooler| pooler.with_settings(sql));
+            self.answer(pin!(self.object()?.batch_execute(pooled.as_deref().unwrap_or(sql)))).await
+        })
     }
 
     /// Has no reply timeout, because a commit blocks while a synchronous standby is unavailable.
@@ -178,7 +188,9 @@ impl Lease {
         // Prepared beforehand: requests leave in the order of their first poll, and COMMIT must not overtake it.
         let statement = self.prepare(last.sql).await?;
         // If the statement fails, COMMIT rolls back.
-        try_join(self.answer(Box::pin(statement.execute(object, &parameters))), commit).await.map(drop)
+        try_join(self.answer(Box::pin(statement.execute(object, &parameters)).as_mut()), commit)
+            .await
+            .map(drop)
     }
 
     /// For calls that need a transaction only because of a pooler.

@@ -15,6 +15,7 @@ use deadpool_postgres::Connect;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use muster_actors::runtime;
 use parking_lot::Mutex;
 use tokio::net::lookup_host;
 use tokio::task::JoinHandle;
@@ -83,7 +84,7 @@ impl Servers {
     async fn ask(&self, config: &Config, place: Place) -> (Place, Connected) {
         let connected = at(config, &place).connect(self.tls.clone()).await;
         let connected = connected.map(|(client, connection)| {
-            let carrying = tokio::spawn(async move {
+            let carrying = runtime::spawn(async move {
                 if let Err(error) = connection.await {
                     tracing::warn!(%error, "a connection to the database has ended");
                 }

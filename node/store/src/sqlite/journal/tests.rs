@@ -13,7 +13,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::conformance::append;
-use crate::sql::{Sql, ready, values};
+use crate::sql::{Sql, ready, transaction, values};
 use crate::tables::tasks::begin_streaming;
 use crate::{SqlStore, migrations};
 
@@ -371,7 +371,7 @@ fn folding() -> Limits {
 
 async fn stream_of(store: &SqlStore, number: u8) -> StoreResult<TaskId> {
     let id = task(number);
-    let make = async move |sql: &Sql<'_>| {
+    let make = transaction!(|sql| {
         sql.execute("PRAGMA defer_foreign_keys = 1", &[]).await?;
         let agent = [number; 16];
         let agents = "INSERT INTO agents (id, name, did, capabilities, pricing_model, base_price,
@@ -383,7 +383,7 @@ async fn stream_of(store: &SqlStore, number: u8) -> StoreResult<TaskId> {
             VALUES (?1, 'in_progress', ?2, ?2, 'c', '{}', 0, 0)";
         sql.execute(task, &values![id, agent]).await?;
         Ok(id)
-    };
+    });
     store.write(make).await
 }
 
@@ -467,9 +467,9 @@ async fn a_transaction_that_fails_leaves_memory_as_the_disk_is() {
     let id = stream_of(&store, 1).await.unwrap();
     append(&store, appended(id, 1, vec![chunk(1, Some("k".into()), 10)])).await.unwrap();
     let pages = |count: i64| {
-        store.write(async move |sql: &Sql<'_>| {
+        store.write(transaction!(|sql| {
             sql.one(&format!("PRAGMA max_page_count = {count}"), &[], |row| row.take::<i64>()).await
-        })
+        }))
     };
     // No fewer than there are; the free ones of the table take a few chunks.
     pages(1).await.unwrap();

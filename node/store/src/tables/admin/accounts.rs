@@ -75,7 +75,7 @@ pub async fn agent_names(
             online: None,
         })
     };
-    sql.many(names, &[Value::ids(agents.iter().copied()), user.into()], read).await
+    sql.many_with(names, &[Value::ids(agents.iter().copied()), user.into()], read).await
 }
 
 pub async fn keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {

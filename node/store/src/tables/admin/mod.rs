@@ -18,7 +18,7 @@ use muster_protocol::hosted::names::Key;
 
 use crate::SqlStore;
 use crate::sql::Row;
-use crate::sql::{Failure, Sql, values};
+use crate::sql::{Failure, Sql, transaction, values};
 
 type Rows = Result<Page<StoredRow>, Failure>;
 
@@ -69,7 +69,7 @@ async fn unused_lists(sql: &Sql<'_>) -> Result<Vec<&'static str>, Failure> {
 #[async_trait]
 impl AdminStore for SqlStore {
     async fn admin_list(&self, list: StoredList, query: AdminQuery) -> StoreResult<Page<StoredRow>> {
-        self.read(async move |sql| rows(sql, list, &query).await).await
+        self.read(transaction!(|sql| rows(sql, list, &query).await)).await
     }
 
     async fn backlog(
@@ -78,24 +78,24 @@ impl AdminStore for SqlStore {
         stuck_before: Timestamp,
         now: Timestamp,
     ) -> StoreResult<Backlog> {
-        self.read(async move |sql| work::backlog(sql, user, stuck_before, now).await).await
+        self.read(transaction!(|sql| work::backlog(sql, user, stuck_before, now).await)).await
     }
 
     async fn agent_names(&self, agents: Vec<AgentId>, user: Option<UserId>) -> StoreResult<Vec<AgentRef>> {
-        self.read(async move |sql| accounts::agent_names(sql, &agents, user).await).await
+        self.read(transaction!(|sql| accounts::agent_names(sql, &agents, user).await)).await
     }
 
     async fn instance_row(&self, key: Key, user: Option<UserId>) -> StoreResult<Option<InstanceRow>> {
-        self.read(async move |sql| hosted::instance(sql, &key, user).await).await
+        self.read(transaction!(|sql| hosted::instance(sql, &key, user).await)).await
     }
 
     async fn unused_lists(&self) -> StoreResult<Vec<&'static str>> {
-        self.read(async move |sql| unused_lists(sql).await).await
+        self.read(transaction!(|sql| unused_lists(sql).await)).await
     }
 
     async fn owned_ids(&self, user: UserId) -> StoreResult<Vec<[u8; 16]>> {
         const OWNED: &str =
             "SELECT id FROM agents WHERE owner = ?1 UNION ALL SELECT id FROM apps WHERE owner = ?1";
-        self.read(async move |sql| sql.many(OWNED, &values![user], |row| row.take()).await).await
+        self.read(transaction!(|sql| sql.many(OWNED, &values![user], |row| row.take()).await)).await
     }
 }

@@ -168,7 +168,7 @@ impl Select {
             Order::Id(_) => Ok((row.take()?, read(row)?)),
             Order::Seq(_) => Ok((place_bytes(row.take()?), read(row)?)),
         };
-        let rows = sql.many(&list, &self.values, keyed).await?;
+        let rows = sql.many_with(&list, &self.values, keyed).await?;
         // A search that finds little has scanned the table; counting would scan it again.
         let total = match request.after {
             None if rows.len() <= request.limit => rows.len() as u64,

@@ -1,6 +1,6 @@
 //! Lists and counts of tasks, queues, messages and webhook deliveries.
 
-use muster_actors::ports::store::{AdminQuery, Page};
+use muster_actors::ports::store::{AdminQuery, Page, StoreError};
 use muster_protocol::admin::stored::{AttemptRow, MessageRow, QueueRow, StoredRow, TaskRow, WebhookRow};
 use muster_protocol::admin::{Backlog, Filter};
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -252,5 +252,5 @@ pub async fn backlog(
             webhooks_due,
         })
     };
-    sql.one(&counts, &tasks.values, read).await
+    Ok(sql.many_with(&counts, &tasks.values, read).await?.pop().ok_or(StoreError::NotFound)?)
 }

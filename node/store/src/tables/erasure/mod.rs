@@ -17,7 +17,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::task::Task;
 
 use super::idempotency;
-use crate::sql::{Value, values};
+use crate::sql::{Value, transaction, values};
 use crate::{Database, SqlStore};
 
 /// Rows that one transaction changes.
@@ -38,7 +38,8 @@ impl ErasureStore for SqlStore {
         } else {
             limit
         };
-        let found = self.read(async move |sql| tasks::expired(sql, ended_before, after, limit).await).await?;
+        let found =
+            self.read(transaction!(|sql| tasks::expired(sql, ended_before, after, limit).await)).await?;
         let Some((last, _)) = found.last().copied() else { return Ok(None) };
         let due: Vec<TaskId> =
             found.iter().filter(|(_, is_due)| *is_due).map(|((_, task), _)| *task).collect();
@@ -46,21 +47,21 @@ impl ErasureStore for SqlStore {
         if due.is_empty() {
             return Ok(Some(ExpiredTasks { deleted: Vec::new(), has_spared, next: last }));
         }
-        let (deleted, is_all) = self.write(async move |sql| Box::pin(tasks::delete(sql, &due)).await).await?;
+        let (deleted, is_all) = self.write(transaction!(|sql| tasks::delete(sql, &due).await)).await?;
         Ok(Some(ExpiredTasks { deleted, has_spared, next: if is_all { last } else { after } }))
     }
 
     async fn open_relatives(&self, task: TaskId) -> StoreResult<Vec<TaskId>> {
-        self.read(async move |sql| tasks::open_relatives(sql, task).await).await
+        self.read(transaction!(|sql| tasks::open_relatives(sql, task).await)).await
     }
 
     async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskBatch>> {
-        self.write(async move |sql| Box::pin(tasks::erase_some(sql, &selection)).await).await
+        self.write(transaction!(|sql| tasks::erase_some(sql, &selection).await)).await
     }
 
     async fn index_responses(&self) -> StoreResult<()> {
-        while self.read(async |sql| idempotency::has_unindexed(sql).await).await? {
-            self.write(async |sql| idempotency::index_some(sql, ROWS_MAX).await).await?;
+        while self.read(transaction!(|sql| idempotency::has_unindexed(sql).await)).await? {
+            self.write(transaction!(|sql| idempotency::index_some(sql, ROWS_MAX).await)).await?;
         }
         Ok(())
     }
@@ -70,51 +71,51 @@ impl ErasureStore for SqlStore {
         subject: Subject,
         now: Timestamp,
     ) -> StoreResult<Result<Vec<CredentialId>, Unsettled>> {
-        self.write(async move |sql| Box::pin(pending::begin(sql, &subject, now)).await).await
+        self.write(transaction!(|sql| pending::begin(sql, &subject, now).await)).await
     }
 
     async fn pending_erasures(&self) -> StoreResult<Vec<Subject>> {
-        self.read(async |sql| pending::list(sql).await).await
+        self.read(transaction!(|sql| pending::list(sql).await)).await
     }
 
     async fn end_erasure(&self, subject: Subject) -> StoreResult<()> {
-        self.write(async move |sql| pending::end(sql, &subject).await).await
+        self.write(transaction!(|sql| pending::end(sql, &subject).await)).await
     }
 
     async fn accounts_of(&self, subject: Subject) -> StoreResult<Vec<AccountId>> {
-        self.read(async move |sql| pending::accounts(sql, &subject).await).await
+        self.read(transaction!(|sql| pending::accounts(sql, &subject).await)).await
     }
 
     async fn open_tasks_of(&self, accounts: Vec<AccountId>) -> StoreResult<Vec<Task>> {
-        self.read(async move |sql| accounts::open_tasks(sql, &accounts).await).await
+        self.read(transaction!(|sql| accounts::open_tasks(sql, &accounts).await)).await
     }
 
     async fn leave_teams(&self, accounts: Vec<AccountId>) -> StoreResult<Vec<(TeamId, AgentId)>> {
-        self.write(async move |sql| Box::pin(teams::leave_some(sql, &accounts)).await).await
+        self.write(transaction!(|sql| teams::leave_some(sql, &accounts).await)).await
     }
 
     async fn erase_account_rows(&self, accounts: Vec<AccountId>) -> StoreResult<bool> {
-        self.write(async move |sql| Box::pin(accounts::erase_some(sql, &accounts)).await).await
+        self.write(transaction!(|sql| accounts::erase_some(sql, &accounts).await)).await
     }
 
     async fn erase_references(&self, account: AccountId) -> StoreResult<()> {
         let mut after = [0; 16];
         loop {
             let entries =
-                self.read(async move |sql| ledger::entries_after(sql, account, after).await).await?;
+                self.read(transaction!(|sql| ledger::entries_after(sql, account, after).await)).await?;
             let Some(last) = entries.last() else { return Ok(()) };
             after = *last.as_bytes();
-            self.write(async move |sql| ledger::erase_references(sql, &entries).await).await?;
+            self.write(transaction!(|sql| ledger::erase_references(sql, &entries).await)).await?;
         }
     }
 
     async fn is_offered(&self, folded_capability: String) -> StoreResult<bool> {
         const OFFERED: &str = "SELECT 1 FROM agent_capabilities WHERE folded = ?1 LIMIT 1";
-        self.read(async move |sql| sql.exists(OFFERED, &values![&folded_capability]).await).await
+        self.read(transaction!(|sql| sql.exists(OFFERED, &values![&folded_capability]).await)).await
     }
 
     async fn delete_accounts(&self, accounts: Vec<AccountId>) -> StoreResult<Result<(), Unsettled>> {
-        self.write(async move |sql| Box::pin(accounts::delete(sql, &accounts)).await).await
+        self.write(transaction!(|sql| accounts::delete(sql, &accounts).await)).await
     }
 
     async fn clear_journals(&self) -> StoreResult<()> {

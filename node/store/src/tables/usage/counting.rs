@@ -6,7 +6,7 @@ use muster_protocol::hosted::PAGE_BYTES;
 
 use super::CLASS_OWNER;
 use crate::SqlStore;
-use crate::sql::{Failure, Sql, Value};
+use crate::sql::{Failure, Sql, Value, transaction};
 
 /// Rows of one read.
 const ROWS_MAX: usize = 250;
@@ -101,7 +101,7 @@ impl Rows<'_> {
         );
         loop {
             let page = PageQuery { text: query.clone(), values: [value.clone(), after] };
-            let rows = store.read(async move |sql| page.run(sql).await).await?;
+            let rows = store.read(transaction!(|sql| page.run(sql).await)).await?;
             rows.iter().for_each(|row| visit(&row.key, row.number));
             let Some(Measured { key: last, .. }) = rows.into_iter().nth(ROWS_MAX - 1) else { return Ok(()) };
             after = last;
@@ -164,7 +164,7 @@ async fn instances(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
         "SELECT class FROM hosted_classes c WHERE instances > 0 AND {CLASS_OWNER} IS NOT DISTINCT FROM ?1"
     );
     let classes: Vec<String> =
-        store.read(async move |sql| sql.many(&list, &[owner.into()], |row| row.take()).await).await?;
+        store.read(transaction!(|sql| sql.many(&list, &[owner.into()], |row| row.take()).await)).await?;
     let timers = total("body", "hosted_timers t WHERE t.class = i.class AND t.name = i.name");
     let instance = format!("{ROW_BYTES} + {} + pages * {PAGE_BYTES} + {timers}", lengths("state"));
     let mut bytes = 0;

@@ -12,7 +12,7 @@ use muster_protocol::base::time::Timestamp;
 use smol_str::SmolStr;
 
 use crate::SqlStore;
-use crate::sql::{Dialect, Failure, Row, Sql, values};
+use crate::sql::{Dialect, Failure, Row, Sql, transaction, values};
 
 /// The key of all that has no owner.
 pub const OWNERLESS: UserId = UserId::from_bytes([0; 16]);
@@ -70,24 +70,25 @@ async fn totals(sql: &Sql<'_>, quota: u64) -> Result<UsageTotals, Failure> {
 impl UsageStore for SqlStore {
     async fn stored_bytes(&self, owner: QuotaOwner) -> StoreResult<u64> {
         const READ: &str = "SELECT coalesce(max(bytes), 0) FROM storage_usage WHERE owner = ?1";
-        self.read(async move |sql| sql.count(READ, &values![key(owner)]).await).await
+        self.read(transaction!(|sql| sql.count(READ, &values![key(owner)]).await)).await
     }
 
     async fn add_usage(&self, added: BTreeMap<QuotaOwner, u64>) -> StoreResult<()> {
-        self.write(async move |sql| add(sql, &added).await).await
+        self.write(transaction!(|sql| add(sql, &added).await)).await
     }
 
     async fn owner_to_count(&self, now: Timestamp) -> StoreResult<Option<QuotaOwner>> {
         const DUE: &str =
             "SELECT nullif(owner, ?2) FROM storage_usage WHERE due_at <= ?1 ORDER BY due_at LIMIT 1";
-        self.read(async move |sql| sql.optional(DUE, &values![now, OWNERLESS], |row| row.take()).await).await
+        self.read(transaction!(|sql| sql.optional(DUE, &values![now, OWNERLESS], |row| row.take()).await))
+            .await
     }
 
     async fn begin_count(&self, owner: QuotaOwner, until: Timestamp) -> StoreResult<Usage> {
         // The two times are equal again if something changes during the count.
         const BEGIN: &str = "UPDATE storage_usage SET earliest_at = ?2, due_at = ?2::bigint + 1 WHERE owner = ?1 RETURNING bytes, counted_at";
         let read = |row: &mut Row<'_>| Ok(Usage { bytes: row.take()?, counted_at: row.take()? });
-        self.write(async move |sql| sql.one(BEGIN, &values![key(owner), until], read).await).await
+        self.write(transaction!(|sql| sql.one(BEGIN, &values![key(owner), until], read).await)).await
     }
 
     async fn count_bytes(&self, owner: QuotaOwner) -> StoreResult<u64> {
@@ -95,15 +96,15 @@ impl UsageStore for SqlStore {
     }
 
     async fn save_count(&self, owner: QuotaOwner, count: Count) -> StoreResult<()> {
-        self.write(async move |sql| save(sql, owner, count).await).await
+        self.write(transaction!(|sql| save(sql, owner, count).await)).await
     }
 
     async fn usage_totals(&self, user_quota: u64) -> StoreResult<UsageTotals> {
-        self.read(async move |sql| totals(sql, user_quota).await).await
+        self.read(transaction!(|sql| totals(sql, user_quota).await)).await
     }
 
     async fn quota_owner_of_class(&self, class: SmolStr) -> StoreResult<QuotaOwner> {
         let query = format!("SELECT (SELECT {CLASS_OWNER} FROM hosted_classes c WHERE class = ?1)");
-        self.read(async move |sql| sql.one(&query, &values![class.as_str()], |row| row.take()).await).await
+        self.read(transaction!(|sql| sql.one(&query, &values![class.as_str()], |row| row.take()).await)).await
     }
 }

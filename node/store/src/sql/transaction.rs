@@ -1,0 +1,118 @@
+//! The statements of one store call, behind a box.
+//!
+//! The engines run every transaction through the same code: retries, timeouts and group commits. That code is compiled
+//! once, because it sees neither the type of the statements nor that of their result.
+
+use std::any::Any;
+use std::future::Future;
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker, ready};
+
+use futures_util::future::BoxFuture;
+use muster_actors::ports::store::{StoreError, StoreResult};
+
+use super::sqlite::Embedded;
+use super::{Failure, Sql};
+
+/// Makes a [`Transaction`] of `|sql| statements`, which own what they capture and may be run again.
+///
+/// It is a macro because only code that knows an async closure's type can tell that the closure's future is `Send`.
+macro_rules! transaction {
+    (|$sql:ident| $statements:expr) => {
+        $crate::sql::Transaction::new(async move |$sql| $statements, |closure, sql| Box::pin(closure(sql)))
+    };
+}
+pub(crate) use transaction;
+
+/// A transaction's result as the engines see it.
+pub(crate) type Output = Box<dyn Any + Send>;
+
+type Running<'a, T> = BoxFuture<'a, Result<T, Failure>>;
+
+type Call<F, T> = for<'a> fn(&'a F, &'a Sql<'a>) -> Running<'a, T>;
+
+/// Statements whose result is a `T`.
+pub(crate) struct Transaction<T> {
+    pub statements: Statements,
+    output: PhantomData<fn() -> T>,
+}
+
+impl<T: Send + 'static> Transaction<T> {
+    pub fn new<F>(closure: F, call: Call<F, T>) -> Self
+    where
+        F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + Sync + 'static,
+    {
+        Self { statements: Statements(Box::new((closure, call))), output: PhantomData }
+    }
+}
+
+/// A transaction as the engines see it.
+pub(crate) struct Statements(Box<dyn Run>);
+
+impl Statements {
+    pub fn run<'a>(&'a self, sql: &'a Sql<'a>) -> Running<'a, Output> {
+        self.0.run(sql)
+    }
+
+    pub fn run_embedded(&self, connection: &Embedded) -> StoreResult<Output> {
+        ready(self.run(&Sql::Sqlite(connection)))
+    }
+}
+
+trait Run: Send + Sync {
+    fn run<'a>(&'a self, sql: &'a Sql<'a>) -> Running<'a, Output>;
+}
+
+impl<F: Send + Sync, T: Send + 'static> Run for (F, Call<F, T>) {
+    fn run<'a>(&'a self, sql: &'a Sql<'a>) -> Running<'a, Output> {
+        let (closure, call) = self;
+        Box::pin(BoxOutput(call(closure, sql)))
+    }
+}
+
+struct BoxOutput<'a, T>(Running<'a, T>);
+
+impl<T: Send + 'static> Future for BoxOutput<'_, T> {
+    type Output = Result<Output, Failure>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Poll::Ready(match ready!(self.0.as_mut().poll(context)) {
+            Ok(result) => Ok(Box::new(result)),
+            Err(failure) => Err(failure),
+        })
+    }
+}
+
+/// An engine's run of some [`Statements`].
+pub(crate) type Execution<'a> = BoxFuture<'a, StoreResult<Output>>;
+
+/// The execution of a `Transaction<T>`, which gives its result that type again.
+#[must_use]
+pub(crate) struct Typed<'a, T>(Execution<'a>, PhantomData<fn() -> T>);
+
+impl<'a, T> Typed<'a, T> {
+    pub fn new(execution: Execution<'a>) -> Self {
+        Self(execution, PhantomData)
+    }
+}
+
+impl<T: 'static> Future for Typed<'_, T> {
+    type Output = StoreResult<T>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Poll::Ready(match ready!(self.0.as_mut().poll(context)).map(Output::downcast) {
+            Ok(Ok(result)) => Ok(*result),
+            Ok(Err(_)) => Err(StoreError::Unavailable("a transaction returned another type".into())),
+            Err(error) => Err(error),
+        })
+    }
+}
+
+/// Polls a future over the embedded store once; such a future never waits.
+pub fn ready<T>(future: impl Future<Output = Result<T, Failure>>) -> StoreResult<T> {
+    match std::pin::pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(result) => result.map_err(StoreError::from),
+        Poll::Pending => Err(StoreError::Unavailable("an embedded store call was left pending".into())),
+    }
+}
