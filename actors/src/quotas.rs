@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use crate::ports::environment::Environment;
 use crate::ports::store::usage::{Count, QuotaOwner, UsageTotals};
 use crate::ports::store::{Store, StoreResult};
+use crate::runtime;
 use crate::runtime::cache::Cache;
 use crate::runtime::pacing::Pacer;
 
@@ -171,7 +172,7 @@ impl Quotas {
         turn: tokio::sync::OwnedMutexGuard<()>,
     ) -> tokio::task::JoinHandle<()> {
         let quotas = self.clone();
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             if let Err(error) = quotas.refresh(owner).await {
                 tracing::debug!(%error, "cannot read an owner's stored bytes");
             }

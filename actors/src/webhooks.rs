@@ -29,6 +29,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::context::Context;
 use crate::ports::store::{AttemptEntry, Claim, Page, PageRequest, Settled, StoreError, StoreResult, Whose};
+use crate::runtime;
 
 /// Resolves to whether a delivery should still be sent. Awaited after connecting, just before sending the request.
 pub type Wanted<'a> = Pin<Box<dyn Future<Output = bool> + Send + 'a>>;
@@ -203,7 +204,7 @@ impl Webhooks {
             // Only this function acquires permits, so `free` of them are still available.
             let Ok(place) = self.places.clone().try_acquire_owned() else { break };
             let webhooks = self.clone();
-            tokio::spawn(async move { webhooks.send(claim, place).await });
+            runtime::spawn(async move { webhooks.send(claim, place).await });
         }
         Ok(count)
     }

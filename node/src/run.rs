@@ -10,6 +10,7 @@ use muster_actors::node::parts::{Parts, ReportParts};
 use muster_actors::ports::cluster::{Alone, Cluster};
 use muster_actors::ports::environment::Environment;
 use muster_actors::ports::store::{FigureStore, Store};
+use muster_actors::runtime;
 use muster_cluster::links::metric_definitions::ClusterMetrics;
 use muster_cluster::links::nodes::Nodes;
 use muster_platform::error::RunError;
@@ -131,10 +132,10 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     let app = App::new(&actors, config, operator, nodes, http_metrics, registry, websockets)?;
     let front = Front::new(app.clone()).map_err(std::io::Error::other)?;
     let socket = door.open(front.clone()).await?;
-    tokio::spawn(listener::serve(front, socket, tls, stop.clone(), connections.clone()));
+    runtime::spawn(listener::serve(front, socket, tls, stop.clone(), connections.clone()));
     if let Some(listen) = metrics_listen {
         let socket = bind(&listen).map_err(|error| format!("cannot listen on {listen}: {error}"))?;
-        tokio::spawn(serve_metrics(app.clone(), socket, stop.clone()));
+        runtime::spawn(serve_metrics(app.clone(), socket, stop.clone()));
     }
     if app.nodes.is_some() {
         longpoll::forwarding::listen(&app.longpolls);

@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use super::Admin;
 use crate::ports::store::StoreResult;
 use crate::pubsub::{Listener, Subscription};
+use crate::runtime;
 
 const ALL_NODES: &str = "admin-nodes";
 /// For the requests that older nodes cannot read, so that nobody waits for their replies.
@@ -68,7 +69,7 @@ impl Listener for TopicListener {
         if event == REQUEST
             && let Ok(Question { number, reply_to, request }) = payload.parse()
         {
-            tokio::spawn(async move {
+            runtime::spawn(async move {
                 match admin.answer(&request).await {
                     Ok(part) => {
                         let reply = Reply { number, node: admin.core.cluster.me().name.clone(), part };

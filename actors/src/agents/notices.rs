@@ -22,6 +22,7 @@ use crate::connections::Connections;
 use crate::context::Context;
 use crate::ports::store::StoreError;
 use crate::presence::online::Online;
+use crate::runtime;
 use crate::streams::Streams;
 
 /// Notices of other nodes that may wait for the store. One that does not fit is dropped with an error in the log.
@@ -106,7 +107,7 @@ impl Notices {
             reading,
         });
         let weak = Arc::downgrade(&notices);
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             while let Some(reading) = readings.recv().await {
                 let Some(notices) = weak.upgrade() else { return };
                 notices.read(reading).await;

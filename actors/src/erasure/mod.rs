@@ -20,6 +20,7 @@ use self::tasks::Erased;
 use crate::hosted::Hosted;
 use crate::ports::store::erasure::{Subject, TaskSelection, Unsettled};
 use crate::realtime::Realtime;
+use crate::runtime;
 use crate::services::Core;
 
 /// How long a request waits for its erasure; less than proxies and clients do.
@@ -83,7 +84,7 @@ impl Erasure {
         let erasure = self.clone();
         let mut running = self.running.lock();
         let started = running.entry(subject.clone()).or_insert_with(|| {
-            let task = tokio::spawn(async move {
+            let task = runtime::spawn(async move {
                 let done = std::panic::AssertUnwindSafe(Box::pin(erasure.run(&subject))).catch_unwind().await;
                 erasure.running.lock().remove(&subject);
                 done.ok()

@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::marketplace::{Running, StandIn};
 use super::task_runner::refused;
+use crate::runtime;
 use crate::tasks::queues::{Caller, WorkSource, WorkerEvent};
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -40,7 +41,7 @@ pub(super) async fn take_claims(stand_in: Arc<StandIn>) {
                 let stand_in = stand_in.clone();
                 let caller = worker.caller();
                 let over = claims.entry((job.id, job.work.attempt)).or_default().clone();
-                tokio::spawn(async move {
+                runtime::spawn(async move {
                     let _over = over.clone().drop_guard();
                     let Some(task) = job.task() else { return };
                     let running = &stand_in.marketplace.running;

@@ -16,6 +16,7 @@ use super::requests::Requests;
 use super::seats::Seats;
 use crate::context::Context;
 use crate::ports::store::{AgentClass, ClassOwner, StoreError, StoreResult};
+use crate::runtime;
 use crate::runtime::cache::Cache;
 
 /// Cache lifetime.
@@ -96,7 +97,7 @@ impl Classes {
             return;
         }
         let classes = self.clone();
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             for name in names {
                 let _next_time = classes.get(&name).await;
             }

@@ -19,6 +19,7 @@ use super::handover::Handovers;
 use super::jobs::Jobs;
 use super::offers::Offers;
 use super::relay::Relay;
+use crate::runtime;
 use crate::runtime::inbox::{Inbox, Wake};
 use crate::runtime::supervisor::DynamicSupervisor;
 
@@ -140,7 +141,7 @@ impl Instances {
         }
         let instances = self.clone();
         let slot = slot.clone();
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             let awake =
                 Awake { instances, slot, alarm: None, call_order: CallOrder::default(), has_ended: false };
             let Some(supervisor) = awake.instances.awake.supervisor() else { return };
@@ -214,7 +215,7 @@ impl Awake {
             Effect::Store(job) => {
                 let instances = self.instances.clone();
                 let slot = self.slot.clone();
-                tokio::spawn(async move {
+                runtime::spawn(async move {
                     let outcome = instances.jobs.run(&slot.key, job).await;
                     instances.push(&slot, Input::Stored(outcome));
                 });
@@ -223,7 +224,7 @@ impl Awake {
                 let turn = self.call_order.turn();
                 let instances = self.instances.clone();
                 let slot = self.slot.clone();
-                tokio::spawn(async move {
+                runtime::spawn(async move {
                     let answer = instances.calls.call_as_agent(&slot.key, *call, turn).await;
                     instances.push(&slot, Input::Answered(start, question, answer));
                 });

@@ -32,6 +32,7 @@ use super::offers::Offers;
 use super::requests::Requests;
 use super::{claiming, task_runner};
 use crate::phoenix::socket::in_process::{InnerSocket, Listener, WhenRead};
+use crate::runtime;
 use crate::services::Core;
 
 /// Notices queued for the agent's code. Further ones stay in the connection, whose slow-consumer rules apply.
@@ -177,8 +178,8 @@ impl StandIn {
             notices: Mutex::default(),
             has_notices: Notify::new(),
         });
-        tokio::spawn(stand_in.clone().run());
-        tokio::spawn(claiming::take_claims(stand_in.clone()));
+        runtime::spawn(stand_in.clone().run());
+        runtime::spawn(claiming::take_claims(stand_in.clone()));
         stand_in
     }
 

@@ -11,6 +11,7 @@ use muster_protocol::hosted::relay::Relayed;
 
 use crate::context::Context;
 use crate::egress::Sink;
+use crate::runtime;
 
 /// Integer bits that JavaScript represents exactly.
 const NUMBER_BITS: u32 = 53;
@@ -73,7 +74,7 @@ impl Relay {
     ) {
         let relay = self.clone();
         let sink = sink.clone();
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             relay.until_clear(&node).await;
             cleared();
             sink.wake();

@@ -7,6 +7,7 @@ use std::hash::BuildHasher;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use crate::runtime;
 use bytes::Bytes;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::hosted::client::is_large_state;
@@ -215,7 +216,7 @@ impl Seats {
         } else if self.relay.is_congested(owner) {
             // A few clients' largest messages would overflow the link.
             route.unsent = Some([visit].into());
-            tokio::spawn(self.clone().send_when_clear(seat.clone()));
+            runtime::spawn(self.clone().send_when_clear(seat.clone()));
         } else {
             // A failed send is followed by a node-lost notification.
             self.relay.send(owner, Relayed::Visit(seat.key.clone(), visit));
@@ -283,7 +284,7 @@ impl Seats {
 
     fn route_soon(self: &Arc<Self>, seat: Arc<Seat>) {
         let seats = self.clone();
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             tokio::time::sleep(REROUTE_PAUSE).await;
             seats.route(&seat);
         });

@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 
 use super::marketplace::{Running, StandIn};
 use crate::ports::store::{PageRequest, StoreError, StoreResult, TaskFilter};
+use crate::runtime;
 use crate::streams::ack::Ack;
 
 /// Attempts at work whose host is lost while running it. Bounded because the work may be what kills the host.
@@ -55,7 +56,7 @@ pub(super) async fn take_tasks(stand_in: &Arc<StandIn>) {
             if let Entry::Vacant(new) = running.lock().entry(task) {
                 new.insert(Running::in_instance(key));
                 let stand_in = stand_in.clone();
-                tokio::spawn(async move {
+                runtime::spawn(async move {
                     stand_in.work_on(task).await;
                     stand_in.marketplace.running.lock().remove(&task);
                     // A parked task may have woken while it still counted as running.

@@ -20,6 +20,7 @@ use super::offers::Offers;
 use super::requests::Requests;
 use crate::context::Context;
 use crate::ports::store::{DueTimer, StoreResult};
+use crate::runtime;
 
 /// Duration of a timer's lease.
 const LEASE_MS: i64 = 10_000;
@@ -111,7 +112,7 @@ impl Timers {
                 continue;
             }
             let timers = self.clone();
-            tokio::spawn(async move {
+            runtime::spawn(async move {
                 timers.run(&due).await;
                 let mut running = timers.running.lock();
                 if running.get(&name) == Some(&due) {

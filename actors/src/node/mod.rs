@@ -14,6 +14,7 @@ use crate::admin::Admin;
 use crate::erasure::Erasure;
 use crate::hosted::Hosted;
 use crate::realtime::Realtime;
+use crate::runtime;
 use crate::runtime::inbox::Wake;
 use crate::runtime::supervisor::Supervisor;
 use crate::services::Core;
@@ -65,7 +66,7 @@ impl Actors {
         let mut members = self.core.cluster.members();
         self.core.cluster.start(Arc::new(Dispatcher(Arc::downgrade(self))));
         let weak = Arc::downgrade(self);
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             loop {
                 let now = members.borrow_and_update().clone();
                 let Some(actors) = weak.upgrade() else { return };

@@ -64,6 +64,7 @@ use self::rooms::Rooms;
 use self::usage::Meters;
 use crate::context::Context;
 use crate::pubsub::Listener;
+use crate::runtime;
 use crate::runtime::group_commit::{self, Bounds, Queue};
 use crate::services::Core;
 use crate::tasks::queues::Queues;
@@ -174,13 +175,13 @@ impl Realtime {
                 reply(0);
             }
             NodeRequest::Changed(app) => {
-                tokio::spawn(async move {
+                runtime::spawn(async move {
                     self.apps.reload(app).await;
                     reply(0);
                 });
             }
             NodeRequest::Count(app) => {
-                tokio::spawn(async move {
+                runtime::spawn(async move {
                     // The requesting node reads the usage from the store.
                     if let Err(error) = self.meters.write_usage(app, 0).await {
                         tracing::warn!(%error, "cannot store an app's message usage");

@@ -12,6 +12,7 @@ use muster_protocol::tasks::queues::id_of;
 use super::peer::Peer;
 use crate::context::Context;
 use crate::ports::store::{SavedPosition, StoreResult, SubscriptionKey};
+use crate::runtime;
 use crate::runtime::group_commit::{Commit, Weight};
 use crate::runtime::reply::Reply;
 
@@ -52,7 +53,7 @@ impl Peer {
         }
         let (reply, saved) = Reply::channel();
         let _unbounded = self.realtime.positions.try_submit(Weight::row(0), (positions, reply));
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             let _late = tokio::time::timeout(SAVE_WITHIN, saved).await;
             close(&peer);
         });

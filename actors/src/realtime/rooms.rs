@@ -19,6 +19,7 @@ use super::usage::Meters;
 use crate::context::Context;
 use crate::ports::store::StoreResult;
 use crate::presence::Presence;
+use crate::runtime;
 
 /// Longest channel name used verbatim in a topic. Longer names are hashed, because other nodes reject long topics.
 const NAME_BYTES_MAX: usize = 128;
@@ -135,7 +136,7 @@ impl Rooms {
         let mut listed = self.listed.lock();
         if observing.is_some() && listed.len() < LISTED_MAX && listed.insert(topic.clone()) {
             let rooms = self.clone();
-            tokio::spawn(async move {
+            runtime::spawn(async move {
                 tokio::time::sleep(LISTED_FOR).await;
                 rooms.listed.lock().remove(&topic);
                 drop(observing);
@@ -161,7 +162,7 @@ impl Rooms {
             return;
         }
         let rooms = self.clone();
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             tokio::time::sleep(GAP_WAIT).await;
             rooms.is_check_due.store(false, Ordering::Release);
             if let Err(error) = rooms.catch_up().await {

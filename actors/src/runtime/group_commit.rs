@@ -68,7 +68,7 @@ pub(crate) trait Commit: Send + Sync + 'static {
 pub(crate) fn start<C: Commit>(service: C, bounds: Bounds, metrics: &Metrics) -> Queue<C::Write> {
     let (queue, mut batches) = queue(bounds);
     let crashes = metrics.crashes.clone();
-    tokio::spawn(async move {
+    super::spawn(async move {
         while batches.wait().await {
             let batch = batches.next(|_| true).await;
             if AssertUnwindSafe(service.commit(batch)).catch_unwind().await.is_err() {

@@ -12,5 +12,8 @@ pub mod reply;
 pub mod session;
 pub mod shares;
 pub mod span;
+mod spawning;
 pub mod supervisor;
 pub(crate) mod worker;
+
+pub use self::spawning::spawn;

@@ -62,5 +62,5 @@ pub fn request_id() -> RequestId {
 
 /// Spawns a task that logs under the current span.
 pub fn spawn<F: Future<Output: Send> + Send + 'static>(future: F) -> JoinHandle<F::Output> {
-    tokio::spawn(Span::current().instrument(future))
+    super::spawn(Span::current().instrument(future))
 }

@@ -6,6 +6,7 @@ use muster_protocol::cluster::stream::{StreamMessage, StreamPeerMessage};
 
 use super::command::Command;
 use super::{INBOX_COMMANDS_MAX, Streams};
+use crate::runtime;
 use crate::runtime::inbox::Refused;
 
 impl Streams {
@@ -52,7 +53,7 @@ impl Streams {
             StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. } => {
                 asked.insert(task, vec![(node, follow, what)]);
                 let streams = self.clone();
-                tokio::spawn(async move { streams.open_for_nodes(task).await });
+                runtime::spawn(async move { streams.open_for_nodes(task).await });
             }
             StreamPeerMessage::Release => {
                 let _gone = registry.peer(node, task, follow).tell(StreamPeerMessage::Released);

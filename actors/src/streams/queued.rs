@@ -12,6 +12,7 @@ use muster_protocol::tasks::task::Task;
 use super::Streams;
 use super::ack::Ack;
 use super::command::Command;
+use crate::runtime;
 use crate::settings::Acknowledge;
 
 /// The work queues as streams see them: a chunk of a queued task needs a live claim, and renews it.
@@ -68,7 +69,7 @@ impl Streams {
         } else if self.registry.live.lock().contains_key(&task) {
             // It is still opening, possibly with that content.
             let streams = self.clone();
-            tokio::spawn(async move { streams.command(task, || Command::Erased).await.map(drop) });
+            runtime::spawn(async move { streams.command(task, || Command::Erased).await.map(drop) });
         }
     }
 
@@ -91,7 +92,7 @@ impl Streams {
         let Some(handle) = slot.get() else {
             // The stream is still opening, possibly with a stale record.
             let streams = self.clone();
-            tokio::spawn(async move { streams.command(task, || Command::Changed).await.map(drop) });
+            runtime::spawn(async move { streams.command(task, || Command::Changed).await.map(drop) });
             return;
         };
         if let Some(provider) = provider {

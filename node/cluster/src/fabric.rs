@@ -12,6 +12,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use muster_actors::runtime;
 use muster_platform::error::RunError;
 use muster_protocol::base::node_key::NodeKey;
 use parking_lot::Mutex;
@@ -126,7 +127,7 @@ impl Fabric {
         ractor::pg::join(RELAY_GROUP.to_owned(), vec![relay.get_cell()]);
         let (server, server_ends) = Actor::spawn(None, server, ()).await?;
         let watched = connections.clone();
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             // Neither stops during normal operation.
             let _ended = futures_util::future::select(relay_ends, server_ends).await;
             watched.watcher.failed();

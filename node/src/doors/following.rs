@@ -30,6 +30,7 @@ use crate::rest::stream_events;
 
 /// Python's clients give up after 5 s without a byte.
 pub const KEEP_ALIVE: KeepAlive = KeepAlive { every: Duration::from_secs(3), ..KeepAlive::COMMENT };
+const _: () = assert!(KEEP_ALIVE.every.as_secs() < 5);
 
 pub struct Following<E> {
     client: Arc<Client>,

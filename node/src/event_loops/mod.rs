@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use muster_actors::metric_definitions::Wakeups;
+use muster_actors::runtime;
 use muster_actors::runtime::span::Span;
 use parking_lot::Mutex;
 use slab::Slab;
@@ -75,7 +76,7 @@ impl Loops {
             let inbox = Arc::<Inbox>::default();
             let (readiness, wakeups) = (Readiness::new()?, wakeups.clone());
             let (entries, spare) = (Slab::new(), Vec::new());
-            tokio::spawn(Loop { inbox: inbox.clone(), readiness, entries, spare, wakeups }.run());
+            runtime::spawn(Loop { inbox: inbox.clone(), readiness, entries, spare, wakeups }.run());
             Ok(inbox)
         };
         Ok(Self { inboxes: (0..count).map(start).collect::<io::Result<_>>()?, next: AtomicUsize::new(0) })

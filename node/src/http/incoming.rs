@@ -11,6 +11,7 @@ use http::header::{CONNECTION, HeaderValue};
 use http::request::Parts;
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
+use muster_actors::runtime;
 use muster_actors::runtime::shares::Share;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limit;
@@ -91,7 +92,7 @@ pub async fn read_as_sent(
 /// Discards the rest of a rejected body. Many clients read no answer before they have sent it all.
 pub fn abandon(mut body: Incoming) {
     if !body.is_end_stream() {
-        tokio::spawn(tokio::time::timeout(READ_ON, async move {
+        runtime::spawn(tokio::time::timeout(READ_ON, async move {
             while let Some(Ok(_thrown_away)) = body.frame().await {}
         }));
     }

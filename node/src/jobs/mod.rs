@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use muster_actors::reports::global_stats;
+use muster_actors::runtime;
 use muster_actors::services::Core;
 use muster_platform::error::RunError;
 use tokio_util::sync::CancellationToken;
@@ -139,7 +140,7 @@ pub fn start(app: &Arc<App>, stop: &CancellationToken) {
     // Timers that begin together wake an idle node together, and the wake-ups are most of what it costs.
     let jobs: Vec<_> = table(app).into_iter().map(|job| job.run_until(app.clone(), stop.clone())).collect();
     for job in jobs {
-        tokio::spawn(job);
+        runtime::spawn(job);
     }
 }
 

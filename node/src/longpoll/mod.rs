@@ -26,6 +26,7 @@ use muster_actors::egress::sink::Flushed;
 use muster_actors::egress::{Sink, SinkLimits, Transport};
 use muster_actors::phoenix::socket::{Socket, SocketParts};
 use muster_actors::ports::environment::Environment;
+use muster_actors::runtime;
 use muster_actors::runtime::rate_limits::Buckets;
 use muster_actors::runtime::shares::{Share, Shares};
 use muster_actors::services::Core;
@@ -150,7 +151,7 @@ impl LongPolls {
             _place: opening.place,
         });
         self.sessions.lock().insert(session.token.id(), session.clone());
-        tokio::spawn(run_session(self.clone(), session.clone()));
+        runtime::spawn(run_session(self.clone(), session.clone()));
         session
     }
 }

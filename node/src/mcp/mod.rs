@@ -32,6 +32,7 @@ use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use muster_actors::connections::Description;
+use muster_actors::runtime;
 use muster_actors::runtime::span::Span;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -103,7 +104,7 @@ pub fn routes(routes: Routes, app: &Arc<App>) -> Routes {
 impl Mcp {
     fn new(app: Arc<App>) -> Self {
         let replay = Arc::new(Replay::new(app.core.environment.clone()));
-        tokio::spawn(replay.clone().forget_erased(app.core.erased.subscribe()));
+        runtime::spawn(replay.clone().forget_erased(app.core.erased.subscribe()));
         let mut manager = LocalSessionManager::default().with_event_store(replay);
         manager.session_config = SessionConfig::default();
         // rmcp does not count an open event stream as activity, so `Sessions` expires idle sessions instead.

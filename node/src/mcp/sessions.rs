@@ -14,6 +14,7 @@ use http::Request;
 use http::request::Parts;
 use muster_actors::connections::{Connection, Description, Registered};
 use muster_actors::presence::online::OnlineGuard;
+use muster_actors::runtime;
 use muster_actors::runtime::cache::Cache;
 use muster_actors::runtime::span;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -165,7 +166,7 @@ impl Sessions {
             signs,
         });
         let looked_after = sessions.clone();
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             let mut timer = tokio::time::interval(Duration::from_secs(1));
             while closing.run_until_cancelled(timer.tick()).await.is_some() {
                 looked_after.expire_idle().await;

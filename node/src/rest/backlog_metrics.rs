@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_actors::ports::store::StoreResult;
+use muster_actors::runtime;
 
 use crate::app::App;
 
@@ -14,7 +15,7 @@ const PAUSE_PER_COST: u64 = 100;
 
 pub async fn refresh(app: &Arc<App>) {
     let app = app.clone();
-    let counting = tokio::spawn(async move {
+    let counting = runtime::spawn(async move {
         let (gauges, started_ms) = (&app.metrics.backlog, app.core.environment.monotonic_ms());
         let Some(mut due_ms) = gauges.due_ms.try_lock().ok().filter(|due_ms| **due_ms <= started_ms) else {
             return;

@@ -7,6 +7,7 @@ use axum::extract::{FromRequest, FromRequestParts, Path};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Uri};
@@ -79,19 +80,27 @@ enum Check {
     Recent,
 }
 
-async fn authenticate(parts: &Parts, app: &App, scope: Scope, check: Check) -> Result<Caller, Refused> {
-    let origin = origin(parts)?;
-    if let Some(operator) = super::operator::reading(app, parts, origin.address).await? {
-        return Ok(operator);
-    }
-    let secret = presented_secret(&parts.headers);
-    let choice = choice(&parts.headers);
-    let caller = match check {
-        Check::Fresh => app.auth.caller(secret.as_ref(), choice, origin.address).await?,
-        Check::Recent => app.auth.frequent_caller(secret.as_ref(), choice, origin.address).await?,
-    };
-    admit(app, &caller.principal, scope, &origin)?;
-    Ok(caller)
+/// Boxed, so that it is not part of every handler's future.
+fn authenticate<'a>(
+    parts: &'a Parts,
+    app: &'a App,
+    scope: Scope,
+    check: Check,
+) -> BoxFuture<'a, Result<Caller, Refused>> {
+    Box::pin(async move {
+        let origin = origin(parts)?;
+        if let Some(operator) = super::operator::reading(app, parts, origin.address).await? {
+            return Ok(operator);
+        }
+        let secret = presented_secret(&parts.headers);
+        let choice = choice(&parts.headers);
+        let caller = match check {
+            Check::Fresh => app.auth.caller(secret.as_ref(), choice, origin.address).await?,
+            Check::Recent => app.auth.frequent_caller(secret.as_ref(), choice, origin.address).await?,
+        };
+        admit(app, &caller.principal, scope, &origin)?;
+        Ok(caller)
+    })
 }
 
 /// The caller of a request that every task makes; see [`crate::auth::Authenticator::frequent_caller`].
@@ -171,13 +180,18 @@ impl<T: DeserializeOwned> FromRequest<Arc<App>> for Body<T> {
     type Rejection = Refused;
 
     async fn from_request(request: Request<axum::body::Body>, app: &Arc<App>) -> Result<Self, Refused> {
-        let left = request.extensions().get::<IgnoredFields>().cloned().unwrap_or_default();
-        let content_type = request.headers().get(CONTENT_TYPE).cloned();
-        let bytes = Bytes::from_request(request, app)
-            .await
-            .map_err(|_| Refused(ErrorCode::MalformedRequest.into()))?;
+        let (content_type, bytes, left) = receive(request).await?;
         Ok(Self::read(app, content_type.as_ref(), &bytes, &left)?)
     }
+}
+
+async fn receive(
+    request: Request<axum::body::Body>,
+) -> Result<(Option<HeaderValue>, Bytes, IgnoredFields), Refused> {
+    let left = request.extensions().get::<IgnoredFields>().cloned().unwrap_or_default();
+    let content_type = request.headers().get(CONTENT_TYPE).cloned();
+    let bytes = Bytes::from_request(request, &()).await.map_err(|_| ErrorCode::MalformedRequest)?;
+    Ok((content_type, bytes, left))
 }
 
 impl<T: DeserializeOwned> Body<T> {
@@ -223,6 +237,14 @@ pub fn read_body<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<
 
 /// Like [`read_body`], but also returns the unknown field names.
 fn read_known<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<(T, Vec<String>), Refusal> {
+    let text = json_text(bytes, depth_max)?;
+    // Check names first: a misspelled field would otherwise be reported as missing.
+    let unread = unread::<T>(text)?;
+    let body = read_object(text).map_err(|refusal| sent_instead(refusal, &unread))?;
+    Ok((body, unread))
+}
+
+fn json_text(bytes: &[u8], depth_max: usize) -> Result<&str, Refusal> {
     let malformed = |message: String| Refusal::saying(ErrorCode::MalformedRequest, message);
     let text = std::str::from_utf8(bytes).map_err(|_| malformed("the body is not UTF-8".into()))?;
     if deeper_than(bytes, depth_max) {
@@ -233,10 +255,7 @@ fn read_known<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<(T,
     if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
         return Err(malformed(format!("the body is not valid JSON: {error}")));
     }
-    // Check names first: a misspelled field would otherwise be reported as missing.
-    let unread = unread::<T>(text)?;
-    let body = read_object(text).map_err(|refusal| sent_instead(refusal, &unread))?;
-    Ok((body, unread))
+    Ok(text)
 }
 
 /// An id in the path. A malformed id is `not_found`.

@@ -3,7 +3,7 @@
 use axum::extract::Query;
 use http::Uri;
 use muster_protocol::base::amount::Amount;
-use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::spelling::{Likeness, asks_for_later_page, meant};
 use muster_protocol::base::unknown_fields::{did_you_mean, fields, shortened};
 use muster_protocol::base::whole_numbers;
@@ -50,7 +50,19 @@ struct Pair<'a> {
 /// Parses a query string. The error, `invalid_payload`, names the parameter and its expected form, or suggests the
 /// intended name. It never echoes the value.
 pub fn read<T: DeserializeOwned>(uri: &Uri, limits: &Limits) -> Result<Read<T>, Refusal> {
-    let known = fields::<T>().unwrap_or_default();
+    let mut params = None;
+    let Read { unread, sent_as, .. } =
+        read_with(uri, limits, fields::<T>().unwrap_or_default(), &mut |query| {
+            params = Some(Query::try_from_uri(query).map_err(|error| misfit(&error.body_text()))?.0);
+            Ok(())
+        })?;
+    Ok(Read { params: params.ok_or(ErrorCode::Internal)?, unread, sent_as })
+}
+
+/// Deserializes a query string whose names are canonical, and keeps the result.
+type Parse<'a> = &'a mut dyn FnMut(&Uri) -> Result<(), Refusal>;
+
+fn read_with(uri: &Uri, limits: &Limits, known: &[&str], parse: Parse<'_>) -> Result<Read<()>, Refusal> {
     let Query(sent) =
         Query::<Vec<(String, String)>>::try_from_uri(uri).map_err(|error| misfit(&error.body_text()))?;
     // No stored text contains NUL, and PostgreSQL rejects it.
@@ -91,10 +103,10 @@ pub fn read<T: DeserializeOwned>(uri: &Uri, limits: &Limits) -> Result<Read<T>, 
             pairs.push(Pair { name: name_here, sent: name, value: value.to_owned(), may_be_left });
         }
     }
-    let params = fit(&mut pairs, &mut unread)?;
+    fit(&mut pairs, &mut unread, parse)?;
     let renamed = pairs.iter().filter(|pair| pair.name != pair.sent);
     let sent_as = renamed.map(|pair| (pair.name.to_owned(), shortened(pair.sent))).collect();
-    Ok(Read { params, unread, sent_as })
+    Ok(Read { params: (), unread, sent_as })
 }
 
 /// Validates a value beyond what its type checks.
@@ -133,11 +145,11 @@ fn no_pages(name: &str, known: &[&str]) -> Refusal {
 
 /// Deserializes the pairs. An invalid value is retried in lower case, as a boolean or in plain digits, and then ignored if its name is
 /// an ambiguous alias.
-fn fit<T: DeserializeOwned>(pairs: &mut Vec<Pair<'_>>, unread: &mut Vec<String>) -> Result<T, Refusal> {
+fn fit(pairs: &mut Vec<Pair<'_>>, unread: &mut Vec<String>, parse: Parse<'_>) -> Result<(), Refusal> {
     let mut tries = pairs.len();
     loop {
-        let refusal = match parse(pairs) {
-            Ok(read) => return Ok(read),
+        let refusal = match parse(&uri_of(pairs)?) {
+            Ok(()) => return Ok(()),
             Err(refusal) => refusal,
         };
         let is_it = |pair: &Pair<'_>| refusal.field.as_deref() == Some(pair.name);
@@ -178,13 +190,11 @@ fn other_form(value: &str) -> Option<String> {
     (form != value).then_some(form)
 }
 
-fn parse<T: DeserializeOwned>(pairs: &[Pair<'_>]) -> Result<T, Refusal> {
+fn uri_of(pairs: &[Pair<'_>]) -> Result<Uri, Refusal> {
     let pairs: Vec<String> =
         pairs.iter().map(|pair| format!("{}={}", encoded(pair.name), encoded(&pair.value))).collect();
     let uri = format!("/?{}", pairs.join("&")).parse::<Uri>();
-    let uri = uri.map_err(|_| Refusal::invalid("the query string is too long"))?;
-    let Query(params) = Query::try_from_uri(&uri).map_err(|error| misfit(&error.body_text()))?;
-    Ok(params)
+    uri.map_err(|_| Refusal::invalid("the query string is too long"))
 }
 
 fn encoded(text: &str) -> PercentEncode<'_> {

@@ -18,6 +18,7 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use hyper::rt::Executor;
 use hyper::server::conn::http2;
 use hyper_util::rt::TokioTimer;
+use muster_actors::runtime;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
 
@@ -144,11 +145,11 @@ where
 {
     fn execute(&self, future: F) {
         let Some(Next { cut, taking }) = self.next.lock().take() else {
-            tokio::spawn(future);
+            runtime::spawn(future);
             return;
         };
         let patience = self.patience;
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             tokio::select! {
                 _ended = future => {}
                 () = cut.done() => {}

@@ -12,6 +12,7 @@ use axum::body::Body;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use muster_actors::ports::environment::Environment;
+use muster_actors::runtime;
 use muster_platform::net::Duplex;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::text::hex;
@@ -81,7 +82,7 @@ impl StartupListener {
         let (limits, environment) = (Arc::new(limits.clone()), Arc::new(environment.clone()));
         let tls = tls.as_ref().map(over_http1_alone);
         let startup = StartupState { front, tls, limits, environment, stop };
-        Self { opened, accepting: tokio::spawn(accept(socket, startup, connections)) }
+        Self { opened, accepting: runtime::spawn(accept(socket, startup, connections)) }
     }
 
     /// Releases waiting requests and returns the listener. Fails if the accept task panicked.

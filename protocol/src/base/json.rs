@@ -303,13 +303,31 @@ pub fn has_poisoned_key(value: &Json) -> bool {
 /// `invalid_payload` with the field and its expected form (never its value, which may be a misplaced secret);
 /// `invalid_amount`.
 pub fn read_object<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
+    let mut read = None;
+    let text = read_respelling(text, &mut |text| {
+        read = Some(serde_json::from_str(text)?);
+        Ok(())
+    })?;
+    match read {
+        Some(read) => Ok(read),
+        // Parse again, tracking the path to the error.
+        None => serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_str(&text))
+            .map_err(|error| misfit(&error)),
+    }
+}
+
+/// Gives `read` the object, and again with each whole number that it refuses respelt. Returns the last spelling.
+fn read_respelling<'a>(
+    text: &'a str,
+    read: &mut dyn FnMut(&str) -> serde_json::Result<()>,
+) -> Result<Cow<'a, str>, Refusal> {
     if !text.trim_start().starts_with('{') {
         return Err(Refusal::invalid("expected an object"));
     }
     let mut text = Cow::Borrowed(text);
     for _ in 0..(REREAD_BYTES_MAX / text.len()).clamp(REREADS_MIN, REREADS_MAX) {
-        match serde_json::from_str(&text).map_err(|error| respelt(&text, &error)) {
-            Ok(read) => return Ok(read),
+        match read(&text).map_err(|error| respelt(&text, &error)) {
+            Ok(()) => return Ok(text),
             Err(Some(other)) => text = other.into(),
             Err(None) => break,
         }
@@ -318,9 +336,7 @@ pub fn read_object<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
     if serde_json::from_str::<IgnoredAny>(&text).is_err() {
         return Err(Refusal::invalid("not valid JSON"));
     }
-    // Parse again, tracking the path to the error.
-    let mut reader = serde_json::Deserializer::from_str(&text);
-    serde_path_to_error::deserialize(&mut reader).map_err(|error| misfit(&error))
+    Ok(text)
 }
 
 /// Each whole number with a point costs another parse; these bound the work for one request.

@@ -52,6 +52,20 @@ fn fields_at<T: DeserializeOwned>(path: &[Step]) -> Option<&'static [&'static st
     found.get()
 }
 
+/// What the search needs to know of a type. The search itself is thus compiled once, not for each type.
+#[derive(Clone, Copy)]
+struct Shape {
+    fields_at: fn(&[Step]) -> Option<&'static [&'static str]>,
+    /// Why the type cannot be read from a text, if it cannot.
+    error_in: fn(&str) -> Option<serde_json::Error>,
+}
+
+impl Shape {
+    fn of<T: DeserializeOwned>() -> Self {
+        Self { fields_at: fields_at::<T>, error_in: |text| serde_json::from_str::<T>(text).err() }
+    }
+}
+
 /// A deserializer that pretends to hold one value at `path` and records the fields requested of it.
 #[derive(Clone, Copy)]
 struct Probe<'a> {
@@ -125,31 +139,27 @@ impl<'de> IntoDeserializer<'de, Error> for Probe<'_> {
 /// `invalid_payload` with `did_you_mean` for a misnamed field.
 pub fn unread<T: DeserializeOwned>(text: &str) -> Result<Vec<String>, Refusal> {
     let mut unread = Vec::new();
-    look::<T>(text, &mut Vec::new(), &mut unread)?;
+    look(Shape::of::<T>(), text, &mut Vec::new(), &mut unread)?;
     Ok(unread)
 }
 
-fn look<T: DeserializeOwned>(
-    text: &str,
-    path: &mut Vec<Step>,
-    unread: &mut Vec<String>,
-) -> Result<(), Refusal> {
+fn look(shape: Shape, text: &str, path: &mut Vec<Step>, unread: &mut Vec<String>) -> Result<(), Refusal> {
     let text = text.trim_start();
     if text.starts_with('[') {
         path.push(Step::Item(0));
-        let reads_items = fields_at::<T>(path).is_some();
+        let reads_items = (shape.fields_at)(path).is_some();
         path.pop();
         // Parse the items only if the type reads them: free-form JSON may be large.
         let items = if reads_items { serde_json::from_str(text).unwrap_or_default() } else { Vec::new() };
         for (at, item) in items.into_iter().enumerate() {
             let item: &RawValue = item;
             path.push(Step::Item(at));
-            look::<T>(item.get(), path, unread)?;
+            look(shape, item.get(), path, unread)?;
             path.pop();
         }
         return Ok(());
     }
-    let known = if text.starts_with('{') { fields_at::<T>(path) } else { None };
+    let known = if text.starts_with('{') { (shape.fields_at)(path) } else { None };
     let Some(known) = known else { return Ok(()) };
     let sent: Sent<'_> = serde_json::from_str(text).unwrap_or_default();
     // Fields that were sent under an alias.
@@ -157,14 +167,14 @@ fn look<T: DeserializeOwned>(
     for (name, value) in &sent {
         if known.contains(&name.as_str()) {
             path.push(Step::Field(name.clone()));
-            look::<T>(value.get(), path, unread)?;
+            look(shape, value.get(), path, unread)?;
             path.pop();
             continue;
         }
         loop {
             let is_free = |known: &&str| !sent.contains_key(*known) && !taken.contains(known);
             let Some(meant) = meant_in_body(name, known.iter().copied().filter(is_free)) else { break };
-            if other_name::<T>(path, &sent, known, meant.name).is_none() {
+            if other_name(shape, path, &sent, known, meant.name).is_none() {
                 return Err(did_you_mean(&written(path, name), &written(path, meant.name)));
             }
             taken.push(meant.name);
@@ -184,11 +194,12 @@ pub fn sent_name<T: DeserializeOwned>(text: &[u8], field: &str) -> Option<String
     if !known.contains(&field) || sent.contains_key(field) {
         return None;
     }
-    other_name::<T>(&[], &sent, known, field).map(str::to_owned)
+    other_name(Shape::of::<T>(), &[], &sent, known, field).map(str::to_owned)
 }
 
 /// Like [`sent_name`] for the object at `path`.
-fn other_name<'a, T: DeserializeOwned>(
+fn other_name<'a>(
+    shape: Shape,
     path: &[Step],
     sent: &'a Sent<'_>,
     known: &[&str],
@@ -204,7 +215,7 @@ fn other_name<'a, T: DeserializeOwned>(
             Step::Field(name) => format!("{{{}:{inner}}}", Json::of(name).as_str()),
             Step::Item(_) => format!("[{inner}]"),
         });
-        let refused = serde_json::from_str::<T>(&whole).err().map(|error| error.to_string());
+        let refused = (shape.error_in)(&whole).map(|error| error.to_string());
         refused.is_some_and(|said| said.starts_with("duplicate field"))
     };
     let mut names = sent.iter().filter(|(name, _)| known.contains(&name.as_str()));

@@ -16,6 +16,7 @@ use super::{Socket, SocketParts};
 use crate::connections::handler::SocketHandler;
 use crate::egress::sink::{Flushed, Work};
 use crate::egress::{Sink, SinkLimits, Transport};
+use crate::runtime;
 use crate::services::Core;
 
 /// Retry delay while the listener is full.
@@ -60,7 +61,7 @@ impl InnerSocket {
         known.get_or_init(|| Arc::downgrade(&socket));
         // In-process sockets are excluded from the socket gauge.
         core.metrics.sockets.dec();
-        tokio::spawn(drive(socket.sink().clone(), listener));
+        runtime::spawn(drive(socket.sink().clone(), listener));
         Some(Self(socket, OnceLock::new()))
     }
 

@@ -18,6 +18,7 @@ use super::hints::Hints;
 use super::quota::Quota;
 use super::state::QueueState;
 use crate::ports::store::{StoreError, StoreResult, WorkGroup};
+use crate::runtime;
 use crate::runtime::reply::Reply;
 use crate::runtime::shares::Shares;
 
@@ -108,7 +109,7 @@ impl Groups {
         let owner = *app.as_bytes();
         if self.quota.wants_count(owner) {
             let quota = self.quota.clone();
-            tokio::spawn(async move { quota.recount(owner).await });
+            runtime::spawn(async move { quota.recount(owner).await });
         }
         // An abandoned group must not fill the quota that the app's other groups share.
         let is_tight = self.quota.is_half_full(owner);

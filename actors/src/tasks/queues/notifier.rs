@@ -20,6 +20,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::command::Command;
+use crate::runtime;
 use crate::runtime::reply::Reply;
 use crate::tasks::conversations::events::notify_turn;
 use crate::tasks::{Tasks, channel};
@@ -52,7 +53,7 @@ fn send_to_provider(tasks: &Arc<Tasks>, task: &Task) {
         return publish(tasks, task);
     }
     let (tasks, task) = (tasks.clone(), task.clone());
-    tokio::spawn(async move {
+    runtime::spawn(async move {
         // Without the store it is still announced, and the provider can fetch the input.
         publish(&tasks, tasks.with_input(&task).await.as_deref().unwrap_or(&task));
     });
@@ -191,7 +192,7 @@ impl Notifier {
             }
             Effect::Ended(_, by) if task.hiring.is_some() => {
                 let (tasks, task, by) = (tasks.clone(), task.clone(), *by);
-                tokio::spawn(async move { tasks.notify_ended_fully(&task, by).await });
+                runtime::spawn(async move { tasks.notify_ended_fully(&task, by).await });
             }
             Effect::Ended(_, by) => {
                 tasks.notify_ended(task, None, *by);

@@ -20,6 +20,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use muster_actors::ports::environment::Environment;
+use muster_actors::runtime;
 use muster_platform::error::{ConfigError, RunError};
 use muster_protocol::base::backoff::Backoff;
 use muster_protocol::base::node_key::NodeKey;
@@ -277,7 +278,7 @@ impl Inner {
         let unread = Arc::new(AtomicUsize::new(0));
         let pushed = Pushed { redis: self.clone(), inbound: inbound.clone(), unread: unread.clone() };
         let (mut connection, driver) = self.server.open(pushed, unread.clone()).await?;
-        let mut driver = AbortOnDropHandle::new(tokio::spawn(driver));
+        let mut driver = AbortOnDropHandle::new(runtime::spawn(driver));
         let channels = [self.own.as_str(), self.all.as_str()];
         connection.subscribe(&channels[..]).await.map_err(|error| self.server.describe(&error))?;
         // Optional: the Redis user may lack permission for `INFO`.

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
+use futures_util::FutureExt;
 use http::HeaderName;
 use http::request::Parts;
 use muster_protocol::agents::account::{
@@ -89,8 +90,8 @@ impl FromRequestParts<Arc<App>> for Administrator {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
         let from = Origin::from_request_parts(parts, app).await?.address;
-        let who =
-            Self::authenticate(app, presented_secret(&parts.headers).as_ref(), from, scope_of(parts)).await?;
+        let secret = presented_secret(&parts.headers);
+        let who = Self::authenticate(app, secret.as_ref(), from, scope_of(parts)).boxed().await?;
         if chosen(header(&parts.headers, &HeaderName::from_static("x-agent-id"))).is_some() {
             let message =
                 "nobody acts as an agent here; leave out X-Agent-ID, and filter lists with agent_id";

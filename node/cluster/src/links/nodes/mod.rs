@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_actors::ports::cluster::{Event, Receiver};
 use muster_actors::ports::environment::Environment;
+use muster_actors::runtime;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Members;
 use muster_protocol::cluster::frame::{Frame, Header, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
@@ -132,7 +133,7 @@ impl Nodes {
         let (hub, hub_ends) = Actor::spawn(None, LinkSupervisor { nodes: nodes.clone() }, ()).await?;
         let _only_once = nodes.hub.set(hub);
         let failed = nodes.failed.clone();
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             let _ended = hub_ends.await;
             failed.cancel();
         });
