@@ -34,4 +34,4 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
-      - run: cargo run --locked --profile quick -- demo --exit
+      - run: cargo run --locked -- demo --exit

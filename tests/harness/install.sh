@@ -1,0 +1,198 @@
+# Installs what the chosen parts of scripts/test need. Only the system's packages need root; the rest goes into the
+# build folder and into node_modules.
+
+nextest_version=0.9.132
+deny_version=0.19.0
+actionlint_version=1.7.12
+
+install_missing() {
+  install_packages
+  if wants rust faults; then install_nextest; fi
+  if wants lint; then install_linters; fi
+  if wants lint || wants_javascript; then install_npm sdk/typescript tests; fi
+  if wants clients browsers faults; then
+    install_npm tests/doors tests/projects
+    install_node_22
+  fi
+  if wants lint browsers; then install_npm examples/use-chat; fi
+  if wants lint clients packages browsers; then install_python library requirements-library.txt; fi
+  if wants clients; then
+    install_python current requirements.txt
+    install_python mcp-1 requirements-mcp-1.txt
+    install_python realtime requirements-realtime.txt
+  fi
+  if wants deploy; then install_deploy_tools; fi
+}
+
+# The server programs are not on the path where Debian installs them.
+has_postgresql() {
+  command -v postgres >/dev/null || compgen -G "/usr/lib/postgresql/*/bin/postgres" >/dev/null
+}
+
+# Debian's package would make a cluster and start it on port 5432; the tests make theirs.
+make_no_postgresql_cluster() {
+  local settings=/etc/postgresql-common/createcluster.conf
+  [[ -e $settings ]] && return
+  mkdir -p "${settings%/*}"
+  echo "create_main_cluster = false" >"$settings"
+}
+
+# Prints the system's packages that are missing.
+missing_packages() {
+  # SQLite and jemalloc are built from source.
+  local -A package_of=([cc]="gcc libc6-dev" [make]=make [curl]=curl)
+  if wants rust || wants_javascript; then
+    package_of+=([openssl]=openssl [pkill]=procps [strace]=strace [setpriv]=util-linux [psql]=postgresql-client)
+    package_of+=([redis-server]=redis-server)
+    has_postgresql || echo postgresql
+  fi
+  if wants lint || wants_javascript; then
+    package_of+=([python3]=python3 [git]=git)
+    python3 -c "import ensurepip" 2>/dev/null || echo python3-venv
+  fi
+  if wants_javascript; then package_of+=([haproxy]=haproxy); fi
+  if wants clients; then package_of+=([faketime]=faketime [pgbouncer]=pgbouncer); fi
+  if wants clients packages browsers scale; then package_of+=([chromium]=chromium); fi
+  if wants faults packages; then package_of+=([iptables]=iptables [ip]=iproute2); fi
+  if wants deploy; then package_of+=([nginx]=nginx); fi
+  if wants packages; then
+    package_of+=([dh]=debhelper [umoci]=umoci [jq]=jq [podman]=podman [crun]=crun [systemd-analyze]=systemd)
+    package_of+=([strip]=binutils [update-ca-certificates]=ca-certificates)
+  fi
+  local program
+  for program in "${!package_of[@]}"; do
+    command -v "$program" >/dev/null || echo "${package_of[$program]}"
+  done
+}
+
+install_packages() {
+  local missing
+  read -ra missing <<<"$(missing_packages | tr '\n' ' ')"
+  ((${#missing[@]} > 0)) || return 0
+  if ((EUID != 0)); then
+    echo "missing; install as root: ${missing[*]}" >&2
+    return 1
+  fi
+  if [[ " ${missing[*]} " == *" postgresql "* ]]; then make_no_postgresql_cluster; fi
+  apt-get update -qq
+  without_services env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}"
+}
+
+# The links by which systemd and init start services at boot.
+boot_links() {
+  { find /etc/systemd/system/*.wants /etc/rc[2-5].d -type l 2>/dev/null || true; } | sort
+}
+
+# without_services COMMAND...: the packages that COMMAND installs start no service, neither now nor at the next boot.
+without_services() (
+  policy=/usr/sbin/policy-rc.d
+  links_before=$(boot_links)
+  has_policy=1
+  [[ -e $policy ]] || has_policy=0
+  clean_up() {
+    ((has_policy)) || rm -f "$policy"
+    comm -13 <(echo "$links_before") <(boot_links) | xargs -r -d '\n' rm -f
+  }
+  trap clean_up EXIT
+  if ((!has_policy)); then
+    printf '#!/bin/sh\nexit 101\n' >"$policy"
+    chmod +x "$policy"
+  fi
+  "$@"
+)
+
+# install_tool PROGRAM VERSION URL: a released binary, from conda-forge or else from its makers' archive at URL.
+install_tool() {
+  if command -v "$1" >/dev/null; then return; fi
+  local home=$target/tools/$1
+  mkdir -p "$target/tools/bin"
+  rm -rf "$home"
+  if command -v micromamba >/dev/null; then
+    micromamba create -q -y -p "$home" -c conda-forge "$1=$2"
+  else
+    mkdir "$home"
+    curl --fail --silent --show-error --location "$3" | tar -xz -C "$home"
+  fi
+  ln -sf "$(find "$home" -type f -name "$1" -perm -u+x | head -n 1)" "$target/tools/bin/$1"
+}
+
+# It gives each test a process of its own, which ractor's global registries need.
+install_nextest() {
+  local name=cargo-nextest-$nextest_version
+  install_tool cargo-nextest "$nextest_version" \
+    "https://github.com/nextest-rs/nextest/releases/download/$name/$name-$(uname -m)-unknown-linux-gnu.tar.gz"
+}
+
+install_linters() {
+  # rustup installs what rust-toolchain.toml names, unless that toolchain was there before without these.
+  if ! cargo fmt --version >/dev/null 2>&1 || ! cargo clippy --version >/dev/null 2>&1; then
+    rustup component add rustfmt clippy
+  fi
+  local releases=https://github.com/EmbarkStudios/cargo-deny/releases/download
+  install_tool cargo-deny "$deny_version" \
+    "$releases/$deny_version/cargo-deny-$deny_version-$(uname -m)-unknown-linux-musl.tar.gz"
+  releases=https://github.com/rhysd/actionlint/releases/download
+  install_tool actionlint "$actionlint_version" \
+    "$releases/v$actionlint_version/actionlint_${actionlint_version}_linux_$(dpkg --print-architecture).tar.gz"
+}
+
+# install_npm FOLDER...
+install_npm() {
+  if ! node --version | grep -qE '^v(2[0-9]|[3-9][0-9])\.'; then
+    echo "Node 20 or newer is needed" >&2
+    return 1
+  fi
+  local folder
+  for folder; do
+    # npm writes this file last.
+    if [[ ! $folder/node_modules/.package-lock.json -nt $folder/package-lock.json ]]; then
+      (cd "$folder" && npm ci --no-audit --no-fund --loglevel=error)
+    fi
+  done
+}
+
+# The doors' clients and Cloudflare's packages need it. All else is tested on the oldest Node that the library supports.
+install_node_22() {
+  local home=$target/node-22
+  [[ ! -x $home/bin/node ]] || return 0
+  if node -e 'process.exit(process.features.typescript ? 0 : 1)'; then
+    mkdir -p "$home/bin"
+    ln -sf "$(node -p process.execPath)" "$home/bin/node"
+  elif command -v micromamba >/dev/null; then
+    micromamba create -q -y -p "$home" -c conda-forge nodejs=22
+  else
+    npm install --global --prefix "$home" --no-audit --no-fund node@22
+  fi
+}
+
+# install_python NAME REQUIREMENTS
+install_python() {
+  python_environment "$TEST_PYTHON_CLIENTS/$1" "tests/harness/python/$2"
+}
+
+# python_environment FOLDER REQUIREMENTS: made anew when the requirements have changed.
+python_environment() {
+  [[ ! $1/installed -nt $2 ]] || return 0
+  python3 -m venv --clear "$1"
+  local requirements=$2
+  # The pinned versions need Python 3.11; an older one gets the newest that it can run.
+  if ! python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
+    requirements=$1/requirements.txt
+    sed 's/==/<=/' "$2" >"$requirements"
+  fi
+  "$1/bin/pip" install -q --disable-pip-version-check -r "$requirements"
+  touch "$1/installed"
+}
+
+# The schemas of Kubernetes, and promtool. Debian's package of Prometheus is a server, so only that program is unpacked.
+install_deploy_tools() {
+  mkdir -p "$TEST_DEPLOY_TOOLS"
+  python_environment "$TEST_DEPLOY_TOOLS/venv" tests/deploy/requirements.txt
+  [[ ! -x $TEST_DEPLOY_TOOLS/promtool ]] || return 0
+  local folder
+  folder=$(mktemp -d)
+  (cd "$folder" && { apt-get download -qq prometheus || { apt-get update -qq && apt-get download -qq prometheus; }; })
+  dpkg-deb --fsys-tarfile "$folder"/prometheus_*.deb | tar -x -C "$folder" ./usr/bin/promtool
+  mv "$folder/usr/bin/promtool" "$TEST_DEPLOY_TOOLS/promtool"
+  rm -rf "$folder"
+}
