@@ -12,7 +12,7 @@ import { send } from "./http.mjs";
 
 const root = path.resolve(path.dirname(fileURLToPath(import.meta.url)), "../..");
 
-/** The binary under test: MUSTER_BIN, or what cargo built last. */
+/** The binary under test: TEST_MUSTER_BIN, or what cargo built last. */
 export function binary() {
   const candidates = [
     process.env.TEST_MUSTER_BIN,
@@ -123,6 +123,12 @@ export class Server {
       if (gone) throw new Error(`the node ended:\n${this.logs}`);
       return (await send(`${this.url}/ready`).catch(() => null))?.status === 200;
     });
+  }
+
+  /** Waits for the process to end, and gives { code, signal }. */
+  async ends() {
+    await until("the node ends", () => this.process.exitCode !== null || this.process.signalCode !== null);
+    return this.exited;
   }
 
   /** SIGTERM, and waits for the orderly end. */
