@@ -15,7 +15,7 @@ async function started(t, options) {
   return server;
 }
 
-test("only a misspelt setting stops a node; other variables are a warning, and the clients' nothing", async (t) => {
+test("a misspelt setting stops a node, an unknown variable is a warning, and a client's variable is ignored", async (t) => {
   const server = await started(t, {
     env: { MUSTER_KEY: "a", MUSTER_AGENT_ID: "b", MUSTER_DATA_DIR: "c", MUSTER_VERSION: "d" },
   });
@@ -53,9 +53,10 @@ test("backup and restore work where flock and fcntl locks interact, as on NFS an
 test("on a full volume doctor fails, and a backup to standard output works", async (t) => {
   const [volume, place] = [await scratch(), await scratch()];
   t.after(place.remove);
-  if (spawnSync("mount", ["-t", "tmpfs", "-o", "size=32m,mode=700", "tmpfs", volume.folder]).status !== 0) {
+  const mounted = spawnSync("mount", ["-t", "tmpfs", "-o", "size=32m,mode=700", "tmpfs", volume.folder]);
+  if (mounted.status !== 0) {
     await volume.remove();
-    return t.skip("mounting a file system needs root");
+    return t.skip(`mounting a file system needs root: ${String(mounted.error ?? mounted.stderr).split("\n")[0]}`);
   }
   const server = await Server.start({ dataDir: volume.folder });
   t.after(() => server.end().then(() => (execFileSync("umount", ["-l", volume.folder]), volume.remove())));

@@ -1,0 +1,79 @@
+// The probes of health and readiness, and `/metrics`.
+
+import assert from "node:assert/strict";
+import { before, test } from "node:test";
+import { exchange } from "../harness/bare.mjs";
+import { trackServers, trackSockets } from "../harness/cleanup.mjs";
+import { AGENT } from "../harness/mounts.mjs";
+import { cast, freePort } from "../harness/server.mjs";
+import { assertEnvelope, refused } from "./lib/answers.mjs";
+
+const { start } = trackServers();
+const { open } = trackSockets();
+
+let server;
+before(async () => (server = await start()));
+
+test("health and readiness, under both names, need no credential", async () => {
+  for (const target of ["/live", "/healthz", "/ready", "/readyz"]) {
+    const answer = await server.request("GET", target);
+    assert.equal(answer.status, 200, target);
+    assertEnvelope(answer, target);
+    assert.equal((await server.request("GET", target, { key: "ap_wrong" })).status, 200, `${target} with a wrong key`);
+    assert.equal((await server.request("HEAD", target)).text, "");
+  }
+});
+
+test("metrics are Prometheus text, all named muster_", async () => {
+  await cast(server);
+  const { status, headers, text } = await server.request("GET", "/metrics");
+  assert.equal(status, 200);
+  assert.match(headers.get("content-type"), /^(application\/openmetrics-text|text\/plain)/);
+  const lines = text.trimEnd().split("\n");
+  assert.equal(lines.pop(), "# EOF");
+  const described = new Set();
+  for (const line of lines) {
+    const comment = line.match(/^# (HELP|TYPE|UNIT) (\S+) \S/);
+    if (comment) described.add(comment[2]);
+    else
+      assert.match(
+        line,
+        /^muster_[a-z_]+(\{[a-z_]+="[^"]*"(,[a-z_]+="[^"]*")*\})? -?(\d+(\.\d+)?(e[+-]?\d+)?|NaN)$/i,
+        line,
+      );
+  }
+  for (const name of described) assert.match(name, /^muster_/);
+  assert.match(text, /^muster_http_requests_total\{.*route="\/api\/v1\/tasks".*status="201"\} \d+$/m);
+});
+
+test("no label holds an id, a name, an address or what a client made up", async () => {
+  const { user, client, provider, task } = await cast(server);
+  const socket = await open(server, AGENT, { api_key: provider.key });
+  await socket.join(`agent:${provider.id}`);
+  await socket.join(`made-up-topic:${task.id}`);
+  await socket.ask(`agent:${provider.id}`, "made-up-event", {}, "1");
+  for (const target of [
+    `/api/v1/tasks/${task.id}`,
+    `/api/v1/agents/${provider.did}`,
+    "/made-up-path",
+    "/api/v1/tasks/made-up-path",
+    `/mcp/messages/made-up-path`,
+  ]) {
+    await server.request("GET", target, { key: client.key });
+  }
+  await exchange(server, "MADEUP /live HTTP/1.1\r\nHost: x\r\n\r\n");
+  const { text } = await server.request("GET", "/metrics");
+  for (const value of [user.id, client.id, provider.id, task.id, provider.did, client.key, user.token, "127.0.0.1"])
+    assert.ok(!text.includes(value), value);
+  assert.doesNotMatch(text, /made-up|MADEUP|did:test|ap_|[0-9a-f]{8}-[0-9a-f]{4}-/);
+});
+
+test("metrics can have an address of their own", async () => {
+  const port = await freePort();
+  const own = await start({ set: [`http.metrics_listen=127.0.0.1:${port}`] });
+  refused(await own.request("GET", "/metrics"), 404, "ROUTE_NOT_FOUND");
+  const answer = await fetch(`http://127.0.0.1:${port}/metrics`);
+  assert.equal(answer.status, 200);
+  assert.match(await answer.text(), /^muster_/m);
+  assert.equal((await fetch(`http://127.0.0.1:${port}/api/v1/tasks`)).status, 404, "and nothing else is there");
+});
