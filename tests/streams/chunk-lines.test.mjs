@@ -149,7 +149,7 @@ onNode(
   "lines and time",
   [
     `limits.chunks_per_stream=${rate(10, 100)}`,
-    "limits.socket_idle_timeout_ms=1000",
+    "limits.socket_idle_timeout_ms=3000",
     "limits.handshake_timeout_ms=1500",
   ],
   (world) => {
@@ -176,12 +176,12 @@ onNode(
     test("blank lines keep a quiet request open, and silence ends it", async () => {
       const { provider, task } = await cast(world.server);
       const { request, answer } = openLines(world.server.url, provider, task);
-      for (const _ of range(1, 15)) {
+      for (const _ of range(1, 35)) {
         request.write("\n");
         await sleep(100);
       }
       request.write(line("a"));
-      assert.deepEqual(stoppedAt(await answer), [408, "request_timeout", 17, 1]);
+      assert.deepEqual(stoppedAt(await answer), [408, "request_timeout", 37, 1]);
     });
   },
 );

@@ -1,5 +1,5 @@
 // What an `EventSource` does by itself: it comes back after every end, and never after a refusal. So it hears of a task's
-// end once, and what passes does not end it.
+// end once, and a passing failure does not end it.
 
 import assert from "node:assert/strict";
 import { rmSync } from "node:fs";
@@ -9,9 +9,10 @@ import { Cluster } from "../chaos/cluster.mjs";
 import { runFolder } from "../chaos/folders.mjs";
 import { eventsIn, headersOf, initialize, listen, send, Session } from "../harness/mcp.mjs";
 import { python } from "../harness/python.mjs";
-import { cast, PATIENCE_MS, Server, sleep, until } from "../harness/server.mjs";
+import { cast, PATIENCE_MS, Server, until } from "../harness/server.mjs";
 import { readByFetch } from "../harness/sse.mjs";
 import { complete, range, ROOMY } from "../harness/streams.mjs";
+import { HOUR_MS } from "../harness/time.mjs";
 
 /** An `EventSource` that nobody closes but itself. */
 function watch(server, who, task, query = "") {
@@ -85,7 +86,7 @@ describe("one node", () => {
     }
   });
 
-  test("only the end of this very stream is one: whoever brings another reads from the beginning", async () => {
+  test("only the id of this stream's own end is answered 204; any other end or invalid id replays all", async () => {
     const { client, provider, task } = await cast(server);
     for (const n of range(1, 3)) await server.emit(task, provider, `${n}`);
     const early = await read(client, task, { lastEventId: "3-end" });
@@ -143,7 +144,7 @@ describe("one node", () => {
     }
   });
 
-  test("a place is taken by every name that clients have for it", async () => {
+  test("the position is read from lastEventId, last_event_id, after_seq and after", async () => {
     const { client, provider, task } = await cast(server);
     for (const n of range(1, 4)) await server.emit(task, provider, `${n}`);
     await complete(server, provider, task);
@@ -163,7 +164,7 @@ describe("one node", () => {
   });
 });
 
-test("MCP: its event streams are as other readers need them, too", async () => {
+test("MCP's event streams forbid caching and escape Unicode line ends", async () => {
   const server = await Server.start({ set: ROOMY });
   try {
     const { client, provider } = await cast(server);
@@ -220,14 +221,14 @@ describe("clients in Python", () => {
   });
 });
 
-describe("what passes", { concurrency: true }, () => {
-  test("a reader that meets its node while that goes away is there again when the node is", async () => {
-    const server = await Server.start({ set: [...ROOMY, "drain.unready_ms=4000"] });
+describe("passing failures", { concurrency: true }, () => {
+  test("a reader that meets a draining node is told to retry, and reads on after the restart", async () => {
+    const server = await Server.start({ set: [...ROOMY, `drain.unready_ms=${HOUR_MS}`] });
     let reader;
     try {
       const { client, provider, task } = await cast(server);
       await server.emit(task, provider, "before");
-      const gone = server.stop();
+      server.process.kill("SIGTERM");
       const path = `/api/v1/tasks/${task.id}/stream`;
       await until("it drains", async () => !(await fetch(`${server.url}/ready`)).ok);
       const answer = await server.request("GET", path, { key: client.key, headers: events });
@@ -237,7 +238,7 @@ describe("what passes", { concurrency: true }, () => {
       assert.deepEqual(JSON.parse(data), { reason: "draining" });
       reader = watch(server, client, task);
       await until("it is told so", () => reader.named("stream.interrupted").length > 0);
-      await gone;
+      await server.kill();
       await server.startAgain();
       await until("it reads", () => reader.seqs().length === 1);
       await server.emit(task, provider, "after");
@@ -273,7 +274,10 @@ describe("what passes", { concurrency: true }, () => {
         return answer.text.includes("rate_limited") && answer;
       });
       assert.equal(limited.status, 200);
-      const plain = await ask({});
+      // A token may have come since the last request.
+      const plain = await until("a request for JSON is refused", async () =>
+        [await ask({})].find(({ status }) => status !== 200),
+      );
       assert.deepEqual([plain.status, plain.error?.code], [429, "RATE_LIMIT_EXCEEDED"]);
       const reader = watch(server, client, task);
       readers.push(reader);
@@ -300,7 +304,11 @@ describe("what passes", { concurrency: true }, () => {
     try {
       const [server] = cluster.nodes;
       const { client, provider, task } = await cast(server);
-      for (const n of range(1, 300)) await server.emit(task, provider, `${n}`.padEnd(60_000, "x"));
+      for (const n of range(1, 300)) {
+        // On a busy machine a write can outlast the short timeout of the store.
+        const emit = () => server.emit(task, provider, `${n}`.padEnd(60_000, "x"), { idempotency_key: `${n}` });
+        await until(`chunk ${n} is stored`, async () => (await emit()).status === 202);
+      }
       const response = await fetch(`${server.url}/api/v1/tasks/${task.id}/stream?after=0`, {
         headers: { ...events, "x-api-key": client.key },
       });
@@ -326,7 +334,6 @@ describe("what passes", { concurrency: true }, () => {
     } finally {
       readers.forEach((reader) => reader.close());
       await cluster.close();
-      await sleep(0);
       rmSync(folder, { recursive: true, force: true });
     }
   });

@@ -41,7 +41,11 @@ for (const isOn of [true, false]) {
         await until("all has arrived", () => reader.chunks.length === texts.length);
         assert.ok(reader.text() === texts.join(""));
       }
-      assert.equal(await hasRing(server), isOn && (await isRingAllowed()));
+    });
+
+    test(`the node has ${isOn ? "a" : "no"} ring`, async (t) => {
+      if (isOn && !(await isRingAllowed())) return t.skip("this kernel or container does not allow io_uring");
+      assert.equal(await hasRing(world.server), isOn);
     });
   });
 }

@@ -48,7 +48,7 @@ describe("a packed stream", () => {
 });
 
 test("a copy has the tokens that a killed node has left in its journal", {
-  skip: Boolean(process.env.TEST_POOLED),
+  skip: Boolean(process.env.TEST_POOLED) && "`store copy` needs PostgreSQL itself, not a pooler",
 }, async (t) => {
   const [source, folder] = [await Server.start(), await scratch()];
   const servers = [source];

@@ -39,7 +39,7 @@ describe("parts", () => {
     return { fleet, worker, task, claim: await worker.next() };
   }
 
-  test("C2: every type goes through every door, and the joined contents are the text alone", async () => {
+  test("every type goes through every door, and the joined contents are the text alone", async () => {
     const { fleet, worker, task, claim } = await claimed();
     const reader = await world.connections.reader(world.server, fleet.client, task);
     const mcp = await world.connections.mcp(world.server, worker.agent);
@@ -66,7 +66,7 @@ describe("parts", () => {
     );
   });
 
-  test("C3: a worker that is lost in its second step leaves the first to the next, and to every reader", async () => {
+  test("a worker that is lost in its second step leaves the first to the next, and to every reader", async () => {
     const { fleet, worker, task, claim } = await claimed();
     const readers = [];
     async function addReaders() {
@@ -152,7 +152,7 @@ describe("parts", () => {
     assert.deepEqual(await chunksOf(fleet, task), []);
   });
 
-  test("C17: a part may be as large as an input, and no larger", async () => {
+  test("a part may be as large as an input, and no larger", async () => {
     const { fleet, worker, task, claim } = await claimed();
     const reader = await world.connections.reader(world.server, fleet.client, task);
     const result = (bytes) => ({ part: { type: "tool_result", call: "c", output: "x".repeat(bytes) } });

@@ -139,7 +139,7 @@ describe("pieces of a text", () => {
 });
 
 describe("pieces of a text on several nodes", () => {
-  const world = onCluster({ set: [FIXED_OWNERS] });
+  const world = onCluster({ balancer: false, set: [FIXED_OWNERS] });
 
   test("pieces keep their order while their node claims the stream", async () => {
     const { client, provider } = await world.cast(world.one);

@@ -2,12 +2,14 @@
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
+import { promised } from "../harness/hosted-load.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { onNodeWith } from "../harness/node.mjs";
 import { Proxy } from "../harness/proxy.mjs";
-import { cast, leniently, PATIENCE_MS, Server, until } from "../harness/server.mjs";
+import { cast, PATIENCE_MS, Server, until } from "../harness/server.mjs";
 import { readByCurl, readByFetch, readByPackage } from "../harness/sse.mjs";
 import { complete, log, metric, range, ROOMY } from "../harness/streams.mjs";
+import { HOUR_MS } from "../harness/time.mjs";
 
 const WAYS = { fetch: readByFetch, curl: readByCurl };
 
@@ -150,7 +152,7 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
     }
   });
 
-  test("?after and Last-Event-ID say where to go on; who comes back knows better than the address", async () => {
+  test("?after and Last-Event-ID say where to go on; the header wins over the query", async () => {
     const { server } = world;
     const { client, provider, task } = await cast(server);
     await emitMany(server, task, provider, 1, 6);
@@ -179,7 +181,7 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
     }
   });
 
-  test("what is no seq is refused to who reads JSON", async () => {
+  test("an invalid position is refused when the stream is read as JSON", async () => {
     const { server } = world;
     const { client, task } = await cast(server);
     for (const after of ["-1", "1.5", "x", "1e3", "99999999999999999999999"]) {
@@ -242,7 +244,7 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
     }
   });
 
-  test("a stream ends within two seconds of its credential", async () => {
+  test("a stream ends when its credential is revoked", async () => {
     const { server } = world;
     const { user, client, provider, task } = await cast(server);
     await server.emit(task, provider, "x");
@@ -276,7 +278,7 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
       const reader = await world.read(readByFetch, who, task);
       await until(`the replay to the ${name}`, () => reader.seqs().length === 1);
       await end();
-      await until(`the end of the ${name}`, () => reader.ended, leniently(2_000));
+      await until(`the end of the ${name}`, () => reader.ended, promised(2_000));
       const again = await server.request("GET", `/api/v1/tasks/${task.id}/stream`, {
         ...who,
         headers: { accept: "text/event-stream" },
@@ -491,7 +493,7 @@ onSseNode("limits", ["limits.streams_per_credential_max=3"], (world) => {
 
 describe("at the end of the node", () => {
   test("an orderly end closes event streams, and does not wait for their readers", async () => {
-    const server = await Server.start({ set: [...ROOMY, "drain.timeout_ms=60000"] });
+    const server = await Server.start({ set: [...ROOMY, `drain.timeout_ms=${HOUR_MS}`] });
     const readers = [];
     try {
       const { client, provider, task } = await cast(server);
@@ -501,9 +503,8 @@ describe("at the end of the node", () => {
         readers.push(reader);
         await until("the replay", () => reader.seqs().length === 1);
       }
-      const begun = Date.now();
-      assert.deepEqual(await server.stop(), { code: 0, signal: null });
-      assert.ok(Date.now() - begun < 30_000, `${Date.now() - begun} ms`);
+      server.process.kill("SIGTERM");
+      assert.deepEqual(await server.ends(), { code: 0, signal: null });
       for (const reader of readers) await until("the end", () => reader.ended);
       assert.equal(readers[1].named("stream.done").length, 0, "the task has not ended");
       assert.equal(await readers[1].exited, 0, "the body ends in order");
@@ -583,7 +584,7 @@ describe("slow readers, quiet streams and broken connections", { concurrency: tr
   });
 
   test("a reader that takes nothing for too long is closed, and can resume", async () => {
-    const server = await Server.start({ set: [...ROOMY, "limits.reader_stall_timeout_ms=3000"] });
+    const server = await Server.start({ set: [...ROOMY, "limits.reader_stall_timeout_ms=6000"] });
     const readers = [];
     try {
       const { client, provider, task } = await cast(server);

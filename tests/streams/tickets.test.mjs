@@ -5,7 +5,7 @@ import { after, before, describe, test } from "node:test";
 import { EventSource } from "eventsource";
 import { onCluster } from "../harness/cluster.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
-import { cast, leniently, Server, until } from "../harness/server.mjs";
+import { cast, Server, until } from "../harness/server.mjs";
 import { complete, ROOMY } from "../harness/streams.mjs";
 
 const events = { accept: "text/event-stream" };
@@ -110,7 +110,7 @@ describe("one node", () => {
     assert.equal((await make(server, { key: await key(["read", "write"]) }, task)).status, 403);
   });
 
-  test("of too many tickets one goes that was used, and none that waits for its first use", async () => {
+  test("beyond the limit a used ticket is dropped, and no unused one", async () => {
     const { client, task } = await cast(server);
     const tickets = [];
     for (let n = 0; n < 5; n++) {
@@ -122,7 +122,7 @@ describe("one node", () => {
     assert.deepEqual(seen, [401, 200, 200, 200, 200]);
   });
 
-  test("a ticket that was not used within a minute is none; one that was stays", async () => {
+  test("an unused ticket expires after a minute, and a used one does not", async () => {
     const own = await Server.start({ set: [...ROOMY, "drills.enabled=true"] });
     try {
       const { client, task } = await cast(own);
@@ -140,13 +140,13 @@ describe("one node", () => {
 });
 
 describe("a cluster", () => {
-  const world = onCluster();
+  const world = onCluster({ balancer: false });
 
   test("a ticket of one node is good at all of them", async () => {
     const { client, task } = await world.cast(world.two);
     const { ticket } = (await make(world.one, { key: client.key }, task)).data;
     for (const node of world.nodes) {
-      await until(`${node.name} takes it`, async () => (await look(node, task, ticket)) === 200, leniently(2_000));
+      await until(`${node.name} takes it`, async () => (await look(node, task, ticket)) === 200);
     }
   });
 });

@@ -402,7 +402,7 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     );
   });
 
-  test("who comes late gets what the other side sent, until it has heard of it or says that it wants nothing", async () => {
+  test("a late join gets the other side's unread chunks, unless it says replay: false", async () => {
     const { client: clientAgent, provider: providerAgent, task } = await world.company();
     const client = await world.sit(clientAgent, task);
     for (const seq of range(1, 3)) await client.ok("input_stream", { chunk: `i${seq}`, seq });
@@ -662,7 +662,7 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
 onChannelNode(
   "small bounds",
   [
-    `limits.joins_per_agent=${rate(4)}`,
+    `limits.joins_per_agent=${rate(4, 1, 60_000)}`,
     "limits.task_channel_stream_bytes_max=1000",
     "limits.task_channel_chunks_max=5",
     `limits.chunks_per_stream=${rate(8, 1, 60_000)}`,
@@ -718,7 +718,7 @@ onChannelNode("short retention", ["stream.retention_ms=1000", "drills.enabled=tr
 });
 
 describe("several nodes", () => {
-  const world = onCluster();
+  const world = onCluster({ balancer: false });
   const sitAt = async (node, who, task, params) => {
     const seat = await sit(world.connections, node, who, task, params);
     assert.equal(seat.joined.status, "ok", JSON.stringify(seat.joined));

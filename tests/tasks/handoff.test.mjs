@@ -7,7 +7,7 @@ import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { assertSound, credit, money } from "../harness/money.mjs";
 import { collect, connect, join, LATEST, push } from "../harness/phoenix.mjs";
 import { assertRefused, restAt } from "../harness/rest.mjs";
-import { leniently, Server, sleep, until } from "../harness/server.mjs";
+import { Server, until } from "../harness/server.mjs";
 import { ROOMY } from "../harness/streams.mjs";
 import { DAY_MS } from "../harness/time.mjs";
 
@@ -122,7 +122,7 @@ describe("a task that is handed over", () => {
     }
   });
 
-  test("declined, the task is cancelled and the money is back, once; failed, too", async () => {
+  test("declining or failing a handoff ends its task and refunds it once", async () => {
     const [from, to] = await pair();
     const sender = await box(from);
     const one = await api.hand(from, to, { price: "3" });
@@ -167,7 +167,7 @@ describe("a task that is handed over", () => {
     assert.deepEqual([await money(server, from), (await money(server, to))[0]], [["10", "0"], "0"]);
   });
 
-  test("to answer is to have received; to reject the message is to decline", async () => {
+  test("answering a handoff acknowledges its message, and rejecting the message declines it", async () => {
     const [from, to] = await pair();
     const sender = await box(from);
     const [accepted, declined, rejected, begun] = [
@@ -206,15 +206,18 @@ describe("a task that is handed over", () => {
       api.ok("POST", `/messages/${id}/reject`, to, {}),
       api.ask("POST", `/tasks/${task.id}/reassign`, from, { provider_agent_id: other.id }),
     ]);
-    // What was declined is cancelled within a second or two.
-    await sleep(2_500);
+    // The sweep that cancels a handoff which is rejected later has seen this one.
+    const later = await api.hand(from, to, {});
+    await api.ok("POST", `/messages/${later.id}/reject`, to, {});
+    for (const swept of given.status === 200 ? [later.id] : [later.id, id])
+      await until("the sweep", async () => (await api.handoff(from, swept)).task.status === "cancelled");
     const now = await api.ok("GET", `/tasks/${task.id}`, from);
     if (given.status === 200)
       assert.deepEqual([now.status, now.provider_agent_id, now.escrow], ["pending", other.id, "held"]);
     else assert.deepEqual([now.status, now.escrow], ["cancelled", "refunded"]);
   });
 
-  test("the task ends it in whatever way it ends", async () => {
+  test("cancelling or completing its task ends the handoff", async () => {
     const [from, to] = await pair();
     const boxes = [await box(from), await box(to)];
     const one = await api.hand(from, to, { price: "1" });
@@ -241,7 +244,7 @@ describe("a task that is handed over", () => {
     assert.deepEqual(await money(server, from), ["9", "0"]);
   });
 
-  test("what it is copied from and part of are the sender's own", async () => {
+  test("task_id and parent_task_id must name tasks of the sender", async () => {
     const [from, to] = await pair();
     const client = await server.agent({ name: "Client" });
     const task = await api.ok("POST", "/tasks", client, {
@@ -270,7 +273,7 @@ describe("a task that is handed over", () => {
     assert.deepEqual(await money(server, from), ["8", "2"]);
   });
 
-  test("without the capabilities, the money or a form nothing is left of it", async () => {
+  test("a handoff that is refused for capabilities, money or form stores nothing", async () => {
     const [from, to] = await pair();
     const seen = await box(to);
     const mismatch = await api.offer(from, to, { required_capabilities: ["code", "sing", "dance"], price: "1" });
@@ -368,7 +371,7 @@ describe("a task that is handed over", () => {
     assert.equal((await api.ok("GET", "/tasks", to)).length, 1);
   });
 
-  test("it outlives kill -9 at every step, and its message", { timeout: 120_000 }, async () => {
+  test("a handoff survives kill -9 at every step, and outlives its message", { timeout: 120_000 }, async () => {
     const own = await Server.start({ set: [...ROOMY, "drills.enabled=true", "ledger.platform_fee_bps=0"] });
     try {
       const there = at(own);
@@ -411,7 +414,7 @@ describe("a task that is handed over", () => {
           if (said?.status === 200) answered.add(id);
         }
       })();
-      await until("some are declined", () => answered.size >= 10, leniently(20_000));
+      await until("some are declined", () => answered.size >= 10);
       await own.kill();
       stop = true;
       await Promise.allSettled([sending, declining]);
@@ -435,17 +438,13 @@ describe("a task that is handed over", () => {
           "what was answered is there",
         );
       const state = async (id) => (await there.handoff(from, id)).state;
-      await until(
-        "what was declined is cancelled",
-        async () => {
-          for (const { id } of messages) {
-            const { state, task } = await there.handoff(from, id);
-            if (state === "declined" && task.status !== "cancelled") return false;
-          }
-          return true;
-        },
-        leniently(10_000),
-      );
+      await until("what was declined is cancelled", async () => {
+        for (const { id } of messages) {
+          const { state, task } = await there.handoff(from, id);
+          if (state === "declined" && task.status !== "cancelled") return false;
+        }
+        return true;
+      });
       for (const id of answered) assert.equal(await state(id), "declined");
       const states = await Promise.all(messages.map(({ id }) => state(id)));
       const held = states.filter((state) => state === "pending").length;
@@ -472,7 +471,7 @@ describe("a task that is handed over", () => {
     }
   });
 
-  test("what an agent says of itself is in its presence, is told, and is found by", async () => {
+  test("a status update shows in presence, is announced, and filters discovery", async () => {
     const [watcher, agent, other] = [
       await server.agent({ name: "Watcher" }),
       await server.agent({ name: "Said", capabilities: ["reporting"] }),
@@ -585,7 +584,7 @@ describe("a task that is handed over", () => {
 });
 
 describe("on two nodes", () => {
-  const world = onCluster({ count: 2, redis: false });
+  const world = onCluster({ count: 2, balancer: false });
   const agents = async () => {
     const [from, to] = [
       await world.one.agent({ name: "From" }),
@@ -647,11 +646,7 @@ describe("on two nodes", () => {
     await world.cluster.postgres.query(
       `UPDATE handoffs SET declined_at = created_at, reason = 'gone', to_cancel = true WHERE message = '${id}'`,
     );
-    await until(
-      "it is cancelled",
-      async () => (await api.handoff(from, id)).task.status === "cancelled",
-      leniently(10_000),
-    );
+    await until("it is cancelled", async () => (await api.handoff(from, id)).task.status === "cancelled");
     await until("it is told", () => told.some(({ state, reason }) => state === "declined" && reason === "gone"));
     await until(
       "it is done",

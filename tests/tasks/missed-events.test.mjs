@@ -5,7 +5,9 @@ import { after, afterEach, before, describe, test } from "node:test";
 import { onCluster } from "../harness/cluster.mjs";
 import { join } from "../harness/phoenix.mjs";
 import { Server, sleep, until } from "../harness/server.mjs";
+import { query } from "../harness/stored.mjs";
 import { complete, Connections, ROOMY } from "../harness/streams.mjs";
+import { HOUR_MS } from "../harness/time.mjs";
 
 const EVENTS = [
   "task.created",
@@ -19,6 +21,9 @@ const EVENTS = [
   "hiring.cancelled",
 ];
 
+/** The input of tasks that only show how far a reader has come. */
+const SENTINEL = "sentinel";
+
 /** Joins somebody's own topic; gives all that is told there, as [event, id of the task]. */
 async function listen(connections, server, who, options) {
   const [mount, topic, secret] = who.token
@@ -27,13 +32,27 @@ async function listen(connections, server, who, options) {
   const socket = await connections.socket(server, mount, secret, options);
   const channel = socket.channel(topic, {});
   const told = [];
-  for (const event of EVENTS) channel.on(event, ({ task, hiring }) => told.push([event, task?.id ?? hiring.task_id]));
+  for (const event of EVENTS)
+    channel.on(event, ({ task, hiring }) => {
+      if (task?.input !== SENTINEL) told.push([event, task?.id ?? hiring.task_id]);
+    });
   assert.equal((await join(channel)).status, "ok");
-  return { socket, channel, told, leave: () => socket.disconnect() };
+  return { who, socket, channel, told, leave: () => socket.disconnect() };
 }
 
-/** Long enough for what should not come. */
-const settle = () => sleep(700);
+/**
+ * Waits until these listeners' replays are over and the store knows what they have read. A node stores a live event
+ * as read only after both, so this ends a task and looks for it in `cursors`: rows of reader and notices, in hex.
+ */
+async function settleOn(server, { client, provider }, cursors, listeners) {
+  const task = await server.task(client, provider, SENTINEL);
+  await complete(server, provider, task);
+  const hex = ({ id }) => id.replaceAll("-", "");
+  await until("the sentinel is stored as read", async () => {
+    const rows = (await cursors()).toLowerCase().split("\n");
+    return listeners.every(({ who }) => rows.some((row) => row.startsWith(hex(who)) && row.includes(hex(task))));
+  });
+}
 
 describe("coming back to one's tasks", () => {
   const connections = new Connections();
@@ -45,6 +64,8 @@ describe("coming back to one's tasks", () => {
     owner = await server.user("Owner");
     [client, provider] = [await server.agent({ owner, name: "Client" }), await server.agent({ name: "Provider" })];
   };
+  const cursors = () => query(server, "SELECT hex(reader), hex(notices) FROM heard");
+  const settle = (...listeners) => settleOn(server, { client, provider }, cursors, listeners);
   const hire = () =>
     server.ok("POST", `/api/v1/agents/${provider.id}/hire`, { key: client.key, body: { input: {}, queue: true } });
   const cancel = (task, secret) => server.ok("POST", `/api/v1/tasks/${task.id}/cancel`, { key: secret, body: {} });
@@ -52,28 +73,33 @@ describe("coming back to one's tasks", () => {
   test("phoenix hears after a drop what it was given and what has ended, once", async () => {
     await company();
     const [ends, withdrawn] = [await server.task(client, provider), await server.task(client, provider)];
-    // Whoever is back after a drop was there before.
-    const slow = { reconnectAfterMs: () => 1_500 };
+    // They stay away until the test brings them back.
+    const slow = { reconnectAfterMs: () => HOUR_MS };
     const [worker, asker, hirer] = [
       await listen(connections, server, provider, slow),
       await listen(connections, server, client, slow),
       await listen(connections, server, owner, slow),
     ];
     const all = [worker, asker, hirer];
-    await settle();
-    for (const { socket } of all) socket.conn.close();
-    await until("they are away", () => all.every(({ socket }) => !socket.isConnected()));
+    async function drop() {
+      await settle(...all);
+      for (const { socket } of all) socket.conn.close();
+      await until("they are away", () => all.every(({ channel }) => channel.state === "errored"));
+    }
+    async function comeBack() {
+      for (const { socket } of all) socket.disconnect(() => socket.connect());
+      await until("they are back", () => all.every(({ channel }) => channel.state === "joined"));
+    }
+    await drop();
     const given = await server.task(client, provider);
     const { hiring } = await hire();
     await complete(server, provider, ends);
     await cancel(withdrawn, owner.token);
     await cancel(await server.task(client, provider), client.key);
-    await until("they have heard", () => worker.told.length >= 4 && asker.told.length >= 2 && hirer.told.length >= 6);
-    await settle();
-    for (const { socket } of all) socket.conn.close();
-    await settle();
-    await until("they are back again", () => all.every(({ channel }) => channel.state === "joined"));
-    await settle();
+    await comeBack();
+    await drop();
+    await comeBack();
+    await settle(...all);
     assert.deepEqual(worker.told, [
       ["task.created", given.id],
       ["hiring.created", hiring.task_id],
@@ -96,7 +122,7 @@ describe("coming back to one's tasks", () => {
     assert.deepEqual(of(hiring.task_id), ["hiring.created", "task.submitted"]);
   });
 
-  test("who was never here is told from now on, and has lists for the rest", async () => {
+  test("a first join replays nothing, and gets later events", async () => {
     await company();
     const [done, waiting] = [await server.task(client, provider), await server.task(client, provider)];
     await complete(server, provider, done);
@@ -105,7 +131,7 @@ describe("coming back to one's tasks", () => {
       await listen(connections, server, client),
       await listen(connections, server, owner),
     ];
-    await settle();
+    await settle(...all);
     assert.deepEqual(
       all.map(({ told }) => told),
       [[], [], []],
@@ -117,16 +143,17 @@ describe("coming back to one's tasks", () => {
   test("what was sent to a connection that had died is told to the next one", async () => {
     await company();
     const dead = await listen(connections, server, client);
-    await settle();
+    await settle(dead);
     // It is busy, or its network is gone: it reads nothing more, and may send heartbeats all the same.
     dead.socket.conn._socket.pause();
     const task = await server.task(client, provider);
     await complete(server, provider, task);
     dead.socket.sendHeartbeat();
-    await settle();
+    // Time for the node to take the heartbeat for a receipt, which it must not.
+    await sleep(300);
     const next = await listen(connections, server, client);
     await until("it has heard", () => next.told.length > 0);
-    await settle();
+    await settle(next);
     assert.deepEqual(next.told, [["task.completed", task.id]]);
     dead.socket.conn.terminate();
   });
@@ -142,11 +169,11 @@ describe("coming back to one's tasks", () => {
       await server.task(client, provider),
     ];
     const worker = await listen(connections, server, provider);
-    await settle();
+    await settle(worker);
     for (const task of [returns, withdrawn]) await give(task, other);
     await give(withdrawn, provider);
     await until("it was told", () => worker.told.length === 3);
-    await settle();
+    await settle(worker);
     worker.leave();
     await give(goes, other);
     await complete(server, other, goes, "a secret of the other's");
@@ -156,7 +183,7 @@ describe("coming back to one's tasks", () => {
     const shown = [];
     back.channel.on("task.cancelled", ({ task }) => shown.push(task));
     await until("it has heard", () => back.told.length === 3);
-    await settle();
+    await settle(back);
     assert.deepEqual(back.told, [
       ["task.cancelled", goes.id],
       ["task.created", returns.id],
@@ -168,7 +195,7 @@ describe("coming back to one's tasks", () => {
   test("a worker is told that what it had begun over REST was withdrawn", async () => {
     await company();
     const worker = await listen(connections, server, provider);
-    await settle();
+    await settle(worker);
     worker.leave();
     const [begun, unknown] = [await server.task(client, provider), await server.task(client, provider)];
     await server.ok("POST", `/api/v1/tasks/${begun.id}/chunk`, {
@@ -178,14 +205,14 @@ describe("coming back to one's tasks", () => {
     for (const task of [begun, unknown]) await cancel(task, client.key);
     const back = await listen(connections, server, provider);
     await until("it has heard", () => back.told.length > 0);
-    await settle();
+    await settle(back);
     assert.deepEqual(back.told, [["task.cancelled", begun.id]]);
   });
 
   test("an owner hears of each end, however much came after, and of a retried hiring as it is", async () => {
     await company();
     const hirer = await listen(connections, server, owner);
-    await settle();
+    await settle(hirer);
     hirer.leave();
     const { hiring } = await hire();
     await server.ok("PUT", `/api/v1/tasks/${hiring.task_id}/fail`, { key: provider.key, body: { error_reason: "no" } });
@@ -198,7 +225,7 @@ describe("coming back to one's tasks", () => {
     for (let n = 0; n < 300; n++) await server.task(client, provider);
     const back = await listen(connections, server, owner);
     await until("it has heard of all", () => back.told.length >= 306, 30_000);
-    await settle();
+    await settle(back);
     const of = (id) => back.told.filter(([, task]) => task === id).map(([event]) => event);
     assert.deepEqual(of(done.id), ["task.submitted", "task.completed"]);
     assert.deepEqual(of(hiring.task_id), ["task.submitted", "task.failed"]);
@@ -209,17 +236,17 @@ describe("coming back to one's tasks", () => {
     await company();
     const [one, two] = [await server.task(client, provider), await server.task(client, provider)];
     const asker = await listen(connections, server, client);
-    await settle();
+    await settle(asker);
     await complete(server, provider, one);
     await until("it has heard", () => asker.told.length === 1);
-    await settle();
+    await settle(asker);
     asker.leave();
     await complete(server, provider, two);
     await server.kill();
     await server.startAgain();
     const back = await listen(connections, server, client);
     await until("it has heard", () => back.told.length > 0);
-    await settle();
+    await settle(back);
     assert.deepEqual(back.told, [["task.completed", two.id]]);
   });
 });
@@ -233,18 +260,21 @@ describe("coming back to another node", () => {
     const tasks = [];
     for (let n = 0; n < 4; n++) tasks.push(await world.one.task(client, provider));
     const [first, second, third, fourth] = tasks;
+    const select = "SELECT replace(reader::text, '-', ''), encode(notices, 'hex') FROM heard";
+    const cursors = async () => (await world.cluster.postgres.query(select)).join("\n");
+    const settle = (listener) => settleOn(world.three, { client, provider }, cursors, [listener]);
     const asker = await listen(world.connections, world.one, client);
-    await sleep(700);
+    await settle(asker);
     await complete(world.two, provider, first);
     await until("it has heard", () => asker.told.length === 1);
-    await sleep(700);
+    await settle(asker);
     asker.leave();
     await complete(world.three, provider, second);
     const moved = await listen(world.connections, world.two, client);
     await until("it has heard there", () => moved.told.length > 0);
     await complete(world.three, provider, third);
     await until("and of what follows", () => moved.told.length > 1);
-    await sleep(700);
+    await settle(moved);
     assert.deepEqual(moved.told, [
       ["task.completed", second.id],
       ["task.completed", third.id],
@@ -253,7 +283,7 @@ describe("coming back to another node", () => {
     await complete(world.three, provider, fourth);
     const last = await listen(world.connections, world.three, client);
     await until("it has heard", () => last.told.length > 0);
-    await sleep(700);
+    await settle(last);
     assert.deepEqual(last.told, [["task.completed", fourth.id]]);
   });
 });

@@ -6,7 +6,7 @@ import { join, push } from "../harness/phoenix.mjs";
 import { cast, Server } from "../harness/server.mjs";
 import { Connections, ROOMY } from "../harness/streams.mjs";
 
-describe("what a task came to", () => {
+describe("a task's outcome", () => {
   const connections = new Connections();
   let server;
   let parties;

@@ -12,11 +12,13 @@ import { sized } from "../harness/size.mjs";
 /** Longer than a node remembers a credential or a queue's length. */
 const COLD_MS = 1_070;
 const SAMPLES_MAX = 60;
+/** One test has a batch wait for a lock, and the node must not give up before that test does. */
+const PATIENT = ["limits.store_statement_timeout_ms=60000", "limits.store_call_timeout_ms=120000"];
 
 describe("a task on PostgreSQL", () => {
   let postgres, server, open, stop;
   before(async () => {
-    ({ postgres, server, open, stop } = await startOnOwnPostgres("task-cost", ["log_statement = 'all'"]));
+    ({ postgres, server, open, stop } = await startOnOwnPostgres("task-cost", ["log_statement = 'all'"], PATIENT));
   });
   after(() => stop());
 
@@ -81,7 +83,7 @@ describe("a task on PostgreSQL", () => {
     await Promise.all([holding, completing]);
   });
 
-  test("C20: that waits for a person is not written again, and not locked by claims", async () => {
+  test("is neither written nor locked while it waits for a person", async () => {
     const [fleet, count] = [await Fleet.make(server, open), sized(300, 10_000)];
     const park = (claim, line) => line.say("release", claim, { questions: [{ id: "q", kind: "approval" }] });
     await fleet.worker({

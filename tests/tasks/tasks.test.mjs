@@ -7,9 +7,9 @@ import { UNKNOWN_ID, UUID } from "../harness/ids.mjs";
 import { onNodeWith } from "../harness/node.mjs";
 import { join } from "../harness/phoenix.mjs";
 import { assertRefused } from "../harness/rest.mjs";
-import { cast, leniently, Server, until } from "../harness/server.mjs";
+import { cast, Server, until } from "../harness/server.mjs";
 import { range, ROOMY } from "../harness/streams.mjs";
-import { ISO } from "../harness/time.mjs";
+import { HOUR_MS, ISO } from "../harness/time.mjs";
 
 const onTasksNode = onNodeWith({
   extend(world) {
@@ -156,7 +156,7 @@ onTasksNode("tasks", [], (world) => {
     assert.equal((await world.ok("GET", "/tasks", client)).length, 2);
   });
 
-  test("a price that is none is an invalid amount", async () => {
+  test("a malformed price is refused as an invalid amount", async () => {
     const { client, provider } = await world.company();
     for (const max_price of ["-1", "1e3", "0.0000001", "x", "", "99999999999999999999", -1, 1e300, true, {}, []]) {
       const answer = await world.ask("POST", "/tasks", client, {
@@ -926,11 +926,11 @@ onTasksNode("hirings", [], (world) => {
     const { socket } = await world.listen(provider);
     assert.equal(await status(), "queued");
     socket.disconnect();
-    await until("it is gone", async () => (await status()) === "failed", leniently(1_000));
+    await until("it is gone", async () => (await status()) === "failed");
     const mcp = await connections.mcp(server, provider);
     assert.equal(await status(), "queued");
     await mcp.transport.terminateSession();
-    await until("it is gone again", async () => (await status()) === "failed", leniently(1_000));
+    await until("it is gone again", async () => (await status()) === "failed");
   });
 
   test("every field of a hiring is checked", async () => {
@@ -970,7 +970,7 @@ onTasksNode("hirings", [], (world) => {
     assert.equal((await hire(client, { client_agent_id: client.id })).status, 201);
   });
 
-  test("in the name of somebody else's agent is refused as in that of none", async () => {
+  test("hiring as another's agent is refused like hiring as an unknown one", async () => {
     const { client, provider, strangers } = await world.company();
     const hire = (client_agent_id) =>
       world.ask("POST", `/agents/${provider.id}/hire`, strangers[1], { client_agent_id });
@@ -1014,7 +1014,7 @@ onTasksNode("hirings", [], (world) => {
     );
   });
 
-  test("each side does what is its own to do with a hiring", async () => {
+  test("only the hired side completes or fails a hiring, and only the hirer's cancels it", async () => {
     const { client, provider, clientOwner, providerOwner, strangers } = await world.company();
     await world.listen(provider);
     const verbs = [
@@ -1265,7 +1265,7 @@ onTasksNode("hirings", [], (world) => {
   });
 });
 
-onTasksNode("blocks", [], (world) => {
+onTasksNode("blocks", ["drills.enabled=true"], (world) => {
   test("of two agents of which one blocks the other, neither gives the other work", async () => {
     const { server } = world;
     const { client, provider } = await world.company();
@@ -1296,14 +1296,15 @@ onTasksNode("blocks", [], (world) => {
     for (const attempt of attempts) assert.ok([200, 201].includes((await attempt()).status));
   });
 
-  test("a block ends when it says", async () => {
+  test("a block ends at its expires_at", async () => {
     const { client, provider } = await world.company();
     const create = () => world.ask("POST", "/tasks", client, { provider_agent_id: provider.id, capability: "code" });
     await world.ok("POST", "/blocks", client, {
       agent_id: provider.id,
-      expires_at: new Date(Date.now() + 4_000).toISOString(),
+      expires_at: new Date(Date.now() + HOUR_MS).toISOString(),
     });
     assertRefused(await create(), 404, "NOT_FOUND");
+    await world.server.advanceClock(2 * HOUR_MS);
     await until("the block has ended", async () => (await create()).status === 201);
     assert.deepEqual(await world.ok("GET", "/blocks", client), []);
   });
@@ -1317,7 +1318,7 @@ onTasksNode("blocks", [], (world) => {
 });
 
 onTasksNode("limits", ["limits.notes_per_task_max=3"], (world) => {
-  test("a task has so many messages and no more", async () => {
+  test("a task takes no more messages than notes_per_task_max", async () => {
     const { client, provider } = await world.company();
     const [task, other] = [await world.newTask(client, provider), await world.newTask(client, provider)];
     const answers = await Promise.all(
@@ -1329,7 +1330,7 @@ onTasksNode("limits", ["limits.notes_per_task_max=3"], (world) => {
   });
 });
 
-onTasksNode("over lives of the node", [], (world) => {
+onTasksNode("a crash of the node", [], (world) => {
   test("tasks, hirings, messages and timelines survive kill -9, each hiring with its task", async () => {
     const { server } = world;
     const { client, provider, clientOwner } = await world.company();
@@ -1372,8 +1373,8 @@ onTasksNode("over lives of the node", [], (world) => {
   });
 });
 
-describe("one more life", () => {
-  test("what has ended stays ended in the next life, and what has not goes on", async () => {
+describe("a restart of the node", () => {
+  test("ended tasks stay ended, and open ones can be completed", async () => {
     const server = await Server.start({ set: ROOMY });
     try {
       const { client, provider, task } = await cast(server);

@@ -88,7 +88,7 @@ describe("waiting", () => {
     await becomes(() => metric(world.server, "muster_tasks_parked"), 1);
   });
 
-  test("C4: a released task holds no slot, outlasts a restart and its deadline, and uses no try", async () => {
+  test("a released task holds no slot, outlasts a restart and its deadline, and uses no try", async () => {
     const { fleet, worker, task, claim, answer } = await claimed({ deadline_ms: 120_000, tries_max: 1 });
     await write(worker, claim, "May I? ", call("c1"));
     await act(worker, "release", claim, { questions: [approval("q")] });
@@ -154,7 +154,7 @@ describe("waiting", () => {
     assert.deepEqual(typesOf((await chunksOf(fleet, task)).map(partOf)), ["step", "wait", "answer"]);
   });
 
-  test("C6: at expiry a question takes its default, and without one the task fails and is refunded", async () => {
+  test("at expiry a question takes its default, and without one the task fails and is refunded", async () => {
     const { fleet, worker, task, claim } = await claimed({ price: "4" });
     await act(worker, "release", claim, { questions: [approval("a", { default: false })], expires_ms: 60_000 });
     await world.advance(61_000);
@@ -201,7 +201,7 @@ describe("waiting", () => {
     assert.equal((await fleet.reaches(task, "failed")).error.type, "deadline_exceeded");
   });
 
-  test("C18: one worker with one slot finishes a tree three deep, and pays itself nothing", async () => {
+  test("one worker with one slot finishes a tree three deep, and pays itself nothing", async () => {
     const fleet = await world.fleet();
     async function countLeaves(claim, line) {
       const { depth } = claim.task.input;
@@ -371,7 +371,7 @@ describe("waiting", () => {
     assert.equal((await ending).status, "cancelled");
   });
 
-  test("C17: a malformed or oversized wait is refused by its field, and the claim stays", async () => {
+  test("a malformed or oversized wait is refused by its field, and the claim stays", async () => {
     const { fleet, worker, task, claim } = await claimed();
     for (const [field, body] of [
       ["questions", { questions: range(33).map((n) => approval(`${n}`)) }],
@@ -391,7 +391,7 @@ describe("waiting", () => {
     assert.equal((await worker.say("renew", claim, { questions: [approval("d")] })).reason, "limit_reached");
   });
 
-  test("C17: trees have a width and a depth, and metadata a size", async () => {
+  test("trees have a width and a depth, and metadata a size", async () => {
     const { fleet, worker, claim } = await claimed({ metadata: { order: 7 } }, 10);
     assert.deepEqual(claim.task.metadata, { order: 7 });
     assertRefused(
