@@ -352,8 +352,15 @@ export class Cluster {
   /** Waits until all that run go by the same time, give or take a second; gives how far they are apart if that takes too long. */
   async clocksAgree(ms) {
     for (const end = Date.now() + ms; ; await sleep(100)) {
-      const ahead = await Promise.all(this.running().map(async (node) => (await node.moveClock(0)) - Date.now()));
-      const apart = Math.max(...ahead) - Math.min(...ahead);
+      // A clock was read between request and answer, so a slow answer is not taken for a difference.
+      const ahead = await Promise.all(
+        this.running().map(async (node) => {
+          const asked = Date.now();
+          const now = await node.moveClock(0);
+          return { least: now - Date.now(), most: now - asked };
+        }),
+      );
+      const apart = Math.max(...ahead.map(({ least }) => least)) - Math.min(...ahead.map(({ most }) => most));
       if (apart < 1_000) return null;
       if (Date.now() > end) return apart;
     }

@@ -7,7 +7,7 @@ import { shortTasks } from "../chaos/load/short-tasks.mjs";
 import { random } from "../chaos/scenario.mjs";
 import { onCluster } from "../harness/cluster.mjs";
 import { join, push } from "../harness/phoenix.mjs";
-import { leniently, sleep, until } from "../harness/server.mjs";
+import { PATIENCE_MS, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 
 /** scripts/chaos clocks does a thousand. */
@@ -42,13 +42,13 @@ describe("nodes whose clocks differ", () => {
     assert.equal(figures.shortTasks, TASKS);
   });
 
-  test("they come to go by one time, and a node that starts again does from its first moment", async () => {
+  test("the nodes agree on one time, and a restarted node has it once it is ready", async () => {
     await apart();
-    assert.equal(await world.cluster.clocksAgree(leniently(2_000)), null);
+    assert.equal(await world.cluster.clocksAgree(PATIENCE_MS), null);
     await world.one.kill();
     world.one.launch();
     await world.one.ready();
-    assert.equal(await world.cluster.clocksAgree(leniently(10)), null);
+    assert.equal(await world.cluster.clocksAgree(0), null);
   });
 
   test("what an agent says of itself last stands, whichever node it says it to", async () => {
@@ -64,9 +64,9 @@ describe("nodes whose clocks differ", () => {
     }
   });
 
-  test("a vote of seconds stays open for them, and closes everywhere", async () => {
+  test("a vote stays open for its period, and closes at every node", async () => {
     await apart();
-    await world.cluster.clocksAgree(leniently(2_000));
+    await world.cluster.clocksAgree(PATIENCE_MS);
     const [owner, member] = [await world.one.agent({ name: "Owner" }), await world.one.agent({ name: "Member" })];
     const { id } = await world.one.ok("POST", "/api/v1/teams", {
       key: owner.key,
@@ -80,18 +80,14 @@ describe("nodes whose clocks differ", () => {
       const socket = await world.connections.socket(node, "/socket", agent.key);
       const channel = socket.channel(`team:${id}`, {});
       channel.closed = [];
-      channel.on("vote_closed", (vote) => channel.closed.push(vote));
+      channel.on("vote_closed", () => channel.closed.push(performance.now()));
       assert.equal((await join(channel)).status, "ok");
       channels.push(channel);
     }
+    const begun = performance.now();
     const opened = await push(channels[0], "vote_open", { question: "Now?", options: ["yes", "no"], period_s: 4 });
     assert.equal(opened.status, "ok", JSON.stringify(opened));
-    await sleep(2_000);
-    assert.deepEqual(
-      channels.map(({ closed }) => closed.length),
-      [0, 0],
-      "after half of its time",
-    );
     await until("it is closed", () => channels.every(({ closed }) => closed.length === 1));
+    for (const { closed } of channels) assert.ok(closed[0] - begun >= 2_000, "it closed before half of its time");
   });
 });

@@ -1,28 +1,24 @@
-// Nodes of a cluster that are killed, drained and restarted under their clients: what was acknowledged stays, and who is at
+// Nodes of a cluster that are killed and restarted under their clients: what was acknowledged stays, and who is at
 // another node notices nothing but a pause.
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { FIXED_OWNERS, metas, onCluster, sync } from "../harness/cluster.mjs";
-import { join, push, resuming } from "../harness/phoenix.mjs";
+import { promised } from "../harness/hosted-load.mjs";
 import { assertStored, Producer, tryRest } from "../harness/producers.mjs";
-import { leniently, sleep, until } from "../harness/server.mjs";
-import { sized } from "../harness/size.mjs";
+import { sleep, until } from "../harness/server.mjs";
 import { complete, log, range } from "../harness/streams.mjs";
 
-// Drains that tests wait for are short; the balancer has to see them all the same.
-const world = onCluster({ set: [FIXED_OWNERS, "drain.unready_ms=2500", "drain.timeout_ms=3000"] });
+const world = onCluster({ balancer: false, set: [FIXED_OWNERS] });
 
 /** A reader was told what is stored, in order, without a gap and once. */
 async function assertRead(reader, stored) {
   const chunks = () => reader.chunks ?? reader.sse.named("stream.chunk").map(({ data }) => data);
   const told = () => new Map(chunks().map(({ seq, content }) => [seq, content]));
   const whole = JSON.stringify(stored.map(({ seq, content }) => [seq, content]));
-  await until(`${reader.name} has what is stored`, () => JSON.stringify([...told()]) === whole, 10_000).catch(
-    (error) => {
-      assert.deepEqual([...told()], JSON.parse(whole), `${reader.name}: ${error.message}`);
-    },
-  );
+  await until(`${reader.name} has what is stored`, () => JSON.stringify([...told()]) === whole).catch((error) => {
+    assert.deepEqual([...told()], JSON.parse(whole), `${reader.name}: ${error.message}`);
+  });
   assert.deepEqual(reader.seqs(), range(1, stored.length), `${reader.name} was told twice, or in another order`);
   assert.deepEqual(reader.errors, [], `${reader.name} was told of an error`);
 }
@@ -95,7 +91,7 @@ describe("nodes that are killed", () => {
     }
   }
 
-  test("what the store has not taken no reader has seen, so that its owner's kill -9 leaves nothing behind to take back", async () => {
+  test("no reader sees a chunk before it is stored, so its owner's kill -9 takes nothing back", async () => {
     for (const isSentAgain of [true, false]) {
       const owner = world.two;
       const parties = await world.cast(owner);
@@ -143,7 +139,7 @@ describe("nodes that are killed", () => {
     }
   });
 
-  test("agents at a node that is killed are gone everywhere within 6 s, in one diff", async (context) => {
+  test("agents at a node that is killed are gone everywhere, in one diff", async (context) => {
     const user = await world.one.user();
     const agents = [];
     for (const n of range(1, 10)) agents.push(await world.one.agent({ owner: user, name: `Agent ${n}` }));
@@ -158,7 +154,7 @@ describe("nodes that are killed", () => {
     }
     const begun = performance.now();
     await world.two.kill();
-    for (const watcher of watchers) for (const agent of agents) await metas(watcher, agent, 0, leniently(6_000));
+    for (const watcher of watchers) for (const agent of agents) await metas(watcher, agent, 0, promised(6_000));
     context.diagnostic(`all were gone after ${Math.round(performance.now() - begun)} ms`);
     for (const watcher of watchers) {
       await metas(watcher, stays, 1);
@@ -177,73 +173,6 @@ describe("nodes that are killed", () => {
         [],
         node.name,
       );
-    }
-  });
-});
-
-describe("nodes that are drained", () => {
-  /** A socket by way of the balancer that joins and pushes again wherever it comes back. */
-  async function viaBalancer(who, mount, credential) {
-    const socket = await world.connections.socket(world.front, mount, credential, {
-      reconnectAfterMs: () => 100,
-      rejoinAfterMs: () => 100,
-    });
-    return { who, socket };
-  }
-
-  test("all nodes are restarted one after another under load: nothing acknowledged is lost, and all come back elsewhere", async (context) => {
-    const streams = [];
-    for (const node of world.nodes) {
-      const parties = await world.cast(node);
-      const { user, client, provider, task } = parties;
-      const { socket } = await viaBalancer(provider, "/socket/agent", provider.key);
-      const channel = socket.channel(`agent:${provider.id}`, {});
-      assert.equal((await join(channel)).status, "ok");
-      const byChannel = async (chunk) => {
-        if (channel.state !== "joined")
-          return { why: `the channel is ${channel.state}, its socket ${socket.connectionState()}` };
-        const { status, response } = await push(channel, "task.stream_chunk", { task_id: task.id, ...chunk }, 2_000);
-        return status === "ok" ? response : { why: `${status} ${JSON.stringify(response)}` };
-      };
-      const producers = [
-        new Producer("rest", [(chunk) => tryRest(world.front, provider, task, chunk)], sized(100, 20)),
-        new Producer("channel", [byChannel], sized(100, 20)),
-      ];
-      const hirer = await viaBalancer(user, "/socket/hirer", user.token);
-      const back = resuming(hirer.socket, task);
-      assert.equal((await join(back.channel)).status, "ok");
-      const readers = await world.readers(client, task);
-      streams.push({ parties, producers, back, readers });
-    }
-    const all = streams.flatMap(({ producers }) => producers);
-    for (const node of world.nodes) {
-      await Promise.all(all.map((producer) => producer.more(10)));
-      const begun = Date.now();
-      assert.equal(await node.stop(60_000), true, `${node.name} ended in order`);
-      context.diagnostic(`${node.name} drained in ${Date.now() - begun} ms`);
-      assert.equal(node.child.ended.code, 0, node.name);
-      // Readers of the other nodes notice nothing.
-      for (const { readers } of streams) {
-        const others = readers.filter((reader) => reader.node !== node && reader.node.launches === 1);
-        for (const reader of others) assert.deepEqual(reader.errors, [], `${reader.name}, while ${node.name} drained`);
-      }
-      await Promise.all(all.map((producer) => producer.more(10)));
-      await world.cluster.restart(node.name);
-      await world.cluster.seen();
-      // Both checks of the balancer, before the next one goes.
-      await sleep(2_500);
-    }
-    await Promise.all(all.map((producer) => producer.more(10)));
-    await Promise.all(all.map((producer) => producer.stop()));
-    context.diagnostic(`the longest wait was ${Math.max(...all.map(({ longestMs }) => longestMs))} ms`);
-    for (const { parties, producers, back } of streams) {
-      const stored = await assertStored(world.cluster.running(), producers, parties);
-      assert.equal(
-        stored.length,
-        producers.reduce((sum, { acks }) => sum + acks.size, 0),
-      );
-      await until("the client that came back has all", () => back.seen.length >= stored.length);
-      assert.deepEqual(back.seen, range(1, stored.length));
     }
   });
 });

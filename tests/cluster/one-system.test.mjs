@@ -8,11 +8,12 @@ import { Bare } from "../harness/bare.mjs";
 import { muster, scratch } from "../harness/cli.mjs";
 import { FIXED_OWNERS, allHave, metas, onCluster, sync } from "../harness/cluster.mjs";
 import { listen } from "../harness/events.mjs";
+import { promised } from "../harness/hosted-load.mjs";
 import { connectByPolling, Poller } from "../harness/longpoll.mjs";
 import * as mcp from "../harness/mcp.mjs";
 import { join, resuming, VERSIONS } from "../harness/phoenix.mjs";
 import { Proxy } from "../harness/proxy.mjs";
-import { freePort, leniently, until } from "../harness/server.mjs";
+import { freePort, until } from "../harness/server.mjs";
 import { complete, emitters, log, range } from "../harness/streams.mjs";
 
 const PATHS = ["rest", "channel", "mcp"];
@@ -31,7 +32,7 @@ describe("streams on several nodes", () => {
     return ways;
   }
 
-  test("the owner is whom the nodes think it is", () => {
+  test("the tests' rendezvous score equals the nodes'", () => {
     assert.equal(score("muster-0", "00000000-0000-0000-0000-000000000000"), 11375039162614763010n);
   });
 
@@ -296,7 +297,7 @@ describe("events and presence on several nodes", () => {
             body: { content: `${n} ${round}` },
           });
           const isIt = ([, , , event, payload]) => event === "new_message" && payload.id === note.id;
-          await wire.find("the message", isIt, leniently(1_000)).catch(() => missed.push(`${n}/${round}`));
+          await wire.find("the message", isIt, promised(1_000)).catch(() => missed.push(`${n}/${round}`));
           wire.close();
         }
       }),
@@ -339,7 +340,7 @@ describe("events and presence on several nodes", () => {
           sync(watcher)
             .of(agent.id)
             .every((meta) => JSON.stringify(meta).includes("7.5")),
-        leniently(2_000),
+        promised(2_000),
       );
     }
     first.send(["1", "2", `agent:${agent.id}`, "phx_leave", {}]);
@@ -363,7 +364,7 @@ describe("events and presence on several nodes", () => {
         await until(
           `${at.name} hires`,
           async () => (await hire(at)).data?.hiring?.status === "queued",
-          leniently(2_000),
+          promised(2_000),
         );
       }
       wire.close();
@@ -371,7 +372,7 @@ describe("events and presence on several nodes", () => {
         await until(
           `${at.name} knows that it is gone`,
           async () => (await hire(at)).data?.hiring?.status === "failed",
-          leniently(2_000),
+          promised(2_000),
         );
     }
   });
@@ -450,7 +451,7 @@ describe("credentials on several nodes", () => {
 
   /** Waits for the end of all, and gives how long the last took, in milliseconds. */
   async function allOver(things, begun) {
-    for (const { name, isOver } of things) await until(`the end of ${name}`, isOver, leniently(2_000));
+    for (const { name, isOver } of things) await until(`the end of ${name}`, isOver, promised(2_000));
     return Math.round(performance.now() - begun);
   }
 
@@ -459,7 +460,7 @@ describe("credentials on several nodes", () => {
     return { user, client, agent, task };
   }
 
-  test("what is open under a key ends at every node when it is rotated at one, within 2 s", async (context) => {
+  test("what is open under a key ends at every node when it is rotated at one", async (context) => {
     const parties = await company();
     const things = [];
     for (const node of world.nodes) things.push(...(await openEverything(node, parties, parties.agent.key)));
@@ -491,7 +492,7 @@ describe("credentials on several nodes", () => {
     const mine = await Bare.open(world.three, "/socket/websocket", { session_token: session });
     world.open.push(() => mine.end());
     await world.one.ok("DELETE", "/api/v1/auth/logout", { token: session });
-    assert.equal((await mine.ended(leniently(2_000))).code, 1001);
+    assert.equal((await mine.ended(promised(2_000))).code, 1001);
 
     const hirer = await Bare.open(world.two, "/socket/hirer/websocket", { api_key: parties.user.token });
     world.open.push(() => hirer.end());
@@ -499,8 +500,8 @@ describe("credentials on several nodes", () => {
     await world.one.ok("DELETE", `/api/v1/admin/users/${parties.user.id}/tokens/${parties.user.credential.id}`, {
       token: world.one.adminToken,
     });
-    assert.equal((await hirer.ended(leniently(2_000))).code, 1001);
-    await until("the end of the user's event stream", () => reader.ended, leniently(2_000));
+    assert.equal((await hirer.ended(promised(2_000))).code, 1001);
+    await until("the end of the user's event stream", () => reader.ended, promised(2_000));
     assert.deepEqual(
       witness.filter(({ isOver }) => isOver()).map(({ name }) => name),
       [],
@@ -563,7 +564,7 @@ describe("credentials on several nodes", () => {
     return node;
   }
 
-  test("without a link between the nodes what is open under a key or of an agent ends as well: the store tells, within 2 s", async (context) => {
+  test("without a link between the nodes what is open under a key or of an agent ends as well, by way of the store", async (context) => {
     const apart = await unlinked();
     const parties = await company();
     const things = await openEverything(apart, parties, parties.agent.key);
@@ -609,7 +610,7 @@ describe("sessions that live on one node", () => {
     const [got, getMs] = await took(() => lost.get());
     assert.deepEqual([got.status, got.body.status, got.body.messages], [200, 410, []]);
     assert.notEqual(lost.token, poller.token);
-    assert.ok(Math.max(postMs, getMs) < leniently(500), `${postMs} ms, ${getMs} ms`);
+    assert.ok(Math.max(postMs, getMs) < promised(500), `${postMs} ms, ${getMs} ms`);
     // Neither harms the other.
     assert.equal((await lost.join(`agent:${agent.id}`, {})).status, "ok");
     assert.equal((await poller.ask("phoenix", "heartbeat", {})).status, "ok");
@@ -658,7 +659,7 @@ describe("sessions that live on one node", () => {
     const [stream, streamMs] = await took(() => mcp.listen(world.two, "/mcp", session.headers()));
     world.open.push(() => stream.close());
     assert.equal(stream.response.status, 404);
-    assert.ok(Math.max(callMs, streamMs) < leniently(500), `${callMs} ms, ${streamMs} ms`);
+    assert.ok(Math.max(callMs, streamMs) < promised(500), `${callMs} ms, ${streamMs} ms`);
     assert.deepEqual(await log(world.one, provider, task), [], "it did nothing");
     assert.deepEqual(
       mcp.said((await session.call("task_emit_chunk", { task_id: task.id, content: "1" })).message).seq,

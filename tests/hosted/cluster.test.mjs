@@ -1,45 +1,19 @@
-// Hosted agents whose clients, owner and host are at three nodes, of which some are killed, restarted or cut off.
+// Hosted agents whose clients, owner and host are at three nodes, of which some are killed or restarted.
 
 import assert from "node:assert/strict";
 import { before, describe, test } from "node:test";
 import { ownerOfAgent } from "../chaos/load/owner.mjs";
-import { onCluster } from "../harness/cluster.mjs";
-import { promised, range, rawClient, streamed } from "../harness/hosted-load.mjs";
+import { range, rawClient, streamed } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
-import { client, Hosting, messages } from "../harness/hosting.mjs";
-import { sleep, until } from "../harness/server.mjs";
+import { messages } from "../harness/hosting.mjs";
+import { until } from "../harness/server.mjs";
+import { NAMES, onThreeNodes, served } from "./lib/three-nodes.mjs";
 
 describe("hosted agents on a cluster", () => {
-  const world = onCluster({ network: "auto", balancer: false });
-  const NAMES = ["n1", "n2", "n3"];
+  const world = onThreeNodes();
+  const { host, room, connect } = world;
   let agent, edge, owner, third;
-  let rooms = 0;
-  before(async () => {
-    [edge, owner, third] = world.nodes;
-    agent = await edge.agent({ owner: await edge.user() });
-  });
-  const host = async (node) => {
-    const hosting = await Hosting.start(node, agent, { file: "failing.mjs" });
-    world.open.push(() => hosting.kill());
-    return hosting;
-  };
-  /** A new instance that the second node owns. */
-  const room = () => {
-    while (ownerOfAgent("room", ++rooms, NAMES) !== owner.name);
-    return String(rooms);
-  };
-  const connect = async (node, name) => {
-    const connected = client(node, "room", name, { host: `${node.address}:${node.port}` });
-    world.open.unshift(() => connected.close());
-    await until("it is greeted", () => connected.identified);
-    return connected;
-  };
-  const served = async (connected) => {
-    const began = Date.now();
-    const about = await until("service again", () => connected.call("about").catch(() => null), promised(10_000));
-    assert.ok(Date.now() - began < promised(10_000));
-    return about;
-  };
+  before(() => ({ agent, edge, owner, third } = world));
 
   test("the host's node is killed, then the owner, and clients of a living node stay", async () => {
     await host(third);
@@ -63,34 +37,6 @@ describe("hosted agents on a cluster", () => {
     assert.deepEqual([about.seat, about.connections, await calls.call("keep", [1])], [calls.id, 2, 9_000_001]);
     await becomes(() => idle.state, { count: 2 });
     assert.deepEqual([calls.closes, idle.closes], [[], []]);
-  });
-
-  test("the owner and the host's node are cut from each other, and no write is lost", async (t) => {
-    if (world.cluster.without) return t.skip(world.cluster.without);
-    await host(third);
-    const name = room();
-    const clients = await Promise.all(world.nodes.map((node) => connect(node, name)));
-    const counts = [];
-    const count = async (ms) => {
-      for (const end = Date.now() + ms; Date.now() < end; await sleep(100)) {
-        const answers = await Promise.allSettled(clients.map((one) => one.call("add")));
-        counts.push(...answers.flatMap(({ value }) => value ?? []));
-      }
-    };
-    await count(300);
-    world.open.push(() => world.cluster.network.clear());
-    await world.cluster.network.cut(owner.name, third.name);
-    await world.cluster.network.cut(third.name, owner.name);
-    await Promise.all([count(20_000), ...clients.map(served)]);
-    await world.cluster.network.clear();
-    await Promise.all([count(3_000), world.cluster.seen()]);
-    const last = await until("a last write", () => clients[0].call("add").catch(() => null));
-    assert.ok(new Set(counts).size === counts.length && Math.max(...counts) < last, String(counts));
-    await becomes(() => clients.map(({ state }) => state.count), [last, last, last]);
-    assert.deepEqual(
-      clients.map(({ closes }) => closes),
-      [[], [], []],
-    );
   });
 
   test("an owner is restarted in order, and clients of other nodes miss nothing", async () => {

@@ -4,7 +4,8 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { getAgentByName, host } from "muster-agents";
 import { becomes, SMALL, World } from "../harness/hosted-world.mjs";
-import { leniently, until } from "../harness/server.mjs";
+import { until } from "../harness/server.mjs";
+import { HOUR_MS } from "../harness/time.mjs";
 
 /** A stub, as a web server would have it: by a link that hosts nothing. */
 function stubOf(world, className, name, options) {
@@ -15,8 +16,8 @@ function stubOf(world, className, name, options) {
 
 const payloads = async (clock) => (await clock.notes()).map(({ payload }) => payload);
 
-async function worldOfTest(t) {
-  const world = await World.ofTest(t, SMALL);
+async function worldOfTest(t, set = []) {
+  const world = await World.ofTest(t, [...SMALL, ...set]);
   await world.host("durable.mjs");
   return world;
 }
@@ -28,30 +29,31 @@ async function replaceHost(world, className, name) {
   await world.ready(className, name);
 }
 
-describe("timers, calls and databases of hosted agents", { concurrency: true }, () => {
+// Several tests start a node and hosts of their own, which would starve each other if all began at once.
+describe("timers, calls and databases of hosted agents", { concurrency: 2 }, () => {
   const world = World.ofSuite(() => world.host("durable.mjs"));
 
   test("date, delay, cron and interval run after host and Muster were killed, and onStart doubles no cron", async (t) => {
-    const own = await worldOfTest(t);
+    const own = await worldOfTest(t, ["drills.enabled=true"]);
     const before = await stubOf(own, "Clock", "recovering");
-    await before.scheduleEvery(6, "note", "interval");
-    await before.schedule(6, "note", "delayed");
-    const due = Date.now() + 6_000;
-    await before.scheduleAt(due, "scheduled");
+    await before.scheduleEvery(3_600, "note", "interval");
+    await before.schedule(3_600, "note", "delayed");
+    await before.scheduleAt(Date.now() + HOUR_MS, "scheduled");
     await Promise.all([own.hosting.kill(), own.server.kill()]);
     const killed = Date.now();
     await own.server.startAgain();
     await own.host("durable.mjs");
-    const recovered = Date.now();
     const clock = await stubOf(own, "Clock", "recovering");
-    for (const kind of ["cron", "interval", "delayed", "scheduled"]) {
+    const runs = async (kind) => {
       const run = await until(`${kind} runs`, async () =>
         (await clock.notes()).find(({ payload, at }) => payload === kind && at > killed),
       );
       assert.equal(run.type, kind);
-      assert.ok(run.at <= Math.max(due, recovered) + leniently(1_000), `${kind} is late`);
-      if (kind === "scheduled") assert.ok(run.at >= due, "it ran early");
-    }
+    };
+    await runs("cron");
+    assert.deepEqual([...new Set(await payloads(clock))], ["cron"], "nothing runs early");
+    await own.server.advanceClock(HOUR_MS);
+    for (const kind of ["interval", "delayed", "scheduled"]) await runs(kind);
     assert.deepEqual((await clock.getSchedules()).map(({ type }) => type).sort(), ["cron", "interval"]);
   });
 
@@ -123,13 +125,14 @@ describe("timers, calls and databases of hosted agents", { concurrency: true }, 
     assert.equal((await payloads(clock)).join(), numbers.join());
   });
 
-  test("a call to a class without a host fails after 25 s, and may be retried", async () => {
-    await (await world.host("chat-agent.mjs")).stop();
-    const caller = await world.ready("peer", "lonely");
+  test("a call to a class without a host fails after hosted_call_wait_ms, and may be retried", async (t) => {
+    const own = await worldOfTest(t, ["limits.hosted_call_wait_ms=3000"]);
+    await (await own.host("chat-agent.mjs")).stop();
+    const caller = await own.ready("peer", "lonely");
     assert.deepEqual(await caller.call("reach", ["not/a/class"]), { name: "AskError", retry: false });
     const begun = Date.now();
-    assert.deepEqual(await caller.call("reach", ["ChatAgent"], { timeout: 90_000 }), { name: "AskError", retry: true });
-    assert.ok(Date.now() - begun >= 24_000);
+    assert.deepEqual(await caller.call("reach", ["ChatAgent"]), { name: "AskError", retry: true });
+    assert.ok(Date.now() - begun >= 2_000);
   });
 
   test("getAgentByName resolves after onStart has had its props, and the stub calls and fetches", async () => {

@@ -11,7 +11,7 @@ import { sized } from "../harness/size.mjs";
 
 const FILE = "failing.mjs";
 
-describe("hosts that are lost", { concurrency: true }, () => {
+describe("hosts that are lost", { concurrency: 2 }, () => {
   test("a host that is killed in mid-stream fails the running call, and the next host has the state", async (t) => {
     const world = await World.ofTest(t);
     const first = await world.host(FILE);
@@ -41,7 +41,7 @@ describe("hosts that are lost", { concurrency: true }, () => {
     assert.equal(calls.heard.filter((text) => text.includes('"success":false')).length, 1);
   });
 
-  test("nothing counts of a host that was frozen", async (t) => {
+  test("a frozen host is replaced, and what it writes or sends after thawing is dropped", async (t) => {
     const world = await World.ofTest(t);
     const frozen = await world.host(FILE);
     const room = await world.ready("room", "one");
@@ -50,7 +50,7 @@ describe("hosts that are lost", { concurrency: true }, () => {
     await assert.rejects(room.call("freeze"), /restarted/);
     assert.equal((await room.call("about")).pid, other.process.pid);
     assert.ok(Date.now() - began < promised(12_000));
-    await sleep(began + 30_000 - Date.now());
+    await sleep(Math.max(0, began + sized(0, 30_000) - Date.now()));
     frozen.signal("SIGCONT");
     await until("it is told", () => frozen.logs.includes("aborted"));
     // So that the next start reads what is stored.
@@ -115,7 +115,7 @@ describe("hosts that are lost", { concurrency: true }, () => {
   });
 });
 
-describe("links and peers that are weak", () => {
+describe("cut links, slow hosts and slow clients", () => {
   test("a link is cut twenty times, and nothing is lost, doubled or started again", async (t) => {
     const world = await World.ofTest(t);
     const proxy = await Proxy.before(world.server);

@@ -7,11 +7,15 @@ import WebSocket from "ws";
 import { becomes, exchange, SMALL, World } from "../harness/hosted-world.mjs";
 import { frames, messages } from "../harness/hosting.mjs";
 import { sleep, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
+
+/** At full size the host is left to its default. */
+const SLEEP_AFTER_MS = sized(2_000, 30_000);
 
 const assertNoLeak = (...told) => assert.doesNotMatch(JSON.stringify(told), /secret|\.m?js/);
 
 describe("hooks of hosted agents", { concurrency: true }, () => {
-  const world = World.ofSuite(() => world.host("hooks.mjs"), SMALL);
+  const world = World.ofSuite(() => world.host("hooks.mjs", { env: sized({ SLEEP_AFTER_MS }, {}) }), SMALL);
   const lines = (text) => world.hosting.logs.split("\n").filter((line) => line.includes(text));
 
   test("clients call only what is marked callable", async () => {
@@ -75,13 +79,14 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
   test("a quiet instance sleeps and wakes with its connections' state and tags, unless it is kept alive", async () => {
     const kept = await world.ready("sleeper", "kept");
     await kept.call("stay");
+    const { starts } = JSON.parse(await exchange(kept, "?"));
     await sleep(1_000);
     const begun = Date.now();
     const quiet = await world.ready("sleeper", "quiet");
     await until("it sleeps", () => lines("quiet sleeps").length > 0, 90_000);
-    assert.ok(Date.now() - begun >= 30_000);
+    assert.ok(Date.now() - begun >= SLEEP_AFTER_MS);
     assert.deepEqual(JSON.parse(await exchange(quiet, "?")), { starts: 2, user: "ada", tags: [quiet.id, "blue"] });
-    assert.equal(JSON.parse(await exchange(kept, "?")).starts, 1);
+    assert.equal(JSON.parse(await exchange(kept, "?")).starts, starts);
     assert.deepEqual(quiet.closes, []);
   });
 

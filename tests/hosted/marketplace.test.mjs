@@ -34,7 +34,7 @@ async function customerOf(world) {
 const runsOf = (task, hosts) =>
   hosts.flatMap(({ logs }) => logs.split("\n")).filter((line) => line === `task ${task.id} at default`).length;
 
-describe("hosted agents in the marketplace", { concurrency: true }, () => {
+describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
   let customer;
   const world = World.ofSuite(async () => {
     await world.host("provider.mjs");

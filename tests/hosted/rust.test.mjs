@@ -11,6 +11,7 @@ import { describe, test } from "node:test";
 import { promisify } from "node:util";
 import WebSocket from "ws";
 import { certificate } from "../harness/cli.mjs";
+import { promised } from "../harness/hosted-load.mjs";
 import { hostedBasics } from "./lib/hosted-basics.mjs";
 import { becomes, exchange, SMALL, World } from "../harness/hosted-world.mjs";
 import { frames, Hosting, messages } from "../harness/hosting.mjs";
@@ -24,7 +25,7 @@ const FAILED = "The agent's code failed";
 
 function example(name) {
   const file = path.join(process.env.TEST_RUST_AGENTS ?? path.join(path.dirname(binary()), "examples"), name);
-  if (!existsSync(file)) throw new Error(`no ${file}: run cargo build -p muster-agents --examples first`);
+  if (!existsSync(file)) throw new Error(`no ${file}: run cargo build --workspace --all-targets first`);
   return file;
 }
 
@@ -325,7 +326,7 @@ describe("a Rust host among failures", { concurrency: 3 }, () => {
   test("after silence, and after a node's death, it drops its instances and begins a new session", async (t) => {
     const { world, room, start } = await behindProxy(t);
     world.server.process.kill("SIGSTOP");
-    await until("it gives up", () => world.hosting.logs.includes(`dropped ${start}.`), 5 * 6_000);
+    await until("it gives up", () => world.hosting.logs.includes(`dropped ${start}.`), promised(6_000));
     await world.logged("silent for too long");
     room.close();
     await world.server.kill();
@@ -333,7 +334,7 @@ describe("a Rust host among failures", { concurrency: 3 }, () => {
     const second = await (await world.ready("room", "one")).call("about");
     assert.equal(second.state, 7);
     await world.server.kill();
-    await until("it gives up", () => world.hosting.logs.includes(`dropped ${second.start}.`), 5 * 1_500);
+    await until("it gives up", () => world.hosting.logs.includes(`dropped ${second.start}.`), promised(1_500));
     assert.deepEqual(await world.hosting.stop(), { code: 0, signal: null });
   });
 

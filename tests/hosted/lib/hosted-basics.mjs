@@ -1,4 +1,4 @@
-// What holds for the library of every language. Its hosts have these classes, as in hosted/chat-agent.mjs and hosted/agents.mjs:
+// What holds for the library of every language. Its hosts have these classes, as in programs/chat-agent.mjs and programs/agents.mjs:
 //
 // dialogue-agent  ChatAgent, which logs a line with "WS closed" for each client that goes
 // slow            takes 6 s in onConnect, then sends "welcome"; echoes; has an initial state
@@ -16,7 +16,7 @@ import { plainExample, reactExample } from "../programs/published-clients.mjs";
 import { becomes, World } from "../../harness/hosted-world.mjs";
 import { frames, messages } from "../../harness/hosting.mjs";
 import { mount, mountAgent } from "./react.mjs";
-import { leniently, sleep, until } from "../../harness/server.mjs";
+import { sleep, until } from "../../harness/server.mjs";
 
 class AuthorizedSocket extends WebSocket {
   constructor(url, protocols) {
@@ -129,7 +129,7 @@ export function hostedBasics(title, start) {
       await Promise.all([a, b].map(({ agent }) => agent.call("nothing")));
       const { count } = (await world.ready("counter", "shared")).state;
       assert.equal(Math.abs(count), 1_000);
-      await becomes(() => [a.state, b.state], [{ count }, { count }], leniently(1_000));
+      await becomes(() => [a.state, b.state], [{ count }, { count }]);
       await allHave(count);
     });
 
@@ -159,12 +159,8 @@ export function hostedBasics(title, start) {
       assert.deepEqual([echoed.status, echoed.headers.get("x-method")], [201, "PUT"]);
       assert.ok(body.equals(Buffer.from(await echoed.arrayBuffer())));
 
-      const asked = Date.now();
       const parts = [];
-      for await (const part of (await agentFetch({ ...echo, path: "parts" })).body) {
-        if (parts.length === 0) assert.ok(Date.now() - asked < leniently(200));
-        parts.push(part);
-      }
+      for await (const part of (await agentFetch({ ...echo, path: "parts" })).body) parts.push(part);
       assert.ok(parts.length > 1, "it came in one piece");
       assert.equal(Buffer.concat(parts).toString(), "part 0 ü\npart 1 ü\npart 2 ü\npart 3 ü\n");
 

@@ -144,8 +144,10 @@ export class Witness extends Agent {
   }
 }
 
-/** Sleeps after the default time. */
+/** Sleeps after SLEEP_AFTER_MS, or else after the default time. */
 export class Sleeper extends Agent {
+  static options = process.env.SLEEP_AFTER_MS ? { sleepAfterMs: Number(process.env.SLEEP_AFTER_MS) } : {};
+
   onStart() {
     this.signal.addEventListener("abort", () => console.log(`${this.name} sleeps`));
     this.setState({ starts: (this.state?.starts ?? 0) + 1 });
