@@ -37,7 +37,7 @@ const changed = (events, fits, change) => {
 };
 const read = (c, q) => (event) => event.e === "read" && event.c === c && event.q === q;
 
-test("a history that is right is right, and its figures are counted", () => {
+test("a right history passes, and its figures are counted", () => {
   const verdict = check(streaming());
   assert.deepEqual(verdict.problems, []);
   assert.equal(verdict.ok, true);

@@ -6,8 +6,9 @@ import { once } from "node:events";
 import { existsSync, mkdtempSync, readdirSync, rmSync } from "node:fs";
 import os from "node:os";
 import path from "node:path";
-import { after, before, describe, test } from "node:test";
-import { until } from "../harness/server.mjs";
+import { after, before, test } from "node:test";
+import { PATIENCE_MS, until } from "../harness/server.mjs";
+import { describeUnless } from "../harness/skips.mjs";
 import { Child, find } from "./child.mjs";
 import { Namespaces, ownName, sweep, whyNoNamespaces } from "./network.mjs";
 import { listens } from "./services.mjs";
@@ -19,12 +20,12 @@ after(() => rmSync(folder, { recursive: true, force: true }));
 /** A server that answers everything with so many bytes. */
 const SERVER = `require("net").createServer((tcp) => tcp.on("error", () => {}).on("data", (data) => tcp.write(Buffer.alloc(Number(data))))).listen(4000)`;
 /** Asks a server for bytes, and prints how many ms they took, or nothing. */
-const CLIENT = `const [, address, bytes] = process.argv; const begun = Date.now(); let got = 0;
+const CLIENT = `const [, address, bytes, ms] = process.argv; const begun = Date.now(); let got = 0;
 const tcp = require("net").connect(4000, address, () => tcp.write(bytes));
 tcp.on("data", (data) => (got += data.length) >= Number(bytes) && (console.log(Date.now() - begun), process.exit()));
-tcp.on("error", () => process.exit()); setTimeout(() => process.exit(), 3_000);`;
+tcp.on("error", () => process.exit()); setTimeout(() => process.exit(), Number(ms));`;
 
-describe("namespaces", { skip: without ?? false }, () => {
+describeUnless(without, "namespaces", () => {
   let network;
   const hosts = {};
   const children = [];
@@ -51,8 +52,8 @@ describe("namespaces", { skip: without ?? false }, () => {
   });
 
   /** Milliseconds that one host needs to get bytes of another, or null when it does not get them. */
-  async function fetched(from, to, bytes = 1) {
-    const words = hosts[from].wrap([process.execPath, "-e", CLIENT, hosts[to].address, String(bytes)]);
+  async function fetched(from, to, { bytes = 1, ms = PATIENCE_MS } = {}) {
+    const words = hosts[from].wrap([process.execPath, "-e", CLIENT, hosts[to].address, String(bytes), String(ms)]);
     const child = spawn(words[0], words.slice(1), { stdio: ["ignore", "pipe", "inherit"] });
     let text = "";
     child.stdout.on("data", (data) => (text += data));
@@ -60,11 +61,11 @@ describe("namespaces", { skip: without ?? false }, () => {
     return text === "" ? null : Number(text);
   }
 
-  test("a cut is one way, and what is mended is whole", async () => {
+  test("a cut stops the packets between two hosts alone, until it is cleared", async () => {
     assert.notEqual(await fetched("a", "b"), null);
     await network.cut("a", "b");
     // Without its packets nothing comes back either, but others are not touched.
-    assert.equal(await fetched("a", "b"), null);
+    assert.equal(await fetched("a", "b", { ms: 1_500 }), null);
     assert.notEqual(await fetched("a", "c"), null);
     assert.notEqual(await fetched("c", "b"), null);
     await network.cut("a", "b");
@@ -74,38 +75,37 @@ describe("namespaces", { skip: without ?? false }, () => {
     await network.cut("a", "c");
     await network.clear("c", "b");
     assert.notEqual(await fetched("b", "c"), null);
-    assert.equal(await fetched("a", "c"), null);
+    assert.equal(await fetched("a", "c", { ms: 1_500 }), null);
     await network.clear();
     assert.notEqual(await fetched("a", "c"), null);
   });
 
-  test("where all packets get lost nothing comes, and where some do it comes late", async () => {
+  test("nothing arrives when all packets are lost, and all does when few are", async () => {
     await network.lose("a", "b", 1);
-    assert.equal(await fetched("a", "b"), null);
+    assert.equal(await fetched("a", "b", { ms: 1_500 }), null);
     await network.lose("a", "b", 0.01);
     assert.notEqual(await fetched("a", "b"), null);
     await network.clear();
   });
 
   test("a slow link is slow between those two only, and fast again", async () => {
-    const bytes = 100_000;
-    const fast = await fetched("a", "b", bytes);
+    // The slow link would take minutes over this, far longer than a client waits.
+    const large = { bytes: 10_000_000 };
     await network.slow("b", "a", 50_000);
-    const slow = await fetched("a", "b", bytes);
-    const other = await fetched("c", "b", bytes);
+    const slow = await fetched("a", "b", { bytes: 100_000, ms: 3_000 });
     assert.ok(slow === null || slow > 1_000, `${slow} ms for 2 s worth of bytes`);
-    assert.ok(other !== null && other < 1_000, `${other} ms`);
+    assert.notEqual(await fetched("c", "b", large), null);
     await network.slow("b", "c", 50_000);
     await network.clear("a", "b");
-    const again = await fetched("a", "b", bytes);
-    assert.ok(again !== null && again < 1_000, `${again} ms, before ${fast} ms`);
+    assert.notEqual(await fetched("a", "b", large), null);
     await network.clear();
   });
 });
 
 test("what a runner that was killed has left is ended by the kernel, and swept", {
-  skip: process.platform !== "linux",
-}, async () => {
+  skip: process.platform !== "linux" && "this is not Linux",
+}, async (t) => {
+  if (without) await t.test("its namespaces too", { skip: without }, () => {});
   const log = path.join(folder, "left.log");
   const script = `
     import { mkdirSync } from "node:fs";

@@ -29,7 +29,8 @@ test("nodes are killed, paused, cut off and restarted, and what was acknowledged
   });
   const result = await run.run();
   for (const line of result.text.split("\n")) context.diagnostic(line);
-  for (const step of result.skipped) context.diagnostic(`left out: ${step}`);
+  for (const step of result.skipped)
+    await context.test(`the step "${step}"`, { skip: run.cluster.without ?? "this run has no such service" }, () => {});
   assert.ok(result.ok, `${result.text}\nHistories and logs: ${folder}`);
   // The load was there: a run in which nothing happens proves nothing.
   assert.ok(result.figures.acknowledged > 1_000 && result.figures.thrownOut > 10, JSON.stringify(result.figures));

@@ -6,6 +6,7 @@ import { cp, mkdir, writeFile } from "node:fs/promises";
 import path from "node:path";
 import { after, before, describe, test } from "node:test";
 import { scratch } from "../harness/cli.mjs";
+import { describeUnless } from "../harness/skips.mjs";
 import { configuration, deploy, documents, run, text, tool } from "./lib/files.mjs";
 
 /** Kustomize 4.1 is the first with components; older ones come with older clients. */
@@ -23,7 +24,6 @@ function whyNot() {
     return "kubectl is not installed";
   }
 }
-const skip = whyNot();
 
 // The oldest that has the pause before a signal (preStop.sleep) by default, and the newest the schemas are there for.
 const VERSIONS = ["1.30", "1.37"];
@@ -114,7 +114,7 @@ function admits(rendered, to, from, port) {
   );
 }
 
-describe("rendered", { skip }, () => {
+describeUnless(whyNot(), "the rendered manifests", () => {
   const rendered = {};
   let files;
   before(async () => {
@@ -214,7 +214,7 @@ describe("rendered", { skip }, () => {
         }
       });
 
-      test("every container may as little as it needs", () => {
+      test("every container has the least privileges", () => {
         for (const workload of rendered[overlay].workloads) {
           const { securityContext } = workload.spec.template.spec;
           assert.equal(securityContext.runAsNonRoot, true);
@@ -241,7 +241,7 @@ describe("rendered", { skip }, () => {
         }
       });
 
-      test("a drain of a machine gets on", () => {
+      test("no disruption budget blocks the drain of a machine", () => {
         const all = rendered[overlay];
         const budgets = all.of("PodDisruptionBudget");
         assert.equal(budgets.length, 1);
@@ -286,7 +286,7 @@ describe("rendered", { skip }, () => {
         assert.ok(starts, said);
       });
 
-      test("only who should comes in", () => {
+      test("the network policies admit only the intended peers", () => {
         const all = rendered[overlay];
         const ours = {
           here: true,

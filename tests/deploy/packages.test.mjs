@@ -11,6 +11,7 @@ import { pathToFileURL } from "node:url";
 import { muster, scratch } from "../harness/cli.mjs";
 import { codeBlocks } from "../harness/manual.mjs";
 import { binary, PATIENCE_MS, until } from "../harness/server.mjs";
+import { describeUnless } from "../harness/skips.mjs";
 import { configuration, deploy, root, run, text } from "./lib/files.mjs";
 
 const PACKAGE = path.join(root, "scripts/package");
@@ -56,8 +57,10 @@ async function temporaryRoot() {
   const closed = new Promise((resolve) => holder.on("close", resolve));
   let output = "";
   for (const stream of [holder.stdout, holder.stderr]) stream.on("data", (data) => (output += data));
+  let isClosed = false;
+  closed.then(() => (isClosed = true));
   await until("the temporary root", () => {
-    assert.equal(holder.exitCode, null, output);
+    assert.ok(!isClosed, output);
     return output.includes("entered\n");
   });
   const enter = [
@@ -128,10 +131,21 @@ async function systemCalls(names) {
 
 const files = await scratch();
 for (const folder of ["mount", "the packages"]) await mkdir(files.file(folder));
-const AS_ROOT = await temporaryRoot().then(
-  (machine) => machine.end().then(() => ({})),
-  (error) => ({ skip: `this user or container cannot make a temporary root: ${error.message}` }),
-);
+
+/** Why there can be no temporary root here, or null. Any failure but a missing privilege is the test's own. */
+async function whyNoTemporaryRoot() {
+  if (process.getuid() !== 0) return "a temporary root needs root";
+  try {
+    await (await temporaryRoot()).end();
+    return null;
+  } catch (error) {
+    const [refusal] =
+      /.*(not permitted|permission denied|unknown filesystem|wrong fs type).*/i.exec(error.message) ?? [];
+    if (!refusal) throw error;
+    return `this container cannot make a temporary root: ${refusal}`;
+  }
+}
+const without = await whyNoTemporaryRoot();
 
 let printed;
 before(async () => {
@@ -181,7 +195,7 @@ describe("scripts/package", () => {
   });
 });
 
-describe("the archive", AS_ROOT, () => {
+describeUnless(without, "the archive", () => {
   let machine;
   before(async () => {
     machine = await temporaryRoot();
@@ -205,7 +219,7 @@ describe("the archive", AS_ROOT, () => {
   });
 });
 
-describe("the Debian package", AS_ROOT, () => {
+describeUnless(without, "the Debian package", () => {
   let machine, installOutput, unit;
   const values = (name) => [...unit.matchAll(new RegExp(`^${name}=(.*)$`, "gm"))].map(([, value]) => value);
   const value = (name) => values(name)[0];
@@ -303,7 +317,7 @@ describe("the Debian package", AS_ROOT, () => {
   });
 });
 
-describe("the image", AS_ROOT, () => {
+describeUnless(without, "the image", () => {
   let machine, token;
   before(async () => {
     machine = await temporaryRoot();
