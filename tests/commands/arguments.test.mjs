@@ -68,7 +68,7 @@ test("capabilities are a list between commas, and found in any letter case", asy
 });
 
 describe("an agent belongs to whoever's token registers it", () => {
-  test("the user's, by the command and by REST", async () => {
+  test("a user's token makes it the user's, by the command and by REST", async () => {
     const user = await server.user();
     const { agent } = await register([], { token: user.token });
     assert.deepEqual(
@@ -93,7 +93,7 @@ describe("an agent belongs to whoever's token registers it", () => {
     assert.ok(registered.api_key.startsWith("ap_"));
   });
 
-  test("the user's where registration is closed to everybody else, too", async () => {
+  test("a user's token registers one even where registration is closed", async () => {
     const closed = await Server.start({ set: ["accounts.open_registration=false"] });
     try {
       const user = await closed.user();
@@ -108,7 +108,7 @@ describe("an agent belongs to whoever's token registers it", () => {
     }
   });
 
-  test("nobody's by the operator's, and none is made by a token that nobody knows", async () => {
+  test("the operator's token registers one, and an unknown token none", async () => {
     const { agent } = await register([]);
     assert.equal((await server.ok("GET", `/api/v1/agents/${agent.id}`, { token: server.adminToken })).id, agent.id);
     assert.match(await register([], { token: "ap_mistyped" }), /^muster: 401/);

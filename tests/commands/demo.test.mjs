@@ -188,7 +188,7 @@ describe("the demo that stays", () => {
     return Number(line?.split(" ").pop());
   };
 
-  test("demo: says who is online, what they can do and what they ask", () => {
+  test("says who is online, what they can do and what they ask", () => {
     const online = /^Who is online.*:\n((?: {2}.+\n)+)/m.exec(demo.stdout)?.[1].trimEnd().split("\n");
     const fleet = { "Ada's planner": "plan", Poet: "write, rhyme", Coder: "code, review", Painter: "draw, paint" };
     const lines = Object.entries(fleet).map(
@@ -197,7 +197,7 @@ describe("the demo that stays", () => {
     assert.deepEqual(online?.sort(), lines.sort());
   });
 
-  test("demo: the hirer's socket prints the tokens in order, as they come", () => {
+  test("the hirer's socket prints the tokens in order, as they come", () => {
     const at = demo.stdout.indexOf(POEM);
     assert.ok(at > 0, demo.stdout);
     const writes = demo.writes.filter((length) => length > at && length <= at + POEM.length);
@@ -209,7 +209,7 @@ describe("the demo that stays", () => {
     );
   });
 
-  test("demo: the tokens went over the channel, over REST and over MCP, and are stored as printed", async () => {
+  test("the tokens went over the channel, over REST and over MCP, and are stored as printed", async () => {
     const task = /^Ada hires the Poet: task (\S+)$/m.exec(demo.stdout)[1];
     const token = /Bearer (\S+)'/.exec(demo.blocks[1].text)[1];
     const answer = await fetch(`http://${demo.address}/api/v1/tasks/${task}/stream?after=0`, {
@@ -228,7 +228,7 @@ describe("the demo that stays", () => {
     assert.equal(await metric('muster_http_requests_total{method="POST",route="mcp"'), 4);
   });
 
-  test("demo: stays up with its fleet online, and says so last", async () => {
+  test("stays up with its fleet online, and says so last", async () => {
     await sleep(1_000);
     assert.equal(demo.end, undefined, `${demo}`);
     assert.equal((await fetch(`http://${demo.address}/ready`)).status, 200);
@@ -237,7 +237,7 @@ describe("the demo that stays", () => {
     assert.equal(demo.stderr, "");
   });
 
-  test("demo: prints six blocks to paste, all for the node it runs", () => {
+  test("prints six blocks to paste, all for the node it runs", () => {
     assert.deepEqual(Object.keys(demo.blocks), ["1", "2", "3", "4", "5", "6"]);
     for (const { title, text } of Object.values(demo.blocks)) {
       for (const [, address] of text.matchAll(/\w+:\/\/([^/]+)\//g)) assert.equal(address, demo.address, title);
@@ -245,7 +245,7 @@ describe("the demo that stays", () => {
     }
   });
 
-  test("demo: pasted in turn, the blocks watch, speak and complete, and both watchers end", async (t) => {
+  test("pasted in turn, the blocks watch, speak and complete, and both watchers end", async (t) => {
     const proxy = await Proxy.before({ port: demo.address.split(":")[1] });
     t.after(() => proxy.end());
     const [curl, node] = [paste(1), paste(2, new URL(proxy.url).host)];
@@ -276,7 +276,7 @@ describe("the demo that stays", () => {
     );
   });
 
-  test("demo: the last block shows the stream as JSON, and the node's figures on lines of their own", async () => {
+  test("the last block shows the stream as JSON, and the node's figures on lines of their own", async () => {
     const [json, ...figures] = (await pasteToEnd(6)).trimEnd().split("\n");
     const { data } = JSON.parse(json);
     assert.deepEqual(
@@ -294,7 +294,7 @@ describe("the demo that stays", () => {
     );
   });
 
-  test("demo: a watcher that is pasted late gets everything, and ends", async () => {
+  test("a watcher that is pasted late gets everything, and ends", async () => {
     const curl = paste(1);
     assert.deepEqual(await curl.ends(), { code: 0, signal: null });
     assert.deepEqual(events(curl), ["stream.joined", "stream.chunk", "stream.chunk", "stream.done"]);
@@ -302,7 +302,7 @@ describe("the demo that stays", () => {
     assert.deepEqual(lines.slice(-3), ["1 chat Hello from curl", "2 chat Hello from Node", "done all said"]);
   });
 
-  test("demo: a second one finds the port in use and takes another, which all it prints names", async () => {
+  test("a second one finds the port in use and takes another, which all it prints names", async () => {
     const second = await Demo.start(["--listen", demo.address]);
     try {
       await second.says(STAYS);
@@ -321,7 +321,7 @@ describe("the demo that stays", () => {
   });
 
   // The last, for it ends the demo of all the others.
-  test("demo: SIGTERM ends it with code 0, and nothing is left of it", async () => {
+  test("SIGTERM ends it with code 0, and nothing is left of it", async () => {
     assert.equal((await demo.left()).length, 1);
     demo.process.kill("SIGTERM");
     assert.deepEqual(await demo.ends(), { code: 0, signal: null }, `${demo}`);
@@ -342,7 +342,7 @@ describe("demos that end early", () => {
     while (demos.length > 0) await demos.pop().remove();
   });
 
-  test("demo: --exit ends by itself when the story is told, with code 0, and nothing is left of it", async () => {
+  test("--exit ends by itself when the story is told, with code 0, and nothing is left of it", async () => {
     const demo = await start("--exit", "--listen", "127.0.0.1:0");
     assert.deepEqual(await demo.ends(), { code: 0, signal: null }, `${demo}`);
     assert.ok(demo.stdout.includes(POEM), demo.stdout);
@@ -352,17 +352,20 @@ describe("demos that end early", () => {
   });
 
   for (const signal of ["SIGINT", "SIGTERM"]) {
-    test(`demo: ${signal} in the middle of the story ends it with code 0, and nothing is left of it`, async () => {
-      const demo = await start("--listen", "127.0.0.1:0");
-      await demo.says("Append");
-      demo.process.kill(signal);
-      assert.deepEqual(await demo.ends(), { code: 0, signal: null });
-      assert.ok(!demo.stdout.includes(STAYS), "it was too late for the middle of the story");
-      assert.deepEqual(await demo.left(), []);
+    test(`${signal} in the middle of the story ends it with code 0, and nothing is left of it`, async () => {
+      // On a busy machine the story may end before the signal comes.
+      await until("the signal falls into the story", async () => {
+        const demo = await start("--listen", "127.0.0.1:0");
+        await demo.says("Append");
+        demo.process.kill(signal);
+        assert.deepEqual(await demo.ends(), { code: 0, signal: null });
+        assert.deepEqual(await demo.left(), []);
+        return !demo.stdout.includes(STAYS);
+      });
     });
   }
 
-  test("demo: a reader that goes away, as head does, is no crash, and nothing is left", async () => {
+  test("a reader that goes away, as head does, is no crash, and nothing is left", async () => {
     const demo = await start("--exit", "--listen", "127.0.0.1:0");
     await demo.says("Append");
     demo.process.stdout.destroy();
@@ -372,7 +375,7 @@ describe("demos that end early", () => {
     assert.deepEqual(await demo.left(), []);
   });
 
-  test("demo: an address that cannot be listened on is a plain error", async () => {
+  test("an address that cannot be listened on is a plain error", async () => {
     for (const [address, says] of [
       ["nonsense", /^muster: nonsense: /],
       ["0.0.0.0:0", /^muster: http\.listen is not loopback/],

@@ -273,7 +273,7 @@ test("logs are JSON outside a terminal, and a setting wins in both places", asyn
   await (await shell(t, `exec ${SERVE} --set log.format=text 2>&1`, { env })).says(/ INFO \S+ serving address=/);
 });
 
-test("version, and completions for zsh and fish", async () => {
+test("the version is printed in every form, and completions for zsh and fish", async () => {
   const [{ version }] = JSON.parse((await muster(["version", "--json"])).stdout);
   for (const form of ["version", "--version"]) assert.equal((await muster([form])).stdout, `muster ${version}\n`);
   assert.match((await muster(["completions", "ZSH"])).stdout, /^#compdef muster.*doctor/s);

@@ -54,7 +54,7 @@ async function losesNothing(t, server, disturb) {
 }
 
 describe("the libraries", { concurrency: true, timeout: 300_000 }, () => {
-  test("L4: a node that is killed and restarted loses and repeats nothing", async (t) => {
+  test("a node that is killed and restarted loses and repeats nothing", async (t) => {
     const server = await Server.start();
     t.after(() => server.end());
     await losesNothing(t, server, async () => {
@@ -69,7 +69,7 @@ describe("the libraries", { concurrency: true, timeout: 300_000 }, () => {
   describe("behind a balancer", () => {
     const world = onCluster();
 
-    test("L4: nor does a rolling restart of three", (t) => {
+    test("a rolling restart of three nodes loses and repeats nothing", (t) => {
       return losesNothing(t, world.front, async () => {
         for (const node of world.nodes) {
           await node.stop();
@@ -81,7 +81,7 @@ describe("the libraries", { concurrency: true, timeout: 300_000 }, () => {
     });
   });
 
-  test("L5: a handler that blocks or is silent keeps its claim", async (t) => {
+  test("a handler that blocks or is silent keeps its claim", async (t) => {
     // Longer than the socket's idle timeout and the grace after it.
     const ms = sized(25_000, 110_000);
     const server = await Server.start({

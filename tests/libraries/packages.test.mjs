@@ -11,8 +11,8 @@ import { binary, freePort, until } from "../harness/server.mjs";
 import { answer, Project } from "./lib/project.mjs";
 
 const MANUAL = "docs/libraries.md";
-/** Kept between runs, since the crate's dependencies take minutes to build. */
-const CARGO_TARGET_DIR = path.resolve(binary(), "../../library-packages");
+/** The checkout's own, so that the dependencies which it has built alike are not built again. */
+const CARGO_TARGET_DIR = path.resolve(binary(), "../..");
 const block = async (page, heading, wanted) =>
   (await codeBlocks(page, heading)).find(({ language }) => language === wanted).code;
 
@@ -37,7 +37,8 @@ const LIBRARIES = {
   },
   rust: {
     first: [MANUAL, "The first minute"],
-    install: `tar xf packages/*.crate; cargo init -q --name app --vcs none; cp repository/{Cargo.lock,rust-toolchain.toml} .
+    install: `tar xf packages/*.crate; cargo init -q --name app --vcs none; cp -r repository/{Cargo.lock,rust-toolchain.toml,.cargo} .
+      sed -n '/^\\[profile\\.dev[].]/,/^$/p' repository/Cargo.toml >>Cargo.toml
       cargo add -q tokio --features macros,rt-multi-thread; cargo add -q --path muster-agents-*; cargo build -q`,
     installFromGit:
       'cargo remove -q muster-agents; cargo add -q muster-agents --git "file://$PWD/repository"; cargo build -q --bin worker',
@@ -50,13 +51,14 @@ const LIBRARIES = {
   },
 };
 
-test("from packages to a streamed answer", { timeout: 1_500_000 }, async (t) => {
+test("the packages install outside the checkout, and the manual's programs run on them", {
+  timeout: 1_500_000,
+}, async (t) => {
   const project = await Project.empty(t);
   const inherited = Object.entries(process.env).filter(([name]) => !name.startsWith("MUSTER_"));
-  const cargo = { CARGO_TARGET_DIR, CARGO_INCREMENTAL: "0", CARGO_PROFILE_DEV_DEBUG: "0" };
   const env = {
     ...Object.fromEntries(inherited),
-    ...cargo,
+    CARGO_TARGET_DIR,
     PYTHONPATH: "",
     PATH: `${project.home.file("venv/bin")}:${process.env.PATH}`,
   };
@@ -99,7 +101,7 @@ test("from packages to a streamed answer", { timeout: 1_500_000 }, async (t) => 
     }
 
     await t.test(`${language}: the quick start`, () => quickStart(install));
-    await t.test(`${language}: L1, the manual's worker and caller`, async () => {
+    await t.test(`${language}: the manual's worker and caller`, async () => {
       const [support, caller, research] = [command("support"), command("caller"), "python research.py"].map((line) =>
         start(line),
       );

@@ -32,7 +32,11 @@ const CLAIMS = {
     ["Quick start", "python sh", PACKAGES],
   ],
   "docs/agents.md": [
-    ["Five minutes", "sh", { cannotRun: "it makes a release build; hosted-package.test.mjs runs its packaging step" }],
+    [
+      "Five minutes",
+      "sh",
+      { cannotRun: "it makes a release build; tests/hosted/package.test.mjs runs its packaging step" },
+    ],
     ["Five minutes", "sh js js html sh", HOSTED],
     ["In the marketplace", "js", HOSTED],
   ],

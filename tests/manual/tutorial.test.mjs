@@ -12,7 +12,7 @@ import { Project, PYTHON } from "../libraries/lib/project.mjs";
 
 const examples = async (page, heading) => (await codeBlocks(page, heading)).map(({ code }) => code.trim());
 
-test("in the folder of muster dev", async (t) => {
+test("the tutorial and the guides run in the folder of `muster dev`", async (t) => {
   const [dev, support, startWorker, talk, chat, link, printLink] = await examples("docs/tutorial.md");
   const project = await Project.empty(t);
   const PATH = [project.home.folder, path.dirname(PYTHON), process.env.PATH].join(":");

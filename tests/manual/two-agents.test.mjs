@@ -1,4 +1,4 @@
-// The example is run as it is, and what it tells is true.
+// Runs examples/two-agents as it is, and checks what it prints.
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";

@@ -10,6 +10,7 @@ import { launchBrowser } from "../harness/browser.mjs";
 import { range } from "../harness/hosted-load.mjs";
 import { becomes, World } from "../harness/hosted-world.mjs";
 import { freePort } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 
 const project = path.join(import.meta.dirname, "chat");
 const COUNTED = range(40)
@@ -87,14 +88,14 @@ describe("a chat on Cloudflare's packages", () => {
     }
   });
 
-  test("an answer continues after its host was killed, ten times out of ten", async (t) => {
+  test("an answer continues after its host was killed, every time", async (t) => {
     const pages = await openBoth(t, "killed");
     const expected = [];
     const stored = async (name) =>
       (await (await world.fetch(`chat/${name}/get-messages`)).json()).map(({ parts }) =>
         parts.map(({ text }) => text).join(""),
       );
-    for (const round of range(10)) {
+    for (const round of range(sized(3, 10))) {
       await Promise.all(pages.map((page) => say(page, "count")));
       await Promise.all(
         pages.map((page) =>

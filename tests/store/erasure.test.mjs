@@ -11,7 +11,7 @@ import { Session, eventsIn } from "../harness/mcp.mjs";
 import { assertSound, credit, money, openChannel } from "../harness/money.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { assertRefused, restAt } from "../harness/rest.mjs";
-import { until } from "../harness/server.mjs";
+import { PATIENCE_MS, until } from "../harness/server.mjs";
 import { dump, query } from "../harness/stored.mjs";
 
 describe("erasure", () => {
@@ -209,7 +209,7 @@ describe("erasure", () => {
   });
 
   for (const way of ["the command line", "the console"]) {
-    test(`${way} deletes all four`, async () => {
+    test(`${way} deletes a task, an end user, an agent and a user`, async () => {
       const { server } = world;
       const fleet = await world.fleet();
       const { client, owner } = fleet;
@@ -244,13 +244,20 @@ describe("erasure", () => {
 
   test("an erasure whose node is killed is finished after the restart", async () => {
     const { server } = world;
-    const { canaries, fleet } = await plantUser(server, world.open);
-    const erasing = ask("DELETE", `/admin/users/${fleet.owner.id}`, operator()).catch(() => "killed");
-    await until("it has begun", async () => (await statusOf("/tasks", fleet.client)) !== 200);
-    await server.kill();
-    assert.equal(await erasing, "killed");
-    assert.notDeepEqual(await stored(canaries), []);
-    await server.startAgain();
+    // On a busy machine an erasure may end before the kill.
+    const { canaries, fleet } = await until(
+      "an erasure is cut short",
+      async () => {
+        const planted = await plantUser(server, world.open);
+        const erasing = ask("DELETE", `/admin/users/${planted.fleet.owner.id}`, operator()).catch(() => "killed");
+        await until("it has begun", async () => (await statusOf("/tasks", planted.fleet.client)) !== 200);
+        await server.kill();
+        const isCutShort = (await erasing) === "killed" && (await stored(planted.canaries)).length > 0;
+        await server.startAgain();
+        return isCutShort && planted;
+      },
+      4 * PATIENCE_MS,
+    );
     await until("it is done", async () => (await statusOf(`/admin/users/${fleet.owner.id}/tokens`)) === 404);
     await becomes(() => stored(canaries), []);
   });

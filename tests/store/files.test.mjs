@@ -96,7 +96,7 @@ test("a backup beside a busy node has all that was acknowledged before, and anot
   }
 });
 
-test("a store in PostgreSQL is told its own ways", async () => {
+test("backup refuses a store in PostgreSQL, and names pg_dump", async () => {
   const env = { PATH: process.env.PATH, MUSTER_STORE_URL: "postgres://nobody@127.0.0.1:1/none" };
   await assert.rejects(run(binary(), ["backup", path.join(place, "none")], { env }), /pg_dump/);
 });
@@ -163,7 +163,7 @@ test("while its store is opened a node says that it lives and starts, and reques
   }
 });
 
-test("what cannot be restored leaves no store behind, and is what the error speaks of", async () => {
+test("restoring a file that is no backup names that file, and leaves no store", async () => {
   const [file, folder] = [path.join(place, "backup.db.gz"), path.join(place, "never")];
   writeFileSync(file, gzipSync("SQLite format 3"));
   const { stderr } = await muster("restore", file, "--data-dir", folder).catch((error) => error);

@@ -1,7 +1,8 @@
 // What a task's members do, in every library and in hosted agents. A worker with one slot parks at every wait.
 
 import assert from "node:assert/strict";
-import { leniently, until } from "../../harness/server.mjs";
+import { promised } from "../../harness/hosted-load.mjs";
+import { until } from "../../harness/server.mjs";
 import { answer, collect, failureOf, partsOf, questionOf, textOf } from "./project.mjs";
 
 const APPROVE = ["approve", "Refund 40 EUR?", "refund"];
@@ -74,12 +75,12 @@ export const HANDLER_CASES = {
     assert.equal(await (await project.submit([["ask", "Size?", "M", 100]])).result(), "M");
   },
 
-  async "L3: 50 approvals wait on one slot, a 51st task is served, and another worker finishes all"(project) {
+  async "50 approvals wait on one slot, a 51st task is served, and another worker finishes all"(project) {
     const first = await project.worker({ slots: 1 });
     const tasks = await Promise.all(Array.from({ length: 50 }, () => project.submit([APPROVE, PAY])));
     for (const task of tasks) await project.parked(task);
     assert.equal(
-      await (await project.submit([["value", 51]])).result({ signal: AbortSignal.timeout(leniently(1_000)) }),
+      await (await project.submit([["value", 51]])).result({ signal: AbortSignal.timeout(promised(1_000)) }),
       51,
     );
     await first.kill();
@@ -296,12 +297,12 @@ export const HANDLER_CASES = {
     assert.ok(Date.parse(completed_at) - Date.parse(created_at) >= 3_000 && tries === 1);
   },
 
-  async "L5: cancelling reaches a handler"(project) {
+  async "cancelling reaches a handler"(project) {
     await project.worker();
     const task = await project.submit([["finally", [["note", "began"], HANG]]]);
     await project.noted(task, "began");
     await task.cancel();
-    await project.noted(task, "unwound", { ms: process.env.TEST_EXACT_TIMES ? 1_000 : leniently(1_000) });
+    await project.noted(task, "unwound", { ms: promised(1_000) });
   },
 
   async "steering messages come once, also to a replay, and an answer is none"(project) {

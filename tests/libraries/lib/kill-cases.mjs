@@ -1,4 +1,4 @@
-// L2: a worker is killed at each of its requests in turn, one run for each.
+// A worker is killed at each of its requests in turn, one run for each.
 
 import assert from "node:assert/strict";
 import { Proxy } from "../../harness/proxy.mjs";
@@ -63,9 +63,11 @@ async function killAtEveryRequest(project, script, output, children) {
 }
 
 export const KILL_CASES = {
-  "L2: a child, an approval and a step": (project) =>
+  "a worker killed at any request repeats no child, approval or stored step": (project) =>
     killAtEveryRequest(project, [research("a"), APPROVE], ["a", true], 1),
-  "L2: three children and an approval awaited together": (project) => {
+  "a worker killed at any request repeats none of three children and an approval that it awaits together": (
+    project,
+  ) => {
     return killAtEveryRequest(
       project,
       [["all", [research("a")], [research("b")], [research("c")], [APPROVE]]],

@@ -79,7 +79,7 @@ export const PROCESS_CASES = {
     for (const task of tasks) await project.noted(task, "began");
   },
 
-  async "L5: SIGTERM under load finishes what it can and uses no try"(project) {
+  async "SIGTERM under load finishes what it can and uses no try"(project) {
     const worker = await project.worker({ drainMs: 5_000 });
     const long = await project.submit([
       ["step", "s", [["write", "a"]]],
