@@ -11,7 +11,7 @@ import { WEBHOOKS_HERE, plantUser } from "../harness/canaries.mjs";
 import { filesIn, muster, scratch } from "../harness/cli.mjs";
 import { Server, binary, freshDatabase, until } from "../harness/server.mjs";
 import { dump, pgDump } from "../harness/stored.mjs";
-import { TYPESCRIPT } from "./libraries.mjs";
+import { todaysLibraries } from "./libraries.mjs";
 import { compare, restored, startOn, unpack } from "./store.mjs";
 import { finish } from "./story/index.mjs";
 
@@ -56,7 +56,7 @@ describe("a copy", { skip: !process.env.TEST_MUSTER_STORE_URL }, () => {
           body: { to_agent_id: cleo.id, type: "note", payload: {} },
         });
         assert.equal((await server.ok("GET", "/api/v1/messages", { key: cleo.key }))[0].id, message.id);
-        if (opened.unfinished) await finish(opened, [TYPESCRIPT]);
+        await finish(t, opened, todaysLibraries());
       });
     }
   }

@@ -5,12 +5,16 @@ import os from "node:os";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
 import { Server } from "../harness/server.mjs";
-import { keepLibrary } from "./libraries.mjs";
+import { query } from "../harness/stored.mjs";
+import { keepLibrary, librariesOf } from "./libraries.mjs";
 import { run } from "./store.mjs";
-import { ask, tell } from "./story/index.mjs";
+import { ask } from "./story/ask.mjs";
+import { tell } from "./story/index.mjs";
+import { assertPacked, killWithTails } from "./story/packed-streams.mjs";
 import { surface } from "./surface.mjs";
 
-const name = process.argv[2];
+const [checkout, name] = process.argv.slice(2);
+const libraries = librariesOf(checkout);
 const releases = path.join(path.dirname(fileURLToPath(import.meta.url)), "releases");
 const folder = await mkdtemp(path.join(os.tmpdir(), "muster-record-"));
 const root = path.join(folder, name);
@@ -19,21 +23,23 @@ const root = path.join(folder, name);
 async function record(kind) {
   const server = await Server.start();
   try {
-    const { who, asked, unfinished, close } = await tell(server);
+    const { who, asked, unfinished, close } = await tell(server, libraries);
+    const seen = kind === "sqlite" ? await surface(server, who.cleo, libraries) : undefined;
     const answers = [];
-    for (const [as, asking] of asked) {
-      const { status, data } = await ask(server, who[as], asking);
+    for (const [as, asking, sent] of asked) {
+      const { status, data } = await ask(server, who[as], { path: asking, ...sent });
       if (status !== 200) throw new Error(`${asking}: ${status}`);
-      answers.push({ as, path: asking, status, data });
+      answers.push({ as, path: asking, ...sent, status, data });
     }
     const into = path.join(root, kind);
     await mkdir(into, { recursive: true });
     await writeFile(path.join(into, "who.json"), JSON.stringify(who));
     await writeFile(path.join(into, "answers.json"), JSON.stringify(answers));
     await writeFile(path.join(into, "unfinished.json"), JSON.stringify(unfinished));
-    const seen = kind === "sqlite" ? await surface(server, who.cleo) : undefined;
+    // The write-ahead log has each page many times, and would be half of the archive.
+    if (kind === "sqlite") await query(server, "PRAGMA wal_checkpoint(TRUNCATE)");
     // As a crash leaves it: with what is not in the tables yet.
-    await server.kill();
+    await killWithTails(server, unfinished.packedStreams);
     close();
     if (kind === "sqlite") await cp(server.dataDir, path.join(into, "data"), { recursive: true });
     else
@@ -44,6 +50,8 @@ async function record(kind) {
         path.join(into, "dump.sql"),
         server.launch.env.MUSTER_STORE_URL,
       ]);
+    // After the copy, since reading a SQLite database empties its write-ahead log.
+    await assertPacked(server, unfinished.packedStreams);
     return { answers, seen };
   } finally {
     await server.end();
@@ -57,7 +65,7 @@ try {
   const { seen, answers } = await record("sqlite");
   await mkdir(path.join(root, "api"));
   for (const [file, text] of Object.entries(seen)) await writeFile(path.join(root, "api", file), text);
-  await keepLibrary(path.join(root, "library"));
+  await keepLibrary(libraries.typescript, path.join(root, "library"));
   const archive = path.join(releases, `${name}.tar.gz`);
   await run("tar", ["-czf", archive, "-C", folder, name]);
   console.log(

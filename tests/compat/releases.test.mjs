@@ -9,7 +9,7 @@ import { after, before, describe, test } from "node:test";
 import { fileURLToPath } from "node:url";
 import { muster } from "../harness/cli.mjs";
 import { Server } from "../harness/server.mjs";
-import { installLibrary, TYPESCRIPT } from "./libraries.mjs";
+import { installLibrary, todaysLibraries } from "./libraries.mjs";
 import { compare, open, unpack } from "./store.mjs";
 import { finish, tell } from "./story/index.mjs";
 import { lost, settings, surface } from "./surface.mjs";
@@ -28,6 +28,20 @@ const SAID_WRONGLY = new Map([
 
 const none = (wrong) => assert.equal(wrong.join("\n"), "");
 
+/** After the story, since a metric shows its labels only once it has been counted. */
+async function todaysSurface() {
+  const server = await Server.start();
+  try {
+    const { who, close } = await tell(server, todaysLibraries());
+    close();
+    return await surface(server, who.cleo, todaysLibraries());
+  } finally {
+    await server.end();
+  }
+}
+/** All releases are compared with the same. */
+let today;
+
 for (const archive of archives) {
   describe(`the release ${path.basename(archive, ".tar.gz")}`, () => {
     let release, then;
@@ -42,7 +56,7 @@ for (const archive of archives) {
     });
     after(() => release?.remove());
 
-    test("its store opens whole, answers as it did, and its unfinished work goes on", async () => {
+    test("its store opens whole, answers as it did, and its unfinished work goes on", async (t) => {
       const opened = await open(release.root);
       try {
         none(await compare(opened));
@@ -52,21 +66,15 @@ for (const archive of archives) {
         if (!opened.unfinished) return;
         const library = path.join(release.root, "library");
         await installLibrary(library);
-        await finish(opened, [library, TYPESCRIPT]);
+        await finish(t, opened, todaysLibraries(), library);
       } finally {
         await opened.server.end();
       }
     });
 
     test("programs that were written against it find all that they use", async () => {
-      const server = await Server.start();
-      try {
-        const { who, close } = await tell(server);
-        close();
-        none(lost(then, await surface(server, who.cleo)).filter((line) => !SAID_WRONGLY.has(line)));
-      } finally {
-        await server.end();
-      }
+      today ??= todaysSurface();
+      none(lost(then, await today).filter((line) => !SAID_WRONGLY.has(line)));
     });
 
     test("its settings can be given by their variables", async () => {

@@ -3,11 +3,11 @@
 
 import { muster } from "../harness/cli.mjs";
 import { Session } from "../harness/mcp.mjs";
-import { rustExports, typescriptExports } from "./libraries.mjs";
+import { exportsOf } from "./exports/index.mjs";
 import { missedNow, places, refusedNow } from "./schemas.mjs";
 
-/** The surface of a running node and its binary, as files of text by name. What was never counted shows no figures yet. */
-export async function surface(server, agent) {
+/** The surface of a running node, its binary and its libraries, as files of text by name. What was never counted shows no figures yet. */
+export async function surface(server, agent, libraries) {
   const served = async (name) => (await server.request("GET", `/api/v1/${name}`)).text;
   const session = await Session.open(server, agent);
   const { tools } = (await session.request("tools/list", {})).message.result;
@@ -19,8 +19,7 @@ export async function surface(server, agent) {
     "cli.txt": await help(),
     "metrics.txt": (await server.request("GET", "/metrics")).text,
     "tools.json": `${JSON.stringify(tools, null, 1)}\n`,
-    "typescript.txt": typescriptExports(),
-    "rust.txt": await rustExports(),
+    ...exportsOf(libraries),
   };
 }
 
@@ -202,6 +201,7 @@ const KINDS = {
   "cli.txt": lostOfCommands,
   "metrics.txt": lostOfMetrics,
   "tools.json": json(lostOfTools),
+  "python.txt": lostOfLibrary("the Python library"),
   "typescript.txt": lostOfLibrary("the TypeScript library"),
   "rust.txt": lostOfLibrary("the Rust library"),
 };

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { differences } from "./store.mjs";
+import { differences, withPlaceholders } from "./differences.mjs";
 import { lost } from "./surface.mjs";
 
 const text = { type: "string" };
@@ -66,6 +66,7 @@ const then = () => ({
   "tools.json": [
     { name: "get_task", inputSchema: { type: "object", required: ["task_id"], properties: { task_id: text } } },
   ],
+  "python.txt": "Task\nTask.ask\nTask.ask(timeout)\n",
   "typescript.txt": "Agent\nAgent.setState\n",
   "rust.txt": "Host\nHost::run\n",
 });
@@ -110,6 +111,7 @@ const CHANGES = {
   "metric muster_x is gone": replace("metrics.txt", /muster_x/g, "muster_y"),
   "metric muster_x was a counter, and is a gauge": replace("metrics.txt", "counter", "gauge"),
   "metric muster_x has no kind any more": replace("metrics.txt", "kind", "sort"),
+  "the Python library has no Task.ask(timeout) any more": replace("python.txt", "timeout", "within"),
   "the TypeScript library has no Agent.setState any more": replace("typescript.txt", "setState", "store"),
   "the Rust library has no Host::run any more": replace("rust.txt", "run", "running"),
   "tool get_task is gone": (now) => now["tools.json"].pop(),
@@ -141,4 +143,19 @@ test("answers are compared field by field", () => {
     "/x.list: 1 entries are now 0",
   ]);
   assert.deepEqual(differences(was, { list: [{ a: 1 }] }, "/x"), ["/x.id is gone", "/x.online is gone"]);
+});
+
+test("the end of a period may move, and whom a question is to may not", () => {
+  assert.deepEqual(differences({ to: "Monday" }, { to: "Friday" }, "/analytics/agents"), []);
+  assert.deepEqual(differences({ to: "owner" }, { to: "client" }, "/tasks"), ['/tasks.to: "owner" is now "client"']);
+});
+
+test("placeholders hide ids and times, but not which ids are equal", () => {
+  const [task, other] = [crypto.randomUUID(), crypto.randomUUID()];
+  const events = [{ id: task, thread: "chat-1", at: new Date(), created: 17 }, `${other}-2`, `call-${task}`];
+  assert.deepEqual(withPlaceholders(events, "chat-1"), [
+    { id: "<id 1>", thread: "<conversation>", at: "<time>", created: "<seconds>" },
+    "<id 2>-2",
+    "call-<id 1>",
+  ]);
 });

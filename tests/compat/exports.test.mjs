@@ -1,0 +1,118 @@
+// That the lists of exports have what a user can name, wherever its source is, and nothing private.
+
+import assert from "node:assert/strict";
+import { mkdir, writeFile } from "node:fs/promises";
+import path from "node:path";
+import { after, before, test } from "node:test";
+import { scratch } from "../harness/cli.mjs";
+import { exportsOf } from "./exports/index.mjs";
+import { librariesOf } from "./libraries.mjs";
+
+const SOURCES = {
+  "sdk/python/src/muster_agents/__init__.py": `from ._task import Task, helper
+__all__ = ["Task"]`,
+  "sdk/python/src/muster_agents/_task.py": `class Attempt: ...
+class Fields:
+    def __init__(self, attempt: Attempt):
+        self.id, self._secret = 1, 2
+class Task(Fields):
+    async def ask(self, prompt, /, *, timeout=None): ...
+    def _park(self): ...
+def helper(): ...`,
+  "sdk/python/src/muster_agents/adapter.py": `import json
+def run(task): ...
+def _convert(): ...`,
+
+  "sdk/typescript/package.json": JSON.stringify({
+    type: "module",
+    exports: { ".": { types: "./dist/index.d.ts" }, "./client": { types: "./dist/client.d.ts" } },
+  }),
+  "sdk/typescript/dist/index.d.ts": 'export { Inner as Agent } from "./hosted/agent.js";',
+  "sdk/typescript/dist/client.d.ts": "export interface Options { url: string }",
+  "sdk/typescript/dist/hosted/agent.d.ts": `export declare class Inner extends Error {
+  static options: object;
+  private secret;
+  setState(): void;
+}
+export declare function helper(): void;`,
+
+  "sdk/rust/src/lib.rs": `mod hosted;
+#[doc(hidden)]
+pub mod settings;
+pub mod worker;
+pub use bytes::Bytes;
+pub use crate::hosted::{
+    retry::retry,
+    task::{Kind as Source, Task},
+};`,
+  "sdk/rust/src/settings.rs": "pub fn url() {}",
+  "sdk/rust/src/hosted/mod.rs": "pub(crate) mod retry;\npub(crate) mod task;",
+  "sdk/rust/src/hosted/retry.rs": `use super::task::Task;
+pub async fn retry() {}
+impl Task {
+    pub async fn again(&self) {}
+    pub(crate) fn secret(&self) {}
+}`,
+  "sdk/rust/src/hosted/task.rs": `pub struct Task {
+    pub id: String,
+    link: Link,
+}
+pub enum Kind {
+    Server,
+}
+pub struct Link;`,
+  "sdk/rust/src/worker.rs": `pub struct Task(Attempt);
+impl Task {
+    pub fn step(&self) {}
+}`,
+};
+
+let checkout, lists;
+before(async () => {
+  checkout = await scratch();
+  for (const [name, source] of Object.entries(SOURCES)) {
+    await mkdir(path.dirname(checkout.file(name)), { recursive: true });
+    await writeFile(checkout.file(name), `${source}\n`);
+  }
+  lists = exportsOf(librariesOf(checkout.folder));
+});
+after(() => checkout.remove());
+
+const namesIn = (file) => lists[file].trim().split("\n");
+
+test("Python's list has public modules, inherited members, and parameters that can be named", () => {
+  assert.deepEqual(namesIn("python.txt"), [
+    "Task",
+    "Task.__init__",
+    "Task.ask",
+    "Task.ask(timeout)",
+    "Task.id",
+    "adapter.run",
+    "adapter.run(task)",
+  ]);
+});
+
+test("TypeScript's list has every entry point, and the public members of classes and interfaces", () => {
+  assert.deepEqual(namesIn("typescript.txt"), [
+    "./client Options",
+    "./client Options.url",
+    "Agent",
+    "Agent.options",
+    "Agent.setState",
+  ]);
+});
+
+test("Rust's list follows re-exports, and keeps two types of one name apart", () => {
+  assert.deepEqual(namesIn("rust.txt"), [
+    "Bytes",
+    "Source",
+    "Source::Server",
+    "Task",
+    "Task::again",
+    "Task::id",
+    "retry",
+    "worker",
+    "worker::Task",
+    "worker::Task::step",
+  ]);
+});
