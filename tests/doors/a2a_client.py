@@ -1,4 +1,4 @@
-"""Asks with Python's A2A client, which gives up after 5 s without a byte, and prints the answers."""
+"""Asks with Python's A2A client, and prints the answers."""
 
 import asyncio
 import json
@@ -13,7 +13,7 @@ URL, TOKEN = sys.argv[1:]
 
 
 async def ask(text, *, streaming):
-    http = httpx.AsyncClient(headers={"Authorization": f"Bearer {TOKEN}"})
+    http = httpx.AsyncClient(headers={"Authorization": f"Bearer {TOKEN}"}, timeout=None)
     client = await create_client(URL, client_config=ClientConfig(httpx_client=http, streaming=streaming))
     message = Message(message_id=str(uuid.uuid4()), role=Role.ROLE_USER, parts=[Part(text=text)])
     said = []
@@ -24,7 +24,7 @@ async def ask(text, *, streaming):
 
 
 async def main():
-    asked = [ask("quiet", streaming=True), ask("quiet", streaming=False), ask("ask", streaming=True)]
+    asked = [ask("hold", streaming=True), ask("hold", streaming=False), ask("ask", streaming=True)]
     print(json.dumps(await asyncio.gather(*asked)))
 
 

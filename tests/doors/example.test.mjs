@@ -4,12 +4,14 @@ import assert from "node:assert/strict";
 import { symlink, writeFile } from "node:fs/promises";
 import { createRequire } from "node:module";
 import path from "node:path";
+import { createInterface } from "node:readline";
+import { Readable } from "node:stream";
 import { after, before, test } from "node:test";
 import { launchBrowser } from "../harness/browser.mjs";
 import { codeBlocks, inRepository } from "../harness/manual.mjs";
 import { binary, Server, until } from "../harness/server.mjs";
 import { Project, PYTHON, SHORT_GRACE } from "../libraries/lib/project.mjs";
-import { listen } from "./lib/http.mjs";
+import { listen, recording } from "./lib/http.mjs";
 
 const EXAMPLE = inRepository("examples/use-chat");
 const COUNTED = Array.from({ length: 60 }, (_, index) => `${index + 1} `).join("");
@@ -24,6 +26,28 @@ async function send(page, text) {
   await page.press("input", "Enter");
 }
 
+/** A proxy of the example's route. After the word "3" an answer waits for the first of `pauses`, so that a fault hits its middle. */
+async function pausing(url, pauses) {
+  const proxy = await recording(open, async (response, request) => {
+    const pause = pauses.shift();
+    const { body } = await fetch(url + request.url, { method: "POST", body: request.text });
+    const lines = createInterface(Readable.fromWeb(body));
+    try {
+      let last = "";
+      for await (const line of lines) {
+        response.write(`${line}\n`);
+        if (last.includes('"delta":"3 "')) await pause;
+        last = line;
+      }
+      response.end();
+    } catch {
+      // The test's end kills the route, perhaps in an answer that a fault has abandoned.
+      response.destroy();
+    }
+  });
+  return proxy.url;
+}
+
 test("the example survives a reload, a second tab, a killed relay and a killed node, and is approved in the other tab", async (t) => {
   const project = await Project.open(t, server);
   const site = await project
@@ -31,8 +55,12 @@ test("the example survives a reload, a second tab, a killed relay and a killed n
     .says(/Open http.*\n/);
   const [url] = /http\S+/.exec(site.out);
   const [{ code }] = await codeBlocks("docs/relay.md");
+  const pauses = [];
+  const route = await pausing(url, pauses);
   const connect = () =>
-    project.start([binary(), ...code.trim().replace("http://localhost:3000", url).split(" ").slice(1)]).says(/Serving/);
+    project
+      .start([binary(), ...code.trim().replace("http://localhost:3000", route).split(" ").slice(1)])
+      .says(/Serving/);
   const [relay, context, shown] = [await connect(), await browser.newContext(), new Set()];
   // Every state that a person could have seen, not only the last.
   await context.exposeFunction("note", (text) => void shown.add(text));
@@ -53,12 +81,15 @@ test("the example survives a reload, a second tab, a killed relay and a killed n
   ];
   await tabs[0].goto(url);
   for (const [turn, fault] of faults.entries()) {
+    const pause = Promise.withResolvers();
+    pauses.push(pause.promise);
     await send(tabs[0], "count");
-    await until("the answer has begun", async () => (await answersOf(tabs[0]))[turn]?.includes("3 "));
+    await until("the answer has begun", async () => (await answersOf(tabs[0]))[turn] === "1 2 3 ");
     await fault();
+    pause.resolve();
     await allShow(...Array(turn + 1).fill(COUNTED));
   }
-  assert.ok(shown.size > 10);
+  assert.ok(shown.has("assistant1 2 3 "));
   for (const text of shown) assert.ok(`assistant${COUNTED}`.startsWith(text), text);
 
   await send(tabs[0], "a refund, please");

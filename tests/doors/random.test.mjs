@@ -198,7 +198,9 @@ async function play(seed, moves) {
 }
 
 for (const seed of SEEDS) {
-  test(`seed ${seed}`, { timeout: 90_000 }, async (t) => {
+  test(`clients that join at any point end with the same answer as the history, at seed ${seed}`, {
+    timeout: 90_000,
+  }, async (t) => {
     const moves = [];
     t.after(() => t.passed || t.diagnostic(JSON.stringify(moves)));
     const { doors, clients } = await play(seed, moves);

@@ -19,7 +19,7 @@ import {
 } from "./doors.mjs";
 
 const AI_SDK = {
-  async "history, regenerating and editing"({ doors }) {
+  async "regenerating and editing replace a turn, also after a reload"({ doors }) {
     const chat = doors.chat({ messages: [{ id: "hi", role: "assistant", parts: [{ type: "text", text: "Hello." }] }] });
     await chat.sendMessage({ text: "one" });
     await chat.sendMessage({ text: "two" });
@@ -76,7 +76,10 @@ const AI_SDK = {
       [[{ eur: 10 }, { prompt: "Which city?" }, { prompt: "Which city?" }], 6],
     );
   },
-  async "a restart, an end on a result, and a failure"({ doors, failure }) {
+  async "a restart takes text back, an end on a result is posted again once, and a failure is an error"({
+    doors,
+    failure,
+  }) {
     let responses = 0;
     const chat = doors.chat({ onFinish: () => responses++ });
     for (const text of ["crash", "result", "fail"]) await chat.sendMessage({ text });
@@ -85,7 +88,7 @@ const AI_SDK = {
 };
 
 const AG_UI = {
-  async "history and regenerating"({ doors }) {
+  async "regenerating replaces the answer, also for a device that joins"({ doors }) {
     const agent = await doors.joined(uuid());
     for (const text of ["one", "two"]) await say(agent, text);
     agent.setMessages(agent.messages.slice(0, -1));
@@ -113,7 +116,7 @@ const AG_UI = {
     );
     assert.deepEqual(outcomes, ["cancelled"]);
   },
-  async "approvals, the page's tool, and a message in place of an answer"({ doors }) {
+  async "an approval and the page's tool continue the turn, and a new message replaces an answer"({ doors }) {
     const agent = doors.agent();
     await say(agent, "approve");
     await resume(await doors.joined(agent.threadId), { approved: true });
@@ -136,7 +139,7 @@ const AG_UI = {
     ]);
     assert.deepEqual((await doors.joined(agent.threadId)).messages, agent.messages);
   },
-  async "a restart and a failure"({ doors, failure }) {
+  async "a restart takes text and reasoning back, and a failure is an error"({ doors, failure }) {
     const [agent, errors] = [
       doors.agent(undefined, { initialMessages: [{ id: "hi", role: "assistant", content: "Hello." }] }),
       [],
@@ -182,7 +185,7 @@ const A2A = {
       ["first second", [TaskState.TASK_STATE_WORKING, TaskState.TASK_STATE_COMPLETED]],
     );
   },
-  async "a question, a restart, steering and cancelling"({ doors }) {
+  async "a message answers or steers its task, a restart takes text back, and a task is cancelled once"({ doors }) {
     const client = await doors.a2a();
     const asked = await client.sendMessage(a2aMessage("ask"));
     assert.deepEqual(
@@ -201,7 +204,10 @@ const A2A = {
 };
 
 const OPENAI = {
-  async "models, context, questions and the caller's tool"({ doors, worker }) {
+  async "the target is a model that gets the context, asks in text, and continues after the caller's tool"({
+    doors,
+    worker,
+  }) {
     const { models, chat } = doors.openai();
     assert.deepEqual(
       (await models.list()).data.map(({ id }) => id),
@@ -229,7 +235,7 @@ const OPENAI = {
     assert.equal((await completions.create(doors.completion("crash"))).choices[0].message.content, "kept again");
     await assert.rejects(completions.stream(doors.completion("crash")).finalContent(), /cannot take text back/);
   },
-  async "closing cancels"({ doors, worker, fleet }) {
+  async "closing the connection cancels the task"({ doors, worker, fleet }) {
     const closing = new AbortController();
     for (const stream of [true, false])
       doors
@@ -257,7 +263,7 @@ const MCP = {
     const { taskId } = (await call({ text: "hold" })).task;
     await tasks.cancel(taskId).then(() => reaches(taskId, "cancelled"));
   },
-  async "without it, a call waits, and is made again to answer"({ doors, failure }) {
+  async "without the extension, a call waits, and is made again to answer"({ doors, failure }) {
     const { client, call } = await doors.mcp();
     const said = async (args) => (await call(args)).content[0].text;
     assert.deepEqual(

@@ -28,7 +28,6 @@ export const contents = ({ messages }) =>
 export const artifactText = (artifact) => artifact?.parts.map(({ content }) => content.value).join("") ?? "";
 export const userSays = (...texts) =>
   texts.map((content, place) => ({ role: place % 2 ? "assistant" : "user", content }));
-export const eventsIn = (text) => [...text.matchAll(/^data: (\{.*)$/gm)].map(([, data]) => JSON.parse(data));
 export const endsWith = (chat, text) =>
   until(`"${text}"`, () => chat.status === "ready" && uiText(chat.lastMessage).endsWith(text));
 

@@ -13,15 +13,31 @@ export async function listen(open, handler) {
 }
 
 /** Sends each request to the next of the nodes. */
-export function roundRobin(open, nodes, headers) {
+export function roundRobin(open, nodes) {
   let count = 0;
   return listen(open, (request, response) => {
-    const options = { method: request.method, headers: { ...request.headers, ...headers }, agent: false };
+    const options = { method: request.method, headers: request.headers, agent: false };
     const passed = http.request(nodes[count++ % nodes.length].url + request.url, options, (answer) => {
       answer.pipe(response.writeHead(answer.statusCode, answer.headers));
     });
     response.on("close", () => passed.destroy());
     request.pipe(passed.on("error", () => response.destroy()));
+  });
+}
+
+/** A proxy that adds `headers`, passes each body through `rewrite`, and keeps each reply's `text` so far in `replies`. */
+export function inspecting(open, url, { replies, headers, rewrite = (body) => body }) {
+  return listen(open, async (request, response) => {
+    const sent = await text(request);
+    const body = sent && rewrite(sent);
+    const all = { ...request.headers, ...headers, "content-length": Buffer.byteLength(body) };
+    const passed = http.request(url + request.url, { method: request.method, headers: all, agent: false }, (answer) => {
+      const reply = { text: "" };
+      replies.push(reply);
+      answer.on("data", (data) => (reply.text += data)).pipe(response.writeHead(answer.statusCode, answer.headers));
+    });
+    response.on("close", () => passed.destroy());
+    passed.on("error", () => response.destroy()).end(body);
   });
 }
 

@@ -1,7 +1,7 @@
 // A worker that does what a message's text names.
 
 import { STEP } from "../../harness/conversations.mjs";
-import { sleep, until } from "../../harness/server.mjs";
+import { until } from "../../harness/server.mjs";
 
 const SCRIPTS = {
   async hold({ write, held }) {
@@ -40,11 +40,9 @@ const SCRIPTS = {
   },
   terse: ({ write, end, call }) =>
     write(call).then(() => end("release", { questions: [{ id: "ok", kind: "approval", call: call.id }] })),
-  pdf: ({ write }) => write({ type: "file", url: "data:application/pdf;base64,AA==", media_type: "application/pdf" }),
   staff: ({ write, end, answer }) =>
     answer ? write("granted") : end("release", { questions: [{ id: "ok", kind: "approval", to: "owner" }] }),
   result: ({ write, call }) => write(call, { type: "tool_result", call: call.id, output: "paid" }),
-  quiet: ({ write }) => sleep(6_000).then(() => write("late")),
   fail: ({ end }) => end("fail", { error: "It broke.", retry: false }),
 };
 

@@ -1,0 +1,148 @@
+// What the doors refuse, and in which form.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { onQueues } from "../harness/queues.mjs";
+import { Doors, uuid } from "./lib/doors.mjs";
+import { doorsOf, withWorker } from "./lib/world.mjs";
+
+const world = onQueues();
+const setUp = async (user) => withWorker(await world.fleet(), { user });
+const uiMessage = (text) => ({ id: uuid(), role: "user", parts: [{ type: "text", text }] });
+
+const requestsTo = (target) => ({
+  [`/ai-sdk/${target}`]: { id: uuid(), messages: [uiMessage("hi")] },
+  [`/ag-ui/${target}`]: { threadId: uuid(), runId: "r", messages: [{ id: "m", role: "user", content: "hi" }] },
+  [`/a2a/${target}`]: {
+    jsonrpc: "2.0",
+    id: 1,
+    method: "SendMessage",
+    params: { message: { message_id: "m", parts: [{ text: "hi" }] } },
+  },
+  "/openai/v1/chat/completions": { model: target, messages: [{ role: "user", content: "hi" }] },
+  [`/mcp/tools/${target}`]: {
+    jsonrpc: "2.0",
+    id: 1,
+    method: "initialize",
+    params: { protocolVersion: "2025-11-25", capabilities: {}, clientInfo: { name: "t", version: "1" } },
+  },
+});
+const formOf = ({ json }) => (json?.errors && "envelope") ?? (json?.error && (json.jsonrpc ?? "openai"));
+const FORMS = ["envelope", "envelope", "2.0", "openai", "2.0"];
+
+test("credentials and targets are refused in each protocol's form", async () => {
+  const [{ doors: user, fleet, worker }, { doors: stranger }] = [await setUp("ada"), await setUp()];
+  const agent = await doorsOf(fleet);
+  const nobody = new Doors(user.url, user.target, { key: "ap_unknown" });
+  for (const [doors, target, status] of [
+    [nobody, user.target, 401],
+    [user, "other", 403],
+    [agent, "other", 404],
+    [agent, uuid(), 404],
+    [stranger, user.target, 404],
+  ]) {
+    const responses = await Promise.all(Object.entries(requestsTo(target)).map((request) => doors.fetch(...request)));
+    assert.deepEqual(
+      responses.map((response) => [response.status, formOf(response)]),
+      FORMS.map((form) => [status, form]),
+    );
+  }
+  await assert.rejects(agent.openai().responses.create({ model: agent.target, input: "hi" }), /use chat completions/);
+  assert.equal(worker.claims.length, 0);
+  for (const request of Object.entries(requestsTo(worker.agent.id)))
+    assert.match((await agent.fetch(...request)).text, /1: hi|serverInfo/);
+});
+
+test("malformed requests get each protocol's error, and make no task", async () => {
+  const { doors, worker } = await setUp();
+  for (const [place, [route, valid]] of Object.entries(requestsTo(doors.target)).entries()) {
+    const misfit = valid.params
+      ? { ...valid, method: valid.method.replace("initialize", "tools/call"), params: { message: 7 } }
+      : { ...valid, messages: 7 };
+    for (const body of ["", "{", "[]", "{}", `${"[".repeat(200)}${"]".repeat(200)}`, misfit]) {
+      const response = await doors.fetch(route, body);
+      assert.ok(
+        response.status < 500 && formOf(response) === FORMS[place],
+        `${route} ${JSON.stringify(body)}: ${response.status} ${response.text}`,
+      );
+    }
+  }
+  const a2a = async (headers) =>
+    (await doors.fetch(`/a2a/${doors.target}`, { jsonrpc: "2.0", id: 1, method: "GetExtendedAgentCard" }, headers)).json
+      .error.code;
+  assert.equal(await a2a({ "content-type": "text/xml" }), -32005);
+  assert.equal(await a2a({ "a2a-version": "0.3" }), -32009);
+  assert.equal(worker.claims.length, 0);
+});
+
+test("no door shows or changes another user's task", async () => {
+  const { doors: ada, fleet } = await setUp("ada");
+  const [eve, chat] = [await doorsOf(fleet, { user: "eve" }), ada.chat({ id: "same" })];
+  await chat.sendMessage({ text: "tool" });
+  const { id } = chat.lastMessage;
+  assert.deepEqual(
+    [
+      (await eve.reload("same")).messages,
+      (await eve.joined("same")).messages,
+      (await eve.rpc("ListTasks")).result.tasks,
+    ],
+    [[], [], []],
+  );
+  assert.deepEqual((await eve.rpc("ListTasks", { contextId: "same" })).result.tasks, []);
+  assert.equal((await eve.fetch(`/ai-sdk/${eve.target}/same/stream`)).status, 204);
+  assert.equal((await eve.fetch(`/ai-sdk/${eve.target}`, { id: "same", messages: chat.messages })).status, 422);
+  for (const method of ["GetTask", "SubscribeToTask", "CancelTask", "SendMessage"]) {
+    assert.equal(
+      (await eve.rpc(method, { id, message: { messageId: "m", taskId: id, parts: [{ text: "x" }] } })).error.code,
+      -32001,
+    );
+  }
+  const result = { role: "tool", tool_call_id: `call_${id}_0`, content: "x" };
+  await assert.rejects(eve.openai().chat.completions.create({ model: eve.target, messages: [result] }), {
+    status: 404,
+  });
+  const { tasks } = await eve.mcp({ tasks: true });
+  for (const method of ["get", "update", "cancel"]) await assert.rejects(tasks[method](id, {}), { code: -32602 });
+  assert.match((await (await eve.mcp()).call({ task_id: id, text: "x" })).content[0].text, /^not_found/);
+  await eve.stop("same");
+  assert.equal((await fleet.show({ id })).questions.length, 1);
+});
+
+test("an end user is told that a task waits for the owner, and cannot answer", async () => {
+  const { doors, fleet } = await setUp("ada");
+  const told = [];
+  const chat = doors.chat({ onData: ({ type }) => told.push(type) });
+  await chat.sendMessage({ text: "staff" });
+  assert.deepEqual(
+    [told, chat.lastMessage.parts, (await doors.joined(chat.id)).pendingInterrupts],
+    [["data-waiting"], [], []],
+  );
+  const forged = {
+    threadId: chat.id,
+    runId: "r",
+    resume: [{ interruptId: "ok", status: "resolved", payload: true }],
+  };
+  assert.equal((await doors.fetch(`/ag-ui/${doors.target}`, forged)).status, 403);
+  assert.match(
+    (await (await doorsOf(fleet)).fetch(`/ag-ui/${doors.target}?external_client=ada`, forged)).text,
+    /granted/,
+  );
+});
+
+test("a card reveals only what everybody may see, and believes no stranger's headers", async () => {
+  const fleet = await world.fleet();
+  const card = (target, headers) =>
+    world.server.request("GET", `/a2a/${target}/.well-known/agent-card.json`, { headers });
+  const [open, hidden] = [
+    await fleet.agent({ name: "Open" }),
+    await fleet.agent({ name: "Hidden", more: { visible_to: "owner" } }),
+  ];
+  const shown = await card(open.id, { "x-forwarded-host": "other.example" });
+  assert.deepEqual(
+    [shown.body.name, shown.body.supportedInterfaces[0].url],
+    ["Open", `${world.server.url}/a2a/${open.id}/`],
+  );
+  assert.equal((await card(open.id, { "if-none-match": shown.headers.get("etag") })).status, 304);
+  assert.equal((await card(hidden.id)).text.replaceAll(hidden.id, "none"), (await card("none")).text);
+  assert.match((await card("")).text, /trailing slash/);
+});
