@@ -46,7 +46,7 @@ describe("conversations on a cluster", () => {
     assert.deepEqual([refused, await reasons()], [Array(4).fill("upgrade_pending"), Array(4).fill(undefined)]);
   });
 
-  test("C5: of two answers at two nodes, one wins", async () => {
+  test("of two answers at two nodes, one wins", async () => {
     const fleet = await newFleet();
     const worker = await fleet.worker();
     for (const n of range(RACES)) {
@@ -71,7 +71,7 @@ describe("conversations on a cluster", () => {
     }
   });
 
-  test("C7: ten turns at once form one chain and never overlap; ten with one key are one", async () => {
+  test("ten turns at once form one chain and never overlap; ten with one key are one", async () => {
     const fleet = await newFleet();
     const [chat, steps] = [new Chat(fleet), []];
     async function does(claim, line) {
@@ -92,7 +92,7 @@ describe("conversations on a cluster", () => {
     assert.equal(new Set(replies.map(({ data }) => data.id)).size, 1);
   });
 
-  test("C11: a steering message that races the end is taken, becomes a turn, or is refused", async () => {
+  test("a steering message that races the end is taken, becomes a turn, or is refused", async () => {
     const fleet = await newFleet();
     const worker = await fleet.worker({ at: world.two });
     for (const n of range(RACES)) {
@@ -116,7 +116,7 @@ describe("conversations on a cluster", () => {
     }
   });
 
-  test("C12: a device that resumes at another node learns every turn that changed", async () => {
+  test("a device that resumes at another node learns every turn that changed", async () => {
     const fleet = await newFleet();
     const [chat, worker] = [new Chat(fleet), await fleet.worker()];
     const before = await chat.events({ at: world.two });
@@ -140,7 +140,7 @@ describe("conversations on a cluster", () => {
     await becomes(() => seen().at(-1), [asking.id, "cancelled", []]);
   });
 
-  test("C13: a deleted conversation is in no node's memory", async () => {
+  test("a deleted conversation is in no node's memory", async () => {
     const fleet = await newFleet();
     await fleet.worker({ at: world.two, does: shout });
     const chat = new Chat(fleet);
@@ -154,7 +154,7 @@ describe("conversations on a cluster", () => {
     for (const route of ["/stream", "", "/history"]) assert.deepEqual(await read(route), [false, false, false], route);
   });
 
-  test("C19: a parent wakes when its last child ends at the moment it parks", async () => {
+  test("a parent wakes when its last child ends at the moment it parks", async () => {
     const fleet = await newFleet();
     const capability = `${fleet.capability}-child`;
     const parent = await fleet.worker({ at: world.two });
@@ -175,25 +175,31 @@ describe("conversations on a cluster", () => {
   test("a first chunk that arrives while its task's end commits is refused", async () => {
     const [fleet, { postgres }] = [await newFleet(), world.cluster];
     const worker = await fleet.worker({ at: world.two });
-    await postgres.query(`CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(1.5); RETURN NULL; END $$;
+    // Holds the commit of a cancellation for as long as the table `gate` has a row.
+    await postgres.query(`CREATE TABLE gate (one int);
+      CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN WHILE EXISTS (SELECT FROM gate) LOOP PERFORM pg_sleep(0.05); END LOOP; RETURN NULL; END $$;
       CREATE CONSTRAINT TRIGGER slow AFTER UPDATE OF status ON tasks INITIALLY DEFERRED FOR EACH ROW WHEN (NEW.status = 'cancelled') EXECUTE FUNCTION slow()`);
+    const someBackend = async (condition) =>
+      (await postgres.query(`SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND ${condition}`))
+        .length > 0;
     // A direct task has no row for its stream yet.
     for (const terms of [{}, { provider_agent_id: worker.agent.id }]) {
       const [task, claim] = [await fleet.give(terms), await worker.next()];
-      let hasEnded = false;
-      const ending = fleet.ok(fleet.client, `POST /${task.id}/cancel`).then(() => (hasEnded = true));
-      await until(
-        "the end commits",
-        async () =>
-          hasEnded || (await postgres.query("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'")).length > 0,
-      );
-      const [{ seq }] = await Promise.all([worker.say("stream_chunk", claim, { content: "late" }), ending]);
-      assert.deepEqual([seq, await chunksOf(fleet, task)], [undefined, []]);
+      await postgres.query("INSERT INTO gate VALUES (1)");
+      const ending = fleet.ok(fleet.client, `POST /${task.id}/cancel`);
+      await until("the end commits", () => someBackend("wait_event = 'PgSleep'"));
+      let isAnswered = false;
+      const writing = worker.say("stream_chunk", claim, { content: "late" }).finally(() => (isAnswered = true));
+      await until("the chunk waits or is answered", () => isAnswered || someBackend("wait_event_type = 'Lock'"));
+      await postgres.query("DELETE FROM gate");
+      const [{ seq }] = await Promise.all([writing, ending]);
+      assert.equal(seq, undefined);
+      assert.deepEqual(await chunksOf(fleet, task), []);
     }
     await postgres.query("DROP TRIGGER slow ON tasks");
   });
 
-  test("C8: an interruption is finished by the others when its node dies", async () => {
+  test("an interruption is finished by the others when its node dies", async () => {
     const [fleet, { postgres }] = [await newFleet(), world.cluster];
     const [chat, worker] = [new Chat(fleet), await fleet.worker({ slots: 2 })];
     const first = await chat.send("a");
@@ -218,10 +224,13 @@ describe("conversations on a cluster", () => {
     await world.cluster.restart(world.three.name);
   });
 
-  test("C19: a task sleeps through a restart of all nodes", async () => {
+  test("a task sleeps through a restart of all nodes", async () => {
     const fleet = await newFleet();
     const [worker, task] = [await fleet.worker(), await fleet.give({ tries_max: 1 })];
-    await act(worker, "release", await worker.next(), { sleep_ms: 3_000 });
+    const claim = await worker.next();
+    // Without a slot this worker cannot take the task again, however early that wakes.
+    await worker.push("work.ready", { slots: 0 });
+    await act(worker, "release", claim, { sleep_ms: 3_000 });
     worker.close();
     await Promise.all(world.nodes.map((node) => node.kill()));
     await Promise.all(world.nodes.map(({ name }) => world.cluster.restart(name)));
