@@ -2,7 +2,8 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { writeFile } from "node:fs/promises";
+import { readdir, readFile, rm, writeFile } from "node:fs/promises";
+import os from "node:os";
 import path from "node:path";
 import { test } from "node:test";
 import { promisify } from "node:util";
@@ -37,11 +38,11 @@ const LIBRARIES = {
   },
   rust: {
     first: [MANUAL, "The first minute"],
+    // Cargo reuses what the checkout has built only with its profile and versions. Another order would drop the latter.
     install: `tar xf packages/*.crate; cargo init -q --name app --vcs none; cp -r repository/{Cargo.lock,rust-toolchain.toml,.cargo} .
       sed -n '/^\\[profile\\.dev[].]/,/^$/p' repository/Cargo.toml >>Cargo.toml
-      cargo add -q tokio --features macros,rt-multi-thread; cargo add -q --path muster-agents-*; cargo build -q`,
-    installFromGit:
-      'cargo remove -q muster-agents; cargo add -q muster-agents --git "file://$PWD/repository"; cargo build -q --bin worker',
+      cargo add -q --path muster-agents-*; cargo add -q tokio@1 --features macros,rt-multi-thread; cargo build -q`,
+    installFromGit: 'cargo add -q muster-agents --git "file://$PWD/repository"; cargo build -q --bin worker',
     file: (name) => `src/bin/${name}.rs`,
     command: (name) => `${CARGO_TARGET_DIR}/debug/${name}`,
     own: `async fn refund(euros: u32) -> Result { Ok(println!("paid {euros}")) }
@@ -51,10 +52,21 @@ const LIBRARIES = {
   },
 };
 
+/** Cargo keeps a clone of each git URL in its home, and this test has a new URL every time. */
+async function removeClonesOf(folder) {
+  const git = path.join(process.env.CARGO_HOME ?? path.join(os.homedir(), ".cargo"), "git");
+  for (const name of await readdir(path.join(git, "db")).catch(() => [])) {
+    const origin = await readFile(path.join(git, "db", name, "FETCH_HEAD"), "utf8").catch(() => "");
+    if (!origin.includes(`file://${folder}/`)) continue;
+    for (const kind of ["db", "checkouts"]) await rm(path.join(git, kind, name), { recursive: true, force: true });
+  }
+}
+
 test("the packages install outside the checkout, and the manual's programs run on them", {
   timeout: 1_500_000,
 }, async (t) => {
   const project = await Project.empty(t);
+  t.after(() => removeClonesOf(project.home.folder));
   const inherited = Object.entries(process.env).filter(([name]) => !name.startsWith("MUSTER_"));
   const env = {
     ...Object.fromEntries(inherited),
