@@ -9,7 +9,7 @@ use crate::streams::part::{Part, PartKind};
 pub struct Protocol(pub &'static str);
 
 impl Protocol {
-    /// Its fields in `options` or `extra`.
+    /// This protocol's fields in `options` or `extra`.
     #[must_use]
     pub fn fields_in(self, by_protocol: Option<&Json>) -> Object {
         Object::of(by_protocol).object(self.0)
@@ -46,9 +46,9 @@ impl Protocol {
     }
 }
 
-/// Leaves out these fields in any spelling. Servers in Go ignore case, and those in Python also take snake case.
+/// Leaves out the reserved fields in any spelling. Servers in Go ignore case, and servers in Python also take snake case.
 pub(super) fn except(fields: &Object, reserved: &[&str]) -> Object {
-    let folded = |name: &str| name.to_uppercase().to_lowercase().replace('_', "");
-    let reserved: Vec<String> = reserved.iter().copied().map(folded).collect();
-    fields.filter(|name| !reserved.contains(&folded(name)))
+    let normalised = |name: &str| name.to_uppercase().to_lowercase().replace('_', "");
+    let reserved: Vec<String> = reserved.iter().copied().map(normalised).collect();
+    fields.filter(|name| !reserved.contains(&normalised(name)))
 }

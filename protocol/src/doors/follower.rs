@@ -23,7 +23,7 @@ pub enum Flow {
     End,
 }
 
-/// Writes a task's output as one protocol's events. Parts are folded, and known by their seqs.
+/// Writes a task's output as one protocol's events. Parts are folded, and identified by their seqs.
 pub trait Encoder {
     /// Whether a stream ends with `data: [DONE]`.
     const ENDS_WITH_DONE: bool = false;
@@ -116,7 +116,7 @@ impl<E: Encoder> Follower<E> {
         Self { encoder, output, answered, grown: None, may_wait: true, is_waiting: false, events, flow }
     }
 
-    /// The seq after which it needs chunks; `None` once the response is complete.
+    /// The seq after which the follower needs chunks; `None` once the response is complete.
     #[must_use]
     pub fn after(&self) -> Option<u64> {
         match &self.output {
@@ -125,7 +125,7 @@ impl<E: Encoder> Follower<E> {
         }
     }
 
-    /// About the memory that it holds while the task is open.
+    /// About the memory that the follower holds while the task is open.
     #[must_use]
     pub fn bytes(&self) -> usize {
         if let Output::Open(fold) = &self.output { fold.bytes + fold.parts().len() * PART_BYTES } else { 0 }
@@ -144,7 +144,7 @@ impl<E: Encoder> Follower<E> {
                     self.show_grown();
                 }
                 self.grown = Some(place);
-                // Each update of these is an event that a page may act on.
+                // A page may act on each update of data or of a sub-agent, so these updates never share an event.
                 if matches!(kind, PartKind::Data | PartKind::Task) {
                     self.show_grown();
                 }

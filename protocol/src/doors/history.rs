@@ -13,10 +13,10 @@ use crate::tasks::conversations::request::TurnRequest;
 use crate::tasks::conversations::view::TurnView;
 use crate::tasks::task::Task;
 
-/// How far back a client's messages are searched for one that the server knows.
+/// How many of a client's earlier messages are searched for a turn of the conversation.
 const SEARCHED_MAX: usize = 200;
 
-/// What a message's `extra` cannot set, since it would add to the history.
+/// The fields that a message's `extra` cannot set, since they would add to the history.
 const OF_MESSAGE: &[&str] =
     &["id", "role", "parts", "content", "toolCalls", "toolCallId", "toolInvocations", "functionCall"];
 
@@ -29,7 +29,7 @@ pub struct Message {
     pub parts: Vec<Part>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub extra: Option<Json>,
-    /// Set if it is a task's output.
+    /// The task whose output this message is.
     #[serde(skip)]
     pub task: Option<TaskId>,
 }
@@ -52,7 +52,7 @@ impl Message {
     }
 }
 
-/// Moves each tool's result into the assistant's message before it, where a turn has it too.
+/// Moves each tool's result into the preceding message of the assistant, since a turn keeps calls and results together.
 pub(super) fn join_results(messages: Vec<Message>) -> Vec<Message> {
     let mut joined: Vec<Message> = Vec::new();
     for message in messages {
@@ -89,13 +89,13 @@ impl From<TurnView> for Turn {
 }
 
 impl Turn {
-    /// Without its parts.
+    /// The task's turn without its parts.
     #[must_use]
     pub fn of(task: &Task) -> Self {
         TurnView::of(task, Vec::new()).into()
     }
 
-    /// Its context, its message and its output, each with an id.
+    /// The turn's context, message and output, each with an id.
     pub fn into_messages(self) -> impl Iterator<Item = Message> {
         let task = self.id;
         let context = self.context.into_iter().flatten().enumerate().map(|(place, message)| Message {
@@ -115,7 +115,7 @@ impl Turn {
     }
 }
 
-/// Gives each part a seq of its own. Those of a context have none, and those that a task's end adds share the last.
+/// Gives each part a seq of its own. A context's parts have no seq, and the parts that a task's end adds share the last.
 #[must_use]
 pub fn numbered(mut parts: Vec<Part>) -> Vec<Part> {
     let mut last = 0_u64;
@@ -160,13 +160,13 @@ pub(super) fn task_in(id: &str) -> Option<(TaskId, &str)> {
     Some((task.parse().ok()?, rest))
 }
 
-/// A client's message, and what tells where it belongs.
+/// A client's new message, and the names by which its place in the conversation is found.
 #[derive(Debug)]
 pub struct LastMessage {
     pub request: TurnRequest,
-    /// If such a turn exists, the new one is its sibling.
+    /// The turn that the message's own id names. If that turn exists, the new turn is its sibling.
     pub same: Option<TurnName>,
-    /// Otherwise it follows the first of these that exists.
+    /// The turns that the earlier messages name, newest first. A turn without a sibling follows the first that exists.
     pub earlier: Vec<TurnName>,
     /// The earlier messages as they were sent. They are read only if they become the context.
     pub sent: Vec<Object>,
@@ -174,7 +174,7 @@ pub struct LastMessage {
 }
 
 impl LastMessage {
-    /// Of a list whose last message is the user's.
+    /// Reads a list whose last message is the user's.
     pub(super) fn of(
         mut sent: Vec<Object>,
         options: Option<Json>,
@@ -186,7 +186,7 @@ impl LastMessage {
         Ok(Self { request, same: turn_name(&last), earlier, sent, read })
     }
 
-    /// For a turn without a previous one.
+    /// The earlier messages as the context of a turn that has no previous turn.
     pub fn context(&self) -> Result<Option<Json>, Refusal> {
         let context = read_all(&self.sent, self.read)?;
         Ok((!context.is_empty()).then(|| Json::of(&context)))
@@ -225,7 +225,7 @@ pub(super) fn call_part(call: &Object) -> Part {
     part.with("done", &true).with_text(function.get("arguments").map(as_text).unwrap_or_default())
 }
 
-/// The arguments of a call for a model, whose provider refuses those that a stop has cut short.
+/// A call's arguments for a model. Providers refuse arguments that a stop has cut short, so those become `{}`.
 pub(super) fn whole_arguments(arguments: &str) -> &str {
     if serde_json::from_str::<serde::de::IgnoredAny>(arguments).is_ok() { arguments } else { "{}" }
 }

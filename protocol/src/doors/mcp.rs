@@ -78,7 +78,7 @@ fn text_result(text: &str, is_error: bool, files: impl IntoIterator<Item = Objec
     object! { "resultType": "complete", "content": content, "isError": is_error }
 }
 
-/// A model can act on a refusal only if it comes as a result.
+/// A refusal as a tool's result, since a model does not see JSON-RPC errors.
 #[must_use]
 pub fn refused_call(refusal: &Refusal) -> Object {
     text_result(&format!("{}: {}", refusal.code.reason(), refusal.sentence()), true, [])
@@ -110,7 +110,7 @@ fn file(part: &Part) -> Option<Object> {
     })
 }
 
-/// The result of a call. For a task that is still open, it says how to go on.
+/// The result of a call. While the task is open, the result tells the model how to go on.
 #[must_use]
 pub fn result(task: TaskId, output: &Output) -> Object {
     let again = format!("Call this tool again with task_id \"{task}\"");

@@ -125,7 +125,7 @@ impl Object {
         }
     }
 
-    /// Its `type`.
+    /// The object's `type`.
     #[must_use]
     pub fn kind(&self) -> Cow<'_, str> {
         self.text("type")
@@ -178,7 +178,7 @@ impl Object {
         self
     }
 
-    /// Sets a field that has to be there, if only as `null`.
+    /// Sets a field that clients require even when its value is `null`.
     #[must_use]
     pub fn with_nullable(mut self, name: &str, value: Option<&Json>) -> Self {
         self.0.insert(name.into(), value.cloned().unwrap_or_else(Json::null));
@@ -190,7 +190,7 @@ impl Object {
         self.0.extend(later.0);
     }
 
-    /// Adds those fields of `other` that it lacks.
+    /// Adds the fields of `other` that this object lacks.
     #[must_use]
     pub fn or(self, mut other: Self) -> Self {
         other.update(self);
@@ -208,13 +208,13 @@ impl Object {
         )
     }
 
-    /// These fields, unless they are `null`.
+    /// The named fields that are not `null`.
     #[must_use]
     pub fn only(&self, names: &[&str]) -> Self {
         self.filter(|name| names.contains(&name) && self.has(name))
     }
 
-    /// The other fields, unless they are `null`.
+    /// The fields that are neither named nor `null`.
     #[must_use]
     pub fn without(&self, names: &[&str]) -> Self {
         self.filter(|name| !names.contains(&name) && self.has(name))
@@ -225,7 +225,7 @@ impl Object {
         self.0.get_key_value("type").into_iter().chain(self.0.iter().filter(|(name, _)| *name != "type"))
     }
 
-    /// Unlike [`Json::of`], it does not parse the values again.
+    /// The object's JSON. Unlike [`Json::of`], this does not parse the values again.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.bytes());
@@ -240,7 +240,7 @@ impl Object {
         out
     }
 
-    /// About the length of its JSON.
+    /// About the length of the object's JSON.
     #[must_use]
     pub fn bytes(&self) -> usize {
         2 + self.fields().map(|(name, value)| name.len() + value.as_bytes().len() + 4).sum::<usize>()

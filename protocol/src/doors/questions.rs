@@ -9,7 +9,7 @@ use crate::base::json::Json;
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::questions::{Answer, Question, QuestionKind, Respondent};
 
-/// Those of a `wait` part.
+/// The questions of a `wait` part.
 pub(super) fn asked_in(part: &Part) -> Vec<Question> {
     let questions = part.get("questions").filter(|_| part.kind == PartKind::Wait);
     questions.and_then(|questions| questions.parse().ok()).unwrap_or_default()
@@ -23,14 +23,14 @@ pub(super) fn answered_ids(parts: &[Part]) -> HashSet<String> {
         .collect()
 }
 
-/// Those without an answer, oldest first.
+/// The questions without an answer, oldest first.
 #[must_use]
 pub fn open_questions(parts: &[Part]) -> Vec<Question> {
     let answered = answered_ids(parts);
     parts.iter().flat_map(asked_in).filter(|question| !answered.contains(&question.id)).collect()
 }
 
-/// The call that a question is about, unless that is in a descendant's stream.
+/// The call that a question is about, unless that call is in a descendant's stream.
 pub(super) fn own_call(question: &Question) -> Option<&str> {
     question.call.as_deref().filter(|_| question.task_id.is_none() && question.kind != QuestionKind::Input)
 }
@@ -75,7 +75,7 @@ pub fn text_answer(question: &Question, text: &str) -> Answer {
     json.map_or_else(|| answer(question, text), |json| answer(question, &json))
 }
 
-/// The one that a text answers: the first that is for this respondent.
+/// The question that a text answers: the first that is for this respondent.
 #[must_use]
 pub fn first_for(open: &[Question], respondent: Respondent) -> Option<&Question> {
     open.iter().find(|question| question.admits(respondent)).or(open.first())
@@ -94,7 +94,7 @@ pub(super) fn error_text(result: &Part) -> Option<String> {
     result.get("error").filter(|error| **error != Json::null()).map(as_text)
 }
 
-/// A result for a protocol that has only text for it.
+/// A result as text, for a protocol whose results are only text.
 pub(super) fn result_text(result: &Part) -> String {
     let denial = result.is("denied").then(|| "The call was denied.".to_owned());
     denial.or_else(|| error_text(result)).or_else(|| result.get("output").map(as_text)).unwrap_or_default()
@@ -105,7 +105,7 @@ pub(super) fn result_text(result: &Part) -> String {
 pub(super) struct ClientCalls(HashMap<String, String>);
 
 impl ClientCalls {
-    /// Notes the next part. Returns the result that it gives to a call, if it is such an answer.
+    /// Notes the next part. If that part answers a client's call, returns the answer as the call's result.
     pub fn result_in(&mut self, part: &Part) -> Option<Part> {
         for question in asked_in(part).iter().filter(|question| question.kind == QuestionKind::Tool) {
             self.0.extend(own_call(question).map(|call| (question.id.clone(), call.to_owned())));

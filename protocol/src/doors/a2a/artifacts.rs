@@ -9,18 +9,18 @@ use crate::doors::object::{Object, object};
 use crate::streams::part::{Part, PartKind};
 
 pub(super) const OF_ARTIFACT: &[&str] = &["artifactId", "name", "description", "metadata", "extensions"];
-/// In `extra`: the part was in a status message, and this is the state.
+/// In `extra`: the state of the status message that the part came in.
 pub(super) const STATUS: &str = "status";
 /// In `extra`: the part replaces what its artifact had.
 pub(super) const REPLACES: &str = "replaces";
 
 pub(super) struct Artifact<'a> {
-    /// All its fields but `parts`.
+    /// The artifact's fields without `parts`.
     pub head: Object,
     pub parts: Vec<&'a Part>,
 }
 
-/// `None` for a part that is in no artifact.
+/// The fields of a part's artifact; `None` for a part that is in no artifact.
 pub(super) fn head_of(part: &Part) -> Option<Object> {
     let extra = A2A.extra(part);
     let usual = match part.kind {

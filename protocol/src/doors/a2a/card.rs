@@ -6,7 +6,7 @@ use super::VERSION;
 use crate::agents::agent::Agent;
 use crate::doors::object::{Object, object};
 
-/// Without an agent that everybody may see, it has nothing but the target's text.
+/// The door's card. Unless everybody may see the agent, the card only repeats the target, and so reveals nothing.
 #[must_use]
 pub fn card(target: &str, url: &str, public: Option<&Agent>) -> Object {
     let name = public.map_or(target, |agent| &agent.name);

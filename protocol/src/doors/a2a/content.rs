@@ -52,7 +52,7 @@ pub(super) fn write_part(part: &Part) -> Option<Object> {
     Some(written.or(own_fields(part)))
 }
 
-/// Only those of the protocol, since Python's client refuses others.
+/// The fields that A2A defines for a part. Python's client refuses any other.
 pub(super) fn own_fields(part: &Part) -> Object {
     A2A.extra(part).object("part").only(&["metadata", "mediaType", "filename"])
 }

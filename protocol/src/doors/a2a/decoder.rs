@@ -1,7 +1,7 @@
 //! Sends a turn's message or answer to a server, and reads its task's events as parts.
 //!
-//! The server keeps the history. Once it has a message, a `raw` part with its task's id and a step say so, and a later
-//! attempt follows that task instead of sending the message again.
+//! The server keeps the history. Once the server has a message, the relay writes the id of the server's task as a `raw`
+//! part, and a step. A later attempt then follows that task instead of sending the message again.
 
 use std::collections::{HashMap, HashSet};
 
@@ -20,7 +20,7 @@ use crate::doors::relay::{Claimed, Decoder, Exchange, Failure, Outcome};
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::questions::{Question, fingerprint};
 
-/// The id of the server's task, if this part has it.
+/// The id of the server's task, from the `raw` part that records it.
 #[must_use]
 pub fn remote_task(part: &Part) -> Option<String> {
     A2A.event(part)?.string("taskId")
@@ -67,7 +67,7 @@ pub fn exchange(claimed: &Claimed, interface: &Interface, may_subscribe: bool) -
         "taskId": task,
     };
     let options = claimed.options(A2A, &[]);
-    // No more than these: a push configuration would have the server call an address of the user's choice.
+    // Only the output modes are passed on: a push configuration would have the server call an address of the user's choice.
     let configuration = options.object("configuration").only(&["acceptedOutputModes"]).unless_empty();
     let params = object! { "message": ids.or(message), "configuration": configuration, "metadata": options.get("metadata") };
     decoder.has_sent = true;
@@ -82,9 +82,9 @@ pub fn exchange(claimed: &Claimed, interface: &Interface, may_subscribe: bool) -
 #[derive(Default)]
 struct Written {
     text: String,
-    /// The fingerprints of its files and data.
+    /// The fingerprints of the artifact's files and data.
     others: Vec<u64>,
-    /// The id of the part that more text extends, and A2A's fields of it.
+    /// The id of the part that more text extends, and that part's A2A fields.
     open: Option<(String, Object)>,
 }
 
@@ -96,9 +96,10 @@ struct TaskDecoder {
     artifacts: HashMap<String, Written>,
     /// The ids of the status messages that the stream has.
     said: HashSet<String>,
-    /// Above the number of parts so far, for new ids.
+    /// The number in the newest text's id. It starts at the last seq, so no earlier attempt has used a later number.
     count: usize,
-    /// That of a task which was shown as it was before the answer.
+    /// A waiting status in the first event after an answer. The server may be showing its task as it was before that
+    /// answer, so the status counts only if no event follows.
     stale_status: Option<Object>,
 }
 
@@ -112,7 +113,7 @@ impl Written {
         self.others.extend((part.kind != PartKind::Text).then(|| fingerprint_of(part)));
     }
 
-    /// What a whole artifact has beyond this; `None` if it differs.
+    /// What a whole artifact has beyond the written parts; `None` if the artifact does not begin with those parts.
     fn rest_of(&self, whole: &[Part]) -> Option<Vec<Part>> {
         let mut text = self.text.as_str();
         let mut others = self.others.iter();
@@ -120,7 +121,7 @@ impl Written {
         for part in whole {
             if part.kind != PartKind::Text {
                 match others.next() {
-                    Some(known) if *known != fingerprint_of(part) => return None,
+                    Some(written) if *written != fingerprint_of(part) => return None,
                     Some(_) => {}
                     None => rest.push(part.clone()),
                 }

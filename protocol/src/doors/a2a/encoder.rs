@@ -30,23 +30,23 @@ pub struct TaskEncoder {
     at_wait: Flow,
     /// Whether the client's last status is that the task works.
     is_working: bool,
-    /// The questions in its last status.
+    /// The questions in the client's last status.
     asked: Vec<Question>,
     texts: HashMap<u64, Text>,
-    /// The ids of the artifacts that it has.
+    /// The ids of the artifacts that the client has.
     artifacts: HashSet<String>,
     last_seq: u64,
 }
 
 struct Text {
     sent: usize,
-    /// As of the last update, which `head` and `fields` were read from.
+    /// The part's `extra` at the last update. `head` and `fields` were read from it, and hold until it changes.
     extra: Option<Json>,
     head: Object,
     fields: Object,
 }
 
-/// It is sent for each token, so it is serialised in one pass.
+/// An update is sent for each token, so this type serialises it in one pass.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 enum Update<'a> {
@@ -67,7 +67,7 @@ struct Artifact<'a> {
     parts: [Object; 1],
 }
 
-/// Whether an update adds to its artifact, and whether it is the last.
+/// Whether an update adds to its artifact, and whether the artifact ends with that update.
 #[derive(Clone, Copy)]
 struct Position {
     append: bool,
@@ -139,7 +139,7 @@ impl TaskEncoder {
         }
     }
 
-    /// Whether this is just one more token of a text, which it then writes.
+    /// Writes a part that only adds tokens to an open text. Returns false for any other part.
     fn token(&mut self, part: &Part, events: &mut Vec<Object>) -> bool {
         let seq = seq_of(part);
         let Some(text) = self.texts.get_mut(&seq).filter(|text| text.extra.as_ref() == part.get("extra"))

@@ -29,7 +29,7 @@ const REFUSED: i32 = -32_000;
 pub struct Error {
     code: Code,
     message: String,
-    /// Set if the HTTP status has to tell too.
+    /// Set for an error that A2A leaves to HTTP. The response then has this refusal's status.
     pub refusal: Option<Box<Refusal>>,
 }
 

@@ -58,7 +58,7 @@ pub struct ListCall {
     pub with_artifacts: bool,
 }
 
-/// Returns the call's id too, as it was written.
+/// Reads a call. Also returns the call's id as the client wrote it, since an error has to repeat that id too.
 pub fn read(body: &[u8], content_type: &str, version: &str, depth_max: usize) -> (Json, Result<Call, Error>) {
     let envelope = Object::read(body, depth_max);
     let id = envelope
@@ -153,13 +153,13 @@ impl SendCall {
         request
     }
 
-    /// For steering.
+    /// The message as the text of a steering message.
     #[must_use]
     pub fn text(&self) -> String {
         self.message.parts.iter().filter_map(text_or_data).collect::<Vec<_>>().join("\n")
     }
 
-    /// Whether the same message has answered before. Its retry must not answer the next question too.
+    /// Whether the same message has answered before. A retry of that message must not answer the next question too.
     #[must_use]
     pub fn is_repeated(&self, parts: &[Part]) -> bool {
         let mut answers = parts.iter().filter(|part| part.kind == PartKind::Answer);
@@ -170,7 +170,7 @@ impl SendCall {
         self.sent.only(&["messageId", "parts", "metadata", "extensions"])
     }
 
-    /// None if the message steers.
+    /// The message as answers. The list is empty if no question is open, and the message then steers.
     pub fn answers(&self, open: &[Question], respondent: Respondent) -> Result<Vec<Answer>, Refusal> {
         let data = || self.message.parts.iter().filter_map(|part| part.get("data"));
         if let Some(listed) = data().find(|data| Object::of(Some(data)).has("answers")) {
@@ -192,7 +192,7 @@ impl ListCall {
         if !(1..=PAGE_SIZE_MAX).contains(&page_size) {
             return Err(invalid("pageSize", "must be from 1 to 100"));
         }
-        // The last is what the JavaScript client sends if it is given no state.
+        // The JavaScript client sends `UNRECOGNIZED` if it is given no state.
         let state = params.get("status").filter(|state| {
             !["0", "\"TASK_STATE_UNSPECIFIED\"", "\"UNRECOGNIZED\""].contains(&state.as_str())
         });

@@ -67,7 +67,7 @@ impl State {
         }
     }
 
-    /// The status of all tasks in this state, if they have the same.
+    /// The status that every task in this state has; `None` if their statuses differ.
     #[must_use]
     pub const fn status(self) -> Option<TaskStatus> {
         match self {
@@ -80,11 +80,11 @@ impl State {
     }
 }
 
-/// All that it takes to show a task, besides its output.
+/// What is needed to show a task, besides its output.
 pub struct TaskView {
     pub(super) id: TaskId,
     pub context: String,
-    /// Its state while it neither waits nor has ended.
+    /// The task's state while it neither waits nor has ended.
     pub(super) running: State,
     pub updated_at: Timestamp,
     pub(super) message: Option<Object>,
@@ -93,7 +93,7 @@ pub struct TaskView {
 }
 
 impl TaskView {
-    /// Of a task that nobody has claimed yet.
+    /// The view of a task that nobody has claimed yet.
     #[must_use]
     pub fn of_new(turn: Turn, context: String, now: Timestamp, history_length: Option<usize>) -> Self {
         let id = turn.id;
@@ -124,7 +124,7 @@ impl TaskView {
         object! { "taskId": self.id, "contextId": self.context }
     }
 
-    /// A message of the agent. `relayed` has the fields of a server's.
+    /// A message of the agent. `relayed` has the fields of a relayed server's message.
     pub(super) fn said(&self, seq: u64, parts: &[Object], relayed: &Object) -> Option<Object> {
         let own = object! { "messageId": format!("{}-{seq}", self.id), "role": "ROLE_AGENT", "parts": parts };
         (!parts.is_empty())

@@ -14,9 +14,10 @@ use crate::streams::part::{Part, PartKind};
 use crate::tasks::questions::{Question, QuestionKind};
 use crate::tasks::queues::id_of;
 
-/// They would keep deltas from being joined, and some servers put a whole model response into each `rawEvent`.
+/// The fields that are dropped from every event. They would keep deltas from being joined, and some servers put a whole
+/// model response into each `rawEvent`.
 const OF_TRANSPORT: &[&str] = &["timestamp", "rawEvent"];
-/// What the parts of texts and calls have in fields of their own.
+/// The fields of an event that a part holds itself, and that therefore stay out of its `extra`.
 const OF_PARTS: &[&str] = &["type", "delta", "role", "toolCallId", "toolCallName", "subagentRunId"];
 
 #[must_use]
@@ -47,7 +48,7 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
     let open_calls = open_calls(&claimed.turn.parts);
     let decoder = RunDecoder {
         client_tools: options.objects("tools").iter().filter_map(|tool| tool.string("name")).collect(),
-        known_messages: messages.iter().filter_map(|message| message.string("id")).collect(),
+        seen_message_ids: messages.iter().filter_map(|message| message.string("id")).collect(),
         earlier_calls: open_calls.clone(),
         open_calls,
         ..RunDecoder::default()
@@ -55,7 +56,7 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
     (body.or(options).or(usual), Box::new(decoder))
 }
 
-/// The answers to the last interrupts, unless a run has finished a step with them.
+/// The answers to the last interrupts, unless a run has finished a step since those answers.
 fn resume(parts: &[Part]) -> Vec<Object> {
     let questions: Vec<Question> = parts
         .iter()
@@ -85,9 +86,9 @@ fn resume(parts: &[Part]) -> Vec<Object> {
 /// A text, reasoning or call that has started and not ended.
 struct Open {
     id: String,
-    /// The part that extends it, without a delta.
+    /// The part to which each delta is added.
     part: Part,
-    /// Whether `…_CHUNK` events write it, which have no end of their own.
+    /// Whether the deltas come as `…_CHUNK` events, which have no end of their own.
     is_chunked: bool,
     has_text: bool,
 }
@@ -95,14 +96,14 @@ struct Open {
 #[derive(Default)]
 struct RunDecoder {
     open: Vec<Open>,
-    /// Those without a result.
+    /// The calls without a result.
     open_calls: Vec<String>,
-    /// Those that were open before this run. Some servers repeat them.
+    /// The calls that were open before this run. Some servers repeat their events.
     earlier_calls: Vec<String>,
     /// The tool of each call in this run.
     tools: HashMap<String, String>,
     client_tools: HashSet<String>,
-    known_messages: HashSet<String>,
+    seen_message_ids: HashSet<String>,
     langgraph_question: Option<Question>,
     has_results: bool,
     has_text: bool,
@@ -130,12 +131,12 @@ impl RunDecoder {
         if kind == PartKind::ToolCall {
             let name: String = event.required("toolCallName")?;
             first = first.with("name", &name);
-            // Without one the client makes a message with the call's id.
+            // Without a `parentMessageId` the client makes a message with the call's id.
             extra = extra.or(object! { "parentMessageId": id });
             self.tools.insert(id.clone(), name);
             self.open_calls.push(id.clone());
         }
-        self.known_messages.insert(id.clone());
+        self.seen_message_ids.insert(id.clone());
         parts.push(AG_UI.with_extra(first, extra));
         self.open.push(Open { id, part, is_chunked: event.kind().ends_with("_CHUNK"), has_text: false });
         Ok(self.open.len() - 1)
@@ -210,7 +211,7 @@ impl RunDecoder {
         Ok(())
     }
 
-    /// Some servers put results, or all they say, only into a snapshot. Other doors need it as parts.
+    /// Some servers put results, or their whole answer, only into a snapshot. Other doors need that content as parts.
     fn snapshot(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
         for open in self.open.iter_mut().filter(|open| open.part.kind != PartKind::ToolCall) {
             parts.extend(std::mem::take(&mut open.has_text).then(|| open.part.clone().with("done", &true)));
@@ -218,17 +219,17 @@ impl RunDecoder {
         let messages = event.list("messages")?;
         let since =
             messages.iter().rposition(|message| message.text("role") == "user").map_or(0, |place| place + 1);
-        // A streamed text may have another id here.
+        // A text that was streamed may have another id in the snapshot.
         let has_streamed = self.has_text;
         for message in &messages[since..] {
-            let is_new = self.known_messages.insert(message.text("id").into());
-            let has_known_call =
+            let is_new = self.seen_message_ids.insert(message.text("id").into());
+            let has_streamed_call =
                 message.objects("toolCalls").iter().any(|call| self.tools.contains_key(&*call.text("id")));
             match &*message.text("role") {
                 "tool" if self.open_calls.iter().any(|call| *call == message.text("toolCallId")) => {
                     self.result(message, parts)?
                 }
-                "assistant" if is_new && !has_streamed && !has_known_call => {
+                "assistant" if is_new && !has_streamed && !has_streamed_call => {
                     let said = read_message(message)?.parts;
                     self.before_message(parts);
                     self.open_calls.extend(open_calls(&said));

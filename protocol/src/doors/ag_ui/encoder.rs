@@ -35,7 +35,7 @@ pub fn is_up_to_date(run: &Run, task: TaskId, parts: &[Part]) -> bool {
 pub struct RunEncoder {
     /// `threadId` and `runId`.
     ids: Object,
-    /// Whether the client may have any of the output. Events would double its text, so it gets a snapshot.
+    /// Whether the client may already have some of the output. Such a client gets a snapshot: events would double its text.
     joins: bool,
     respondent: Respondent,
     task: String,
@@ -45,7 +45,7 @@ pub struct RunEncoder {
     earlier_state: Vec<Object>,
     /// The ids of the results that the client has given.
     given: HashSet<String>,
-    /// The reasoning that the client may have although it was discarded.
+    /// The ids of discarded reasoning that the client may still show.
     reasoning: BTreeSet<String>,
     writer: Writer,
     spans: Spans,
@@ -74,7 +74,7 @@ impl RunEncoder {
         }
     }
 
-    /// Takes the output so far as the client's. Returns its events, and the starts of what is still open.
+    /// Counts the output so far as sent. Returns the events of that output, and the starts of what is still open.
     fn take_over(&mut self, parts: &[Part]) -> (Vec<Object>, Vec<Object>) {
         self.writer = Writer::new(&self.task);
         let mut spans = Spans::default();
@@ -93,7 +93,7 @@ impl RunEncoder {
 
     fn snapshot(&mut self, parts: &[Part], drops_activity: bool, events: &mut Vec<Object>) {
         let (past, starts) = self.take_over(parts);
-        // It is read again for the next snapshot, so an open stream need not hold it.
+        // The history is read again for the next snapshot, so an open stream need not hold it.
         let mut messages = Messages::of(&std::mem::take(&mut self.history));
         messages.apply_all(&past);
         let mut list = messages.list();
@@ -123,7 +123,7 @@ impl RunEncoder {
         AG_UI.fields_in(question.extra.as_ref()).without(&[]).or(interrupt).with("id", &question.id)
     }
 
-    /// With what a relayed server has said at its own end, such as `usage`.
+    /// `RUN_FINISHED`, with the fields that a relayed server has put into its own, such as `usage`.
     fn finished(&self, parts: &[Part]) -> Object {
         let of_run = parts.iter().rev().take_while(|part| part.kind != PartKind::Answer);
         let relayed =
@@ -161,7 +161,7 @@ impl Encoder for RunEncoder {
         self.writer.part(part, &mut written);
         if part.kind == PartKind::Answer {
             written.retain(|event| !self.given.contains(&*event.text("messageId")));
-            // Only a message has this field.
+            // A `tool` message may have an `error`, but the event of a result may not.
             written.iter_mut().for_each(|event| *event = event.without(&["error"]));
         }
         events.extend(written.into_iter().filter_map(|event| self.spans.admit(event)));

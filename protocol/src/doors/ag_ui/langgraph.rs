@@ -9,7 +9,7 @@ use crate::tasks::questions::Question;
 
 const EVENT: &str = "on_interrupt";
 
-/// The question of a `CUSTOM` event, if it asks one.
+/// The question of a `CUSTOM` event that is LangGraph's interrupt.
 pub(super) fn question(event: &Object) -> Option<Question> {
     (event.text("name") == EVENT).then(|| Question {
         extra: AG_UI.wrap(event.only(&["type", "name", "value"])),
@@ -17,7 +17,7 @@ pub(super) fn question(event: &Object) -> Option<Question> {
     })
 }
 
-/// The event that asked a question, if it has this form.
+/// The `CUSTOM` event of a question that LangGraph has asked.
 pub(super) fn event(question: &Question) -> Option<Object> {
     Some(AG_UI.fields_in(question.extra.as_ref()))
         .filter(|event| event.kind() == "CUSTOM" && event.text("name") == EVENT)
@@ -27,7 +27,7 @@ pub(super) fn answer_in(options: &Object) -> Option<Json> {
     options.object("forwardedProps").object("command").get("resume").cloned()
 }
 
-/// Adds the answer that a turn has just got, since it may have come through another door.
+/// Adds a turn's newest answer to the options, which lack an answer that came through another door.
 pub(super) fn with_answer(options: Object, parts: &[Part]) -> Object {
     let is_meant = |answer: &&Part| {
         let id = answer.string("question");

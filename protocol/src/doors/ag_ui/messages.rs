@@ -1,4 +1,4 @@
-//! History as AG-UI's messages. An answer is built from its events, so a client that joins has what one that followed has.
+//! History as AG-UI's messages. An answer is built from its events, so joining gives a client the same messages as following.
 
 use std::collections::HashMap;
 
@@ -10,13 +10,13 @@ use crate::streams::part::PartKind;
 
 struct Entry {
     message: Object,
-    /// What events have added to its `content`.
+    /// What events have added to the message's `content`.
     text: String,
     calls: Vec<Object>,
-    /// The places of the results that directly follow it.
+    /// The places of the results that directly follow the message.
     results: Vec<usize>,
     is_result: bool,
-    /// The `ACTIVITY_DELTA`s since its snapshot. The client applies them.
+    /// The `ACTIVITY_DELTA`s since the message's last `ACTIVITY_SNAPSHOT`. The client applies them.
     patches: Vec<Object>,
 }
 
@@ -24,7 +24,7 @@ struct Entry {
 pub(super) struct Messages {
     entries: Vec<Entry>,
     places: HashMap<String, usize>,
-    /// The place of each call's message, and its own place there.
+    /// For each call: the place of its message, and the call's place in that message.
     calls: HashMap<String, (usize, usize)>,
 }
 
@@ -52,7 +52,7 @@ impl Messages {
     fn add_answer(&mut self, answer: &Message) {
         let mut writer = Writer::new(answer.id());
         let events = match &answer.parts[..] {
-            // All that an end user's context keeps.
+            // An end user's context keeps only a message's text, so the text gets the message's id back.
             [only] if answer.task.is_none() && only.kind == PartKind::Text && only.get("extra").is_none() => {
                 writer.all(&[AG_UI.with_extra(only.clone(), object! { "messageId": answer.id })])
             }
@@ -62,7 +62,7 @@ impl Messages {
     }
 
     pub fn apply_all(&mut self, events: &[Object]) {
-        // Each has the whole history, and all but the last are overwritten.
+        // Each snapshot has the whole history, so only the last one counts.
         let last_snapshot = events.iter().rposition(|event| event.kind() == "MESSAGES_SNAPSHOT");
         for (place, event) in events.iter().enumerate() {
             if Some(place) == last_snapshot {
@@ -154,7 +154,7 @@ impl Messages {
     }
 
     fn add_result(&mut self, result: Object) {
-        // An end user chooses the id, and must not replace another message by it.
+        // An end user chooses a result's id, so a result replaces only a message about the same call.
         if let Some(earlier) = self
             .message(&result.text("id"))
             .filter(|earlier| earlier.message.get("toolCallId") == result.get("toolCallId"))
@@ -170,7 +170,7 @@ impl Messages {
         }
     }
 
-    /// A server's snapshot replaces all but the sorts of message that it leaves to the client.
+    /// A server's snapshot replaces all messages. Reasoning and activity stay if the snapshot has none of that role.
     fn replace(&mut self, snapshot: Vec<Object>) {
         let lacks = |role: &&str| snapshot.iter().all(|message| message.text("role") != *role);
         let preserved: Vec<&str> = ["reasoning", "activity"].into_iter().filter(lacks).collect();

@@ -56,7 +56,7 @@ impl Run {
         before_new.take_while(|message| !is_of_user(message)).filter(|message| message.text("role") == "tool")
     }
 
-    /// Whether it may answer questions.
+    /// Whether the run has anything that could answer a question.
     #[must_use]
     pub fn has_answers(&self) -> bool {
         self.resumes() || self.answer_messages().any(|message| message.text("role") == "tool")
@@ -67,13 +67,14 @@ impl Run {
         !self.resume.is_empty() || langgraph::answer_in(&self.options).is_some()
     }
 
-    /// The client takes no new message unless all interrupts are covered, so a page cancels those that a person ignores.
+    /// Whether the run cancels every interrupt. A page does so when a person writes instead of answering, since the client
+    /// takes no new message while an interrupt is open.
     #[must_use]
     pub fn cancels_all(&self) -> bool {
         self.resume.iter().all(|entry| entry.text("status") == "cancelled")
     }
 
-    /// The turn of the user's last message, if that is the last of all.
+    /// The turn that the run's last message names, if that message is the user's.
     #[must_use]
     pub fn last_turn(&self) -> Option<TurnName> {
         self.messages.last().filter(|last| is_of_user(last)).and_then(turn_name)
@@ -119,7 +120,7 @@ impl Run {
     }
 }
 
-/// Not a steering message, which is part of an answer.
+/// Whether a message begins a turn. A steering message has the user's role too, but is part of an answer.
 fn is_of_user(message: &Object) -> bool {
     let is_steering = |(_, rest): (TaskId, &str)| {
         rest.strip_prefix('-').and_then(|seq| seq.parse::<u64>().ok()).is_some_and(|seq| seq > 0)
@@ -127,7 +128,7 @@ fn is_of_user(message: &Object) -> bool {
     message.text("role") == "user" && !task_in(&message.text("id")).is_some_and(is_steering)
 }
 
-/// What a result's part lacks of a `tool` message.
+/// The fields of a `tool` message that a `tool_result` part has no place for.
 pub(super) fn result_extra(message: &Object) -> Object {
     let is_lost = message.has("error") || message.string("content").is_none();
     let content = message.get("content").filter(|_| is_lost);

@@ -20,7 +20,7 @@ const SUB_AGENT_END: &str = "SUBAGENT_FINISHED";
 
 struct Span {
     order: usize,
-    /// How often it was started without an end.
+    /// How often the span was started without an end.
     depth: usize,
     start: Object,
     end: Object,
@@ -29,7 +29,7 @@ struct Span {
 #[derive(Default)]
 pub(super) struct Spans {
     open: HashMap<(&'static str, String, String), Span>,
-    /// One may start only once in a run.
+    /// The sub-agents that have started. The client lets each start only once in a run.
     sub_agents: HashSet<String>,
     count: usize,
 }
@@ -63,7 +63,7 @@ impl Spans {
         (span.depth == 1).then_some(event)
     }
 
-    /// Oldest first.
+    /// The start events of the open spans, oldest first.
     pub fn into_starts(self) -> impl Iterator<Item = Object> {
         let mut open: Vec<Span> = self.open.into_values().collect();
         open.sort_by_key(|span| span.order);

@@ -13,7 +13,7 @@ const STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The events that give a client a turn's state.
 pub(super) fn events(options: Option<&Json>, parts: &[Part]) -> Vec<Object> {
-    // An answer at this door has replaced the options, with a state that has the earlier events in it.
+    // An answer at this door has replaced the options, and their new state includes the earlier events.
     let since = parts.iter().rposition(|part| part.kind == PartKind::Answer && !AG_UI.extra(part).is_empty());
     let initial = AG_UI
         .fields_in(options)
@@ -23,7 +23,7 @@ pub(super) fn events(options: Option<&Json>, parts: &[Part]) -> Vec<Object> {
     initial.into_iter().chain(changes.filter(|event| event.kind().starts_with("STATE_"))).collect()
 }
 
-/// The same over several turns. One from another door has no state of its own.
+/// The events that give a client the state after several turns. A turn from another door inherits the state before it.
 pub(super) fn events_of<'a>(turns: impl Iterator<Item = &'a Turn>) -> Vec<Object> {
     from_last_snapshot(turns.flat_map(|turn| events(turn.options.as_ref(), &turn.parts)).collect())
 }
@@ -39,14 +39,14 @@ pub(super) fn from_last_snapshot(mut events: Vec<Object>) -> Vec<Object> {
     }
 }
 
-/// What a client would make of these events. Only the relay calls it.
+/// The state that a client would have after these events. The relay sends that state to its server.
 pub(super) fn apply(events: &[Object]) -> Json {
     let Some((first, deltas)) = events.split_first() else { return Json::empty_object() };
     if deltas.is_empty() {
         return first.json("snapshot");
     }
     let state = first.json("snapshot").parse().unwrap_or_default();
-    // Like the client, it skips a patch that does not fit.
+    // A patch that does not fit is skipped, as the client does.
     Json::of(&deltas.iter().fold(state, |state: Value, delta| patched(&state, delta).unwrap_or(state)))
 }
 

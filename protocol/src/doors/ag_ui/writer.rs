@@ -10,13 +10,13 @@ use crate::doors::object::{Object, object};
 use crate::doors::questions::{ClientCalls, result_text};
 use crate::streams::part::{Part, PartKind};
 
-/// How the types of those events begin that no `raw` part may have, since the client throws if one is out of place.
+/// Prefixes of the event types that no `raw` part may have, since the client throws if such an event is out of place.
 const STRUCTURAL: &[&str] =
     &["RUN_", "TEXT_MESSAGE_", "TOOL_CALL_", "REASONING_MESSAGE_", "SUBAGENT_", "THINKING_"];
 
 /// A text, reasoning or call that has started and not ended.
 struct Open {
-    /// Its event for more content, without the `delta`.
+    /// The event for more content, without its `delta`.
     content: Object,
     end: Object,
     sent: usize,
@@ -24,15 +24,15 @@ struct Open {
 
 struct Call {
     seq: u64,
-    /// Its `toolCallId` and `subagentRunId`.
+    /// The call's `toolCallId` and `subagentRunId`.
     ids: Object,
-    /// A later result replaces the message of the first.
+    /// The id of the first result's message, which a later result replaces.
     result_id: Option<String>,
 }
 
 #[derive(Default)]
 pub(super) struct Writer {
-    /// What the ids of its messages begin with.
+    /// What the ids of the answer's messages begin with.
     prefix: String,
     texts: BTreeMap<u64, Open>,
     inputs: BTreeMap<u64, Open>,
@@ -41,7 +41,7 @@ pub(super) struct Writer {
     last_seq: u64,
     calls: HashMap<String, Call>,
     of_clients: ClientCalls,
-    /// The assistant's message that the next call belongs to, and whose it is.
+    /// The id of the assistant's message that the next call belongs to, and the sub-agent that wrote that message.
     caller: Option<(String, Option<Json>)>,
 }
 
@@ -176,7 +176,7 @@ fn grow(all: &mut BTreeMap<u64, Open>, part: &Part, events: &mut Vec<Object>) {
     }
 }
 
-/// Always with its start, which the spans drop if it is a repeat.
+/// Writes a sub-agent's status. Its start is written each time, since `Spans` drops a repeated start.
 fn sub_agent(part: &Part, events: &mut Vec<Object>) {
     let extra = AG_UI.extra(part);
     let event = |kind| object! { "type": kind, "subagentRunId": part.get("id") };

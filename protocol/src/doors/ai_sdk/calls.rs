@@ -9,7 +9,8 @@ use crate::doors::questions::error_text;
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::questions::{Question, QuestionKind};
 
-/// It has the task's id, since `addToolOutput` takes the first call of that id in the whole chat.
+/// The id of the call that stands for a question. The task's id makes it unique, since `addToolOutput` answers the first
+/// call with a given id in the whole chat.
 pub(super) fn question_call_id(task: impl std::fmt::Display, question: &Question) -> String {
     format!("{task}:{}", question.id)
 }
@@ -26,9 +27,9 @@ pub(super) fn question_call(task: &str, question: &Question, seq: u64) -> Part {
 
 pub(super) struct Call {
     pub seq: u64,
-    /// The fields of its `tool-input-start` and `tool-input-available`.
+    /// The fields of the call's `tool-input-start` and `tool-input-available`.
     fields: Object,
-    /// All that the client has of them.
+    /// The arguments that the client has received so far.
     arguments: String,
     /// The input as the server's schema has completed it.
     validated: Option<Json>,
@@ -100,14 +101,15 @@ impl Call {
         }
     }
 
-    /// Tells the client not to wait for a result. It posts an answer only once the other calls of its step have theirs.
+    /// Tells the client not to wait for this call's result. The client posts an answer only once every call of the step
+    /// has a result.
     pub fn leave_to_worker(&mut self, events: &mut Vec<Object>) {
         self.fields = std::mem::take(&mut self.fields).with("providerExecuted", &true);
         self.is_complete = false;
         self.make_available(events);
     }
 
-    /// Ends the input without that event.
+    /// Ends the input without running the page's `onToolCall`.
     pub fn complete(&mut self, events: &mut Vec<Object>) {
         if self.arguments.is_empty() {
             self.send("{}", events);

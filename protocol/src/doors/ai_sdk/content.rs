@@ -30,7 +30,7 @@ impl OpenText {
     }
 }
 
-/// A file, data, a sub-agent or a steering message. It has the same form in a stream and in a message.
+/// Writes a file, data, a sub-agent or a steering message. These have the same form in a stream and in a message.
 pub(super) fn whole_part(part: &Part) -> Object {
     let data = |name: &str| object! { "type": format!("data-{name}"), "id": part.get("id") };
     let event = match part.kind {

@@ -39,7 +39,7 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
 fn prepare(message: &mut Message, is_of_end_user: bool) {
     let has_text = message.parts.iter().any(Part::is_answer_text);
     for part in &mut message.parts {
-        // Servers give a model no data parts, and these are what a caller at another door has said.
+        // Servers give a model no data parts, so data that is a caller's message at another door becomes text.
         let is_said =
             |name: String| name == "arguments" || !has_text && ["input", "data"].contains(&name.as_str());
         if part.kind == PartKind::Data && part.string("name").is_some_and(is_said) {
@@ -59,25 +59,25 @@ struct StreamDecoder {
     /// The arguments so far of the calls whose input is streaming.
     inputs: HashMap<String, String>,
     open_calls: Vec<String>,
-    /// Held back, since the server may answer them itself.
+    /// Requests for approval. They become questions only at the end, since the server may decide them itself.
     approvals: Vec<Object>,
     /// Whether the current step has results that the model has not seen.
     has_results: bool,
     is_in_step: bool,
-    /// What was written last, if it is the step that keeps results.
+    /// Whether the last part written is the step that keeps the tools' results.
     early_step: EarlyStep,
     has_unfinished_output: bool,
     finish: Option<Object>,
 }
 
 /// A step is written as soon as the tools have run. The next `start-step` comes only with the model's first token, and a
-/// relay that died before that would have them run again.
+/// relay that died before that token would make the tools run again.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum EarlyStep {
     #[default]
     None,
     Written,
-    /// It stands for the `start-step` that has come since.
+    /// The server's `start-step` has come since, and the written step stands for that event.
     Started,
 }
 

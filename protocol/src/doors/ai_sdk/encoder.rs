@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::AI_SDK;
 use super::calls::{Call, approval_request, question_call, question_call_id, result_event};
+use super::client_copy::ClientCopy;
 use super::content::{OpenText, whole_part};
-use super::known::Known;
 use super::request::Continuation;
 use crate::doors::follower::{Encoder, Flow, INTERRUPTED, failure, unsent};
 use crate::doors::history::seq_of;
@@ -18,7 +18,7 @@ use crate::streams::part::{Part, PartKind};
 use crate::tasks::questions::{Question, QuestionKind, Respondent};
 use crate::tasks::task::{Ending, TaskStatus};
 
-/// How the types of those events begin that only the door writes, since the client throws if one is out of place.
+/// Prefixes of the event types that no `raw` part may have, since the client throws if such an event is out of place.
 const STRUCTURAL: &[&str] = &[
     "start",
     "finish",
@@ -44,18 +44,18 @@ enum NextStep {
 pub struct MessageEncoder {
     message_id: String,
     respondent: Respondent,
-    /// Whether the events are for [`super::messages`], which neither runs tools nor is of version 6.
+    /// Whether the events are for [`super::messages`], which runs no tools and takes events that version 6 refuses.
     is_history: bool,
     continued: Option<Continuation>,
-    known: Known,
+    copy: ClientCopy,
     texts: BTreeMap<u64, OpenText>,
     /// A text without an id, which the next part ends.
     unnamed_text: Option<u64>,
     last_seq: u64,
     calls: HashMap<String, Call>,
-    /// Those without a result or an answer.
+    /// The calls without a result or an answer.
     open_calls: BTreeSet<String>,
-    /// Those in the client's last step.
+    /// The calls in the client's last step.
     step_calls: Vec<String>,
     /// Each question, with the call that shows it.
     questions: HashMap<String, (Question, String)>,
@@ -80,7 +80,7 @@ impl MessageEncoder {
             respondent,
             continued,
             is_history: false,
-            known: Known::default(),
+            copy: ClientCopy::default(),
             texts: BTreeMap::new(),
             unnamed_text: None,
             last_seq: 0,
@@ -155,7 +155,7 @@ impl MessageEncoder {
         for id in std::mem::take(&mut self.step_calls) {
             self.calls.get_mut(&id).into_iter().for_each(|call| call.complete(events));
         }
-        if self.known.take_text("step-start", seq, 0).is_none() {
+        if self.copy.take_text("step-start", seq, 0).is_none() {
             self.finish_step(events);
             self.is_in_step = true;
             events.push(object! { "type": "start-step" });
@@ -192,7 +192,7 @@ impl MessageEncoder {
         self.before_new_part(seq, true, events);
         self.unnamed_text = part.get("id").is_none().then_some(seq);
         let id = part.string("id").unwrap_or_else(|| format!("part-{seq}"));
-        let had = self.known.take_text(kind, seq, part.text().len());
+        let had = self.copy.take_text(kind, seq, part.text().len());
         let mut open = OpenText {
             kind,
             id,
@@ -229,12 +229,12 @@ impl MessageEncoder {
 
     fn open_call(&mut self, id: &str, part: &Part, events: &mut Vec<Object>) {
         self.before_new_part(seq_of(part), true, events);
-        let is_known = self.known.take_call(id, seq_of(part));
-        let is_complete = is_known && !self.known.streaming.contains(id);
+        let is_in_copy = self.copy.take_call(id, seq_of(part));
+        let is_complete = is_in_copy && !self.copy.streaming.contains(id);
         let mut unsent = Vec::new();
         let mut call = Call::start(part, if is_complete { &mut unsent } else { events });
         call.is_complete = is_complete;
-        self.has_added_part |= !is_known;
+        self.has_added_part |= !is_in_copy;
         if !call.is_run_by_provider() {
             self.open_calls.insert(id.to_owned());
         }
@@ -249,7 +249,7 @@ impl MessageEncoder {
         call.has_result = true;
         self.open_calls.remove(&id);
         let event = result_event(result);
-        if !self.known.take_result(&event, seq_of(result)) {
+        if !self.copy.take_result(&event, seq_of(result)) {
             events.push(event);
         }
     }
@@ -271,7 +271,7 @@ impl MessageEncoder {
             self.open_calls.insert(call.clone());
             self.questions.insert(question.id.clone(), (question, call));
         }
-        if seq_of(wait) <= self.known.wait_seq {
+        if seq_of(wait) <= self.copy.wait_seq {
             return;
         }
         // A tool may ask while it runs.
@@ -289,7 +289,7 @@ impl MessageEncoder {
         else {
             return;
         };
-        // An end user may have written its `extra`.
+        // The answer's `extra` is dropped, since an end user may have written it.
         let result = as_result(answer, &call).with("extra", &Object::default());
         if question.kind != QuestionKind::Approval {
             return self.result(&result, events);
@@ -309,7 +309,7 @@ impl MessageEncoder {
         let is_valid = match &*event.kind() {
             "finish" => return self.finish = event.without(&[]),
             "message-metadata" => true,
-            // Those that the server has decided by itself.
+            // An approval that a relayed server has decided by itself.
             "tool-approval-request" => {
                 self.calls.contains_key(&*event.text("toolCallId")) && self.raw_approvals.insert(approval())
             }
@@ -317,7 +317,7 @@ impl MessageEncoder {
             kind if kind.is_empty() || STRUCTURAL.iter().any(|start| kind.starts_with(start)) => false,
             _ => return self.whole(event.without(&[]), seq, true, events),
         };
-        if is_valid && seq > self.known.wait_seq {
+        if is_valid && seq > self.copy.wait_seq {
             events.push(event);
         }
     }
@@ -327,7 +327,7 @@ impl MessageEncoder {
         if is_new {
             self.before_new_part(seq, false, events);
         }
-        if !self.known.take(&event, seq) {
+        if !self.copy.take(&event, seq) {
             self.has_added_part |= !event.has("id");
             events.push(event);
         }
@@ -358,7 +358,7 @@ impl MessageEncoder {
         }
     }
 
-    /// The fold has closed the worker's calls, but not those that stand for questions.
+    /// Fails the calls that stand for unanswered questions. The fold has closed only the worker's own calls.
     fn fail_open_calls(&mut self, events: &mut Vec<Object>) {
         for call in std::mem::take(&mut self.open_calls) {
             let mut result = Part::new(PartKind::ToolResult)
@@ -381,16 +381,16 @@ impl Encoder for MessageEncoder {
 
     fn begin(&mut self, parts: &[Part], is_all: bool, events: &mut Vec<Object>) {
         let continued = self.continued.take();
-        self.known = continued.as_ref().map(|sent| Known::of(sent, parts)).unwrap_or_default();
+        self.copy = continued.as_ref().map(|sent| ClientCopy::of(sent, parts)).unwrap_or_default();
         events.push(object! { "type": "start", "messageId": self.message_id });
-        events.extend(self.known.is_stale.then(|| object! { "type": "reset-step" }));
+        events.extend(self.copy.is_stale.then(|| object! { "type": "reset-step" }));
         self.replay(parts, true, events);
-        self.is_idle = continued.is_some() && is_all && !self.has_added_part && !self.known.is_waiting;
+        self.is_idle = continued.is_some() && is_all && !self.has_added_part && !self.copy.is_waiting;
         if self.is_idle {
-            // A client posts again for as long as its last step ends on results. It stores a new step only at `start`.
+            // An empty step stops a client that would post again after results. The client stores that step at `start`.
             events.insert(0, object! { "type": "start-step" });
         }
-        self.known.forget_parts();
+        self.copy.forget_parts();
     }
 
     fn part(&mut self, part: &Part, events: &mut Vec<Object>) {
@@ -424,7 +424,7 @@ impl Encoder for MessageEncoder {
     }
 
     fn restart(&mut self, kept: &[Part], discarded: &[Part], events: &mut Vec<Object>) -> Flow {
-        self.known = Known::default();
+        self.copy = ClientCopy::default();
         let first = self.step_seq.unwrap_or(u64::MAX);
         let is_shown =
             |part: &&Part| part.is_own() && (part.kind != PartKind::Raw || AI_SDK.event(part).is_some());

@@ -1,5 +1,5 @@
-//! History as `UIMessage`s. An answer is built from the encoder's events, so a page that loads it has what one that
-//! followed it has.
+//! History as `UIMessage`s. An answer is built from the encoder's events, so loading the answer gives a page the same
+//! message as following its stream.
 
 use std::collections::HashMap;
 

@@ -1,16 +1,16 @@
 //! The UI message stream of Vercel's AI SDK, which `useChat` reads.
 //!
 //! # Layout
-//! * [`request`]: what the client posts; `known`: what that shows it to have already
+//! * [`request`]: what the client posts; `client_copy`: the parts that the client has already
 //! * [`encoder`]: parts as events, with `calls` and `content`
 //! * [`messages`]: history, built from those events as the client would
 //! * [`decoder`]: the relay's request, and a server's events as parts
 
 mod calls;
+mod client_copy;
 mod content;
 pub mod decoder;
 pub mod encoder;
-mod known;
 pub mod messages;
 pub mod request;
 

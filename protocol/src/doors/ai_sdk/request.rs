@@ -16,7 +16,7 @@ use crate::tasks::questions::{Answer, Question, QuestionKind};
 pub struct Request {
     pub conversation: String,
     pub action: Action,
-    /// The answer before a new message, if it has tool calls: the page may not have posted their results yet.
+    /// The answer before a new message, if that answer has tool calls: the page may not have posted their results yet.
     pub previous: Option<Continuation>,
 }
 
@@ -45,7 +45,7 @@ impl Request {
         let conversation = body.required("id")?;
         let mut messages = body.list("messages")?;
         if messages.is_empty() {
-            // Pages whose server kept the history send only this.
+            // A page whose server kept the history sends only its last message.
             messages.extend(body.optional::<Object>("message")?);
         }
         let trigger = body.optional("trigger")?.unwrap_or_else(|| SUBMIT.to_owned());
@@ -158,7 +158,7 @@ pub(super) fn read_part(sent: &Object) -> Result<Part, Refusal> {
     }
 }
 
-/// A call and its result. One without a result is left out, since models refuse it.
+/// A call and its result. A call without a result is left out, since models refuse such a history.
 fn read_tool(sent: &Object) -> Vec<Part> {
     let id = sent.text("toolCallId");
     let result = Part::new(PartKind::ToolResult).with("call", &id);

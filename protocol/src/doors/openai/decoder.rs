@@ -9,7 +9,7 @@ use crate::doors::object::{Object, as_text, invalid, object};
 use crate::doors::relay::{Claimed, Decoder, Exchange, Failure, Outcome, tool_question};
 use crate::streams::part::{Part, PartKind};
 
-/// vLLM and Ollama use the second.
+/// The fields in which servers send reasoning. vLLM and Ollama use the second.
 const REASONING: [&str; 2] = ["reasoning_content", "reasoning"];
 
 #[must_use]
@@ -26,7 +26,7 @@ pub fn exchange(claimed: &Claimed, model: &str) -> Exchange {
     (body.or(claimed.options(OPENAI, REQUEST_FIELDS)).or(page_tools(claimed)), Box::new(decoder))
 }
 
-/// Those of an AG-UI client, as a request's `tools`.
+/// The tools of an AG-UI client, as a request's `tools`.
 fn page_tools(claimed: &Claimed) -> Object {
     let as_function = |tool: &Object| object! { "type": "function", "function": tool.only(&["name", "description", "parameters"]) };
     let tools: Vec<Object> = claimed.options(AG_UI, &[]).objects("tools").iter().map(as_function).collect();

@@ -24,7 +24,7 @@ pub struct CompletionEncoder {
     /// The fields that every chunk has.
     head: Object,
     wants_usage: bool,
-    /// The parts up to this one were in earlier replies.
+    /// Earlier replies of this task have had the parts up to this seq.
     after_seq: u64,
     sent: HashMap<u64, usize>,
     has_content: bool,
@@ -32,7 +32,7 @@ pub struct CompletionEncoder {
     summary: Object,
 }
 
-/// A chunk's choice with a token. It is sent far more often than any other.
+/// A chunk's choice with a token. Most chunks have this form, so it is serialised in one pass.
 #[derive(Serialize)]
 struct Token<'a> {
     index: u8,

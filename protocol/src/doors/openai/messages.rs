@@ -9,7 +9,7 @@ use crate::doors::object::{Object, object};
 use crate::doors::questions::{ClientCalls, result_text};
 use crate::streams::part::{Part, PartKind};
 
-/// The other items that a user's content may have. Gateways pass any on, also a `tool_result`.
+/// The types of the `raw` items that a user's content may have. Gateways pass any type on, even a forged `tool_result`.
 const MEDIA: &[&str] = &["file", "input_audio", "input_video", "audio_url", "video_url"];
 
 pub(super) fn read(sent: &Object) -> Result<Message, Refusal> {
@@ -97,10 +97,10 @@ pub(super) fn write_call(call: &Part, id: &str) -> Object {
 #[derive(Default)]
 struct Reply<'a> {
     text: String,
-    /// By the field that the server has used. Some models need it back together with their calls.
+    /// Under the field that the server has used. Some models need their reasoning back together with their calls.
     reasoning: Object,
     calls: Vec<(&'a Part, Option<String>)>,
-    /// A steering message that follows it.
+    /// The steering message that follows this reply.
     steering: Option<&'a str>,
 }
 

@@ -22,7 +22,7 @@ pub const OPENAI: Protocol = Protocol("openai");
 
 /// The fields of a request that are no options.
 const REQUEST_FIELDS: &[&str] = &["model", "messages", "stream", "stream_options", "n"];
-/// Marks a task's message as a copy of the last in its context, which was not the user's.
+/// Marks a task's message as a copy of its context's last message, for a request that does not end with the user's.
 const IN_CONTEXT: &str = "in_context";
 
 fn error(kind: &str, code: &str, message: &str, field: Option<&str>) -> Object {

@@ -69,7 +69,7 @@ impl Request {
         Some(read_call_id(self.last_results().next()?)?.0)
     }
 
-    /// Whether it names another model than the task has, or other instructions, as after a handoff between agents.
+    /// Whether the request has another model or other instructions than the task, as after a handoff between agents.
     #[must_use]
     pub fn hands_off(&self, task: &Task) -> bool {
         let is_same_target = match Target::of(&self.model) {
@@ -81,7 +81,7 @@ impl Request {
         !is_same_target || instructions(&earlier).ne(instructions(&self.messages))
     }
 
-    /// Also returns the seq of their last wait, after which the reply goes on.
+    /// The request's results as answers, and the seq of the last wait that they answer. The reply goes on after that seq.
     #[must_use]
     pub fn answers(&self, task: TaskId, parts: &[Part]) -> (Vec<Answer>, u64) {
         let results: HashMap<_, _> =
@@ -96,7 +96,7 @@ impl Request {
         (answers, seqs.last().copied().unwrap_or(0))
     }
 
-    /// An end user's context is not trusted, so theirs has to end with their own message.
+    /// The request for a new task. An end user's context is not trusted, so their request has to end with their own message.
     pub fn task(&self, is_trusted: bool) -> Result<TurnRequest, Refusal> {
         let options = OPENAI.wrap(self.options.clone());
         match self.messages.split_last() {

@@ -31,14 +31,14 @@ const JOINED_BYTES_MAX: usize = 32 * 1024;
 
 /// A claimed task.
 pub struct Claimed {
-    /// The turns before it, oldest first.
+    /// The turns before the task, oldest first.
     pub earlier: Vec<Turn>,
-    /// With the parts that earlier attempts have finished.
+    /// The task's own turn, with the parts that earlier attempts have finished.
     pub turn: Turn,
-    /// The id of its conversation, or else its own. Two users may give their conversations the same name.
+    /// The id of the conversation, or else of the task. A name would not do: two users may choose the same.
     pub thread: String,
     pub attempt: u64,
-    /// Whether its input comes from an end user, who may not instruct the model.
+    /// Whether the task's input comes from an end user, who may not instruct the model.
     pub is_of_end_user: bool,
 }
 
@@ -47,13 +47,13 @@ impl Claimed {
         self.earlier.iter().chain([&self.turn]).cloned().flat_map(Turn::into_messages).collect()
     }
 
-    /// The client's own fields for the request, but for those that the relay sets.
+    /// The client's own fields for the request, without the fields that the relay sets.
     pub(super) fn options(&self, protocol: Protocol, reserved: &[&str]) -> Object {
         let options = except(&protocol.fields_in(self.turn.options.as_ref()), reserved);
         if self.is_of_end_user { except(&options, INSTRUCTIONS) } else { options }
     }
 
-    /// Makes the ids of new questions unique within the task, since servers use theirs again.
+    /// Makes the ids of new questions unique within the task, since servers reuse ids.
     #[must_use]
     pub fn with_unique_ids(&self, mut questions: Vec<Question>) -> Vec<Question> {
         let mut used: HashSet<String> =
@@ -74,7 +74,7 @@ impl Claimed {
 pub enum Outcome {
     Completed(Option<Json>),
     Asking(Vec<Question>),
-    /// It has ended on the results of tools. Another request would let the model go on.
+    /// The response has ended on the results of tools. Another request would let the model go on.
     AfterTools,
     /// An A2A task cannot be followed, and has to be fetched.
     NotStreamed,
@@ -90,12 +90,12 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// One that fails the task for good.
+    /// A failure that ends the task.
     pub fn lasting(kind: &str, message: impl Into<String>) -> Self {
         Self { kind: kind.into(), message: message.into(), retry: false, retry_in_ms: None }
     }
 
-    /// One that fails only the attempt.
+    /// A failure that ends only the attempt.
     pub fn transient(message: impl Into<String>) -> Self {
         Self { retry: true, ..Self::lasting("server_unavailable", message) }
     }
@@ -108,7 +108,7 @@ impl Failure {
         )
     }
 
-    /// Of an error that a server reports: a string, or an object with a `message`.
+    /// The failure for an error that a server reports: a string, or an object with a `message`.
     pub(super) fn reported(error: &Json) -> Self {
         Self::lasting(
             "server_error",
@@ -116,14 +116,14 @@ impl Failure {
         )
     }
 
-    /// For `task.fail`.
+    /// The fields of `task.fail`.
     #[must_use]
     pub fn fields(&self) -> Object {
         let error = object! { "type": self.kind, "message": self.message };
         object! { "error": error, "retry": self.retry, "retry_in_ms": self.retry_in_ms }
     }
 
-    /// Of a status other than 2xx.
+    /// The failure for an HTTP status other than 2xx.
     #[must_use]
     pub fn of_status(status: u16, explanation: &str) -> Self {
         let message = format!("the server answered HTTP {status} {explanation}");
@@ -144,7 +144,7 @@ pub trait Decoder: Send {
     /// Returns the outcome if this event is the last.
     fn event(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<Option<Outcome>, Refusal>;
 
-    /// The response has ended, with `data: [DONE]` or without. `None` if it was cut short.
+    /// The response has ended, with `data: [DONE]` or without. Returns `None` if the response was cut short.
     fn end(&mut self, is_done: bool, parts: &mut Vec<Part>) -> Option<Outcome>;
 }
 

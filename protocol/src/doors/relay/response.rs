@@ -16,7 +16,7 @@ pub struct ResponseReader {
     lines: Lines,
     /// The number of the last line that was not blank; 0 before the first.
     last_line: u64,
-    /// Known from the first line, since servers label their streams in many ways.
+    /// Whether the response is one JSON object. The first line decides, since servers label their streams in many ways.
     is_json: bool,
     has_events: bool,
     has_other_lines: bool,

@@ -33,7 +33,7 @@ impl ConversationOwner {
         Ok(Self { client, external_client })
     }
 
-    /// The ids under which its conversations are counted: its own, and its agent's.
+    /// The ids under which this owner's conversations are counted: the owner's own id, and the client agent's.
     #[must_use]
     pub fn counted_as(&self) -> [[u8; 16]; 2] {
         [self.id(), *self.client.as_bytes()]
@@ -74,17 +74,17 @@ pub struct Conversation {
     pub name: String,
     pub title: String,
     pub metadata: Json,
-    /// The turn that the next one follows, unless that names another.
+    /// The turn that a new turn follows, unless the new turn names another.
     pub head: Option<Position>,
-    /// The newest turn. Ids grow with time, so it also says when the conversation was last active.
+    /// The newest turn. Ids grow with time, so this id also says when the conversation was last active.
     pub last_turn: TaskId,
     pub turn_count: usize,
-    /// Oldest first. Only the first may run.
+    /// The turns that have not ended, oldest first. Only the first may run.
     pub open: Vec<TaskId>,
     pub version: u64,
     /// The version that the last PATCH made.
     pub patched_version: u64,
-    /// Whether it is gone for clients, while its turns are still being erased.
+    /// Whether the conversation is gone for clients, while its turns are still being erased.
     pub is_deleted: bool,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
@@ -137,11 +137,11 @@ pub struct NewTurn {
 /// What became of a new turn.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Placed {
-    /// Its key names this earlier turn.
+    /// The new turn's key names this earlier turn.
     Repeated(TaskId),
     Added {
         may_have_siblings: bool,
-        /// The turns that it may have marked as cancelled.
+        /// The turns that the new turn may have marked as cancelled.
         superseded: Vec<TaskId>,
     },
 }
@@ -177,7 +177,7 @@ impl Conversation {
         }
     }
 
-    /// Notes that a turn with this input was taken out. A title that came from its message goes with it.
+    /// Notes that a turn with this input was erased. A title that came from the turn's message is erased too.
     pub fn forget_turn(&mut self, input: &Json, now: Timestamp) {
         if input.parse::<TurnInput>().is_ok_and(|input| title_of(&input.text) == self.title) {
             self.title.clear();
@@ -246,7 +246,7 @@ impl Conversation {
         (job, entry)
     }
 
-    /// Notes that a turn has ended. Returns the one that may run now.
+    /// Notes that a turn has ended. Returns the held turn that may run now.
     pub fn end_turn(&mut self, task: TaskId) -> Option<TaskId> {
         let was_running = self.open.first() == Some(&task);
         self.open.retain(|open| *open != task);
@@ -259,7 +259,7 @@ impl Conversation {
         self.version
     }
 
-    /// `head` is the turn that the patch names, if the store has it.
+    /// `head` is the stored entry of the turn that the patch names, if there is such a turn.
     pub fn patch(
         &mut self,
         patch: &ConversationPatch,

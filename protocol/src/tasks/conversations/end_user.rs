@@ -113,7 +113,7 @@ impl EndUserSettings {
     }
 }
 
-/// Who vouches for an end user. Their token ends with it.
+/// Who vouches for an end user. The user's token stops working when its issuer is removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Issuer {
@@ -124,7 +124,7 @@ pub enum Issuer {
     Provider(String),
 }
 
-/// What a verified token says about who its bearer is. A stream ticket keeps it in place of the token.
+/// What a verified token says about its bearer. A stream ticket keeps the identity in place of the token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub app: AppId,
@@ -145,7 +145,7 @@ impl Identity {
 pub struct EndUser {
     pub identity: Identity,
     pub settings: Arc<EndUserSettings>,
-    /// The agent that they act through.
+    /// The agent that the end user acts through.
     pub agent: Arc<Agent>,
     /// Narrows the app's targets.
     pub targets: Option<Vec<String>>,
@@ -158,7 +158,7 @@ impl EndUser {
         ConversationOwner { client: self.agent.id, external_client: Some(self.identity.sub.clone()) }
     }
 
-    /// A child inherits its external client from a task that may be another agent's, so it is never one's own.
+    /// An end user owns no child task, since a child inherits its external client from a task that may be another agent's.
     #[must_use]
     pub fn owns(&self, task: &Task) -> bool {
         task.client == self.agent.id
@@ -221,7 +221,7 @@ pub fn general_ending(ending: Ending) -> Ending {
     Ending { document: error.map(general_error).unwrap_or(ending.document), ..ending }
 }
 
-/// An error as end users get it: its type, and none of what a worker may have put into it.
+/// An error as end users get it: only its type stays, since a worker may have put anything into the other fields.
 #[must_use]
 pub fn general_error(error: &Json) -> Json {
     #[derive(Deserialize)]

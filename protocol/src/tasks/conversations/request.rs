@@ -81,7 +81,7 @@ macro_rules! turn_request {
                 }
             }
 
-            /// The first field that it sets of the task, other than the target.
+            /// The first of the task's terms that the request sets. The target is no term.
             #[must_use]
             pub fn first_term(&self) -> Option<&'static str> {
                 [$(self.$term.as_ref().map(|_| stringify!($term)),)*].into_iter().flatten().next()
@@ -163,7 +163,7 @@ impl Message<Part> {
         Ok(Self { id, role, extra, parts: parts.iter().enumerate().map(read).collect::<Result<_, _>>()? })
     }
 
-    /// What an end user's context keeps of it. Anything more could forge a tool's result or an approval.
+    /// What an end user's context keeps of a message. Anything but text could forge a tool's result or an approval.
     fn text_alone(self) -> Option<Self> {
         let role = self.role.filter(|role| role == "user" || role == "assistant")?;
         let texts = self.parts.into_iter().filter(|part| part.kind == PartKind::Text);

@@ -22,11 +22,11 @@ use crate::tasks::task::{Note, Task, TaskStatus};
 /// What the store has of a steered turn that is ending.
 #[derive(Debug)]
 pub struct SteeredTurn {
-    /// As it was before its end, with its input.
+    /// The turn's task as it was before its end, with its input.
     pub task: Task,
     pub notes: Vec<Note>,
     pub parts: Vec<Part>,
-    /// What its client could put in escrow.
+    /// What the turn's client could put in escrow.
     pub balance: Amount,
 }
 

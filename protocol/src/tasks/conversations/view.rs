@@ -89,7 +89,7 @@ pub struct TurnView {
 }
 
 impl TurnView {
-    /// Without its parts.
+    /// The view of a turn without its parts.
     #[must_use]
     pub fn of(task: &Task, siblings: Vec<TaskId>) -> Self {
         let TurnInput { message, options, context, .. } = TurnInput::of_task(task);
@@ -115,7 +115,7 @@ impl TurnView {
         Self { parts: Some(parts), last_seq, ..self }
     }
 
-    /// As it was at an earlier change.
+    /// The turn as it was at an earlier change.
     #[must_use]
     pub fn as_of(self, change: TurnChange) -> Self {
         let error = self.error.filter(|_| change.status.is_final());
@@ -140,7 +140,7 @@ pub struct TurnChange {
 }
 
 impl TurnChange {
-    /// The changes of a job since it was loaded: its creation, and all else as one. Each takes a version.
+    /// The changes of a job since it was loaded: one for its creation, and one for the rest. Each change takes a version.
     pub fn of_job(job: &Job, conversation: &mut Conversation, now: Timestamp) -> Vec<Self> {
         let is_shown = |effect: &Effect| {
             matches!(

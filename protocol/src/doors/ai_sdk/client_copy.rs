@@ -1,5 +1,5 @@
-//! What a client already has of the message that it continues. A worker may write on while it waits, so the place of the
-//! wait alone does not tell.
+//! The client's copy of the message that it continues, so that the encoder sends no part twice. The seq of the wait is
+//! not enough for that: a worker may go on writing while its task waits.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -13,21 +13,23 @@ use crate::streams::part::Part;
 use crate::tasks::questions::fingerprint;
 
 #[derive(Default)]
-pub(super) struct Known {
-    /// The last wait that it has answered. It has all before that, even if it has not sent it.
+pub(super) struct ClientCopy {
+    /// The seq of the last wait that the client has answered. The client has received every part up to that wait, even
+    /// if its request leaves some out.
     pub wait_seq: u64,
-    /// The lengths of its texts by their type, and a 0 for each of its other parts.
+    /// The copy's parts that the encoder has not matched yet, in order under each key: a text's length, or else 0.
     lengths: HashMap<String, VecDeque<usize>>,
+    /// The copy's tool parts, by the ids of their calls.
     calls: HashMap<String, Object>,
-    /// The calls in its last step whose input may still grow.
+    /// The calls in the copy's last step whose input may still grow.
     pub streaming: HashSet<String>,
-    /// Whether a restart has discarded what it shows in its last step.
+    /// Whether a restart has discarded the text of the copy's last step, so that the client has to reset that step.
     pub is_stale: bool,
-    /// Whether a call in its last step waits for the person, so that it does not post again by itself.
+    /// Whether a call in the copy's last step waits for the person. The client then does not post again by itself.
     pub is_waiting: bool,
 }
 
-/// Data with an id is replaced in place, so it is known only if it is the same.
+/// The key by which a part is matched. Data with an id is replaced in place, so its content is in its key.
 fn key_of(part: &Object) -> String {
     let is_replaced = part.kind().starts_with("data-") && part.has("id");
     if is_replaced {
@@ -37,7 +39,7 @@ fn key_of(part: &Object) -> String {
     }
 }
 
-impl Known {
+impl ClientCopy {
     pub fn of(sent: &Continuation, parts: &[Part]) -> Self {
         let is_answered =
             |part: &&Part| asked_in(part).iter().any(|question| sent.answer(question).is_some());
@@ -49,26 +51,27 @@ impl Known {
         let is_stale = last_text.is_some_and(|text| !texts.concat().contains(&*text));
         let wait_seq = parts.iter().rfind(is_answered).filter(|_| !is_stale).map_or(0, seq_of);
         let waits = |part: &Object| matches!(&*part.text("state"), "approval-requested" | "input-available");
-        let mut known = Self {
+        let mut copy = Self {
             wait_seq,
             is_stale,
             is_waiting: sent.parts[last_step..].iter().any(waits),
             ..Self::default()
         };
         let streaming = sent.parts[last_step..].iter().filter(|part| part.text("state") == "input-streaming");
-        known.streaming = streaming.filter_map(|part| part.string("toolCallId")).collect();
+        copy.streaming = streaming.filter_map(|part| part.string("toolCallId")).collect();
         for part in &sent.parts[..if is_stale { last_step } else { sent.parts.len() }] {
             let key = if is_tool(part) { call_key(&part.text("toolCallId")) } else { key_of(part) };
-            known.lengths.entry(key).or_default().push_back(part.text("text").len());
-            known.calls.extend(part.string("toolCallId").map(|id| (id, part.clone())));
+            copy.lengths.entry(key).or_default().push_back(part.text("text").len());
+            copy.calls.extend(part.string("toolCallId").map(|id| (id, part.clone())));
         }
-        known
+        copy
     }
 
-    /// How many bytes it has of the next part of this type; `None` if it lacks the part.
+    /// Matches the task's next part of this type. Returns how many of its bytes the client has; `None` if the client
+    /// lacks the part.
     pub fn take_text(&mut self, kind: &str, seq: u64, length: usize) -> Option<usize> {
         let mut had = None;
-        // A text that went on after a wait has reached it as several.
+        // The client stores a text that went on after a wait as several parts.
         while had.is_none_or(|had| had < length)
             && let Some(more) = self.lengths.get_mut(kind).and_then(VecDeque::pop_front)
         {
@@ -77,7 +80,7 @@ impl Known {
         if seq <= self.wait_seq { Some(length) } else { had }
     }
 
-    /// Whether it has the part that this event would add.
+    /// Matches the part that this event would add. Returns whether the client has that part.
     pub fn take(&mut self, event: &Object, seq: u64) -> bool {
         if self.lengths.is_empty() {
             return false;
@@ -85,16 +88,18 @@ impl Known {
         self.take_text(&key_of(event), seq, 0).is_some()
     }
 
-    /// It has none of the parts that are still to come, but it has the results that it has just given.
+    /// Ends the matching after the replay, since later parts are new to the client. The calls stay: the results that the
+    /// client has just posted are still to come back as answers.
     pub fn forget_parts(&mut self) {
         self.lengths.clear();
     }
 
+    /// Matches a call. Returns whether the client has that call.
     pub fn take_call(&mut self, id: &str, seq: u64) -> bool {
         self.take_text(&call_key(id), seq, 0).is_some()
     }
 
-    /// Whether it shows this result already.
+    /// Matches a result. Returns whether the client already shows the same one.
     pub fn take_result(&mut self, event: &Object, seq: u64) -> bool {
         let outcome = |part: &Object| fingerprint(&Json::of(&part.only(&["output", "errorText"])));
         seq <= self.wait_seq
