@@ -52,3 +52,6 @@ pub(super) fn except(fields: &Object, reserved: &[&str]) -> Object {
     let reserved: Vec<String> = reserved.iter().copied().map(normalised).collect();
     fields.filter(|name| !reserved.contains(&normalised(name)))
 }
+
+#[cfg(test)]
+mod tests;

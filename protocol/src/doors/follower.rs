@@ -236,3 +236,6 @@ impl Encoder for Silent {
 pub(super) fn unsent<'a>(text: &'a str, sent: &mut usize) -> &'a str {
     &text[text.floor_char_boundary(std::mem::replace(sent, text.len()))..]
 }
+
+#[cfg(test)]
+mod tests;

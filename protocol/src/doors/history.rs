@@ -229,3 +229,6 @@ pub(super) fn call_part(call: &Object) -> Part {
 pub(super) fn whole_arguments(arguments: &str) -> &str {
     if serde_json::from_str::<serde::de::IgnoredAny>(arguments).is_ok() { arguments } else { "{}" }
 }
+
+#[cfg(test)]
+mod tests;

@@ -240,3 +240,6 @@ pub fn task(task: &Task, output: &Output, respondent: Respondent, is_form: IsFor
     };
     state.or(task_head(task)).with("resultType", "complete")
 }
+
+#[cfg(test)]
+mod tests;

@@ -11,6 +11,8 @@ pub mod a2a;
 pub mod ag_ui;
 pub mod ai_sdk;
 pub mod extra;
+#[cfg(test)]
+mod fixture;
 pub mod follower;
 pub mod history;
 pub mod mcp;

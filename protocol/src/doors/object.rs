@@ -302,3 +302,6 @@ impl<'de> Visitor<'de> for Objects {
         Ok(self)
     }
 }
+
+#[cfg(test)]
+mod tests;

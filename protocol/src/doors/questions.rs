@@ -130,3 +130,6 @@ pub(super) fn open_calls(parts: &[Part]) -> Vec<String> {
     }
     open
 }
+
+#[cfg(test)]
+mod tests;

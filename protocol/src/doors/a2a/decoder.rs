@@ -305,3 +305,6 @@ impl Decoder for TaskDecoder {
 fn separate(part: Part) -> Part {
     if part.kind == PartKind::Text { part.with("id", STATUS).with("done", &true) } else { part }
 }
+
+#[cfg(test)]
+mod tests;

@@ -251,3 +251,6 @@ impl Encoder for TaskEncoder {
         Error::interrupted().response(&self.request)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -225,3 +225,6 @@ impl ListCall {
         object! { "tasks": tasks, "nextPageToken": token, "pageSize": self.page_size, "totalSize": total }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -351,3 +351,6 @@ impl Decoder for RunDecoder {
         None
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -229,3 +229,6 @@ impl Encoder for RunEncoder {
         object! { "type": "RUN_ERROR", "message": INTERRUPTED, "code": INTERRUPTED }
     }
 }
+
+#[cfg(test)]
+mod tests;

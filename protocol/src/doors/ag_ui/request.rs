@@ -169,3 +169,6 @@ pub(super) fn read_message(sent: &Object) -> Result<Message, Refusal> {
     let extra = AG_UI.wrap(sent.without(&["id", "role", "content"])).filter(|_| role != "assistant");
     Ok(Message { id, role, parts, extra, task: None })
 }
+
+#[cfg(test)]
+mod tests;

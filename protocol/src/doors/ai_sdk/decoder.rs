@@ -303,3 +303,6 @@ impl Decoder for StreamDecoder {
         Some(if self.has_results { Outcome::AfterTools } else { Outcome::Completed(None) })
     }
 }
+
+#[cfg(test)]
+mod tests;

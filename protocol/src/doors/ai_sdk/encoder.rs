@@ -476,3 +476,6 @@ impl Encoder for MessageEncoder {
         object! { "type": "error", "errorText": INTERRUPTED }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -168,3 +168,6 @@ fn merged(earlier: Option<&Json>, later: &Json) -> Json {
         all.with_nullable(name, Some(&value))
     }))
 }
+
+#[cfg(test)]
+mod tests;

@@ -177,3 +177,6 @@ fn read_tool(sent: &Object) -> Vec<Part> {
         .with("dynamic", &(kind == "dynamic-tool").then_some(true));
     vec![AI_SDK.with_extra(call.with_text(sent.get("input").map_or("{}", Json::as_str)), extra), result]
 }
+
+#[cfg(test)]
+mod tests;

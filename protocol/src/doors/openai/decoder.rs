@@ -140,3 +140,6 @@ impl Decoder for ChunkDecoder {
         Some(Outcome::Asking(self.calls.iter().map(|call| tool_question(&call.id)).collect()))
     }
 }
+
+#[cfg(test)]
+mod tests;

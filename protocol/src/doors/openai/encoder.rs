@@ -229,3 +229,6 @@ impl Encoder for CompletionEncoder {
         error("server_error", INTERRUPTED, INTERRUPTED, None)
     }
 }
+
+#[cfg(test)]
+mod tests;

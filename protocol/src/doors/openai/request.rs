@@ -116,3 +116,6 @@ impl Request {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

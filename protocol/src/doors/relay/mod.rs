@@ -182,3 +182,6 @@ pub fn chunks(parts: impl IntoIterator<Item = Part>) -> Vec<Object> {
     };
     joined.iter().map(chunk).collect()
 }
+
+#[cfg(test)]
+mod tests;

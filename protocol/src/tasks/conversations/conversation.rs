@@ -285,3 +285,6 @@ impl Conversation {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;

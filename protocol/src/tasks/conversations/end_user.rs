@@ -235,3 +235,6 @@ pub fn general_error(error: &Json) -> Json {
     };
     Json::of(&json!({ "type": kind, "message": message }))
 }
+
+#[cfg(test)]
+mod tests;

@@ -8,6 +8,8 @@
 
 pub mod conversation;
 pub mod end_user;
+#[cfg(test)]
+mod fixture;
 pub mod request;
 pub mod steering;
 pub mod view;

@@ -279,3 +279,6 @@ impl ConversationPatch {
         self.metadata.iter().try_for_each(|metadata| check_document(metadata, "metadata", limit))
     }
 }
+
+#[cfg(test)]
+mod tests;

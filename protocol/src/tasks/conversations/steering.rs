@@ -83,3 +83,6 @@ impl SteeredTurn {
         (!untaken.is_empty()).then(|| untaken.join("\n\n"))
     }
 }
+
+#[cfg(test)]
+mod tests;

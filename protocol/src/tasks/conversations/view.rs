@@ -164,3 +164,6 @@ impl TurnChange {
         job.as_created.as_deref().into_iter().chain(changed).map(change).collect()
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,166 @@
+//! Targets as tools, and tasks in the form of the Tasks extension.
+
+use serde_json::{Value, json};
+
+use super::{Arguments, elicited, needs_output, task, tool_name};
+use crate::base::json::Json;
+use crate::doors::fixture::*;
+use crate::doors::follower::Output;
+use crate::tasks::questions::Respondent;
+use crate::tasks::task::Ending;
+
+/// Whether a schema is an object whose fields are strings or numbers.
+fn is_form(schema: &Json) -> bool {
+    let is_flat = |field: &Value| field["type"] == "string" || field["type"] == "number";
+    value(schema)["properties"].as_object().is_some_and(|fields| fields.values().all(is_flat))
+}
+
+fn result_of(outputs: &[Value], ending: Option<&Ending>) -> Value {
+    value(super::result(TASK, &output_of(outputs, ending)))
+}
+
+fn with_schema(schema: Value) -> Value {
+    json!({ "id": "q", "kind": "input", "schema": schema })
+}
+
+#[test]
+fn a_tools_name_has_only_safe_characters_and_at_most_64() {
+    assert_eq!(tool_name("code review/é-2"), "code_review__-2");
+    assert_eq!(tool_name(&"x".repeat(65)), "x".repeat(64));
+}
+
+#[test]
+fn other_arguments_reach_the_worker_as_data_and_empty_ones_count_as_absent() {
+    let arguments = Arguments::read(&parsed(json!({ "text": "hi", "task_id": "", "n": 1 }))).unwrap();
+    assert_eq!(arguments.task, None);
+    assert_eq!(
+        worker_input(&arguments.turn())["message"]["parts"],
+        json!([text("hi"), { "type": "data", "name": "arguments", "data": { "n": 1 } }])
+    );
+    assert_eq!(invalid_field(Arguments::read(&parsed(json!({ "conversation": 7 })))), "conversation");
+}
+
+#[test]
+fn a_result_has_the_answers_text_and_each_file_in_its_own_form() {
+    let file = |url: &str, media_type: &str| json!({ "type": "file", "url": url, "media_type": media_type });
+    let outputs = [
+        json!({ "type": "reasoning", "text": "Hm." }),
+        json!("See."),
+        file(PNG, "image/png"),
+        file("data:application/pdf;base64,AA==", "application/pdf"),
+        file("https://example.com/a", "text/csv"),
+    ];
+    let content = json!([
+        text("See."),
+        { "type": "image", "data": "AA==", "mimeType": "image/png" },
+        { "type": "resource", "resource": { "uri": "muster:file/4", "blob": "AA==", "mimeType": "application/pdf" } },
+        { "type": "resource_link", "uri": "https://example.com/a", "name": "file", "mimeType": "text/csv" },
+    ]);
+    assert_eq!(
+        result_of(&outputs, Some(&completed())),
+        json!({ "resultType": "complete", "isError": false, "content": content })
+    );
+}
+
+#[test]
+fn an_output_that_is_no_string_comes_as_its_json() {
+    let ending = Ending::completed(Json::of(&json!({ "total": 3 })));
+    assert_eq!(result_of(&[], Some(&ending))["content"], json!([text(r#"{"total":3}"#)]));
+}
+
+#[test]
+fn a_failed_task_is_an_error_without_its_partial_text() {
+    assert_eq!(
+        result_of(&[json!("half")], Some(&failed())),
+        json!({ "resultType": "complete", "isError": true, "content": [text("It broke.")] })
+    );
+}
+
+#[test]
+fn the_result_of_an_open_task_says_how_to_go_on() {
+    let said =
+        |outputs: &[Value]| string(&result_of(outputs, None)["content"][0]["text"]).replace(TASK_ID, "T");
+    assert_eq!(
+        said(&[]),
+        "The task is still running. Call this tool again with task_id \"T\" and no text to wait for it."
+    );
+    assert_eq!(
+        said(&[call("c"), wait(approval())]),
+        "Do you approve? pay({\"eur\":10})\n\n\
+         Call this tool again with task_id \"T\" and the answer as text. Only \"yes\" approves."
+    );
+}
+
+#[test]
+fn an_approval_without_a_prompt_is_an_elicitation_that_names_its_call() {
+    let asking = task_asking(json!([approval()]));
+    assert!(needs_output(&asking));
+    let shown = value(task(&asking, &output_of(&[call("c")], None), Respondent::Client, is_form));
+    let params = json!({
+        "mode": "form",
+        "message": r#"Do you approve? pay({"eur":10})"#,
+        "requestedSchema": { "type": "object", "properties": {} },
+    });
+    assert_eq!(shown["status"], "input_required");
+    assert_eq!(shown["inputRequests"], json!({ "ok": { "method": "elicitation/create", "params": params } }));
+}
+
+#[test]
+fn a_flat_schema_asks_for_its_fields_and_any_other_for_the_field_answer() {
+    let requested = |schema: &Value| {
+        let asking = task_asking(json!([with_schema(schema.clone())]));
+        let shown = value(task(&asking, &Output::default(), Respondent::Client, is_form));
+        shown["inputRequests"]["q"]["params"]["requestedSchema"]["properties"].clone()
+    };
+    let fields = json!({ "city": { "type": "string" } });
+    assert_eq!(requested(&json!({ "type": "object", "properties": fields })), fields);
+    assert_eq!(requested(&json!({ "type": "number" })), json!({ "answer": { "type": "number" } }));
+    assert_eq!(
+        requested(&json!({ "type": "array" })),
+        json!({ "answer": { "type": "string", "description": r#"JSON that fits {"type":"array"}"# } })
+    );
+}
+
+#[test]
+fn a_question_for_the_owner_is_not_put_to_an_end_user() {
+    let asking = task_asking(json!([{ "id": "ok", "kind": "approval", "to": "owner" }]));
+    let shown = |respondent| value(task(&asking, &Output::default(), respondent, is_form));
+    assert_eq!(shown(Respondent::Client)["status"], "working");
+    assert_eq!(shown(Respondent::Client)["inputRequests"], Value::Null);
+    assert_eq!(shown(Respondent::Owner)["status"], "input_required");
+}
+
+#[test]
+fn a_task_has_the_status_failed_only_if_its_tries_or_its_time_ran_out() {
+    let mut ended = task_asking(json!([]));
+    let shown =
+        |ended: &_, ending| value(task(ended, &output_of(&[], Some(&ending)), Respondent::Client, is_form));
+    assert_eq!(shown(&ended, Ending::cancelled(None))["status"], "cancelled");
+    assert_eq!(shown(&ended, failed())["status"], "completed");
+    assert_eq!(shown(&ended, failed())["result"]["isError"], true);
+    ended.queue.as_mut().unwrap().is_dead_letter = true;
+    assert_eq!(shown(&ended, failed())["status"], "failed");
+    assert_eq!(
+        shown(&ended, failed())["error"],
+        json!({ "code": -32603, "message": "It broke.", "data": { "reason": "broken" } })
+    );
+}
+
+#[test]
+fn an_elicitations_result_becomes_the_answer() {
+    let flat = with_schema(json!({ "type": "object", "properties": { "n": { "type": "number" } } }));
+    let list = with_schema(json!({ "type": "array" }));
+    for (question, action, content, field, expected) in [
+        (approval(), "accept", json!({}), "value", json!(true)),
+        (approval(), "decline", json!({}), "value", json!(false)),
+        (input(), "accept", json!({ "answer": "Oslo" }), "value", json!("Oslo")),
+        (input(), "cancel", json!({}), "error", json!("cancel")),
+        (flat, "accept", json!({ "n": 1 }), "value", json!({ "n": 1 })),
+        (list, "accept", json!({ "answer": "[1]" }), "value", json!([1])),
+    ] {
+        let response = parsed(json!({ "action": action, "content": content }));
+        let answer = elicited(&parsed(&question), &response, is_form).unwrap();
+        assert_eq!(answer_fields(&answer), json!({ "question": question["id"], field: expected }));
+    }
+    assert_eq!(invalid_field(elicited(&parsed(approval()), &parsed(json!({})), is_form)), "action");
+}

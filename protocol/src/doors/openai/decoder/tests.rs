@@ -1,0 +1,145 @@
+//! The relay's request to a model server, and that server's chunks as parts.
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::base::json::Json;
+use crate::doors::fixture::*;
+
+fn body(claimed: &Claimed) -> Value {
+    value(exchange(claimed, "small").0)
+}
+
+fn decode(earlier: Value, events: &[Value]) -> Decoded {
+    Decoded::of(exchange(&claimed_after(earlier), "small"), events)
+}
+
+fn delta(delta: Value) -> Value {
+    json!({ "choices": [{ "index": 0, "delta": delta }] })
+}
+
+fn finish(reason: &str) -> Value {
+    json!({ "choices": [{ "index": 0, "delta": {}, "finish_reason": reason }] })
+}
+
+fn call_delta(index: u8, id: Option<&str>, name: Option<&str>, arguments: &str) -> Value {
+    delta(
+        json!({ "tool_calls": [{ "index": index, "id": id, "function": { "name": name, "arguments": arguments } }] }),
+    )
+}
+
+#[test]
+fn the_request_has_the_history_with_each_result_behind_its_call() {
+    let earlier = turn(
+        EARLIER_ID,
+        "pay",
+        json!([text("Well."), call("c"), result("c", "paid"), step(), text("Done.")]),
+    );
+    let mut claimed = claimed(vec![earlier], turn(TASK_ID, "thanks", json!([])));
+    claimed.turn.options = Some(Json::of(&json!({ "openai": { "temperature": 0.5, "model": "large" } })));
+    let calls = json!([{ "id": "c", "type": "function", "function": { "name": "pay", "arguments": r#"{"eur":10}"# } }]);
+    let expected = json!({
+        "model": "small", "stream": true, "stream_options": { "include_usage": true }, "temperature": 0.5,
+        "messages": [
+            { "role": "user", "content": "pay" },
+            { "role": "assistant", "content": "Well.", "tool_calls": calls },
+            { "role": "tool", "tool_call_id": "c", "content": "paid" },
+            { "role": "assistant", "content": "Done." },
+            { "role": "user", "content": "thanks" },
+        ],
+    });
+    assert_eq!(body(&claimed), expected);
+}
+
+#[test]
+fn a_clients_answer_is_its_calls_result_and_arguments_that_were_cut_short_are_replaced() {
+    let half = json!({ "type": "tool_call", "id": "c", "name": "pay", "arguments": "{\"eu" });
+    let messages =
+        &body(&claimed_after(json!([half, wait(client_tool()), answered("run", json!("Oslo"))])))["messages"];
+    assert_eq!(messages[1]["tool_calls"][0]["function"]["arguments"], "{}");
+    assert_eq!(messages[2], json!({ "role": "tool", "tool_call_id": "c", "content": "Oslo" }));
+}
+
+#[test]
+fn a_steering_message_is_the_users_and_a_sub_agents_text_is_left_out() {
+    let inner = json!({ "type": "text", "parent": "s", "text": "inner" });
+    let output = json!([text("a"), inner, { "type": "message", "id": "n", "text": "faster" }, text("b")]);
+    let said = |role: &str, content: &str| json!({ "role": role, "content": content });
+    assert_eq!(
+        body(&claimed_after(output))["messages"],
+        json!([said("user", "hi"), said("assistant", "a"), said("user", "faster"), said("assistant", "b")])
+    );
+}
+
+#[test]
+fn the_tools_of_an_ag_ui_page_become_functions() {
+    let tool = json!({ "name": "locate", "description": "Finds.", "parameters": { "type": "object" } });
+    let mut claimed = claimed_after(json!([]));
+    claimed.turn.options = Some(Json::of(&json!({ "ag-ui": { "tools": [tool] } })));
+    assert_eq!(body(&claimed)["tools"], json!([{ "type": "function", "function": tool }]));
+}
+
+#[test]
+fn reasoning_text_usage_and_an_unusual_finish_reason_become_parts() {
+    let usage = json!({ "total_tokens": 9 });
+    let events = [
+        delta(json!({ "role": "assistant", "reasoning": "Hm." })),
+        delta(json!({ "content": "It " })),
+        delta(json!({ "content": "is" })),
+        finish("length"),
+        json!({ "choices": [], "usage": usage }),
+        json!("[DONE]"),
+    ];
+    let parts = vec![
+        json!({ "type": "reasoning", "text": "Hm.", "extra": { "openai": { "field": "reasoning" } } }),
+        text("It is"),
+        json!({ "type": "raw", "protocol": "openai", "event": { "finish_reason": "length", "usage": usage } }),
+    ];
+    assert_eq!(decode(json!([]), &events), Decoded { parts, outcome: Outcome::Completed(None) });
+}
+
+#[test]
+fn interleaved_calls_are_joined_by_their_index_and_put_to_the_client() {
+    let events = [
+        call_delta(0, Some("a"), Some("pay"), r#"{"eur":"#),
+        call_delta(1, Some("b"), Some("pay"), r#"{"eur":"#),
+        call_delta(0, None, None, "10}"),
+        call_delta(1, None, None, "10}"),
+        finish("tool_calls"),
+    ];
+    let decoded = decode(json!([]), &events);
+    assert_eq!(decoded.parts, [call("a"), call("b")]);
+    assert_eq!(decoded.questions(), ["a", "b"].map(|id| json!({ "id": id, "kind": "tool", "call": id })));
+}
+
+#[test]
+fn calls_get_ids_of_their_own_if_a_server_repeats_an_id_or_an_index() {
+    let events = [
+        call_delta(0, Some("c"), Some("pay"), "{}"),
+        call_delta(0, Some("d"), Some("pay"), "{}"),
+        finish("stop"),
+    ];
+    let calls = Transcript::of(&decode(json!([call("c"), result("c", "paid")]), &events).parts).calls;
+    assert_eq!(calls, [("call00001".into(), "{}".into()), ("d".into(), "{}".into())]);
+}
+
+#[test]
+fn a_call_that_the_token_limit_has_cut_short_is_not_put_to_the_client() {
+    let decoded = decode(json!([]), &[call_delta(0, Some("c"), Some("pay"), "{\"eu"), finish("length")]);
+    assert_eq!(decoded.outcome, Outcome::Completed(None));
+}
+
+#[test]
+fn a_server_that_cannot_stream_may_send_one_completion() {
+    let response = "{\n  \"choices\": [{ \"message\": { \"content\": \"Hello.\" },\n\n \"finish_reason\": \"stop\" }]\n}";
+    let decoded = Decoded::of_pieces(exchange(&claimed_after(json!([])), "small"), [response.as_bytes()]);
+    assert_eq!(decoded, Decoded { parts: vec![text("Hello.")], outcome: Outcome::Completed(None) });
+}
+
+#[test]
+fn the_events_of_another_protocol_are_malformed() {
+    assert_eq!(
+        decode(json!([]), &[json!({ "type": "start" })]).failure()["error"]["type"],
+        "malformed_response"
+    );
+}

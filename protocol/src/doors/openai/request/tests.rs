@@ -1,0 +1,131 @@
+//! Requests for a completion, and their refusals.
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::base::error_code::ErrorCode;
+use crate::doors::fixture::*;
+use crate::doors::openai::refused;
+
+fn read(messages: Value) -> Request {
+    Request::read(&parsed(json!({ "model": "code", "messages": messages }))).unwrap()
+}
+
+fn said(role: &str, content: &str) -> Value {
+    json!({ "role": role, "content": content })
+}
+
+/// The messages with which a client returns `Oslo` for the task's question at `index`.
+fn tool_round(instructions: &str, index: usize) -> Value {
+    let id = call_id(TASK, index);
+    json!([
+        said("system", instructions),
+        said("user", "where"),
+        { "role": "assistant", "tool_calls": [{ "id": id, "function": { "name": "locate", "arguments": "{}" } }] },
+        { "role": "tool", "tool_call_id": id, "content": "Oslo" },
+    ])
+}
+
+#[test]
+fn the_last_message_is_the_input_the_others_are_its_context_and_other_fields_are_options() {
+    let messages = [said("system", "Be brief."), said("user", "hi")];
+    let body = json!({ "model": "code", "stream": true, "temperature": 0.5, "messages": messages });
+    let request = Request::read(&parsed(body)).unwrap();
+    assert!(request.is_streamed);
+    assert_eq!(request.continued(), None);
+    let expected = json!({
+        "text": "hi",
+        "message": { "parts": [text("hi")] },
+        "context": [{ "role": "system", "parts": [text("Be brief.")] }],
+        "options": { "openai": { "temperature": 0.5 } },
+    });
+    assert_eq!(worker_input(&request.task(true).unwrap()), expected);
+}
+
+#[test]
+fn images_and_files_become_file_parts() {
+    let content = json!([
+        { "type": "image_url", "image_url": { "url": "https://example.com/a", "detail": "low" } },
+        { "type": "file", "file": { "file_data": "data:application/pdf;base64,AA==", "filename": "a.pdf" } },
+    ]);
+    let request = read(json!([{ "role": "user", "content": content }]));
+    let expected = json!([
+        { "type": "file", "url": "https://example.com/a", "media_type": "image/*", "extra": { "openai": { "detail": "low" } } },
+        { "type": "file", "url": "data:application/pdf;base64,AA==", "media_type": "application/pdf", "name": "a.pdf" },
+    ]);
+    assert_eq!(worker_input(&request.task(true).unwrap())["message"]["parts"], expected);
+}
+
+#[test]
+fn a_malformed_request_is_refused_by_its_field() {
+    for (name, misfit, field) in [
+        ("model", json!(null), "model"),
+        ("n", json!(2), "n"),
+        ("stream", json!("yes"), "stream"),
+        ("messages", json!([]), "messages"),
+        ("messages", json!(7), "messages"),
+        ("messages", json!([7]), "messages"),
+        ("messages", json!([{}]), "messages[0].role"),
+        ("messages", json!([said("user", "a"), said("tool", "b")]), "messages[1].tool_call_id"),
+        ("messages", json!([{ "role": "user", "content": [{ "type": "text" }] }]), "messages[0].text"),
+    ] {
+        let mut body = json!({ "model": "code", "messages": [said("user", "hi")] });
+        body[name] = misfit;
+        assert_eq!(invalid_field(Request::read(&parsed(body))), field);
+    }
+}
+
+#[test]
+fn only_a_backend_may_begin_a_task_with_a_last_message_that_is_not_the_users() {
+    let request = read(json!([said("user", "hi"), said("assistant", "Well,")]));
+    assert_eq!(invalid_field(request.task(false)), "messages");
+    assert_eq!(worker_input(&request.task(true).unwrap())["context"][1]["parts"], json!([text("Well,")]));
+}
+
+#[test]
+fn a_tools_result_continues_the_task_after_the_wait_that_it_answers() {
+    let request = read(tool_round("You help.", 1));
+    assert_eq!(request.continued(), Some(TASK));
+    let (answers, after_seq) =
+        request.answers(TASK, &parts(json!([wait(input()), call("c"), wait(client_tool())])));
+    assert_eq!(
+        answers.iter().map(answer_fields).collect::<Vec<_>>(),
+        [json!({ "question": "run", "value": "Oslo" })]
+    );
+    assert_eq!(after_seq, 3);
+}
+
+#[test]
+fn a_tools_result_approves_nothing() {
+    let (answers, _) =
+        read(tool_round("You help.", 0)).answers(TASK, &parts(json!([call("c"), wait(approval())])));
+    assert_eq!(answers, []);
+}
+
+#[test]
+fn results_with_other_instructions_or_another_model_are_a_handoff() {
+    let first = read(json!([said("system", "You help."), said("user", "where")]));
+    let mut task =
+        Task { input: Json::of(&worker_input(&first.task(true).unwrap())), ..task_asking(json!([])) };
+    task.queue.as_mut().unwrap().links.has_message = true;
+    assert!(!read(tool_round("You help.", 0)).hands_off(&task));
+    assert!(read(tool_round("You sell.", 0)).hands_off(&task));
+    assert!(Request { model: "sales".into(), ..read(tool_round("You help.", 0)) }.hands_off(&task));
+}
+
+#[test]
+fn a_refusal_has_the_status_and_the_type_that_openais_clients_expect() {
+    for (code, status, kind) in [
+        (ErrorCode::Forbidden, 403, "permission_error"),
+        (ErrorCode::NotFound, 404, "invalid_request_error"),
+        (ErrorCode::RateLimited, 429, "rate_limit_error"),
+    ] {
+        let (got, body) = refused(&code.into());
+        assert_eq!(got, status);
+        assert_eq!(value(body)["error"]["type"], kind);
+    }
+    let (status, body) = refused(&invalid("n", "must be 1"));
+    let error = json!({ "message": "n must be 1", "type": "invalid_request_error", "code": "invalid_payload", "param": "n" });
+    assert_eq!(status, 400);
+    assert_eq!(value(body), json!({ "error": error }));
+}
