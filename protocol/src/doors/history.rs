@@ -66,6 +66,7 @@ pub(super) fn join_results(messages: Vec<Message>) -> Vec<Message> {
     joined
 }
 
+/// A turn's message and answer. A task outside a conversation is read as the only turn of one.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Turn {
     pub id: TaskId,
