@@ -1,5 +1,5 @@
-//! History as `UIMessage`s. An answer is built from the encoder's events, so a page that loads it has what one that
-//! followed it has.
+//! History as `UIMessage`s. An answer is built from the encoder's events, so loading the answer gives a page the same
+//! message as following its stream.
 
 use std::collections::HashMap;
 
@@ -168,3 +168,6 @@ fn merged(earlier: Option<&Json>, later: &Json) -> Json {
         all.with_nullable(name, Some(&value))
     }))
 }
+
+#[cfg(test)]
+mod tests;
