@@ -1,4 +1,4 @@
-// Who is let in where: access.md says it for every endpoint, topic, push and tool and every kind of credential, and this asks.
+// The access matrix: every endpoint, topic, push and tool is asked with every kind of credential, and compared with access.md.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
@@ -116,7 +116,7 @@ describe("who is let in", () => {
         'webhooks.allow_private=["127.0.0.0/8"]',
       ],
     });
-    [cast, suspended] = await Promise.all([Cast.on(server, connections), Cast.on(server, connections)]);
+    [cast, suspended] = await Cast.several(2, server, connections);
     const asked = Object.values(rows)
       .flat()
       .filter(({ name, expected }) => expected.suspended && maker(name));

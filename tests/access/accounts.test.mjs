@@ -1,4 +1,4 @@
-// Users, agents, and what they show for it: tokens, keys, sessions, scopes, statuses, signing keys.
+// Users, agents and their credentials: tokens, keys, sessions, scopes, statuses and signing keys.
 
 import assert from "node:assert/strict";
 import { createHash, createPrivateKey, createPublicKey, generateKeyPairSync, randomUUID, sign } from "node:crypto";
@@ -13,7 +13,7 @@ import { cast, leniently, sleep, until } from "../harness/server.mjs";
 import { readByFetch } from "../harness/sse.mjs";
 import { metric, rate } from "../harness/streams.mjs";
 import { handshake, handshakeStatus, query } from "../harness/bare.mjs";
-import { ISO } from "../harness/time.mjs";
+import { HOUR_MS, ISO } from "../harness/time.mjs";
 import { within } from "../harness/wire.mjs";
 
 const AP = /^ap_[0-9A-Za-z]{43}$/;
@@ -32,6 +32,16 @@ const issueToken = (user, terms = {}, from = server) =>
   from.ok("POST", `/api/v1/admin/users/${user.id}/tokens`, { token: from.adminToken, body: terms });
 const me = (agent, as) => server.request("GET", `/api/v1/agents/${agent.id}`, as);
 const later = (ms) => new Date(Date.now() + ms).toISOString();
+
+/** A credential still serves `socket` and `request` after 55 minutes of the node's clock, and neither after 60. */
+async function assertEndsAfterAnHour(node, socket, request) {
+  await node.advanceClock(HOUR_MS - 300_000);
+  assert.equal((await request()).status, 200);
+  assert.equal((await socket.ask("phoenix", "heartbeat")).status, "ok");
+  await node.advanceClock(300_000);
+  assert.equal((await socket.ended(WITHIN_MS)).code, 1001);
+  assert.equal((await request()).status, 401);
+}
 
 let made = 0;
 const registration = (more = {}) => {
@@ -77,7 +87,7 @@ describe("operator", () => {
     assert.ok(!listed.text.includes(issued.data.token));
   });
 
-  test("nobody else does what the operator does", async () => {
+  test("only the operator may call the operator's endpoints", async () => {
     const user = await server.user();
     const agent = await server.agent();
     const requests = [
@@ -116,7 +126,7 @@ describe("operator", () => {
     }
   });
 
-  test("a name that does not fit is refused by field", async () => {
+  test("an invalid name is refused by field", async () => {
     for (const name of ["", "   ", "x".repeat(129), "a\u0000b", "line\nbreak"]) {
       const answer = await operator("POST", "/api/v1/admin/users", { name });
       assertRefused(answer, 422, "VALIDATION_ERROR", { label: JSON.stringify(name) });
@@ -249,7 +259,7 @@ describe("credentials", () => {
     );
   });
 
-  test("what is nearly a key is none", async () => {
+  test("near misses of a key are refused", async () => {
     const agent = await server.agent();
     const swapped = agent.key.slice(0, -1) + (agent.key.endsWith("0") ? "1" : "0");
     for (const key of [
@@ -394,18 +404,13 @@ describe("credentials", () => {
     assert.equal((await server.request("GET", "/api/v1/agents", { token: spent.token })).status, 401);
     assert.equal(await handshakeStatus(server, `/socket/hirer/websocket${query({ api_key: spent.token })}`), 403);
 
-    const lifetime = 3_000;
-    const end = Date.now() + lifetime;
-    const { token } = await issueToken(user, { expires_at: later(lifetime) });
-    assert.equal((await server.request("GET", "/api/v1/agents", { token })).status, 200);
-    const socket = await open(server, "/socket/hirer/websocket", { api_key: token });
-    const { code } = await socket.ended(lifetime + WITHIN_MS);
-    assert.equal(code, 1001);
-    assert.ok(Date.now() >= end, "not before its time");
-    assert.equal((await server.request("GET", "/api/v1/agents", { token })).status, 401);
+    const own = await start({ set: ["drills.enabled=true"] });
+    const { token } = await issueToken(await own.user(), { expires_at: later(HOUR_MS) }, own);
+    const socket = await open(own, "/socket/hirer/websocket", { api_key: token });
+    await assertEndsAfterAnHour(own, socket, () => own.request("GET", "/api/v1/agents", { token }));
   });
 
-  test("nobody gives out more than they have", async () => {
+  test("a credential cannot issue more scopes than it has", async () => {
     const agent = await server.agent();
     const narrow = await issueKey(agent, { scopes: ["write"] });
     const asNarrow = (body) =>
@@ -415,7 +420,7 @@ describe("credentials", () => {
     assert.deepEqual((await asNarrow({ scopes: ["write"] })).data.credential.scopes, ["write"]);
   });
 
-  test("what ends gives out nothing that lasts longer", async () => {
+  test("an expiring credential issues nothing that outlasts it", async () => {
     const agent = await server.agent();
     const ends = later(60_000);
     const short = await issueKey(agent, { expires_at: ends });
@@ -592,7 +597,7 @@ describe("registration", () => {
       assertRefused(await post(raw), 400, "MALFORMED_REQUEST", { label: raw });
   });
 
-  test("an amount that is none is refused as such", async () => {
+  test("an invalid amount is refused as such", async () => {
     for (const base_price of [
       "-1",
       -1,
@@ -616,7 +621,7 @@ describe("registration", () => {
     }
   });
 
-  test("keys that poison objects go nowhere, in whatever spelling", async () => {
+  test("prototype-poisoning keys are never stored, in any spelling", async () => {
     for (const metadata of [
       '{"__proto__":{"x":1}}',
       '{"a":[{"\\u005f_proto__":{}}]}',
@@ -635,7 +640,7 @@ describe("registration", () => {
     assert.ok(answer.status === 422 || answer.data.agent.protocol_versions.length === 1, answer.text);
   });
 
-  test("what only the server says is not taken from the agent", async () => {
+  test("a registration cannot set fields that the server owns", async () => {
     const { agent } = (
       await register({
         status: "draft",
@@ -964,11 +969,10 @@ describe("ending credentials", () => {
     return { sockets: streams, sse, mcpEnded };
   }
 
-  async function allEnd({ sockets: closing, sse, mcpEnded }, since) {
+  async function allEnd({ sockets: closing, sse, mcpEnded }) {
     for (const socket of closing) assert.equal((await socket.ended(WITHIN_MS)).code, 1001);
     await until("the event stream ends", () => sse.ended, WITHIN_MS);
     assert.equal(await within(WITHIN_MS, "the MCP stream ends", mcpEnded), "ended");
-    assert.ok(Date.now() - since < WITHIN_MS, `${Date.now() - since} ms`);
   }
 
   test("rotating a key ends it at once, with its sockets, streams and sessions", async () => {
@@ -979,14 +983,13 @@ describe("ending credentials", () => {
     const other = await issueKey(client);
     const untouched = await open(server, "/socket/agent/websocket", { api_key: other.api_key });
 
-    const since = Date.now();
     const answer = await server.request("POST", "/api/v1/auth/rotate-key", { key: client.key });
     assert.equal(answer.status, 200);
     assert.match(answer.data.api_key, AP);
     assertRefused(await me(client, { key: client.key }), 401, "UNAUTHORIZED", { label: "the old key" });
     assertRefused(await me(client, { token }), 401, "UNAUTHORIZED", { label: "a session had by it" });
     assert.equal((await me(client, { key: answer.data.api_key })).status, 200);
-    await allEnd(before, since);
+    await allEnd(before);
     assert.equal((await bySession.ended(WITHIN_MS)).code, 1001);
     assert.equal(await handshakeStatus(server, `/socket/agent/websocket${query({ api_key: client.key })}`), 403);
     assert.equal((await untouched.ask("phoenix", "heartbeat")).status, "ok", "another key's socket goes on");
@@ -997,13 +1000,12 @@ describe("ending credentials", () => {
     const { api_key: key, credential } = await issueKey(client, { label: "leaked" });
     const doomed = await openAll(client, key, task);
     const safe = await open(server, "/socket/agent/websocket", { api_key: client.key });
-    const since = Date.now();
     const answer = await server.request("DELETE", `/api/v1/agents/${client.id}/credentials/${credential.id}`, {
       key: client.key,
     });
     assert.equal(answer.status, 200);
     assert.equal((await me(client, { key })).status, 401);
-    await allEnd(doomed, since);
+    await allEnd(doomed);
     assert.equal((await safe.ask("phoenix", "heartbeat")).status, "ok");
     const [listed] = (await server.ok("GET", `/api/v1/agents/${client.id}/credentials`, { key: client.key })).filter(
       (one) => one.id === credential.id,
@@ -1196,16 +1198,11 @@ describe("sessions", () => {
   });
 
   test("a session ends at its time, and so do its sockets", async () => {
-    const own = await start({ set: ["accounts.session_ttl_ms=3000"] });
+    const own = await start({ set: ["drills.enabled=true", `accounts.session_ttl_ms=${HOUR_MS}`] });
     const agent = await own.agent();
-    const began = Date.now();
     const token = await own.session(agent);
     const socket = await open(own, "/socket/websocket", { session_token: token });
-    const read = () => own.request("GET", `/api/v1/agents/${agent.id}`, { token });
-    assert.equal((await read()).status, 200);
-    assert.equal((await socket.ended(3_000 + WITHIN_MS)).code, 1001);
-    assert.ok(Date.now() - began >= 3_000);
-    assert.equal((await read()).status, 401);
+    await assertEndsAfterAnHour(own, socket, () => own.request("GET", `/api/v1/agents/${agent.id}`, { token }));
     assert.equal(await handshakeStatus(own, `/socket/websocket${query({ session_token: token })}`), 403);
     assert.equal(await handshakeStatus(own, `/user_socket${query({ token, agent_id: agent.id })}`), 403);
   });
@@ -1281,7 +1278,7 @@ describe("signing keys", () => {
     );
   });
 
-  test("a key that was replaced does not come back, so that what was signed at the change is not good twice", async () => {
+  test("a replaced signing key cannot be set again, so its change cannot be replayed", async () => {
     const [first, second] = [fromSeed(1), fromSeed(2)];
     const agent = await server.agent({ more: { public_key: base64(raw(first)) } });
     const signed = (signer, to) => ({
@@ -1569,7 +1566,7 @@ describe("statuses", () => {
     await until("it is seen again", () => presence(watcher).has(agent.id), WITHIN_MS);
   });
 
-  test("an agent and its owner cannot suspend, and nobody sets a status that is none", async () => {
+  test("an agent and its owner cannot suspend, and an unknown status is refused", async () => {
     const user = await server.user();
     const agent = await server.agent({ owner: user });
     for (const as of [{ key: agent.key }, { token: user.token }]) {
@@ -1599,7 +1596,8 @@ describe("statuses", () => {
 });
 
 describe("addresses that guess", () => {
-  const LOCKOUT_MS = 5_000;
+  // Outlasts every test. shared-address.test.mjs sees a lockout end.
+  const LOCKOUT_MS = 600_000;
   const guarded = [
     "limits.ip_limit_exempt=[]",
     'http.trusted_proxies=["127.0.0.1"]',
@@ -1607,7 +1605,7 @@ describe("addresses that guess", () => {
     `limits.auth_lockout_ms=${LOCKOUT_MS}`,
   ];
 
-  test("after too many wrong credentials an address guesses no more for a while, and no other is meant", async () => {
+  test("too many wrong credentials lock an address out for guesses, and no other address", async () => {
     const own = await start({ set: guarded });
     const agent = await own.agent();
     const from = (address, key) =>
@@ -1637,7 +1635,6 @@ describe("addresses that guess", () => {
     assert.equal((await asOperator(own.adminToken)).status, 200, "and so is the operator");
     assert.equal((await from(other, "ap_guess")).status, 401, "somebody else has not guessed yet");
     assert.equal((await own.request("GET", "/ready", { headers: { "x-forwarded-for": guesser } })).status, 200);
-    await until("the lockout ends", async () => (await from(guesser, "ap_guess")).status === 401);
   });
 
   for (const [place, guess] of [

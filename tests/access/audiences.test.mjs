@@ -36,7 +36,7 @@ async function watcher(connections, server, who) {
   return { channel, sees: (agent) => present.has(agent.id), told: (agent) => told.includes(agent.id), updates };
 }
 
-describe("whom agents are there for", () => {
+describe("audiences", () => {
   const connections = new Connections();
   const cast = {};
   let server;
@@ -145,7 +145,7 @@ describe("whom agents are there for", () => {
     assert.ok(!quiet.told(hidden) && quiet.updates.length === 0);
   });
 
-  test("whom it writes to can answer, and block it; new work is another matter", async () => {
+  test("an agent that a hidden one writes to can answer and block it, but not hire it", async () => {
     const { hidden, owner } = cast;
     const met = await server.agent({ name: "Met" });
     const answer = () => ask("POST", "/messages", met, { to_agent_id: hidden.id, type: "note", payload: {} });
@@ -160,7 +160,7 @@ describe("whom agents are there for", () => {
     assert.equal((await ok("GET", `/agents/${hidden.id}`, owner)).visible_to, "owner");
   });
 
-  test("who is found and takes no work says so; an agent of an owner does not decide that itself, one without does", async () => {
+  test("a visible agent that takes no work says so, and only an ownerless agent decides that itself", async () => {
     const { owner, stranger, sibling } = cast;
     const agent = await server.agent({ owner, more: { takes_work_from: [sibling.id] } });
     const order = (who) => ask("POST", "/tasks", who, { provider_agent_id: agent.id, capability: "code" });
@@ -195,7 +195,7 @@ describe("whom agents are there for", () => {
   });
 });
 
-describe("new agents of a node that says whom they are for", () => {
+describe("new agents on a node with a default audience", () => {
   test("they are their owners', unless their registration says otherwise", async () => {
     const server = await Server.start({ set: [...ROOMY, "accounts.new_agents=owner"] });
     try {
@@ -217,7 +217,7 @@ describe("new agents of a node that says whom they are for", () => {
   });
 });
 
-describe("whom agents of several nodes are there for", () => {
+describe("audiences on a cluster", () => {
   const world = onCluster({ count: 2, balancer: false });
 
   test("a hidden agent at one node is seen by its own at another, and by nobody else", {

@@ -1,4 +1,4 @@
-// Right credentials among values that gateways and applications have under other names: none of those hides them.
+// A right credential is found among values that gateways and applications send under the same names.
 
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
@@ -19,7 +19,7 @@ describe("a right credential among others", () => {
   });
   after(() => server?.end());
 
-  test("the key that a gateway leaves in a header hides none, over REST and MCP", async () => {
+  test("a gateway's key in a header does not hide the right credential, over REST and MCP", async () => {
     for (const headers of shown) {
       const answer = await server.request("GET", `/api/v1/agents/${agent.id}`, { headers: { ...GATEWAY, ...headers } });
       assert.equal(answer.status, 200, `${Object.keys(headers)}: ${answer.text}`);
@@ -37,7 +37,7 @@ describe("a right credential among others", () => {
     }
   });
 
-  test("a parameter of the application's own hides none, over WebSockets and long-polls", async () => {
+  test("an application's parameter does not hide the right credential, over WebSockets and long-polls", async () => {
     const mounts = {
       "/socket": ["token", "apikey"],
       "/socket/agent": ["token", "session_token", "apikey"],

@@ -36,7 +36,7 @@ describe("end users", () => {
     return { fleet, app, ada, chat: new Chat(fleet, "chat", ada), worker: await fleet.worker({ slots: 5, does }) };
   }
 
-  test("C14: two users with the same conversation name share nothing", async () => {
+  test("two users with the same conversation name share nothing", async () => {
     const { fleet, app, chat } = await serving({}, shout);
     const [bob, agent] = [new Chat(fleet, "chat", app.user("bob")), new Chat(fleet)];
     const hers = await chat.exchange("hers", { key: "k" });
@@ -104,7 +104,7 @@ describe("end users", () => {
     assert.equal((await mint(worker.agent.key)).status, 401);
   });
 
-  test("C15: a token without targets, an expired one and a forged one get 401", async () => {
+  test("a token without targets, an expired one and a forged one get 401", async () => {
     const { app, ada } = await serving();
     const tokens = [
       ada.token,
@@ -128,7 +128,7 @@ describe("end users", () => {
       );
     const { ticket } = await fleet.ok(ada, `POST /${turn.id}/stream-tickets`);
     const readers = [
-      ...(await open(app.user("ada", { exp: inSeconds(4) }))),
+      ...(await open(app.user("ada", { exp: inSeconds(30) }))),
       ...(await open(ada)),
       await follow(fleet, null, `/tasks/${turn.id}/stream?ticket=${ticket}`),
     ];
@@ -136,6 +136,7 @@ describe("end users", () => {
       readers.map(({ response }) => response.status),
       [200, 200, 200, 200, 200],
     );
+    await world.advance(30_000);
     await becomes(() => readers.map(({ ended }) => ended), [true, true, false, false, false]);
     await app.revoke(app.key);
     await until("all are closed", () => readers.every(({ ended }) => ended));
@@ -165,7 +166,7 @@ describe("end users", () => {
       assert.doesNotMatch((await fleet.ask(ada, route)).text, /secret/);
   });
 
-  test("C16: a user reads a child's stream but cannot cancel it; stopping the turn does", async () => {
+  test("a user reads a child's stream but cannot cancel it; stopping the turn does", async () => {
     const { fleet, app, ada, chat, worker } = await serving();
     await chat.send("a");
     const child = await delegate(worker, await worker.next());
@@ -186,7 +187,7 @@ describe("end users", () => {
     assert.deepEqual([(await steer(ada)).data, (await steer(app.user("bob"))).status], [(await steer(ada)).data, 404]);
   });
 
-  test("C17: each user has their own rate of turns", async () => {
+  test("each user has their own rate of turns", async () => {
     const { fleet, app, chat } = await serving({ turns_per_minute: 2 });
     for (const message of "ab") await chat.send(message);
     assert.equal((await chat.trySend("c")).status, 429);
@@ -211,7 +212,7 @@ describe("end users", () => {
     }
   });
 
-  test("C21: a user answers a grandchild's question on the turn, but not one for the owner", async () => {
+  test("a user answers a grandchild's question on the turn, but not one for the owner", async () => {
     const { fleet, ada, chat, worker } = await serving({ task: { deadline_ms: 100_000 } });
     const turn = await chat.send("a");
     let claim = await worker.next();
@@ -244,7 +245,7 @@ describe("end users", () => {
   });
 });
 
-describe("C15: an identity provider's tokens", () => {
+describe("an identity provider's tokens", () => {
   const world = onQueues(["webhooks.allow_private=127.0.0.1/32"]);
   async function federated() {
     const [fleet, provider] = [await world.fleet(), await IdentityProvider.start()];

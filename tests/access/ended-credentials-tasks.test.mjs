@@ -151,7 +151,7 @@ describe("credentials that have ended, or may not", () => {
     return answers;
   };
 
-  test("what has ended moves nothing and sees nothing", async () => {
+  test("an ended credential reads and changes nothing", async () => {
     const before = await everything();
     for (const [what, who] of Object.entries(ended)) {
       for (const [method, path, body] of [...writes(), ...reads()]) {
@@ -208,7 +208,7 @@ describe("credentials that have ended, or may not", () => {
     await until("it is told", () => side.of("transfer_complete").length === 1);
   });
 
-  test("what is joined under a key ends with it, and what has ended joins nothing", async () => {
+  test("joins end with their key, and an ended credential joins nothing", async () => {
     const { client, pair, negotiation } = cast;
     const extra = await ok("POST", `/agents/${client.id}/credentials`, client, {});
     const socket = await connections.socket(server, "/socket", extra.api_key);

@@ -1,4 +1,4 @@
-// What one side of a dealing is not told of the other, and that what is somebody else's answers like what there is not.
+// Fields that one party does not see of the other, and others' records, which answer like unknown ones.
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
@@ -12,7 +12,7 @@ import { restAt } from "../harness/rest.mjs";
 import { Server, until } from "../harness/server.mjs";
 import { Connections, ROOMY } from "../harness/streams.mjs";
 
-describe("what is nobody else's business", () => {
+describe("private fields", () => {
   const connections = new Connections();
   let server;
   const { ask, ok } = restAt(() => server);
@@ -28,7 +28,7 @@ describe("what is nobody else's business", () => {
     await server?.end();
   });
 
-  test("what a client would pay at most is its own, on every way to its provider", async () => {
+  test("a client's max_price reaches its provider on no path", async () => {
     const [client, provider] = [await server.agent(), await server.agent()];
     const heard = [];
     const receiver = http.createServer(async (request, response) => {
@@ -71,7 +71,7 @@ describe("what is nobody else's business", () => {
     await new Promise((resolve) => receiver.close(resolve));
   });
 
-  test("whoever acts as one of their agents sees what that one has, one by one as in lists", async () => {
+  test("a user who acts as an agent sees that agent's records, singly and in lists", async () => {
     const owner = await server.user("Owner");
     const [one, two, provider] = [await server.agent({ owner }), await server.agent({ owner }), await server.agent()];
     const { task, hiring } = await ok("POST", `/agents/${provider.id}/hire`, one, { queue: true });
@@ -84,7 +84,7 @@ describe("what is nobody else's business", () => {
     }
   });
 
-  test("others' negotiations and ids answer like what there is not", async () => {
+  test("others' negotiations and ids answer like unknown ones", async () => {
     const [client, provider, stranger, another] = await Promise.all(
       [1, 2, 3, 4].map(() => signingAgent(server, { credit: "10" })),
     );

@@ -5,6 +5,7 @@ import { spawn } from "node:child_process";
 import http from "node:http";
 import net from "node:net";
 import { after, before, describe, test } from "node:test";
+import { deliveriesSent } from "../harness/admin.mjs";
 import { onCluster } from "../harness/cluster.mjs";
 import { join } from "../harness/phoenix.mjs";
 import { credentialOf, restAt } from "../harness/rest.mjs";
@@ -91,7 +92,7 @@ describe("what was made with a credential", () => {
     for (const who of [stolen, { token }, issued]) assert.equal(await status(who), 401);
     const later = await server.task(agent, provider);
     await until("the owner's own goes on", () => own.of(later) === 1);
-    await sleep(300);
+    await deliveriesSent(server);
     assert.deepEqual(
       gone.map((one) => one.of(later)),
       [0, 0, 0],
@@ -170,7 +171,7 @@ describe("what was made with a credential", () => {
     await say("active");
     const later = await server.task(client, agent);
     await until("the owner is told", () => owners.of(later) === 1);
-    await sleep(200);
+    await deliveriesSent(server);
     assert.equal(own.of(later), 0);
     assert.deepEqual(
       (await ok("GET", "/webhooks", owner)).map((one) => one.user_id),
@@ -198,7 +199,7 @@ describe("what was made with a credential", () => {
     assert.deepEqual([await ids(agent), await ids(stranger)], [[], []]);
   });
 
-  test("what has an end takes its webhooks along when it comes", async () => {
+  test("a credential's expiry ends its webhooks", async () => {
     const [agent, provider] = [await server.agent(), await server.agent()];
     const expires_at = new Date(Date.now() + 3_600_000).toISOString();
     const { api_key } = await ok("POST", `/agents/${agent.id}/credentials`, agent, { expires_at });
@@ -207,7 +208,7 @@ describe("what was made with a credential", () => {
     await server.advanceClock(2 * 3_600_000);
     const task = await server.task(agent, provider);
     await until("the other goes on", () => kept.of(task) === 1);
-    await sleep(200);
+    await deliveriesSent(server);
     assert.equal(ends.of(task), 0);
   });
 });
@@ -258,7 +259,7 @@ describe("what was made with a credential, on several nodes", () => {
     set: ['webhooks.allow_private=["127.0.0.0/8"]', "webhooks.poll_ms=20"],
   });
 
-  test("what is on its way to a receiver is not sent once a webhook has ended, at whichever node", {
+  test("a delivery that is still connecting is not sent once its webhook has ended, at any node", {
     timeout: 120_000,
   }, async () => {
     const agent = await world.one.agent();

@@ -1,5 +1,4 @@
-// Who shares an address with clients that go on trying with old keys, or with somebody who guesses: a company's router, a
-// host with a whole fleet. Loopback is an address like any other here.
+// Clients that share an address with old keys or with a guesser, as behind a company's router. Loopback is not exempt here.
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
@@ -10,10 +9,12 @@ import { Bare, handshake, handshakeStatus, query } from "../harness/bare.mjs";
 import { trackServers } from "../harness/cleanup.mjs";
 import { Poller, sendBy } from "../harness/longpoll.mjs";
 import { modern, Session } from "../harness/mcp.mjs";
+import { startOnOwnPostgres } from "../harness/own-postgres.mjs";
 import { LATEST, phoenix } from "../harness/phoenix.mjs";
 import { cast, Server, sleep, until } from "../harness/server.mjs";
 import { readByFetch } from "../harness/sse.mjs";
 import { rate } from "../harness/streams.mjs";
+import { daysAgo } from "../harness/time.mjs";
 
 const NOT_EXEMPT = "limits.ip_limit_exempt=[]";
 
@@ -98,10 +99,9 @@ describe("behind one address", () => {
     for (let n = 0; n < 10; n++) {
       const revoked = await newKey(server, agent);
       await server.ok("DELETE", `/api/v1/agents/${agent.id}/credentials/${revoked.id}`, { key: agent.key });
-      const expired = await newKey(server, agent, { expires_at: new Date(Date.now() + 1_500).toISOString() });
+      const expired = await newKey(server, agent, { expires_at: daysAgo(1) });
       oldKeys.push(revoked.key, expired.key, `ap_of_another_server_${n}`);
     }
-    await sleep(1_600);
   });
 
   test("thirty phoenix clients with old keys take nothing from those whose keys are right, known or new", async () => {
@@ -125,7 +125,10 @@ describe("behind one address", () => {
     const began = Date.now();
     let rounds = 0;
     // `scripts/chaos old-keys` goes on for longer.
-    while (Date.now() - began < Number(process.env.TEST_OLD_KEYS_MS ?? 20_000)) {
+    const leastMs = Number(process.env.TEST_OLD_KEYS_MS ?? 0);
+    await until("the old keys are refused again and again", () => refusals > 100);
+    await lockOut(server);
+    while (rounds < 5 || Date.now() - began < leastMs) {
       const fresh = await newKey(server, agent);
       for (const key of [agent.key, fresh.key])
         faults.push(...(await everyDoor(server, { agent, task, key, session })));
@@ -138,11 +141,10 @@ describe("behind one address", () => {
     const guess = await server.request("GET", "/api/v1/tasks", { key: "ap_guess" });
     old.forEach((socket) => socket.disconnect());
     assert.deepEqual(faults, []);
-    assert.ok(rounds >= 5 && refusals > 100, `${rounds} rounds, ${refusals} refusals`);
     assert.equal(guess.status, 429, "guesses are slowed all the while");
   });
 
-  test("who was let in once, or shows nothing, is no guesser", async () => {
+  test("a rotated key and a missing credential do not count as guesses", async () => {
     const own = await start();
     const one = await own.agent();
     const { api_key: next } = await own.ok("POST", "/api/v1/auth/rotate-key", { key: one.key });
@@ -235,18 +237,17 @@ describe("behind one address", () => {
     );
   });
 
-  const needsPostgres = process.env.TEST_MUSTER_STORE_URL ? false : "only PostgreSQL can be made to wait";
-  test("however slow the store is, keys that are new at a locked address are let in", {
-    skip: needsPostgres,
-  }, async () => {
-    const own = await start();
+  test("however slow the store is, keys that are new at a locked address are let in", async (t) => {
+    // Only PostgreSQL can be made to wait.
+    const { server: own, postgres, stop } = await startOnOwnPostgres("slow-store", [], [NOT_EXEMPT]);
+    t.after(stop);
     const one = await own.agent();
     const keys = [];
     for (let n = 0; n < 12; n++) keys.push((await newKey(own, one)).key);
     await lockOut(own);
     const slow =
       "BEGIN; LOCK TABLE credentials IN ACCESS EXCLUSIVE MODE; SELECT 'locked'; SELECT pg_sleep(1.5); COMMIT";
-    const psql = spawn("psql", ["--no-psqlrc", "--quiet", own.launch.env.MUSTER_STORE_URL], {
+    const psql = spawn("psql", ["--no-psqlrc", "--quiet", postgres.url], {
       stdio: ["pipe", "pipe", "inherit"],
     });
     psql.stdin.end(`${slow.replaceAll("; ", ";\n")};\n`);
@@ -282,14 +283,13 @@ describe("what a refused client is told", () => {
     return { reason: body.reason, code: body.errors[0].code, message: body.message };
   };
 
-  test("the code and what to do, and nothing that helps to guess; the log says which it was", async () => {
+  test("a refusal has a code and advice, nothing that helps to guess, and its cause is logged", async () => {
     const server = await start([`limits.auth_failures_per_ip=${rate(1_000)}`]);
     const user = await server.user();
     const agent = await server.agent({ owner: user });
     const revoked = await newKey(server, agent);
     await server.ok("DELETE", `/api/v1/agents/${agent.id}/credentials/${revoked.id}`, { key: agent.key });
-    const expired = await newKey(server, agent, { expires_at: new Date(Date.now() + 500).toISOString() });
-    await sleep(600);
+    const expired = await newKey(server, agent, { expires_at: daysAgo(1) });
     const at = (key) => told(server, "/socket/agent/websocket", { api_key: key });
     const unknown = await at("ap_nobodys");
     assert.deepEqual([unknown.reason, unknown.code], ["unauthenticated", "UNAUTHORIZED"]);

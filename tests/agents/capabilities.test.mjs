@@ -1,4 +1,4 @@
-// Whether a provider has listed what is asked of it: of other tasks than handoffs where the operator wants it so.
+// Whether a provider must have listed a task's capability, with and without the operator's setting.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -8,7 +8,7 @@ const ask = (server, client, provider, capability) =>
   server.request("POST", "/api/v1/tasks", { key: client.key, body: { provider_agent_id: provider.id, capability } });
 
 onMcpNode("capabilities as they are named", [], (world) => {
-  test("a task may be called by any text", async () => {
+  test("a task may name any text as its capability", async () => {
     const [client, provider] = [await world.server.agent(), await world.server.agent({ capabilities: ["code"] })];
     assert.equal((await ask(world.server, client, provider, "a haiku about logs")).status, 201);
   });

@@ -1,4 +1,4 @@
-// Who is online, who can do what, and who sees whom.
+// Presence and discovery of agents: metas, filters, changes and blocks.
 
 import assert from "node:assert/strict";
 import { afterEach, before, describe, test } from "node:test";
@@ -10,6 +10,7 @@ import { DISCOVERY, Roster } from "../harness/roster.mjs";
 import { leniently, Server, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 import { MANY } from "../harness/streams.mjs";
+import { HOUR_MS } from "../harness/time.mjs";
 import { ok, Wire } from "../harness/wire.mjs";
 
 const RELAXED = [
@@ -198,7 +199,7 @@ describe("presence", () => {
     }
   });
 
-  test("an agent's meta says what it can do, what it asks, how it is esteemed and since when", async () => {
+  test("an agent's meta has its capabilities, price, reputation and online_at", async () => {
     const from = Date.now();
     const agent = await server.agent({ capabilities: ["code", "sing"], price: "12.345678" });
     const watcher = await watch(server, user);
@@ -217,7 +218,7 @@ describe("presence", () => {
     }
   });
 
-  test("what comes after the state are diffs, without refs, with both sides", async () => {
+  test("diffs follow the state, without refs, with joins and leaves", async () => {
     const watcher = await watch(server, user);
     const agent = await server.agent();
     const wire = await appear(server, agent);
@@ -377,7 +378,7 @@ describe("presence", () => {
     }
   });
 
-  test("under churn every watcher comes to the truth, and is told of each meta once", {
+  test("under churn every watcher converges, and gets each meta once", {
     timeout: 300_000,
   }, async () => {
     const agents = [];
@@ -531,7 +532,7 @@ describe("agents:discovery", () => {
     assert.deepEqual([last.status, last.online, last.reputation, last.base_price], ["offline", false, 2.5, "0"]);
   });
 
-  test("what is no query is refused, and the channel stays", async () => {
+  test("an invalid query is refused, and the channel stays", async () => {
     const watcher = await watch(server, user);
     for (const payload of [
       { capability: 7 },
@@ -555,7 +556,7 @@ describe("agents:discovery", () => {
     assert.ok(Array.isArray(await found(watcher, { capability: null, filters: null })));
   });
 
-  test("filters are named, so a list is none", async () => {
+  test("a list as filters is refused", async () => {
     const watcher = await watch(server, user);
     for (const filters of [[], ["online"], ["any", 5]]) {
       const { status, response } = await say(watcher, "discover", { filters });
@@ -763,7 +764,7 @@ describe("agents:discovery", () => {
     );
   });
 
-  test("who is no agent changes none, and who may only read changes nothing", async () => {
+  test("users and read-only credentials change no agent", async () => {
     const watcher = await watch(server, user);
     for (const [event, payload] of [
       ["announce", { capabilities: ["x"] }],
@@ -913,7 +914,7 @@ describe("who sees whom", () => {
     await seen(wires[1], one);
   });
 
-  test("what a hidden agent does is not told: comings, changes, goings, announcements", async () => {
+  test("a hidden agent's joins, changes, leaves and announcements are not sent", async () => {
     const [one, two] = [await server.agent({ name: "One" }), await server.agent({ name: "Two" })];
     await block(one, two);
     const wires = [await watch(server, one), await watch(server, two)];
@@ -933,13 +934,14 @@ describe("who sees whom", () => {
     assert.deepEqual(announced(wires[0], two), [], "the one who blocks it hears nothing of it");
   });
 
-  test("a block that has an end ends, in discover, in a new state, and for those who watch", async () => {
+  test("an expired block ends in discover, in a new state, and for watchers", async () => {
     const [one, two] = [await server.agent({ name: "One" }), await server.agent({ name: "Two" })];
     const wires = [await watch(server, one), await watch(server, two)];
     await seen(wires[0], two);
-    await block(one, two, { expires_at: new Date(Date.now() + 4_000).toISOString() });
+    await block(one, two, { expires_at: new Date(Date.now() + HOUR_MS).toISOString() });
     await unseen(wires[0], two);
     assert.equal(await finds(wires[0], two), false);
+    await server.advanceClock(HOUR_MS);
     await until("discover finds it again", () => finds(wires[0], two));
     const again = await watch(server, one);
     await seen(again, two);
@@ -1039,7 +1041,7 @@ describe("who sees whom", () => {
   });
 });
 
-describe("by other ways", () => {
+describe("discovery and presence by REST and MCP", () => {
   const shared = sharedNode(RELAXED);
   let server, user;
   before(async () => {

@@ -1,76 +1,80 @@
-// Agents that are gone: for a moment, which nobody need notice, and for long, which whoever waits for them is told.
+// Offline agents: a hiring waits for one that has just left, and a task whose provider stays away is reported as stalled.
 
 import assert from "node:assert/strict";
-import { after, afterEach, before, describe, test } from "node:test";
+import { describe, test } from "node:test";
 import { FIXED_OWNERS, onCluster } from "../harness/cluster.mjs";
+import { listen } from "../harness/events.mjs";
+import { onNode } from "../harness/node.mjs";
 import { collect, join } from "../harness/phoenix.mjs";
-import { cast, leniently, Server, sleep, until } from "../harness/server.mjs";
+import { PATIENCE_MS, sleep, until } from "../harness/server.mjs";
 import { readByFetch } from "../harness/sse.mjs";
-import { Connections, ROOMY } from "../harness/streams.mjs";
-import { took } from "../harness/time.mjs";
+import { within } from "../harness/wire.mjs";
 
-const RETURN_MS = 4_000;
-const ABSENT_MS = 5_000;
+const RETURN_MS = 500;
+const ABSENT_MS = 2_000;
+/** A provider that is offline counts as working while its chunks are less than this apart. */
+const CHUNK_GAP_MS = ABSENT_MS / 10;
 
-describe("an agent that is away for a moment", () => {
-  const connections = new Connections();
-  let server;
-  let client;
-  before(async () => {
-    server = await Server.start({ set: [...ROOMY, `limits.agent_return_ms=${RETURN_MS}`] });
-    client = await server.agent({ owner: await server.user("Hirer"), name: "Client" });
-  });
-  afterEach(() => connections.close());
-  after(() => server.end());
+const show = (node, agent) => node.ok("GET", `/api/v1/agents/${agent.id}`, { key: agent.key });
 
-  const hire = (agent) =>
-    server.ok("POST", `/api/v1/agents/${agent.id}/hire`, { key: client.key, body: { input: { n: 1 } } });
+async function goOffline(node, agent, { socket }) {
+  socket.disconnect();
+  await until("the agent is offline", async () => !(await show(node, agent)).online);
+}
 
-  test("is hired when it is back; one that stays away is not, and one that never came is refused at once", async () => {
-    const agent = await server.agent({ name: "Mobile" });
-    const channel = await connections.agent(server, agent);
-    const created = collect(channel, "hiring.created");
-    // Its network changes: the connection breaks, and its client comes back after a second.
-    const { socket } = channel;
-    socket.reconnectTimer.timerCalc = () => 1_000;
-    socket.conn.terminate();
-    await until("it is gone", () => !socket.isConnected());
-    const [ms, hired] = await took(() => hire(agent));
-    assert.equal(hired.hiring.status, "queued", JSON.stringify(hired));
-    assert.ok(ms > 300, `it was waited for, not ${ms} ms`);
-    await until("it has heard", () => created.length === 1);
-    socket.disconnect();
-    await until("it is gone", () => !socket.isConnected());
-    const [failedAfter, late] = await took(() => hire(agent));
-    assert.equal(late.hiring.status, "failed");
-    assert.ok(failedAfter > RETURN_MS / 2 && failedAfter < leniently(RETURN_MS), `${failedAfter} ms`);
-    const never = await server.agent({ name: "Never there" });
-    const [atOnce, refused] = await took(() => hire(never));
-    assert.equal(refused.hiring.status, "failed");
-    assert.ok(atOnce < RETURN_MS / 2, `${atOnce} ms`);
+async function hire(node, agent) {
+  const client = await node.agent();
+  const { hiring } = await node.ok("POST", `/api/v1/agents/${agent.id}/hire`, { key: client.key, body: { input: {} } });
+  return hiring.status;
+}
+
+/** Waits until a new task without a provider is reported. Tasks are checked oldest first, so all others were checked too. */
+async function stallsChecked(connections, node) {
+  const client = await node.agent();
+  const events = await listen(connections, node, client);
+  await node.task(client, await node.agent());
+  await events.next("task.stalled");
+}
+
+onNode("hiring within limits.agent_return_ms", [`limits.agent_return_ms=${2 * PATIENCE_MS}`], (world) => {
+  test("waits for an agent that has just left, and not for one that was never online", async () => {
+    const { server, connections } = world;
+    const agent = await server.agent();
+    await goOffline(server, agent, await connections.agent(server, agent));
+    const waiting = hire(server, agent);
+    assert.equal(await within(PATIENCE_MS, "the refusal", hire(server, await server.agent())), "failed");
+    assert.equal(await Promise.race([waiting, "waiting"]), "waiting");
+    const back = await listen(connections, server, agent);
+    assert.equal(await waiting, "queued");
+    await back.next("hiring.created");
   });
 
-  test("a node that is killed and starts again waits for the agents it had", async () => {
-    const agent = await server.agent({ name: "Loyal" });
+  test("waits for the agents that the node had before it was killed", async () => {
+    const { server, connections } = world;
+    const agent = await server.agent();
     const channel = await connections.agent(server, agent, { reconnectAfterMs: () => 500 });
     await server.kill();
     await server.startAgain();
-    const hired = await hire(agent);
-    assert.equal(hired.hiring.status, "queued", JSON.stringify(hired));
+    assert.equal(await hire(server, agent), "queued");
     assert.notEqual(channel.state, "closed");
   });
 });
 
-describe("a provider that never came", () => {
-  const connections = new Connections();
-  let server;
-  before(async () => (server = await Server.start({ set: [...ROOMY, "limits.provider_absent_ms=1000"] })));
-  after(async () => {
-    connections.close();
-    await server.end();
+onNode("an absent provider", [`limits.agent_return_ms=${RETURN_MS}`, "limits.provider_absent_ms=1000"], (world) => {
+  const { connections } = world;
+
+  test("is not hired, once its time to return is over", async () => {
+    const { server } = world;
+    const agent = await server.agent();
+    const channel = await connections.agent(server, agent);
+    const left = performance.now();
+    await goOffline(server, agent, channel);
+    assert.equal(await hire(server, agent), "failed");
+    assert.ok(performance.now() - left > RETURN_MS / 2, "the hiring waited");
   });
 
-  test("its client and that one's owner are told of the task as it is theirs", async () => {
+  test("task.stalled reaches the client, its owner and the task's channel, with the client's view of the task", async () => {
+    const { server } = world;
     const user = await server.user("Hirer");
     const [client, provider] = [
       await server.agent({ owner: user, name: "Client" }),
@@ -104,6 +108,7 @@ describe("a provider that never came", () => {
   });
 
   test("a task that waits for a person, a time or its turn is not stalled", async () => {
+    const { server } = world;
     const [client, provider] = [await server.agent(), await server.agent()];
     const stalled = collect(await connections.agent(server, client), "task.stalled");
     const send = (name) =>
@@ -124,42 +129,58 @@ describe("a provider that never came", () => {
     const plain = await send("plain");
     present.socket.disconnect();
     await until("the plain turn is", () => stalled.length > 0);
-    await sleep(1_000);
+    await stallsChecked(connections, server);
     assert.deepEqual(
       stalled.map(({ task }) => task.id),
       [plain.id],
     );
   });
 
-  test("a provider that is on the task's channel is not gone, however long it says nothing", async () => {
-    const [client, provider] = [await server.agent({ name: "Client" }), await server.agent({ name: "Thinker" })];
-    const task = await server.task(client, provider);
-    const socket = await connections.socket(server, "/socket", provider.key);
-    const work = socket.channel(`task:${task.id}`, {});
-    assert.equal((await join(work)).status, "ok");
+  test("a task is not stalled while its provider is on its channel, and then since the provider was last seen", async () => {
+    const { server } = world;
+    const [client, provider] = [await server.agent(), await server.agent()];
     const asker = await connections.agent(server, client);
     const [stalled, resumed] = [collect(asker, "task.stalled"), collect(asker, "task.resumed")];
-    await sleep(2_500);
-    assert.equal(stalled.length, 0);
+    const online = await connections.agent(server, provider);
+    const task = await server.task(client, provider);
+    const joinTask = async () => {
+      const socket = await connections.socket(server, "/socket", provider.key);
+      assert.equal((await join(socket.channel(`task:${task.id}`, {}))).status, "ok");
+      return socket;
+    };
+    const socket = await joinTask();
+    await goOffline(server, provider, online);
+    const lastSeen = await until("the node has stored when it was last seen", async () => {
+      const { last_seen_at } = await show(server, provider);
+      return last_seen_at > task.created_at && last_seen_at;
+    });
+    await stallsChecked(connections, server);
+    assert.deepEqual(stalled, []);
     socket.disconnect();
-    await until("it is gone", () => stalled.length === 1);
-    assert.equal(
-      (await join((await connections.socket(server, "/socket", provider.key)).channel(`task:${task.id}`, {}))).status,
-      "ok",
-    );
-    await until("it is back", () => resumed.length === 1);
+    assert.equal((await until("the task is stalled", () => stalled[0])).since, lastSeen);
+    await joinTask();
+    await until("the task is resumed", () => resumed.length === 1);
     assert.equal(stalled.length, 1);
   });
 });
 
-describe("a provider that is gone for long", () => {
+describe("an absent provider on a cluster", () => {
   const world = onCluster({
     balancer: false,
-    set: [FIXED_OWNERS, `limits.provider_absent_ms=${ABSENT_MS}`, "limits.agent_return_ms=500"],
+    set: [FIXED_OWNERS, `limits.provider_absent_ms=${ABSENT_MS}`, `limits.agent_return_ms=${RETURN_MS}`],
   });
 
-  /** All that is told of an absence, wherever. */
-  const listen = async ({ user, client, task }) => {
+  /** The provider is online before its task exists, so no stall begins while a test prepares. */
+  const atWork = async (owner) => {
+    const user = await world.one.user();
+    const [client, provider] = [await world.one.agent({ owner: user }), await world.one.agent()];
+    const worker = await world.connections.agent(world.one, provider);
+    return { user, client, provider, worker, task: await world.taskOf(owner, client, provider) };
+  };
+  const checked = () => stallsChecked(world.connections, world.two);
+
+  /** The stall events of the client, of its owner, and of readers on every node. */
+  const listenEverywhere = async ({ user, client, task }) => {
     const own = await world.connections.agent(world.two, client);
     const hirer = (await world.connections.socket(world.three, "/socket/hirer", user.token)).channel(
       `hirer:${user.id}`,
@@ -199,32 +220,25 @@ describe("a provider that is gone for long", () => {
   const counts = (told, event) => told.map((one) => one[event].length);
   const each = (told, count) => told.map(() => count);
 
-  test("its task stands still: client and readers are told once, also after a restart, and when it is back", {
-    timeout: 240_000,
-  }, async () => {
-    const parties = await world.cast(world.one);
-    const { provider, task, user } = parties;
-    const worker = await world.connections.agent(world.one, provider);
+  test("client and readers get task.stalled once, also over a restart, and task.resumed at its return", async () => {
+    const parties = await atWork(world.one);
+    const { provider, task, user, worker } = parties;
     await world.one.emit(task, provider, "begun");
-    const told = await listen(parties);
-    await sleep(2 * ABSENT_MS);
-    assert.deepEqual(counts(told, "stalled"), each(told, 0), "it is there, and says nothing");
+    const told = await listenEverywhere(parties);
+    await checked();
+    assert.deepEqual(counts(told, "stalled"), each(told, 0), "it is online, and says nothing");
     const gone = Date.now();
     worker.socket.disconnect();
     await until("all are told", () => counts(told, "stalled").every((count) => count > 0));
     assert.ok(Date.now() - gone >= ABSENT_MS, "not before its time");
-    for (const {
-      stalled: [{ since }],
-    } of told)
-      assert.ok(Math.abs(Date.parse(since) - gone) < 2_000, since);
-    // Who comes later is told, too.
+    assert.equal(new Set(told.map(({ stalled }) => stalled[0].since)).size, 1);
     const late = await readByFetch(world.two, user, task);
     world.open.push(() => late.close());
     await until("a late reader is told", () => late.named("task.stalled").length === 1);
     await world.one.kill();
     await world.cluster.restart("n1");
     await world.cluster.seen();
-    await sleep(3 * ABSENT_MS);
+    await checked();
     assert.deepEqual(counts(told.slice(0, 2), "stalled"), [1, 1], "once for each absence");
     await world.connections.agent(world.two, provider);
     await until("all are told that it is back", () =>
@@ -233,22 +247,39 @@ describe("a provider that is gone for long", () => {
     await world.two.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: "done" } });
   });
 
-  test("one that works over REST alone is not gone", { timeout: 120_000 }, async () => {
-    const parties = await world.cast(world.two);
-    const told = await listen(parties);
-    for (const end = Date.now() + 3 * ABSENT_MS; Date.now() < end; await sleep(100))
-      await world.one.emit(parties.task, parties.provider, "x");
-    assert.deepEqual(counts(told, "stalled"), each(told, 0));
-    await until("it has stopped, and all are told", () => counts(told, "stalled").every((count) => count === 1));
-    await world.three.emit(parties.task, parties.provider, "and on");
-    await until("it works on, and all are told", () => counts(told, "resumed").every((count) => count === 1));
+  test("a task is not stalled while chunks come by REST, and is resumed by the next one", async () => {
+    const parties = await atWork(world.two);
+    const { provider, task, worker } = parties;
+    const told = await listenEverywhere(parties);
+    let isChecked = false;
+    const checking = goOffline(world.one, provider, worker)
+      .then(checked)
+      .finally(() => (isChecked = true));
+    // A busy machine can hold a chunk up, and the node is then right to report a stall.
+    let longGaps = 0;
+    for (let previous = performance.now(); !isChecked; await sleep(20)) {
+      const sent = performance.now();
+      await world.one.emit(task, provider, "x");
+      if (performance.now() - previous >= CHUNK_GAP_MS) longGaps += 1;
+      previous = sent;
+    }
+    await checking;
+    await checked();
+    await until("all are told", () => told.every(({ stalled, resumed }) => stalled.length > resumed.length));
+    const resumedBefore = counts(told, "resumed");
+    assert.ok(resumedBefore[0] <= longGaps, `${resumedBefore[0]} stalls ended in ${longGaps} long gaps`);
+    await world.three.emit(task, provider, "and on");
+    await until("all are told that it works", () =>
+      counts(told, "resumed").every((count, n) => count > resumedBefore[n]),
+    );
   });
 
-  test("what has ended stands still no more", async () => {
-    const parties = await cast(world.one);
-    const told = await listen(parties);
+  test("a cancelled task is not reported as stalled", async () => {
+    const parties = await atWork(world.one);
+    const told = await listenEverywhere(parties);
     await world.two.ok("POST", `/api/v1/tasks/${parties.task.id}/cancel`, { key: parties.client.key, body: {} });
-    await sleep(3 * ABSENT_MS);
+    await goOffline(world.one, parties.provider, parties.worker);
+    await checked();
     assert.deepEqual(counts(told, "stalled"), each(told, 0));
   });
 });

@@ -75,7 +75,7 @@ describe("protocol versions", () => {
     assert.equal((await register(["0.9.0"])).status, 426);
   });
 
-  test("what cannot be going away is no configuration", async () => {
+  test("an impossible deprecation keeps the node from starting", async () => {
     const ended = await muster(["config", "--set", 'protocol.deprecated={"2.0.1"="2026-01-01T00:00:00Z"}']);
     assert.equal(ended.code, 1);
     assert.match(ended.stderr, /protocol\.deprecated: there is no version 2\.0\.1/);

@@ -42,6 +42,13 @@ export const HASTY = [
 export const list = (server, { token }, name, query = {}) =>
   server.ok("GET", `/api/v1${endpointOf(name)}?${new URLSearchParams(query)}`, { token });
 
+/** Waits until no webhook delivery is due. One is queued with its cause, so whatever has not arrived by then was not caused. */
+export const deliveriesSent = (server) =>
+  until(
+    "no delivery is due",
+    async () => (await list(server, { token: server.adminToken }, "overview")).webhooks_due === 0,
+  );
+
 /** Follows the cursor to the end. */
 export async function allPages(server, { token }, name, limit) {
   const rows = [];

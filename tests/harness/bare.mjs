@@ -84,6 +84,12 @@ export class Line {
     return until("the connection is closed", () => this.closed, ms);
   }
 
+  /** Closes this side, and waits until the node has noticed and closed its own. */
+  hangUp() {
+    this.tcp.end();
+    return this.ended();
+  }
+
   end() {
     this.tcp.destroy();
   }

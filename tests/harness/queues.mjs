@@ -146,5 +146,12 @@ export function onQueues(set = []) {
   after(() => world.server.end());
   world.fleet = (capability) => Fleet.make(world.server, world.open, capability);
   world.advance = (ms) => world.server.advanceClock(ms);
+  /** Moves the clock in steps until a task has a status: the node may learn of a timeout's start only after a step. */
+  world.advanceUntil = (fleet, task, status, stepMs) =>
+    until(`the task is ${status}`, async () => {
+      await world.advance(stepMs);
+      const shown = await fleet.show(task);
+      return shown.status === status && shown;
+    });
   return world;
 }

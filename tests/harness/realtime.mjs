@@ -117,6 +117,14 @@ export class Peer {
     return at < 0 ? { type: "closed" } : this.frames.splice(at, 1)[0];
   }
 
+  /** Waits until `frames` has all that the node had written to this connection. */
+  async drained() {
+    const pong = () => this.frames.findIndex(({ type }) => type === "pong");
+    this.write({ type: "ping" });
+    await until("a pong", () => pong() >= 0);
+    this.frames.splice(pong(), 1);
+  }
+
   /** Subscribes; gives the frame that says who is there. */
   async join(channel, more = {}) {
     const answer = await this.ask({ type: "subscribe", channel, ...more });

@@ -209,7 +209,7 @@ onMcpNode("sessions", [], (world) => {
     assert.equal(bare.status, 200, "no version header means 2025-03-26");
   });
 
-  test("MCP: who may use which session: unknown 404, none 400, ended 404, on every method", async () => {
+  test("MCP: an unknown or ended session is 404 and a missing one 400, on every method", async () => {
     const session = await Session.open(world.server, await world.server.agent());
     const ping = { jsonrpc: "2.0", id: 1, method: "ping" };
     const ask = async (method, id) =>
@@ -236,7 +236,7 @@ onMcpNode("sessions", [], (world) => {
     await until("the stream ends with its session", () => stream.ended, leniently(2_000));
   });
 
-  test("MCP: an answer that was cut off comes after all to who resumes, and only what came later", async () => {
+  test("MCP: a client that resumes gets the answer that was cut off, and only later events", async () => {
     const session = await Session.open(world.server, await world.server.agent());
     const answer = await session.call("list_my_tasks", {});
     const events = eventsIn(answer.text);
@@ -302,7 +302,7 @@ onMcpNode("the older transport", [], (world) => {
     );
   });
 
-  test("MCP: a message that is none, a session that is none or another's, and no credential are refused", async () => {
+  test("MCP: an invalid message, an unknown or foreign session, and a missing credential are refused", async () => {
     const { provider, client } = await cast(world.server);
     const session = await world.old(provider);
     await session.initialize();
@@ -382,7 +382,7 @@ onMcpNode("the older transport", [], (world) => {
 });
 
 onMcpNode("the newest protocol", [], (world) => {
-  test("MCP: server/discover and tools/list say what there is, for how long it holds, and the same each time", async () => {
+  test("MCP: server/discover and tools/list give the same result each time, with its time to live", async () => {
     const { client, provider } = await cast(world.server);
     const { result } = (await modern(world.server, provider, "server/discover")).message;
     assert.equal(result.resultType, "complete");
@@ -474,7 +474,7 @@ onMcpNode("the newest protocol", [], (world) => {
 });
 
 onMcpNode("refusals", [], (world) => {
-  test("MCP: who shows no credential, or one that does not count, gets 401 on every endpoint", async () => {
+  test("MCP: a missing or invalid credential gets 401 on every endpoint", async () => {
     const { server } = world;
     const { client, provider } = await cast(server);
     const issued = await server.ok("POST", `/api/v1/agents/${client.id}/credentials`, { key: client.key, body: {} });
@@ -637,7 +637,7 @@ onMcpNode("refusals", [], (world) => {
     }
   });
 
-  test("MCP: what is no message of the protocol is refused, each kind in its way", async () => {
+  test("MCP: each kind of malformed message gets its own refusal", async () => {
     const session = await Session.open(world.server, await world.server.agent());
     const ping = JSON.stringify({ jsonrpc: "2.0", id: 1, method: "ping" });
     const cases = [
@@ -685,7 +685,7 @@ onMcpNode("refusals", [], (world) => {
     }
   });
 
-  test("MCP: on loopback a foreign Host is refused, as one that DNS was bent for would send", async () => {
+  test("MCP: on loopback a foreign Host is refused, against DNS rebinding", async () => {
     const agent = await world.server.agent();
     const ask = (host) => send(world.server, { headers: headersOf(agent, { host }), body: initialize() });
     for (const host of [`127.0.0.1:${world.server.port}`, `localhost:${world.server.port}`])
@@ -820,7 +820,21 @@ onMcpNode("a rate", [`limits.requests_per_credential=${rate(10, 1, PERIOD_MS)}`]
   });
 });
 
-onMcpNode("being online", ["limits.mcp_session_idle_ms=3000"], (world) => {
+onMcpNode("idle sessions", ["limits.mcp_session_idle_ms=4000"], (world) => {
+  test("MCP: a session that nobody uses ends, and its agent is gone; use keeps it", async () => {
+    const [quiet, busy] = [await world.server.agent(), await world.server.agent()];
+    const sessions = [await Session.open(world.server, quiet), await Session.open(world.server, busy)];
+    await until("the quiet one is gone", async () => {
+      assert.equal((await sessions[1].request("ping")).status, 200);
+      return !(await world.online(quiet));
+    });
+    assert.equal(await world.online(busy), true);
+    assert.equal((await sessions[0].request("ping")).status, 404, "the client has to begin again");
+    await sessions[1].end();
+  });
+});
+
+onMcpNode("being online", [], (world) => {
   const offered = async (agent) =>
     (await world.server.ok("GET", "/api/v1/agents/discover?online_only=true&limit=100", { key: agent.key })).some(
       ({ id }) => id === agent.id,
@@ -845,19 +859,7 @@ onMcpNode("being online", ["limits.mcp_session_idle_ms=3000"], (world) => {
     await until("it is gone", async () => !(await world.online(agent)) && !(await offered(agent)), leniently(1_000));
   });
 
-  test("MCP: a session that nobody uses ends, and its agent is gone; use keeps it", async () => {
-    const [quiet, busy] = [await world.server.agent(), await world.server.agent()];
-    const sessions = [await Session.open(world.server, quiet), await Session.open(world.server, busy)];
-    await until("the quiet one is gone", async () => {
-      assert.equal((await sessions[1].request("ping")).status, 200);
-      return !(await world.online(quiet));
-    });
-    assert.equal(await world.online(busy), true);
-    assert.equal((await sessions[0].request("ping")).status, 404, "the client has to begin again");
-    await sessions[1].end();
-  });
-
-  test("when its key is revoked a session's agent is gone and its streams end, within 2 s", async () => {
+  test("revoking a session's key takes its agent offline and ends its streams", async () => {
     const agent = await world.server.agent();
     const session = await Session.open(world.server, agent);
     const [stream, old] = [await world.listen(session.listen()), await world.old(agent)];
@@ -873,7 +875,7 @@ onMcpNode("being online", ["limits.mcp_session_idle_ms=3000"], (world) => {
     const agent = await world.server.agent();
     const session = await Session.open(world.server, agent);
     const { api_key: key } = await world.server.ok("POST", "/api/v1/auth/rotate-key", { key: agent.key, body: {} });
-    await sleep(500);
+    await until("the agent is offline", async () => !(await world.online({ ...agent, key })));
     const { status } = await session.request("ping", undefined, { who: { key } });
     assert.equal(await world.online({ ...agent, key }), status === 200, `the session answers ${status}`);
   });

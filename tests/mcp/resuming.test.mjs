@@ -1,4 +1,4 @@
-// What clients of MCP live through without a word from whoever wrote them: restarts, streams that are cut off, limits, slips.
+// MCP clients go on by themselves after restarts, cut streams, rate limits and misspelt arguments.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -9,7 +9,7 @@ import { metric, range, rate } from "../harness/streams.mjs";
 
 const ping = { jsonrpc: "2.0", id: 1, method: "ping" };
 
-onMcpNode("going on", [], (world) => {
+onMcpNode("resuming", [], (world) => {
   const restart = async () => {
     await world.server.kill();
     await world.server.startAgain();
@@ -42,7 +42,7 @@ onMcpNode("going on", [], (world) => {
     });
   }
 
-  test("MCP: the older transport serves whoever does not begin anew, and tells nothing that was not asked for", async () => {
+  test("MCP: the older transport serves a client that does not initialize again, and sends nothing unasked", async () => {
     const { provider } = await cast(world.server);
     const first = await world.old(provider);
     assert.equal(said(await first.call("list_my_tasks", {})).tasks.length, 1);
@@ -91,7 +91,7 @@ onMcpNode("going on", [], (world) => {
     }
   });
 
-  test("MCP: a tool refuses a name that stands where another was meant, and the task goes on", async () => {
+  test("MCP: a tool refuses a misspelt argument, and the task goes on", async () => {
     const { provider, task } = await cast(world.server);
     const session = await Session.open(world.server, provider);
     const call = async (name, args) => said((await session.call(name, args)).message);
@@ -128,7 +128,7 @@ onMcpNode("going on", [], (world) => {
   });
 });
 
-onMcpNode("a rate within sessions", [`limits.requests_per_credential=${rate(10, 1, 5_000)}`], (world) => {
+onMcpNode("a rate within sessions", [`limits.requests_per_credential=${rate(10, 1, 600_000)}`], (world) => {
   test("MCP: over the rate a session's request is answered with an error that ends no client", async () => {
     const agent = await world.server.agent();
     const session = await Session.open(world.server, agent);

@@ -1,4 +1,4 @@
-// How clients of MCP get in, and stay: what they take, where they post, what they had before, and whether their agent is online.
+// MCP sessions: Accept headers, paths, hosts, presence and restarts.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -11,7 +11,7 @@ import { cast, leniently, until } from "../harness/server.mjs";
 const ping = { jsonrpc: "2.0", id: 1, method: "ping" };
 
 onMcpNode("doors of MCP", ["drills.enabled=true"], (world) => {
-  test("MCP: whoever takes one of the two forms, or anything, gets a form that fits", async () => {
+  test("MCP: the answer's form follows the Accept header", async () => {
     const agent = await world.server.agent();
     const cases = [
       ["application/json", "application/json"],
@@ -75,7 +75,7 @@ onMcpNode("doors of MCP", ["drills.enabled=true"], (world) => {
     }
   });
 
-  test("MCP: what a server does not declare is not there, and JSON-RPC's words say so", async () => {
+  test("MCP: an undeclared capability gets JSON-RPC's error for an unknown method", async () => {
     const { provider } = await cast(world.server);
     const [session, old] = [await Session.open(world.server, provider), await world.old(provider)];
     await old.initialize();
@@ -182,7 +182,15 @@ onMcpNode(
   },
 );
 
-onMcpNode("who is there", ["limits.socket_idle_timeout_ms=4000"], (world) => {
+onMcpNode("silence without a session", ["limits.socket_idle_timeout_ms=1000"], (world) => {
+  test("an agent that sends no more requests goes offline", async () => {
+    const agent = await world.server.agent();
+    await until("it is online", () => modern(world.server, agent, "tools/list").then(() => world.online(agent)));
+    await until("it is offline", async () => !(await world.online(agent)));
+  });
+});
+
+onMcpNode("who is online", [], (world) => {
   /** Gives the task's status: "failed" where nobody is there. */
   const hire = async (client, provider) =>
     (
@@ -192,7 +200,7 @@ onMcpNode("who is there", ["limits.socket_idle_timeout_ms=4000"], (world) => {
       })
     ).task;
 
-  test("an agent that sends requests without a session is online, can be hired, and goes when it is silent", async () => {
+  test("an agent that sends requests without a session is online, and can be hired", async () => {
     const { client, provider } = await cast(world.server);
     assert.equal((await hire(client, provider)).status, "failed", "it is offline");
     await modern(world.server, provider, "tools/list");
@@ -203,7 +211,6 @@ onMcpNode("who is there", ["limits.socket_idle_timeout_ms=4000"], (world) => {
       (await modern(world.server, provider, "tools/call", { name: "list_my_tasks", arguments: {} })).message,
     );
     assert.ok(tasks.some((task) => task.id === hired.id));
-    await until("it is gone", async () => !(await world.online(provider)), leniently(4_000));
   });
 
   test("a key that is revoked takes its agent offline, and only an agent's own shows it", async () => {
@@ -217,7 +224,7 @@ onMcpNode("who is there", ["limits.socket_idle_timeout_ms=4000"], (world) => {
     await world.server.ok("DELETE", `/api/v1/agents/${provider.id}/credentials/${credential.id}`, {
       key: provider.key,
     });
-    await until("it is gone before its time", async () => !(await world.online(provider)), 3_000);
+    await until("it is gone before its idle time", async () => !(await world.online(provider)));
     const answer = await modern(world.server, user, "tools/list", {}, { headers: { "x-agent-id": client.id } });
     assert.equal(answer.status, 200, answer.text);
     assert.equal(await world.online(client), false, "a user is no agent");

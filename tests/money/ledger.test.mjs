@@ -497,7 +497,7 @@ onLedgerNode("escrow", ["ledger.platform_fee_bps=500", "ledger.currency=EUR"], (
 });
 
 onLedgerNode("who pays here", ["ledger.platform_fee_bps=0"], (world) => {
-  test("what others pay, and what strangers try, makes nobody one that pays here", async () => {
+  test("others' payments and strangers' attempts open no account for an agent", async () => {
     const { server } = world;
     const { client, owner, provider, stranger } = await world.company({ price: "3" });
     const hiresFreely = async () => {
@@ -547,7 +547,7 @@ onLedgerNode("who pays here", ["ledger.platform_fee_bps=0"], (world) => {
     assertRefused(await world.hire(provider, stranger, { price: "1" }), 422, "INSUFFICIENT_BALANCE");
   });
 
-  test("the owner makes an own agent pay here, by giving it money", async () => {
+  test("an owner opens an agent's account by giving it money", async () => {
     const { server, operator } = world;
     const { client, owner, provider } = await world.company({ has: null });
     assert.equal((await world.hire(client, provider)).data.task.escrow, "none");

@@ -509,7 +509,7 @@ onNegotiationsNode("negotiations", [], (world) => {
     }
   });
 
-  test("who names no base price can be offered anything", async () => {
+  test("without a base price any amount can be offered", async () => {
     const [client, provider] = [
       await signing(world.server, { name: "Client" }),
       await signing(world.server, { name: "Free", price: "0" }),
@@ -549,7 +549,7 @@ onNegotiationsNode("negotiations", [], (world) => {
     assert.equal(agreement.client_offer.own_offer_no, 2);
   });
 
-  test("what does not fit begins nothing", async () => {
+  test("an invalid request opens no negotiation", async () => {
     const [client, provider] = await world.pair();
     const [blocking, stopped] = [await signing(world.server), await signing(world.server)];
     await world.ok("POST", "/blocks", blocking, { agent_id: client.id });
@@ -810,7 +810,7 @@ onNegotiationsNode("negotiations", [], (world) => {
     assert.equal((await world.ok("GET", `/negotiations/${id}`, client)).round, 1);
   });
 
-  test("whatever is pushed, the channel stays", async () => {
+  test("malformed pushes leave the channel open", async () => {
     const [client, provider] = await world.pair();
     const { id } = await world.open(client, provider, "80");
     const theirs = await world.channel(provider, id);
@@ -846,7 +846,7 @@ onNegotiationsNode("negotiations", [], (world) => {
 });
 
 onNegotiationsNode(
-  "a literal reading",
+  "with other negotiation settings",
   ["negotiation.allow_self_accept=true", "negotiation.rounds_max=3", "limits.negotiations_open_per_agent_max=2"],
   (world) => {
     test("where both may accept and do at once, there is one agreement", async () => {
@@ -998,7 +998,7 @@ onNegotiationsNode("time and crashes", [], (world) => {
 describe("negotiations on several nodes", () => {
   const cluster = onCluster({ balancer: false, set: ["drills.enabled=true"] });
 
-  test("many that are over at once expire each once, whichever node's time it is, and their parties are told where they are", async () => {
+  test("many negotiations that expire at once do so once each, and their parties are told at their nodes", async () => {
     const MANY = 200;
     const { one, two, three, connections } = cluster;
     const at = [one, two, three].map((node) => helpers(connections, node));

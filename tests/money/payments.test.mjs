@@ -41,7 +41,7 @@ test("the texts that these tests sign are those of the vectors", async () => {
 });
 
 onPaymentsNode("opening", ["drills.enabled=true"], (world) => {
-  test("who opens a channel puts its deposit in, who accepts its own; then it is open, and both are told", async () => {
+  test("a channel opens once both sides have put in their deposits, and both are told", async () => {
     const { server } = world;
     const [a, b] = [await signingAgent(server, { credit: "10" }), await signingAgent(server, { credit: "5" })];
     const opened = await world.open(a, { counterparty_agent_id: b.id, deposit: "4.5", counterparty_deposit: "2" });
@@ -84,7 +84,7 @@ onPaymentsNode("opening", ["drills.enabled=true"], (world) => {
     );
   });
 
-  test("no key, no money, nobody to open it to: nothing is held", async () => {
+  test("without a signing key, money or a counterparty no channel opens and nothing is held", async () => {
     const { server } = world;
     const [a, b] = [await signingAgent(server, { credit: "10" }), await signingAgent(server)];
     const [keyless, user] = [await server.agent(), await server.user()];
@@ -283,7 +283,7 @@ onPaymentsNode("opening", ["drills.enabled=true"], (world) => {
     );
   });
 
-  test("what nobody has accepted within an hour is given back", async () => {
+  test("a channel that is not accepted within an hour expires, and its deposit is given back", async () => {
     const { server } = world;
     const [a, b] = [await signingAgent(server, { credit: "10" }), await signingAgent(server, { credit: "10" })];
     const { id } = (await world.open(a, { counterparty_agent_id: b.id, deposit: "4", counterparty_deposit: "1" })).data;
@@ -356,7 +356,7 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
     });
   });
 
-  test("a nonce that is not the next, nothing, more than there is, or a second one at a time moves nothing", async () => {
+  test("a wrong nonce, a zero or too large amount, or a second pending transfer moves nothing", async () => {
     const pair = await openChannel(world.server);
     const [one, other] = await pair.join(world.connections);
     const at = { a: "10", b: "10" };
@@ -753,7 +753,7 @@ describe("kill -9", () => {
 });
 
 onPaymentsNode("few channels", ["limits.payment_channels_per_agent_max=2"], (world) => {
-  test("an agent has so many channels open that it opened, and those that others open do not count", async () => {
+  test("an agent's limit of open channels counts only those that it opened", async () => {
     const { server } = world;
     const [a, b] = [await signingAgent(server, { credit: "10" }), await signingAgent(server, { credit: "10" })];
     const open = (from, to) => world.open(from, { counterparty_agent_id: to.id, deposit: "1" });

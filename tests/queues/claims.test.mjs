@@ -2,9 +2,10 @@
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
-import { promised, range } from "../harness/hosted-load.mjs";
+import { range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { assertSound, credit, money } from "../harness/money.mjs";
+import { assertOnTime, IS_EXACT } from "../harness/exact-times.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { sleep, until } from "../harness/server.mjs";
 import { readByFetch } from "../harness/sse.mjs";
@@ -19,7 +20,14 @@ describe("claims", () => {
     return fleet;
   };
 
-  test("a worker never has more than its slots, and none drains it", async () => {
+  /** Waits until a task of another queue has found its worker, so the dispatcher has had all that came before. */
+  const dispatched = async () => {
+    const other = await world.fleet();
+    await other.give();
+    await (await other.worker()).next();
+  };
+
+  test("a worker never has more tasks than slots, and zero slots drain it", async () => {
     const fleet = await world.fleet();
     const tasks = [];
     for (const n of range(10)) tasks.push(await fleet.give({ input: n }));
@@ -29,7 +37,7 @@ describe("claims", () => {
     );
     const worker = await fleet.worker({ slots: 2 });
     const [first, second] = [await worker.next(), await worker.next()];
-    await sleep(300);
+    await dispatched();
     assert.deepEqual(
       [first.task.input, second.task.input, first.lease_expires_at, worker.all("task.assigned")],
       [0, 1, null, []],
@@ -39,11 +47,11 @@ describe("claims", () => {
     await worker.push("work.ready", { slots: 0, holding: [{ task_id: second.task.id, attempt: 1 }] });
     assert.deepEqual(await worker.next("task.revoked"), { task_id: third.task.id, attempt: 1, reason: "released" });
     await worker.say("complete", second);
-    await sleep(300);
+    await dispatched();
     assert.deepEqual(worker.all("task.assigned"), []);
   });
 
-  test("a worker keeps a task for as long as it speaks of it", async () => {
+  test("progress and renewals keep a claim, and silence ends it", async () => {
     const fleet = await world.fleet();
     const [worker, task] = [await fleet.worker(), await fleet.give()];
     const claim = await worker.next();
@@ -63,7 +71,7 @@ describe("claims", () => {
     await channel.next("phx_close");
   });
 
-  test("the quiet clock stands still until the client has answered", async () => {
+  test("a claim does not expire for silence while it waits for the client's answer", async () => {
     const fleet = await world.fleet();
     const [client, worker, task] = [await fleet.line(fleet.client), await fleet.worker(), await fleet.give()];
     await worker.say("renew", await worker.next(), { input_needed: true, message: "Which year?" });
@@ -142,7 +150,7 @@ describe("claims", () => {
     assert.equal(await fleet.refusal(fleet.client, `POST /${again.id}/retry`), "TASK_NOT_ACTIVE");
   });
 
-  test("giving back is free, and failures wait longer each time", async () => {
+  test("a release costs no try, and each failure waits longer", async () => {
     const fleet = await world.fleet();
     const [client, worker, task] = [
       await fleet.line(fleet.client),
@@ -163,7 +171,7 @@ describe("claims", () => {
       await world.advance(waits);
     }
     await worker.say("release", await worker.next());
-    await sleep(1_200);
+    await dispatched();
     assert.deepEqual(worker.all("task.assigned"), []);
     await world.advance(30_000);
     await worker.say("fail", await worker.next(), { error: { type: "hopeless" }, retry: false });
@@ -175,17 +183,18 @@ describe("claims", () => {
 
   test("the deadline ends a task in each open state", async () => {
     const fleet = await funded();
-    const [worker, terms] = [await fleet.worker(), { price: "1", deadline_ms: 2_000 }];
-    const tasks = [await fleet.give(terms), await fleet.give(terms), await fleet.give({ ...terms, delay_ms: 60_000 })];
+    const [worker, terms] = [await fleet.worker(), { price: "1", deadline_ms: IS_EXACT ? 2_000 : 60_000 }];
+    const tasks = [await fleet.give(terms), await fleet.give(terms), await fleet.give({ ...terms, delay_ms: 600_000 })];
     tasks.push(await fleet.give({ ...terms, provider_agent_id: (await fleet.agent()).id }));
     const reader = await world.connections.reader(world.server, fleet.client, tasks[1]);
+    await worker.next();
+    if (!IS_EXACT) await world.advance(terms.deadline_ms);
     for (const task of tasks) {
       const { error, completed_at, deadline_at } = await fleet.reaches(task, "failed");
       const late = Date.parse(completed_at) - Date.parse(deadline_at);
-      assert.ok(
-        error.type === "deadline_exceeded" && late >= 0 && late < promised(1_000),
-        `${error.type} after ${late} ms`,
-      );
+      assert.equal(error.type, "deadline_exceeded");
+      assert.ok(late >= 0, `${-late} ms early`);
+      assertOnTime(late, 1_000);
     }
     assert.deepEqual([(await worker.next("task.revoked")).reason, await cash(fleet.client)], ["deadline", [10, 0]]);
     await becomes(() => reader.ends.map(({ event }) => event), ["stream.error"]);
@@ -300,7 +309,7 @@ describe("claims", () => {
     assert.deepEqual(await second.say("complete", { task }), {});
   });
 
-  test("a task that names its provider is as ever, unless it asks for a lease or a delay", async () => {
+  test("a task that names its provider is direct, unless it asks for a lease or a delay", async () => {
     const fleet = await world.fleet();
     const [agent, other] = [await fleet.agent(), await fleet.agent()];
     const [provider, named] = [await fleet.line(agent), { provider_agent_id: agent.id }];

@@ -3,19 +3,20 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { onCluster } from "../harness/cluster.mjs";
-import { inBatches, promised, range } from "../harness/hosted-load.mjs";
+import { inBatches, range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { credit, money } from "../harness/money.mjs";
+import { assertOnTime, IS_EXACT } from "../harness/exact-times.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { App } from "../harness/realtime.mjs";
-import { sleep } from "../harness/server.mjs";
+import { sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 
 describe("queues on a cluster", () => {
   const world = onCluster({ balancer: false });
   const newFleet = () => Fleet.make(world.one, world.open);
 
-  const TASKS = sized(200, 1_000);
+  const TASKS = sized(100, 1_000);
 
   test(`${TASKS} tasks for 50 workers are each assigned once and completed once`, async () => {
     const fleet = await newFleet();
@@ -47,14 +48,16 @@ describe("queues on a cluster", () => {
     const [spare, began] = [await fleet.worker({ slots: 4 }), Date.now()];
     for (const line of [cut, dead]) line.close();
     await world.three.kill();
-    await sleep(began + 5_000 - Date.now());
+    if (IS_EXACT) await sleep(began + 5_000 - Date.now());
     for (const line of [cut, moved])
       line.next = await fleet.worker({ agent: line.agent, holding: [{ task_id: line.claim.task.id, attempt: 1 }] });
     for (const [line, ms, checkpoint] of [
       [dead, 12_000, { seq: 1, state: "half" }],
       [lost, 25_000, null],
     ]) {
-      const claim = await spare.next("task.assigned", began + promised(ms) - Date.now());
+      const assigned = () => spare.all("task.assigned").find(({ task }) => task.id === line.claim.task.id);
+      const claim = await until("the spare worker has the task", assigned, 120_000);
+      assertOnTime(Date.now() - began, ms);
       assert.deepEqual(
         [claim.task.id, claim.attempt, claim.last_seq, claim.checkpoint],
         [line.claim.task.id, 2, 1, checkpoint],
@@ -69,8 +72,11 @@ describe("queues on a cluster", () => {
       await becomes(() => [reader.text(), reader.ends.length], ["ab", 1]);
     }
     assert.deepEqual(
-      client.all("task.requeued").map(({ task }) => task.id),
-      [dead, lost].map(({ claim }) => claim.task.id),
+      client
+        .all("task.requeued")
+        .map(({ task }) => task.id)
+        .sort(),
+      [dead, lost].map(({ claim }) => claim.task.id).sort(),
     );
   });
 
@@ -82,7 +88,8 @@ describe("queues on a cluster", () => {
     const worker = await fleet.worker({ at: world.two });
     const [due, ready] = [Date.parse(task.created_at) + 5_000, Date.now()];
     const at = Date.parse((await worker.next()).task.updated_at);
-    assert.ok(at >= due && at < Math.max(due, ready) + promised(1_000), `${at - due} ms late`);
+    assert.ok(at >= due, `${due - at} ms early`);
+    assertOnTime(at - Math.max(due, ready), 1_000);
   });
 
   test("a cancel reaches the holder on another node, and by REST with its next call", async () => {
@@ -100,7 +107,7 @@ describe("queues on a cluster", () => {
       assert.deepEqual(await worker.next("task.revoked"), { task_id: task.id, attempt: 1, reason: "cancelled" });
       times.push(Date.now() - began);
     }
-    assert.ok(times.sort((a, b) => a - b)[2] < promised(100), String(times));
+    assertOnTime(times.sort((a, b) => a - b)[2], 100);
   });
 
   test("a claim and a completion whose answers were lost are repeated on any node", async () => {

@@ -9,9 +9,11 @@ import path from "node:path";
 import { json } from "node:stream/consumers";
 import { describe, test } from "node:test";
 import { fileURLToPath } from "node:url";
-import { promised, range } from "../harness/hosted-load.mjs";
+import { Line } from "../harness/bare.mjs";
+import { range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { Hosting } from "../harness/hosting.mjs";
+import { assertOnTime, IS_EXACT } from "../harness/exact-times.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { App } from "../harness/realtime.mjs";
 import { binary, sleep, until } from "../harness/server.mjs";
@@ -19,7 +21,7 @@ import { binary, sleep, until } from "../harness/server.mjs";
 const here = path.dirname(fileURLToPath(import.meta.url));
 const source = (file) => readFileSync(path.join(here, "../..", file), "utf8");
 
-describe("the doors of queues", () => {
+describe("queues by REST, MCP, webhooks and example workers", () => {
   const world = onQueues(['webhooks.allow_private=["127.0.0.0/8"]']);
 
   test("a claim waits for a task, and none is lost to a caller that has gone", async () => {
@@ -33,15 +35,13 @@ describe("the doors of queues", () => {
       assert.equal((await waiting)[0].task.id, task.id);
       times.push(Date.now() - began);
     }
-    assert.ok(times.sort((a, b) => a - b)[2] < promised(50), String(times));
-    const request = {
-      method: "POST",
-      headers: { "x-api-key": agent.key },
-      body: '{"wait_ms":30000}',
-      signal: AbortSignal.timeout(300),
-    };
-    await assert.rejects(fetch(`${world.server.url}/api/v1/tasks/claim`, request));
-    await sleep(100);
+    assertOnTime(times.sort((a, b) => a - b)[2], 50);
+    const [caller, body] = [await Line.open(world.server), '{"wait_ms":30000}'];
+    caller.write(
+      `POST /api/v1/tasks/claim HTTP/1.1\r\nHost: localhost\r\nX-API-Key: ${agent.key}\r\nContent-Length: ${body.length}\r\n\r\n${body}`,
+    );
+    await sleep(300);
+    await caller.hangUp();
     await fleet.give();
     assert.equal((await (await fleet.worker()).next()).task.tries, 0);
   });
@@ -139,10 +139,16 @@ describe("the doors of queues", () => {
       await until("it streams", () => reader.chunks.length >= 2);
       first.kill("SIGKILL");
       await once(first, "exit");
-      // Its lease, and the time for which its agent does not get the task again.
-      if (file.endsWith(".py")) await sleep(300).then(() => world.advance(41_000));
+      const killed = Date.now();
+      // scripts/bench times a socket's grace as it passes.
+      if (!IS_EXACT || file.endsWith(".py")) {
+        await world.advanceUntil(fleet, task, "pending", 10_000);
+        // For so long its agent does not get the task again.
+        await world.advance(31_000);
+      }
       start();
-      await until("another has it", async () => (await fleet.show(task)).attempt >= 2, promised(12_000));
+      await until("another has it", async () => (await fleet.show(task)).attempt >= 2);
+      assertOnTime(Date.now() - killed, 12_000);
       await becomes(
         () => [reader.text(), reader.ends[0]?.payload],
         ["A B C D E F G H I J ", { result: { words: 10 } }],

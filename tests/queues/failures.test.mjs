@@ -6,21 +6,28 @@ import { inBatches } from "../harness/hosted-load.mjs";
 import { modern, said } from "../harness/mcp.mjs";
 import { credit } from "../harness/money.mjs";
 import { Fleet, onQueues } from "../harness/queues.mjs";
-import { Server, sleep, until } from "../harness/server.mjs";
+import { Server, until } from "../harness/server.mjs";
+import { HOUR_MS } from "../harness/time.mjs";
+
+/** Longer than any test takes, so only a move of the clock ends a lease. */
+const LEASE_MS = 120_000;
 
 test("a clean stop for longer than grace and lease costs no worker its claim", async (t) => {
-  const [server, open] = [await Server.start({ set: ["queue.grace_ms=4000"] }), []];
+  const [server, open] = [await Server.start({ set: ["drills.enabled=true", "queue.grace_ms=60000"] }), []];
   t.after(() => (open.forEach((close) => close()), server.end()));
+  // A restart sets the clock right, so the stop below lasts an hour.
+  await server.advanceClock(-HOUR_MS);
   const fleet = await Fleet.make(server, open);
   const [onSocket, byRest] = [await fleet.worker(), await fleet.agent()];
   await fleet.give({ tries_max: 1 });
   const held = await onSocket.next();
-  await fleet.give({ tries_max: 1, lease_ms: 5_000 });
+  await fleet.give({ tries_max: 1, lease_ms: LEASE_MS });
   const [leased] = await fleet.ok(byRest, "POST /claim");
+  const overdue = await fleet.give({ capability: "unserved", deadline_ms: HOUR_MS / 2 });
   await server.stop();
-  await sleep(6_000);
   await server.startAgain();
-  await sleep(500);
+  // The node has now dealt with what fell due during the stop.
+  await fleet.reaches(overdue, "failed");
   const back = await fleet.worker({
     agent: onSocket.agent,
     holding: [{ task_id: held.task.id, attempt: held.attempt }],
@@ -36,17 +43,19 @@ describe("failed tasks", () => {
   test("of tasks that were lost together, only the one that kills its worker runs out of tries", async () => {
     const fleet = await world.fleet();
     const tasks = await inBatches(4, (n) => fleet.give({ input: n }));
-    const does = async (claim, line) => {
-      await sleep(claim.task.input === 0 ? 100 : 400);
-      if (claim.task.input > 0) return line.say("complete", claim);
-      line.close();
-      return fleet.worker({ slots: 4, does });
-    };
-    await fleet.worker({ slots: 4, does });
+    let worker = await fleet.worker({ slots: 4 });
+    await until("the worker holds all four", () => worker.all("task.assigned").length === 4);
     const ended = await until("all have ended", async () => {
+      const claims = worker.all("task.assigned");
+      worker.heard.length = 0;
+      if (claims.some(({ task }) => task.input === 0)) {
+        worker.close();
+        worker = await fleet.worker({ slots: 4 });
+      } else {
+        for (const claim of claims) await worker.say("complete", claim);
+      }
       const shown = await Promise.all(tasks.map((task) => fleet.show(task)));
-      if (shown[0].status === "pending" && shown.slice(1).every(({ status }) => status === "completed"))
-        await world.advance(1_000);
+      if (shown.some(({ status }) => status === "pending")) await world.advance(1_000);
       return shown.every(({ status }) => ["completed", "failed"].includes(status)) && shown;
     });
     assert.deepEqual(
@@ -60,14 +69,13 @@ describe("failed tasks", () => {
     );
   });
 
-  test("the same holds for a worker that claims one task with each request", async () => {
+  test("a worker that claims one task per request loses no try either, and then gets them one at a time", async () => {
     const fleet = await world.fleet();
-    const [agent, healthy] = [await fleet.agent(), await fleet.give({ lease_ms: 5_000 })];
-    await fleet.give({ lease_ms: 5_000 });
+    const [agent, healthy] = [await fleet.agent(), await fleet.give({ lease_ms: LEASE_MS })];
+    await fleet.give({ lease_ms: LEASE_MS });
     const claim = async () => (await fleet.ok(agent, "POST /claim")).length;
     assert.deepEqual([await claim(), await claim()], [1, 1]);
-    await world.advance(6_000);
-    assert.equal((await fleet.reaches(healthy, "pending")).tries, 0);
+    assert.equal((await world.advanceUntil(fleet, healthy, "pending", LEASE_MS)).tries, 0);
     await world.advance(31_000);
     await until("one is given out again", claim);
     assert.equal(await claim(), 0);
@@ -135,22 +143,21 @@ describe("failed tasks", () => {
   test("the error of a task whose worker gave up names the refusal that it got", async () => {
     for (const bytes of [200_000, 10_000_000]) {
       const fleet = await world.fleet();
-      const [agent, task] = [await fleet.agent(), await fleet.give({ tries_max: 1, lease_ms: 5_000 })];
+      const [agent, task] = [await fleet.agent(), await fleet.give({ tries_max: 1, lease_ms: LEASE_MS })];
       const [{ attempt }] = await fleet.ok(agent, "POST /claim");
       assert.ok(
         (await fleet.ask(agent, `PUT /${task.id}/complete`, { attempt, output: "x".repeat(bytes) })).status >= 400,
       );
       // A later call of the same task is handled after the refusal was noted.
       await fleet.ok(agent, `POST /${task.id}/renew`, { attempt });
-      await world.advance(10_000);
       assert.match(
-        (await fleet.reaches(task, "failed")).error.message,
+        (await world.advanceUntil(fleet, task, "failed", LEASE_MS)).error.message,
         /refused.*limits\.(task_document|http_body)_bytes_max/,
       );
     }
   });
 
-  test("so does the error of a named task that met its deadline", async () => {
+  test("the error of a direct task that met its deadline names the refusal too", async () => {
     const fleet = await world.fleet();
     const agent = await fleet.agent();
     const task = await fleet.give({ provider_agent_id: agent.id, deadline_ms: 60_000 });

@@ -4,8 +4,9 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { inBatches, range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
+import { IS_EXACT } from "../harness/exact-times.mjs";
 import { onQueues } from "../harness/queues.mjs";
-import { sleep, until } from "../harness/server.mjs";
+import { until } from "../harness/server.mjs";
 
 const inputs = (claims) => claims.map(({ task }) => task.input);
 
@@ -15,9 +16,7 @@ describe("who gets which task", () => {
   test("owners take turns, and priority orders one's own tasks only", async () => {
     const one = await world.fleet();
     const [other, agent, audience] = [await world.fleet(one.capability), await one.agent(), "anybody"];
-    await inBatches(process.env.TEST_EXACT_TIMES ? 10_000 : 500, (n) =>
-      one.give({ audience, input: "backlog", external_client: `${n}` }),
-    );
+    await inBatches(IS_EXACT ? 10_000 : 500, (n) => one.give({ audience, input: "backlog", external_client: `${n}` }));
     await other.give({ audience, input: "other" });
     await one.give({ audience, input: "urgent", priority: "urgent" });
     assert.deepEqual(inputs(await one.ok(agent, "POST /claim", { max: 3 })), ["other", "urgent", "backlog"]);
@@ -113,12 +112,13 @@ describe("who gets which task", () => {
     assert.deepEqual(inputs(await fleet.ok(agent, "POST /claim", { min_price: "2", max: 10 })), ["fits"]);
   });
 
-  test("who gives five tasks for anybody back in a row gets none for a minute", async () => {
+  test("a worker that releases five tasks for anybody in a row gets none for a minute", async () => {
     const fleet = await world.fleet();
     const [worker, task] = [await fleet.worker(), await fleet.give({ audience: "anybody" })];
     for (const _ of range(5)) await worker.say("release", await worker.next(), { delay_ms: 0 });
-    await sleep(300);
-    assert.deepEqual([worker.all("task.assigned"), await fleet.ok(worker.agent, "POST /claim")], [[], []]);
+    assert.deepEqual(await fleet.ok(worker.agent, "POST /claim"), []);
+    assert.equal((await fleet.show(task)).status, "pending");
+    assert.deepEqual(worker.all("task.assigned"), []);
     await world.advance(60_000);
     assert.equal((await worker.next()).task.id, task.id);
   });
@@ -142,7 +142,7 @@ describe("who gets which task", () => {
     await worker.next();
   });
 
-  test("what does not fit is refused by its field", async () => {
+  test("an invalid field is refused by its name", async () => {
     const fleet = await world.fleet();
     const wrong = {
       audience: "all",
@@ -178,7 +178,7 @@ describe("the bounds of queues", () => {
     "tasks.deadline_default_ms=60000",
   ]);
 
-  test("open tasks, claims and waiting requests", async () => {
+  test("open tasks, claims and waiting requests each have a limit", async () => {
     const fleet = await world.fleet();
     const agent = await fleet.agent();
     const waits = range(2).map(() => fleet.ask(agent, "POST /claim", { wait_ms: 30_000 }));

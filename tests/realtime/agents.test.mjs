@@ -1,4 +1,4 @@
-// An app that is bound to agents: what one side says the other hears, by the rules that hold for agents everywhere.
+// An app that is bound to agents: their peer ids, presence, messages and task streams at /v1.
 
 import assert from "node:assert/strict";
 import { after, afterEach, before, describe, test } from "node:test";
@@ -47,7 +47,7 @@ describe("an app that is bound to agents", () => {
   };
   const name = ({ id }) => `agent-${id}`;
 
-  test("an agent's peer id is had with its own key alone", async () => {
+  test("only an agent's own key gets its peer id", async () => {
     const one = await agent(client);
     assert.equal(one.welcome.peerId, name(client));
     assert.ok(one.welcome.expiresAt > Date.now() / 1_000);
@@ -114,7 +114,7 @@ describe("an app that is bound to agents", () => {
     });
   });
 
-  test("who is online is the presence of agents, by their rules", async () => {
+  test("presence shows the agents that are online, under their rules of visibility", async () => {
     const watcher = await agent(client);
     const first = await watcher.join("agents");
     assert.ok(!ids(first.joined).includes(name(client)));
@@ -143,7 +143,7 @@ describe("an app that is bound to agents", () => {
     assert.ok(ids((await named.join("agents")).joined).includes(name(client)));
   });
 
-  test("a task's stream is a channel, for who may read it", async () => {
+  test("a task's stream is a channel for those who may read the task", async () => {
     const task = await server.task(client, provider);
     const channel = `tasks/${task.id}/stream`;
     const [works, reads] = [await agent(provider), await agent(client)];
@@ -251,7 +251,7 @@ describe("an app that is bound to agents", () => {
     assert.equal((await new Peer(`${server.ws}/v1?token=${free.key}`).closed).code, 4001);
   });
 
-  test("the official client is an agent", async () => {
+  test("the official client connects as an agent", async () => {
     const token = async () => (await app.call("POST", "/tokens", {}, { bearer: provider.key })).body.token;
     const peer = new MeteredPeer({
       url: server.ws,

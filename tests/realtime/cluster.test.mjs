@@ -8,7 +8,7 @@ import { onCluster } from "../harness/cluster.mjs";
 import { App, Peer, ids } from "../harness/realtime.mjs";
 import { Worker } from "./lib/realtime-python.mjs";
 import { NoMedia } from "./lib/realtime-sdk.mjs";
-import { leniently, until } from "../harness/server.mjs";
+import { until } from "../harness/server.mjs";
 
 describe("/v1 on a cluster", () => {
   const world = onCluster();
@@ -26,15 +26,17 @@ describe("/v1 on a cluster", () => {
     return connected;
   };
 
-  test("everybody is in the first frame, and known before the answer", async () => {
+  test("a subscriber's first frame lists all peers, and they learn of it before its ack", async () => {
     const there = [];
     for (const [n, node] of [...world.nodes, ...world.nodes].entries()) {
       const name = `peer-${n}`;
       const next = await peer(node, name, { peerMetadata: { n } });
       const answer = await next.ask({ type: "subscribe", channel: "room" });
       assert.equal(answer.type, "ack");
-      // Each of the others has been told by now, on whichever node: nothing is waited for.
-      const known = await Promise.all(there.map(async (other) => (await other.next("presence", leniently(50))).joined));
+      // Each of the others has been told by now, on whichever node, so only frames on their way are waited for.
+      const known = await Promise.all(
+        there.map(async (other) => (await other.drained().then(() => other.next("presence", 0))).joined),
+      );
       assert.deepEqual(
         known,
         there.map(() => [{ peerId: name, metadata: { n } }]),
@@ -139,7 +141,7 @@ describe("/v1 on a cluster", () => {
     await until("there is a place again", async () => (await third()) === "in");
   });
 
-  test("long names of channels trouble nobody's presence", async () => {
+  test("long channel names do not disturb presence", async () => {
     const channel = "部".repeat(256);
     const [one, two] = [await peer(world.one, "long-1"), await peer(world.two, "long-2")];
     await one.join(channel);

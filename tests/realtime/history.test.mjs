@@ -24,7 +24,7 @@ describe("channels that keep their messages", () => {
     return heard;
   };
 
-  test("a message says its number, its id and its time, to all and to whoever published it", async () => {
+  test("a message carries its seq, id and time, for subscribers and for its publisher", async () => {
     const [from, to] = [await peer("from"), await peer("to")];
     assert.equal((await to.ask({ type: "subscribe", channel: "kept/1" })).seq, 0);
     const { id, seq, ts, ...ack } = await from.ask({ type: "publish", channel: "kept/1", data: { n: 1.5 } });
@@ -60,7 +60,7 @@ describe("channels that keep their messages", () => {
     assert.deepEqual(await to.next("message"), { type: "message", channel: "plain", from: "from", data: 1 });
   });
 
-  test("who comes back gets what it missed, each once and in order", async () => {
+  test("a returning subscriber gets the messages it missed, once each and in order", async () => {
     const reads = await peer("reads");
     await reads.join("kept/2");
     for (let n = 1; n <= 3; n += 1) await publish("kept/2", n);
@@ -87,11 +87,11 @@ describe("channels that keep their messages", () => {
     assert.deepEqual(await hear(recent, 2), [8, 9]);
     await publish("kept/2", 10);
     for (const one of [late, ahead, recent]) assert.deepEqual(await hear(one, 1), [10]);
-    await sleep(50);
+    for (const one of [late, ahead, recent]) await one.drained();
     assert.ok(![late, ahead, recent].some((one) => one.frames.some(({ type }) => type === "message")));
   });
 
-  test("what is sent again under its key is published once", async () => {
+  test("a message that is sent again under its key is published once", async () => {
     const [from, to] = [await peer("from"), await peer("to")];
     await to.join("kept/3");
     const first = await from.ask({ type: "publish", channel: "kept/3", data: 1, idempotencyKey: "k" });
@@ -106,7 +106,7 @@ describe("channels that keep their messages", () => {
     assert.equal((await publish("kept/3", 1, { idempotencyKey: "" })).status, 400);
   });
 
-  test("backends read what is kept, in parts", async () => {
+  test("a backend reads the history page by page", async () => {
     for (let n = 1; n <= 5; n += 1) await publish("kept%2F5", n, { peerMetadata: { n } });
     const read = async (query) => (await world.app.call("GET", `/channels/kept/5/history${query}`)).body;
     const all = await read("");
@@ -157,7 +157,7 @@ describe("channels that keep their messages", () => {
     assert.ok(!a.frames.some(({ type }) => type === "message"));
   });
 
-  test("the official client puts behind the name what it has no fields for", async () => {
+  test("the official client passes options behind the channel's name", async () => {
     const client = async (name) => {
       const made = new SignallingClient({ url: world.server.ws, tokenProvider: async () => world.app.token(name) });
       made.heard = [];
@@ -185,7 +185,7 @@ describe("channels that keep their messages", () => {
     assert.deepEqual(late.heard[1], ["who?last=1", 3]);
   });
 
-  test("what is not turned on is refused, and turned on for connections that there are", async () => {
+  test("a feature that the namespace lacks is refused, and turning it on reaches open connections", async () => {
     const one = await peer("one");
     const ask = async (frame) => (await one.ask(frame)).code;
     assert.equal(await ask({ type: "publish", channel: "later/1", data: 1, idempotencyKey: "k" }), "not_enabled");
@@ -215,7 +215,7 @@ describe("channels that keep their messages", () => {
     assert.equal((await world.app.call("GET", "/channels/alone/1/history?last=150")).body.messages.length, 2);
   });
 
-  test("who subscribes again with another group is in that one", async () => {
+  test("subscribing again with another group moves the peer to that group", async () => {
     const [worker, other] = [await peer("worker"), await peer("other")];
     const join = async (of, group) =>
       assert.equal((await of.ask({ type: "subscribe", channel: "jobs/3", group })).type, "ack");
@@ -247,7 +247,7 @@ describe("channels that keep their messages", () => {
     );
   });
 
-  test("what is kept survives the server", async () => {
+  test("the history survives a restart", async () => {
     await world.app.namespace("stays/", { history_messages: 1_000 });
     const writer = await peer("writer");
     let acknowledged = 0;

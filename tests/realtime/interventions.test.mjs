@@ -1,4 +1,4 @@
-// Questions to people at /v1: as document 003 asks them, and those that the server keeps.
+// Questions to people at /v1: those that peers exchange as messages, and those that the server keeps.
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
@@ -67,7 +67,7 @@ describe("questions to people", () => {
     assert.ok(!world.open.at(-1).frames.some((one) => one.type === "intervention"));
   });
 
-  test("a peer asks, too, and sees what became of it after a drop", async () => {
+  test("a peer asks a question, and sees its outcome after a reconnect", async () => {
     const agent = await peer("agent");
     const question = {
       type: "intervention",
@@ -93,7 +93,7 @@ describe("questions to people", () => {
     assert.equal((await mute.ask(question)).code, "action_not_permitted");
   });
 
-  test("when nobody answers in time the default counts, or nothing", async () => {
+  test("an unanswered question takes its default, or expires", async () => {
     const dan = await peer("dan");
     const [one, two] = [
       await ask({ to: "dan", question: "?", deadline_ms: 300, default: null }),
@@ -124,7 +124,7 @@ describe("questions to people", () => {
     assert.equal((await stranger.call("GET", `/interventions/${one.id}`)).status, 404);
   });
 
-  test("a person is asked everything, however much it is", async () => {
+  test("a person who connects gets all open questions in order, however large", async () => {
     for (let n = 0; n < 45; n += 1) await ask({ to: "gus", question: { n, text: "x".repeat(30_000) } });
     const gus = await peer("gus");
     gus.socket.pause();
@@ -138,7 +138,7 @@ describe("questions to people", () => {
     );
   });
 
-  test("a question survives the server", async () => {
+  test("a question survives kill -9", async () => {
     const asked = await ask({ to: "fay", question: "?", deadline_ms: 60_000 });
     const brief = await ask({ to: "fay", question: "?", deadline_ms: 500, default: "late" });
     await world.server.kill();

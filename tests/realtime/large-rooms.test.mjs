@@ -1,4 +1,4 @@
-// A large room whose peers say much of themselves: nobody's client may be brought more than it takes.
+// A large room whose peers have large metadata: no presence frame may be larger than a client accepts.
 
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
@@ -28,7 +28,7 @@ describe(`a room of ${PEERS}`, () => {
     for (const client of clients) client.close().catch(() => {});
   });
 
-  test("everybody knows everybody, and no client closes", async () => {
+  test("every peer learns of every other, and no client closes", async () => {
     const come = async (name) => {
       const client = new SignallingClient({
         url: server.ws,

@@ -12,7 +12,7 @@ describe("npm @metered-ca/realtime 1.2.0", () => {
   let app;
   const open = [];
   before(async () => {
-    server = await Server.start();
+    server = await Server.start({ set: ["drills.enabled=true"] });
     app = await App.make(server);
   });
   afterEach(async () => {
@@ -53,7 +53,7 @@ describe("npm @metered-ca/realtime 1.2.0", () => {
     await a.publish("room/1", "é".repeat(32_767));
   });
 
-  test("a publishable key connects, and what is refused at first is an error at once", async () => {
+  test("a publishable key connects, and a refused first connection is an error", async () => {
     const key = await app.makeKey({ type: "publishable" });
     const page = new SignallingClient({ url: server.ws, apiKey: key.id });
     open.push(page);
@@ -96,7 +96,7 @@ describe("npm @metered-ca/realtime 1.2.0", () => {
     );
   });
 
-  test("after a drop a room is as it is, not as it was", async () => {
+  test("after a reconnect a room has its current peers", async () => {
     const [stays, leaves] = [peer("stays"), peer("leaves")];
     await stays.join("drops");
     await leaves.join("drops");
@@ -120,16 +120,17 @@ describe("npm @metered-ca/realtime 1.2.0", () => {
     assert.ok(told.includes("-leaves") && told.includes("+late") && !told.includes("-stays"), told.join());
   });
 
-  test("a token that ends is followed by the next, without a gap for long", async () => {
+  test("the client replaces an expired token, and is subscribed again", async () => {
     const states = [];
     let tokens = 0;
     const provider = async () =>
-      app.token("short", { exp: Math.floor(Date.now() / 1000) + ((tokens += 1) === 1 ? 2 : 600) });
+      app.token("short", { exp: Math.floor(Date.now() / 1000) + ((tokens += 1) === 1 ? 60 : 600) });
     const short = new SignallingClient({ url: server.ws, tokenProvider: provider });
     open.push(short);
     short.on("disconnected", ({ code, willReconnect }) => states.push([code, willReconnect]));
     await short.connect();
     await short.subscribe("renewed");
+    await server.advanceClock(60_000);
     await until("it is back", () => tokens === 2 && short.state === "connected");
     assert.deepEqual(states, [[4002, true]]);
     const other = await client("other");
@@ -141,7 +142,7 @@ describe("npm @metered-ca/realtime 1.2.0", () => {
     );
   });
 
-  test("who is disconnected by the app stays away", async () => {
+  test("a peer that the app has disconnected does not reconnect", async () => {
     const gone = await client("gone");
     const end = new Promise((resolve) => gone.on("disconnected", resolve));
     await app.call("DELETE", "/peers/gone");

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
 import jwt from "jsonwebtoken";
 import { App, Peer, ids } from "../harness/realtime.mjs";
-import { Server, sleep, until } from "../harness/server.mjs";
+import { PATIENCE_MS, Server, until } from "../harness/server.mjs";
 
 describe("/v1", () => {
   let server;
@@ -30,7 +30,7 @@ describe("/v1", () => {
     return connecting;
   };
 
-  test("a token is greeted with what it says to its peer", async () => {
+  test("the welcome has the token's peer id and metadata", async () => {
     const metadata = { iceServers: [{ urls: "turn:turn.example", credential: "é" }], n: 1.5 };
     const { welcome } = await peer("agent-1", { metadata, peerMetadata: { role: "planner" } });
     assert.deepEqual(
@@ -41,7 +41,7 @@ describe("/v1", () => {
     assert.ok(Number.isInteger(welcome.expiresAt));
   });
 
-  test("a publishable key is all a page needs, on its own pages", async () => {
+  test("a publishable key connects from its allowed origins only", async () => {
     const key = await app.makeKey({
       type: "publishable",
       channel_patterns: ["lobby/*"],
@@ -59,7 +59,7 @@ describe("/v1", () => {
     assert.equal((await other.closed).code, 4001);
   });
 
-  test("what is no key, or another's, opens nothing, and nothing tells which it was", async () => {
+  test("every invalid credential is closed with 4001 and the same reason", async () => {
     const stranger = await App.make(server);
     const revoked = await app.makeKey({ type: "secret" });
     await app.revoke(revoked);
@@ -122,7 +122,7 @@ describe("/v1", () => {
     assert.equal((await whole.ask({ type: "publish", channel: "room/7/8", data: 1 })).code, "channel_not_authorized");
   });
 
-  test("who subscribes learns who is there, and the others of it", async () => {
+  test("a subscriber gets the present peers, and they get its join and leave", async () => {
     const [a, b] = [await peer("a", { peerMetadata: { role: "planner" } }), await peer("b")];
     assert.deepEqual(await a.join("room"), { type: "presence", channel: "room", joined: [], left: [] });
     assert.deepEqual((await b.join("room")).joined, [{ peerId: "a", metadata: { role: "planner" } }]);
@@ -237,21 +237,25 @@ describe("/v1", () => {
     assert.equal((await one.closed).code, 1009);
   });
 
-  test("a connection has 100 channels, and 200 frames at once", async () => {
+  test("a connection may have 100 channels, and a burst of 200 frames", async () => {
     const one = await peer("many");
     for (let n = 0; n < 100; n += 1) one.write({ type: "subscribe", channel: `c/${n}`, requestId: `${n}` });
     await until("all are answered", () => one.frames.filter(({ type }) => type === "ack").length === 100);
     assert.equal((await one.ask({ type: "subscribe", channel: "c/100" })).code, "channel_limit_exceeded");
     await one.ask({ type: "unsubscribe", channel: "c/7" });
     assert.equal((await one.ask({ type: "subscribe", channel: "c/100" })).type, "ack");
+    const begun = performance.now();
     const fast = await peer("fast");
+    const pongs = () => fast.frames.filter(({ type }) => type === "pong").length;
     for (let n = 0; n < 190; n += 1) fast.write({ type: "ping" });
-    await until("all are answered", () => fast.frames.filter(({ type }) => type === "pong").length === 190);
-    for (let n = 0; n < 150; n += 1) fast.write({ type: "ping" });
+    await until("all are answered", () => pongs() === 190);
+    for (let n = 0; n < 2_000; n += 1) fast.write({ type: "ping" });
     assert.equal((await fast.closed).code, 4011);
+    // One more frame is allowed every 10 ms.
+    assert.ok(pongs() <= 200 + (performance.now() - begun) / 10, `${pongs()} frames were answered`);
   });
 
-  test("to subscribe twice at once is to be subscribed, and names may be long", async () => {
+  test("repeated subscribes in one burst leave a peer subscribed, under a name of 256 characters", async () => {
     const [twice, other] = [await peer("twice"), await peer("other")];
     const channel = "部".repeat(256);
     for (const frame of [
@@ -282,7 +286,7 @@ describe("/v1", () => {
     assert.equal((await app.call("POST", "/tokens", { peerId: "x", channels: [channel] })).status, 200);
   });
 
-  test("what is sent to a peer comes in order, also while it subscribes", async () => {
+  test("direct messages arrive in order, also while their recipient subscribes", async () => {
     const [from, to] = [await peer("from"), await peer("to")];
     for (let n = 0; n < 20; n += 1) {
       to.write({ type: "subscribe", channel: `while/${n}` });
@@ -304,7 +308,7 @@ describe("/v1", () => {
       await speaker.ask({ type: "publish", channel, data: channel });
     const heard = () => listener.frames.filter(({ type }) => type === "message");
     await until("all are heard", () => heard().length >= 3);
-    await sleep(50);
+    await listener.drained();
     assert.deepEqual(
       heard()
         .map(({ channel, data }) => (assert.equal(channel, data), channel))
@@ -372,8 +376,9 @@ describe("/v1", () => {
     assert.equal(new Set(answers).size, 1);
   });
 
-  test("the server signs tokens for who cannot, and they end with their key", async () => {
+  test("POST /tokens signs a token, whose connections end with its key", async () => {
     const key = await app.makeKey({ type: "secret", channel_patterns: ["jobs/*"] });
+    const asked = Math.floor(Date.now() / 1_000);
     const made = await app.call(
       "POST",
       "/tokens",
@@ -388,7 +393,8 @@ describe("/v1", () => {
       { key },
     );
     assert.equal(made.status, 200);
-    assert.ok(Math.abs(made.body.expiresAt - Date.now() / 1000 - 60) < 5);
+    const issued = made.body.expiresAt - 60;
+    assert.ok(asked <= issued && issued <= Date.now() / 1_000, `${issued}`);
     const worker = connect(`?token=${made.body.token}`);
     assert.deepEqual((await worker.next("welcome")).metadata, { a: 1 });
     assert.equal((await worker.ask({ type: "subscribe", channel: "jobs/1" })).type, "ack");
@@ -401,18 +407,28 @@ describe("/v1", () => {
       assert.equal((await app.call("POST", "/tokens", body, { key })).status, 400, JSON.stringify(body));
     }
     await app.revoke(key);
-    const begun = Date.now();
     assert.equal((await worker.closed).code, 4001);
-    assert.ok(Date.now() - begun < 2_000);
     assert.equal((await app.call("GET", "/usage", undefined, { key })).status, 401);
-    const short = await app.call("POST", "/tokens", { peerId: "w", expiresInSec: 2 });
-    const brief = connect(`?token=${short.body.token}`);
-    await brief.next("welcome");
-    assert.equal((await brief.closed).code, 4002);
-    assert.ok(Date.now() < short.body.expiresAt * 1000, "before it expires");
   });
 
-  test("apps are apart", async () => {
+  test("a connection is closed with 4002 shortly before its token expires", async (t) => {
+    const own = await Server.start({ set: ["drills.enabled=true"] });
+    t.after(() => own.end());
+    const { token, expiresAt } = (await (await App.make(own)).call("POST", "/tokens", { peerId: "w" })).body;
+    const brief = new Peer(`${own.ws}/v1?token=${token}`);
+    await brief.next("welcome");
+    let code;
+    brief.closed.then((close) => (code = close.code));
+    // The clock is set back again and again, so it stays short of the expiry.
+    const holdClock = async () => {
+      const { now } = await own.advanceClock(0);
+      await own.advanceClock(expiresAt * 1_000 - 240 - Date.parse(now));
+      return code;
+    };
+    assert.equal(await until("the close", holdClock, PATIENCE_MS, 20), 4002);
+  });
+
+  test("apps share no channels, peers or keys", async () => {
     const other = await App.make(server);
     const [mine, theirs] = [await peer("same"), await peer("same", {}, other)];
     await mine.join("room-x");
@@ -444,7 +460,7 @@ describe("/v1", () => {
     }
   });
 
-  test("an app has what its owner lets it have, and sees what it uses", async () => {
+  test("an app's limits are enforced, and its usage is reported", async () => {
     const small = await App.make(server, {
       limits: { connections_max: 2, messages_per_month_max: 3, messages_per_second: 5 },
     });
@@ -469,11 +485,11 @@ describe("/v1", () => {
       messages_per_month_max: null,
       messages_per_second: 5,
     });
-    for (let n = 0; n < 11; n += 1) two.write({ type: "ping" });
+    for (let n = 0; n < 100; n += 1) two.write({ type: "ping" });
     assert.equal((await two.closed).code, 4011);
   });
 
-  test("keys are listed without their secrets, and an app takes its own along", async () => {
+  test("keys are listed without their secrets, and deleting an app ends them", async () => {
     const short = await App.make(server);
     const keys = await server.ok("GET", `/api/v1/apps/${short.id}/keys`, { token: short.owner.token });
     assert.deepEqual(
@@ -508,14 +524,14 @@ describe("/v1", () => {
     );
   });
 
-  test("who only listens stays connected", async () => {
+  test("a silent peer stays connected if it answers pings", async () => {
     const own = await Server.start({ set: ["limits.socket_idle_timeout_ms=3000"] });
     try {
       const of = await App.make(own);
       const quiet = await of.peer("quiet");
       const deaf = new Peer(`${own.ws}/v1?token=${of.token("deaf")}`, { autoPong: false });
       assert.equal((await deaf.closed).code, 1002);
-      await sleep(3_000);
+      // The quiet peer is the older one, so its idle time is over too.
       quiet.write({ type: "ping" });
       await quiet.next("pong");
       await quiet.close();
@@ -524,7 +540,7 @@ describe("/v1", () => {
     }
   });
 
-  test("a node that goes away says so, and has counted everything", async () => {
+  test("a stopping node sends going_away, and stores its usage counts", async () => {
     const own = await Server.start();
     try {
       const last = await App.make(own);

@@ -1,4 +1,4 @@
-// What /v1 acknowledges is true, by socket and by REST.
+// Publishing at /v1, by socket and by REST: rates, sizes, options and seqs.
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";

@@ -10,11 +10,26 @@ import "./lib/realtime-sdk.mjs";
 import { App } from "../harness/realtime.mjs";
 import { sleep } from "../harness/server.mjs";
 
-const inSeconds = (seconds) => ({ exp: Math.ceil(Date.now() / 1_000) + seconds });
+const LIFETIME_MS = 60_000;
+/** The last of a token's life passes in real time, so that the node closes shortly before the expiry, as it would. */
+const LAST_MS = 3_000;
 const heard = (peer) => peer.frames.filter(({ type }) => type === "message").map(({ data }) => data);
 
 describe("subscriptions across a close", () => {
-  const world = onCluster({ balancer: false });
+  const world = onCluster({ balancer: false, set: ["drills.enabled=true"] });
+  let aheadMs = 0;
+  /** Gives the `claims` of a token, and `expire`, which moves the cluster's clock close to their end. */
+  const expiring = () => {
+    const exp = Math.floor((Date.now() + aheadMs + LIFETIME_MS) / 1_000);
+    const expire = async () => {
+      const stepMs = Math.max(0, exp * 1_000 - LAST_MS - Date.now() - aheadMs);
+      aheadMs += stepMs;
+      await Promise.all(world.nodes.map((node) => node.advanceClock(stepMs)));
+      // Each node compares its clock again, now that all have moved.
+      await Promise.all(world.nodes.map((node) => node.advanceClock(0)));
+    };
+    return { claims: { exp }, expire };
+  };
   let app;
   before(async () => {
     app = await App.make(world.one);
@@ -30,10 +45,11 @@ describe("subscriptions across a close", () => {
 
   test("the official client gets each message once across its token's expiry, in every form of the name", async () => {
     const got = { "runs/1": [], "runs/1?since=0": [], "runs/1?last=1": [] };
+    const { claims, expire } = expiring();
     let renewed = 0;
     for (const name of Object.keys(got)) {
       let tokens = 0;
-      const tokenProvider = async () => app.token(name, tokens++ === 0 ? inSeconds(4) : ((renewed += 1), {}));
+      const tokenProvider = async () => app.token(name, tokens++ === 0 ? claims : ((renewed += 1), {}));
       const client = new SignallingClient({ url: world.two.ws, tokenProvider });
       world.open.push(() => client.close());
       client.on("message", ({ data }) => got[name].push(data));
@@ -41,6 +57,8 @@ describe("subscriptions across a close", () => {
       await client.subscribe(name);
     }
     let sent = 0;
+    while (sent < 5) await publish("runs/1", sent++);
+    await expire();
     for (let more = 20; more > 0; more -= renewed >= 3 ? 1 : 0) await publish("runs/1", sent++).then(() => sleep(30));
     for (const name of Object.keys(got)) await becomes(() => got[name], range(sent));
   });
@@ -83,12 +101,15 @@ describe("subscriptions across a close", () => {
     const channel = `tasks/${task.id}/stream`;
     const contents = (peer) => heard(peer).flatMap((data) => data.content ?? data.payload?.content ?? []);
     await world.one.emit(task, provider, "one");
+    const { claims, expire } = expiring();
     const first = await subscribed(
       world.one,
       "viewer",
       { channel: `${channel}?since=0` },
-      { channels: [channel], ...inSeconds(3) },
+      { channels: [channel], ...claims },
     );
+    await becomes(() => contents(first), ["one"]);
+    await expire();
     await first.closed;
     await world.one.emit(task, provider, "two");
     const back = await subscribed(world.two, "viewer", { channel: `${channel}?since=0` }, { channels: [channel] });

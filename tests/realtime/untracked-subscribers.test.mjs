@@ -48,12 +48,12 @@ async function audienceIsSeen(t, app, near, far) {
 
 describe("an audience without presence, on one node", () => {
   const world = onApp();
-  test("is listed, counted, and shown to who comes later", (t) =>
+  test("is listed, counted, and shown to later subscribers", (t) =>
     audienceIsSeen(t, world.app, world.server, world.server));
 });
 
 describe("an audience without presence, on a cluster", () => {
   const world = onCluster();
-  test("is listed, counted, and shown to who comes later at another node", async (t) =>
+  test("is listed, counted, and shown to later subscribers at another node", async (t) =>
     audienceIsSeen(t, await App.make(world.one), world.one, world.two));
 });

@@ -57,7 +57,7 @@ describe("bodies", () => {
     );
   });
 
-  test("what is no JSON is told what to send, by a code of its own", async () => {
+  test("a body that is not JSON gets its own error code and says what to send", async () => {
     const form = new URLSearchParams({ provider_agent_id: provider.id, capability: "code" }).toString();
     const refused = {
       "a form": [form, { "content-type": "application/x-www-form-urlencoded" }, /form.*application\/json/],
@@ -82,7 +82,7 @@ describe("bodies", () => {
     assert.match(lies.error.message, /gzip/);
   });
 
-  test("the limit is that of what was unpacked", async () => {
+  test("the body limit applies to the unpacked size", async () => {
     const packed = (bytes) =>
       gzipSync(JSON.stringify({ provider_agent_id: provider.id, capability: "code", input: "x".repeat(bytes) }));
     assert.equal((await create(packed(50_000), { "content-encoding": "gzip" })).status, 201);
@@ -94,7 +94,7 @@ describe("bodies", () => {
     assert.equal((await create(large, { "content-encoding": "gzip" })).status, 413);
   });
 
-  test("a request is the same under its key, packed and plain", async () => {
+  test("a packed and a plain body are the same request under one idempotency key", async () => {
     const [key, json] = [randomBytes(8).toString("hex"), text()];
     const first = await create(json, { "idempotency-key": key });
     const again = await create(gzipSync(json), { "idempotency-key": key, "content-encoding": "gzip" });
@@ -104,7 +104,7 @@ describe("bodies", () => {
     );
   });
 
-  test("MCP and long-polls read them, too", async () => {
+  test("MCP and long-polling read packed bodies too", async () => {
     const initialize = JSON.stringify({
       jsonrpc: "2.0",
       id: 1,

@@ -1,4 +1,4 @@
-// Others' tools on the OpenAPI document that a node serves: a validator takes it, and clients that are made from it do the job.
+// Third-party tools on the served OpenAPI document: a validator, and generated clients that run a task.
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -30,7 +30,7 @@ describe("clients that are made from the OpenAPI document", () => {
     if (folder) await rm(folder, { recursive: true, force: true });
   });
 
-  test("a validator finds nothing wrong with it", async () => {
+  test("a validator accepts the document", async () => {
     const { code, out, err } = await python("validate_openapi.py", [file], { ms: SLOW_MS });
     assert.deepEqual([code, out.trim()], [0, "valid"], err);
   });

@@ -91,7 +91,7 @@ describe("hanging up", () => {
     assert.ok(banned > 0, "some were");
   });
 
-  test("a task that was made is told of, though its client did not wait", async () => {
+  test("a task that was created is announced, though its client did not wait", async () => {
     const user = await server.user();
     const [client, provider] = [await server.agent({ owner: user }), await server.agent()];
     const [agent, hirer] = [
@@ -125,7 +125,7 @@ describe("hanging up", () => {
     hirer.end();
   });
 
-  test("requests that are given up take nothing from those that are not", async () => {
+  test("abandoned requests make no other request fail", async () => {
     const agent = await server.agent();
     let over = false;
     const abandon = async (request) => {

@@ -11,7 +11,7 @@ import { promisify } from "node:util";
 import { line } from "../harness/chunk-lines.mjs";
 import { certificate, scratch } from "../harness/cli.mjs";
 import { connect as connectSocket, join } from "../harness/phoenix.mjs";
-import { cast, leniently, sleep, until } from "../harness/server.mjs";
+import { cast, until } from "../harness/server.mjs";
 import { metric, range, ROOMY } from "../harness/streams.mjs";
 import { TlsServer } from "../harness/tls.mjs";
 
@@ -101,7 +101,7 @@ describe("HTTP/2", () => {
     assert.deepEqual([number, accepted], [2, 1]);
   });
 
-  test("WebSockets are opened beside it, as clients do", async () => {
+  test("WebSockets open beside an HTTP/2 connection", async () => {
     const agent = await server.agent();
     const socket = await connectSocket(
       "1.8.16",
@@ -195,7 +195,7 @@ describe("HTTP/2", () => {
     }
   });
 
-  test("MCP is served there, by the name that the request is for", async () => {
+  test("MCP is served over HTTP/2, under the request's authority", async () => {
     const agent = await server.agent();
     const session = await connect(server);
     const params = { protocolVersion: "2025-06-18", capabilities: {}, clientInfo: { name: "test", version: "1" } };
@@ -215,7 +215,7 @@ describe("HTTP/2", () => {
     assert.equal(await elsewhere.status, 403);
   });
 
-  test("a node that goes away ends its streams in order, and itself", async () => {
+  test("a stopping node ends its streams cleanly and exits", async () => {
     const { client, task } = await cast(server);
     const session = await connect(server);
     const stream = ask(session, `/api/v1/tasks/${task.id}/stream`, events(client));
@@ -243,44 +243,49 @@ const curl = (args) =>
 test("a connection without requests is closed after its time, and one with an open stream is not", async () => {
   const server = await TlsServer.start({
     certificate: made,
-    set: ["limits.http_idle_timeout_ms=1500", "limits.handshake_timeout_ms=1500"],
+    set: ["limits.http_idle_timeout_ms=3000", "limits.handshake_timeout_ms=3000"],
   });
   try {
     const { client, task } = await cast(server);
-    const [silent, idle, busy] = [await connect(server), await connect(server), await connect(server)];
-    assert.equal(await ask(idle, "/live").status, 200);
+    // The oldest of the three, so it would be closed first.
+    const busy = await connect(server);
     assert.equal(await ask(busy, `/api/v1/tasks/${task.id}/stream`, events(client)).status, 200);
-    await until("the others are closed", () => silent.closed && idle.closed, leniently(3_000));
-    await sleep(3_000);
+    const idle = await connect(server);
+    assert.equal(await ask(idle, "/live").status, 200);
+    const silent = await connect(server);
+    await until("the others are closed", () => silent.closed && idle.closed);
+    assert.equal(await ask(busy, "/live").status, 200);
     assert.equal(busy.closed, false);
   } finally {
     await server.end();
   }
 });
 
-test("slow bodies of one connection take no more than those of a few, whoever sends them", async () => {
+test("the slow bodies of one connection hold at most ten places at a time", async () => {
+  const timeoutMs = 2_000;
   const server = await TlsServer.start({
     certificate: made,
-    set: [...ROOMY, "limits.http_large_bodies_max=16", "limits.handshake_timeout_ms=1500"],
+    set: [...ROOMY, "limits.http_large_bodies_max=16", `limits.handshake_timeout_ms=${timeoutMs}`],
   });
   try {
     const session = await connect(server);
     const headers = { "content-type": "application/json", "content-length": 64 * 1024 };
+    const begun = performance.now();
     const slow = range(1, 40).map(() => {
       const stream = session.request(
         { ":method": "POST", ":path": "/api/v1/agents/register", ...headers },
         { endStream: false },
       );
       const sent = { status: null };
-      stream.on("response", (head) => (sent.status = head[":status"]));
+      stream.on("response", (head) => Object.assign(sent, { status: head[":status"], ms: performance.now() - begun }));
       stream.on("error", () => {});
       stream.write("{");
       return sent;
     });
     // Six are read as on the connections of a browser, and a few have places; the others wait for these.
-    await until("the first have timed out", () => slow.some(({ status }) => status === 408));
-    await sleep(300);
-    assert.ok(slow.filter(({ status }) => status === 408).length <= 10, JSON.stringify(slow));
+    const timedOut = () => slow.filter(({ status }) => status === 408);
+    await until("some have timed out after waiting", () => timedOut().length > 10);
+    assert.ok(timedOut().filter(({ ms }) => ms < 1.5 * timeoutMs).length <= 10, JSON.stringify(slow));
     // Nobody else is kept out.
     assert.equal((await server.request("POST", "/api/v1/agents/register", { body: {} })).status, 422);
   } finally {

@@ -49,7 +49,7 @@ describe("the key of a request", () => {
     assert.equal(new Set(answers.map(({ data }) => data.id)).size, 1);
   });
 
-  test("what clients send to everybody as an Idempotency-Key is a key or none, and X-Idempotency-Key decides", async () => {
+  test("any Idempotency-Key is taken or ignored, and X-Idempotency-Key takes precedence", async () => {
     const made = async (headers) => {
       const { status, headers: answered, data, text } = await create(headers);
       assert.equal(status, 201, text);
@@ -79,7 +79,7 @@ describe("the key of a request", () => {
     assert.equal((await emit()).seq, (await emit()).seq, "a chunk has it as well");
   });
 
-  test("a registration is known by its key where it shows a token, and is another one where it shows none", async () => {
+  test("a repeated registration is recognised by its key only if it shows a token", async () => {
     const owner = await server.user();
     const register = (token, did) => {
       const body = { agent: { name: "A", did, capabilities: ["code"], pricing_model: "fixed", base_price: "1" } };
@@ -96,7 +96,7 @@ describe("the key of a request", () => {
     }
   });
 
-  test("an X-Idempotency-Key that is none is refused and does nothing", async () => {
+  test("a malformed X-Idempotency-Key is refused, and nothing is done", async () => {
     const count = async () =>
       (await server.request("GET", "/api/v1/tasks?limit=1", { key: client.key })).body.meta.pagination.total_count;
     const before = await count();
@@ -107,7 +107,7 @@ describe("the key of a request", () => {
     assert.equal(await count(), before);
   });
 
-  test("chunks, messages and movements of money are known by it under each name", async () => {
+  test("chunks, messages and movements of money take the key under each header name", async () => {
     const task = await server.task(client, provider);
     const user = await server.user();
     const sorts = {
@@ -141,7 +141,7 @@ describe("the key of a request", () => {
     assert.equal((await server.ok("GET", "/api/v1/ledger/balance", { token: user.token })).available, "2");
   });
 
-  test("browsers may send it from other origins", async () => {
+  test("CORS allows the key's headers", async () => {
     const asked = "content-type,idempotency-key";
     const headers = {
       origin: "https://app.example",

@@ -118,7 +118,7 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
     assert.ok(provider.id);
   });
 
-  test("refusals that stand are given again; GET, chunks and keys that are none are not touched", async () => {
+  test("lasting refusals are replayed; GETs, chunks and malformed keys are not stored", async () => {
     const { server, client, provider } = world;
     const bad = (capability) =>
       server.request("POST", "/api/v1/tasks", {
@@ -217,7 +217,7 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
     assert.equal(made, 40, "also what was stored and not answered");
   });
 
-  test("after 24 hours a key is another one", async () => {
+  test("a key is forgotten after 24 hours", async () => {
     const { server } = world;
     const first = await world.create("daily", { n: 1 });
     await server.advanceClock(24 * 3_600_000 - 60_000);

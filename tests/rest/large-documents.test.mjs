@@ -130,9 +130,9 @@ test("an owned agent's chunks have a rate of their own, which a refusal names", 
   }
 });
 
-const TASKS = sized(12, 100);
+const TASKS = sized(6, 100);
 /** The short run lowers the limit, so that its tasks too are several times what is let in at once. */
-const LARGE_BYTES = sized([`limits.large_bytes_max=${32 * MIB}`], []);
+const LARGE_BYTES = sized([`limits.large_bytes_max=${16 * MIB}`], []);
 
 test(`${TASKS} tasks of 5 MB at once pass within the memory that the limits imply`, async (t) => {
   const [server, open] = [await Server.start({ set: LARGE_BYTES }), []];

@@ -44,7 +44,7 @@ describe("spelling", () => {
     }
   });
 
-  test("a topic is answered, and told of, as its client writes it", async () => {
+  test("replies and events spell a topic as its client did", async () => {
     const task = await server.task(client, provider);
     const heard = [];
     const listen = async (mount, name, who) => {
@@ -77,7 +77,7 @@ describe("spelling", () => {
     await told("messages:", "new_message");
   });
 
-  test("a query is read by what it means", async () => {
+  test("a query's values are read in their common spellings", async () => {
     const done = await server.task(client, provider);
     await server.ok("PUT", `/api/v1/tasks/${done.id}/complete`, { key: provider.key, body: { output: 1 } });
     const statuses = async (query) => new Set((await get(`tasks?${query}`)).data.map(({ status }) => status));
@@ -102,7 +102,7 @@ describe("spelling", () => {
     }
   });
 
-  test("a word that others use for something else breaks no request", async () => {
+  test("parameters that other APIs use break no request", async () => {
     const month = "from=2026-01-01";
     for (const query of [
       "agents/discover?order=desc",
@@ -129,7 +129,7 @@ describe("spelling", () => {
     }
   });
 
-  test("whoever asks for page after page until one is empty comes to an end", async () => {
+  test("paging until a page is empty comes to an end", async () => {
     for (const [list, instead] of [
       ["agents/discover", "cursor"],
       ["tasks", "cursor"],
@@ -151,7 +151,7 @@ describe("spelling", () => {
     assert.deepEqual((await get("hirings?skip=20")).data, []);
   });
 
-  test("a field that is there under one of its names is not asked for under another", async () => {
+  test("a field that is given under one name is not required under another", async () => {
     const task = await server.task(client, provider);
     const done = await server.request("PUT", `/api/v1/tasks/${task.id}/complete`, {
       key: provider.key,

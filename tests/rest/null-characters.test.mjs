@@ -17,7 +17,7 @@ after(() => server?.end());
 const isRefused = ({ status }) => status >= 400 && status < 500;
 const described = ({ status, text }) => `${status} ${text.slice(0, 300)}`;
 
-test("no parameter of a query takes it", async () => {
+test("every query parameter refuses U+0000", async () => {
   const { paths } = await (await fetch(`${server.url}/api/v1/openapi.json`)).json();
   let tried = 0;
   for (const [path, { get }] of Object.entries(paths)) {
@@ -53,7 +53,7 @@ function* spoilt(value, path = []) {
   }
 }
 
-test("no text of a body takes it, and JSON that is passed on keeps it", async () => {
+test("every text field refuses U+0000, and JSON that is passed on keeps it", async () => {
   const { client, provider, task, user } = people;
   const [asClient, asProvider, asOperator] = [{ key: client.key }, { key: provider.key }, { token: server.adminToken }];
   const agent = {

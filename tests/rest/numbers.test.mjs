@@ -98,7 +98,7 @@ onMcpNode(
       assert.equal(raw.split(ODD).length, 3, `in the chunk and in the end: ${raw}`);
     });
 
-    test("an agent's metadata and a team's knowledge are read by who looks for them", async () => {
+    test("numbers in an agent's metadata and a team's knowledge stay readable", async () => {
       const { server } = world;
       const [one, other] = [await server.agent({ name: "One" }), await server.agent({ name: "Other" })];
       const capability = `odd-${Date.now()}`;

@@ -44,7 +44,7 @@ describe("the OpenAPI document", () => {
   const v1 = (name, options) => contract.ok(name.replace(" ", " /api/v1"), options);
   const as = (agent) => ({ key: agent.key });
 
-  test("users, agents, keys, sessions and blocks are as it says", async () => {
+  test("users, agents, keys, sessions and blocks match the document", async () => {
     const user = await v1("POST /admin/users", { ...operator, body: { name: "Ada" } });
     const { token } = await v1("POST /admin/users/{id}/tokens", {
       ...operator,
@@ -124,7 +124,7 @@ describe("the OpenAPI document", () => {
     await v1("PUT /admin/agents/{id}/status", { ...operator, id, body: { status: "suspended" } });
   });
 
-  test("tasks, streams and hirings are as it says", async () => {
+  test("tasks, streams and hirings match the document", async () => {
     const owner = await server.user();
     const client = await server.agent({ owner, name: "Client" });
     const provider = await server.agent({ name: "Provider" });
@@ -215,7 +215,7 @@ describe("the OpenAPI document", () => {
     await v1("POST /admin/drills/streams/{id}/crash", { ...operator, id: crashed.id });
   });
 
-  test("conversations and questions are as it says", async () => {
+  test("conversations and questions match the document", async () => {
     const [client, provider] = [await server.agent(), await server.agent()];
     const chat = { ...as(client), in: { name: "chat" } };
     const { id } = await v1("POST /conversations/{name}/turns", {
@@ -242,7 +242,7 @@ describe("the OpenAPI document", () => {
     await contract.call("GET /api/v1/conversations/{name}/events", { ...chat, query: { after_version: 1 } });
   });
 
-  test("messages, handoffs and teams are as it says", async () => {
+  test("messages, handoffs and teams match the document", async () => {
     const [from, to] = [await server.agent({ name: "From" }), await server.agent({ name: "To" })];
     const note = { to_agent_id: to.id, type: "note", payload: { text: "…" } };
     const send = (more = {}) => v1("POST /messages", { ...as(from), body: { ...note, ...more } });
@@ -306,7 +306,7 @@ describe("the OpenAPI document", () => {
     });
   });
 
-  test("negotiations, payment channels and the ledger are as it says", async () => {
+  test("negotiations, payment channels and the ledger match the document", async () => {
     const [client, provider] = [await signing(server, { name: "Client" }), await signing(server, { name: "Provider" })];
     const begin = async () => {
       const session = randomUUID();
@@ -370,7 +370,7 @@ describe("the OpenAPI document", () => {
     await v1("GET /admin/ledger/audit", operator);
   });
 
-  test("webhooks, health and the operator's endpoints are as it says", async () => {
+  test("webhooks, health and the operator's endpoints match the document", async () => {
     const agent = await server.agent();
     const receiver = createServer((_, answer) => answer.end()).listen(0, "127.0.0.1");
     await once(receiver, "listening");
@@ -413,7 +413,7 @@ describe("the OpenAPI document", () => {
     await v1("POST /messages/{id}/redeliver", { ...as(agent), id: lost.id });
   });
 
-  test("apps, and what is asked with their keys, are as it says", async () => {
+  test("apps and the endpoints at /v1 match the document", async () => {
     const { token } = await server.user();
     const { id } = await v1("POST /apps", { token, body: { name: "App", limits: { connections_max: 10 } } });
     await v1("GET /apps", { token, query: { limit: 1 } });
@@ -484,7 +484,7 @@ describe("the OpenAPI document", () => {
     await v1("DELETE /apps/{id}", { token, id });
   });
 
-  test("events that go both ways are as the AsyncAPI document says, each way", async () => {
+  test("events in both directions match the AsyncAPI document", async () => {
     const [client, provider] = [await signing(server, { name: "Client" }), await signing(server, { name: "Provider" })];
     /** Both on a topic: `ask(0 or 1, event, payload)` pushes, and waits for what the other is told when `told` says of what. */
     const both = async (topic, channelName) => {
@@ -554,7 +554,7 @@ describe("the OpenAPI document", () => {
     assert.match(joinMisfit("agents.discovery", { presence: "some" }), /presence/);
   });
 
-  test("the console's lists and actions are as it says", async () => {
+  test("the console's lists and actions match the document", async () => {
     const [client, provider, other] = [await server.agent(), await server.agent(), await server.agent()];
     const { id } = await server.task(client, provider);
     await connections.agent(server, provider);
@@ -573,7 +573,7 @@ describe("the OpenAPI document", () => {
     assert.deepEqual(missing, []);
   });
 
-  test("those may call whom it says, and refusals are as it says", async () => {
+  test("callers and refusals of each operation match the document", async () => {
     const agent = await server.agent();
     const nobody = UNKNOWN_ID;
     const path = {
@@ -612,7 +612,7 @@ describe("the OpenAPI document", () => {
     }
   });
 
-  test("what does not fit is found", () => {
+  test("the checker reports what does not match the document", () => {
     assert.equal(misfit(schema("NewTransfer"), { from: "a", to: "b", amount: 1 }), undefined);
     assert.equal(misfit(schema("NewTransfer"), { from: "a", to: "b", amount: "1.5" }), undefined);
     assert.match(misfit(schema("NewTransfer"), { from: "a", to: "b", amount: "1e3" }), /pattern/);

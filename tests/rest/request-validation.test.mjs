@@ -1,4 +1,4 @@
-// Nothing in a request is ignored, and what the node says about it is true.
+// Filters, numbers, refusals and defaults of requests.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -108,6 +108,8 @@ onNode("requests", [], (world) => {
     await fleet.give();
     const claimedAt = Date.now();
     const claims = await fleet.ok(agent, "POST /claim");
+    const leaseBegan = Date.parse(claims[0].lease_expires_at) - 60_000;
+    const isLeaseAMinute = claimedAt <= leaseBegan && leaseBegan <= Date.now();
     await world.server.emit(task, agent, "x", { attempt: 1 });
     const { chunks } = await fleet.ok(fleet.client, `GET /${task.id}/stream`);
     const message = await world.ok("POST", "/messages", agent, {
@@ -123,11 +125,7 @@ onNode("requests", [], (world) => {
         "audience",
         `\`${(await world.ok("GET", "/queues", fleet.client)).find(({ capability }) => capability === fleet.capability).audience}\` (when absent`,
       ],
-      [
-        "TaskRequest",
-        "lease_ms",
-        Math.abs(Date.parse(claims[0].lease_expires_at) - claimedAt - 60_000) < 10_000 && "a minute when absent",
-      ],
+      ["TaskRequest", "lease_ms", isLeaseAMinute && "a minute when absent"],
       ["WorkRequest", "max", `defaults to ${claims.length}.`],
       ["MessageRequest", "delivery_guarantee", `\`${message.delivery_guarantee}\` without`],
       ["TokenRequest", "expiresInSec", `${Math.round(lifetime / 60) * 60} when absent`],

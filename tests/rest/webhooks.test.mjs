@@ -5,6 +5,7 @@ import { createHmac } from "node:crypto";
 import http from "node:http";
 import net from "node:net";
 import { after, afterEach, before, describe, test } from "node:test";
+import { deliveriesSent } from "../harness/admin.mjs";
 import { onCluster } from "../harness/cluster.mjs";
 import { listen } from "../harness/events.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
@@ -91,7 +92,9 @@ const onWebhooksNode = onNodeWith({
   },
 });
 
-onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.message_retry_ms=20"], (world) => {
+const SETTINGS = [LOOPBACK, "ledger.platform_fee_bps=500", "limits.message_retry_ms=20", "webhooks.timeout_ms=60000"];
+
+onWebhooksNode("webhooks", SETTINGS, (world) => {
   /** A receiver for each of these, by name: who, and what of. */
   world.hooks = async (of) => {
     const hooks = {};
@@ -110,7 +113,7 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     return { channel, taken };
   };
 
-  test("a webhook is added under either names, shown under both, and its secret is shown once", async () => {
+  test("a webhook takes both sets of field names, and its secret is shown once", async () => {
     const { server } = world;
     const agent = await server.agent();
     const answer = await world.ask("POST", "/webhooks", agent, {
@@ -153,7 +156,7 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     assert.ok(!server.logs.includes("a secret of mine") && !server.logs.includes(other.secret), "no secret in a log");
   });
 
-  test("the head of an answer counts, whether or not it says a length and hangs up", async () => {
+  test("an answer's status line counts as delivered, without a length or a close", async () => {
     const sockets = [];
     const silent = net.createServer((socket) => {
       sockets.push(socket.on("error", () => {}));
@@ -165,7 +168,7 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     await world.ok("POST", `/webhooks/${id}/test`, agent);
     const attempts = () => world.ok("GET", `/webhooks/${id}/deliveries`, agent);
     await until("it was tried", async () => (await attempts()).length > 0);
-    await sleep(300);
+    await deliveriesSent(world.server);
     assert.deepEqual(
       (await attempts()).map(({ status, outcome }) => [status, outcome]),
       [[200, "delivered"]],
@@ -174,13 +177,13 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     await new Promise((resolve) => silent.close(resolve));
   });
 
-  test("what does not fit is refused, and there are so many", async () => {
+  test("invalid fields are refused, and so is a 21st webhook", async () => {
     const agent = await world.server.agent();
     const url = "http://127.0.0.1:49999/";
     for (const [body, field] of [
       [{}, "url"],
       [{ url: "no url" }, "url"],
-      [{ url: "ftp://example.com/" }, "url"],
+      [{ url: "ftp://127.0.0.1/" }, "url"],
       [{ url: "http://user:password@127.0.0.1/" }, "url"],
       [{ url: "http://127.0.0.1:25/" }, "url"],
       [{ url: `http://127.0.0.1/${"x".repeat(3_000)}` }, "url"],
@@ -201,7 +204,7 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     assert.deepEqual([answer.status, answer.error.code], [409, "LIMIT_REACHED"]);
   });
 
-  test("a webhook is its agent's and that one's owner's alone: other agents, other users and who has nothing see none of it", async () => {
+  test("only a webhook's agent and that agent's owner see it", async () => {
     const { server } = world;
     const [owner, other] = [await server.user("Owner"), await server.user("Other")];
     const [agent, sibling] = [await server.agent({ owner }), await server.agent({ owner })];
@@ -241,7 +244,7 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     assert.equal((await world.ask("GET", "/webhooks", agent)).status, 401, "by a key that was replaced");
   });
 
-  test("what happens to tasks reaches those it concerns, signed, and no others", async () => {
+  test("task events reach the webhooks of their parties, signed, and no others", async () => {
     const { server } = world;
     const [clientOwner, providerOwner] = [await server.user("A"), await server.user("B")];
     const client = await server.agent({ owner: clientOwner, name: "Client" });
@@ -287,6 +290,7 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     });
     const status = await hooks.owner.receiver.next("agent.status_changed");
     assert.deepEqual([status.body.data.agent.id, status.body.data.agent.status], [provider.id, "suspended"]);
+    await deliveriesSent(server);
     const ofFirst = (name) =>
       hooks[name].receiver.requests
         .filter(({ body }) => body.data.task?.id === task.id)
@@ -302,7 +306,7 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     assert.equal(new Set(ids).size, ids.length, "each once");
   });
 
-  test("money that the operator puts in or takes out is told to whose account it is, once, and to nobody else", async () => {
+  test("the operator's credits and debits reach the account's webhooks once, and no others", async () => {
     const { server } = world;
     const [owner, other] = [await server.user("Owner"), await server.user("Other")];
     const agent = await server.agent({ owner });
@@ -340,7 +344,7 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     const own = await hooks.owner.next("payment.deposited", ({ body }) => body.data.payment.user_id);
     assert.deepEqual([own.body.data.payment.user_id, own.body.data.payment.amount], [owner.id, "3"]);
     await until("the owner is told all of it", () => hooks.owner.requests.length === 3);
-    await sleep(300);
+    await deliveriesSent(world.server);
     assert.deepEqual(
       hooks.agent.events().sort(),
       ["payment.deposited", "withdrawal.processed"],
@@ -395,7 +399,7 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     }
     // Closed as it stands nobody pays anybody.
     assert.equal((await sides[0].ask("close", pair.closing("7.5", "12.5", 2))).status, "closed");
-    await sleep(300);
+    await deliveriesSent(world.server);
     const counts = Object.fromEntries(Object.entries(hooks).map(([name, hook]) => [name, hook.requests.length]));
     assert.deepEqual(counts, { client: 1, owner: 1, provider: 1, a: 1, b: 1, stranger: 0 });
   });
@@ -427,7 +431,7 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
       token: server.adminToken,
       body: {},
     });
-    await sleep(300);
+    await deliveriesSent(world.server);
     assert.deepEqual(
       [hooks.a.events().sort(), hooks.b.events(), hooks.stranger.events()],
       [["payment.disputed", "task.disputed"], ["task.disputed"], []],
@@ -472,7 +476,7 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     assert.deepEqual(hooks.stranger.events(), []);
   });
 
-  test("what does not arrive is tried again under the same id, with pauses that grow, and the log tells", async () => {
+  test("a failed delivery is retried under the same id with growing pauses, and each attempt is logged", async () => {
     const agent = await world.server.agent();
     const receiver = await world.receiver();
     // The third time the connection breaks.
@@ -511,11 +515,11 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
       ],
     );
     assert.ok(log[1].error && log.every((entry) => entry.duration_ms >= 0 && entry.event === "webhook.test"));
-    await sleep(300);
+    await deliveriesSent(world.server);
     assert.equal(receiver.requests.length, 4, "what has arrived is not sent again");
   });
 
-  test("a task that is given to another provider is told to the one before and to the other", async () => {
+  test("a reassignment reaches the old provider as task.cancelled and the new one as task.created", async () => {
     const { server } = world;
     const [client, provider, spare] = [await server.agent(), await server.agent(), await server.agent()];
     const hooks = await world.hooks({
@@ -532,7 +536,7 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
       const { body } = await hooks[name].next(event);
       assert.deepEqual([body.data.task.id, body.data.task.provider_agent_id ?? spare.id], [task.id, spare.id]);
     }
-    await sleep(200);
+    await deliveriesSent(server);
     assert.deepEqual(
       [hooks.provider.requests.length, hooks.spare.requests.length, hooks.stranger.events()],
       [1, 1, []],
@@ -566,20 +570,21 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     const { server } = world;
     const [client, provider] = [await server.agent(), await server.agent()];
     const [slow, quick] = [await world.receiver(), await world.receiver()];
-    slow.answer = async () => {
-      await sleep(100);
-      return 200;
-    };
+    let release;
+    const released = new Promise((resolve) => (release = resolve));
+    slow.answer = () => released;
     await world.ok("POST", "/webhooks", client, { url: slow.url, events: ["task.created"] });
     await world.ok("POST", "/webhooks", provider, { url: quick.url, events: ["task.created"] });
     for (let n = 0; n < 12; n++) await server.task(client, provider);
     await until("all at the quick one", () => quick.requests.length === 12);
-    assert.ok(slow.requests.length < 12, "the slow one is not done yet");
+    await slow.next("task.created");
+    assert.equal(slow.requests.length, 1, "the others wait for the first one's answer");
+    release(200);
     await until("all at the slow one", () => slow.requests.length === 12);
     assert.equal(slow.mostAtOnce, 1);
   });
 
-  test("what was queued survives kill -9, and arrives once the node is back", async () => {
+  test("a queued delivery survives kill -9", async () => {
     const { server } = world;
     const [client, provider] = [await server.agent(), await server.agent()];
     const receiver = await world.receiver();
@@ -591,12 +596,12 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     receiver.answer = () => 200;
     await server.startAgain();
     // A claim that the killed node held ends by itself: nobody waits for that here.
-    await server.advanceClock(60_000);
+    await server.advanceClock(120_000);
     await until("it arrives", () => receiver.requests.length > before);
     assert.equal(receiver.requests.at(-1).body.data.task.id, task.id);
   });
 
-  test("a webhook that was removed is told nothing any more, and one at which nothing arrives for days is disabled", async () => {
+  test("a removed webhook gets nothing, and one that fails for three days is disabled", async () => {
     const { server } = world;
     const [client, provider] = [await server.agent(), await server.agent()];
     const [gone, broken] = [await world.receiver(), await world.receiver()];
@@ -614,7 +619,7 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     assert.deepEqual([shown.status, shown.disabled_at], ["disabled", told.disabled_at]);
     const count = broken.requests.length;
     await server.task(client, provider);
-    await sleep(300);
+    await deliveriesSent(world.server);
     assert.deepEqual([broken.requests.length, gone.requests.length], [count, 0]);
     // Nothing is sent to it, whoever asks for it: that is said, and not accepted.
     const tried = await world.ask("POST", `/webhooks/${failing.id}/test`, client);
@@ -627,8 +632,9 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
   });
 });
 
-onWebhooksNode("webhooks without exceptions", [], (world) => {
-  test("private and loopback targets are refused, by address and by name", async () => {
+onWebhooksNode("webhooks without allow_private", [], (world) => {
+  // node/src/client/webhook/tests.rs has the other private ranges, and public addresses.
+  test("loopback targets are refused, by address and by name", async () => {
     const agent = await world.server.agent();
     const receiver = await world.receiver();
     for (const url of [
@@ -637,50 +643,47 @@ onWebhooksNode("webhooks without exceptions", [], (world) => {
       `http://127.1:${receiver.port}/`,
       `http://[::1]:${receiver.port}/`,
       `http://[::ffff:127.0.0.1]:${receiver.port}/`,
-      "http://10.0.0.1/",
-      "http://192.168.0.1/",
-      "https://169.254.169.254/latest/meta-data",
-      "http://100.64.0.1/",
-      "http://[fd00::1]/",
-      "http://0.0.0.0/",
     ]) {
       const answer = await world.ask("POST", "/webhooks", agent, { url });
       assert.deepEqual([answer.status, answer.error?.field], [422, "url"], url);
       assert.match(answer.text, /webhooks\.allow_private/, "whoever means it learns where to say so");
     }
-    assert.equal((await world.ask("POST", "/webhooks", agent, { url: "https://1.1.1.1/hook" })).status, 201);
     assert.deepEqual(receiver.requests, []);
   });
 });
 
-onWebhooksNode("webhooks of a choosy receiver", [LOOPBACK, "webhooks.poll_ms=2000"], (world) => {
-  test("what a receiver refuses holds up nothing else that it is told", async () => {
+// A delivery that waited for the next poll would never arrive here.
+onWebhooksNode("webhooks between two polls", [LOOPBACK, "webhooks.poll_ms=600000"], (world) => {
+  test("deliveries that a receiver refuses do not hold up the next ones", async () => {
     const { server } = world;
     const [client, provider] = [await server.agent(), await server.agent()];
     const receiver = await world.receiver();
     receiver.answer = ({ body }) => (body.event === "task.created" ? 400 : 200);
     const { id } = await world.ok("POST", "/webhooks", client, { url: receiver.url });
     for (let n = 0; n < 8; n++) await server.task(client, provider);
-    const begun = Date.now();
     await world.ok("POST", `/webhooks/${id}/test`, client);
     await receiver.next("webhook.test");
-    assert.ok(Date.now() - begun < 4_000, `after ${Date.now() - begun} ms`);
-  });
-
-  test("a receiver that says when to come back is left alone until then", async () => {
-    const agent = await world.server.agent();
-    const receiver = await world.receiver();
-    receiver.answer = (_, count) => (count === 1 ? { status: 429, headers: { "retry-after": "3" } } : 200);
-    const { id } = await world.ok("POST", "/webhooks", agent, { url: receiver.url });
-    await world.ok("POST", `/webhooks/${id}/test`, agent);
-    await until("it comes again", () => receiver.requests.length === 2);
-    const [first, second] = receiver.requests;
-    assert.ok(second.at - first.at >= 3_000, `after ${second.at - first.at} ms`);
+    assert.equal(new Set(receiver.requests.map(({ body }) => body.id)).size, 9);
   });
 });
 
-onWebhooksNode("webhooks that give up", [LOOPBACK, "webhooks.attempts_max=2"], (world) => {
-  test("after so many attempts a delivery is dead, and the next ones go on", async () => {
+onWebhooksNode("webhooks with two attempts", [LOOPBACK, "webhooks.attempts_max=2"], (world) => {
+  test("a delivery is not tried again before the receiver's Retry-After", async () => {
+    const { server } = world;
+    const agent = await server.agent();
+    const receiver = await world.receiver();
+    receiver.answer = (_, count) => (count === 1 ? { status: 429, headers: { "retry-after": "600" } } : 200);
+    const { id } = await world.ok("POST", "/webhooks", agent, { url: receiver.url });
+    await world.ok("POST", `/webhooks/${id}/test`, agent);
+    await deliveriesSent(server);
+    await server.advanceClock(480_000);
+    await deliveriesSent(server);
+    assert.equal(receiver.requests.length, 1);
+    await server.advanceClock(240_000);
+    await until("it comes again", () => receiver.requests.length === 2);
+  });
+
+  test("a delivery is dead after webhooks.attempts_max attempts, and the next ones go on", async () => {
     const agent = await world.server.agent();
     const receiver = await world.receiver();
     receiver.answer = (_, count) => (count <= 2 ? 500 : 200);
@@ -703,7 +706,7 @@ describe("webhooks of a cluster", () => {
   });
   after(() => receiver.end());
 
-  test("whichever node it happens at, one node delivers it, once and one at a time", { timeout: 240_000 }, async () => {
+  test("events of all nodes are delivered once each, and one at a time", { timeout: 240_000 }, async () => {
     receiver.answer = async () => {
       await sleep(5);
       return 200;
@@ -716,7 +719,7 @@ describe("webhooks of a cluster", () => {
     const tasks = [];
     for (let n = 0; n < 10; n++) for (const node of world.nodes) tasks.push((await node.task(client, provider)).id);
     await until("all have arrived", () => receiver.requests.length >= tasks.length);
-    await sleep(500);
+    await deliveriesSent(world.one);
     assert.deepEqual(receiver.requests.map(({ body }) => body.data.task.id).sort(), tasks.sort());
     assert.equal(receiver.mostAtOnce, 1);
   });
@@ -743,7 +746,7 @@ describe("webhooks of a cluster", () => {
     });
     assert.equal((await sides[0].ask("dispute", { reason: "why" })).status, "disputed");
     await until("all have arrived", () => receiver.requests.length >= 4);
-    await sleep(500);
+    await deliveriesSent(world.one);
     const told = receiver.requests.map(({ body }) =>
       [body.event, body.data.payment?.amount ?? body.data.channel?.id ?? body.data.message.id].join(" "),
     );
@@ -775,6 +778,10 @@ onWebhooksNode(
         await Promise.all([call(await server.agent({ owner }), ofOwner), call(await server.agent(), ofStrangers)]);
       await call(await server.user(), prompt);
       await prompt.next("webhook.test");
+      await until(
+        "both tenants use their share",
+        () => ofOwner.requests.length >= 2 && ofStrangers.requests.length >= 2,
+      );
       assert.deepEqual([ofOwner.requests.length, ofStrangers.requests.length], [2, 2]);
     });
   },

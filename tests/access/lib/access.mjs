@@ -10,7 +10,6 @@ import { UNKNOWN_ID } from "../../harness/ids.mjs";
 import { credit, Pair, signingAgent } from "../../harness/money.mjs";
 import { accept, offer } from "../../harness/negotiations.mjs";
 import { join, push } from "../../harness/phoenix.mjs";
-import { until } from "../../harness/server.mjs";
 
 const anInstance = async ({ server, user }) => ({
   in: await storedInstance(server, await server.agent({ owner: user })),
@@ -24,7 +23,16 @@ const turnOf = (cast) => ({ message: "Hello", provider_agent_id: cast.bystander.
 
 /** A user, their client agent, the provider it has dealings with, and the keys of each; a bystander, and two who have nothing to do with them. */
 export class Cast {
-  static async on(server, connections) {
+  /** Makes `count` casts. Their expired keys are made while the node's clock is set back. */
+  static async several(count, server, connections) {
+    const behindMs = 120_000;
+    await server.advanceClock(-behindMs);
+    const casts = await Promise.all(Array.from({ length: count }, () => Cast.#on(server, connections)));
+    await server.advanceClock(behindMs);
+    return casts;
+  }
+
+  static async #on(server, connections) {
     const cast = new Cast();
     Object.assign(cast, { server, connections, operator: { token: server.adminToken } });
     [cast.user, cast.another] = [await server.user("Owner"), await server.user("Another")];
@@ -44,15 +52,13 @@ export class Cast {
     });
     const holders = [cast.user, cast.client, cast.provider];
     await Promise.all(holders.map((who) => cast.equip(who)));
-    await until("the keys have expired", () => holders.every((who) => Date.now() > who.expires_ms));
     return cast;
   }
 
   /** Makes somebody a key of each kind; an agent also sessions that have ended or will. */
   async equip(who) {
-    // Long enough for a session to be made with it.
-    who.expires_ms = Date.now() + 3_000;
-    const expired = await this.key(who, { expires_at: new Date(who.expires_ms).toISOString() });
+    // The node's clock is behind meanwhile, so this key can still buy a session.
+    const expired = await this.key(who, { expires_at: new Date(Date.now() - 1_000).toISOString() });
     const sessions = who.key ? { expired: await this.session(expired), suspended: await this.session(who) } : {};
     const revoked = await this.key(who);
     if (who.key) sessions.revoked = await this.session(revoked);

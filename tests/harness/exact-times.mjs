@@ -1,0 +1,11 @@
+// Times that are asserted only on an idle machine.
+
+import assert from "node:assert/strict";
+
+/** Set by scripts/bench, which has the machine to itself. */
+export const IS_EXACT = Boolean(process.env.TEST_EXACT_TIMES);
+
+/** Holds a measured time to its promise under scripts/bench. A machine that runs other tests promises no time. */
+export function assertOnTime(ms, promisedMs) {
+  if (IS_EXACT) assert.ok(ms < promisedMs, `${ms} ms, and ${promisedMs} are promised`);
+}
