@@ -81,7 +81,7 @@ onNode("the admin endpoints", HASTY, (world) => {
     assert.match(error.message, /open, waiting, parked, stuck/);
   });
 
-  test("rows and figures say what there is", async () => {
+  test("rows and figures match what was created", async () => {
     const [agent] = await own("agents", { status: "online" });
     assert.deepEqual([agent.open_tasks, agent.tasks_completed, Date.parse(agent.online_since) > 0], [1, 1, true]);
     const connections = (await own("connections")).map(({ protocol, name, address, topics }) => [
@@ -122,7 +122,7 @@ onNode("the admin endpoints", HASTY, (world) => {
     assert.ok((await metric(world.server, "muster_queue_age_seconds")) >= 1.5);
   });
 
-  test("any id is found, by those whose it is", async () => {
+  test("search finds any id, for its owner only", async () => {
     for (const name of [
       "agents",
       "tasks",

@@ -1,53 +1,17 @@
-// Figures and alerts on the topics `analytics:…`, and over REST.
+// Figures on the topics `analytics:…`, and over REST.
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { onCluster } from "../harness/cluster.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { credit, openChannel } from "../harness/money.mjs";
-import { onNodeWith } from "../harness/node.mjs";
-import { collect, join, push } from "../harness/phoenix.mjs";
+import { join } from "../harness/phoenix.mjs";
 import { leniently, until } from "../harness/server.mjs";
-import { Connections, rate } from "../harness/streams.mjs";
+import { rate } from "../harness/streams.mjs";
 import { HOUR_MS, ISO } from "../harness/time.mjs";
+import { onAnalyticsNode, tools } from "./lib/analytics.mjs";
 
 const PERIODS = ["1h", "24h", "7d", "30d", "90d", "all"];
-
-const secret = (who) => who.key ?? who.token;
-
-/** What the tests do with a node. */
-function tools(world) {
-  /** A joined channel of a topic on the main socket, or why it was refused. */
-  world.join = async (who, topic, server = world.server) => {
-    // Shows life often: what it does not acknowledge is given up in time.
-    const socket = await world.connections.socket(server, "/socket", secret(who), { heartbeatIntervalMs: 300 });
-    const channel = socket.channel(topic, {});
-    const alerts = collect(channel, "alert");
-    const stats = collect(channel, "global_stats");
-    const joined = await join(channel);
-    return { channel, joined, alerts, stats, socket };
-  };
-  world.figures = async (who, topic, server) => {
-    const joined = await world.join(who, topic, server);
-    assert.equal(joined.joined.status, "ok", `${topic}: ${JSON.stringify(joined.joined)}`);
-    const ask = (event, payload) => push(joined.channel, event, payload);
-    const ok = async (event, payload = {}) => {
-      const answer = await ask(event, payload);
-      assert.equal(answer.status, "ok", `${event}: ${JSON.stringify(answer)}`);
-      return answer.response;
-    };
-    return { ...joined, ask, ok };
-  };
-  world.complete = (task, provider, server = world.server) =>
-    server.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: 1 } });
-  world.fail = (task, provider) =>
-    world.server.ok("PUT", `/api/v1/tasks/${task.id}/fail`, { key: provider.key, body: { error_reason: "no" } });
-  world.cancel = (task, client) =>
-    world.server.ok("POST", `/api/v1/tasks/${task.id}/cancel`, { key: client.key, body: {} });
-  world.advance = (ms, server = world.server) => server.advanceClock(ms);
-}
-
-const onAnalyticsNode = onNodeWith({ set: ["drills.enabled=true"], extend: tools });
 
 onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_money=everybody"], (world) => {
   test("an agent's figures are for itself and its owner, a user's for the user and their agents", async () => {
@@ -403,7 +367,7 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
     );
   });
 
-  test("over REST an agent of others is one that there is not", async () => {
+  test("over REST another owner's agent answers like an unknown one", async () => {
     const { server } = world;
     const [owner, other] = [await server.user("Owner"), await server.user("Other")];
     const agent = await server.agent({ owner });
@@ -498,7 +462,7 @@ onAnalyticsNode("figures over time", [], (world) => {
 });
 
 onAnalyticsNode("global stats", [], (world) => {
-  test("whoever joins analytics:global is told what there is in all, and again every 10 s", async () => {
+  test("analytics:global sends global_stats at the join, and again after a change", async () => {
     const { server } = world;
     const [client, agent] = [await server.agent(), await server.agent()];
     await server.task(client, agent);
@@ -522,150 +486,8 @@ onAnalyticsNode("global stats", [], (world) => {
   });
 });
 
-onAnalyticsNode("alerts", ["alerts.every_ms=200", "limits.message_retry_ms=20"], (world) => {
-  test("messages to an agent that were given up are told to it and its owner, and to nobody else", async () => {
-    const { server } = world;
-    const owner = await server.user("Owner");
-    const [from, to] = [await server.agent({ name: "From" }), await server.agent({ owner, name: "To" })];
-    const mine = await world.figures(to, `analytics:agent:${to.id}`);
-    const ours = await world.figures(owner, `analytics:user:${owner.id}`);
-    const sender = await world.figures(from, `analytics:agent:${from.id}`);
-    for (const one of [mine, ours, sender]) await one.ok("subscribe_alerts");
-    const { joined } = await world.join(to, `messages:${to.id}`);
-    assert.equal(joined.status, "ok");
-    for (let n = 0; n < 2; n++)
-      await server.ok("POST", "/api/v1/messages", {
-        key: from.key,
-        body: { to_agent_id: to.id, type: "note", payload: { n } },
-      });
-    const told = await until("it is told", () => mine.alerts[0]);
-    assert.deepEqual([told.severity, told.type, told.agent_id], ["error", "dead_letters", to.id]);
-    await until("the owner is told", () => ours.alerts.length === 1);
-    await world.advance(20 * 60_000);
-    const over = await until("it is over", () => mine.alerts[1]);
-    assert.deepEqual([over.severity, over.type], ["info", "dead_letters"]);
-    assert.deepEqual([mine.alerts.length, sender.alerts], [2, []]);
-  });
-
-  test("who has subscribed is told of a failing agent once, worse, and when it is over; nobody else is", async () => {
-    const { server } = world;
-    const owner = await server.user("Owner");
-    const [client, agent] = [await server.agent({ name: "Client" }), await server.agent({ owner })];
-    const mine = await world.figures(agent, `analytics:agent:${agent.id}`);
-    const silent = await world.figures(agent, `analytics:agent:${agent.id}`);
-    const ours = await world.figures(owner, `analytics:user:${owner.id}`);
-    const others = await world.figures(client, `analytics:agent:${client.id}`);
-    const all = await world.figures(client, "analytics:global");
-    for (const one of [mine, ours, others, all]) assert.deepEqual(await one.ok("subscribe_alerts"), {});
-    assert.deepEqual(await mine.ok("subscribe_alerts"), {}, "again is as once");
-    // Successes first, so that the rate is never that of an error when the node looks.
-    for (let n = 0; n < 9; n++) await world.complete(await server.task(client, agent), agent);
-    for (let n = 0; n < 4; n++) await world.fail(await server.task(client, agent), agent);
-    const warning = await until("a warning", () => mine.alerts[0]);
-    assert.deepEqual(Object.keys(warning).sort(), ["agent_id", "at", "id", "message", "severity", "type"]);
-    assert.deepEqual([warning.severity, warning.type, warning.agent_id], ["warning", "failure_rate", agent.id]);
-    assert.match(warning.at, ISO);
-    for (let n = 0; n < 6; n++) await world.fail(await server.task(client, agent), agent);
-    await until("an error", () => mine.alerts.find(({ severity }) => severity === "error"));
-    await world.advance(20 * 60_000);
-    await until("it is over", () => mine.alerts.find(({ severity }) => severity === "info"));
-    assert.deepEqual(
-      mine.alerts.map(({ severity }) => severity),
-      ["warning", "error", "info"],
-      "each once",
-    );
-    assert.equal(new Set(mine.alerts.map(({ id }) => id)).size, 3);
-    await until("the owner was told the same", () => ours.alerts.length === 3);
-    assert.deepEqual(ours.alerts, mine.alerts);
-    assert.deepEqual([silent.alerts, others.alerts, all.alerts], [[], [], []]);
-  });
-
-  test("an agent that goes offline with a task in progress, and comes back", async () => {
-    const { server } = world;
-    const [client, agent] = [await server.agent({ name: "Client" }), await server.agent()];
-    const mine = await world.figures(agent, `analytics:agent:${agent.id}`);
-    await mine.ok("subscribe_alerts");
-    const online = new Connections();
-    const channel = await online.agent(server, agent);
-    const task = await server.task(client, agent);
-    assert.equal((await push(channel, "task.stream_chunk", { task_id: task.id, content: "x" })).status, "ok");
-    await online.close();
-    const gone = await until("it is told", () => mine.alerts[0]);
-    assert.deepEqual([gone.severity, gone.type, gone.agent_id], ["warning", "offline_with_tasks", agent.id]);
-    await world.connections.agent(server, agent);
-    const back = await until("it is over", () => mine.alerts[1]);
-    assert.deepEqual([back.severity, back.type], ["info", "offline_with_tasks"]);
-  });
-});
-
-onAnalyticsNode("an agent that stands still", ["alerts.every_ms=200", "alerts.stalled_open_min=3"], (world) => {
-  test("open tasks of which none is completed for ten minutes are told", async () => {
-    const { server } = world;
-    const [client, agent] = [await server.agent({ name: "Client" }), await server.agent()];
-    const mine = await world.figures(agent, `analytics:agent:${agent.id}`);
-    await mine.ok("subscribe_alerts");
-    const tasks = [];
-    for (let n = 0; n < 4; n++) tasks.push(await server.task(client, agent));
-    await world.advance(11 * 60_000);
-    const told = await until("it is told", () => mine.alerts[0]);
-    assert.deepEqual([told.severity, told.type], ["warning", "stalled"]);
-    await world.complete(tasks[0], agent);
-    assert.equal((await until("it is over", () => mine.alerts[1])).severity, "info");
-  });
-});
-
-onAnalyticsNode("figures that are dropped", ["alerts.every_ms=200", "limits.analytics_entries_max=1"], (world) => {
-  test("a node that drops figures says so to all, and the work goes on", async () => {
-    const { server } = world;
-    const [client, agent] = [await server.agent(), await server.agent()];
-    const all = await world.figures(client, "analytics:global");
-    await all.ok("subscribe_alerts");
-    await world.complete(await server.task(client, agent), agent);
-    const told = await until("it is told", () => all.alerts[0]);
-    assert.deepEqual([told.severity, told.type, told.agent_id], ["critical", "figures_dropped", null]);
-    assert.equal((await until("it is over", () => all.alerts[1])).severity, "info");
-  });
-});
-
-onAnalyticsNode(
-  "many agents, looked at two at a time",
-  ["alerts.every_ms=100", "alerts.stalled_open_min=3", "alerts.agents_per_round=2"],
-  (world) => {
-    test("however many stand still or go at once, each is told of", { timeout: 120_000 }, async () => {
-      const { server } = world;
-      const client = await server.agent({ name: "Client" });
-      const agents = await Promise.all(Array.from({ length: 7 }, () => server.agent()));
-      const online = new Connections();
-      const watched = [];
-      for (const agent of agents) {
-        const mine = await world.figures(agent, `analytics:agent:${agent.id}`);
-        await mine.ok("subscribe_alerts");
-        watched.push(mine);
-        const channel = await online.agent(server, agent);
-        const tasks = [];
-        for (let n = 0; n < 3; n++) tasks.push(await server.task(client, agent));
-        assert.equal((await push(channel, "task.stream_chunk", { task_id: tasks[0].id, content: "x" })).status, "ok");
-      }
-      await online.close();
-      const told = (type, severity) => (mine) =>
-        mine.alerts.some((alert) => alert.type === type && alert.severity === severity);
-      await until("all that went", () => watched.every(told("offline_with_tasks", "warning")));
-      await world.advance(11 * 60_000);
-      await until("all that stand still", () => watched.every(told("stalled", "warning")));
-      for (const agent of agents) await world.connections.agent(server, agent);
-      await until("all that are back", () => watched.every(told("offline_with_tasks", "info")));
-      for (const mine of watched)
-        assert.equal(
-          new Set(mine.alerts.map(({ type, severity }) => type + severity)).size,
-          mine.alerts.length,
-          "each once",
-        );
-    });
-  },
-);
-
 onAnalyticsNode("the rate of questions", [`limits.requests_per_credential=${rate(5, 1, 600_000)}`], (world) => {
-  test("a question on a topic takes from the rate of its credential as one over REST does", async () => {
+  test("a request on a topic counts against its credential's rate, as one over REST does", async () => {
     const agent = await world.server.agent();
     const mine = await world.figures(agent, `analytics:agent:${agent.id}`);
     for (const event of ["request_metrics", "request_revenue", "request_heatmap"]) await mine.ok(event);

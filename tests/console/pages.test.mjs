@@ -3,8 +3,7 @@
 /* global document, window */
 
 import assert from "node:assert/strict";
-import { mkdtempSync, readdirSync, rmSync } from "node:fs";
-import os from "node:os";
+import { readdirSync } from "node:fs";
 import path from "node:path";
 import { after, before, describe, test } from "node:test";
 import axe from "axe-core";
@@ -18,14 +17,15 @@ import { Fleet } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
 
 const PHONE = { viewport: { width: 375, height: 740 }, colorScheme: "dark", isMobile: true };
-const pictures = process.env.TEST_SCREENSHOTS ?? mkdtempSync(path.join(os.tmpdir(), "muster-console-"));
-const picture = (page, name) =>
-  page.screenshot({ path: path.join(pictures, `${name}.png`), fullPage: true, caret: "initial" });
+const pictured = new Set();
+/** A screenshot costs more than most of a test, so it is taken only to renew the manual. */
+async function picture(page, name) {
+  pictured.add(`${name}.png`);
+  const folder = process.env.TEST_SCREENSHOTS;
+  if (folder) await page.screenshot({ path: path.join(folder, `${name}.png`), fullPage: true, caret: "initial" });
+}
 const browser = await launchBrowser();
-after(async () => {
-  await browser.close();
-  if (!process.env.TEST_SCREENSHOTS) rmSync(pictures, { recursive: true });
-});
+after(() => browser.close());
 
 /** A signed-in page that confirms every question. The test fails if its script or content security policy complains. */
 async function signIn(t, url, token, options = { viewport: { width: 1280, height: 760 } }) {
@@ -241,7 +241,7 @@ onNode("the console explains", [], (world) => {
   const follow = (page, name) => page.getByRole("main").getByRole("link", { name }).first().click();
   const sees = (page, text) => page.getByText(text).first().waitFor();
 
-  test("within three clicks: a retry, a wait, a queue without a worker, and what an end user asked", async (t) => {
+  test("three clicks reach a retry, a wait, a queue without a worker, and an end user's request", async (t) => {
     const fleet = await newFleet();
     const page = await signIn(t, world.server.url, fleet.owner.token);
     await fleet.give({ capability: "translate", input: { text: "Translate the release notes" } });
@@ -348,8 +348,8 @@ describe("the console on a cluster", () => {
     await picture(page, "nodes");
   });
 
-  test("the manual has the pictures that these tests take", () => {
-    assert.deepEqual(readdirSync(new URL("../../docs/console", import.meta.url)), readdirSync(pictures));
+  test("the manual has exactly the pictures that these tests name", () => {
+    assert.deepEqual(readdirSync(new URL("../../docs/console", import.meta.url)).sort(), [...pictured].sort());
   });
 });
 

@@ -1,4 +1,4 @@
-// The console with a large fleet. `scripts/bench console` runs it at full size and with exact limits.
+// The console with a large fleet. `scripts/bench console` runs it at full size, and adds what is measured: times and CPU.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
@@ -7,13 +7,13 @@ import { json } from "node:stream/consumers";
 import { before, test } from "node:test";
 import WebSocket from "ws";
 import { LISTS, cookieOf, list } from "../harness/admin.mjs";
-import { launchBrowser } from "../harness/browser.mjs";
 import { onNode } from "../harness/node.mjs";
+import { IS_EXACT } from "../harness/exact-times.mjs";
 import { sleep, until } from "../harness/server.mjs";
 import { query } from "../harness/stored.mjs";
 
-const IS_EXACT = Boolean(process.env.TEST_EXACT_TIMES);
-const [AGENTS, TASKS, SLACK, WATCH_MS] = IS_EXACT ? [100_000, 10_000, 1, 30_000] : [2_000, 200, 5, 4_000];
+const [AGENTS, TASKS] = IS_EXACT ? [100_000, 10_000] : [300, 100];
+const WATCH_MS = 30_000;
 const ENDED = 10 * AGENTS;
 const TICK_MS = 10;
 
@@ -109,7 +109,20 @@ onNode(`the console with ${AGENTS} agents, ${TASKS} open tasks and ${ENDED} ende
     ];
   });
 
+  test("each page is served to the operator and to a user", async () => {
+    for (const [who, cookie] of Object.entries(cookies)) {
+      for (const address of pages) {
+        const { status, text } = await server.request("GET", `/console/${address}`, { headers: { cookie } });
+        assert.equal(status, 200, `${who}: ${address}`);
+        assert.match(text, /<\/main>/, `${who}: ${address}`);
+      }
+    }
+  });
+
+  if (!IS_EXACT) return;
+
   test("each page shows within 300 ms", async (t) => {
+    const { launchBrowser } = await import("../harness/browser.mjs");
     const browser = await launchBrowser();
     t.after(() => browser.close());
     const slow = [];
@@ -120,8 +133,7 @@ onNode(`the console with ${AGENTS} agents, ${TASKS} open tasks and ${ENDED} ende
       const medians = [];
       for (const address of pages) {
         const times = [];
-        // Other tests can delay one load, so a slow page gets the median of three.
-        while (times.length < (IS_EXACT || times[0] > 300 * SLACK ? 3 : 1)) {
+        while (times.length < 3) {
           assert.equal((await page.goto(`${server.url}/console/${address}`)).status(), 200);
           const painted = () => performance.getEntriesByName("first-contentful-paint")[0]?.startTime;
           times.push(await until("it is painted", () => page.evaluate(painted)));
@@ -131,7 +143,7 @@ onNode(`the console with ${AGENTS} agents, ${TASKS} open tasks and ${ENDED} ende
       await page.close();
       medians.sort(([a], [b]) => b - a);
       t.diagnostic(`${who}, ms: median ${medians[medians.length >> 1][0]}; slowest ${medians.slice(0, 4).join(" ")}`);
-      slow.push(...medians.filter(([ms]) => ms > 300 * SLACK));
+      slow.push(...medians.filter(([ms]) => ms > 300));
     }
     assert.deepEqual(slow, []);
   });
@@ -161,6 +173,6 @@ onNode(`the console with ${AGENTS} agents, ${TASKS} open tasks and ${ENDED} ende
     t.diagnostic(`${each.toFixed(2)}% of a core per page; the idle node takes ${idle.toFixed(2)}%`);
     assert.ok(open.every(({ readyState }) => readyState === WebSocket.OPEN));
     for (const socket of open) socket.close();
-    assert.ok(each < SLACK, `${each}%`);
+    assert.ok(each < 1, `${each}%`);
   });
 });

@@ -143,14 +143,13 @@ export class Poller {
     return answer;
   }
 
-  /** A GET that surely waits at the node, as it has overtaken another; gives { answer, begun }. */
+  /** A GET that surely waits at the node, as it has overtaken another; gives { answer }. */
   async waiting(options) {
     let before = this.get(options);
     for (;;) {
-      const begun = performance.now();
       const two = [before, this.get(options)];
       const ended = await Promise.race(two.map((get, at) => get.then(() => at)));
-      if ((await two[ended]).body.status === 204) return { answer: two[1 - ended], begun };
+      if ((await two[ended]).body.status === 204) return { answer: two[1 - ended] };
       before = two[1 - ended];
     }
   }

@@ -6,46 +6,12 @@ import { describe, test } from "node:test";
 import WebSocket from "ws";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { mailbox } from "./lib/mailbox.mjs";
-import { onNodeWith } from "../harness/node.mjs";
 import { connect, join, LATEST, push } from "../harness/phoenix.mjs";
 import { assertRefused } from "../harness/rest.mjs";
 import { Server, sleep, until } from "../harness/server.mjs";
 import { rate, ROOMY } from "../harness/streams.mjs";
 import { DAY_MS, daysAgo, ISO } from "../harness/time.mjs";
-
-/** Shows life every so often, so that what it does not acknowledge is given up in time. */
-const ALIVE = { heartbeatIntervalMs: 300 };
-
-/** Takes nothing any more and says nothing, as one whose network is gone; the node has not noticed. */
-const fallSilent = (box) => box.socket.conn._socket.pause();
-
-/** Goes without a word, and does not come back by itself. */
-function vanish(box) {
-  box.socket.reconnectTimer.scheduleTimeout = () => {};
-  box.socket.conn.terminate();
-}
-
-/** A further key of an agent, with these scopes. */
-const narrowKey = async (server, agent, scopes) =>
-  (await server.ok("POST", `/api/v1/agents/${agent.id}/credentials`, { key: agent.key, body: { scopes } })).api_key;
-
-const onMessagesNode = onNodeWith({
-  extend(world) {
-    world.box = (agent, options) => mailbox(world.closers, world.server, agent, options);
-    world.post = (from, to, more = {}, options) =>
-      world.ask("POST", "/messages", from, { to_agent_id: to.id, type: "note", payload: {}, ...more }, options);
-    world.send = async (from, to, more) => {
-      const answer = await world.post(from, to, more);
-      assert.equal(answer.status, 201, answer.text);
-      return answer.data;
-    };
-    world.pair = async (more) => [
-      await world.server.agent({ name: "Sender", more }),
-      await world.server.agent({ name: "Recipient", more }),
-    ];
-    world.status = (who, id) => world.ok("GET", `/messages/${id}/status`, who);
-  },
-});
+import { narrowKey, onMessagesNode, vanish } from "./lib/node.mjs";
 
 /** The key of an agent that signs, and how it signs. */
 function signer() {
@@ -134,7 +100,7 @@ onMessagesNode("messages", ["limits.message_retry_ms=60000"], (world) => {
     assert.equal((await join(socket.channel("agents:discovery", {}))).response.reason, "unmatched topic");
   });
 
-  test("who may not write hears of messages, takes none from the queue and settles none; a key that was revoked is out", async () => {
+  test("a read-only key hears messages, but takes none from the queue and settles none; a revoked key is out", async () => {
     const { server } = world;
     const [from, to] = await world.pair();
     const { id } = await world.send(from, to);
@@ -314,7 +280,7 @@ onMessagesNode("messages", ["limits.message_retry_ms=60000"], (world) => {
     assert.deepEqual(last.seen, [], "what is acknowledged is never pushed again");
   });
 
-  test("a connection that breaks leaves what it showed life after where it was, and what it did not is queued again", async () => {
+  test("a broken connection requeues only the messages that were pushed after its last sign of life", async () => {
     const [from, to] = await world.pair();
     const box = await world.box(to);
     const heard = await world.send(from, to, { payload: { n: 0 } });
@@ -351,7 +317,7 @@ onMessagesNode("messages", ["limits.message_retry_ms=60000"], (world) => {
     assert.equal((await sender.send(to, { payload: [] })).response.reason, "invalid_payload");
   });
 
-  test("who may send to whom, and what a message may hold", async () => {
+  test("a sender's rights and a message's fields are checked", async () => {
     const { server } = world;
     const owner = await server.user();
     const [own, sibling] = [await server.agent({ owner }), await server.agent({ owner })];
@@ -597,7 +563,7 @@ onMessagesNode("messages", ["limits.message_retry_ms=60000"], (world) => {
     assertRefused(await world.post(from, to, { ...once, payload: { n: 2 } }, header), 422, "IDEMPOTENCY_MISMATCH");
   });
 
-  test("four types have a form, others pass as they are", async () => {
+  test("four message types have their payload checked, and others pass as they are", async () => {
     const [from, to] = await world.pair();
     for (const [type, payload, field] of [
       ["negotiation", { amount: "much" }, "payload.amount"],
@@ -703,207 +669,6 @@ onMessagesNode("messages", ["limits.message_retry_ms=60000"], (world) => {
     );
   });
 });
-
-onMessagesNode("messages that are not acknowledged", ["limits.message_retry_ms=100"], (world) => {
-  test("an unacknowledged message is pushed five more times, later and later, then it is a dead letter and its sender is told", async () => {
-    const [from, to] = await world.pair();
-    const [sender, box] = [await world.box(from), await world.box(to, ALIVE)];
-    const at = [];
-    box.channel.on("new_message", () => at.push(performance.now()));
-    const { id } = await world.send(from, to);
-    await until("all pushes", () => box.of(id).length === 6);
-    assert.deepEqual(
-      box.of(id).map(({ retry_count }) => retry_count),
-      [0, 1, 2, 3, 4, 5],
-    );
-    for (const [n, delay] of [100, 200, 400, 800, 1_600].entries()) {
-      assert.ok(at[n + 1] - at[n] >= delay * 0.8 - 60, `retry ${n + 1} after ${at[n + 1] - at[n]} ms`);
-    }
-    await until("the sender is told", () => sender.statuses.length === 1);
-    assert.deepEqual(sender.statuses, [{ id, status: "failed", retry_count: 5 }]);
-    assert.equal((await world.status(from, id)).status, "failed");
-    await sleep(500);
-    assert.equal(box.of(id).length, 6, "and no more");
-
-    // Dead letters are listed to both parties and nobody else, and either queues it again.
-    for (const who of [from, to])
-      assert.deepEqual(
-        (await world.ok("GET", "/messages/dead-letters", who)).map((one) => one.id),
-        [id],
-      );
-    const stranger = await world.server.agent();
-    assert.deepEqual(await world.ok("GET", "/messages/dead-letters", stranger), []);
-    assertRefused(await world.ask("POST", `/messages/${id}/redeliver`, stranger, {}), 404, "NOT_FOUND");
-    const revoked = await world.server.agent();
-    const readOnly = await narrowKey(world.server, to, ["connect", "read"]);
-    assertRefused(await world.ask("POST", `/messages/${id}/redeliver`, { key: readOnly }, {}), 403, "FORBIDDEN");
-    await world.server.ok("POST", "/api/v1/auth/rotate-key", { key: revoked.key, body: {} });
-    assertRefused(await world.ask("POST", `/messages/${id}/redeliver`, revoked, {}), 401, "UNAUTHORIZED");
-    const queued = await world.ok("POST", `/messages/${id}/redeliver`, to, {});
-    assert.deepEqual([queued.status, queued.retry_count], ["queued", 0]);
-    assertRefused(await world.ask("POST", `/messages/${id}/redeliver`, from, {}), 409, "MESSAGE_NOT_ACTIVE");
-    await until("it comes again", () => box.of(id).length === 7);
-    assert.equal(box.of(id)[6].retry_count, 0);
-    assert.equal((await box.ack(id)).response.status, "acknowledged");
-    assert.deepEqual(await world.ok("GET", "/messages/dead-letters", from), []);
-  });
-
-  test("a dead letter is queued again only if it could be sent, and once however many ask", async () => {
-    const { server } = world;
-    const [from, to] = await world.pair();
-    const box = await world.box(to, ALIVE);
-    const { id } = await world.send(from, to);
-    await until("it is given up", async () => (await world.status(from, id)).status === "failed");
-    const pushed = box.of(id).length;
-    const redeliver = (who) => world.ask("POST", `/messages/${id}/redeliver`, who, {});
-    for (const [blocker, blocked] of [
-      [to, from],
-      [from, to],
-    ]) {
-      await server.ok("POST", "/api/v1/blocks", { key: blocker.key, body: { agent_id: blocked.id } });
-      for (const who of [from, to]) assertRefused(await redeliver(who), 404, "NOT_FOUND", { field: "to_agent_id" });
-      await server.ok("DELETE", `/api/v1/blocks/${blocked.id}`, { key: blocker.key });
-    }
-    const status = (agent, status) =>
-      server.ok("PUT", `/api/v1/admin/agents/${agent.id}/status`, { token: server.adminToken, body: { status } });
-    await status(from, "banned");
-    assertRefused(await redeliver(to), 503, "AGENT_UNAVAILABLE");
-    await status(from, "active");
-    assert.deepEqual([(await world.status(to, id)).status, box.of(id).length], ["failed", pushed]);
-    const answers = await Promise.all(Array.from({ length: 12 }, (_, n) => redeliver(n % 2 ? from : to)));
-    for (const answer of answers) {
-      // Whoever asks once it is queued again is told that, as ever.
-      assert.ok(answer.status === 200 || answer.error.code === "MESSAGE_NOT_ACTIVE", answer.text);
-    }
-    assert.ok(answers.some(({ status }) => status === 200));
-    await until("it comes again", () => box.of(id).length > pushed);
-    await box.ack(id);
-    const again = box
-      .of(id)
-      .slice(pushed)
-      .map(({ retry_count }) => retry_count);
-    assert.deepEqual(
-      again,
-      again.map((_, n) => n),
-      "each push once, from the first on",
-    );
-  });
-
-  test("what is acknowledged between two retries is never pushed again", async () => {
-    const [from, to] = await world.pair();
-    const box = await world.box(to);
-    const sent = await Promise.all(Array.from({ length: 40 }, (_, n) => world.send(from, to, { payload: { n } })));
-    const after = new Map();
-    for (const [n, { id }] of sent.entries()) {
-      await until("a push", () => box.of(id).length > n % 3);
-      await box.ack(id);
-      after.set(id, box.of(id).length);
-    }
-    await sleep(800);
-    for (const [id, count] of after)
-      assert.equal(box.of(id).length, count, "a push after the answer to its acknowledgement");
-  });
-
-  test("while nobody is there no retry is counted, and delivery begins again on return", async () => {
-    const [from, to] = await world.pair();
-    const first = await world.box(to);
-    const { id } = await world.send(from, to);
-    // It stays delivered only if the node hears the close later than its last push. After the fourth there are 800 ms for that.
-    await until("four pushes", () => first.seen.length >= 4);
-    await sleep(50);
-    await first.socket.disconnect();
-    const isOnline = async () => (await world.ok("GET", `/agents/${to.id}`, from)).online;
-    await until("the node knows that it is gone", async () => !(await isOnline()));
-    const gone = await world.status(from, id);
-    await sleep(1_500);
-    const now = await world.status(from, id);
-    assert.deepEqual([now.retry_count, now.status], [gone.retry_count, "delivered"], "retries while nobody was there");
-    const back = await world.box(to);
-    await until("it comes again", () => back.seen.length >= 1);
-    assert.equal(back.seen[0].retry_count, now.retry_count);
-    await back.ack(id);
-  });
-});
-
-onMessagesNode(
-  "recipients that fall silent",
-  ["limits.message_retry_ms=40", "limits.socket_idle_timeout_ms=15000"],
-  (world) => {
-    /** As long as all pushes and the wait for an acknowledgement take, and more. */
-    const GIVEN_UP_MS = 47 * 40 * 1.2 + 300;
-
-    test("who says nothing at all is not given up on; when its connection has ended its messages are as if they had not been pushed", async () => {
-      const [from, to] = await world.pair();
-      const sender = await world.box(from, ALIVE);
-      const box = await world.box(to);
-      const first = await world.send(from, to, { payload: { n: 0 } });
-      await until("it has come", () => box.seen.length > 0);
-      fallSilent(box);
-      const second = await world.send(from, to, { payload: { n: 1 } });
-      await until(
-        "it was pushed as often as may be",
-        async () => (await world.status(from, second.id)).retry_count === 5,
-      );
-      await sleep(GIVEN_UP_MS);
-      for (const { id } of [first, second])
-        assert.equal((await world.status(from, id)).status, "delivered", "nobody knows yet that it is gone");
-      assert.deepEqual([await world.ok("GET", "/messages/dead-letters", to), sender.statuses], [[], []]);
-      // The node finds out by the silence, and closes the socket.
-      for (const { id } of [first, second]) {
-        const status = await until("it is queued again", async () => {
-          const now = await world.status(from, id);
-          return now.status === "queued" && now;
-        });
-        assert.deepEqual([status.retry_count, status.delivered_at], [0, null]);
-      }
-      vanish(box);
-      const back = await world.box(to);
-      await until("both come again", () => back.seen.length >= 2);
-      assert.deepEqual(
-        back.seen.slice(0, 2).map(({ id, retry_count }) => [id, retry_count]),
-        [
-          [first.id, 0],
-          [second.id, 0],
-        ],
-      );
-      for (const { id } of [first, second]) await back.ack(id);
-      assert.deepEqual(
-        (await world.ok("GET", "/messages?status=acknowledged", from)).map(({ id }) => id),
-        [second.id, first.id],
-      );
-    });
-
-    test("whoever comes back before the node knows that they had gone has time to acknowledge", async () => {
-      const [from, to] = await world.pair();
-      const box = await world.box(to);
-      fallSilent(box);
-      const { id } = await world.send(from, to);
-      await until("it was pushed as often as may be", async () => (await world.status(from, id)).retry_count === 5);
-      await sleep(GIVEN_UP_MS);
-      const back = await world.box(to);
-      await until("it comes again", () => back.seen.length > 0);
-      assert.equal((await world.status(from, id)).status, "delivered", "not given up because they have come");
-      await back.ack(id);
-      assert.equal((await world.status(from, id)).status, "acknowledged");
-      vanish(box);
-    });
-
-    test("whoever answers heartbeats and never acknowledges is given up on, after five retries", async () => {
-      const [from, to] = await world.pair();
-      const box = await world.box(to, ALIVE);
-      const { id } = await world.send(from, to);
-      const status = await until("it is given up", async () => {
-        const now = await world.status(from, id);
-        return now.status === "failed" && now;
-      });
-      assert.deepEqual([status.retry_count, box.of(id).map(({ retry_count }) => retry_count)], [5, [0, 1, 2, 3, 4, 5]]);
-      // One that has failed stays so when its recipient goes.
-      vanish(box);
-      await sleep(200);
-      assert.equal((await world.status(from, id)).status, "failed");
-    });
-  },
-);
 
 onMessagesNode(
   "a queue with many senders",

@@ -1,4 +1,4 @@
-// What a team knows is found and paid for, and what was escalated is decided.
+// A team's knowledge, rewards and escalations.
 
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";

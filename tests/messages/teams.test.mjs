@@ -212,7 +212,7 @@ describe("a team", () => {
     );
   });
 
-  test("the owner takes in and puts out; who is out hears nothing more", async () => {
+  test("the owner adds and removes members, and a removed one hears nothing more", async () => {
     const team = await make([]);
     const own = (await open("/socket/agent", { api_key: member.key })).channel(`agent:${member.id}`, {});
     assert.equal((await join(own)).status, "ok");
@@ -249,7 +249,7 @@ describe("a team", () => {
     assert.ok(!listed.some(({ id }) => id === team.id));
   });
 
-  test("nobody is taken into a team by whom they block", async () => {
+  test("an agent is not added to a team by someone it blocks", async () => {
     const shy = await server.agent({ name: "Shy" });
     await server.ok("POST", "/api/v1/blocks", { key: shy.key, body: { agent_id: owner.id } });
     const refused = await server.request("POST", "/api/v1/teams", {

@@ -80,7 +80,7 @@ describe("mounts and versions", () => {
     }
   });
 
-  test("what is no mount is no endpoint", async () => {
+  test("an unknown mount is no endpoint", async () => {
     for (const path of [
       "/socket",
       "/socket/agent",
@@ -141,7 +141,7 @@ describe("mounts and versions", () => {
     await refused(`${AGENT}?api_key[]=${agent.key}`, {}, "a list is no key");
   });
 
-  test("what is no upgrade is told so, but only to those who may connect", async () => {
+  test("a request without an upgrade is told so only if it may connect", async () => {
     const good = AGENT + query({ api_key: agent.key });
     for (const [what, options] of [
       ["no Connection", { omit: ["connection"] }],
@@ -500,7 +500,7 @@ describe("origins", () => {
     assert.equal(mcp.status, 403, "MCP checks it too");
   });
 
-  test("an origin pattern that is none keeps the node from starting", async () => {
+  test("a malformed origin pattern keeps the node from starting", async () => {
     await assert.rejects(Server.start({ set: ['http.origins=["example.com"]'] }), /http\.origins/);
   });
 });
@@ -779,7 +779,7 @@ describe("being online", () => {
     return found.some((one) => one.id === agent.id);
   };
 
-  test("an agent is discovered when it has joined, and gone within a second of its close", async () => {
+  test("an agent is discovered once it has joined, and gone after its close", async () => {
     const agent = await server.agent();
     const socket = await open(server, AGENT, { api_key: agent.key });
     assert.equal(await seen(agent), false, "connected is not online");

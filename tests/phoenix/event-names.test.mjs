@@ -1,4 +1,4 @@
-// What the other side hears, and what answers show, by the names that the protocol's own description gives.
+// The event and field names of the agents' protocol, in pushes and in answers.
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
@@ -34,7 +34,7 @@ describe("names of the protocol", () => {
     return { channel, heard, next: (event) => until(`${event} on ${topic}`, () => heard(event)[0]) };
   }
 
-  test("what became of a message stands at the top of the answer, too", async () => {
+  test("a message's status is also at the top level of the answer", async () => {
     const [from, to] = [await server.agent(), await server.agent()];
     const { id } = await server.ok("POST", "/api/v1/messages", {
       key: from.key,
@@ -49,7 +49,7 @@ describe("names of the protocol", () => {
     assert.deepEqual([body.data.status, body.data.id], ["queued", id]);
   });
 
-  test("an answer says by which key a repeat is known, or that there is none", async () => {
+  test("an answer names the key by which a repeat is recognised, or that there is none", async () => {
     const [from, to] = [await server.agent(), await server.agent()];
     const send = (more, headers) =>
       server.ok("POST", "/api/v1/messages", {
@@ -145,7 +145,7 @@ describe("names of the protocol", () => {
     assert.deepEqual(two.heard("reject"), []);
   });
 
-  test("who may not push something on a task's channel is told who may", async () => {
+  test("a refused push on a task's channel names the side that may push it", async () => {
     const [client, provider] = [await server.agent(), await server.agent()];
     const task = await server.task(client, provider);
     const [one, two] = [

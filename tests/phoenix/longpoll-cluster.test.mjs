@@ -10,6 +10,7 @@ import { connectByPolling, Poller, sendBy } from "../harness/longpoll.mjs";
 import { collect, join, push, VERSIONS } from "../harness/phoenix.mjs";
 import { Server, sleep, until } from "../harness/server.mjs";
 import { range } from "../harness/streams.mjs";
+import { took } from "../harness/time.mjs";
 
 const WINDOW_MS = 2_000;
 
@@ -81,8 +82,12 @@ describe("long-polling through all nodes by turns", () => {
         range(1, 10).map(String),
       );
       const before = turns.requests;
-      await sleep(3 * WINDOW_MS);
-      assert.ok(turns.requests - before <= 12, `${turns.requests - before} requests of two clients in three windows`);
+      const [ms] = await took(() => sleep(1.5 * WINDOW_MS));
+      const requestsMax = 2 * (3 + ms / WINDOW_MS);
+      assert.ok(
+        turns.requests - before <= requestsMax,
+        `${turns.requests - before} requests of two clients in ${ms} ms`,
+      );
       assert.equal(agent.state, "joined");
     });
   }
@@ -109,7 +114,7 @@ describe("long-polling through all nodes by turns", () => {
     }
   });
 
-  test("messages are read at every node, however they are packed and written; what is too large to pass on is told gone", async () => {
+  test("every node reads packed and encoded messages, and answers 410 to one too large to forward", async () => {
     const agent = await world.one.agent({ name: "Packing" });
     const poller = await Poller.open(world.one, "/socket/agent/longpoll", { api_key: agent.key });
     const at = `/socket/agent/longpoll?${new URLSearchParams({ vsn: "2.0.0", api_key: agent.key, token: poller.token })}`;
@@ -149,7 +154,7 @@ describe("long-polling through all nodes by turns", () => {
     );
   });
 
-  test("a session that went with its node is told gone, and a new one begins; who asks without end is slowed", {
+  test("a dead node's session gets 410 and a new token, and repeated requests for it are slowed", {
     timeout: 120_000,
   }, async () => {
     const agent = await world.one.agent({ name: "Orphan" });
@@ -158,8 +163,9 @@ describe("long-polling through all nodes by turns", () => {
     await world.three.kill();
     const ask = () => world.one.request("GET", `/socket/agent/longpoll?${query}`);
     assert.equal((await ask()).body.status, 410);
-    let answers = 0;
-    for (const end = Date.now() + 5_000; Date.now() < end; answers++) assert.equal((await ask()).body.status, 410);
-    assert.ok(answers <= 12, `${answers} answers in 5 s`);
+    const [ms] = await took(async () => {
+      for (const _ of range(1, 5)) assert.equal((await ask()).body.status, 410);
+    });
+    assert.ok(ms > 1_600, `five answers in ${ms} ms`);
   });
 });

@@ -1,9 +1,9 @@
-// The end-to-end script of issue "one node, live", with each version of the npm client.
+// Each version of the npm client over WebSockets: joins, pushes, streams, presence, crashes and a drain.
 
 import assert from "node:assert/strict";
 import { after, afterEach, before, describe, test } from "node:test";
 import { collect, connect, join, phoenix, push, resuming, VERSIONS } from "../harness/phoenix.mjs";
-import { cast, leniently, Server, sleep, until } from "../harness/server.mjs";
+import { cast, leniently, Server, until } from "../harness/server.mjs";
 
 for (const version of VERSIONS) {
   describe(`phoenix ${version}`, () => {
@@ -75,7 +75,7 @@ for (const version of VERSIONS) {
       }
     });
 
-    test("presence syncs, and an agent that disconnects is gone within a second", async () => {
+    test("presence syncs, and an agent that disconnects leaves it", async () => {
       const { Presence } = phoenix(version);
       const watcher = await server.agent({ name: "Watcher" });
       const watcherSocket = await open(server, "/socket", { api_key: watcher.key });
@@ -156,8 +156,10 @@ for (const version of VERSIONS) {
       await until("both are back", () => socket.isConnected() && idle.isConnected());
       await server.emit(task, provider, "after");
       await until("the second chunk", () => seen.length === 2);
-      await sleep(100);
-      assert.deepEqual(seen, [1, 2]);
+      // A repeat of either chunk would come before this one.
+      await server.emit(task, provider, "last");
+      await until("the third chunk", () => seen.includes(3));
+      assert.deepEqual(seen, [1, 2, 3]);
     });
   });
 }

@@ -179,7 +179,7 @@ describe("coming back with many topics", () => {
     assert.deepEqual(seqs(), [2, 3, 5]);
   });
 
-  test("a task that is over is joined for a fee", async () => {
+  test("a join of an ended task counts against the rate", async () => {
     await agents();
     const task = await server.task(client, provider);
     await server.ok("POST", `/api/v1/tasks/${task.id}/cancel`, { key: client.key, body: {} });

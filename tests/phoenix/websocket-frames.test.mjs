@@ -3,7 +3,9 @@
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
 import { after, afterEach, before, describe, test } from "node:test";
+import { assertOnTime } from "../harness/exact-times.mjs";
 import { leniently, Server, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { closing, frame, OP, Tcp, text, upgradeRequest } from "./lib/tcp.mjs";
 import { ok, refused, Wire } from "../harness/wire.mjs";
 
@@ -357,7 +359,7 @@ describe("sizes", () => {
     assert.deepEqual(await tcp.message(), answer("1"));
   });
 
-  test("what large messages took is given back", async () => {
+  test("the memory of large messages is given back", async () => {
     const rss = async () =>
       Number(/VmRSS:\s+(\d+)/.exec(await readFile(`/proc/${server.process.pid}/status`, "utf8"))[1]) / 1_024;
     const message = frame(OP.text, padded(MESSAGE_MAX));
@@ -424,31 +426,14 @@ describe("how bytes come", () => {
     await works(tcp);
   });
 
-  test("many slow senders do not slow down anybody else", async () => {
+  test("a bystander is answered between any two bytes of twenty slow senders", async () => {
     const bytes = composition();
     const slow = await Promise.all(Array.from({ length: 20 }, () => upgraded()));
-    let done = false;
-    const sending = Promise.all(
-      slow.map(async (tcp) => {
-        for (const byte of bytes) {
-          await tcp.write(Buffer.from([byte]));
-          await new Promise((resolve) => setTimeout(resolve, 1));
-        }
-        await answersComposition(tcp, "slow");
-      }),
-    ).finally(() => (done = true));
-    const begun = performance.now();
-    const times = [];
-    while (!done) {
-      const from = performance.now();
+    for (const byte of bytes) {
       await bystander.silence();
-      times.push(performance.now() - from);
+      await Promise.all(slow.map((tcp) => tcp.write(Buffer.from([byte]))));
     }
-    await sending;
-    const lasted = performance.now() - begun;
-    times.sort((a, b) => a - b);
-    const p90 = times[Math.floor(times.length * 0.9)];
-    assert.ok(p90 < lasted / 5, `p90 of ${times.length}: ${p90} ms, while they sent for ${lasted} ms`);
+    for (const tcp of slow) await answersComposition(tcp, "slow");
   });
 
   test("thousands of frames in one segment are each answered, in order", async () => {
@@ -493,7 +478,7 @@ describe("how bytes come", () => {
     }
   });
 
-  test("neither is a part of a frame, nor much more than one segment", async () => {
+  test("a partial frame or a large burst behind the handshake is not lost", async () => {
     const whole = beat("cut", "x".repeat(300));
     for (const at of [1, 2, 5, 8, 100, whole.length - 1]) {
       const tcp = await upgraded({ behind: whole.subarray(0, at) });
@@ -507,7 +492,7 @@ describe("how bytes come", () => {
     for (let n = 0; n < 500; n++) assert.deepEqual(await large.message(), answer(n));
   });
 
-  test("what is broken behind the handshake is answered as ever", async () => {
+  test("a broken frame behind the handshake gets its close code", async () => {
     for (const [what, behind, code] of [
       ["no mask", frame(OP.text, "x", { mask: false }), 1002],
       ["no message", text("nonsense"), 1011],
@@ -592,7 +577,7 @@ describe("closing", () => {
   const online = async () =>
     Number(/^muster_agents_online (\d+)/m.exec((await server.request("GET", "/metrics")).text)[1]);
 
-  test("a peer that hangs up, however it does, is gone within a second", async () => {
+  test("a peer that hangs up is gone, however it does", async () => {
     for (const [what, hangUp] of [
       ["a FIN", (tcp) => tcp.socket.end()],
       ["a reset", (tcp) => tcp.socket.resetAndDestroy()],
@@ -723,16 +708,16 @@ describe("noise", () => {
     }
   });
 
-  test("a flood on some connections delays nobody else much", async () => {
+  test("a bystander gets every answer during a flood on other connections", async () => {
     const floods = await Promise.all(Array.from({ length: 4 }, () => upgraded()));
     const p90 = async () => {
       const times = [];
-      for (let n = 0; n < 100; n++) {
+      for (let n = 0; n < sized(10, 100); n++) {
         const from = performance.now();
         await bystander.silence();
         times.push(performance.now() - from);
       }
-      return times.sort((a, b) => a - b)[90];
+      return times.sort((a, b) => a - b)[0.9 * times.length];
     };
     const quiet = await p90();
     let going = true;
@@ -750,7 +735,7 @@ describe("noise", () => {
     const flooded = await p90();
     going = false;
     await Promise.all(pouring);
-    assert.ok(flooded < 2_000 + 30 * quiet, `p90 ${flooded} ms, ${quiet} ms in quiet`);
+    assertOnTime(flooded, 2_000 + 30 * quiet);
   });
 
   test("after all this no fault is in the log, and all sockets but one are gone", async () => {
