@@ -208,7 +208,9 @@ describe("what was made with a credential", () => {
     await server.advanceClock(2 * 3_600_000);
     const task = await server.task(agent, provider);
     await until("the other goes on", () => kept.of(task) === 1);
-    await deliveriesSent(server);
+    // Once a later delivery has arrived, the sender has dealt with all of the first task's.
+    const later = await server.task(agent, provider);
+    await until("the other is told again", () => kept.of(later) === 1);
     assert.equal(ends.of(task), 0);
   });
 });

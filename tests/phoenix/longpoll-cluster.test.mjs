@@ -162,10 +162,10 @@ describe("long-polling through all nodes by turns", () => {
     const query = new URLSearchParams({ vsn: "2.0.0", api_key: agent.key, token: poller.token });
     await world.three.kill();
     const ask = () => world.one.request("GET", `/socket/agent/longpoll?${query}`);
-    assert.equal((await ask()).body.status, 410);
+    // Five are answered at once, and then one a second.
     const [ms] = await took(async () => {
-      for (const _ of range(1, 5)) assert.equal((await ask()).body.status, 410);
+      for (const _ of range(1, 8)) assert.equal((await ask()).body.status, 410);
     });
-    assert.ok(ms > 1_600, `five answers in ${ms} ms`);
+    assert.ok(ms > 2_900, `eight answers in ${ms} ms`);
   });
 });

@@ -123,14 +123,15 @@ describe("npm @metered-ca/realtime 1.2.0", () => {
   test("the client replaces an expired token, and is subscribed again", async () => {
     const states = [];
     let tokens = 0;
-    const provider = async () =>
-      app.token("short", { exp: Math.floor(Date.now() / 1000) + ((tokens += 1) === 1 ? 60 : 600) });
+    const exp = Math.floor(Date.now() / 1_000) + 60;
+    const provider = async () => app.token("short", (tokens += 1) === 1 ? { exp } : {});
     const short = new SignallingClient({ url: server.ws, tokenProvider: provider });
     open.push(short);
     short.on("disconnected", ({ code, willReconnect }) => states.push([code, willReconnect]));
     await short.connect();
     await short.subscribe("renewed");
-    await server.advanceClock(60_000);
+    // Not past the expiry: the node closes shortly before it.
+    await server.advanceClock(exp * 1_000 - 2_000 - Date.now());
     await until("it is back", () => tokens === 2 && short.state === "connected");
     assert.deepEqual(states, [[4002, true]]);
     const other = await client("other");
