@@ -24,7 +24,7 @@ async function record(kind) {
   const server = await Server.start();
   try {
     const { who, asked, unfinished, close } = await tell(server, libraries);
-    const seen = kind === "sqlite" ? await surface(server, who.cleo, libraries) : undefined;
+    const seen = kind === "sqlite" ? await surface(server, libraries) : undefined;
     const answers = [];
     for (const [as, asking, sent] of asked) {
       const { status, data } = await ask(server, who[as], { path: asking, ...sent });

@@ -32,9 +32,9 @@ const none = (wrong) => assert.equal(wrong.join("\n"), "");
 async function todaysSurface() {
   const server = await Server.start();
   try {
-    const { who, close } = await tell(server, todaysLibraries());
+    const { close } = await tell(server, todaysLibraries());
     close();
-    return await surface(server, who.cleo, todaysLibraries());
+    return await surface(server, todaysLibraries());
   } finally {
     await server.end();
   }

@@ -5,10 +5,13 @@ import { muster } from "../harness/cli.mjs";
 import { Session } from "../harness/mcp.mjs";
 import { exportsOf } from "./exports/index.mjs";
 import { missedNow, places, refusedNow } from "./schemas.mjs";
+import { UNLISTED } from "./story/parties.mjs";
 
 /** The surface of a running node, its binary and its libraries, as files of text by name. What was never counted shows no figures yet. */
-export async function surface(server, agent, libraries) {
+export async function surface(server, libraries) {
   const served = async (name) => (await server.request("GET", `/api/v1/${name}`)).text;
+  // A session puts its agent online, which must not show in the answers that are recorded.
+  const agent = await server.agent({ owner: await server.user(), ...UNLISTED });
   const session = await Session.open(server, agent);
   const { tools } = (await session.request("tools/list", {})).message.result;
   return {
