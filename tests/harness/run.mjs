@@ -6,7 +6,7 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { readFileSync, writeFileSync } from "node:fs";
+import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import os from "node:os";
 import path from "node:path";
 import { text } from "node:stream/consumers";
@@ -19,17 +19,17 @@ const { values, positionals } = parseArgs({
 });
 
 const CORES = Number(process.env.TEST_CORES ?? os.availableParallelism());
-const FILES_AT_ONCE_MAX = values.serial ? 1 : Math.min(4 * CORES, 16);
+const FILES_AT_ONCE_MAX = values.serial ? 1 : Math.min(6 * CORES, 16);
 const ON_POSTGRES = /^(postgres|pooled):/;
-// In Node 20 the timeout is that of a whole file.
-// Force: a socket that a failed test left open must not keep its file from ending.
-const NODE_TEST = ["--test", "--test-force-exit", "--test-timeout=600000", "--test-reporter=spec"];
 /** For the doors' clients and Cloudflare's packages; scripts/test installs it. */
 const NODE_22 = path.join(path.dirname(binary()), "../node-22/bin/node");
 /** Node cannot read the CPU time of a child, and a shell can. */
 const TIMED = '"$@" 2>&1; status=$?; times >&2; exit $status';
 /** What is expected of a file that times.txt does not list. */
-const SHORT_FILE = { seconds: 5, cpu: 4 };
+const SHORT_FILE = { seconds: 5, cpu: 2 };
+
+const outcomesFolder = mkdtempSync(path.join(os.tmpdir(), "muster-outcomes-"));
+const outcomesFile = (name) => path.join(outcomesFolder, encodeURIComponent(name));
 
 const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
 
@@ -39,19 +39,29 @@ function expectedTimes() {
 }
 
 function commandOf(name) {
-  if (!ON_POSTGRES.test(name))
-    return [/^tests\/(doors|projects)\//.test(name) ? NODE_22 : process.execPath, ...NODE_TEST, name];
-  const pooler = name.startsWith("pooled:") ? [process.execPath, "tests/harness/pooled.mjs"] : [];
-  return [
-    path.join(path.dirname(binary()), "muster-test-postgres"),
-    ...pooler,
-    ...commandOf(name.replace(ON_POSTGRES, "")),
+  const file = name.replace(ON_POSTGRES, "");
+  const command = [
+    /^tests\/(doors|projects)\//.test(file) ? NODE_22 : process.execPath,
+    "--test",
+    // A socket that a failed test left open must not keep its file from ending.
+    "--test-force-exit",
+    // In Node 20 this is the timeout of a whole file.
+    "--test-timeout=600000",
+    ...["--test-reporter=spec", "--test-reporter-destination=stdout"],
+    `--test-reporter=${path.join(import.meta.dirname, "outcomes.mjs")}`,
+    `--test-reporter-destination=${outcomesFile(name)}`,
+    file,
   ];
+  if (name.startsWith("pooled:")) command.unshift(process.execPath, path.join(import.meta.dirname, "pooled.mjs"));
+  if (ON_POSTGRES.test(name)) command.unshift(path.join(path.dirname(binary()), "muster-test-postgres"));
+  return command;
 }
 
-function partOf({ name }) {
-  if (ON_POSTGRES.test(name)) return "Client tests on PostgreSQL";
-  return name.startsWith("tests/deploy/") ? "Deployment tests" : "Client tests";
+/** What became of each test of a file: `{ title, verdict, reason }`. */
+function outcomesOf(name) {
+  if (!existsSync(outcomesFile(name))) return [];
+  const lines = readFileSync(outcomesFile(name), "utf8").split("\n");
+  return lines.slice(0, -1).map((line) => JSON.parse(line));
 }
 
 /** One line about some results, in the columns of the summary of scripts/test. */
@@ -65,12 +75,11 @@ function describe(title, results) {
 async function resultOf(name, child) {
   const begun = performance.now();
   const [output, times, [code]] = await Promise.all([text(child.stdout), text(child.stderr), once(child, "exit")]);
-  const cpu = sum(
-    [...times.matchAll(/(\d+)m(\d+)[.,](\d+)s/g)].map(
-      ([, minutes, whole, part]) => 60 * minutes + Number(`${whole}.${part}`),
-    ),
-  );
-  const result = { name, ok: code === 0, seconds: (performance.now() - begun) / 1_000, cpu, output };
+  const seconds = (performance.now() - begun) / 1_000;
+  const durations = [...times.matchAll(/(\d+)m(\d+)[.,](\d+)s/g)];
+  const cpu = sum(durations.map(([, minutes, whole, part]) => 60 * minutes + Number(`${whole}.${part}`)));
+  const outcomes = outcomesOf(name);
+  const result = { name, ok: code === 0 && outcomes.length > 0, seconds, cpu, output, outcomes };
   process.stdout.write(`\n${describe(name, [result])}${output}`);
   return result;
 }
@@ -107,25 +116,30 @@ async function runAll(names) {
 }
 
 function summaryOf(results) {
-  const parts = [...new Set(results.map(partOf))].sort().map((part) => {
-    const own = results.filter((result) => partOf(result) === part);
-    return describe(`${part}, summed over ${own.length} files`, own);
+  const outcomes = results.flatMap(({ name, outcomes }) => outcomes.map((outcome) => ({ name, ...outcome })));
+  const having = (wanted) => outcomes.filter(({ verdict }) => verdict === wanted);
+  const counts = ["passed", "failed", "skipped"].map((verdict) => `${having(verdict).length} ${verdict}`).join(", ");
+  const skips = having("skipped").map(({ name, title, reason }) => {
+    const why = typeof reason === "string" ? reason : "no reason given";
+    return `skipped            ${name}: ${title} (${why})\n`;
   });
   const failures = results.filter(({ ok }) => !ok).map((result) => describe(result.name, [result]));
-  return [...parts, ...failures].join("");
+  return [describe(`Summed over ${results.length} files: ${counts}`, results), ...skips, ...failures].join("");
 }
 
 // A terminal's signals do not reach other sessions.
-for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"])
+for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) {
   process.on(signal, () => process.exit(128 + os.constants.signals[signal]));
+}
 process.on("exit", () => {
   for (const { pid } of running.values()) {
     try {
       process.kill(-pid, "SIGTERM");
     } catch {
-      // It has just ended.
+      // The file has just ended.
     }
   }
+  rmSync(outcomesFolder, { recursive: true, force: true });
 });
 
 if (positionals.length === 0) throw new Error("no files of tests were named");
