@@ -2,8 +2,9 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
 #![allow(clippy::disallowed_methods, reason = "tests measure real time and read the environment")]
 
-use std::io::Write;
-use std::net::TcpListener;
+mod template;
+
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -24,13 +25,13 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a server with nothing in it.
+    /// Starts an empty server whose commits wait for the disk, as benchmarks need.
     #[must_use]
     pub fn start() -> Self {
         Self::start_with(&[])
     }
 
-    /// The same for tests that neither crash it nor time its commits.
+    /// The same for tests. Even a server that is killed loses nothing, because the kernel has its writes.
     #[must_use]
     pub fn start_without_fsync() -> Self {
         Self::start_with(&["fsync=off", "full_page_writes=off"])
@@ -39,22 +40,8 @@ impl Server {
     /// The same with settings such as `ssl=on`.
     #[must_use]
     pub fn start_with(settings: &[&str]) -> Self {
-        let folder = tempfile::Builder::new().prefix("muster-postgres-").tempdir().unwrap();
-        hand_over(folder.path());
-        let mut password = tempfile::NamedTempFile::new_in(folder.path()).unwrap();
-        writeln!(password, "{PASSWORD}").unwrap();
-        hand_over(password.path());
-        let data = folder.path().join("data");
-        let mut initdb = unprivileged_command(&program("initdb"));
-        initdb.args([
-            "--username=postgres",
-            "--auth=scram-sha-256",
-            "--encoding=UTF8",
-            "--no-locale",
-            "--no-sync",
-        ]);
-        initdb.arg("--pwfile").arg(password.path()).arg("--pgdata").arg(&data);
-        check(&mut initdb);
+        let folder = server_folder();
+        template::copy_to(&folder.path().join("data"));
         let settings = settings.iter().map(|setting| (*setting).to_owned()).collect();
         let mut server = Self { port: free_port(), folder, settings, child: None };
         server.launch();
@@ -64,8 +51,7 @@ impl Server {
     /// Starts a standby that follows this server from now on. It answers questions, and takes no writes until it is promoted.
     #[must_use]
     pub fn standby(&self) -> Self {
-        let folder = tempfile::Builder::new().prefix("muster-postgres-").tempdir().unwrap();
-        hand_over(folder.path());
+        let folder = server_folder();
         let mut copy = unprivileged_command(&program("pg_basebackup"));
         copy.args(["--write-recovery-conf", "--wal-method=stream", "--checkpoint=fast", "--no-sync"]);
         copy.arg("--pgdata").arg(folder.path().join("data")).arg("--dbname").arg(self.url("postgres"));
@@ -195,6 +181,13 @@ impl Drop for Server {
     }
 }
 
+/// A temporary folder that belongs to whoever the server runs as.
+fn server_folder() -> tempfile::TempDir {
+    let folder = tempfile::Builder::new().prefix("muster-postgres-").tempdir().unwrap();
+    hand_over(folder.path());
+    folder
+}
+
 /// Gives a file or folder to whoever the server runs as.
 pub fn hand_over(path: &Path) {
     if let Some((user, group)) = unprivileged() {
@@ -248,10 +241,12 @@ fn program(name: &str) -> PathBuf {
     versions.pop().map_or_else(|| name.into(), |(_, path)| path)
 }
 
-fn check(command: &mut Command) {
+/// Runs a command that must succeed; gives its output.
+fn check(command: &mut Command) -> Vec<u8> {
     let output =
         command.output().unwrap_or_else(|error| panic!("{command:?}: {error}: is PostgreSQL installed?"));
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    output.stdout
 }
 
 /// A port of 127.0.0.1 that nobody listens on now.
@@ -263,6 +258,17 @@ pub fn free_port() -> u16 {
 /// So many of them, no two the same.
 #[must_use]
 pub fn free_ports(count: usize) -> Vec<u16> {
-    let held: Vec<TcpListener> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    held.iter().map(|listener| listener.local_addr().unwrap().port()).collect()
+    (0..count).map(|_| reserve_port()).collect()
+}
+
+/// Leaves a connection in TIME_WAIT on a port. For a minute the kernel then gives the port to no other test, while a
+/// server that sets `SO_REUSEADDR` can bind it.
+fn reserve_port() -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let client = TcpStream::connect(address).unwrap();
+    // TIME_WAIT is at the end that closes first.
+    drop(listener.accept().unwrap());
+    drop(client);
+    address.port()
 }
