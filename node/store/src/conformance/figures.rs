@@ -123,7 +123,7 @@ async fn figures_on_sqlite() {
 
 #[tokio::test]
 async fn figures_on_postgres() {
-    let server = Server::start();
+    let server = Server::start_without_fsync();
     let limits = Limits { store_call_timeout_ms: 10_000, ..Limits::default() };
     let store = SqlStore::postgres(&server.database("figures"), None, &limits).await.unwrap();
     // Two nodes at once add up.

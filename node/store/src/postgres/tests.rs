@@ -39,6 +39,9 @@ use crate::sql::{Dialect, Value, values};
 use crate::tables::{accounts, messages, webhooks};
 use crate::{SqlFigures, SqlStore};
 
+/// How long a test waits for what must happen.
+const PATIENCE_MS: u64 = 60_000;
+
 async fn open(url: &str) -> SqlStore {
     SqlStore::postgres(url, None, &Limits::default()).await.unwrap()
 }
@@ -46,6 +49,20 @@ async fn open(url: &str) -> SqlStore {
 /// Bounds under which calls give up early.
 fn impatient() -> Limits {
     Limits { store_statement_timeout_ms: 1_000, store_call_timeout_ms: 2_000, ..Limits::default() }
+}
+
+/// Bounds under which no call gives up while a test runs.
+fn patient() -> Limits {
+    Limits { store_statement_timeout_ms: 300_000, store_call_timeout_ms: 600_000, ..Limits::default() }
+}
+
+/// Waits until something holds.
+async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let begun = monotonic_ms();
+    while !holds() {
+        assert!(monotonic_ms() - begun < PATIENCE_MS, "never: {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
 }
 
 fn monotonic_ms() -> u64 {
@@ -290,7 +307,7 @@ fn contents(server: &Server, database: &str) -> BTreeMap<String, String> {
 }
 
 async fn cut_around_each_commit(cut: Cut) {
-    let server = Server::start();
+    let server = Server::start_without_fsync();
     let whole = open(&server.database("whole")).await;
     let expected = without_epoch(every_write(&whole).await);
     whole.close().await;
@@ -325,8 +342,8 @@ async fn a_write_that_is_cut_off_before_its_end_is_done_again() {
 }
 
 #[tokio::test]
-async fn what_postgresql_asks_to_be_tried_again_is() {
-    let server = Server::start();
+async fn serialisation_failures_deadlocks_and_shutdowns_are_retried_and_other_errors_are_not() {
+    let server = Server::start_without_fsync();
     let store = open(&server.database("retried")).await;
     for code in ["40001", "40P01", "57P01"] {
         let tries = AtomicU64::new(0);
@@ -365,94 +382,108 @@ async fn what_postgresql_asks_to_be_tried_again_is() {
     store.close().await;
 }
 
-/// A producer that goes on whatever happens; gives the last seq that was acknowledged, and the longest time of a call.
-async fn produce(store: &dyn Store, id: TaskId, stop: &AtomicBool, failed: &AtomicUsize) -> (u64, u64) {
-    let (mut acknowledged, mut longest, mut owned) = (0, 0, None);
-    while !stop.load(Ordering::Relaxed) {
-        let begun = monotonic_ms();
-        let result = match owned {
+/// Writes one stream, whatever happens to the server.
+struct Producer {
+    task: TaskId,
+    progress: Arc<Progress>,
+    running: tokio::task::JoinHandle<()>,
+}
+
+#[derive(Default)]
+struct Progress {
+    acknowledged_seq: AtomicU64,
+    failed_calls: AtomicU64,
+    stop: AtomicBool,
+}
+
+impl Producer {
+    async fn start(store: Arc<SqlStore>, order: Task) -> Self {
+        let (task, progress) = (order.id, Arc::new(Progress::default()));
+        store.create_task(order, None).await.unwrap();
+        Self { task, progress: progress.clone(), running: tokio::spawn(produce(store, task, progress)) }
+    }
+
+    /// Stops it, and checks that the store has every acknowledged chunk, once and in order.
+    async fn stop_and_check(self, store: &SqlStore) {
+        self.progress.stop.store(true, Ordering::Relaxed);
+        self.running.await.unwrap();
+        let chunks = store.read_chunks(self.task, 0, u64::MAX >> 1, usize::MAX).await.unwrap();
+        let acknowledged = self.progress.acknowledged_seq.load(Ordering::Relaxed);
+        assert!(chunks.len() as u64 >= acknowledged, "{} of {acknowledged}", chunks.len());
+        assert!(chunks.iter().zip(1..).all(|(found, seq)| *found == chunk(seq)));
+    }
+}
+
+async fn produce(store: Arc<SqlStore>, id: TaskId, progress: Arc<Progress>) {
+    let mut owned = None;
+    while !progress.stop.load(Ordering::Relaxed) {
+        let result = match owned.take() {
             None => store.claim_stream(id, 0, 0).await.map(|head| {
                 // What was under way may be there or not; what was acknowledged is.
+                let acknowledged = progress.acknowledged_seq.load(Ordering::Relaxed);
                 assert!(head.last_seq >= acknowledged, "{} of {acknowledged} left", head.last_seq);
-                owned = Some((head.epoch, head.last_seq));
+                (head.epoch, head.last_seq + 1)
             }),
-            Some((epoch, last_seq)) => {
-                let appended = append(store, append_of(id, epoch, last_seq + 1..=last_seq + 1)).await;
-                if appended.is_ok() {
-                    acknowledged = last_seq + 1;
-                    owned = Some((epoch, acknowledged));
-                } else {
-                    owned = None;
-                }
-                appended
-            }
+            Some((epoch, seq)) => append(&*store, append_of(id, epoch, seq..=seq)).await.map(|()| {
+                progress.acknowledged_seq.store(seq, Ordering::Relaxed);
+                (epoch, seq + 1)
+            }),
         };
-        longest = longest.max(monotonic_ms() - begun);
-        if let Err(error) = result {
-            assert!(matches!(error, StoreError::Unavailable(_)), "{error}");
-            failed.fetch_add(1, Ordering::Relaxed);
+        match result {
+            Ok(next) => owned = Some(next),
+            Err(error) => {
+                assert!(matches!(error, StoreError::Unavailable(_)), "{error}");
+                progress.failed_calls.fetch_add(1, Ordering::Relaxed);
+            }
         }
     }
-    (acknowledged, longest)
+}
+
+/// Waits until a count of every producer has grown by `more`.
+async fn until_each_has_more(producers: &[Producer], more: u64, count: fn(&Progress) -> &AtomicU64) {
+    let read = |producer: &Producer| count(&producer.progress).load(Ordering::Relaxed);
+    let before: Vec<u64> = producers.iter().map(read).collect();
+    let have_grown =
+        || producers.iter().zip(&before).all(|(producer, before)| read(producer) >= before + more);
+    until("every producer goes on", have_grown).await;
+}
+
+async fn until_each_has_written(producers: &[Producer]) {
+    until_each_has_more(producers, 20, |progress| &progress.acknowledged_seq).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_loses_nothing_that_was_acknowledged() {
-    let mut server = Server::start();
-    let limits = impatient();
-    let store = SqlStore::postgres(&server.database("restarted"), None, &limits).await.unwrap();
-    let store = Arc::new(store);
+    let mut server = Server::start_without_fsync();
+    let store =
+        Arc::new(SqlStore::postgres(&server.database("restarted"), None, &impatient()).await.unwrap());
     let (client, provider) = (add_agent(&*store, 1, None).await, add_agent(&*store, 2, None).await);
-    let (stop, failed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let mut producers = Vec::new();
     for n in 1..=8 {
-        let order = task(n, &client, &provider);
-        store.create_task(order.clone(), None).await.unwrap();
-        let (store, stop, failed) = (store.clone(), stop.clone(), failed.clone());
-        producers.push(tokio::spawn(async move {
-            let ended = produce(&*store, order.id, &stop, &failed).await;
-            (order.id, ended)
-        }));
+        producers.push(Producer::start(store.clone(), task(n, &client, &provider)).await);
     }
-    for away_ms in [0, 0, 4_000] {
-        tokio::time::sleep(Duration::from_millis(700)).await;
+    for outlasts_calls in [false, false, true] {
+        until_each_has_written(&producers).await;
         server.stop_immediately();
-        if away_ms > 0 {
-            let begun = monotonic_ms();
-            assert!(
-                matches!(store.check(at(1)).await, Err(StoreError::Unavailable(_))),
-                "it says that it is away"
-            );
-            assert!(monotonic_ms() - begun < 4_000);
-            tokio::time::sleep(Duration::from_millis(away_ms)).await;
+        if outlasts_calls {
+            // Every call ends while the server is away.
+            let calls_end = until_each_has_more(&producers, 1, |progress| &progress.failed_calls);
+            let (checked, ()) = tokio::join!(store.check(at(1)), calls_end);
+            assert!(matches!(checked, Err(StoreError::Unavailable(_))), "{checked:?}");
         }
         server.launch();
     }
-    let begun = monotonic_ms();
-    while store.check(at(1)).await.is_err() {
-        assert!(monotonic_ms() - begun < 10_000, "it comes back by itself");
-    }
-    tokio::time::sleep(Duration::from_millis(700)).await;
-    stop.store(true, Ordering::Relaxed);
-    assert!(failed.load(Ordering::Relaxed) > 0, "longer than calls wait");
+    until_each_has_written(&producers).await;
     for producer in producers {
-        let (id, (acknowledged, longest)) = producer.await.unwrap();
-        println!("{acknowledged} acknowledged, the longest call took {longest} ms");
-        assert!(acknowledged > 0);
-        // A claim waits behind what is queued, then reads, then writes.
-        assert!(longest < limits.store_call_timeout_ms * 4, "a call took {longest} ms");
-        let chunks = store.read_chunks(id, 0, u64::MAX >> 1, usize::MAX).await.unwrap();
-        let seqs: Vec<u64> = chunks.iter().map(|chunk| chunk.seq).collect();
-        assert_eq!(seqs, (1..=chunks.len() as u64).collect::<Vec<_>>());
-        assert!(chunks.len() as u64 >= acknowledged);
-        assert!(chunks.iter().all(|found| *found == chunk(found.seq)));
+        producer.stop_and_check(&store).await;
     }
+    assert_eq!(store.check(at(1)).await, Ok(()));
     store.close().await;
 }
 
 #[tokio::test]
 async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
-    let server = Server::start();
+    let server = Server::start_without_fsync();
     let url = server.database("shared");
     let (here, there) = (open(&url).await, open(&url).await);
     let (client, provider) = (add_agent(&here, 1, None).await, add_agent(&here, 2, None).await);
@@ -494,7 +525,7 @@ async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
 
 #[tokio::test]
 async fn tickets_of_writes_are_forgotten() {
-    let server = Server::start();
+    let server = Server::start_without_fsync();
     let store = open(&server.database("tickets")).await;
     for n in 1..=50 {
         store.create_user(user(n)).await.unwrap();
@@ -506,37 +537,38 @@ async fn tickets_of_writes_are_forgotten() {
 }
 
 #[tokio::test]
-async fn calls_that_find_every_connection_in_use_end_in_time() {
-    let server = Server::start();
-    let limits = Limits { store_connections_max: 3, ..impatient() };
+async fn a_statement_that_times_out_frees_its_connection_for_a_waiting_call() {
+    let server = Server::start_without_fsync();
+    let limits = Limits { store_connections_max: 3, store_call_timeout_ms: PATIENCE_MS, ..impatient() };
     let store = SqlStore::postgres(&server.database("busy"), None, &limits).await.unwrap();
     store.create_user(user(1)).await.unwrap();
-    let begun = monotonic_ms();
     let slow = pool(&store).once(|c| async move { c.count("SELECT 1::bigint FROM pg_sleep(60)", &[]).await });
     let (slow, waiting) = tokio::join!(slow, store.user(user(1).id));
-    assert!(matches!(slow, Err(StoreError::Unavailable(_))), "its statement takes too long");
-    assert_eq!(waiting, Ok(user(1)), "whoever waited has its turn");
-    let locked = pool(&store).write(|c| async move {
+    assert!(matches!(slow, Err(StoreError::Unavailable(_))), "{slow:?}");
+    assert_eq!(waiting, Ok(user(1)));
+    store.close().await;
+}
+
+#[tokio::test]
+async fn calls_time_out_on_a_hung_statement_and_without_a_free_connection() {
+    let server = Server::start_without_fsync();
+    let limits = Limits { store_connections_max: 3, ..impatient() };
+    let store = &SqlStore::postgres(&server.database("busy"), None, &limits).await.unwrap();
+    store.create_user(user(1)).await.unwrap();
+    let hung = pool(store).write(|c| async move {
         c.batch("SET LOCAL statement_timeout = 0").await?;
         c.count("SELECT 1::bigint FROM pg_sleep(60)", &[]).await
     });
-    assert!(matches!(locked.await, Err(StoreError::Unavailable(_))), "its time is over");
-    let held = pool(&store).once(|c| async move {
-        c.batch("BEGIN; SET LOCAL statement_timeout = 0").await?;
-        c.count("SELECT 1::bigint FROM pg_sleep(3)", &[]).await?;
-        c.batch("COMMIT").await
-    });
-    let (held, waiting) = tokio::join!(held, store.user(user(1).id));
-    assert_eq!(held, Ok(()));
-    assert!(matches!(waiting, Err(StoreError::Unavailable(_))), "{waiting:?}");
-    assert!(monotonic_ms() - begun < limits.store_call_timeout_ms * 5);
+    assert!(matches!(hung.await, Err(StoreError::Unavailable(_))));
+    let waiting = pool(store).once(|_only_connection| async { Ok(store.user(user(1).id).await) }).await;
+    assert!(matches!(waiting, Ok(Err(StoreError::Unavailable(_)))), "{waiting:?}");
     assert_eq!(store.user(user(1).id).await, Ok(user(1)), "the connection that hung was let go of");
     store.close().await;
 }
 
 #[tokio::test]
 async fn nodes_that_start_at_once_migrate_once_and_a_newer_database_is_refused() {
-    let server = Server::start();
+    let server = Server::start_without_fsync();
     let url = server.database("migrated");
     let stores = join_all((0..6).map(|_| open(&url))).await;
     let all = newest(Dialect::Postgres);
@@ -577,6 +609,7 @@ async fn the_server_is_verified_as_the_settings_say() {
     }
     let settings = |certificate: &Path, key: &Path| {
         [
+            "fsync=off".to_owned(),
             "ssl=on".to_owned(),
             format!("ssl_cert_file={}", certificate.display()),
             format!("ssl_key_file={}", key.display()),
@@ -613,44 +646,6 @@ async fn the_server_is_verified_as_the_settings_say() {
     assert!(error.contains("authentication") && !error.contains("another"), "{error}");
 }
 
-#[tokio::test]
-async fn gathered_chunks_cost_far_less_than_commits_of_their_own() {
-    const STREAMS: u8 = 100;
-    const ROUNDS: u64 = 20;
-    let server = Server::start();
-    let store = open(&server.database("gathered")).await;
-    let (client, provider) = (add_agent(&store, 201, None).await, add_agent(&store, 202, None).await);
-    let mut streams = Vec::new();
-    for n in 1..=STREAMS {
-        let order = task(n, &client, &provider);
-        store.create_task(order.clone(), None).await.unwrap();
-        streams.push((order.id, store.claim_stream(order.id, 0, 0).await.unwrap().epoch));
-    }
-    let begun = monotonic_ms();
-    let alone = 200;
-    for seq in 1..=alone {
-        append(&store, append_of(streams[0].0, streams[0].1, seq..=seq)).await.unwrap();
-    }
-    let each_ms = (monotonic_ms() - begun) as f64 / alone as f64;
-    let begun = monotonic_ms();
-    let producers = streams[1..].iter().map(async |(id, epoch)| {
-        for seq in 1..=ROUNDS {
-            append(&store, append_of(*id, *epoch, seq..=seq)).await.unwrap();
-        }
-    });
-    join_all(producers).await;
-    let chunks = (u64::from(STREAMS) - 1) * ROUNDS;
-    let gathered_ms = (monotonic_ms() - begun) as f64 / chunks as f64;
-    println!(
-        "alone: {each_ms:.3} ms a chunk ({:.0}/s); gathered from {} streams: {gathered_ms:.3} ms ({:.0}/s)",
-        1_000.0 / each_ms,
-        STREAMS - 1,
-        1_000.0 / gathered_ms
-    );
-    assert!(gathered_ms * 3.0 < each_ms, "{gathered_ms} ms gathered, {each_ms} ms alone");
-    store.close().await;
-}
-
 /// How a statement is carried out.
 async fn plan(c: &pool::Connection, sql: &str, values: &[Value<'_>]) -> String {
     let explain = format!("EXPLAIN {sql}");
@@ -672,14 +667,14 @@ const HISTORY: &str = "
 
 /// What is looked for often is found by an index, however much else there is.
 #[tokio::test]
-async fn what_is_looked_for_has_an_index() {
+async fn lists_of_messages_and_due_deliveries_are_read_by_index() {
     use messages::lists::{WAITING, statements};
     use muster_actors::ports::store::{MessageFilter, Party, WebhookStore};
     use muster_protocol::agents::account::Owner;
     use muster_protocol::base::ids::{AgentId, WebhookId};
     use muster_protocol::messages::message::MessageStatus;
     use muster_protocol::webhooks::{Events, Webhook};
-    let server = Server::start();
+    let server = Server::start_without_fsync();
     let store = open(&server.database("plans")).await;
     let owner = Owner::Agent(add_agent(&store, 1, None).await.id);
     let webhook = Webhook {

@@ -8,24 +8,28 @@ use super::*;
 
 /// Has four connections at rest.
 async fn four_connections(store: &SqlStore) {
-    let sleep = async || {
-        let sql = "SELECT 1::bigint FROM pg_sleep(0.3)";
-        pool(store).read(|c| async move { c.count(sql, &[]).await }).await
+    let borrowed = &AtomicUsize::new(0);
+    let borrow = |_| {
+        pool(store).read(|connection| async move {
+            borrowed.fetch_add(1, Ordering::Relaxed);
+            until("four are borrowed", || borrowed.load(Ordering::Relaxed) >= 4).await;
+            connection.batch("SELECT 1").await
+        })
     };
-    assert_eq!(tokio::join!(sleep(), sleep(), sleep(), sleep()), (Ok(1), Ok(1), Ok(1), Ok(1)));
+    assert_eq!(join_all((0..4).map(borrow)).await, [Ok(()), Ok(()), Ok(()), Ok(())]);
 }
 
-/// Each wait is shorter than a statement may take, and all together are longer than a call.
-async fn wait_thrice(c: pool::Connection) -> Result<(), pool::Failure> {
-    for _ in 0..3 {
-        c.count("SELECT 1::bigint FROM pg_sleep(0.8)", &[]).await?;
+/// Each wait is far shorter than a statement may take, and all together are far longer than a call.
+async fn wait_often(c: pool::Connection) -> Result<(), pool::Failure> {
+    for _ in 0..400 {
+        c.count("SELECT 1::bigint FROM pg_sleep(0.05)", &[]).await?;
     }
     Ok(())
 }
 
 #[tokio::test]
 async fn a_call_that_waits_several_times_costs_no_other_connection() {
-    let server = Server::start();
+    let server = Server::start_without_fsync();
     let store = SqlStore::postgres(&server.database("slow"), None, &impatient()).await.unwrap();
     store.create_user(user(1)).await.unwrap();
     Box::pin(four_connections(&store)).await;
@@ -35,7 +39,7 @@ async fn a_call_that_waits_several_times_costs_no_other_connection() {
     };
     let before = open();
     assert!(before.len() >= 4, "{before:?}");
-    let read = pool(&store).read(wait_thrice).await;
+    let read = pool(&store).read(wait_often).await;
     assert!(matches!(read, Err(StoreError::Unavailable(_))), "{read:?}");
     let tries = AtomicU64::new(0);
     let tries = &tries;
@@ -43,7 +47,7 @@ async fn a_call_that_waits_several_times_costs_no_other_connection() {
         if tries.fetch_add(1, Ordering::Relaxed) == 0 {
             c.batch("DO $$ BEGIN RAISE EXCEPTION 'x' USING ERRCODE = '40001'; END $$").await?;
         }
-        wait_thrice(c).await
+        wait_often(c).await
     });
     let written = written.await;
     assert!(matches!(written, Err(StoreError::Unavailable(_))), "{written:?}");
@@ -59,13 +63,14 @@ async fn a_call_that_waits_several_times_costs_no_other_connection() {
 }
 
 /// A way to a server. What is open on it falls silent when that is told; what is opened afterwards leads on.
-async fn way_to(server: &Server) -> (u16, watch::Sender<()>) {
+/// Counts the silent connections on which the client has asked something.
+async fn way_to(server: &Server, asked_in_vain: Arc<AtomicUsize>) -> (u16, watch::Sender<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (port, server_port) = (listener.local_addr().unwrap().port(), server.port);
     let (silence, told) = watch::channel(());
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
-            let mut told = told.clone();
+            let (mut told, asked_in_vain) = (told.clone(), asked_in_vain.clone());
             told.mark_unchanged();
             tokio::spawn(async move {
                 let mut server = TcpStream::connect(("127.0.0.1", server_port)).await.unwrap();
@@ -73,7 +78,11 @@ async fn way_to(server: &Server) -> (u16, watch::Sender<()>) {
                     _ended = tokio::io::copy_bidirectional(&mut client, &mut server) => return,
                     Ok(()) = told.changed() => {}
                 }
-                tokio::time::sleep(Duration::from_secs(60)).await;
+                // `X` is the client's goodbye.
+                if client.read_u8().await.is_ok_and(|kind| kind != b'X') {
+                    asked_in_vain.fetch_add(1, Ordering::SeqCst);
+                }
+                std::future::pending::<()>().await;
             });
         }
     });
@@ -82,10 +91,11 @@ async fn way_to(server: &Server) -> (u16, watch::Sender<()>) {
 
 #[tokio::test]
 async fn connections_to_a_server_that_hangs_are_made_anew_in_the_same_call() {
-    let server = Server::start();
-    let (port, silence) = way_to(&server).await;
+    let server = Server::start_without_fsync();
+    let asked_in_vain = Arc::new(AtomicUsize::new(0));
+    let (port, silence) = way_to(&server, asked_in_vain.clone()).await;
     let url = server.database("silent").replace(&format!(":{}/", server.port), &format!(":{port}/"));
-    let limits = Limits { store_call_timeout_ms: 8_000, ..impatient() };
+    let limits = Limits { store_call_timeout_ms: PATIENCE_MS, ..impatient() };
     let store = SqlStore::postgres(&url, None, &limits).await.unwrap();
     for (n, writes) in [(1, false), (2, true)] {
         store.create_user(user(n)).await.unwrap();
@@ -99,12 +109,10 @@ async fn connections_to_a_server_that_hangs_are_made_anew_in_the_same_call() {
         }
         let first_ms = monotonic_ms() - begun;
         assert!(first_ms >= limits.store_statement_timeout_ms, "a server may take this long: {first_ms} ms");
-        // Had they found another silent connection, these would have taken as long again, each.
-        let begun = monotonic_ms();
         for _ in 0..3 {
             assert_eq!(store.user(user(n).id).await, Ok(user(n)));
         }
-        assert!(monotonic_ms() - begun < 1_500, "the others are let go of, too");
+        assert_eq!(asked_in_vain.swap(0, Ordering::SeqCst), 1, "the other silent connections are not tried");
     }
     store.close().await;
 }

@@ -52,7 +52,7 @@ async fn counting_round_trips(server_port: u16) -> (Proxy, Arc<AtomicUsize>) {
 
 #[tokio::test]
 async fn the_chunks_of_many_streams_take_one_round_trip_and_one_row() {
-    let server = Server::start();
+    let server = Server::start_without_fsync();
     let _url = server.database("trips");
     let (proxy, trips) = counting_round_trips(server.port).await;
     let (store, streams) = with_streams(&proxy.url(&server, "trips"), 8).await;
@@ -73,8 +73,33 @@ async fn the_chunks_of_many_streams_take_one_round_trip_and_one_row() {
 }
 
 #[tokio::test]
+async fn concurrent_streams_share_their_commits() {
+    const STREAMS: u8 = 50;
+    const CHUNKS: u64 = 10;
+    let server = Server::start_without_fsync();
+    let (store, streams) = with_streams(&server.database("shared"), STREAMS).await;
+    // Every transaction that writes takes the next id.
+    let transactions = || -> u64 {
+        server.query("shared", "SELECT pg_snapshot_xmax(pg_current_snapshot())").parse().unwrap()
+    };
+    let write = async |&(id, epoch): &(TaskId, u64)| {
+        for seq in 2..2 + CHUNKS {
+            append(&store, append_of(id, epoch, seq..=seq)).await.unwrap();
+        }
+    };
+    let at_first = transactions();
+    write(&streams[0]).await;
+    let after_one = transactions();
+    assert!(after_one - at_first >= CHUNKS, "a lone stream commits each chunk");
+    join_all(streams[1..].iter().map(write)).await;
+    let (commits, chunks) = (transactions() - after_one, u64::from(STREAMS - 1) * CHUNKS);
+    assert!(commits * 10 < chunks, "{commits} commits for {chunks} chunks");
+    store.close().await;
+}
+
+#[tokio::test]
 async fn plans_made_for_an_empty_table_do_not_read_it_whole_as_it_grows() {
-    let server = Server::start();
+    let server = Server::start_without_fsync();
     let (store, streams) = with_streams(&server.database("growing"), 4).await;
     // With an older node, every chunk gets a row.
     let _nothing = server.query("growing", "INSERT INTO writes (writer, number) VALUES (1, 1); ANALYZE");
@@ -87,16 +112,13 @@ async fn plans_made_for_an_empty_table_do_not_read_it_whole_as_it_grows() {
     store.close().await;
     let counted = "SELECT n_tup_ins, seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes i
         WHERE i.relid = t.relid) < 100 FROM pg_stat_user_tables t WHERE relname = 'chunks'";
-    let begun = monotonic_ms();
-    while !server.query("growing", counted).starts_with("6004|") && monotonic_ms() - begun < 10_000 {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    until("all rows are counted", || server.query("growing", counted).starts_with("6004|")).await;
     assert_eq!(server.query("growing", counted).trim(), "6004|t");
 }
 
 #[tokio::test]
 async fn a_locked_stream_delays_only_its_own_chunks_and_keeps_their_order() {
-    let server = Server::start();
+    let server = Server::start_without_fsync();
     let (store, streams) = with_streams(&server.database("locked"), 2).await;
     let [(locked, locked_epoch), (free, free_epoch)] = streams[..] else { panic!("two streams") };
     let has_passed = AtomicBool::new(false);

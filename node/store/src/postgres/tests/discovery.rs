@@ -18,7 +18,7 @@ const MANY: &str = "
 
 #[tokio::test]
 async fn a_capability_is_looked_up_by_an_index() {
-    let server = Server::start();
+    let server = Server::start_without_fsync();
     let store = open(&server.database("many")).await;
     add_agent(&store, 1, None).await;
     let _none = server.query("many", MANY);

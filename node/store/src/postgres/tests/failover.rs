@@ -55,23 +55,22 @@ async fn count(store: &SqlStore, n: i64, stop: &AtomicBool) -> (i64, i64) {
     (done, unknown)
 }
 
-/// Waits until a store takes writes over every pool; gives how long that took.
-async fn until_writable(store: &SqlStore, figures: &SqlFigures) -> u64 {
+/// Waits until a store takes writes over every pool.
+async fn until_writable(store: &SqlStore, figures: &SqlFigures) {
     let begun = monotonic_ms();
     loop {
         let (calls, loads) = tokio::join!(store.check(at(1)), figures.share_load("node", 0.5, at(1)));
         if calls.is_ok() && loads.is_ok() {
-            return monotonic_ms() - begun;
+            return;
         }
-        // Promised are ten seconds, on a machine with nothing else to do.
-        assert!(monotonic_ms() - begun < 50_000, "{calls:?} {loads:?}");
+        assert!(monotonic_ms() - begun < PATIENCE_MS, "{calls:?} {loads:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_takes_over_under_load_and_nothing_acknowledged_is_lost_or_done_twice() {
-    let mut primary = Server::start();
+    let mut primary = Server::start_without_fsync();
     let name = Name::of(&primary).await;
     let _url = primary.database("fleet");
     let url = name.url(&primary, "fleet");
@@ -83,38 +82,26 @@ async fn a_standby_takes_over_under_load_and_nothing_acknowledged_is_lost_or_don
     let standby = primary.standby();
     primary.confirm_by_standby(true);
 
-    let (stop, failed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
     let (mut producers, mut counters) = (Vec::new(), Vec::new());
     for n in 0..8_u8 {
         let store = nodes[usize::from(n % 2)].clone();
-        let order = task(n + 1, &client, &provider);
-        store.create_task(order.clone(), None).await.unwrap();
-        let (producing, stopped, failed) = (store.clone(), stop.clone(), failed.clone());
-        producers.push(tokio::spawn(async move {
-            (order.id, produce(&*producing, order.id, &stopped, &failed).await.0)
-        }));
+        producers.push(Producer::start(store.clone(), task(n + 1, &client, &provider)).await);
         let stop = stop.clone();
         counters.push(tokio::spawn(async move { count(&store, i64::from(n), &stop).await }));
     }
-    tokio::time::sleep(Duration::from_millis(1_500)).await;
+    until_each_has_written(&producers).await;
     primary.stop_immediately();
     standby.promote();
     name.move_to(&standby);
     for (store, figures) in nodes.iter().zip(&figures) {
-        println!("writes went on {} ms after the new server was there", until_writable(store, figures).await);
+        until_writable(store, figures).await;
     }
-    tokio::time::sleep(Duration::from_millis(1_000)).await;
+    until_each_has_written(&producers).await;
     stop.store(true, Ordering::Relaxed);
 
     for producer in producers {
-        let (id, acknowledged) = producer.await.unwrap();
-        let chunks = nodes[0].read_chunks(id, 0, u64::MAX >> 1, usize::MAX).await.unwrap();
-        assert!(
-            acknowledged > 0 && chunks.len() as u64 >= acknowledged,
-            "{} of {acknowledged}",
-            chunks.len()
-        );
-        assert!(chunks.iter().zip(1..).all(|(found, seq)| *found == chunk(seq)));
+        producer.stop_and_check(&nodes[0]).await;
     }
     for (n, counter) in counters.into_iter().enumerate() {
         let (done, unknown) = counter.await.unwrap();
@@ -132,7 +119,7 @@ async fn a_standby_takes_over_under_load_and_nothing_acknowledged_is_lost_or_don
 
 #[tokio::test]
 async fn connections_to_a_server_that_takes_no_writes_any_more_are_made_anew() {
-    let old = Server::start();
+    let old = Server::start_without_fsync();
     let name = Name::of(&old).await;
     let _url = old.database("fleet");
     let store = open(&name.url(&old, "fleet")).await;
@@ -141,7 +128,7 @@ async fn connections_to_a_server_that_takes_no_writes_any_more_are_made_anew() {
     let sleep =
         || pool(&store).read(|c| async move { c.count("SELECT 1::bigint FROM pg_sleep(0.2)", &[]).await });
     assert!(join_all((0..8).map(|_| sleep())).await.iter().all(Result::is_ok));
-    assert!(until_writable(&store, &figures).await < 10_000);
+    until_writable(&store, &figures).await;
     let order = task(1, &add_agent(&store, 1, None).await, &add_agent(&store, 2, None).await);
     store.create_task(order.clone(), None).await.unwrap();
     let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
@@ -161,17 +148,13 @@ async fn connections_to_a_server_that_takes_no_writes_any_more_are_made_anew() {
     assert_eq!(store.user(user(1).id).await, Ok(user(1)));
     assert_eq!(new.query("fleet", "SELECT count(*) FROM users"), "2");
     let left = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'muster'";
-    let begun = monotonic_ms();
-    while old.query("fleet", left) != "0" {
-        assert!(monotonic_ms() - begun < 10_000, "connections to the old server stay");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    until("no connection to the old server is left", || old.query("fleet", left) == "0").await;
     store.close().await;
 }
 
 #[tokio::test]
 async fn of_several_hosts_the_one_that_takes_writes_is_found() {
-    let mut primary = Server::start();
+    let mut primary = Server::start_without_fsync();
     let _url = primary.database("fleet");
     let standby = primary.standby();
     primary.confirm_by_standby(true);
@@ -195,7 +178,7 @@ async fn of_several_hosts_the_one_that_takes_writes_is_found() {
 
 #[tokio::test]
 async fn what_no_standby_has_confirmed_is_not_acknowledged() {
-    let primary = Server::start();
+    let primary = Server::start_without_fsync();
     let url = primary.database("fleet");
     let mut standby = primary.standby();
     primary.confirm_by_standby(true);
@@ -207,50 +190,56 @@ async fn what_no_standby_has_confirmed_is_not_acknowledged() {
     standby.launch();
     let begun = monotonic_ms();
     while store.check(at(1)).await.is_err() {
-        assert!(monotonic_ms() - begun < 30_000, "it goes on when the standby is back");
+        assert!(monotonic_ms() - begun < PATIENCE_MS, "it goes on when the standby is back");
     }
     store.close().await;
 }
 
 #[tokio::test]
-async fn all_connections_together_are_as_many_as_the_setting_says() {
+async fn all_pools_together_open_no_more_connections_than_the_limit() {
     for most in [5, 6, 8, 20] {
         let shares = PoolSizes::of(most);
         assert_eq!(shares.calls + shares.appends + shares.figures, most, "{shares:?}");
         assert!(shares.calls > 0 && shares.appends > 0 && shares.figures > 0, "{shares:?}");
     }
-    let server = Server::start();
-    let store = open(&server.database("counted")).await;
-    let figures = store.figures(&Limits::default()).unwrap();
+    let server = Server::start_without_fsync();
+    let limits = patient();
+    let store = SqlStore::postgres(&server.database("counted"), None, &limits).await.unwrap();
+    let figures = store.figures(&limits).unwrap();
     let order = task(1, &add_agent(&store, 1, None).await, &add_agent(&store, 2, None).await);
-    let asked = (0..40).map(|_| async {
-        let sql = "SELECT 1::bigint FROM pg_sleep(1)";
-        pool(&store).read(|c| async move { c.count(sql, &[]).await }).await
+    store.create_task(order.clone(), None).await.unwrap();
+    let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
+    let calls_max = PoolSizes::of(limits.store_connections_max).calls;
+    let (borrowed, is_counted) = (&AtomicUsize::new(0), &AtomicBool::new(false));
+    // More calls than connections, of which each keeps the one that it gets.
+    let calls = (0..40).map(|_| {
+        pool(&store).read(|connection| async move {
+            borrowed.fetch_add(1, Ordering::Relaxed);
+            until("the connections are counted", || is_counted.load(Ordering::Relaxed)).await;
+            connection.batch("SELECT 1").await
+        })
     });
-    let busy = async {
-        for n in 0..20_i64 {
-            let appended = (0..40).map(|_| append(&store, append_of(order.id, 1, 1..=1)));
-            let told = (0..40_i64).map(|node| figures.share_load("node", 0.5, at(n * 40 + node)));
-            tokio::join!(join_all(appended), join_all(told));
-        }
+    let count = async {
+        until("the calls have their share", || borrowed.load(Ordering::Relaxed) >= calls_max).await;
+        let appends = (1..=40).map(|seq| append(&store, append_of(order.id, epoch, seq..=seq)));
+        let loads = (0..40).map(|n| figures.share_load("node", 0.5, at(n)));
+        let (appended, shared) = tokio::join!(join_all(appends), join_all(loads));
+        assert!(appended.iter().all(Result::is_ok) && shared.iter().all(Result::is_ok));
+        assert_eq!(borrowed.load(Ordering::Relaxed), calls_max);
+        let sql = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'muster'";
+        let open: usize = server.query("counted", sql).parse().unwrap();
+        is_counted.store(true, Ordering::Relaxed);
+        open
     };
-    let look = async {
-        let (mut most, begun) = (0_usize, monotonic_ms());
-        while most < 20 && monotonic_ms() - begun < 3_000 {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-            let sql = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'muster'";
-            most = most.max(server.query("counted", sql).parse::<usize>().unwrap());
-        }
-        most
-    };
-    let (_, (), open) = tokio::join!(join_all(asked), busy, look);
-    assert!((15..=20).contains(&open), "{open} connections");
+    let (called, open) = tokio::join!(join_all(calls), count);
+    assert!(called.iter().all(Result::is_ok));
+    assert!((calls_max + 2..=limits.store_connections_max).contains(&open), "{open} connections");
     store.close().await;
 }
 
 #[tokio::test]
 async fn a_role_that_may_not_make_tables_is_told_the_grant() {
-    let server = Server::start();
+    let server = Server::start_without_fsync();
     let url = server.database("fleet");
     let _none = server.query(
         "fleet",

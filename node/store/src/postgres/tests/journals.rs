@@ -91,7 +91,7 @@ async fn nothing_is_packed_or_moved_while_an_older_node_writes() {
 
 #[tokio::test]
 async fn a_journal_is_not_written_after_its_server_has_restarted() {
-    let mut server = Server::start();
+    let mut server = Server::start_without_fsync();
     let (store, streams) = with_streams(&server.database("restarted"), 1).await;
     append_each(&store, streams[0], 2..=12).await;
     // As a standby that was behind has it.

@@ -8,45 +8,36 @@ use crate::tables::stream_tickets;
 
 #[tokio::test]
 async fn a_migration_that_waits_for_a_long_reader_keeps_nobody_else_from_reading() {
-    let server = Server::start();
+    let server = Server::start_without_fsync();
     let store = &open(&server.database("read")).await;
     add_agent(store, 1, None).await;
-    let (is_read, is_migrated) = (&AtomicBool::new(false), &AtomicBool::new(false));
-    // As a backup does, for longer than a statement of a node may wait.
+    let is_locked = &AtomicBool::new(false);
+    let waiting = "SELECT count(*) FROM pg_locks WHERE relation = 'credentials'::regclass AND NOT granted";
+    let is_migration_waiting = || server.query("read", waiting) != "0";
+    // As a backup does, it holds the table until another call has got past the migration.
     let reading = pool(store).once(|c| async move {
-        c.batch("BEGIN; SET LOCAL statement_timeout = 0; LOCK TABLE credentials IN ACCESS SHARE MODE")
-            .await?;
-        c.count("SELECT 1::bigint FROM pg_sleep(8)", &[]).await?;
-        is_read.store(true, Ordering::SeqCst);
+        c.batch("BEGIN; SET LOCAL idle_in_transaction_session_timeout = 0").await?;
+        c.batch("LOCK TABLE credentials IN ACCESS SHARE MODE").await?;
+        is_locked.store(true, Ordering::SeqCst);
+        until("the migration waits for the table", is_migration_waiting).await;
+        let caller = store.caller_by_hash(hash(1)).await;
+        assert!(caller.is_ok(), "{caller:?}");
         c.batch("COMMIT").await
     });
     let next = "ALTER TABLE credentials ADD COLUMN colour text";
     let migrating = async {
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        let migrated =
-            pool(store).once(|c| async move { migrate_beyond(&Sql::Postgres(&c), next).await }).await;
-        is_migrated.store(true, Ordering::SeqCst);
-        (migrated, is_read.load(Ordering::SeqCst))
+        until("the table is locked", || is_locked.load(Ordering::SeqCst)).await;
+        pool(store).once(|c| async move { migrate_beyond(&Sql::Postgres(&c), next).await }).await
     };
-    let calling = async {
-        let begun = monotonic_ms();
-        while !is_migrated.load(Ordering::SeqCst) {
-            let caller = store.caller_by_hash(hash(1)).await;
-            assert!(caller.is_ok(), "{caller:?} after {} ms", monotonic_ms() - begun);
-            assert!(monotonic_ms() - begun < 60_000, "it is migrated when the reader is done");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    let (read, migrated, ()) = tokio::join!(reading, migrating, calling);
-    assert_eq!((read, migrated), (Ok(()), (Ok(()), true)));
+    assert_eq!(tokio::join!(reading, migrating), (Ok(()), Ok(())));
     assert_eq!(server.query("read", "SELECT count(*) - count(colour) FROM credentials"), "1");
     store.close().await;
 }
 
 #[tokio::test]
 async fn making_a_ticket_keeps_nobody_from_using_another_of_its_owner() {
-    let server = Server::start();
-    let store = &SqlStore::postgres(&server.database("tickets"), None, &impatient()).await.unwrap();
+    let server = Server::start_without_fsync();
+    let store = &open(&server.database("tickets")).await;
     let ticket = |n| StreamTicket {
         end_user: None,
         hash: hash(n),
