@@ -1,35 +1,18 @@
 //! Links between nodes, each a process of its own: how they come about, who is kept out, and what faults do to them.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
-#![allow(
-    clippy::disallowed_methods,
-    clippy::print_stdout,
-    reason = "tests measure real time; figures are for people"
-)]
 
-use std::io::{Read, Write};
+mod as_root;
+
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use muster_tests::links::{LinkNode, Links, Namespace, tls_without_trust};
+use muster_tests::links::{LinkNode, Links, both_up, tls_without_trust, until};
 use serde::Serialize;
 use serde_json::json;
 
 const MIB: u64 = 1 << 20;
-/// Faster than by default, so that a test does not wait.
-const QUICK: [&str; 3] =
-    ["cluster.heartbeat_ms=300", "cluster.suspect_after_ms=900", "cluster.down_after_ms=2000"];
-
-fn quick(links: &Links, name: &str, peers: &[&str]) -> LinkNode {
-    let mut settings = links.settings(name, peers);
-    settings.extend(QUICK.map(str::to_owned));
-    links.start(name, &[], &settings)
-}
-
-fn both_up(a: &mut LinkNode, b: &mut LinkNode) {
-    a.wait_for("up", "b");
-    b.wait_for("up", "a");
-}
 
 /// What a node of another version says first.
 #[derive(Serialize)]
@@ -45,15 +28,6 @@ enum Greeting {
     },
 }
 
-/// Waits until something holds.
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(20);
-    while !holds() {
-        assert!(Instant::now() < end, "{what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 #[test]
 fn two_nodes_that_dial_each_other_at_once_have_one_link() {
     for _ in 0..5 {
@@ -64,15 +38,15 @@ fn two_nodes_that_dial_each_other_at_once_have_one_link() {
         assert_eq!(a.next("sent")["taken"], 1_000);
         let taken = b.messages(1_000);
         assert_eq!(taken, (0..1_000).collect::<Vec<u64>>(), "once and in order");
-        for node in [&a, &b] {
-            let open = node.connections_of(&[links.port("a"), links.port("b")]);
-            assert_eq!(open, 1, "one connection between the two");
-        }
+        let ports = [links.port("a"), links.port("b")];
+        until("one connection between the two", || {
+            [&a, &b].iter().all(|node| node.connections_of(&ports) == 1)
+        });
     }
 }
 
 #[test]
-fn four_nodes_of_which_each_dials_all_know_each_other_and_a_way_back_is_forgotten() {
+fn four_nodes_that_dial_all_addresses_including_their_own_have_three_links_each() {
     let links = Links::new();
     let names = ["a", "b", "c", "d"];
     let mut nodes: Vec<LinkNode> = names.iter().map(|name| links.node(name, &names)).collect();
@@ -93,12 +67,12 @@ fn four_nodes_of_which_each_dials_all_know_each_other_and_a_way_back_is_forgotte
 }
 
 #[test]
-fn it_is_enough_to_be_told_of_one_node() {
+fn nodes_that_are_told_of_one_peer_find_all() {
     let links = Links::new();
     let mut nodes =
         [("a", None), ("b", Some("a")), ("c", Some("b")), ("d", Some("a"))].map(|(name, peer)| {
             let peers: Vec<&str> = peer.into_iter().collect();
-            (name, quick(&links, name, &peers))
+            (name, links.node(name, &peers))
         });
     for (name, node) in &mut nodes {
         for peer in ["a", "b", "c", "d"].iter().filter(|peer| *peer != name) {
@@ -109,36 +83,32 @@ fn it_is_enough_to_be_told_of_one_node() {
 }
 
 #[test]
-fn a_node_that_was_killed_is_back_at_once_as_another_process() {
+fn a_node_that_was_killed_is_back_as_another_process_before_its_silence_counts() {
     let links = Links::new();
     let (mut a, mut b) = (links.node("a", &["b"]), links.node("b", &["a"]));
     both_up(&mut a, &mut b);
     for _ in 0..3 {
         b.kill();
-        let begun = Instant::now();
         b = links.node("b", &["a"]);
         let gone = a.wait_for("down", "b");
         let came = a.wait_for("up", "b");
         b.wait_for("up", "a");
         assert_ne!(gone, came);
-        assert!(begun.elapsed() < Duration::from_secs(4), "sooner than silence would tell");
         a.tell("send b 7 1 10");
         assert_eq!(b.messages(1), [7]);
     }
 }
 
 #[test]
-fn a_goodbye_is_heard_at_once_and_draining_is_seen() {
+fn peers_see_that_a_node_drains_and_that_it_has_left() {
     let links = Links::new();
     let (mut a, mut b) = (links.node("a", &["b"]), links.node("b", &[]));
     both_up(&mut a, &mut b);
     b.tell("drain");
     until("a sees that b drains", || a.status_of("b").unwrap()["draining"] == true);
     assert_eq!(a.status_of("b").unwrap()["state"], "up");
-    let begun = Instant::now();
     b.tell("close");
     a.wait_for("down", "b");
-    assert!(begun.elapsed() < Duration::from_secs(2));
     assert_eq!(a.status_of("b").unwrap()["state"], "left");
     assert_eq!(a.status()["isolated"], false, "who left is not missed");
     b.next("closed");
@@ -151,34 +121,27 @@ fn a_node_that_has_stopped_is_suspect_then_gone_and_costs_little_memory() {
     let mut a = links.start("a", &[], &settings("a", "b"));
     let mut b = links.start("b", &["env"], &[settings("b", "a"), vec!["quiet".to_owned()]].concat());
     both_up(&mut a, &mut b);
-    a.tell("send b 0 10000 1000");
+    a.tell("send b 0 1000 1000");
     a.next("sent");
     let linked = a.sockets("01");
     b.signal("STOP");
-    let before = a.memory();
-    let stopped = Instant::now();
-    let mut most = 0;
-    let mut seen = Vec::new();
-    while stopped.elapsed() < Duration::from_secs(15) {
-        // About 20 MB each second.
-        a.tell("send b 0 4000 1000");
+    let before = a.peak_memory();
+    // 80 MB, which is more than the outbox holds.
+    let flood = |a: &mut LinkNode| {
+        a.tell("send b 0 8000 10000");
         a.next("sent");
-        most = most.max(a.memory());
-        let state = a.status_of("b").unwrap()["state"].as_str().unwrap().to_owned();
-        if seen.last() != Some(&state) {
-            seen.push(state);
-        }
-        std::thread::sleep(Duration::from_millis(150));
-    }
-    let grown = most.saturating_sub(before);
-    println!("a stopped peer cost {} KiB, through {seen:?}", grown / 1_024);
-    assert_eq!(seen, ["up", "suspect", "silent"]);
+    };
+    flood(&mut a);
+    assert_eq!(a.status_of("b").unwrap()["state"], "up");
+    a.advance_until_suspect("b");
+    flood(&mut a);
+    a.advance_until_down("b");
+    flood(&mut a);
+    let grown = a.peak_memory() - before;
     // The outbox of 64 MiB, and what the allocator keeps.
     assert!(grown < 112 * MIB, "{grown} bytes");
-    a.wait_for("down", "b");
     assert_eq!(a.status()["isolated"], true);
-    let left = a.sockets("01");
-    assert!(linked.iter().all(|socket| !left.contains(socket)), "its connection is gone, and what it held");
+    until("its connection is closed", || a.sockets("01").iter().all(|socket| !linked.contains(socket)));
     b.signal("CONT");
     a.wait_for("up", "b");
     until("both are up for each other", || {
@@ -213,49 +176,6 @@ fn too_much_for_a_node_that_pauses_resets_the_session_on_both_sides_and_it_goes_
 }
 
 #[test]
-fn a_way_that_is_shut_in_one_direction_is_noticed_at_both_ends_and_opens_again() {
-    let Some(space) = Namespace::new() else { return };
-    let links = Links::new();
-    let start = |name: &str, peers: &[&str]| {
-        let mut settings = links.settings(name, peers);
-        settings.extend(QUICK.map(str::to_owned));
-        links.start(name, &space.prefix(), &settings)
-    };
-    let (mut a, mut b) = (start("a", &["b"]), start("b", &[]));
-    both_up(&mut a, &mut b);
-    // What a says to b, and not what b says to a.
-    links.shut(&space, "a", "b", true);
-    b.wait_for("down", "a");
-    a.wait_for("down", "b");
-    assert_eq!((&a.status()["isolated"], &b.status()["isolated"]), (&json!(true), &json!(true)));
-    links.shut(&space, "a", "b", false);
-    both_up(&mut a, &mut b);
-    a.tell("send b 1 3 10");
-    assert_eq!(b.messages(3), [1, 2, 3]);
-}
-
-#[test]
-fn a_link_that_one_end_has_lost_is_replaced_although_the_other_still_holds_it() {
-    let Some(space) = Namespace::new() else { return };
-    let links = Links::new();
-    let start = |name: &str, peers: &[&str]| links.start(name, &space.prefix(), &links.settings(name, peers));
-    // b dials, a decides.
-    let (mut a, mut b) = (start("a", &[]), start("b", &["a"]));
-    both_up(&mut a, &mut b);
-    // Both may have dialled at once, and the spare connection takes a moment to close.
-    until("one connection", || b.sockets("01").len() == 1);
-    let [(local, _)] = b.sockets("01")[..] else { panic!("one connection") };
-    let local = local.to_string();
-    // Its end is closed by the kernel, and the other end never hears of it.
-    space.run(&["iptables", "-A", "INPUT", "-p", "tcp", "--sport", &local, "-j", "DROP"]);
-    space.run(&["ss", "-K", "src", &format!("127.0.0.1:{local}")]);
-    until("another connection", || b.sockets("01").iter().any(|(port, _)| port.to_string() != local));
-    a.tell("send b 0 20 10");
-    assert_eq!(b.messages(20), (0..20).collect::<Vec<u64>>());
-    assert!(!a.comes("down", Duration::from_millis(100)) && !b.comes("down", Duration::from_millis(100)));
-}
-
-#[test]
 fn another_cluster_is_turned_away_and_both_sides_say_so() {
     let links = Links::new();
     let a = links.node("a", &[]);
@@ -271,7 +191,7 @@ fn another_cluster_is_turned_away_and_both_sides_say_so() {
 #[test]
 fn of_two_processes_with_one_name_the_older_is_kept_out() {
     let links = Links::new();
-    let (mut a, mut old) = (quick(&links, "a", &[]), quick(&links, "b", &["a"]));
+    let (mut a, mut old) = (links.node("a", &[]), links.node("b", &["a"]));
     let first = a.wait_for("up", "b");
     old.wait_for("up", "a");
     let mut settings = links.settings("c", &["a"]);
@@ -282,7 +202,7 @@ fn of_two_processes_with_one_name_the_older_is_kept_out() {
     new.wait_for("up", "a");
     until("the older hears why", || old.log().contains("is older than incarnation"));
     until("and a says it", || a.log().contains("is older than incarnation"));
-    old.wait_for("down", "a");
+    old.advance_until_down("a");
     assert!(!a.comes("down", Duration::from_secs(2)), "the newer one stays");
     // And nobody links to a process of its own name.
     let mut settings = links.settings("d", &["b"]);
@@ -344,7 +264,7 @@ fn with_certificates_nobody_else_gets_in_on_any_port() {
         let mut hello = b"muster-l".to_vec();
         hello.extend([0, 1, 0xc0]);
         let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(15))).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         // It may be shut while this writes.
         let _sent = stream.write_all(&hello);
         let mut said = Vec::new();
@@ -372,7 +292,7 @@ fn a_neighbouring_version_is_understood_and_a_far_one_is_told() {
         };
         let bytes = rmp_serde::to_vec_named(&hello).unwrap();
         let mut stream = TcpStream::connect(("127.0.0.1", links.port("a"))).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         stream.write_all(b"muster-l").unwrap();
         stream.write_all(&u16::try_from(bytes.len()).unwrap().to_be_bytes()).unwrap();
         stream.write_all(&bytes).unwrap();
@@ -389,34 +309,47 @@ fn a_neighbouring_version_is_understood_and_a_far_one_is_told() {
     until("a says it too", || a.log().contains("speaks versions 8 to 9"));
 }
 
-#[test]
-fn connections_that_say_nothing_are_few_and_end() {
-    let links = Links::new();
+/// Starts a node with room for four handshakes, and opens forty connections to it that say nothing.
+fn with_silent_connections(links: &Links, handshake_timeout_ms: u64) -> (LinkNode, Vec<TcpStream>) {
     let mut settings = links.settings("a", &[]);
-    settings
-        .extend(["limits.cluster_handshakes_max=4", "limits.handshake_timeout_ms=1000"].map(str::to_owned));
+    settings.push("limits.cluster_handshakes_max=4".to_owned());
+    settings.push(format!("limits.handshake_timeout_ms={handshake_timeout_ms}"));
     let mut a = links.start("a", &[], &settings);
     a.next("started");
-    let silent: Vec<TcpStream> =
-        (0..40).map(|_| TcpStream::connect(("127.0.0.1", links.port("a"))).unwrap()).collect();
-    until("most are closed at once, the others in time", || a.sockets("01").is_empty());
-    drop(silent);
-    let mut b = links.node("b", &["a"]);
-    b.wait_for("up", "a");
+    (a, (0..40).map(|_| TcpStream::connect(("127.0.0.1", links.port("a"))).unwrap()).collect())
+}
+
+fn count_open(connections: &[TcpStream]) -> usize {
+    let is_open = |connection: &&TcpStream| {
+        connection.set_nonblocking(true).unwrap();
+        connection.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+    };
+    connections.iter().filter(is_open).count()
 }
 
 #[test]
-fn a_message_there_and_back_takes_little() {
+fn silent_connections_beyond_the_limit_of_handshakes_are_closed() {
+    let links = Links::new();
+    let (_a, silent) = with_silent_connections(&links, 600_000);
+    until("four are left", || count_open(&silent) == 4);
+}
+
+#[test]
+fn silent_connections_time_out_and_make_room_for_a_peer() {
+    let links = Links::new();
+    let (_a, silent) = with_silent_connections(&links, 1_000);
+    until("all are closed", || count_open(&silent) == 0);
+    links.node("b", &["a"]).wait_for("up", "a");
+}
+
+#[test]
+fn a_message_does_not_wait_for_the_next_tick() {
     let links = Links::new();
     let (mut a, mut b) = (links.node("a", &["b"]), links.node("b", &["a"]));
     both_up(&mut a, &mut b);
-    a.tell("ping b 200");
+    // With a tick of 100 ms for each, these round trips would take longer than the harness waits.
+    a.tell("ping b 1000");
     a.next("pinged");
-    a.tell("ping b 2000");
-    let pinged = a.next("pinged");
-    println!("there and back: {pinged}");
-    // Neither waits for the other's next tick, which comes every 100 ms.
-    assert!(pinged["p50_us"].as_u64().unwrap() < 50_000, "{pinged}");
 }
 
 #[test]

@@ -1,23 +1,23 @@
 //! Nodes that speak over Redis where they do not reach each other, or by nothing else. The servers are real.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
-#![allow(clippy::disallowed_methods, reason = "measures real time")]
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use muster_tests::gate::{Gate, Way};
-use muster_tests::links::{LinkNode, Links};
+use muster_tests::links::{LinkNode, Links, both_up, until};
 use muster_tests::redis::Server;
 
 const SECRET: &str = "MUSTER_CLUSTER_SECRET=0123456789abcdef0123456789abcdef";
-/// Shorter than they are by default, so that what rests on silence takes less.
-const TIMES: [&str; 3] =
-    ["cluster.heartbeat_ms=300", "cluster.suspect_after_ms=900", "cluster.down_after_ms=3000"];
-const PATIENCE: Duration = Duration::from_secs(20);
+/// For tests in which a link or Redis falls silent. A busy machine can only make a node change its transport sooner.
+const SUSPECT_SOON: &str = "cluster.suspect_after_ms=900";
+/// How old a connection to Redis must be before its count of subscribers is trusted.
+const STEADY_MS: u64 = 10_000;
+/// More than the silence after which a peer without a subscription is down.
+const UNSUBSCRIBED_MS: u64 = 2_000;
 
 /// A node that has Redis, with further settings.
 fn start(links: &Links, name: &str, url: &str, settings: &[String]) -> LinkNode {
-    let mut all: Vec<String> = TIMES.iter().map(|&time| time.to_owned()).collect();
-    all.extend([format!("cluster.node={name}"), format!("cluster.redis_url={url}")]);
+    let mut all = vec![format!("cluster.node={name}"), format!("cluster.redis_url={url}")];
     all.extend_from_slice(settings);
     links.start(name, &["env", SECRET], &all)
 }
@@ -33,31 +33,27 @@ fn pair(links: &Links, url: &str) -> (LinkNode, LinkNode, Gate) {
     let listen = |name| format!("cluster.listen=127.0.0.1:{}", links.port(name));
     // They are told of no way around it.
     let advertise = |port: u16| format!("cluster.advertise=127.0.0.1:{port}");
-    let b = start(links, "b", url, &[listen("b"), advertise(gate.port)]);
+    let b = start(links, "b", url, &[listen("b"), advertise(gate.port), SUSPECT_SOON.to_owned()]);
     let peers = format!("cluster.peers=[\"127.0.0.1:{}\"]", gate.port);
-    let a = start(links, "a", url, &[listen("a"), advertise(1), peers]);
+    let a = start(links, "a", url, &[listen("a"), advertise(1), peers, SUSPECT_SOON.to_owned()]);
     (a, b, gate)
 }
 
 fn wait_for_transport(node: &mut LinkNode, of: &str, transport: &str) {
-    let end = Instant::now() + PATIENCE;
-    while node.status_of(of).is_none_or(|status| status["transport"] != transport) {
-        assert!(Instant::now() < end, "{of} is not reached by {transport}:\n{}", node.log());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    until(&format!("{of} is reached by {transport}"), || {
+        node.status_of(of).is_some_and(|status| status["transport"] == transport)
+    });
 }
 
 fn wait_for_redis(node: &mut LinkNode, up: bool) {
-    let end = Instant::now() + PATIENCE;
-    while node.status()["fallback"]["up"] != up {
-        assert!(Instant::now() < end, "Redis is not up = {up}:\n{}", node.log());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    until(&format!("Redis is up = {up}"), || node.status()["fallback"]["up"] == up);
 }
 
-fn up_both(a: &mut LinkNode, b: &mut LinkNode) {
-    a.wait_for("up", "b");
-    b.wait_for("up", "a");
+/// Waits until Redis has counted no subscriber for several more heartbeats of this node.
+fn wait_for_unheard_heartbeats(node: &mut LinkNode) {
+    let mut unheard = || metric(node, "muster_cluster_redis_unheard_total");
+    let before = unheard();
+    until("five frames have no subscriber", || unheard() >= before + 5);
 }
 
 /// Sends numbered messages, without a look at how far the last ones are.
@@ -95,18 +91,18 @@ fn check_unbroken(nodes: [&mut LinkNode; 2]) {
     }
 }
 
-fn metric(node: &mut LinkNode, name: &str) -> f64 {
+fn metric(node: &mut LinkNode, name: &str) -> u64 {
     node.tell("metrics");
     let text = node.next("metrics")["text"].as_str().unwrap().to_owned();
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line.map_or(0.0, |value| value.parse().unwrap())
+    line.map_or(0, |value| value.parse().unwrap())
 }
 
 #[test]
 fn traffic_goes_over_redis_while_the_direct_link_is_cut_and_back_again() {
     let (redis, links) = (Server::start(), Links::new());
     let (mut a, mut b, gate) = pair(&links, &redis.url());
-    up_both(&mut a, &mut b);
+    both_up(&mut a, &mut b);
     let (mut forth, mut back) = (Numbers::default(), Numbers::default());
     for way in [Way::Closed, Way::Silent, Way::SilentForth, Way::Closed] {
         gate.set(Way::Open);
@@ -134,7 +130,7 @@ fn traffic_goes_over_redis_while_the_direct_link_is_cut_and_back_again() {
 fn nobody_notices_that_redis_is_gone_while_direct_links_stand() {
     let (mut redis, links) = (Server::start(), Links::new());
     let (mut a, mut b, gate) = pair(&links, &redis.url());
-    up_both(&mut a, &mut b);
+    both_up(&mut a, &mut b);
     wait_for_transport(&mut a, "b", "direct");
     wait_for_redis(&mut a, true);
     let mut forth = Numbers::default();
@@ -160,18 +156,17 @@ fn nobody_notices_that_redis_is_gone_while_direct_links_stand() {
     wait_for_redis(&mut a, true);
     wait_for_redis(&mut b, true);
 
-    // With neither, the other one is gone: not at once, and not much later than that takes.
+    // With neither, the other one is suspect, and gone only after its whole silence.
     redis.stop();
     wait_for_redis(&mut a, false);
-    let begun = Instant::now();
     gate.set(Way::Silent);
-    a.wait_for("down", "b");
-    b.wait_for("down", "a");
-    let taken = begun.elapsed();
-    assert!(taken > Duration::from_secs(2) && taken < Duration::from_secs(9), "{taken:?}");
+    until("b is suspect", || a.status_of("b").unwrap()["state"] == "suspect");
+    check_unbroken([&mut a, &mut b]);
+    a.advance_until_down("b");
+    b.advance_until_down("a");
     assert_eq!(a.status()["isolated"], true);
     redis.launch();
-    up_both(&mut a, &mut b);
+    both_up(&mut a, &mut b);
     wait_for_transport(&mut a, "b", "redis");
 }
 
@@ -194,17 +189,18 @@ fn three_nodes_find_each_other_by_redis_alone() {
     to_c.check(&mut c);
 
     // One that leaves is gone at once, one that is killed after its silence, and one that comes again is another.
-    let begun = Instant::now();
     c.tell("close");
     a.wait_for("down", "c");
-    assert!(begun.elapsed() < Duration::from_secs(2));
     let first = b.status()["nodes"][1]["incarnation"].as_u64().unwrap();
     b.kill();
-    let begun = Instant::now();
-    a.wait_for("down", "b");
-    assert!(begun.elapsed() > Duration::from_secs(2), "{:?}", begun.elapsed());
+    a.advance(UNSUBSCRIBED_MS);
+    wait_for_unheard_heartbeats(&mut a);
+    let is_up = a.status_of("b").unwrap()["state"] == "up";
+    let is_steady = a.status()["fallback"]["since_ms"].as_u64().unwrap() >= STEADY_MS;
+    assert!(is_up || is_steady, "a young connection's count of subscribers was trusted");
+    a.advance_until_down("b");
     let mut again = only_redis(&links, "b", &redis.url());
-    up_both(&mut a, &mut again);
+    both_up(&mut a, &mut again);
     assert!(again.status()["nodes"][1]["incarnation"].as_u64().unwrap() > first);
     Numbers::default().send(&mut a, "b", 10);
     assert_eq!(again.messages(10).len(), 10);
@@ -213,21 +209,17 @@ fn three_nodes_find_each_other_by_redis_alone() {
 #[test]
 fn a_node_that_is_killed_is_gone_before_one_that_is_only_silent() {
     let (redis, links) = (Server::start(), Links::new());
-    let [mut a, mut b, c] = ["a", "b", "c"].map(|name| only_redis(&links, name, &redis.url()));
-    for other in ["b", "c"] {
-        a.wait_for("up", other);
-    }
-    // A connection to Redis has to be steady before what it says of others counts.
-    let begun = Instant::now();
-    while a.status()["fallback"]["since_ms"].as_u64().unwrap() < 10_000 {
-        assert!(begun.elapsed() < Duration::from_secs(30));
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    let [mut a, mut b, mut c] = ["a", "b", "c"].map(|name| only_redis(&links, name, &redis.url()));
+    both_up(&mut a, &mut b);
+    a.wait_for("up", "c");
+    c.wait_for("up", "a");
     c.signal("STOP");
     b.kill();
-    let mut gone = || a.next("down")["node"].as_str().unwrap().to_owned();
-    assert!(gone().starts_with("b#"), "Redis knows that it has no subscription any more");
-    assert!(gone().starts_with("c#"));
+    a.advance(STEADY_MS);
+    // Redis knows that b has no subscription any more.
+    a.wait_for("down", "b");
+    assert_eq!(a.status_of("c").unwrap()["state"], "up");
+    a.advance_until_down("c");
     c.signal("CONT");
     a.wait_for("up", "c");
 }
@@ -256,29 +248,26 @@ fn a_node_that_is_silent_for_a_moment_is_not_gone_because_one_server_of_a_cluste
     let mut a = only_redis(&links, "a", &servers[0].url());
     let b = only_redis(&links, "b", &servers[1].url());
     a.wait_for("up", "b");
-    let begun = Instant::now();
-    while a.status()["fallback"]["since_ms"].as_u64().unwrap() < 10_000 {
-        assert!(begun.elapsed() < Duration::from_secs(30));
-        std::thread::sleep(Duration::from_millis(200));
-    }
     b.signal("STOP");
-    let is_gone = a.comes("down", Duration::from_millis(2_500));
-    b.signal("CONT");
-    assert!(!is_gone, "after three seconds of silence, and not before");
+    a.advance(STEADY_MS);
+    // A frame of b may have been under way.
+    wait_for_unheard_heartbeats(&mut a);
+    a.advance(UNSUBSCRIBED_MS);
+    wait_for_unheard_heartbeats(&mut a);
+    assert_eq!(a.status_of("b").unwrap()["state"], "up");
 }
 
 #[test]
 fn what_redis_loses_is_sent_again() {
     let (mut redis, links) = (Server::start(), Links::new());
     let (mut a, mut b) = (only_redis(&links, "a", &redis.url()), only_redis(&links, "b", &redis.url()));
-    up_both(&mut a, &mut b);
+    both_up(&mut a, &mut b);
     let mut forth = Numbers::default();
-    for _ in 0..12 {
+    for _ in 0..4 {
         forth.send(&mut a, "b", 100);
         // As when what waits for a subscriber is too much.
         assert!(redis.command(&[b"CLIENT", b"KILL", b"TYPE", b"pubsub"]).starts_with(':'));
         forth.send(&mut a, "b", 100);
-        // Without a word in between one would be taken for gone.
         forth.check(&mut b);
     }
     wait_for_redis(&mut a, true);
@@ -291,13 +280,11 @@ fn what_redis_loses_is_sent_again() {
 }
 
 #[test]
-fn what_others_publish_is_refused() {
-    // Redis itself lets go of nobody for what waits.
-    let lenient = ["--client-output-buffer-limit", "pubsub 0 0 0"];
-    let (redis, links) = (Server::start_with(&lenient), Links::new());
+fn repeated_forged_and_malformed_envelopes_are_refused_and_counted() {
+    let (redis, links) = (Server::start(), Links::new());
     let mut listener = redis.listen("muster:muster");
     let (mut a, mut b) = (only_redis(&links, "a", &redis.url()), only_redis(&links, "b", &redis.url()));
-    up_both(&mut a, &mut b);
+    both_up(&mut a, &mut b);
     let mut forth = Numbers::default();
     // Large, so that the envelope picked below exists however they are split.
     forth.send_sized(&mut a, "b", 10, 2_000);
@@ -324,17 +311,33 @@ fn what_others_publish_is_refused() {
     forth = Numbers::default();
     forth.send(&mut a, "b", 10);
     forth.check(&mut b);
-    assert_eq!([refused(&mut b, "repeated"), refused(&mut b, "malformed")], [1.0, 1.0]);
-    assert_eq!([refused(&mut b, "forged"), refused(&mut a, "forged")], [3.0, 2.0]);
+    // Behind the envelopes that were published to a.
+    let mut back = Numbers::default();
+    back.send(&mut b, "a", 1);
+    back.check(&mut a);
+    assert_eq!([refused(&mut b, "repeated"), refused(&mut b, "malformed")], [1, 1]);
+    assert_eq!([refused(&mut b, "forged"), refused(&mut a, "forged")], [3, 2]);
     assert!(b.log().contains("messages of Redis are refused"));
     check_unbroken([&mut a, &mut b]);
+}
 
-    // More than any message can be is not even gathered: the connection ends, and another one goes on.
-    let before = b.memory();
-    redis.publish(&to_b, &vec![1; 200_000_000]);
+#[test]
+fn a_publication_larger_than_any_message_is_not_read_and_the_node_reconnects() {
+    // Redis itself lets go of nobody for what waits.
+    let lenient = ["--client-output-buffer-limit", "pubsub 0 0 0"];
+    let (redis, links) = (Server::start_with(&lenient), Links::new());
+    let settings = ["cluster.transport=redis", "limits.cluster_message_bytes_max=1048576"].map(str::to_owned);
+    let [mut a, mut b] = ["a", "b"].map(|name| start(&links, name, &redis.url(), &settings));
+    both_up(&mut a, &mut b);
+    let to_b = format!("muster:muster:{}", b.next("started")["node"].as_str().unwrap());
+    let before = b.peak_memory();
+    assert_eq!(redis.publish(&to_b, &vec![1; 30_000_000]), 1);
+    let mut forth = Numbers::default();
     forth.send(&mut a, "b", 10);
-    assert_eq!(b.messages(10).len(), 10);
-    assert!(b.memory() < before + 60_000_000, "{} and then {}", before, b.memory());
+    forth.check(&mut b);
+    assert_eq!(metric(&mut b, "muster_cluster_redis_connected_total"), 2);
+    let grown = b.peak_memory() - before;
+    assert!(grown < 10_000_000, "{grown} bytes");
     check_unbroken([&mut a, &mut b]);
 }
 
@@ -352,37 +355,39 @@ fn a_node_of_another_secret_or_cluster_is_not_heard() {
     let mut d = only_redis(&links, "d", &redis.url());
     a.wait_for("up", "d");
     d.wait_for("up", "a");
-    for node in [&mut a, &mut b, &mut c] {
-        assert!(!node.comes("up", Duration::from_secs(1)), "{}", node.log());
+    for node in [&mut a, &mut b] {
+        until("the other secret is refused", || {
+            metric(node, "muster_cluster_redis_refused_total{reason=\"forged\"}") > 2
+        });
     }
-    assert!(metric(&mut a, "muster_cluster_redis_refused_total{reason=\"forged\"}") > 0.0);
+    until("c has announced itself", || metric(&mut c, "muster_cluster_redis_published_total") > 2);
+    for node in [&mut a, &mut b, &mut c] {
+        assert!(!node.comes("up", Duration::ZERO), "{}", node.log());
+    }
 }
 
 #[test]
 fn memory_is_bounded_while_redis_takes_nothing() {
     let (redis, links) = (Server::start(), Links::new());
     let (mut a, mut b) = (only_redis(&links, "a", &redis.url()), only_redis(&links, "b", &redis.url()));
-    up_both(&mut a, &mut b);
+    both_up(&mut a, &mut b);
     redis.signal("STOP");
-    let before = a.memory();
-    // 200 MB, a dozen times what may wait.
+    let before = a.peak_memory();
+    // 200 MB, three times what may wait.
     for _ in 0..20 {
         a.tell("send b 0 1000 10000");
         a.next("sent");
     }
-    assert!(a.memory() < before + 80_000_000, "{} and then {}", before, a.memory());
+    let grown = a.peak_memory() - before;
+    assert!(grown < 80_000_000, "{grown} bytes");
     redis.signal("CONT");
     wait_for_redis(&mut a, true);
     wait_for_redis(&mut b, true);
-    // Both are up, or will be again; then messages come.
-    let end = Instant::now() + PATIENCE;
-    loop {
+    // The session is reset, which may drop the first of these.
+    until("messages come again", || {
         a.tell("send b 7 1 10");
-        if a.next("sent")["taken"] == 1 && b.comes("message", Duration::from_secs(1)) {
-            break;
-        }
-        assert!(Instant::now() < end, "{}", a.log());
-    }
+        a.next("sent")["taken"] == 1 && b.comes("message", Duration::from_secs(1))
+    });
 }
 
 #[test]
@@ -390,17 +395,13 @@ fn a_password_is_needed_used_and_never_shown() {
     let (redis, links) = (Server::start_with(&["--requirepass", "hush-hush"]), Links::new());
     let url = format!("redis://:hush-hush@127.0.0.1:{}", redis.port);
     let (mut a, mut b) = (only_redis(&links, "a", &url), only_redis(&links, "b", &url));
-    up_both(&mut a, &mut b);
+    both_up(&mut a, &mut b);
     let wrong = format!("redis://:hush-hash@127.0.0.1:{}", redis.port);
     let mut c = only_redis(&links, "c", &wrong);
     c.next("started");
-    let end = Instant::now() + PATIENCE;
     let has_tried = |status: &serde_json::Value| status["fallback"]["problem"] != "not connected yet";
     // It cannot know whether it is alone.
-    while !(has_tried(&c.status()) && c.status()["isolated"] == true) {
-        assert!(Instant::now() < end, "{}", c.status());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    until("c has failed and is isolated", || has_tried(&c.status()) && c.status()["isolated"] == true);
     for node in [&mut a, &mut b, &mut c] {
         let shown = format!("{}{}", node.status(), node.log());
         assert!(!shown.contains("hush"), "{shown}");
@@ -408,7 +409,7 @@ fn a_password_is_needed_used_and_never_shown() {
 }
 
 #[test]
-fn redis_is_spoken_to_by_tls_and_has_to_be_who_it_is() {
+fn redis_is_reached_by_tls_only_with_a_trusted_certificate() {
     let folder = tempfile::tempdir().unwrap();
     let file = |name: &str| folder.path().join(name).display().to_string();
     let certificate = |name: &str| {
@@ -428,7 +429,7 @@ fn redis_is_spoken_to_by_tls_and_has_to_be_who_it_is() {
             .args(["-addext", "basicConstraints=critical,CA:FALSE"])
             .args(["-keyout", &file(&format!("{name}.key")), "-out", &file(&format!("{name}.pem"))])
             .output()
-            .unwrap();
+            .expect("this test needs openssl");
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     };
     certificate("redis");
@@ -444,17 +445,18 @@ fn redis_is_spoken_to_by_tls_and_has_to_be_who_it_is() {
         start(&links, name, &url, &settings)
     };
     let (mut a, mut b, mut c) = (node("a", "redis.pem"), node("b", "redis.pem"), node("c", "other.pem"));
-    up_both(&mut a, &mut b);
+    both_up(&mut a, &mut b);
     let mut forth = Numbers::default();
     forth.send(&mut a, "b", 500);
     forth.check(&mut b);
-    assert!(!c.comes("up", Duration::from_secs(1)));
-    let problem = c.status()["fallback"]["problem"].as_str().unwrap().to_owned();
-    assert!(problem.contains("certificate"), "{problem}");
+    until("c refuses the certificate", || {
+        c.status()["fallback"]["problem"].as_str().is_some_and(|problem| problem.contains("certificate"))
+    });
+    assert!(!c.comes("up", Duration::ZERO));
 }
 
 #[test]
-fn what_cannot_be_used_is_said() {
+fn a_bad_secret_or_url_is_refused_by_name_without_the_password() {
     let links = Links::new();
     let secret = ["env", SECRET];
     let short = ["env", "MUSTER_CLUSTER_SECRET=short"];

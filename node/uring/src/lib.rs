@@ -39,7 +39,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_socket_gets_its_own_bytes_and_its_own_result() {
+    fn with_io_uring_each_socket_gets_its_own_bytes_and_its_own_result() {
+        probe().expect("this test needs io_uring, which this kernel or container forbids");
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let pair =
             |_| (TcpStream::connect(listener.local_addr().unwrap()).unwrap(), listener.accept().unwrap().0);
@@ -55,7 +56,7 @@ mod tests {
         let sends: Vec<_> =
             pairs.iter().zip(&texts).map(|(pair, text)| (pair.0.as_fd(), text.as_bytes())).collect();
         let results = send_all(&sends);
-        assert_eq!(results.len(), if probe().is_ok() { pairs.len() } else { 0 });
+        assert_eq!(results.len(), pairs.len());
         for (number, result) in results.into_iter().enumerate() {
             if number == full || number == closed {
                 let kind = if number == full { io::ErrorKind::WouldBlock } else { io::ErrorKind::BrokenPipe };

@@ -83,7 +83,8 @@ impl Node {
         }
         let log = std::fs::File::options().create(true).append(true).open(self.log_path()).unwrap();
         command.env("MUSTER_ADMIN_TOKEN", OPERATOR).stdout(Stdio::null()).stderr(log);
-        self.child = Some(command.spawn().unwrap());
+        let child = command.spawn().unwrap_or_else(|error| panic!("cannot run {}: {error}", words[0]));
+        self.child = Some(child);
         let end = Instant::now() + Duration::from_secs(60);
         while self.operator.send(Method::GET, "/ready", None).await.is_err() {
             let exited = self.child.as_mut().unwrap().try_wait().unwrap();

@@ -17,9 +17,30 @@ use serde_json::Value;
 use crate::{free_port, free_ports, siege};
 
 /// How long anything may take.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_secs(60);
 /// Lines a node may be ahead of its test.
 const LINES_MAX: usize = 100_000;
+
+/// Silence after which a peer is suspect. No test lasts so long, so only [`LinkNode::advance`] gets there.
+const SUSPECT_AFTER_MS: u64 = 400_000;
+/// The same for a peer that is down.
+const DOWN_AFTER_MS: u64 = 600_000;
+
+/// Waits until something holds.
+#[track_caller]
+pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let end = Instant::now() + PATIENCE;
+    while !holds() {
+        assert!(Instant::now() < end, "never: {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Waits until the nodes a and b are up for each other.
+pub fn both_up(a: &mut LinkNode, b: &mut LinkNode) {
+    a.wait_for("up", "b");
+    b.wait_for("up", "a");
+}
 
 /// A place for nodes, with a port for each name.
 pub struct Links {
@@ -81,7 +102,8 @@ impl Links {
         self.start(name, &[], &self.settings(name, peers))
     }
 
-    /// Starts a node with these settings, under another program if there is one.
+    /// Starts a node, under another program if there is one. Unless the settings say otherwise, real silence never makes
+    /// its peers suspect or down, however busy the machine is.
     #[must_use]
     pub fn start(&self, name: &str, wrapper: &[&str], settings: &[String]) -> LinkNode {
         let path = self.folder().join(format!("{name}.log"));
@@ -90,6 +112,9 @@ impl Links {
         let binary = binary.parent().and_then(Path::parent).unwrap().join("link_node");
         let mut words: Vec<String> = wrapper.iter().map(|&word| word.to_owned()).collect();
         words.push(binary.display().to_string());
+        words.push("cluster.heartbeat_ms=200".to_owned());
+        words.push(format!("cluster.suspect_after_ms={SUSPECT_AFTER_MS}"));
+        words.push(format!("cluster.down_after_ms={DOWN_AFTER_MS}"));
         words.extend_from_slice(settings);
         let mut command = Command::new(&words[0]);
         command.args(&words[1..]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
@@ -121,18 +146,17 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// `None` where namespaces cannot be made; it then prints that the test is skipped.
+    /// Fails the test where namespaces cannot be made.
     #[must_use]
-    #[allow(clippy::print_stderr, reason = "a skipped test says so")]
-    pub fn new() -> Option<Self> {
+    pub fn create() -> Self {
         let name = format!("muster-{}-{}", std::process::id(), free_port());
-        if !Command::new("ip").args(["netns", "add", &name]).status().is_ok_and(|added| added.success()) {
-            eprintln!("skipped: a network namespace needs root");
-            return None;
-        }
+        let added = Command::new("ip").args(["netns", "add", &name]).output();
+        let added = added.expect("this test needs `ip`, of iproute2");
+        let error = String::from_utf8_lossy(&added.stderr);
+        assert!(added.status.success(), "this test needs root, for a network namespace: {error}");
         let space = Self { name };
         space.run(&["ip", "link", "set", "lo", "up"]);
-        Some(space)
+        space
     }
 
     /// What a program in it is started with.
@@ -293,6 +317,31 @@ impl LinkNode {
         status["nodes"].as_array().unwrap().iter().find(|known| known["name"] == node).cloned()
     }
 
+    /// Moves its monotonic clock forward, before the next command.
+    pub fn advance(&mut self, ms: u64) {
+        self.tell(&format!("advance {ms}"));
+    }
+
+    /// Advances the clock until a peer that says nothing is suspect.
+    pub fn advance_until_suspect(&mut self, peer: &str) {
+        self.advance_until(peer, SUSPECT_AFTER_MS, "suspect");
+    }
+
+    /// Advances the clock until a peer that says nothing is down.
+    pub fn advance_until_down(&mut self, peer: &str) {
+        self.advance_until(peer, DOWN_AFTER_MS, "silent");
+        self.wait_for("down", peer);
+    }
+
+    /// Repeats, because a frame that was under way may be heard after the clock has moved.
+    fn advance_until(&mut self, peer: &str, silence_ms: u64, state: &str) {
+        until(&format!("{peer} is {state}"), || {
+            let status = self.status_of(peer).unwrap();
+            self.advance(silence_ms.saturating_sub(status["heard_ms_ago"].as_u64().unwrap()));
+            status["state"] == state
+        });
+    }
+
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
@@ -308,10 +357,10 @@ impl LinkNode {
         self.child.wait().unwrap();
     }
 
-    /// Bytes of memory it holds.
+    /// The most bytes of memory that it has held.
     #[must_use]
-    pub fn memory(&self) -> u64 {
-        siege::resident(self.pid())
+    pub fn peak_memory(&self) -> u64 {
+        siege::peak(self.pid())
     }
 
     /// Everything it has logged.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::free_port;
 
 /// How long the server may take.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 pub struct Server {
     /// Where it listens, on 127.0.0.1.

@@ -2,13 +2,12 @@
 //! standard input. Settings of `[cluster]` and `[limits]` are its arguments, as NAME=VALUE.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
 #![allow(clippy::print_stdout, reason = "this is how the test hears of it")]
-#![allow(clippy::disallowed_methods, reason = "measures real time")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
 
 use muster_actors::ports::cluster::{Cluster, Event, Receiver};
+use muster_actors::ports::environment::{Clock, Environment};
 use muster_cluster::links::metric_definitions::ClusterMetrics;
 use muster_cluster::links::nodes::Nodes;
 use muster_node::config::{LogConfig, LogFormat, Sources, cluster_secret, load};
@@ -16,11 +15,28 @@ use muster_node::{logging, metric_definitions};
 use muster_platform::system_clock;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::node_key::NodeKey;
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::Message;
 use prometheus_client::registry::Registry;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::watch;
+
+/// The system's clock, whose monotonic time a test can advance.
+struct MovableClock {
+    system: Arc<dyn Clock>,
+    advanced_ms: AtomicU64,
+}
+
+impl Clock for MovableClock {
+    fn now(&self) -> Timestamp {
+        self.system.now()
+    }
+
+    fn monotonic_us(&self) -> u64 {
+        self.system.monotonic_us() + self.advanced_ms.load(Ordering::Relaxed) * 1_000
+    }
+}
 
 /// Prints events; answers `ping` with `pong`.
 struct Printer {
@@ -30,8 +46,7 @@ struct Printer {
     is_quiet: bool,
 }
 
-fn publish(topic: &str, event: &str, payload: &Value) -> Message {
-    let payload = Json::from_trusted_bytes(payload.to_string().into_bytes().into());
+fn publish(topic: &str, event: &str, payload: Json) -> Message {
     Message::Publish { topic: topic.into(), event: event.into(), payload }
 }
 
@@ -85,7 +100,9 @@ async fn main() {
     logging::start(&LogConfig { format: LogFormat::Text, ..config.log.clone() }).unwrap();
     let mut registry = metric_definitions::registry();
     let metrics = ClusterMetrics::register(&mut registry);
-    let environment = system_clock::environment();
+    let system = system_clock::environment();
+    let clock = Arc::new(MovableClock { system: system.clock, advanced_ms: AtomicU64::new(0) });
+    let environment = Environment::new(clock.clone(), system.entropy);
     let opened =
         muster_cluster::open(&config.cluster, cluster_secret(), &config.limits, &environment, metrics).await;
     let nodes = match opened {
@@ -111,31 +128,26 @@ async fn main() {
             // From a number on, so many messages of so many bytes.
             ["send", name, first, count, bytes] => {
                 let (first, count): (u64, u64) = (first.parse().unwrap(), count.parse().unwrap());
-                let payload = json!("x".repeat(bytes.parse().unwrap()));
+                let payload = Json::of(&"x".repeat(bytes.parse().unwrap()));
                 let key = to(name);
                 let is_taken = |n: u64| {
-                    key.as_ref().is_some_and(|key| nodes.send(key, publish("t", &n.to_string(), &payload)))
+                    key.as_ref()
+                        .is_some_and(|key| nodes.send(key, publish("t", &n.to_string(), payload.clone())))
                 };
                 let taken = (first..first + count).filter(|n| is_taken(*n)).count();
                 println!("{}", json!({ "event": "sent", "taken": taken, "refused": count - taken as u64 }));
             }
             ["ping", name, count] => {
                 let (key, mut heard) = (to(name).expect("up"), pongs.subscribe());
-                let mut taken = Vec::new();
                 for _ in 0..count.parse::<u64>().unwrap() {
-                    let (begun, before) = (Instant::now(), *heard.borrow_and_update());
-                    nodes.send(&key, publish("ping", "p", &json!(1)));
-                    while *heard.borrow_and_update() == before {
-                        heard.changed().await.unwrap();
-                    }
-                    taken.push(u64::try_from(begun.elapsed().as_micros()).unwrap());
+                    heard.mark_unchanged();
+                    nodes.send(&key, publish("ping", "p", Json::null()));
+                    heard.changed().await.unwrap();
                 }
-                taken.sort_unstable();
-                let at = |of: usize| taken[taken.len() * of / 100];
-                println!(
-                    "{}",
-                    json!({ "event": "pinged", "p50_us": at(50), "p90_us": at(90), "p99_us": at(99) })
-                );
+                println!("{}", json!({ "event": "pinged" }));
+            }
+            ["advance", ms] => {
+                clock.advanced_ms.fetch_add(ms.parse().unwrap(), Ordering::Relaxed);
             }
             ["taken"] => {
                 println!("{}", json!({ "event": "taken", "count": printer.taken.load(Ordering::Relaxed) }));
