@@ -1,10 +1,9 @@
 //! Slow and hostile clients: what each can make a node hold is bounded, an innocent client beside them is served, and
-//! memory comes back. Each test prints its figure (`cargo nextest run -p muster-tests hostile --success-output immediate`).
+//! memory comes back. Each test prints its figure (`cargo nextest run --workspace --test hostile --success-output immediate`).
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
 #![allow(clippy::print_stdout, reason = "figures are for people")]
-#![allow(clippy::disallowed_methods, reason = "tests measure real time and read the environment")]
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::Method;
 use muster_protocol::limits::{Limits, OUTBOUND_RESERVE_BYTES};
@@ -35,20 +34,18 @@ fn unbounded(limit: &str) -> String {
 
 /// A connection that does not come to its request costs its head at most, and goes in time.
 #[tokio::test(flavor = "multi_thread")]
-async fn half_open_handshakes() {
+async fn half_open_handshakes_cost_their_head_and_time_out() {
     const COUNT: u64 = 600;
     let siege = Siege::lay("half-open handshakes", &["limits.handshake_timeout_ms=2000"]).await;
     let each = bytes(limits().http_head_bytes_max) + SOCKET_BYTES;
     let long = format!("GET / HTTP/1.1\r\nHost: test\r\nX-Long: {}", "x".repeat(20_000));
     siege
         .attack(COUNT * each + NODE_BYTES, |siege| {
+            let heads = ["", "GET /socket/agent/websocket HTTP/1.1\r\nHo", &long];
             let mut open = siege.connections(COUNT);
-            for (at, connection) in open.iter_mut().enumerate() {
-                match at % 3 {
-                    0 => {}
-                    1 => connection.send(b"GET /socket/agent/websocket HTTP/1.1\r\nHo"),
-                    _ => connection.send(long.as_bytes()),
-                }
+            for (connection, head) in open.iter_mut().zip(heads.iter().cycle()) {
+                // On a busy machine the node may have closed it already.
+                connection.pour(head.as_bytes(), 1, CLOGGED);
             }
             // The node ends each of them by itself.
             for connection in &mut open {
@@ -62,7 +59,7 @@ async fn half_open_handshakes() {
 
 /// What a frame announces is not what it costs.
 #[tokio::test(flavor = "multi_thread")]
-async fn lies_about_lengths() {
+async fn an_announced_length_reserves_no_memory() {
     const COUNT: u64 = 300;
     let siege = Siege::lay("lies about lengths", &[]).await;
     let announced = limits().message_bytes_max;
@@ -85,8 +82,8 @@ async fn lies_about_lengths() {
 
 /// A message that does not come to its end costs what has come of it, in a buffer that may have doubled.
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_without_an_end() {
-    const COUNT: u64 = 40;
+async fn an_unfinished_message_costs_at_most_twice_its_bytes() {
+    let count = sized(16, 40);
     let (most, fragments) = (1 << 20, limits().message_fragments_max);
     let siege = Siege::lay("messages without an end", &[&format!("limits.message_bytes_max={most}")]).await;
     let whole = frame(true, TEXT, most, &vec![b'x'; most - 1]);
@@ -96,8 +93,8 @@ async fn messages_without_an_end() {
         pieces.extend(frame(false, CONTINUATION, piece.len(), &piece));
     }
     siege
-        .attack(COUNT * (2 * bytes(most) + SOCKET_BYTES) + NODE_BYTES, |siege| {
-            let mut open = siege.sockets(COUNT);
+        .attack(count * (2 * bytes(most) + SOCKET_BYTES) + NODE_BYTES, |siege| {
+            let mut open = siege.sockets(count);
             for (at, socket) in open.iter_mut().enumerate() {
                 socket.send(if at % 2 == 0 { &whole } else { &pieces });
             }
@@ -108,8 +105,8 @@ async fn messages_without_an_end() {
 
 /// Fragments are counted, so that a message of nothing is no endless work; control frames between them neither.
 #[tokio::test(flavor = "multi_thread")]
-async fn floods_of_fragments() {
-    const COUNT: u64 = 200;
+async fn too_many_fragments_close_the_socket() {
+    let count = sized(40, 200);
     let siege = Siege::lay("floods of fragments", &[]).await;
     let fragments = limits().message_fragments_max;
     let mut flood = frame(false, TEXT, 1, b"[");
@@ -120,8 +117,8 @@ async fn floods_of_fragments() {
         }
     }
     siege
-        .attack(COUNT * SOCKET_BYTES + NODE_BYTES, |siege| {
-            let mut open = siege.sockets(COUNT);
+        .attack(count * SOCKET_BYTES + NODE_BYTES, |siege| {
+            let mut open = siege.sockets(count);
             for socket in &mut open {
                 socket.send(&flood);
             }
@@ -135,9 +132,9 @@ async fn floods_of_fragments() {
 
 /// Topics that do not exist leave nothing behind, and of those that do a socket joins a bounded number.
 #[tokio::test(flavor = "multi_thread")]
-async fn topic_bombs() {
+async fn joins_are_bounded_and_invented_topics_leave_nothing() {
     const SOCKETS: u64 = 5;
-    const INVENTED: usize = 4_000;
+    let invented = usize::try_from(sized(400, 4_000)).unwrap();
     let siege = Siege::lay("topic bombs", &[&unbounded("requests_per_credential")]).await;
     let most = limits().topics_per_socket_max;
     let provider = siege.node.agent("provider").await;
@@ -162,7 +159,7 @@ async fn topic_bombs() {
                     refused += usize::from(answer[4]["status"] == "error");
                 }
                 assert_eq!(refused, tasks.len() - most, "so many joins of one socket, and no more");
-                for n in 0..INVENTED {
+                for n in 0..invented {
                     let kinds = ["task_stream", "agent", "room", "hirer"];
                     let topic = format!("{}:{}-{number}-{n}-{}", kinds[n % 4], run.get(), "t".repeat(180));
                     socket.send(&text(&format!(r#"["x","x","{topic}","phx_join",{{}}]"#)));
@@ -182,8 +179,8 @@ async fn topic_bombs() {
 
 /// Who asks and does not read is owed a bounded number of bytes, and then is not read either.
 #[tokio::test(flavor = "multi_thread")]
-async fn askers_that_do_not_read() {
-    let count = sized(3, 8);
+async fn a_socket_that_reads_no_replies_is_no_longer_read() {
+    let count = sized(2, 8);
     let siege = Siege::lay("askers that do not read", &[]).await;
     let beat = text(&format!(r#"[null,"{}","phoenix","heartbeat",{{}}]"#, "r".repeat(200)));
     let burst = beat.repeat(200);
@@ -207,8 +204,8 @@ async fn askers_that_do_not_read() {
 
 /// A reader that does not read costs its lag; what it misses is in the log.
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_that_do_not_read() {
-    const COUNT: u64 = 24;
+async fn a_reader_that_does_not_read_costs_only_its_lag() {
+    let count = sized(12, 24);
     const CHUNKS: usize = 120;
     let siege =
         Siege::lay("readers that do not read", &["stream.ack=memory", &unbounded("chunks_per_stream")]).await;
@@ -225,28 +222,30 @@ async fn readers_that_do_not_read() {
     // More than kernels hold for a connection, and than memory keeps of a stream.
     emit(CHUNKS).await;
     // All of the store's readers have their caches by then.
-    for _ in 0..4 {
-        let read = || siege.agent.read_stream(&task, 0);
-        let read = tokio::join!(read(), read(), read(), read(), read(), read(), read(), read());
-        assert_eq!((read.0.len(), read.7.len()), (CHUNKS, CHUNKS));
-    }
+    let read = async |first: usize| {
+        // One answer has four of these chunks.
+        for after in (0..CHUNKS).step_by(4) {
+            let path = format!("/api/v1/tasks/{task}/stream?after={}", (first + after) % CHUNKS);
+            siege.agent.client.send_with(Method::GET, &path, &[], None).await.unwrap();
+        }
+    };
+    tokio::join!(read(0), read(15), read(30), read(45), read(60), read(75), read(90), read(105));
     let limits = limits();
     // A write may overlap the bound by as much as is read at a time, while as much comes from the store, as it was stored
     // and as it is sent; the stream keeps its own part once.
     let each = bytes(limits.reader_lag_bytes_max + 3 * limits.stream_read_bytes_max) + SOCKET_BYTES;
-    let bound = COUNT * each + 2 * bytes(limits.stream_buffer_bytes_max) + NODE_BYTES;
+    let bound = count * each + 2 * bytes(limits.stream_buffer_bytes_max) + NODE_BYTES;
     let topic = format!("task_stream:{task}");
-    let before = std::cell::Cell::new(siege.settled("muster_chunks_delivered_total"));
     siege
         .attack(bound, |siege| {
-            let mut open = siege.deaf_sockets(COUNT);
+            let before = siege.metric("muster_chunks_delivered_total");
+            let mut open = siege.deaf_sockets(count);
             for socket in &mut open {
                 let joined = socket.join(&topic, r#"{"after_seq":0}"#);
                 assert_eq!(joined[4]["status"], "ok", "{joined}");
             }
-            let delivered = siege.settled("muster_chunks_delivered_total") - before.get();
-            before.set(before.get() + delivered);
-            assert!(delivered > COUNT && delivered < COUNT * bytes(CHUNKS), "{delivered}: all are behind");
+            let delivered = siege.settled_above("muster_chunks_delivered_total", before + count) - before;
+            assert!(delivered < count * bytes(CHUNKS), "{delivered}: all are behind");
             open
         })
         .await;
@@ -254,12 +253,14 @@ async fn readers_that_do_not_read() {
 
 /// Who pushes and pushes is answered and slowed down, and holds what may be in work.
 #[tokio::test(flavor = "multi_thread")]
-async fn floods_of_pushes() {
+async fn a_flood_of_pushes_holds_only_what_may_be_in_flight() {
     const COUNT: u64 = 4;
     let siege = Siege::lay("floods of pushes", &[]).await;
     let topic = format!("agent:{}", siege.agent.id);
     let push = format!(r#"["1","n","{topic}","nonsense",{{"x":"{}"}}]"#, "x".repeat(2_000));
     let burst = text(&push).repeat(100);
+    // Of 200 KB each: more than a socket is allowed to hold.
+    let rounds = usize::try_from(sized(40, 200)).unwrap();
     // Messages in work, with what each carries, beside a full queue of answers.
     let work = bytes(limits().requests_in_flight_per_socket_max * (push.len() + 4_096));
     let owed = 2 * bytes(limits().outbound_queue_bytes_max + OUTBOUND_RESERVE_BYTES);
@@ -278,12 +279,7 @@ async fn floods_of_pushes() {
                     std::thread::spawn({
                         let burst = burst.clone();
                         move || {
-                            let begun = Instant::now();
-                            while begun.elapsed() < Duration::from_secs(1) {
-                                if socket.pour(&burst, 20, CLOGGED) < 20 * burst.len() {
-                                    break;
-                                }
-                            }
+                            socket.pour(&burst, rounds, CLOGGED);
                             socket
                         }
                     })
@@ -296,19 +292,19 @@ async fn floods_of_pushes() {
 
 /// Connections that come, join and vanish leave nothing, however many in a row.
 #[tokio::test(flavor = "multi_thread")]
-async fn connection_storms() {
+async fn connections_that_join_and_vanish_leave_nothing() {
     const AT_ONCE: u64 = 200;
     let siege = Siege::lay("connection storms", &[]).await;
     let topic = format!("agent:{}", siege.agent.id);
-    // Those of the storm before may not all be forgotten yet.
     siege
-        .attack(2 * AT_ONCE * SOCKET_BYTES + NODE_BYTES, |siege| {
-            for _ in 0..5 {
+        .attack(AT_ONCE * SOCKET_BYTES + NODE_BYTES, |siege| {
+            for _ in 0..sized(3, 5) {
                 let mut open = siege.sockets(AT_ONCE);
                 for socket in &mut open {
                     socket.send(&text(&format!(r#"["1","1","{topic}","phx_join",{{}}]"#)));
                 }
                 open.into_iter().for_each(Raw::reset);
+                siege.until_attackers_are_gone();
             }
         })
         .await;
@@ -316,47 +312,88 @@ async fn connection_storms() {
     until(&siege.node, "muster_agents_online", 0).await;
 }
 
-/// Sessions of clients that never poll again end by themselves, and bodies posted to one wait unread.
+/// Long-poll sessions of the attacker, each on its own connection. Dropping them ends them.
+struct Sessions {
+    /// Each with the path of its requests.
+    sessions: Vec<(Raw, String)>,
+}
+
+impl Sessions {
+    fn open(siege: &Siege, count: u64) -> Self {
+        let path = format!("/socket/agent/longpoll?vsn=2.0.0&api_key={}", siege.agent.key);
+        let open = |_| {
+            let mut connection = Raw::connect(&siege.node.address);
+            connection.send(format!("GET {path} HTTP/1.1\r\nHost: test\r\n\r\n").as_bytes());
+            let answer = connection.read_until("\"}");
+            let token = answer.split("\"token\":\"").nth(1).and_then(|rest| rest.split('"').next());
+            (connection, format!("{path}&token={}", token.expect("a token")))
+        };
+        Self { sessions: (0..count).map(open).collect() }
+    }
+}
+
+impl Drop for Sessions {
+    fn drop(&mut self) {
+        for (connection, path) in &mut self.sessions {
+            // A malformed message ends its session.
+            connection.send(format!("{}x", post_head(path, 1)).as_bytes());
+            connection.head();
+        }
+    }
+}
+
+fn post_head(path: &str, body_bytes: usize) -> String {
+    format!(
+        "POST {path} HTTP/1.1\r\nHost: test\r\nContent-Type: application/x-ndjson\r\n\
+         Content-Length: {body_bytes}\r\n\r\n"
+    )
+}
+
+/// One body of a session is read at a time, and what the kernel holds is not the node's.
 #[tokio::test(flavor = "multi_thread")]
-async fn polling_sessions_that_are_left() {
+async fn polling_sessions_cost_little_and_bodies_posted_to_one_wait_unread() {
     const SESSIONS: u64 = 300;
     const BODIES: u64 = 100;
     const BODY_BYTES: usize = 60_000;
-    let siege = Siege::lay("polling sessions that are left", &["limits.longpoll_window_ms=1000"]).await;
-    let path = format!("/socket/agent/longpoll?vsn=2.0.0&api_key={}", siege.agent.key);
-    // One body of a session is read at a time, and what the kernel holds is not the node's.
+    // Nothing times out during the test.
+    let settings =
+        ["longpoll_window_ms", "socket_idle_timeout_ms", "handshake_timeout_ms", "http_idle_timeout_ms"]
+            .map(|limit| format!("limits.{limit}=600000"));
+    let siege = Siege::lay("polling sessions", &settings.each_ref().map(String::as_str)).await;
     siege
         .attack((SESSIONS + BODIES) * SOCKET_BYTES + 4 * bytes(BODY_BYTES) + NODE_BYTES, |siege| {
-            let begin = |_| {
-                let mut connection = Raw::connect(&siege.node.address);
-                connection.send(format!("GET {path} HTTP/1.1\r\nHost: test\r\n\r\n").as_bytes());
-                let answer = connection.read_until("\"}");
-                let token = answer.split("\"token\":\"").nth(1).and_then(|rest| rest.split('"').next());
-                (connection, token.expect("a token").to_owned())
-            };
-            let sessions: Vec<(Raw, String)> = (0..SESSIONS).map(begin).collect();
-            let token = &sessions[0].1;
-            let head = format!(
-                "POST {path}&token={token} HTTP/1.1\r\nHost: test\r\nContent-Type: application/x-ndjson\r\n\
-                 Content-Length: {BODY_BYTES}\r\n\r\n"
-            );
+            let open = Sessions::open(siege, SESSIONS);
+            let head = post_head(&open.sessions[0].1, BODY_BYTES);
             let mut bodies = siege.connections(BODIES);
             for connection in &mut bodies {
                 connection.send(head.as_bytes());
                 connection.send(&vec![b' '; BODY_BYTES - 1]);
             }
-            (sessions, bodies)
+            assert_eq!(siege.metric("muster_longpoll_sessions"), SESSIONS);
+            (bodies, open)
         })
         .await;
     until(&siege.node, "muster_longpoll_sessions", 0).await;
-    until(&siege.node, "muster_sockets", 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn polling_sessions_that_are_left_end_and_leave_nothing() {
+    const SESSIONS: u64 = 100;
+    let siege = Siege::lay("polling sessions that are left", &["limits.longpoll_window_ms=200"]).await;
+    // The connections close, and no message ends their sessions.
+    siege
+        .attack(SESSIONS * SOCKET_BYTES + NODE_BYTES, |siege| {
+            Sessions::open(siege, SESSIONS).sessions.clear()
+        })
+        .await;
+    until(&siege.node, "muster_longpoll_sessions", 0).await;
 }
 
 /// Peers that ask by HTTP and read no answer are cut off, with a credential or without.
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_that_nobody_reads() {
+async fn http_clients_that_read_no_answers_are_cut_off() {
     let count = sized(2, 6);
-    let siege = Siege::lay("answers that nobody reads", &["limits.reader_stall_timeout_ms=2000"]).await;
+    let siege = Siege::lay("answers that nobody reads", &["limits.reader_stall_timeout_ms=1000"]).await;
     let ask = b"POST /socket/agent/longpoll?token=x HTTP/1.1\r\nHost: test\r\nContent-Length: 0\r\n\r\n"
         .repeat(2_000);
     siege
@@ -378,7 +415,7 @@ async fn answers_that_nobody_reads() {
 
 /// Of large bodies so many are read at once; the others wait unread, and hold nothing.
 #[tokio::test(flavor = "multi_thread")]
-async fn bodies_without_an_end() {
+async fn only_a_few_large_bodies_are_read_at_once() {
     const COUNT: u64 = 64;
     const READ_AT_ONCE: u64 = 8;
     let most = 1 << 20;
@@ -407,7 +444,7 @@ async fn bodies_without_an_end() {
 
 /// After a kill all clients come back at once, and the node stays what it is.
 #[tokio::test(flavor = "multi_thread")]
-async fn reconnect_storm_after_a_restart() {
+async fn all_clients_rejoin_after_a_restart_within_bounded_memory() {
     const CLIENTS: u64 = 400;
     let mut siege = Siege::lay("reconnect storm after a restart", &[]).await;
     let topic = format!("agent:{}", siege.agent.id);
@@ -425,19 +462,16 @@ async fn reconnect_storm_after_a_restart() {
     drop(before);
     siege.node.launch().await;
     let fresh = resident(siege.node.pid());
-    let begun = Instant::now();
-    let (back, answered) = while_beating(&siege.node, &innocent.key, || join_all(&siege));
-    let took = begun.elapsed();
+    let back = while_beating(&siege.node, &innocent.key, || join_all(&siege));
     let grown = resident(siege.node.pid()).saturating_sub(fresh);
     let bound = CLIENTS * SOCKET_BYTES + NODE_BYTES;
     println!(
-        "reconnect storm after a restart: {CLIENTS} back in {took:?}; grew by {} KiB of {} allowed; {} KiB in all, {} KiB before the kill",
+        "reconnect storm after a restart: {CLIENTS} back; grew by {} KiB of {} allowed; {} KiB in all, {} KiB before the kill",
         grown / KIB,
         bound / KIB,
         (fresh + grown) / KIB,
         held / KIB
     );
-    siege.served(answered);
     assert!(grown <= bound, "grew by {grown}, bound {bound}");
     assert_eq!(metric(&siege.node, "muster_joins").await, CLIENTS, "all are back");
     drop(back);

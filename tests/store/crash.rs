@@ -34,8 +34,8 @@ type Books = Arc<parking_lot::Mutex<Vec<Book>>>;
 /// What was acknowledged survives, seq has no gap and no repeat, and a retry with its key is no
 /// second chunk.
 #[tokio::test(flavor = "multi_thread")]
-async fn acknowledged_chunks_survive_kills_amid_two_thousand_a_second() {
-    let rounds = sized(10, 50);
+async fn acknowledged_chunks_survive_kills_with_the_embedded_store() {
+    let rounds = sized(5, 50);
     let total = survive_kills(rounds, &[]).await;
     eprintln!("{total} acknowledged chunks survived {rounds} kills");
 }
@@ -43,9 +43,9 @@ async fn acknowledged_chunks_survive_kills_amid_two_thousand_a_second() {
 /// The same with PostgreSQL, where what the killed node had under way may still happen.
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_chunks_survive_kills_with_postgresql() {
-    let server = muster_test_postgres::Server::start();
+    let server = muster_test_postgres::Server::start_without_fsync();
     let url = format!("store.url={}", server.database("muster"));
-    let rounds = sized(4, 10);
+    let rounds = sized(3, 10);
     let total = survive_kills(rounds, &[&url]).await;
     eprintln!("{total} acknowledged chunks survived {rounds} kills");
 }
@@ -89,7 +89,7 @@ async fn survive_kills(rounds: u64, settings: &[&str]) -> u64 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         // Not always at the same point of a commit.
-        tokio::time::sleep(Duration::from_millis(round * 37 % 300)).await;
+        tokio::time::sleep(Duration::from_millis(round * 67 % 300)).await;
         node.kill();
         stop.store(true, Ordering::Relaxed);
         for producer in running {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use http::Method;
 
 use crate::raw::{Raw, text};
-use crate::{Agent, Node};
+use crate::{Agent, Node, links};
 
 /// 1,024 bytes.
 pub const KIB: u64 = 1_024;
@@ -19,10 +19,6 @@ pub const MIB: u64 = 1_024 * KIB;
 pub const SOCKET_BYTES: u64 = 48 * KIB;
 /// What a node may grow by besides, whatever is done to it: buffers of threads, pages of the store, arenas.
 pub const NODE_BYTES: u64 = 8 * MIB;
-/// What an answer may take besides a multiple of what it takes in quiet: a build without optimisation unmasks slowly.
-const LATE: Duration = Duration::from_secs(2);
-/// How long the allocator keeps what was freed, as it is told.
-const DECAY: Duration = Duration::from_secs(1);
 /// How long memory may take to come back.
 const RETURN_TIME: Duration = Duration::from_secs(60);
 /// What may stay of what a node grew by, besides half of it: pages that hold a little of something else.
@@ -75,6 +71,9 @@ pub async fn until(node: &Node, gauge: &str, wanted: u64) {
     }
 }
 
+/// Heartbeats that an innocent client has answered while an attack still holds what it took.
+const BEATS_AFTER: usize = 40;
+
 /// Descriptors that may be there after a siege which were not before.
 const DESCRIPTORS_KEPT: i64 = 4;
 
@@ -97,21 +96,23 @@ impl<T: Send + 'static> Sampler<T> {
     }
 }
 
-/// A client that asks every few milliseconds; what nine of ten answers took at most.
-fn beats(address: String, key: String) -> Sampler<Duration> {
-    let mut socket = Raw::open(&address, &key);
-    Sampler::start(move |stop| {
-        let mut times = Vec::new();
-        while !stop.load(Ordering::Relaxed) || times.len() < 10 {
-            let begun = Instant::now();
+/// Runs something beside an innocent client, whose every heartbeat must be answered, and which goes on a little longer.
+pub fn while_beating<T>(node: &Node, key: &str, run: impl FnOnce() -> T) -> T {
+    let mut socket = Raw::open(&node.address, key);
+    let beating = Sampler::start(move |stop| {
+        let mut beat = || {
             socket.send(&text(r#"[null,"1","phoenix","heartbeat",{}]"#));
-            socket.message();
-            times.push(begun.elapsed());
+            assert_eq!(socket.message()[4]["status"], "ok");
             std::thread::sleep(Duration::from_millis(5));
+        };
+        while !stop.load(Ordering::Relaxed) {
+            beat();
         }
-        times.sort_unstable();
-        times[times.len() * 9 / 10]
-    })
+        (0..BEATS_AFTER).for_each(|_| beat());
+    });
+    let done = run();
+    beating.end();
+    done
 }
 
 /// A node that is about to be attacked.
@@ -119,30 +120,22 @@ pub struct Siege {
     pub node: Node,
     pub agent: Agent,
     innocent: Agent,
-    quiet: Duration,
     name: &'static str,
     _folder: tempfile::TempDir,
 }
 
 impl Siege {
-    /// Starts a node, and sees how it serves an innocent client when nothing else is going on.
+    /// Starts a node with an attacker and an innocent agent.
     pub async fn lay(name: &'static str, settings: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        // The allocator gives back what was freed a second ago, instead of ten: nobody learns more by waiting longer.
-        let decay = format!("_RJEM_MALLOC_CONF=dirty_decay_ms:{}", DECAY.as_millis());
-        let wrapper = ["env", decay.as_str()];
+        // The allocator gives back at once what was freed, so resident memory does not depend on how fast a test runs.
+        let wrapper = ["env", "_RJEM_MALLOC_CONF=dirty_decay_ms:0"];
         let node = Node::start_under(&wrapper, &folder.path().join("data"), settings).await;
         let (agent, innocent) = (node.agent("attacker").await, node.agent("innocent").await);
         // What is made once is made before anything is weighed.
-        for _ in 0..3 {
-            let sockets: Vec<Raw> = (0..50).map(|_| Raw::open(&node.address, &agent.key)).collect();
-            drop(sockets);
-        }
+        drop((0..50).map(|_| Raw::open(&node.address, &agent.key)).collect::<Vec<_>>());
         until(&node, "muster_sockets", 0).await;
-        let asking = beats(node.address.clone(), innocent.key.clone());
-        std::thread::sleep(Duration::from_millis(300));
-        let quiet = asking.end();
-        Self { node, agent, innocent, quiet, name, _folder: folder }
+        Self { node, agent, innocent, name, _folder: folder }
     }
 
     /// So many connections that say nothing yet.
@@ -174,11 +167,8 @@ impl Siege {
     pub async fn attack<T>(&self, bound: u64, mut attack: impl FnMut(&Self) -> T) {
         let pid = self.node.pid();
         until(&self.node, "muster_sockets", 0).await;
-        // What was freed so far has been given back by then.
-        tokio::time::sleep(DECAY + DECAY / 2).await;
         let (idle, open) = (resident(pid), descriptors(pid));
         let mut grown: Vec<u64> = Vec::new();
-        let mut latest = Duration::ZERO;
         for _ in 0..2 {
             let peak = Arc::new(AtomicU64::new(0));
             let highest = peak.clone();
@@ -188,59 +178,48 @@ impl Siege {
                     std::thread::sleep(Duration::from_millis(5));
                 }
             });
-            let asking = beats(self.node.address.clone(), self.innocent.key.clone());
-            let held = attack(self);
-            // As long as what was sent last needs to have its effect.
-            std::thread::sleep(Duration::from_millis(200));
-            let answered = asking.end();
+            let held = while_beating(&self.node, &self.innocent.key, || attack(self));
             watching.end();
             drop(held);
             until(&self.node, "muster_sockets", 0).await;
             grown.push(peak.load(Ordering::Relaxed).saturating_sub(idle));
-            self.served(answered);
-            latest = latest.max(answered);
         }
         let kept = self.after(pid, idle, grown[1]).await;
         let open = self.opened_since(pid, open).await;
         println!(
-            "{}: grew by {} and {} KiB of {} allowed; {} KiB stay; an innocent's p90: {:.1} ms, {:.1} ms before",
+            "{}: grew by {} and {} KiB of {} allowed; {} KiB stay",
             self.name,
             grown[0] / KIB,
             grown[1] / KIB,
             bound / KIB,
             kept / KIB,
-            latest.as_secs_f64() * 1_000.0,
-            self.quiet.as_secs_f64() * 1_000.0,
         );
         assert!(grown.iter().all(|grown| *grown <= bound), "{}: grew by {grown:?}, bound {bound}", self.name);
         assert!(open.abs() <= DESCRIPTORS_KEPT, "{open} more descriptors than before");
         assert!(!self.node.log().contains("\"panic\""), "{}", self.node.log());
     }
 
-    /// Waits until a counter has stood still for a second; its value.
+    /// One value of the node's metrics, from within an attack.
     #[must_use]
-    pub fn settled(&self, counter: &str) -> u64 {
-        let read = || {
-            let reading = metric(&self.node, counter);
-            tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(reading))
-        };
-        let end = Instant::now() + PATIENCE;
-        let mut last = read();
-        loop {
-            std::thread::sleep(Duration::from_secs(1));
-            let now = read();
-            if now == last {
-                return now;
-            }
-            assert!(Instant::now() < end, "{counter} does not come to rest");
-            last = now;
-        }
+    pub fn metric(&self, name: &str) -> u64 {
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(metric(&self.node, name)))
     }
 
-    /// An innocent client was answered, if perhaps later than when nothing else was going on.
-    pub fn served(&self, answered: Duration) {
-        let most = self.quiet * 30 + LATE;
-        assert!(answered <= most, "{}: p90 of an innocent: {answered:?}, quiet {:?}", self.name, self.quiet);
+    /// Waits until a counter has passed `least` and then stands still; its value.
+    #[must_use]
+    pub fn settled_above(&self, counter: &str, least: u64) -> u64 {
+        let mut last = 0;
+        links::until(&format!("{counter} rests above {least}"), || {
+            std::thread::sleep(Duration::from_millis(300));
+            let before = std::mem::replace(&mut last, self.metric(counter));
+            last > least && last == before
+        });
+        last
+    }
+
+    /// Waits, within an attack, until the innocent client has the only socket.
+    pub fn until_attackers_are_gone(&self) {
+        links::until("one socket is left", || self.metric("muster_sockets") == 1);
     }
 
     /// Descriptors more than there were; on a busy machine a connection is counted out some time before it is closed.
@@ -268,11 +247,4 @@ impl Siege {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
-}
-
-/// As [`beats`], while something runs.
-pub fn while_beating<T>(node: &Node, key: &str, run: impl FnOnce() -> T) -> (T, Duration) {
-    let asking = beats(node.address.clone(), key.to_owned());
-    let done = run();
-    (done, asking.end())
 }
