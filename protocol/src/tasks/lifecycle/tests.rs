@@ -97,7 +97,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1_000, rng_seed: RngSeed::Fixed(16), ..ProptestConfig::default() })]
 
     #[test]
-    fn q28_work_keeps_to_its_table_and_ends_once(mut work in work(), steps in vec((0..8_000_i64, event(), any::<u8>()), 0..80)) {
+    fn work_keeps_to_its_table_and_ends_once(mut work in work(), steps in vec((0..8_000_i64, event(), any::<u8>()), 0..80)) {
         let (mut now, mut all) = (0, Vec::new());
         for (ms, event, chance) in steps {
             now += ms;
@@ -160,7 +160,7 @@ proptest! {
     }
 
     #[test]
-    fn q28_it_does_not_matter_when_the_sweeper_comes(mut work in work(), steps in vec((0..20_000_i64, event()), 0..40)) {
+    fn it_does_not_matter_when_the_sweeper_comes(mut work in work(), steps in vec((0..20_000_i64, event()), 0..40)) {
         let (mut swept, mut now) = (work.clone(), 0);
         for (ms, event) in steps {
             prop_assert!(swept.after(&Event::Tick, at(now + ms / 2), 7).1.is_ok());
