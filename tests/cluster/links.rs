@@ -347,9 +347,10 @@ fn a_message_does_not_wait_for_the_next_tick() {
     let links = Links::new();
     let (mut a, mut b) = (links.node("a", &["b"]), links.node("b", &["a"]));
     both_up(&mut a, &mut b);
-    // With a tick of 100 ms for each, these round trips would take longer than the harness waits.
-    a.tell("ping b 1000");
-    a.next("pinged");
+    a.tell("ping b 200");
+    // Ticks come every 100 ms. Waiting for them would delay every round trip, and a busy machine delays only some.
+    let fastest_us = a.next("pinged")["fastest_us"].as_u64().unwrap();
+    assert!(fastest_us < 50_000, "{fastest_us} µs");
 }
 
 #[test]

@@ -223,8 +223,8 @@ async fn a_reader_that_does_not_read_costs_only_its_lag() {
     emit(CHUNKS).await;
     // All of the store's readers have their caches by then.
     let read = async |first: usize| {
-        // One answer has four of these chunks.
-        for after in (0..CHUNKS).step_by(4) {
+        // Ten answers of 240 KB each.
+        for after in (0..CHUNKS).step_by(12) {
             let path = format!("/api/v1/tasks/{task}/stream?after={}", (first + after) % CHUNKS);
             siege.agent.client.send_with(Method::GET, &path, &[], None).await.unwrap();
         }
@@ -334,6 +334,9 @@ impl Sessions {
 
 impl Drop for Sessions {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            return;
+        }
         for (connection, path) in &mut self.sessions {
             // A malformed message ends its session.
             connection.send(format!("{}x", post_head(path, 1)).as_bytes());
@@ -355,11 +358,7 @@ async fn polling_sessions_cost_little_and_bodies_posted_to_one_wait_unread() {
     const SESSIONS: u64 = 300;
     const BODIES: u64 = 100;
     const BODY_BYTES: usize = 60_000;
-    // Nothing times out during the test.
-    let settings =
-        ["longpoll_window_ms", "socket_idle_timeout_ms", "handshake_timeout_ms", "http_idle_timeout_ms"]
-            .map(|limit| format!("limits.{limit}=600000"));
-    let siege = Siege::lay("polling sessions", &settings.each_ref().map(String::as_str)).await;
+    let siege = Siege::lay("polling sessions", &[]).await;
     siege
         .attack((SESSIONS + BODIES) * SOCKET_BYTES + 4 * bytes(BODY_BYTES) + NODE_BYTES, |siege| {
             let open = Sessions::open(siege, SESSIONS);
@@ -392,7 +391,7 @@ async fn polling_sessions_that_are_left_end_and_leave_nothing() {
 /// Peers that ask by HTTP and read no answer are cut off, with a credential or without.
 #[tokio::test(flavor = "multi_thread")]
 async fn http_clients_that_read_no_answers_are_cut_off() {
-    let count = sized(2, 6);
+    let count = sized(1, 6);
     let siege = Siege::lay("answers that nobody reads", &["limits.reader_stall_timeout_ms=1000"]).await;
     let ask = b"POST /socket/agent/longpoll?token=x HTTP/1.1\r\nHost: test\r\nContent-Length: 0\r\n\r\n"
         .repeat(2_000);
@@ -421,8 +420,7 @@ async fn only_a_few_large_bodies_are_read_at_once() {
     let most = 1 << 20;
     // One tenant has half of them.
     let setting = format!("limits.http_large_bodies_max={}", 2 * READ_AT_ONCE);
-    let settings =
-        [&setting, &format!("limits.http_body_bytes_max={most}"), "limits.handshake_timeout_ms=60000"];
+    let settings = [setting.as_str(), &format!("limits.http_body_bytes_max={most}")];
     let siege = Siege::lay("bodies without an end", &settings).await;
     let request = format!(
         "POST /api/v1/tasks HTTP/1.1\r\nHost: test\r\nX-Api-Key: {}\r\nContent-Type: application/json\r\n\

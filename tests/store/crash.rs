@@ -1,4 +1,4 @@
-//! `kill -9` in the middle of 2,000 chunks a second: fifty times over in `scripts/chaos full-size`.
+//! `kill -9` in the middle of up to 2,000 chunks a second: fifty times over in `scripts/chaos full-size`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
 #![allow(clippy::disallowed_methods, reason = "tests measure real time and read the environment")]
 
@@ -15,6 +15,8 @@ const PRODUCERS: usize = 4;
 const STREAMS_PER_PRODUCER: usize = 5;
 /// Chunks of one stream a second: with 20 streams, 2,000 a second.
 const RATE: u64 = 100;
+/// Unacknowledged chunks of one stream at which its producer waits, so that a slow node gets no endless backlog.
+const WAITING_MAX: usize = 20;
 /// What must have been acknowledged before a kill, in chunks: less would be no load.
 const ACKNOWLEDGED_MIN: u64 = 250;
 /// How long that may take.
@@ -130,11 +132,15 @@ async fn produce(
         }
     }
     let mut timer = tokio::time::interval(Duration::from_millis(1_000 / RATE));
+    timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !stop.load(Ordering::Relaxed) {
         timer.tick().await;
         for (index, task) in tasks.iter().enumerate() {
             let number = {
                 let book = &mut books.lock()[index];
+                if book.waiting.len() >= WAITING_MAX {
+                    continue;
+                }
                 book.next += 1;
                 let number = book.next;
                 book.waiting.push_back(number);

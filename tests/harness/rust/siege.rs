@@ -26,6 +26,14 @@ const KEPT_BYTES: u64 = 4 * MIB;
 /// How long the node may take to notice that peers are gone.
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// Timeouts that no test outlasts. A test of one of them sets it.
+const LONG_TIMEOUTS: [&str; 4] = [
+    "limits.handshake_timeout_ms=600000",
+    "limits.http_idle_timeout_ms=600000",
+    "limits.longpoll_window_ms=600000",
+    "limits.socket_idle_timeout_ms=600000",
+];
+
 /// Resident bytes of a process.
 #[must_use]
 pub fn resident(pid: u32) -> u64 {
@@ -130,7 +138,8 @@ impl Siege {
         let folder = tempfile::tempdir().unwrap();
         // The allocator gives back at once what was freed, so resident memory does not depend on how fast a test runs.
         let wrapper = ["env", "_RJEM_MALLOC_CONF=dirty_decay_ms:0"];
-        let node = Node::start_under(&wrapper, &folder.path().join("data"), settings).await;
+        let settings = [&LONG_TIMEOUTS[..], settings].concat();
+        let node = Node::start_under(&wrapper, &folder.path().join("data"), &settings).await;
         let (agent, innocent) = (node.agent("attacker").await, node.agent("innocent").await);
         // What is made once is made before anything is weighed.
         drop((0..50).map(|_| Raw::open(&node.address, &agent.key)).collect::<Vec<_>>());

@@ -139,12 +139,15 @@ async fn main() {
             }
             ["ping", name, count] => {
                 let (key, mut heard) = (to(name).expect("up"), pongs.subscribe());
+                let mut fastest_us = u64::MAX;
                 for _ in 0..count.parse::<u64>().unwrap() {
+                    let begun_us = clock.monotonic_us();
                     heard.mark_unchanged();
                     nodes.send(&key, publish("ping", "p", Json::null()));
                     heard.changed().await.unwrap();
+                    fastest_us = fastest_us.min(clock.monotonic_us() - begun_us);
                 }
-                println!("{}", json!({ "event": "pinged" }));
+                println!("{}", json!({ "event": "pinged", "fastest_us": fastest_us }));
             }
             ["advance", ms] => {
                 clock.advanced_ms.fetch_add(ms.parse().unwrap(), Ordering::Relaxed);
