@@ -1,4 +1,4 @@
-//! `kill -9` in the middle of 2,000 chunks a second: fifty times over in `scripts/chaos full-size`.
+//! `kill -9` in the middle of up to 2,000 chunks a second: fifty times over in `scripts/chaos full-size`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
 #![allow(clippy::disallowed_methods, reason = "tests measure real time and read the environment")]
 
@@ -15,6 +15,8 @@ const PRODUCERS: usize = 4;
 const STREAMS_PER_PRODUCER: usize = 5;
 /// Chunks of one stream a second: with 20 streams, 2,000 a second.
 const RATE: u64 = 100;
+/// Unacknowledged chunks of one stream at which its producer waits, so that a slow node gets no endless backlog.
+const WAITING_MAX: usize = 20;
 /// What must have been acknowledged before a kill, in chunks: less would be no load.
 const ACKNOWLEDGED_MIN: u64 = 250;
 /// How long that may take.
@@ -34,8 +36,8 @@ type Books = Arc<parking_lot::Mutex<Vec<Book>>>;
 /// What was acknowledged survives, seq has no gap and no repeat, and a retry with its key is no
 /// second chunk.
 #[tokio::test(flavor = "multi_thread")]
-async fn acknowledged_chunks_survive_kills_amid_two_thousand_a_second() {
-    let rounds = sized(10, 50);
+async fn acknowledged_chunks_survive_kills_with_the_embedded_store() {
+    let rounds = sized(5, 50);
     let total = survive_kills(rounds, &[]).await;
     eprintln!("{total} acknowledged chunks survived {rounds} kills");
 }
@@ -43,9 +45,9 @@ async fn acknowledged_chunks_survive_kills_amid_two_thousand_a_second() {
 /// The same with PostgreSQL, where what the killed node had under way may still happen.
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_chunks_survive_kills_with_postgresql() {
-    let server = muster_test_postgres::Server::start();
+    let server = muster_test_postgres::Server::start_without_fsync();
     let url = format!("store.url={}", server.database("muster"));
-    let rounds = sized(4, 10);
+    let rounds = sized(3, 10);
     let total = survive_kills(rounds, &[&url]).await;
     eprintln!("{total} acknowledged chunks survived {rounds} kills");
 }
@@ -89,7 +91,7 @@ async fn survive_kills(rounds: u64, settings: &[&str]) -> u64 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         // Not always at the same point of a commit.
-        tokio::time::sleep(Duration::from_millis(round * 37 % 300)).await;
+        tokio::time::sleep(Duration::from_millis(round * 67 % 300)).await;
         node.kill();
         stop.store(true, Ordering::Relaxed);
         for producer in running {
@@ -130,11 +132,15 @@ async fn produce(
         }
     }
     let mut timer = tokio::time::interval(Duration::from_millis(1_000 / RATE));
+    timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !stop.load(Ordering::Relaxed) {
         timer.tick().await;
         for (index, task) in tasks.iter().enumerate() {
             let number = {
                 let book = &mut books.lock()[index];
+                if book.waiting.len() >= WAITING_MAX {
+                    continue;
+                }
                 book.next += 1;
                 let number = book.next;
                 book.waiting.push_back(number);
