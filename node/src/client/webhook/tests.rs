@@ -79,16 +79,23 @@ async fn what_is_not_public_is_refused_however_it_is_written() {
         "http://2130706433/",
         "http://0x7f000001/",
         "http://0177.0.0.1/",
+        "http://[::1]/",
+        "http://[::ffff:127.0.0.1]/",
+        "http://[::ffff:7f00:1]/",
+    ] {
+        assert!(client(&[]).check(url).await.is_err(), "{url}");
+        let (webhook, now) = (webhook(url), Timestamp::from_unix_ms(0));
+        assert!(client(&[]).call(&webhook, &delivery(), now, wanted()).await.is_err(), "{url}");
+    }
+    // Only checked, not called: should the guard break, this test must still reach no other machine.
+    for url in [
         "http://0.0.0.0/",
         "http://10.0.0.1/",
         "http://192.168.1.1/",
         "http://172.20.0.1/",
         "http://169.254.169.254/latest/meta-data",
         "http://100.64.0.1/",
-        "http://[::1]/",
         "http://[::]/",
-        "http://[::ffff:127.0.0.1]/",
-        "http://[::ffff:7f00:1]/",
         "http://[64:ff9b::7f00:1]/",
         "http://[2002:7f00:1::]/",
         "http://[fe80::1]/",
@@ -111,10 +118,6 @@ async fn what_is_not_public_is_refused_however_it_is_written() {
         "http://exa mple.com/",
     ] {
         assert!(client(&[]).check(url).await.is_err(), "{url}");
-        assert!(
-            client(&[]).call(&webhook(url), &delivery(), Timestamp::from_unix_ms(0), wanted()).await.is_err(),
-            "{url}"
-        );
     }
     for url in ["https://1.1.1.1/hook?x=1", "http://1.1.1.1:8080", "https://[2606:4700::1111]/"] {
         assert_eq!(client(&[]).check(url).await, Ok(()), "{url}");
