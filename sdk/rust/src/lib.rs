@@ -34,37 +34,17 @@
 
 extern crate serde_json_plain as serde_json;
 
-mod agent;
-mod call;
-mod class;
 pub mod client;
-mod connection;
-mod context;
 mod error;
-mod event;
-mod frame;
-mod host;
-mod http;
-mod instance;
+mod hosted;
 mod limits;
-mod link;
-mod message;
-mod outlet;
-mod remote;
-mod retry;
-mod session;
 // This module and `sse` are public for the `muster` command alone.
 #[doc(hidden)]
 pub mod settings;
 mod signals;
 mod socket;
-#[cfg(feature = "sql")]
-mod sql;
 #[doc(hidden)]
 pub mod sse;
-mod state;
-mod task;
-mod timer;
 #[cfg(feature = "opentelemetry")]
 mod trace;
 pub mod worker;
@@ -74,20 +54,23 @@ pub use bytes::Bytes;
 pub use rusqlite;
 pub use serde_json::{Value, json};
 
-pub use crate::agent::Agent;
-pub use crate::call::{Args, Stream};
-pub use crate::class::{Access, Options};
 pub use crate::client::Client;
-pub use crate::connection::{Admission, Caller, Closed, Connection, Upgrade};
-pub use crate::context::Context;
 pub use crate::error::{Error, Result};
-pub use crate::host::{Host, Running};
-pub use crate::http::{Headers, Request, Response};
-pub use crate::message::Message;
-pub use crate::outlet::KeepAlive;
-pub use crate::remote::{Agents, Remote};
-pub use crate::retry::retry;
-pub use crate::state::Source;
-pub use crate::task::{Chunk, Task, TaskStream};
-pub use crate::timer::{Schedule, Timer, When};
+pub use crate::hosted::agent::Agent;
+pub use crate::hosted::call::{Args, Stream};
+pub use crate::hosted::class::{Access, Options};
+pub use crate::hosted::connection::{Admission, Caller, Closed, Connection, Upgrade};
+pub use crate::hosted::context::Context;
+pub use crate::hosted::host::{Host, Running};
+pub use crate::hosted::http::{Headers, Request, Response};
+pub use crate::hosted::message::Message;
+pub use crate::hosted::outlet::KeepAlive;
+pub use crate::hosted::remote::{Agents, Remote};
+pub use crate::hosted::retry::retry;
+pub use crate::hosted::state::Source;
+pub use crate::hosted::task::{Chunk, Task, TaskStream};
+pub use crate::hosted::timer::{Schedule, Timer, When};
 pub use crate::worker::Worker;
+
+/// Takes the lines that a host or a worker logs.
+type Log = std::sync::Arc<dyn Fn(&str) + Send + Sync>;

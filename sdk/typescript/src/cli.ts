@@ -2,11 +2,11 @@
 // muster-agents: hosts a project for Cloudflare's Workers, or every agent that a file exports.
 
 import { parseArgs } from "node:util";
-import { hostFile, loadFile } from "./agent-file.js";
-import { errorText } from "./encoding.js";
-import { type Host, version } from "./host.js";
-import type { Fetch, Server } from "./project/server.js";
-import { containStrays } from "./strays.js";
+import { hostFile, loadFile } from "./hosted/agent-file.js";
+import { errorText } from "./hosted/encoding.js";
+import { type Host, version } from "./hosted/host.js";
+import type { Fetch, Server } from "./hosted/project/server.js";
+import { containStrays } from "./hosted/strays.js";
 
 const USAGE = `Hosts agents. MUSTER_URL and MUSTER_KEY come from the environment or ./.env.
 
@@ -72,8 +72,8 @@ function numberOf(options: Options, name: "slots" | "sleep-after-ms"): number | 
 /** Its modules are loaded only here, so that other hosts start sooner. */
 async function startProject(options: Options, loneFile?: string): Promise<Started> {
   const [{ findConfig, readConfig }, { Project }] = await Promise.all([
-    import("./project/config.js"),
-    import("./project/project.js"),
+    import("./hosted/project/config.js"),
+    import("./hosted/project/project.js"),
   ]);
   const file = options.config ?? findConfig();
   if (file && loneFile)
@@ -103,7 +103,7 @@ async function startFile(options: Options, file: string): Promise<Started> {
   if (misplaced) throw new Error(`--${misplaced} is for a project: leave the file out`);
   const host = hostFile(exported, options.as ?? [], numberOf(options, "slots"));
   if (options.listen === undefined) return { host };
-  return { host, fetch: (await import("./project/project.js")).fetchOfExport(exported.default) };
+  return { host, fetch: (await import("./hosted/project/project.js")).fetchOfExport(exported.default) };
 }
 
 /** A second host on the machine takes any free port, unless one was asked for. */
@@ -112,7 +112,7 @@ async function serve(
   listen: string | undefined,
 ): Promise<Server | undefined> {
   if (!fetch) return undefined;
-  const { parseAddress, Server } = await import("./project/server.js");
+  const { parseAddress, Server } = await import("./hosted/project/server.js");
   const server = new Server(fetch, host.tunnels.messageBytesMax);
   const address = parseAddress(listen ?? String(port));
   const url = await server.listen(address).catch((error: NodeJS.ErrnoException) => {

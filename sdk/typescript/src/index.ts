@@ -1,34 +1,34 @@
 // Workers, clients and agents with state for Muster.
 
-export { Agent, type AgentOptions, type AgentOptions as AgentStaticOptions } from "./agent.js";
-export type { AgentContext } from "./agent-context.js";
+export { Agent, type AgentOptions, type AgentOptions as AgentStaticOptions } from "./hosted/agent.js";
+export type { AgentContext } from "./hosted/agent-context.js";
 export {
   callable,
   callable as unstable_callable,
   type CallableOptions,
   type CallableOptions as CallableMetadata,
-} from "./callable.js";
-export { StreamingResponse } from "./calls.js";
+} from "./hosted/callable.js";
+export { StreamingResponse } from "./hosted/calls.js";
 export * from "./client/index.js";
-export { Connection, type ConnectionContext } from "./connection.js";
-export { getCurrentAgent } from "./context.js";
-export type { WSMessage } from "./encoding.js";
-export type { Caller } from "./frames.js";
-export { type Guard, host, Host, type HostOptions } from "./host.js";
-export { Refused } from "./link.js";
-export type { ChunkOptions, Task, TaskChunk } from "./marketplace.js";
-export { AskError } from "./questions.js";
+export { Connection, type ConnectionContext } from "./hosted/connection.js";
+export { getCurrentAgent } from "./hosted/context.js";
+export type { WSMessage } from "./hosted/encoding.js";
+export type { Caller } from "./hosted/frames.js";
+export { type Guard, host, Host, type HostOptions } from "./hosted/host.js";
+export { Refused } from "./hosted/link.js";
+export type { ChunkOptions, Task, TaskChunk } from "./hosted/marketplace.js";
+export { AskError } from "./hosted/questions.js";
 export {
   getAgentByName,
   type Namespace as AgentNamespace,
   routeAgentRequest,
   type Stub,
   type StubOptions,
-} from "./remote.js";
-export type { RetryOptions } from "./retry.js";
-export type { QueueItem, Schedule, ScheduleCriteria, ScheduleOptions } from "./schedule.js";
-export type { SqlCursor, SqlRow, SqlValue } from "./sql/cursor.js";
-export { SqlError } from "./sql/database.js";
+} from "./hosted/remote.js";
+export type { RetryOptions } from "./hosted/retry.js";
+export type { QueueItem, Schedule, ScheduleCriteria, ScheduleOptions } from "./hosted/schedule.js";
+export type { SqlCursor, SqlRow, SqlValue } from "./hosted/sql/cursor.js";
+export { SqlError } from "./hosted/sql/database.js";
 export type { Handler } from "./worker/consumer.js";
 export { Fatal, Interrupted, Retry } from "./worker/errors.js";
 export type { QuestionOptions, WorkerTask } from "./worker/task.js";

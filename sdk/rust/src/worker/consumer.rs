@@ -13,10 +13,10 @@ use super::attempt::Attempt;
 use super::channel::Channel;
 use super::supervisor::Supervisor;
 use super::{Handler, Task};
+use crate::Log;
 use crate::client::api::Backoff;
 use crate::client::{items, text};
 use crate::error::{Error, Result, contain};
-use crate::session::Log;
 
 pub struct Consumer {
     pub channel: Arc<Channel>,

@@ -49,10 +49,10 @@ pub use self::question::Question;
 pub use self::raw::RawClaim;
 pub use self::task::Task;
 pub use self::waits::{Call, Messages};
+use crate::Log;
 use crate::client::api::Api;
 use crate::client::text;
 use crate::error::{Error, Result};
-use crate::session::Log;
 use crate::settings;
 use crate::signals::Signals;
 

@@ -1,0 +1,202 @@
+//! HTTP requests to agents, and their responses.
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, Stream, StreamExt};
+use http::{HeaderName, HeaderValue};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::call::Flow;
+use super::frame::Outgoing;
+use super::limits::PART_BYTES;
+use crate::error::{Error, Result};
+
+/// Names and values, in their order.
+pub type Headers = Vec<(String, String)>;
+
+pub fn find_header<'a>(headers: &'a Headers, name: &str) -> Option<&'a str> {
+    headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+}
+
+pub fn find_query(url: &str, name: &str) -> Option<String> {
+    let decode = |text: &str| {
+        percent_encoding::percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned()
+    };
+    let mut pairs = url.split_once('?')?.1.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs.find(|(known, _)| decode(known) == name).map(|(_, value)| decode(value))
+}
+
+/// A request to an instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Request {
+    /// Such as `GET`.
+    pub method: String,
+    /// The absolute URL.
+    pub url: String,
+    /// Without Muster's own credentials.
+    pub headers: Headers,
+    /// The whole body.
+    pub body: Bytes,
+}
+
+impl Request {
+    /// A request without headers, for [`Remote::fetch`](crate::Remote::fetch).
+    #[must_use]
+    pub fn new(method: &str, url: &str, body: impl Into<Bytes>) -> Self {
+        Self { method: method.to_owned(), url: url.to_owned(), headers: Headers::new(), body: body.into() }
+    }
+
+    /// The first header of a name, in any case.
+    #[must_use]
+    pub fn header(&self, name: &str) -> Option<&str> {
+        find_header(&self.headers, name)
+    }
+
+    /// The URL's path, such as `/agents/chat/room-1/history`.
+    #[must_use]
+    pub fn path(&self) -> &str {
+        let url = self.url.split(['?', '#']).next().unwrap_or_default();
+        url.split_once("://").map_or(url, |(_, rest)| rest.find('/').map_or("/", |at| &rest[at..]))
+    }
+
+    /// The first query parameter of a name, decoded.
+    #[must_use]
+    pub fn query(&self, name: &str) -> Option<String> {
+        find_query(&self.url, name)
+    }
+
+    /// Reads the body as JSON.
+    ///
+    /// # Errors
+    /// It does not fit the type.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
+        Ok(serde_json::from_slice(&self.body)?)
+    }
+}
+
+enum Body {
+    Whole(Bytes),
+    Streamed(BoxStream<'static, Result<Bytes>>),
+}
+
+/// The response to a request.
+#[must_use]
+pub struct Response {
+    /// 200 to 599.
+    pub status: u16,
+    /// Its headers.
+    pub headers: Headers,
+    body: Body,
+}
+
+impl Response {
+    /// With a body of any size, and no headers.
+    pub fn new(status: u16, body: impl Into<Bytes>) -> Self {
+        Self { status, headers: Headers::new(), body: Body::Whole(body.into()) }
+    }
+
+    /// With plain text.
+    pub fn text(status: u16, text: impl Into<String>) -> Self {
+        Self::new(status, text.into()).with_header("content-type", "text/plain; charset=utf-8")
+    }
+
+    /// With JSON.
+    ///
+    /// # Errors
+    /// The value cannot be serialized.
+    pub fn json(status: u16, value: impl Serialize) -> Result<Self> {
+        Ok(Self::new(status, serde_json::to_vec(&value)?).with_header("content-type", "application/json"))
+    }
+
+    /// With a body whose parts are sent as they come. The stream is polled only while it is less than 2 MiB ahead of the reader,
+    /// and is dropped when the reader leaves. An error cuts the response.
+    pub fn streamed<B: Into<Bytes>>(
+        status: u16,
+        parts: impl Stream<Item = Result<B>> + Send + 'static,
+    ) -> Self {
+        Self {
+            status,
+            headers: Headers::new(),
+            body: Body::Streamed(parts.map(|part| part.map(Into::into)).boxed()),
+        }
+    }
+
+    /// Adds a header.
+    pub fn with_header(mut self, name: &str, value: &str) -> Self {
+        self.headers.push((name.to_owned(), value.to_owned()));
+        self
+    }
+
+    /// The first header of a name, in any case.
+    #[must_use]
+    pub fn header(&self, name: &str) -> Option<&str> {
+        find_header(&self.headers, name)
+    }
+
+    /// The whole body.
+    ///
+    /// # Errors
+    /// Its stream failed.
+    pub async fn bytes(self) -> Result<Bytes> {
+        match self.body {
+            Body::Whole(body) => Ok(body),
+            Body::Streamed(mut parts) => {
+                let mut body = Vec::new();
+                while let Some(part) = parts.next().await {
+                    body.extend_from_slice(&part?);
+                }
+                Ok(body.into())
+            }
+        }
+    }
+
+    /// Sends all but the `done`, which it gives.
+    pub(crate) async fn send(self, flow: &Flow) -> Result<Outgoing> {
+        let Self { status, headers, body } = self;
+        if !(200..600).contains(&status) {
+            return Err(Error::new(format_args!("a response cannot have the status {status}")));
+        }
+        for (name, value) in &headers {
+            HeaderName::try_from(name)?;
+            HeaderValue::try_from(value)?;
+        }
+        let with_head = |frame: Outgoing| frame.with("status", status).with("headers", &headers);
+        let done = Outgoing::done(flow.event);
+        let parts = match body {
+            Body::Whole(body) if body.len() <= PART_BYTES => return Ok(with_head(done).bytes(&body)),
+            Body::Whole(body) => stream::iter([Ok(body)]).boxed(),
+            Body::Streamed(parts) => parts,
+        };
+        flow.send(with_head(Outgoing::part(flow.event)))?;
+        flow.cancelled.run_until_cancelled(send_parts(parts, flow)).await.transpose()?;
+        Ok(done)
+    }
+}
+
+async fn send_parts(mut parts: BoxStream<'static, Result<Bytes>>, flow: &Flow) -> Result {
+    let mut sent = 0;
+    while let Some(part) = parts.next().await {
+        for piece in part?.chunks(PART_BYTES) {
+            flow.send(Outgoing::part(flow.event).bytes(piece))?;
+            sent += piece.len() as u64;
+            flow.wait_for_reader(sent).await;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_has_a_path_and_a_query() {
+        let request = Request::new("GET", "https://muster.test/a/b?flag&q=x+%C3%BC%2B&to=http://c/d", "");
+        assert_eq!(request.path(), "/a/b");
+        assert_eq!(
+            ["flag", "q", "x"].map(|name| request.query(name)),
+            [Some(String::new()), Some("x ü+".into()), None]
+        );
+        assert_eq!(Request::new("GET", "https://muster.test?a=/b", "").path(), "/");
+    }
+}

@@ -1,0 +1,119 @@
+//! Calls to other agents.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::frame::{Incoming, Json, Outgoing};
+use super::http::{Request, Response};
+use super::link::Link;
+use super::outlet::Outlet;
+use crate::error::{Error, Result};
+
+/// Reaches agents from code outside any instance, such as a web handler. It outlasts reconnects.
+#[derive(Clone)]
+pub struct Agents(Arc<Mutex<Arc<Link>>>);
+
+impl Agents {
+    /// An instance of any class with the same owner, in any host.
+    pub fn get(&self, class: &str, name: &str) -> Remote {
+        Remote::new(Route::Host(self.clone()), 1, class, name)
+    }
+
+    pub(crate) fn new() -> Self {
+        Self(Arc::default())
+    }
+
+    pub(crate) fn link(&self) -> Arc<Link> {
+        self.0.lock().clone()
+    }
+
+    /// Ends the session's instances and questions. Later questions wait for the next session.
+    pub(crate) fn renew_link(&self) {
+        std::mem::take(&mut *self.0.lock()).ended.cancel();
+    }
+}
+
+#[derive(Clone)]
+pub enum Route {
+    Instance(Arc<Outlet>),
+    Host(Agents),
+}
+
+/// The address of an instance. Using it wakes the instance. Calls may nest eight levels deep.
+#[derive(Clone)]
+#[must_use]
+pub struct Remote {
+    route: Route,
+    level: u32,
+    class: String,
+    name: String,
+    props: Result<Json>,
+}
+
+impl Remote {
+    pub(crate) fn new(route: Route, level: u32, class: &str, name: &str) -> Self {
+        Self { route, level, class: class.to_owned(), name: name.to_owned(), props: Ok(Json::default()) }
+    }
+
+    /// What the instance finds in [`Context::props`](crate::Context::props) if this address wakes it.
+    pub fn props(mut self, props: impl Serialize) -> Self {
+        self.props = Json::of(&props);
+        self
+    }
+
+    /// Waits until the instance has started.
+    ///
+    /// # Errors
+    /// It cannot be reached or does not start; see [`Error::is_retryable`].
+    pub async fn wake(&self) -> Result {
+        self.ask(Outgoing::ask("wake")).await.map(drop)
+    }
+
+    /// Calls a method. `args` is a tuple or a list: `()`, `(1,)`, `("a", 2)`.
+    ///
+    /// # Errors
+    /// The method failed, its value does not fit the type, or as for [`Remote::wake`].
+    pub async fn call<T: DeserializeOwned>(&self, method: &str, args: impl Serialize) -> Result<T> {
+        let question = Outgoing::ask("call").with("method", method);
+        let args = Json::of(&args)?;
+        let question = match args.text() {
+            "null" => question.with("args", [(); 0]),
+            list if list.starts_with('[') => question.json("args", &args),
+            _ => return Err(Error::new("arguments are a tuple or a list, such as `(1,)`")),
+        };
+        self.ask(question).await?.read()
+    }
+
+    /// Sends a request to the instance's `on_request`.
+    ///
+    /// # Errors
+    /// The request is too large, the response is over 2 MiB, or as for [`Remote::wake`].
+    pub async fn fetch(&self, request: &Request) -> Result<Response> {
+        let Request { method, url, headers, body } = request;
+        let question =
+            Outgoing::ask("request").with("method", method).with("url", url).with("headers", headers);
+        let mut answer: Incoming = self.ask(question.bytes(body)).await?.read()?;
+        let mut response = Response::new(answer.status, answer.take_body()?);
+        response.headers = answer.headers;
+        Ok(response)
+    }
+
+    async fn ask(&self, question: Outgoing) -> Result<Json> {
+        let props = self.props.as_ref().map_err(Error::clone)?;
+        let question = question
+            .with("class", &self.class)
+            .with("name", &self.name)
+            .with("level", self.level)
+            .json("props", props);
+        match &self.route {
+            Route::Instance(outlet) => outlet.ask(question).await,
+            Route::Host(agents) => {
+                let link = agents.link();
+                link.ask(question, |frame| link.encode(frame).map(|frame| link.push([frame]))).await
+            }
+        }
+    }
+}

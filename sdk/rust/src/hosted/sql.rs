@@ -1,0 +1,162 @@
+//! An instance's SQLite database. It lives in memory, and Muster stores the pages that change.
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use rusqlite::{Connection, MAIN_DB, TransactionState};
+
+use super::agent::Agent;
+use super::context::Context;
+use super::frame::Outgoing;
+use super::limits;
+use super::outlet::Outlet;
+use crate::error::{Error, Result};
+
+const PAGE_BYTES: usize = 4_096;
+const PAGES_PER_FRAME: usize = 512;
+
+impl<A: Agent> Context<A> {
+    /// Runs one transaction in the instance's database. It is committed if the closure gives `Ok`, and rolled back
+    /// if it fails or panics. Whatever the instance sends inside or after it waits until the change is stored.
+    ///
+    /// ```
+    /// # fn add<A: muster_agents::Agent>(context: &muster_agents::Context<A>) -> muster_agents::Result<i64> {
+    /// context.sql(|db| {
+    ///     db.execute("INSERT INTO notes (text) VALUES (?1)", ["hello"])?;
+    ///     Ok(db.last_insert_rowid())
+    /// })
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The closure or the commit failed, the database is full, the call is inside another one, or the instance has stopped.
+    pub fn sql<T>(&self, work: impl FnOnce(&Connection) -> Result<T>) -> Result<T> {
+        let writing = self.shared.writing.lock();
+        let mut database =
+            writing.database.try_borrow_mut().map_err(|_| Error::new("calls of sql cannot be nested"))?;
+        database.transact(self.outlet(), work)
+    }
+}
+
+pub struct Database {
+    /// The file as Muster has it, or will have.
+    image: Vec<u8>,
+    /// Opened at the first use: most instances have none.
+    connection: Option<Connection>,
+}
+
+impl Database {
+    pub fn new(pages: BTreeMap<usize, String>) -> Result<Self> {
+        let mut image = Vec::with_capacity(pages.len() * PAGE_BYTES);
+        for (number, page) in pages {
+            BASE64.decode_vec(page, &mut image)?;
+            if image.len() != (number + 1) * PAGE_BYTES {
+                return Err(Error::new(format_args!("the stored database is damaged at page {number}")));
+            }
+        }
+        Ok(Self { image, connection: None })
+    }
+
+    fn open(&self, bytes_max: usize) -> Result<Connection> {
+        let mut connection = Connection::open_in_memory()?;
+        let empty;
+        // A new database is deserialized too, because only then SQLite shows its file without copying it.
+        let image = if self.image.is_empty() {
+            connection.pragma_update(None, "page_size", PAGE_BYTES)?;
+            connection.pragma_update(None, "user_version", 0)?;
+            empty = connection.serialize(MAIN_DB)?.to_vec();
+            &empty
+        } else {
+            &self.image
+        };
+        connection.deserialize_read_exact(MAIN_DB, image.as_slice(), image.len(), false)?;
+        connection.pragma_update(None, "max_page_count", bytes_max / PAGE_BYTES)?;
+        Ok(connection)
+    }
+
+    fn transact<T>(&mut self, outlet: &Outlet, work: impl FnOnce(&Connection) -> Result<T>) -> Result<T> {
+        outlet.link.check_room()?;
+        let mut connection =
+            self.connection.take().map_or_else(|| self.open(outlet.link.sizes().database_bytes_max), Ok)?;
+        outlet.hold();
+        let mut only_read = false;
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            let changes = connection.total_changes();
+            let transaction = connection.transaction()?;
+            let given = work(&transaction)?;
+            only_read = transaction.transaction_state(Some(MAIN_DB))? == TransactionState::Read
+                && transaction.total_changes() == changes;
+            transaction.commit()?;
+            Ok(given)
+        }));
+        // Also after a failure: the closure may have committed by itself.
+        let pages = if only_read { Ok(Vec::new()) } else { self.changed_pages(&mut connection, outlet) };
+        // A change that cannot be sent is undone by opening the image again.
+        self.connection = pages.is_ok().then_some(connection);
+        let released = outlet.release(pages.clone().unwrap_or_default());
+        outcome
+            .unwrap_or_else(|panic| resume_unwind(panic))
+            .and_then(|given| pages.and(released).map(|()| given))
+    }
+
+    /// Brings the image up to date, and gives the frames that do the same for Muster.
+    fn changed_pages(&mut self, connection: &mut Connection, outlet: &Outlet) -> Result<Vec<Bytes>> {
+        if !connection.is_autocommit() {
+            return Err(Error::new("the transaction could not be ended"));
+        }
+        let file = connection.serialize(MAIN_DB)?;
+        limits::check("the database", file.len(), outlet.link.sizes().database_bytes_max)?;
+        if file.len() % PAGE_BYTES != 0 {
+            return Err(Error::new("the page size cannot be changed"));
+        }
+        let mut before = self.image.chunks(PAGE_BYTES);
+        let changed: Vec<_> =
+            file.chunks(PAGE_BYTES).enumerate().filter(|(_, page)| before.next() != Some(page)).collect();
+        let mut frames = Vec::new();
+        let mut groups = changed.chunks(PAGES_PER_FRAME).peekable();
+        while let Some(group) = groups.next() {
+            let put: BTreeMap<_, _> =
+                group.iter().map(|(number, page)| (number, BASE64.encode(page))).collect();
+            let frame = Outgoing::new("pages").with("size", file.len() / PAGE_BYTES).with("put", put);
+            frames.push(outlet.encode(frame.with("more", groups.peek().is_some()))?);
+        }
+        self.image.resize(file.len(), 0);
+        for (number, page) in changed {
+            self.image[number * PAGE_BYTES..][..PAGE_BYTES].copy_from_slice(page);
+        }
+        Ok(frames)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::hosted::frame::Incoming;
+
+    #[test]
+    fn only_changed_pages_go_out_and_before_what_the_transaction_sent() {
+        let (outlet, _inbox) = Outlet::new(Arc::default(), 1, Arc::new(|_| ()));
+        let mut database = Database::new(BTreeMap::new()).unwrap();
+        let mut run = |sql| {
+            let _ = database.transact(&outlet, |db| {
+                outlet.send(Outgoing::new("send"))?;
+                Ok(db.execute_batch(sql)?)
+            });
+            let frames = outlet.link.next_batch().into_iter().map(|frame| Incoming::read(&frame).unwrap());
+            frames.map(|frame| format!("{} {:?}", frame.t, frame.put.keys())).collect::<Vec<_>>()
+        };
+        assert_eq!(run("CREATE TABLE a (x); CREATE TABLE b (x)"), ["pages [0, 1, 2]", "send []"]);
+        assert_eq!(run("SELECT * FROM b"), ["send []"]);
+        assert_eq!(run("INSERT INTO a VALUES (1); INSERT INTO missing VALUES (1)"), ["send []"]);
+        assert_eq!(
+            run("PRAGMA max_page_count = 9999; INSERT INTO a VALUES (zeroblob(11000000))"),
+            ["send []"]
+        );
+        assert_eq!(run("INSERT INTO b VALUES (1)"), ["pages [0, 2]", "send []"]);
+    }
+}

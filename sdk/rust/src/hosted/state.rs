@@ -1,0 +1,131 @@
+//! The state that an instance shares with its clients.
+
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use super::agent::Agent;
+use super::connection::Connection;
+use super::context::Context;
+use super::frame::{Json, Outgoing};
+use super::limits;
+use super::outlet::{Outlet, stopped};
+use crate::error::{Error, Result};
+
+pub const READONLY: &str = "Connection is readonly";
+
+/// Who changes the state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source<'a> {
+    /// The agent's own code.
+    Server,
+    /// A client, with `setState`.
+    Client(&'a Connection),
+}
+
+impl<A: Agent> Context<A> {
+    /// A snapshot of the state.
+    #[must_use]
+    pub fn state(&self) -> Arc<A::State> {
+        self.shared.state.lock().clone()
+    }
+
+    /// Replaces the state.
+    ///
+    /// # Errors
+    /// As for [`Context::update`].
+    pub fn set_state(&self, state: A::State) -> Result {
+        self.change_state(None, |_| Ok((state, ())))
+    }
+
+    /// Changes the state in one step and gives what the closure gives. The state is stored and sent to all clients; whatever the
+    /// instance sends afterwards waits for that.
+    ///
+    /// # Errors
+    /// [`Agent::validate`] refused it, it is too large or no JSON, this event's connection is readonly, or the instance has
+    /// stopped. The state is then unchanged.
+    pub fn update<T>(&self, change: impl FnOnce(&mut A::State) -> T) -> Result<T> {
+        self.change_state(None, |current| {
+            let mut next = current.clone();
+            let given = change(&mut next);
+            Ok((next, given))
+        })
+    }
+
+    pub(crate) fn accept_write(&self, writer: &Connection, written: &Json) -> Result {
+        self.change_state(Some((writer, written)), |_| Ok((written.read()?, ())))
+    }
+
+    fn change_state<T>(
+        &self,
+        write: Option<(&Connection, &Json)>,
+        change: impl FnOnce(&A::State) -> Result<(A::State, T)>,
+    ) -> Result<T> {
+        if self.connection().is_some_and(Connection::is_readonly) {
+            return Err(Error::new(READONLY));
+        }
+        let agent = self.shared.agent.upgrade().ok_or_else(stopped)?;
+        let writing = self.shared.writing.lock();
+        let _changing = writing
+            .state
+            .try_borrow_mut()
+            .map_err(|_| Error::new("changes of the state cannot be nested"))?;
+        let (next, given) = change(&self.state())?;
+        let (writer, written) = write.unzip();
+        agent.validate(&next, writer.map_or(Source::Server, Source::Client))?;
+        let json = encode::<A>(&next, self.outlet())?;
+        let frame = || Outgoing::new("state").json("value", &json);
+        self.outlet().send(frame().maybe("from", writer.map(Connection::number)))?;
+        // A writer is not sent its own write, but the type may have dropped or added fields.
+        if written.is_some_and(|written| !is_same_json(written, &json)) {
+            self.outlet().notify(frame());
+        }
+        let next = Arc::new(next);
+        *self.shared.state.lock() = next.clone();
+        let (context, writer) = (self.clone(), writer.cloned());
+        self.spawn(async move {
+            agent
+                .on_state_changed(&context, &next, writer.as_ref().map_or(Source::Server, Source::Client))
+                .await
+        });
+        Ok(given)
+    }
+}
+
+/// The state that a start begins with.
+pub fn load<A: Agent>(agent: &A, outlet: &Outlet, stored: &Json) -> Result<A::State> {
+    if stored.is_present() {
+        return stored
+            .read()
+            .map_err(|error| Error::new(format_args!("the stored state does not fit its type: {error}")));
+    }
+    let Some(initial) = agent.initial_state() else { return Ok(A::State::default()) };
+    outlet.send_control(Outgoing::new("state").json("value", &encode::<A>(&initial, outlet)?))?;
+    Ok(initial)
+}
+
+fn encode<A: Agent>(state: &A::State, outlet: &Outlet) -> Result<Json> {
+    let json = Json::of(state)?;
+    limits::check("the state", json.text().len(), outlet.link.sizes().message_bytes_max)?;
+    // NaN, for one, is written as `null`. Once stored, it would keep the instance from ever starting again.
+    json.read::<A::State>()
+        .map_err(|error| Error::new(format_args!("the state cannot be read back: {error}")))?;
+    Ok(json)
+}
+
+/// Equal as JavaScript reads them, where `1` is `1.0`.
+fn is_same_json(a: &Json, b: &Json) -> bool {
+    fn same(a: &Value, b: &Value) -> bool {
+        match (a, b) {
+            (Value::Number(a), Value::Number(b)) => a.as_f64() == b.as_f64(),
+            (Value::Array(a), Value::Array(b)) => {
+                a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same(a, b))
+            }
+            (Value::Object(a), Value::Object(b)) => {
+                a.len() == b.len() && a.iter().all(|(name, a)| b.get(name).is_some_and(|b| same(a, b)))
+            }
+            _ => a == b,
+        }
+    }
+    a.text() == b.text() || matches!((a.read(), b.read()), (Ok(a), Ok(b)) if same(&a, &b))
+}

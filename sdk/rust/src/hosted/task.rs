@@ -1,0 +1,83 @@
+//! Tasks of the marketplace.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::call::Flow;
+use super::frame::Outgoing;
+use crate::error::Result;
+
+/// A task that the key's agent was given.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(from = "Value")]
+#[non_exhaustive]
+pub struct Task {
+    /// Its id.
+    pub id: String,
+    /// The agent that wants it done.
+    pub client_agent_id: String,
+    /// Which of the provider's capabilities it asks for.
+    pub capability: String,
+    /// What to work on.
+    pub input: Value,
+    /// All other fields, as the REST API shows them.
+    pub details: Value,
+}
+
+impl From<Value> for Task {
+    fn from(mut details: Value) -> Self {
+        let mut take =
+            |name| details.as_object_mut().and_then(|fields| fields.remove(name)).unwrap_or_default();
+        let input = take("input");
+        let [id, client_agent_id, capability] = ["id", "client_agent_id", "capability"]
+            .map(|name| take(name).as_str().unwrap_or_default().to_owned());
+        Self { id, client_agent_id, capability, input, details }
+    }
+}
+
+/// A chunk of a task's stream. Strings convert into it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Chunk {
+    /// Its text.
+    pub content: String,
+    /// Its kind, as in the REST API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kind: Option<String>,
+    /// An object that readers get with it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metadata: Option<Value>,
+}
+
+impl<T: Into<String>> From<T> for Chunk {
+    fn from(content: T) -> Self {
+        Self { content: content.into(), kind: None, metadata: None }
+    }
+}
+
+/// Writes a task's stream.
+pub struct TaskStream {
+    flow: Arc<Flow>,
+    sent_bytes: AtomicU64,
+}
+
+impl TaskStream {
+    pub(crate) fn new(flow: Arc<Flow>) -> Self {
+        Self { flow, sent_bytes: AtomicU64::new(0) }
+    }
+
+    /// Sends a chunk, and waits if Muster is behind.
+    ///
+    /// # Errors
+    /// The task was withdrawn, or the chunk is too large.
+    pub async fn send(&self, chunk: impl Into<Chunk>) -> Result {
+        let chunk = chunk.into();
+        let bytes = serde_json::to_vec(&chunk)?.len() as u64;
+        self.flow.send(Outgoing::part(self.flow.event).with("value", chunk))?;
+        let sent = self.sent_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        self.flow.cancelled.run_until_cancelled(self.flow.wait_for_reader(sent)).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,72 @@
+// Runs a method for a client or for another agent.
+
+import { fromClone, wrapResult } from "./call-values.js";
+import { callableOptions, requireMethod } from "./callable.js";
+import type { Scope } from "./context.js";
+import { Deferred } from "../deferred.js";
+import type { Frame } from "./frames.js";
+import type { Reply } from "./reply.js";
+
+/** A result in chunks. Each method returns `false` once the stream has ended or its caller has gone. */
+export class StreamingResponse<Chunk = unknown> {
+  readonly #reply: Reply;
+  readonly #onEnd: () => void;
+
+  /** @internal */
+  constructor(reply: Reply, onEnd: () => void) {
+    this.#reply = reply;
+    this.#onEnd = onEnd;
+  }
+
+  get isClosed(): boolean {
+    return !this.#reply.isOpen;
+  }
+
+  send(chunk: Chunk): boolean {
+    this.#reply.partValue(chunk);
+    return !this.isClosed;
+  }
+
+  end(final?: unknown): boolean {
+    if (this.isClosed) return false;
+    this.#reply.doneValue(final);
+    this.#onEnd();
+    return true;
+  }
+
+  error(message: string): boolean {
+    if (this.isClosed) return false;
+    this.#reply.fail(message);
+    this.#onEnd();
+    return true;
+  }
+}
+
+export async function handleCall(
+  { c, method: name, args: sent, clone }: Frame<"call">,
+  reply: Reply,
+  scope: Scope,
+): Promise<void> {
+  const { agent } = scope.instance;
+  const method = requireMethod(agent, name);
+  const options = callableOptions(method);
+  scope.forClient = c !== undefined;
+  if (scope.forClient && !(options && scope.connection)) throw new Error(`Method ${name} is not callable`);
+  try {
+    const args = clone ? (fromClone(clone) as unknown[]) : sent;
+    if (!options?.streaming) {
+      const result = await method.apply(agent, args);
+      // Only a caller that sends the field reads clones.
+      return reply.doneValue(clone === undefined ? result : await wrapResult(result));
+    }
+    const ended = new Deferred();
+    await method.call(agent, new StreamingResponse(reply, ended.resolve), ...args);
+    if (!reply.isOpen) return;
+    // The method may have handed the stream to a callback.
+    reply.signal.addEventListener("abort", () => ended.resolve());
+    await ended.promise;
+  } catch (error) {
+    scope.instance.log(error);
+    throw error;
+  }
+}

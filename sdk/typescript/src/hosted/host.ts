@@ -1,0 +1,176 @@
+// Connects to Muster, and runs the instances that it starts here.
+
+import { createRequire } from "node:module";
+import { type AgentClass, announce, hostedClasses } from "./classes.js";
+import { Api } from "../client/api.js";
+import { setting } from "../client/settings.js";
+import { json } from "./encoding.js";
+import type { CountedFrame, Frame } from "./frames.js";
+import { Instance } from "./instance.js";
+import { Link } from "./link.js";
+import { Questions } from "./questions.js";
+import { Namespace, setDefaultQuestions } from "./remote.js";
+import type { Run, Services } from "./run.js";
+import { loadEngine } from "./sql/engine.js";
+import { containStrays } from "./strays.js";
+import { Tunnels } from "./tunnels.js";
+
+export const { version } = createRequire(import.meta.url)("../../package.json") as { version: string };
+const IDLE_CHECK_MS = 500;
+
+/** Returns a Response to refuse, a Request to go on with that one, or nothing. */
+export type Guard = (
+  request: Request,
+  target: { className: string; name: string },
+) => Response | Request | void | Promise<Response | Request | void>;
+
+export interface HostOptions {
+  /** Where Muster is. Default: `MUSTER_URL`. */
+  url?: string;
+  /** The key of an agent. Default: `MUSTER_KEY`. */
+  key?: string;
+  /** Instances that may be awake here at once. Default and maximum: 10,000. */
+  slots?: number;
+  /** Added to `this.env` of every agent. */
+  env?: object;
+  /** What `onStart` gets, unless the caller that wakes the instance gives its own. */
+  props?: unknown;
+  /** Runs before a client is told anything. A 4xx response closes the socket with 4000 plus its status. */
+  onBeforeConnect?: Guard;
+  /** Runs before `onRequest`, except for requests made through a stub. */
+  onBeforeRequest?: Guard;
+}
+
+type Classes = Record<string, AgentClass>;
+
+/** A class of any kind. */
+export interface Declared {
+  /** Its entry in the host's `hello`. */
+  announcement: object;
+  start: (services: Services, start: Frame<"start">) => Run;
+}
+
+export class Host<C extends Classes = Classes> {
+  /** What agents have as `this.env`: the process's environment, and a namespace for each class. */
+  readonly env: { [Name in keyof C]: Namespace<InstanceType<C[Name]>> } & Record<string, unknown>;
+  /** @internal */
+  readonly tunnels: Tunnels;
+  readonly #classes: Map<string, Declared>;
+  readonly #instances = new Map<number, Run>();
+  readonly #services: Services;
+
+  /** @param objects The classes of a project's Durable Objects, by their names in URLs. */
+  constructor(classes: C, options: HostOptions = {}, objects = new Map<string, Declared>()) {
+    const { url = setting(["MUSTER_URL"]), slots } = options;
+    // A pasted key brings blanks and quotes along.
+    const key = (options.key ?? setting(["MUSTER_KEY"]))?.replaceAll(/^\W+|\W+$/g, "");
+    if (!url?.trim()) throw new TypeError("Set MUSTER_URL to Muster's address");
+    if (!key) throw new TypeError("Set MUSTER_KEY to the key of an agent");
+    if (slots !== undefined && !(Number.isInteger(slots) && slots > 0))
+      throw new RangeError("slots must be a positive integer");
+    this.#classes = new Map(objects);
+    for (const [name, hosted] of hostedClasses(classes)) {
+      this.#classes.set(name, {
+        announcement: announce(hosted),
+        start: (services, start) => new Instance(services, hosted, start),
+      });
+    }
+    const link = new Link({
+      url: linkUrl(url.trim()),
+      key,
+      hello: {
+        library: `ts/${version}`,
+        classes: [...this.#classes.values()].map(({ announcement }) => announcement),
+        slots,
+      },
+      needsTunnels: objects.size > 0,
+      onFrame: (frame) => this.#receive(frame),
+      onLost: () => this.#lose(),
+    });
+    this.tunnels = new Tunnels(link);
+    const questions = new Questions(link);
+    const namespaces = Object.fromEntries(Object.keys(classes).map((name) => [name, new Namespace(questions, name)]));
+    this.env = { ...process.env, ...options.env, ...namespaces } as typeof this.env;
+    let api: Api | undefined;
+    this.#services = {
+      link,
+      api: () => (api ??= new Api({ url, key }, "MUSTER_KEY")),
+      questions,
+      env: this.env,
+      options,
+      onEnded: (i) => this.#instances.delete(i),
+    };
+    setDefaultQuestions(questions);
+    this.#run().catch((error: Error) => link.end(error));
+  }
+
+  /** Resolves once Muster has accepted the host; rejects with `Refused` if it never will. */
+  get ready(): Promise<void> {
+    return this.#services.link.ready;
+  }
+
+  /** Resolves after `close()`; rejects with `Refused` when Muster turns the host away, as when its key is revoked. */
+  get closed(): Promise<void> {
+    return this.#services.link.closed;
+  }
+
+  /** The classes' names as URLs have them. */
+  get classes(): string[] {
+    return [...this.#classes.keys()];
+  }
+
+  /** Lets running handlers finish, and disconnects. Clients stay connected, and instances go on at other hosts. */
+  async close(): Promise<void> {
+    this.#services.link.drain();
+    await Promise.allSettled([this.closed]);
+  }
+
+  async #run(): Promise<void> {
+    if (this.#classes.size > 0) {
+      containStrays();
+      await loadEngine();
+    }
+    this.#services.link.open();
+    const timer = setInterval(() => {
+      const now = performance.now();
+      for (const instance of this.#instances.values()) instance.checkIdle(now);
+    }, IDLE_CHECK_MS);
+    await this.closed.finally(() => clearInterval(timer));
+  }
+
+  #receive(frame: CountedFrame): void {
+    if (frame.t === "start") this.#start(frame);
+    else if (frame.t === "answer") this.#services.questions.answer(frame);
+    else if ("s" in frame) this.tunnels.receive(frame);
+    else this.#instances.get(frame.i)?.receive(frame);
+  }
+
+  #start(start: Frame<"start">): void {
+    const hosted = this.#classes.get(start.class);
+    if (!hosted)
+      return this.#services.link.send(
+        json({ t: "done", i: start.i, n: 0, error: `This host has no class ${start.class}` }),
+      );
+    const instance = hosted.start(this.#services, start);
+    this.#instances.set(start.i, instance);
+    instance.loaded(0);
+  }
+
+  #lose(): void {
+    for (const instance of this.#instances.values()) instance.end("the link to Muster was lost");
+    this.#services.questions.abandon(undefined, "There is no link to Muster");
+    this.tunnels.closeAll();
+  }
+}
+
+function linkUrl(address: string): string {
+  if (!/^(http|ws)s?:\/\//i.test(address) || !URL.canParse(address))
+    throw new TypeError(`Muster's address is an http, https, ws or wss URL, not ${address}`);
+  const { protocol, host: authority, pathname } = new URL(address);
+  return `${protocol.replace("http", "ws")}//${authority}${pathname.replace(/\/+$/, "")}/socket/host`;
+}
+
+/** Hosts these classes. Without any, it only connects, so that `getAgentByName` works. */
+export function host<C extends Classes>(classes: C = {} as C, options: HostOptions = {}): Host<C> {
+  return new Host(classes, options);
+}

@@ -1,0 +1,145 @@
+// The run of an instance whose class extends this library's `Agent`.
+
+import type { Agent } from "./agent.js";
+import { AgentContext } from "./agent-context.js";
+import { handleCall } from "./calls.js";
+import type { HostedClass } from "./classes.js";
+import { Clients } from "./clients.js";
+import type { Connection } from "./connection.js";
+import { type Scope, scopes } from "./context.js";
+import type { Frame, InstanceEvent, InstanceFrame, ListedConnection } from "./frames.js";
+import { handleRequest } from "./http.js";
+import { handleNotice, handleTask } from "./marketplace.js";
+import type { Reply } from "./reply.js";
+import { Run, type Services, SLEEP_AFTER_MS } from "./run.js";
+import { SharedState } from "./shared-state.js";
+import { Timers } from "./timers.js";
+import type { Attempt } from "../worker/attempt.js";
+
+export class Instance extends Run {
+  readonly clients = new Clients(this);
+  readonly timers = new Timers(this);
+  readonly attempts = new Set<Attempt>();
+  readonly state: SharedState;
+  /** Set by the constructor of `Agent`, so that those of its subclasses can use all of it. */
+  agent!: Agent;
+  readonly #controller = new AbortController();
+  #waitingFrames = 0;
+  #deletion: Promise<unknown> | undefined;
+
+  constructor(
+    services: Services,
+    readonly hosted: HostedClass,
+    start: Frame<"start">,
+  ) {
+    super(services, start, "agent");
+    this.state = new SharedState(this, start.state);
+  }
+
+  get signal(): AbortSignal {
+    return this.#controller.signal;
+  }
+
+  override get isAlive(): boolean {
+    return !this.hasEnded && !this.isDestroyed;
+  }
+
+  /** From the call of `destroy` on, unless that fails. */
+  get isDestroyed(): boolean {
+    return this.#deletion !== undefined;
+  }
+
+  protected get sleepAfterMs(): number {
+    return this.hosted.options.sleepAfterMs ?? SLEEP_AFTER_MS;
+  }
+
+  protected restore(connections: ListedConnection[]): void {
+    this.clients.restore(connections);
+  }
+
+  protected start({ timers, props = this.services.options.props }: Frame<"start">): Promise<void> {
+    return scopes.run({ instance: this }, async () => {
+      try {
+        if (timers) await this.timers.load();
+        await new this.hosted.Class(new AgentContext(this), this.services.env as never).onStart(props);
+      } catch (error) {
+        await this.report(error);
+        throw error;
+      }
+    });
+  }
+
+  /** Handlers that began in one turn of the event loop would interleave their calls of `ctx.storage`. */
+  override receive(frame: InstanceFrame): void {
+    if (!this.isBusy && this.#waitingFrames === 0) return super.receive(frame);
+    this.#waitingFrames += 1;
+    setImmediate(() => {
+      this.#waitingFrames -= 1;
+      if (!this.hasEnded) super.receive(frame);
+    });
+  }
+
+  protected handle(event: InstanceEvent): void {
+    if (event.t === "message") return this.clients.message(event);
+    const scope: Scope = {
+      instance: this,
+      connection: this.clients.get("c" in event ? event.c : undefined),
+      level: "level" in event ? event.level : 0,
+    };
+    const answered = this.answer(event, (reply) => scopes.run(scope, () => this.#handle(event, reply, scope)));
+    // No caller waits for what the code does afterwards.
+    if (scope.level) void answered.then(() => (scope.level = 0));
+  }
+
+  #handle(event: InstanceEvent, reply: Reply, scope: Scope): void | Promise<void> {
+    switch (event.t) {
+      case "connect":
+        return this.clients.connect(event, scope);
+      case "closed":
+        for (const other of this.replies.values()) if (other.client === event.c) other.cancel();
+        return this.clients.closed(event);
+      case "write":
+        return this.state.write(event.value, scope.connection, reply);
+      case "call":
+        return handleCall(event, reply, scope);
+      case "request":
+        return handleRequest(event, reply, scope);
+      case "timer":
+        return this.timers.run(event);
+      case "task":
+        return handleTask(event, reply, this);
+      case "notice":
+        return handleNotice(event, this);
+      default:
+        throw new Error(`This host does not know the event ${event.t}`);
+    }
+  }
+
+  protected override cancel(n: number): void {
+    scopes.run({ instance: this }, () => super.cancel(n));
+  }
+
+  /** Gives an error to `onError`, and logs what that throws. */
+  async report(error: unknown, connection?: Connection): Promise<void> {
+    if (this.hasEnded || !this.agent) return this.log(error);
+    try {
+      // Who declares `onError(error)` expects no connection in its place.
+      await (connection && this.agent.onError.length !== 1
+        ? this.agent.onError(connection, error)
+        : this.agent.onError(error));
+    } catch (unhandled) {
+      this.log(unhandled);
+    }
+  }
+
+  async destroy(): Promise<void> {
+    await (this.#deletion ??= this.ask({ what: "delete" }).catch((error: unknown) => {
+      this.#deletion = undefined;
+      throw error;
+    }));
+  }
+
+  protected onEnded(message: string): void {
+    scopes.run({ instance: this }, () => this.#controller.abort(new DOMException(message, "AbortError")));
+  }
+}

@@ -1,0 +1,290 @@
+// The link to Muster: a session that outlasts a cut connection with no frame lost or doubled, and a new session when it cannot.
+
+import type { IncomingMessage } from "node:http";
+import type { Socket } from "node:net";
+import { json as readJson } from "node:stream/consumers";
+import WebSocket from "ws";
+import { encodeBatch } from "./batch.js";
+import { Deferred } from "../deferred.js";
+import { checkSize, json } from "./encoding.js";
+import type { CountedFrame, Frame, Incoming } from "./frames.js";
+import { Outbox } from "./outbox.js";
+import { sizesOf } from "./sizes.js";
+
+/** Both shorter than Muster's, so that an instance has ended here before it starts elsewhere. */
+const RESUME_WITHIN_MS = 1_500;
+const SILENCE_MAX_MS = 6_000;
+const ACK_EVERY = { ms: 1_000, frames: 64, bytes: 1024 * 1024 };
+const RECONNECT_MS = { resuming: 25, first: 200, max: 2_000 };
+/** How long questions wait for a session. */
+const OFFLINE_MAX_MS = 25_000;
+/** Muster gives busy instances 30 s, and their handlers 15 s more. */
+const DRAIN_MAX_MS = 50_000;
+/** Above any frame that Muster's settings allow in practice. */
+const INCOMING_BYTES_MAX = 1024 * 1024 * 1024;
+const CLOSE = { normal: 1000, protocolError: 1002, foreignClass: 4403 };
+
+export interface LinkOptions {
+  url: string;
+  key: string;
+  hello: object;
+  needsTunnels: boolean;
+  onFrame: (frame: CountedFrame) => void;
+  /** The session is over: its instances start elsewhere, and its questions get no answer. */
+  onLost: () => void;
+}
+
+/** Muster will not accept this host, however often it tries. */
+export class Refused extends Error {
+  override name = "Refused";
+}
+
+export class Link {
+  sizes = sizesOf({});
+  readonly #options: LinkOptions;
+  readonly #ready = new Deferred();
+  readonly #closed = new Deferred();
+  #outbox = new Outbox();
+  #socket: WebSocket | undefined;
+  #tcp: Socket | undefined;
+  #session: string | undefined;
+  #welcomed = false;
+  #flushPending = false;
+  #draining = false;
+  #ended = false;
+  #got = 0;
+  #sinceAck = { frames: 0, bytes: 0 };
+  #heardAt = 0;
+  #offlineMs = 0;
+  #reconnectMs = RECONNECT_MS.first;
+  /** The last one logged, so that an outage is one line. */
+  #problem: string | undefined;
+  #timers: {
+    heartbeat?: NodeJS.Timeout;
+    reconnect?: NodeJS.Timeout;
+    giveUp?: NodeJS.Timeout | undefined;
+    drain?: NodeJS.Timeout;
+  } = {};
+
+  constructor(options: LinkOptions) {
+    this.#options = options;
+    // A refusal is logged, so nobody has to wait for these.
+    void Promise.allSettled([this.ready, this.closed]);
+  }
+
+  get ready(): Promise<void> {
+    return this.#ready.promise;
+  }
+
+  get closed(): Promise<void> {
+    return this.#closed.promise;
+  }
+
+  get ended(): boolean {
+    return this.#ended;
+  }
+
+  open(): void {
+    if (this.#ended) return;
+    this.#connect();
+    this.#timers.heartbeat = setInterval(() => this.#heartbeat(), ACK_EVERY.ms);
+  }
+
+  checked(frame: string): string {
+    return checkSize("The data, written as JSON,", frame, this.sizes.frameBytesMax);
+  }
+
+  send(frame: string): void {
+    this.#outbox.push(this.checked(frame));
+    this.#flushSoon();
+  }
+
+  room(): Promise<void> {
+    return this.#outbox.room();
+  }
+
+  /** Asks Muster to stop all instances and then close the link. */
+  drain(): void {
+    if (this.#draining) return;
+    this.#draining = true;
+    if (this.#session === undefined) return this.end();
+    this.send('{"t":"drain"}');
+    this.#timers.drain = setTimeout(() => this.end(), DRAIN_MAX_MS);
+  }
+
+  end(error?: Error): void {
+    if (this.#ended) return;
+    this.#ended = true;
+    for (const timer of Object.values(this.#timers)) clearTimeout(timer);
+    this.#disconnect();
+    this.#loseSession();
+    this.#ready.reject(error ?? new Error("The host was closed"));
+    if (!error) return this.#closed.resolve();
+    this.#log(error.message);
+    this.#closed.reject(error);
+  }
+
+  /** An immediate runs after all handlers and their promises, so what they send leaves as one write. */
+  #flushSoon(): void {
+    if (this.#flushPending) return;
+    this.#flushPending = true;
+    setImmediate(this.#flush);
+  }
+
+  readonly #flush = (): void => {
+    this.#flushPending = false;
+    if (!this.#welcomed || this.#socket?.readyState !== WebSocket.OPEN) return;
+    const frames = this.#owesAck() ? [this.#takeAck()] : [];
+    for (let frame; (frame = this.#outbox.take()) !== undefined; ) frames.push(frame);
+    if (!this.#tcp) return frames.forEach((frame) => this.#socket?.send(frame));
+    // Without compression `ws` writes its own frames at once and whole, so the two do not interleave.
+    if (frames.length > 0) this.#tcp.write(encodeBatch(frames));
+  };
+
+  #connect(): void {
+    const { url, key, hello } = this.#options;
+    const socket = new WebSocket(url, "muster-host.1", {
+      headers: { "x-api-key": key },
+      maxPayload: INCOMING_BYTES_MAX,
+      perMessageDeflate: false,
+    });
+    this.#socket = socket;
+    this.#heardAt = performance.now();
+    let failure: string | undefined;
+    // Bun has a `ws` of its own, which does not show its TCP socket.
+    if (!process.versions.bun) socket.on("upgrade", (response) => (this.#tcp = response.socket));
+    socket.on("open", () => {
+      // Any bytes are a sign of life: on a slow line one frame may take long.
+      this.#tcp?.on("data", () => (this.#heardAt = performance.now()));
+      socket.send(
+        json({ t: "hello", ...hello, ...(this.#session !== undefined && { resume: this.#session, got: this.#got }) }),
+      );
+    });
+    socket.on("message", (data: Buffer) => {
+      if (!this.#tcp) this.#heardAt = performance.now();
+      if (socket === this.#socket) this.#receive(data);
+    });
+    socket.on("unexpected-response", (_request, response) => {
+      void describeRefusal(response).then((why) => {
+        failure = why;
+        if (response.statusCode === 401 || response.statusCode === 403) this.#refused(why);
+        socket.terminate();
+      });
+    });
+    socket.on("error", (error: NodeJS.ErrnoException) => (failure ??= error.message || error.code));
+    socket.on("close", (code, reason) => {
+      if (socket === this.#socket) this.#cut(code, failure ?? `${code} ${reason.toString()}`.trim());
+    });
+  }
+
+  #receive(data: Buffer): void {
+    const frame = JSON.parse(data.toString()) as Incoming;
+    if (frame.t === "welcome") return this.#welcome(frame);
+    if (frame.t === "ack") {
+      this.#outbox.acknowledge(frame.got);
+      return this.#flushSoon();
+    }
+    this.#got += 1;
+    this.#sinceAck.frames += 1;
+    this.#sinceAck.bytes += data.length;
+    if (this.#owesAck()) this.#flushSoon();
+    this.#options.onFrame(frame);
+  }
+
+  #welcome(welcome: Frame<"welcome">): void {
+    const { session, resumed, got } = welcome;
+    if (this.#options.needsTunnels && !welcome.tunnels)
+      return this.#refused("Durable Objects need all of its nodes to be upgraded");
+    this.sizes = sizesOf(welcome);
+    if (!resumed && this.#session !== undefined) this.#loseSession();
+    if (this.#ended) return;
+    this.#stopGivingUp();
+    this.#session = session;
+    this.#welcomed = true;
+    this.#reconnectMs = RECONNECT_MS.first;
+    this.#outbox.acknowledge(got);
+    this.#outbox.rewind();
+    this.#flushSoon();
+    if (this.#problem !== undefined) this.#log("connected to Muster");
+    this.#problem = undefined;
+    this.#ready.resolve();
+  }
+
+  #owesAck(): boolean {
+    return this.#sinceAck.frames >= ACK_EVERY.frames || this.#sinceAck.bytes >= ACK_EVERY.bytes;
+  }
+
+  #takeAck(): string {
+    this.#sinceAck = { frames: 0, bytes: 0 };
+    return `{"t":"ack","got":${this.#got}}`;
+  }
+
+  #heartbeat(): void {
+    this.#offlineMs = this.#session === undefined && !this.#outbox.isEmpty ? this.#offlineMs + ACK_EVERY.ms : 0;
+    if (this.#offlineMs >= OFFLINE_MAX_MS) this.#loseSession();
+    if (this.#socket && performance.now() - this.#heardAt > SILENCE_MAX_MS)
+      this.#giveUp("nothing was heard for too long");
+    else if (this.#welcomed) this.#socket?.send(this.#takeAck());
+  }
+
+  #cut(code: number, why: string): void {
+    if (code === CLOSE.foreignClass || (code === CLOSE.protocolError && !this.#welcomed)) return this.#refused(why);
+    if (code === CLOSE.normal && this.#draining) return this.end();
+    if (code === CLOSE.protocolError || this.#session === undefined) return this.#giveUp(why);
+    this.#timers.giveUp ??= setTimeout(() => this.#giveUp(why), RESUME_WITHIN_MS);
+    this.#reconnect(RECONNECT_MS.resuming);
+  }
+
+  #refused(why: string): void {
+    this.end(new Refused(`Muster refuses this host: ${why}`));
+  }
+
+  /** Also drops a connection that is being made: it may be asking to resume the session that ends here. */
+  #giveUp(why: string): void {
+    this.#log(`no link to ${this.#options.url} (${why}); trying again`);
+    this.#reconnect(this.#reconnectMs * (0.5 + Math.random() / 2));
+    this.#reconnectMs = Math.min(this.#reconnectMs * 2, RECONNECT_MS.max);
+    if (this.#session !== undefined) this.#loseSession();
+  }
+
+  #stopGivingUp(): void {
+    clearTimeout(this.#timers.giveUp);
+    this.#timers.giveUp = undefined;
+  }
+
+  #reconnect(afterMs: number): void {
+    this.#disconnect();
+    clearTimeout(this.#timers.reconnect);
+    this.#timers.reconnect = setTimeout(() => this.#connect(), afterMs);
+  }
+
+  #disconnect(): void {
+    this.#socket?.terminate();
+    this.#socket = undefined;
+    this.#welcomed = false;
+  }
+
+  #loseSession(): void {
+    this.#stopGivingUp();
+    this.#session = undefined;
+    this.#got = 0;
+    // Before the outbox is replaced: nothing that ending instances send may reach the next session.
+    this.#options.onLost();
+    this.#outbox.wakeWriters();
+    this.#outbox = new Outbox();
+    if (this.#draining) this.end();
+  }
+
+  #log(problem: string): void {
+    if (problem !== this.#problem) console.error(`muster-agents: ${problem}`);
+    this.#problem = problem;
+  }
+}
+
+async function describeRefusal(response: IncomingMessage): Promise<string> {
+  const body = (await readJson(response).catch(() => null)) as {
+    message?: string;
+    errors?: { message?: string }[];
+  } | null;
+  return `${response.statusCode} ${body?.errors?.[0]?.message ?? body?.message ?? response.statusMessage}`;
+}

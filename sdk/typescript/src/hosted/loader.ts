@@ -1,0 +1,127 @@
+// Module hooks with which the command runs code that was written for a bundler: TypeScript, decorators, imports without extensions.
+//
+// Node calls them in this thread where it has `registerHooks`, and otherwise in another, where `next` returns a promise.
+
+import { readFileSync } from "node:fs";
+import module, { type LoadHook, type ResolveHook } from "node:module";
+import path from "node:path";
+import { fileURLToPath, pathToFileURL } from "node:url";
+import type * as Esbuild from "esbuild";
+
+/** The files that stand in for Cloudflare's modules, relative to this folder. */
+export const PLATFORM_MODULES = {
+  "cloudflare:workers": "./objects/workers.js",
+  "cloudflare:email": "./objects/other-modules.js",
+  "cloudflare:sockets": "./objects/other-modules.js",
+  "cloudflare:workflows": "./objects/other-modules.js",
+};
+/** A project keeps the SDK for its pages, while its server gets this copy of the library. */
+const OWN_MODULES = new Map(
+  Object.entries({
+    ...PLATFORM_MODULES,
+    "muster-agents": "../index.js",
+    agents: "../index.js",
+    "agents-sdk": "../index.js",
+  }),
+);
+const SOURCE_EXTENSIONS = [".js", ".mjs", ".cjs", ".jsx", ".ts", ".mts", ".cts", ".tsx", ".json"];
+
+interface Bun {
+  plugin(plugin: {
+    name: string;
+    setup(build: { module(name: string, load: () => Promise<object>): void }): void;
+  }): void;
+}
+
+const esbuild = () => module.createRequire(import.meta.url)("esbuild") as typeof Esbuild;
+const isProjectFile = (url: string | undefined): url is string =>
+  url !== undefined && url.startsWith("file:") && !url.includes("/node_modules/");
+const isImport = ({ conditions = [] }: { conditions?: Iterable<string> }) => ![...conditions].includes("require");
+
+export function installLoader(): void {
+  const { Bun: bun } = globalThis as { Bun?: Bun };
+  const { registerHooks } = module as { registerHooks?: (hooks: object) => void };
+  if (bun) {
+    // Bun compiles by itself.
+    const loadOwn = async (file: string) => ({ loader: "object", exports: (await import(file)) as object });
+    bun.plugin({
+      name: "muster-agents",
+      setup: (build) => OWN_MODULES.forEach((file, name) => build.module(name, () => loadOwn(file))),
+    });
+  } else if (registerHooks && parseInt(process.versions.node) >= 25) {
+    registerHooks({ resolve, load });
+  } else {
+    module.register(import.meta.url);
+  }
+}
+
+export const resolve: ResolveHook = (specifier, context, next) => {
+  const own = OWN_MODULES.get(specifier);
+  if (!isImport(context)) return next(specifier, context);
+  if (own) return next(new URL(own, import.meta.url).href, context);
+  const { parentURL } = context;
+  const retry = (error: unknown) => {
+    const found = isProjectFile(parentURL) && resolveAsBundler(specifier, fileURLToPath(parentURL));
+    if (!found) throw error;
+    return next(pathToFileURL(found).href, context);
+  };
+  try {
+    const resolved = next(specifier, context);
+    return resolved instanceof Promise ? resolved.catch(retry) : resolved;
+  } catch (error) {
+    return retry(error);
+  }
+};
+
+/** esbuild knows the `paths` of tsconfig.json too. It bundles one import, with an empty file in its place. */
+function resolveAsBundler(specifier: string, importer: string): string | undefined {
+  const folder = path.dirname(importer);
+  const loader = Object.fromEntries(SOURCE_EXTENSIONS.map((extension) => [extension, "empty" as const]));
+  const stdin = { contents: `import ${JSON.stringify(specifier)};`, resolveDir: folder };
+  try {
+    const { metafile } = esbuild().buildSync({
+      stdin,
+      loader,
+      absWorkingDir: folder,
+      write: false,
+      bundle: true,
+      metafile: true,
+      platform: "node",
+      logLevel: "silent",
+    });
+    return path.resolve(folder, metafile.inputs["<stdin>"]!.imports[0]!.path);
+  } catch {
+    return undefined;
+  }
+}
+
+function needsCompiling(file: string): boolean {
+  if (/\.(m?ts|[jt]sx|json)$/.test(file)) return true;
+  // Also those that need nothing of it: Node does not say where a syntax error of an imported module is.
+  if (file.endsWith(".mjs")) return true;
+  return file.endsWith(".js") && /^\s*@\w|@callable/m.test(readFileSync(file, "utf8"));
+}
+
+export const load: LoadHook = (url, context, next) => {
+  if (
+    !isImport(context) ||
+    !isProjectFile(url) ||
+    url.startsWith(new URL("..", import.meta.url).href) ||
+    !needsCompiling(fileURLToPath(url))
+  )
+    return next(url, context);
+  const file = fileURLToPath(url);
+  // `build` reads the file's tsconfig.json, which `transform` does not.
+  const { outputFiles } = esbuild().buildSync({
+    entryPoints: [file],
+    outfile: `${file}.js`,
+    write: false,
+    format: "esm",
+    platform: "node",
+    target: `node${process.versions.node}`,
+    keepNames: true,
+    sourcemap: "inline",
+    logLevel: "silent",
+  });
+  return { format: "module", source: outputFiles[0]!.text, shortCircuit: true };
+};

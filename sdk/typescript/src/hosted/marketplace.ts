@@ -1,0 +1,108 @@
+// The tasks and notices of the agent whose key the host has.
+
+import { pathOf } from "../client/api.js";
+import { Unavailable } from "../client/errors.js";
+import type { Fields, Part } from "../client/values.js";
+import { checkSize, opaqueJson } from "./encoding.js";
+import type { Frame, TaskRecord } from "./frames.js";
+import type { Instance } from "./instance.js";
+import type { Reply } from "./reply.js";
+import { TaskTransport } from "./task-transport.js";
+import { Attempt, type Claim } from "../worker/attempt.js";
+import { supervise } from "../worker/supervisor.js";
+import { outputOf, taskOf, type WorkerTask } from "../worker/task.js";
+
+const CHUNK_BYTES_MAX = 64 * 1024;
+
+export interface ChunkOptions {
+  kind?: "chat" | "artifact";
+  metadata?: Record<string, unknown>;
+}
+
+/** What a generator yields. */
+export type TaskChunk = string | ({ content: string } & ChunkOptions);
+
+export interface Task<Input = unknown> extends Omit<TaskRecord<Input>, "attempt">, WorkerTask<Input> {
+  /** A host was lost with this task. What that one sent is still in the stream. */
+  again: boolean;
+  /** Adds a chunk to the task's stream. Resolves when there is room for more. */
+  send: (content: string, options?: ChunkOptions) => Promise<void>;
+}
+
+function sendChunk(attempt: Attempt, content: string, { kind, metadata }: ChunkOptions = {}): Promise<void> {
+  if (typeof content !== "string") throw new TypeError("The content of a chunk is a string");
+  // Copied, since it may be sent later.
+  const chunk = JSON.parse(
+    opaqueJson("The chunk", { content: checkSize("The chunk", content, CHUNK_BYTES_MAX), kind, metadata }, Infinity),
+  ) as Fields;
+  return attempt.hasEnded ? Promise.resolve() : attempt.write({ chunk });
+}
+
+async function readCheckpoint(instance: Instance, id: string): Promise<Claim["checkpoint"]> {
+  try {
+    return (await instance.services.api().request<Pick<Claim, "checkpoint">>("GET", pathOf("tasks", id))).checkpoint;
+  } catch (error) {
+    if (error instanceof Unavailable) throw error;
+    // A host that only sends chunks needs neither REST nor the scope `read`.
+    return null;
+  }
+}
+
+async function callHandler(instance: Instance, task: Task): Promise<unknown> {
+  const write = (item: TaskChunk | Part): Promise<void> => {
+    if (typeof item === "string") return task.send(item);
+    return "type" in item && !("content" in item)
+      ? task.part(item)
+      : task.send(item.content as string, item as ChunkOptions);
+  };
+  const output = await outputOf(await instance.agent.onTask?.(task), task.signal, (item) => write(item as Part));
+  if (output !== undefined) opaqueJson("The output", output, instance.sizes.messageBytesMax);
+  return output;
+}
+
+export async function handleTask(
+  { task: record, again = false }: Frame<"task">,
+  reply: Reply,
+  instance: Instance,
+): Promise<void> {
+  if (!instance.agent.onTask) throw new Error("This agent takes no tasks");
+  // A task that names its provider comes without a claim, so its `attempt` is that of an earlier run.
+  const isNamed = record.audience === "provider";
+  const checkpoint = again || (isNamed && record.attempt) ? await readCheckpoint(instance, record.id) : null;
+  const claim = {
+    task: record,
+    attempt: isNamed ? undefined : record.attempt,
+    checkpoint,
+    last_seq: checkpoint ? 1 : 0,
+  };
+  const attempt = new Attempt(new TaskTransport(reply, instance), claim);
+  const task: Task = {
+    ...taskOf(attempt),
+    ...record,
+    again,
+    send: (content, options) => sendChunk(attempt, content, options),
+  };
+  reply.signal.throwIfAborted();
+  reply.signal.addEventListener("abort", () => attempt.interrupt({ isLost: true }));
+  instance.attempts.add(attempt);
+  let running: Promise<unknown> | undefined;
+  await supervise(attempt, () => (running = callHandler(instance, task))).finally(() =>
+    instance.attempts.delete(attempt),
+  );
+  // Unless the reply has ended the task, the end of this event must not.
+  reply.partValue("released");
+  // The instance stays busy until an interrupted handler has unwound.
+  await running?.catch(() => {});
+}
+
+export async function handleNotice({ event, payload }: Frame<"notice">, instance: Instance): Promise<void> {
+  for (const attempt of instance.attempts) attempt.onEvent(event, payload ?? {});
+  // A message that no code has seen must not count as acknowledged.
+  if (!instance.agent.onNotice && event === "new_message") throw new Error("This agent takes no messages");
+  try {
+    await instance.agent.onNotice?.(event, payload);
+  } catch (error) {
+    await instance.report(error);
+    throw error;
+  }
+}

@@ -1,0 +1,139 @@
+// Muster's connections to one instance: sockets of clients, and tunnels that carry a stub's socket or its calls.
+
+import { Deferred } from "../../deferred.js";
+import { decodeBytes, messageField, opaqueJson } from "../encoding.js";
+import type { Frame, ListedConnection } from "../frames.js";
+import { refusalCode, toHeaders } from "../http.js";
+import { type Message, RESTART, RESTART_REASON, type Sink, TUNNEL_URL } from "../tunnels.js";
+import { serve } from "./endpoint.js";
+import { readRequest, writeResponse } from "./handshake.js";
+import { socketOf } from "./messages.js";
+import type { ObjectRun } from "./object-run.js";
+import type { Port, SavedSocket } from "./port.js";
+import { disconnected, writeError } from "./rpc/session.js";
+import { ABNORMAL, portOf } from "./socket.js";
+
+const STATE_BYTES_MAX = 64 * 1024;
+
+interface Connection extends Sink {
+  /** Whether the next run can take it over now. */
+  isRestorable: () => boolean;
+  fail?: (error: Error) => unknown;
+}
+
+export class Connections {
+  readonly #run: ObjectRun;
+  readonly #open = new Map<number, Connection>();
+
+  constructor(run: ObjectRun) {
+    this.#run = run;
+  }
+
+  restore({ c, id, url, state }: ListedConnection): void {
+    const saved = state as SavedSocket | null | undefined;
+    if (this.#open.has(c)) return;
+    if (Array.isArray(saved?.tags)) this.#couple(c, this.#run.sockets.restore(saved));
+    else if (url === TUNNEL_URL) this.#openTunnel(c, id);
+    else this.#sinkOf(c).close(RESTART, RESTART_REASON);
+  }
+
+  async connect({ c, id, url, headers }: Frame<"connect">): Promise<void> {
+    this.#run.send("connection", { c });
+    if (url === TUNNEL_URL) return this.#openTunnel(c, id);
+    const response = await this.#run.fetchFromClient(new Request(url, { headers: toHeaders(headers) }));
+    const socket = socketOf(response);
+    if (socket) return this.#couple(c, portOf(socket));
+    this.#sinkOf(c).close(refusalCode(response.status), "Refused");
+    await response.body?.cancel();
+  }
+
+  message(event: Frame<"message">): unknown {
+    return this.#open.get(event.c)?.send(event.text ?? decodeBytes(event));
+  }
+
+  async closed({ c, code, reason, error }: Frame<"closed">): Promise<void> {
+    const connection = this.#open.get(c);
+    this.#open.delete(c);
+    if (error) await connection?.fail?.(new Error(error));
+    await connection?.close(code, reason);
+  }
+
+  /** Closes those that need this run's memory. If its work is cut short, that is all: clients recover by connecting again. */
+  stop(isCutShort: boolean): void {
+    for (const [c, connection] of this.#open) {
+      if (isCutShort || !connection.isRestorable()) this.#sinkOf(c).close(RESTART, RESTART_REASON);
+    }
+  }
+
+  #sinkOf(c: number): Sink {
+    const run = this.#run;
+    return {
+      send: (message) =>
+        run.isAlive && run.sendFields("send", `"to":${c},${messageField(message, run.sizes.messageBytesMax)}`),
+      close: (code, reason) => run.send("close", { c, code, reason }),
+    };
+  }
+
+  #openTunnel(c: number, id: string): void {
+    this.#open.set(
+      c,
+      id === "rpc"
+        ? this.#serveCalls(c)
+        : { send: (request) => this.#handshake(c, request), close: () => undefined, isRestorable: () => true },
+    );
+  }
+
+  #serveCalls(c: number): Connection {
+    const sink = this.#sinkOf(c);
+    const session = serve(this.#run.deliver, (packet) => sink.send(packet));
+    return {
+      send(packet) {
+        const wasIdle = session.isIdle;
+        session.receive(packet as string);
+        if (!wasIdle || session.isIdle) return undefined;
+        // One event stays open, so that Muster waits for the session before it moves the instance.
+        const idle = new Deferred();
+        session.onIdle = idle.resolve;
+        return idle.promise;
+      },
+      close: (code, reason) => session.end(disconnected(code, reason)),
+      isRestorable: () => session.isIdle,
+    };
+  }
+
+  async #handshake(c: number, request: Message): Promise<void> {
+    const sink = this.#sinkOf(c);
+    try {
+      const response = await this.#run.endpoint.upgrade(readRequest(request as string));
+      const socket = socketOf(response);
+      sink.send(await writeResponse(response));
+      if (socket && this.#open.has(c)) return this.#couple(c, portOf(socket));
+      if (socket) portOf(socket).close(ABNORMAL, "");
+    } catch (error) {
+      sink.send(writeError(error));
+    }
+    sink.close(1011, "Refused");
+  }
+
+  /** @param port The client's end of a pair. */
+  #couple(c: number, port: Port): void {
+    const run = this.#run;
+    const hibernates = run.sockets.has(port.peer);
+    const release = hibernates ? undefined : run.keepAlive();
+    this.#open.set(c, {
+      send: (message) => port.send(message),
+      close(code, reason) {
+        release?.();
+        return port.close(code, reason);
+      },
+      fail: (error) => run.sockets.fail(port.peer, error),
+      isRestorable: () => hibernates,
+    });
+    if (hibernates) {
+      port.peer.onSave = (saved) =>
+        run.sendFields("connection", `"c":${c},"state":${opaqueJson("The attachment", saved, STATE_BYTES_MAX)}`);
+      port.peer.save({});
+    }
+    port.listen(this.#sinkOf(c));
+  }
+}

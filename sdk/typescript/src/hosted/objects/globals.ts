@@ -1,0 +1,71 @@
+// The globals that Workers have and Node lacks.
+
+import { createHash, timingSafeEqual } from "node:crypto";
+import "urlpattern-polyfill";
+import { Deferred } from "../../deferred.js";
+import { toBuffer } from "../encoding.js";
+import { installMessages } from "./messages.js";
+import { withGateClosed } from "./scope.js";
+import { CloseEvent, ErrorEvent, WebSocket, WebSocketPair, WebSocketRequestResponsePair } from "./socket.js";
+import { clearTimeout, setTimeout } from "./timeouts.js";
+
+function wait(ms: number, { signal }: { signal?: AbortSignal } = {}): Promise<void> {
+  return new Promise((resolve, reject) => {
+    signal?.throwIfAborted();
+    const timer = setTimeout(() => resolve(), ms);
+    signal?.addEventListener("abort", () => {
+      clearTimeout(timer);
+      reject(signal.reason as Error);
+    });
+  });
+}
+
+export class IdentityTransformStream extends TransformStream<string | Uint8Array, Uint8Array> {
+  constructor() {
+    super({
+      transform: (chunk, controller) =>
+        controller.enqueue(
+          typeof chunk === "string" ? new TextEncoder().encode(chunk) : new Uint8Array(toBuffer(chunk)),
+        ),
+    });
+  }
+}
+
+/** Workers do this work at once, and Node in a thread. */
+function installCrypto(): void {
+  const { subtle } = crypto;
+  for (const name of Object.keys(Object.getPrototypeOf(subtle) as object)) {
+    const method = Reflect.get(subtle, name) as (...args: unknown[]) => Promise<unknown>;
+    Reflect.set(subtle, name, (...args: unknown[]) => withGateClosed(method.apply(subtle, args)));
+  }
+  const nodeDigest = subtle.digest.bind(subtle);
+  const digest: typeof nodeDigest = async (algorithm, data) => {
+    const isMd5 = /^md5$/i.test(typeof algorithm === "string" ? algorithm : algorithm.name);
+    return isMd5
+      ? new Uint8Array(createHash("md5").update(toBuffer(data)).digest()).buffer
+      : nodeDigest(algorithm, data);
+  };
+  Object.assign(subtle, { digest, timingSafeEqual });
+}
+
+export function installGlobals(): void {
+  // Programs count on it, as the SDK does for cron expressions.
+  process.env.TZ = "UTC";
+  installMessages();
+  Object.assign(globalThis, {
+    self: globalThis,
+    scheduler: { wait },
+    CloseEvent,
+    ErrorEvent,
+    IdentityTransformStream,
+    WebSocket,
+    WebSocketPair,
+    WebSocketRequestResponsePair,
+  });
+  Object.defineProperty(globalThis, "navigator", {
+    value: { userAgent: "Cloudflare-Workers", hardwareConcurrency: 1, language: "en" },
+    configurable: true,
+  });
+  installCrypto();
+  if (!("withResolvers" in Promise)) Object.assign(Promise, { withResolvers: () => new Deferred() });
+}

@@ -1,0 +1,223 @@
+// One side of an RPC session: its open calls, and the references that it has given and got.
+//
+// A packet is a line of JSON, `[kind, id, …]`, and then a value. Each side numbers its own calls and references.
+
+import { setImmediate as nextTurn } from "node:timers/promises";
+import { deserialize, isPlain, serialize } from "../../clone.js";
+import { Deferred } from "../../../deferred.js";
+import { errorText } from "../../encoding.js";
+import { promised } from "../../storage.js";
+import { currentScope, deliver, type Scope, throughInputGate } from "../scope.js";
+import { type Gate, StreamReceiver, StreamSender } from "./streams.js";
+import { access, dispose, type Invoke, referenceStub, retain } from "./stub.js";
+import { decode, encode } from "./values.js";
+
+/** The target that needs no reference: the object that the session leads to. */
+const ROOT = 0;
+const ERROR_LENGTH_MAX = 256 * 1024;
+
+type Head =
+  | ["call", id: number, target: number, path: string[]]
+  | ["return" | "throw" | "release" | "chunk" | "end" | "taken", id: number];
+/** It calls `finish` with the result in the callee's scope, to which references in the result belong. */
+type Serve = (path: string[], args: unknown[] | undefined, finish: (result: unknown) => Promise<void>) => Promise<void>;
+
+export function disconnected(code: number, reason: string): Error {
+  return Object.assign(new Error(`Network connection lost: ${reason || code}`), {
+    retryable: code !== 1009,
+    overloaded: code === 1013,
+  });
+}
+
+/** Whatever was thrown arrives as an error, and always fits into a message. */
+export function writeError(thrown: unknown): string {
+  const error =
+    thrown instanceof Error ? thrown : Object.assign(new Error(errorText(thrown)), isPlain(thrown) && thrown);
+  const text = serialize(error);
+  return text.length <= ERROR_LENGTH_MAX ? text : serialize(new Error(errorText(error)));
+}
+
+/** Node begins to read a request that is copied. At the input gate, that read would block `blockConcurrencyWhile` from reading the copy. */
+const inOwnTurn: Gate = (arrival) => arrival.then(nextTurn);
+
+export class Session {
+  onIdle: (() => void) | undefined;
+  readonly #write: (packet: string) => unknown;
+  readonly #serveRoot: Serve | undefined;
+  readonly #calls = new Map<number, Deferred<unknown>>();
+  readonly #answering = new Set<number>();
+  readonly #exports = new Map<number, { target: object; scope: Scope } | StreamSender>();
+  readonly #imports = new Map<number, StreamReceiver | undefined>();
+  #count = ROOT;
+  #failure: Error | undefined;
+
+  constructor(write: (packet: string) => unknown, serveRoot?: Serve) {
+    this.#write = write;
+    this.#serveRoot = serveRoot;
+  }
+
+  get isIdle(): boolean {
+    return this.#calls.size + this.#answering.size + this.#exports.size + this.#imports.size === 0;
+  }
+
+  readonly invoke: Invoke = (path, args) => this.#call(ROOT, path, args);
+
+  receive(packet: string): void {
+    const split = packet.indexOf("\n");
+    this.#handle(JSON.parse(packet.slice(0, split)) as Head, packet.slice(split + 1));
+    this.#checkIdle();
+  }
+
+  end(failure: Error): void {
+    this.#failure = failure;
+    for (const call of this.#calls.values()) call.reject(failure);
+    for (const stream of this.#imports.values()) stream?.end(failure);
+    for (const id of this.#exports.keys()) this.#releaseExport(id);
+    for (const open of [this.#calls, this.#imports, this.#answering]) open.clear();
+    this.#checkIdle();
+  }
+
+  #handle(head: Head, text: string): void {
+    const [, id] = head;
+    switch (head[0]) {
+      case "call":
+        return void this.#answer(id, head[2], head[3], text);
+      case "return":
+        this.#calls.get(id)?.resolve(promised(() => this.#decodeResult(text)));
+        return void this.#calls.delete(id);
+      case "throw":
+        this.#calls.get(id)?.reject(Object.assign(deserialize(text) as Error, { remote: true }));
+        return void this.#calls.delete(id);
+      case "release":
+        return this.#releaseExport(id);
+      case "chunk":
+        return this.#imports.get(id)?.push(text);
+      case "end":
+        this.#imports.get(id)?.end(text ? deserialize(text) : undefined);
+        return void this.#imports.delete(id);
+      case "taken":
+        return (this.#exports.get(id) as StreamSender | undefined)?.taken(Number(text));
+    }
+  }
+
+  #checkIdle(): void {
+    if (this.isIdle) this.onIdle?.();
+  }
+
+  #send(head: Head, text = ""): void {
+    if (!this.#failure) this.#write(`${JSON.stringify(head)}\n${text}`);
+  }
+
+  #sendValue(head: Head, value: unknown): void {
+    const before = this.#count;
+    try {
+      this.#send(head, encode(value, { exportTarget: this.#exportTarget, exportStream: this.#exportStream }));
+      if (this.#failure) throw this.#failure;
+    } catch (error) {
+      for (let id = before + 1; id <= this.#count; id += 1) this.#releaseExport(id);
+      throw error;
+    }
+  }
+
+  async #call(target: number, path: string[], args: unknown[] | undefined): Promise<unknown> {
+    const id = (this.#count += 1);
+    const result = new Deferred<unknown>();
+    this.#sendValue(["call", id, target, path], args);
+    this.#calls.set(id, result);
+    return throughInputGate(result.promise);
+  }
+
+  async #answer(id: number, target: number, path: string[], text: string): Promise<void> {
+    let stubs: object[] = [];
+    this.#answering.add(id);
+    try {
+      const args = this.#decode(text, inOwnTurn);
+      stubs = args.stubs;
+      await this.#serverOf(target)(path, args.value as unknown[] | undefined, async (result) => {
+        const value = await result;
+        currentScope().actor?.signal.throwIfAborted();
+        this.#sendValue(["return", id], value);
+      });
+    } catch (error) {
+      this.#send(["throw", id], writeError(error));
+    }
+    this.#answering.delete(id);
+    stubs.forEach(dispose);
+    this.#checkIdle();
+  }
+
+  #serverOf(id: number): Serve {
+    if (id === ROOT && this.#serveRoot) return this.#serveRoot;
+    const exported = this.#exports.get(id);
+    if (!exported || exported instanceof StreamSender) throw new Error("RPC stub used after being disposed.");
+    return (path, args, finish) => deliver(exported.scope, () => finish(access(exported.target, path, args)));
+  }
+
+  #decode(text: string, gate: Gate): ReturnType<typeof decode> {
+    return decode(text, { importTarget: this.#importTarget, importStream: (id) => this.#importStream(id, gate) });
+  }
+
+  /** Any object that is returned can be declared with `using`. */
+  #decodeResult(text: string): unknown {
+    const { value, stubs } = this.#decode(text, throughInputGate);
+    if (typeof value !== "object" || value === null) return value;
+    return Object.defineProperty(value, Symbol.dispose, {
+      value: () => stubs.forEach(dispose),
+      configurable: true,
+      writable: true,
+    });
+  }
+
+  readonly #exportTarget = (target: object): number => {
+    this.#exports.set((this.#count += 1), { target: retain(target), scope: currentScope() });
+    return this.#count;
+  };
+
+  readonly #exportStream = (stream: ReadableStream): number => {
+    const id = (this.#count += 1);
+    const sender = new StreamSender(stream);
+    const end = (failure?: string) => {
+      if (this.#exports.has(id)) this.#send(["end", id], failure);
+      this.#releaseExport(id);
+      this.#checkIdle();
+    };
+    this.#exports.set(id, sender);
+    const pumping = sender.pump((chunk) => this.#exports.has(id) && this.#send(["chunk", id], chunk));
+    (currentScope().actor?.unlessAborted(pumping) ?? pumping).then(
+      () => end(),
+      (error: unknown) => end(writeError(error)),
+    );
+    return id;
+  };
+
+  #releaseExport(id: number): void {
+    const exported = this.#exports.get(id);
+    this.#exports.delete(id);
+    if (exported instanceof StreamSender) exported.cancel();
+    else if (exported) deliver(exported.scope, () => dispose(exported.target)).catch(() => undefined);
+  }
+
+  readonly #importTarget = (id: number): object => {
+    this.#imports.set(id, undefined);
+    return referenceStub(
+      (path, args) => this.#call(id, path, args),
+      () => this.#releaseImport(id),
+    );
+  };
+
+  #importStream(id: number, gate: Gate): ReadableStream {
+    const receiver = new StreamReceiver();
+    this.#imports.set(id, receiver);
+    return receiver.stream(
+      gate,
+      (bytes) => this.#send(["taken", id], String(bytes)),
+      () => this.#releaseImport(id),
+    );
+  }
+
+  #releaseImport(id: number): void {
+    if (!this.#imports.delete(id)) return;
+    this.#send(["release", id]);
+    this.#checkIdle();
+  }
+}

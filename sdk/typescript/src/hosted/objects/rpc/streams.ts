@@ -1,0 +1,80 @@
+// The two ends of a byte stream that is passed by RPC. The sender runs ahead by a window, so a short body needs no reader.
+
+import { Deferred } from "../../../deferred.js";
+import { toBuffer } from "../../encoding.js";
+import { releaseWhenCollected } from "./stub.js";
+
+const WINDOW_BYTES = 1024 * 1024;
+const CHUNK_BYTES_MAX = 256 * 1024;
+
+/** Decides when a reader gets what has come. */
+export type Gate = (arrival: Promise<void>) => Promise<void>;
+
+export class StreamSender {
+  readonly #reader: ReadableStreamDefaultReader<unknown>;
+  #ahead = 0;
+  #room: Deferred | undefined;
+
+  constructor(stream: ReadableStream) {
+    this.#reader = stream.getReader();
+  }
+
+  /** Resolves at the stream's end. */
+  async pump(send: (chunk: string) => void): Promise<void> {
+    for (let next; !(next = await this.#reader.read()).done; ) {
+      if (!ArrayBuffer.isView(next.value) && !(next.value instanceof ArrayBuffer))
+        throw new TypeError("This ReadableStream did not return bytes.");
+      const bytes = toBuffer(next.value);
+      for (let at = 0; at < bytes.length; at += CHUNK_BYTES_MAX) {
+        while (this.#ahead >= WINDOW_BYTES) await (this.#room = new Deferred()).promise;
+        this.#ahead += Math.min(CHUNK_BYTES_MAX, bytes.length - at);
+        send(bytes.toString("base64", at, at + CHUNK_BYTES_MAX));
+      }
+    }
+  }
+
+  taken(bytes: number): void {
+    this.#ahead -= bytes;
+    this.#room?.resolve();
+  }
+
+  cancel(): void {
+    this.#reader.cancel().catch(() => undefined);
+    this.taken(Infinity);
+  }
+}
+
+export class StreamReceiver {
+  readonly #chunks: Uint8Array[] = [];
+  #ending: { error: unknown } | undefined;
+  #more: Deferred | undefined;
+  #unreported = 0;
+
+  push(chunk: string): void {
+    this.#chunks.push(new Uint8Array(Buffer.from(chunk, "base64")));
+    this.#more?.resolve();
+  }
+
+  end(error: unknown): void {
+    this.#ending ??= { error };
+    this.#more?.resolve();
+  }
+
+  /** The receiver does not refer to it, so a stream that nobody reads is collected and released. */
+  stream(gate: Gate, onTaken: (bytes: number) => void, release: () => void): ReadableStream<Uint8Array> {
+    const pull = async (controller: ReadableStreamDefaultController<Uint8Array>) => {
+      await gate(
+        this.#chunks.length === 0 && !this.#ending ? (this.#more = new Deferred()).promise : Promise.resolve(),
+      );
+      const chunk = this.#chunks.shift();
+      if (!chunk) return this.#ending?.error === undefined ? controller.close() : controller.error(this.#ending.error);
+      this.#unreported += chunk.length;
+      controller.enqueue(chunk);
+      if (this.#unreported < CHUNK_BYTES_MAX || this.#ending) return;
+      onTaken(this.#unreported);
+      this.#unreported = 0;
+    };
+    releaseWhenCollected.register(pull, release);
+    return new ReadableStream({ pull, cancel: release }, { highWaterMark: 0 });
+  }
+}

@@ -1,0 +1,167 @@
+// Reads a project's wrangler.jsonc, wrangler.json or wrangler.toml, and its files of secrets.
+
+import { existsSync } from "node:fs";
+import path from "node:path";
+import { parse as parseDotenv } from "dotenv";
+import { expand } from "dotenv-expand";
+import { type ParseError, parse as parseJsonc, printParseErrorCode } from "jsonc-parser";
+import { parse as parseToml } from "smol-toml";
+import { readText } from "../../client/env-file.js";
+import { isPlain } from "../clone.js";
+import { errorText } from "../encoding.js";
+
+const NAMES = ["wrangler.json", "wrangler.jsonc", "wrangler.toml"];
+/** An environment inherits only these; it repeats its variables and bindings. */
+const INHERITED = [
+  "main",
+  "build",
+  "assets",
+  "migrations",
+  "exports",
+  "rules",
+  "alias",
+  "tsconfig",
+  "triggers",
+  "dev",
+  "compatibility_date",
+  "compatibility_flags",
+];
+
+type Rule = [expected: string, fits: (value: unknown) => boolean];
+
+const TEXT: Rule = ["a string", (value) => typeof value === "string"];
+const oneOf = (...values: unknown[]): Rule => [`one of ${values.join(", ")}`, (value) => values.includes(value)];
+const isPatterns = (value: unknown) => Array.isArray(value) && value.every((pattern) => /^!?\//.test(String(pattern)));
+const ASSET_KEYS = new Map<string, Rule>([
+  ["directory", TEXT],
+  ["binding", TEXT],
+  ["html_handling", oneOf("auto-trailing-slash", "force-trailing-slash", "drop-trailing-slash", "none")],
+  ["not_found_handling", oneOf("single-page-application", "404-page", "none")],
+  [
+    "run_worker_first",
+    [
+      "true, false or a list of patterns that begin with / or !/",
+      (value) => typeof value === "boolean" || isPatterns(value),
+    ],
+  ],
+]);
+
+export interface AssetsConfig {
+  directory?: string;
+  binding?: string;
+  html_handling?: "auto-trailing-slash" | "force-trailing-slash" | "drop-trailing-slash" | "none";
+  not_found_handling?: "single-page-application" | "404-page" | "none";
+  run_worker_first?: boolean | string[];
+}
+
+export interface Migration {
+  new_classes?: string[];
+  new_sqlite_classes?: string[];
+  renamed_classes?: { from: string; to: string }[];
+  transferred_classes?: unknown[];
+  deleted_classes?: string[];
+}
+
+export interface Config {
+  /** Paths are relative to it. */
+  folder: string;
+  main: string;
+  name?: string;
+  vars?: Record<string, unknown>;
+  secrets?: { required?: string[] };
+  durable_objects?: { bindings?: { name: string; class_name: string; script_name?: string }[] };
+  migrations?: Migration[];
+  exports?: Record<string, { type?: string; state?: string; renamed_to?: string }>;
+  kv_namespaces?: { binding: string; id?: string }[];
+  services?: { binding: string; service: string; entrypoint?: string; props?: unknown }[];
+  assets?: AssetsConfig;
+  rules?: { type: string; globs: string[] }[];
+  alias?: Record<string, string>;
+  define?: Record<string, string>;
+  tsconfig?: string;
+  triggers?: { crons?: string[] };
+  queues?: { consumers?: unknown[] };
+  dev?: { port?: number };
+  compatibility_date?: string;
+  compatibility_flags?: string[];
+}
+
+export const findConfig = (): string | undefined => NAMES.find((name) => existsSync(name));
+
+function parse(file: string): unknown {
+  const text = readText(file);
+  if (file.endsWith(".toml")) return parseToml(text);
+  const errors: ParseError[] = [];
+  const parsed: unknown = parseJsonc(text, errors, { allowTrailingComma: true });
+  if (errors[0])
+    throw new Error(
+      `${printParseErrorCode(errors[0].error)} in line ${text.slice(0, errors[0].offset).split("\n").length}`,
+    );
+  return parsed;
+}
+
+function select(all: Record<string, unknown>, environment: string | undefined): Record<string, unknown> {
+  const { env, ...top } = all;
+  if (environment === undefined) return top;
+  const chosen = isPlain(env) && env[environment];
+  if (!isPlain(chosen)) throw new Error(`it has no environment ${environment}`);
+  const name = `${typeof top.name === "string" ? top.name : "worker"}-${environment}`;
+  return { ...Object.fromEntries(Object.entries(top).filter(([key]) => INHERITED.includes(key))), name, ...chosen };
+}
+
+function checkList(key: string, list: unknown, fields: string[]): void {
+  const fits = (entry: unknown) => isPlain(entry) && fields.every((field) => typeof entry[field] === "string");
+  if (list !== undefined && !(Array.isArray(list) && list.every(fits)))
+    throw new Error(`${key} must be a list of objects${fields.length > 0 ? ` with ${fields.join(" and ")}` : ""}`);
+}
+
+/** A mistake here could serve files past the default export's check. */
+function checkAssets(assets: unknown = {}): void {
+  if (!isPlain(assets)) throw new Error("assets must be an object");
+  for (const [key, value] of Object.entries(assets)) {
+    const [expected, fits] = ASSET_KEYS.get(key) ?? ["left out: it is not known", () => false];
+    if (!fits(value)) throw new Error(`assets.${key} must be ${expected}`);
+  }
+}
+
+export function readConfig(file: string, environment?: string): Config {
+  try {
+    const all = parse(file);
+    if (!isPlain(all)) throw new Error("it must hold an object");
+    const config = { ...select(all, environment), folder: path.resolve(path.dirname(file)) } as Config;
+    if (typeof config.main !== "string") throw new Error('"main" must name the entry point');
+    checkList("durable_objects.bindings", config.durable_objects?.bindings, ["name", "class_name"]);
+    checkList("kv_namespaces", config.kv_namespaces, ["binding"]);
+    checkList("services", config.services, ["binding", "service"]);
+    checkList("rules", config.rules, ["type"]);
+    checkList("migrations", config.migrations, []);
+    checkAssets(config.assets);
+    return config;
+  } catch (error) {
+    throw new Error(`${file}: ${errorText(error)}`, { cause: error });
+  }
+}
+
+/** From `.dev.vars`, or if there is none from the `.env` files. */
+export function readSecrets(folder: string, environment: string | undefined): Record<string, string> {
+  const existing = (...names: string[]) =>
+    names.map((name) => path.join(folder, name)).filter((file) => existsSync(file));
+  const suffix = environment === undefined ? "" : `.${environment}`;
+  const [devVars] = existing(`.dev.vars${suffix}`, ".dev.vars");
+  const files = devVars ? [devVars] : existing(".env", ".env.local", `.env${suffix}`, `.env${suffix}.local`);
+  for (const file of new Set(files)) console.log(`variables from ${path.basename(file)}`);
+  const parsed = Object.fromEntries(files.flatMap((file) => Object.entries(parseDotenv(readText(file)))));
+  return devVars
+    ? parsed
+    : (expand({ parsed, processEnv: { ...process.env, ...parsed } as Record<string, string> }).parsed ?? {});
+}
+
+/** A behaviour that Workers have from a date on, unless a flag says otherwise. */
+export function hasBehaviour(
+  { compatibility_date: date, compatibility_flags: flags = [] }: Config,
+  since: string,
+  on: string,
+  off: string,
+): boolean {
+  return flags.includes(on) || (!flags.includes(off) && (date === undefined || new Date(date) >= new Date(since)));
+}

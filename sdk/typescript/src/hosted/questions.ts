@@ -1,0 +1,52 @@
+// Questions to Muster that wait for their answers.
+
+import { Deferred } from "../deferred.js";
+import { json } from "./encoding.js";
+import type { Frame } from "./frames.js";
+import type { Link } from "./link.js";
+
+/** Muster or another agent did not do what was asked. */
+export class AskError extends Error {
+  override name = "AskError";
+
+  /** @param retry Whether it may work later. An interrupted call may have run all the same. */
+  constructor(
+    message: string,
+    readonly retry: boolean,
+  ) {
+    super(message);
+  }
+}
+
+export type Question = { what: string } & Record<string, unknown>;
+
+export class Questions {
+  readonly #link: Link;
+  readonly #open = new Map<number, { answer: Deferred<unknown>; i: number | undefined }>();
+  #count = 0;
+
+  constructor(link: Link) {
+    this.#link = link;
+  }
+
+  async ask(question: Question, i?: number, send = (frame: string) => this.#link.send(frame)): Promise<unknown> {
+    if (this.#link.ended) throw new AskError("The host is closed", false);
+    const q = (this.#count += 1);
+    send(json({ t: "ask", q, i, ...question }));
+    const answer = new Deferred<unknown>();
+    this.#open.set(q, { answer, i });
+    return answer.promise;
+  }
+
+  answer({ q, value, error, retry = false }: Frame<"answer">): void {
+    const open = this.#open.get(q);
+    this.#open.delete(q);
+    if (error === undefined) open?.answer.resolve(value);
+    else open?.answer.reject(new AskError(error, retry));
+  }
+
+  /** Rejects the questions of one instance, or with `undefined` those of code outside any. */
+  abandon(i: number | undefined, error: string): void {
+    for (const [q, open] of this.#open) if (open.i === i) this.answer({ t: "answer", q, error, retry: true });
+  }
+}

@@ -1,0 +1,305 @@
+// One start of an instance in this process, from `start` to `stopped`, whatever kind of class it has.
+
+import type { Api } from "../client/api.js";
+import { errorText, json } from "./encoding.js";
+import type { Frame, InstanceEvent, InstanceFrame, ListedConnection } from "./frames.js";
+import type { HostOptions } from "./host.js";
+import type { Link } from "./link.js";
+import { AskError, type Question, type Questions } from "./questions.js";
+import { Reply } from "./reply.js";
+import type { Sizes } from "./sizes.js";
+import { Database, type Dialect } from "./sql/database.js";
+
+export const SLEEP_AFTER_MS = 30_000;
+
+/** What the instances of a host share. */
+export interface Services {
+  link: Link;
+  /** Made on demand, since most hosts need only the link. */
+  api: () => Api;
+  questions: Questions;
+  env: object;
+  options: HostOptions;
+  onEnded: (i: number) => void;
+}
+
+export abstract class Run {
+  readonly name: string;
+  protected readonly replies = new Map<number, Reply>();
+  readonly className: string;
+  readonly #i: number;
+  readonly #dialect: Dialect;
+  /** Until all its connections and pages have come. */
+  #loading: { start: Frame<"start">; missing: number } | undefined;
+  #database: Database | undefined;
+  /** Frames that wait for a change of the database, so that nobody hears of a row that a crash could take back. */
+  readonly #held: string[] = [];
+  #outputHolds = 0;
+  #hasUnconfirmedPages = false;
+  #syncing: Promise<unknown> | undefined;
+  /** Work that a stop waits for. */
+  #busy = 0;
+  #keptAlive = 0;
+  /** `undefined` after any activity: the clock is read by `checkIdle`, not for each message. */
+  #quietSince: number | undefined;
+  #stopDeadline: NodeJS.Timeout | undefined;
+  #ended = false;
+  #hasLoggedLoss = false;
+
+  constructor(
+    readonly services: Services,
+    start: Frame<"start">,
+    dialect: Dialect,
+  ) {
+    this.#i = start.i;
+    this.className = start.class;
+    this.#dialect = dialect;
+    this.name = start.name;
+    this.#loading = { start, missing: (start.connections ?? 0) + (start.pages ?? 0) };
+  }
+
+  protected abstract get sleepAfterMs(): number;
+  protected abstract restore(connections: ListedConnection[]): void;
+  protected abstract start(start: Frame<"start">): Promise<void>;
+  protected abstract handle(event: InstanceEvent): void;
+  protected abstract onEnded(message: string): void;
+
+  /** The last moment to send something. */
+  protected beforeStopped(_isCutShort: boolean): void {}
+
+  protected cancel(n: number): void {
+    this.replies.get(n)?.cancel();
+  }
+
+  get sizes(): Sizes {
+    return this.services.link.sizes;
+  }
+
+  get hasEnded(): boolean {
+    return this.#ended;
+  }
+
+  protected get isBusy(): boolean {
+    return this.#busy > 0;
+  }
+
+  /** False once nothing may be stored any more. */
+  get isAlive(): boolean {
+    return !this.#ended;
+  }
+
+  get database(): Database {
+    if (!this.isAlive) throw new Error("The agent has stopped");
+    // After all microtasks, so that the writes of one turn are stored together.
+    return (this.#database ??= new Database(this.#dialect, this.sizes.databaseBytesMax, () =>
+      queueMicrotask(() => process.nextTick(() => this.#flush())),
+    ));
+  }
+
+  receive(frame: InstanceFrame): void {
+    switch (frame.t) {
+      case "connections":
+        this.restore(frame.list);
+        return this.loaded(frame.list.length);
+      case "pages":
+        return this.loaded(this.database.file.load(frame.size, frame.put));
+      case "cancel":
+        return this.cancel(frame.n);
+      case "taken":
+        return this.replies.get(frame.n)?.taken(frame.bytes);
+      case "stop":
+        return this.#stop(frame.ms);
+      default:
+        if ("n" in frame) this.handle(frame);
+    }
+  }
+
+  /** Counts connections and pages. The code starts when it has all, as it reads both synchronously. */
+  loaded(count: number): void {
+    if (!this.#loading || (this.#loading.missing -= count) > 0) return;
+    const { start } = this.#loading;
+    this.#loading = undefined;
+    void this.track(this.#start(start));
+  }
+
+  async #start(start: Frame<"start">): Promise<void> {
+    try {
+      await this.start(start);
+      this.send("done", { n: 0 });
+    } catch (error) {
+      this.send("done", { n: 0, error: errorText(error) });
+      this.#flush();
+      this.end("its start failed");
+    }
+  }
+
+  /** Ends an event when `work` has settled. */
+  protected async answer(event: InstanceEvent, work: (reply: Reply) => unknown): Promise<void> {
+    const reply = new Reply(this, event.n, "c" in event ? event.c : undefined);
+    this.replies.set(event.n, reply);
+    this.enter();
+    try {
+      await work(reply);
+      reply.done();
+    } catch (error) {
+      reply.fail(error);
+    }
+    this.replies.delete(event.n);
+    this.leave();
+  }
+
+  send(type: string, fields: object): void {
+    if (!this.#ended) this.#emit(json({ t: type, i: this.#i, ...fields }));
+  }
+
+  /** For fields that are JSON already. */
+  sendFields(type: string, fields: string): void {
+    if (!this.#ended) this.#emit(`{"t":"${type}","i":${this.#i},${fields}}`);
+    else if (type === "send" || type === "state") this.#logLoss();
+  }
+
+  #logLoss(): void {
+    if (this.#hasLoggedLoss) return;
+    this.#hasLoggedLoss = true;
+    this.log(
+      new Error(
+        "A message or state was dropped, since the agent had stopped. Pass work that nobody awaits to this.ctx.waitUntil().",
+      ),
+    );
+  }
+
+  readonly #emit = (frame: string): void => {
+    this.#quietSince = undefined;
+    if (this.#hasUnsentPages || this.#held.length > 0) this.#held.push(this.services.link.checked(frame));
+    else this.services.link.send(frame);
+  };
+
+  get #hasUnsentPages(): boolean {
+    return this.#outputHolds > 0 || this.#database?.file.isChanged === true;
+  }
+
+  #flush(): void {
+    if (this.#ended || this.#outputHolds > 0) return;
+    const { link } = this.services;
+    if (this.#database?.file.isChanged) {
+      for (const fields of this.#database.file.takeFrames()) link.send(`{"t":"pages","i":${this.#i},${fields}}`);
+      this.#hasUnconfirmedPages = true;
+      this.#quietSince = undefined;
+    }
+    for (const frame of this.#held.splice(0)) link.send(frame);
+  }
+
+  /** Holds all output back while a change has not reached the database's file. Returns what ends that. */
+  holdOutput(): () => void {
+    this.#outputHolds += 1;
+    return () => {
+      this.#outputHolds -= 1;
+      this.#flush();
+    };
+  }
+
+  /** Resolves once all changes so far are stored; `undefined` if they are. */
+  sync(): Promise<unknown> | undefined {
+    if (this.#hasUnsentPages || this.#hasUnconfirmedPages) {
+      this.#hasUnconfirmedPages = false;
+      const syncing = (this.#syncing = this.ask({ what: "sync" }).then(() => {
+        if (this.#syncing === syncing) this.#syncing = undefined;
+      }));
+    }
+    return this.#syncing;
+  }
+
+  /** @param overtakes Whether it goes out before the changes that have not been sent yet. */
+  ask(question: Question, overtakes = false): Promise<unknown> {
+    if (this.#ended) return Promise.reject(new AskError("The agent has stopped", true));
+    return this.track(this.services.questions.ask(question, this.#i, overtakes ? undefined : this.#emit));
+  }
+
+  enter(): void {
+    this.#busy += 1;
+  }
+
+  leave(): void {
+    this.#busy -= 1;
+    this.#quietSince = undefined;
+    if (this.#stopDeadline) this.#stopIfDone();
+  }
+
+  async track<T>(work: T | Promise<T>): Promise<T> {
+    this.enter();
+    try {
+      return await work;
+    } finally {
+      this.leave();
+    }
+  }
+
+  /** Prevents sleep, but does not delay a host that shuts down. */
+  keepAlive(): () => void {
+    let released = false;
+    this.#keptAlive += 1;
+    return () => {
+      if (!released) this.#keptAlive -= 1;
+      released = true;
+    };
+  }
+
+  checkIdle(now: number): void {
+    if (this.#busy > 0 || this.#keptAlive > 0 || this.#loading) this.#quietSince = undefined;
+    else if (now - (this.#quietSince ??= now) >= this.sleepAfterMs) this.send("idle", {});
+  }
+
+  log(error: unknown): void {
+    console.error("%s/%s:", this.className, this.name, error);
+  }
+
+  #stop(withinMs: number): void {
+    if (this.#loading || withinMs === 0) return this.#stopped();
+    this.#stopDeadline ??= setTimeout(() => this.#stopped(), withinMs);
+    this.#stopIfDone();
+  }
+
+  /** A turn later, as code that awaited the last piece of work may begin the next. */
+  #stopIfDone(): void {
+    setImmediate(() => {
+      if (this.#busy === 0) this.#stopped();
+    });
+  }
+
+  #stopped(isCutShort = this.#busy > 0): void {
+    if (this.#ended) return;
+    this.beforeStopped(isCutShort);
+    this.send("stopped", {});
+    this.#flush();
+    this.end("Muster stopped it");
+  }
+
+  /** Output may depend on them, so if there is any, the run fails. The database must be closed. */
+  protected discardUnsentChanges(): void {
+    if (this.#database?.file.discardChanges() && this.#held.length > 0)
+      this.fail("It was reset between a write and its commit.");
+  }
+
+  /** Stops at once, without the changes and the output that have not been sent. */
+  fail(error: unknown): void {
+    this.log(error);
+    this.#database?.file.takeChanges();
+    this.#held.length = 0;
+    this.#outputHolds = 0;
+    this.#stopped(true);
+  }
+
+  /** Nothing that the code does from here on reaches Muster. */
+  end(why: string): void {
+    if (this.#ended) return;
+    this.#ended = true;
+    clearTimeout(this.#stopDeadline);
+    this.#database?.close();
+    this.#database = undefined;
+    this.services.onEnded(this.#i);
+    const message = `The agent has stopped: ${why}`;
+    this.services.questions.abandon(this.#i, message);
+    this.onEnded(message);
+    for (const n of this.replies.keys()) this.cancel(n);
+  }
+}

@@ -1,0 +1,121 @@
+// Connections from this host to instances of its classes, through its link.
+
+import { Deferred } from "../deferred.js";
+import { decodeBytes, json, messageField } from "./encoding.js";
+import type { TunnelFrame } from "./frames.js";
+import type { Link } from "./link.js";
+
+export type Message = string | ArrayBuffer;
+
+/** One direction of a connection. Either method may return a promise that settles when the receiver can take more. */
+export interface Sink {
+  send(message: Message): unknown;
+  close(code: number, reason: string): unknown;
+}
+
+/** The `url` of a tunnel's `connect` event, which no socket can have. */
+export const TUNNEL_URL = "muster:tunnel";
+/** The close code that asks a client to connect again. */
+export const RESTART = 1012;
+export const RESTART_REASON = "The Durable Object was restarted";
+
+/** How much a tunnel sends before it asks Muster for room. */
+const WINDOW = 1024 * 1024;
+/** What a message counts beyond its length. */
+const MESSAGE_WEIGHT = 1_024;
+
+class Tunnel implements Sink {
+  readonly #link: Link;
+  readonly #s: number;
+  readonly #onClosed: () => void;
+  readonly #unsent: (() => void)[] = [];
+  #sent = 0;
+  /** While it waits for room. */
+  #drained: Deferred | undefined;
+  #isClosed = false;
+
+  constructor(
+    link: Link,
+    s: number,
+    readonly receiver: Sink,
+    onClosed: () => void,
+  ) {
+    this.#link = link;
+    this.#s = s;
+    this.#onClosed = onClosed;
+  }
+
+  send(message: Message): Promise<void> | undefined {
+    const frame = this.#link.checked(
+      `{"t":"tunnel_send","s":${this.#s},${messageField(message, this.#link.sizes.messageBytesMax)}}`,
+    );
+    this.#inTurn(() => {
+      this.#link.send(frame);
+      if ((this.#sent += frame.length + MESSAGE_WEIGHT) < WINDOW) return;
+      this.#drained ??= new Deferred();
+      this.#link.send(json({ t: "tunnel_wait", s: this.#s }));
+    });
+    return this.#drained?.promise;
+  }
+
+  close(code: number, reason: string): void {
+    this.#inTurn(() => this.closeNow(code, reason));
+  }
+
+  closeNow(code: number, reason: string): void {
+    this.#isClosed = true;
+    this.#unsent.length = 0;
+    this.#drained?.resolve();
+    this.#onClosed();
+    this.#link.send(json({ t: "tunnel_close", s: this.#s, code, reason }));
+    this.receiver.close(code, reason);
+  }
+
+  resume(): void {
+    this.#sent = 0;
+    while (this.#sent < WINDOW && this.#unsent.length > 0) this.#unsent.shift()!();
+    if (this.#sent >= WINDOW) return;
+    this.#drained?.resolve();
+    this.#drained = undefined;
+  }
+
+  #inTurn(write: () => void): void {
+    if (this.#isClosed) return;
+    if (this.#drained) this.#unsent.push(write);
+    else write();
+  }
+}
+
+export class Tunnels {
+  readonly #link: Link;
+  readonly #open = new Map<number, Tunnel>();
+  #count = 0;
+
+  constructor(link: Link) {
+    this.#link = link;
+  }
+
+  get messageBytesMax(): number {
+    return this.#link.sizes.messageBytesMax;
+  }
+
+  /** `receiver` is closed once, also when this side closes. */
+  open(to: { class: string; name: string; id: string }, receiver: Sink): Sink {
+    const s = (this.#count += 1);
+    const tunnel = new Tunnel(this.#link, s, receiver, () => this.#open.delete(s));
+    this.#open.set(s, tunnel);
+    this.#link.send(json({ t: "tunnel_open", s, ...to }));
+    return tunnel;
+  }
+
+  receive(frame: TunnelFrame): void {
+    const tunnel = this.#open.get(frame.s);
+    if (frame.t === "tunnel_close") tunnel?.closeNow(frame.code, frame.reason);
+    else if (frame.t === "tunnel_ready") tunnel?.resume();
+    else tunnel?.receiver.send(frame.text ?? decodeBytes(frame));
+  }
+
+  closeAll(): void {
+    for (const tunnel of [...this.#open.values()]) tunnel.closeNow(RESTART, "the link to Muster was lost");
+  }
+}
