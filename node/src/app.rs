@@ -27,11 +27,11 @@ use crate::admission::Admission;
 use crate::auth::end_users::EndUserAuthenticator;
 use crate::auth::jwks::Jwks;
 use crate::auth::{Authenticator, OperatorToken};
-use crate::client::webhook::WebhookClient;
 use crate::config::Config;
 use crate::event_loops::Loops;
 use crate::longpoll::LongPolls;
 use crate::metric_definitions::HttpMetrics;
+use crate::outbound::webhook::WebhookClient;
 
 /// Retry delay for a client at its socket limit.
 const SOCKETS_RETRY_MS: u64 = 10_000;

@@ -4,7 +4,7 @@
 //! From the lowest layer up:
 //! * [`addresses`], [`contained`], [`clock_sync`], [`metric_definitions`], [`typed_answer`]: helpers
 //! * [`config`], [`logging`], [`documents`]: settings, logs and generated documents
-//! * [`auth`], [`longpoll`], [`client`]: authentication, long-poll sessions and outbound clients
+//! * [`auth`], [`longpoll`], [`outbound`]: authentication, long-poll sessions and the node's own requests
 //! * [`traces`]: the export of spans
 //! * [`event_loops`]: what runs the WebSocket connections
 //! * [`app`]: state shared by handlers
@@ -19,7 +19,6 @@ pub mod admission;
 pub mod app;
 pub mod auth;
 pub mod cli;
-pub mod client;
 pub mod clock_sync;
 pub mod config;
 pub mod console;
@@ -34,6 +33,7 @@ pub mod logging;
 pub mod longpoll;
 pub mod mcp;
 pub mod metric_definitions;
+pub mod outbound;
 pub mod rest;
 pub mod run;
 pub mod server;

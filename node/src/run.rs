@@ -28,12 +28,12 @@ use tokio_util::task::TaskTracker;
 
 use crate::app::App;
 use crate::auth::OperatorToken;
-use crate::client::webhook::WebhookClient;
 use crate::config::{Config, cluster_secret};
 use crate::console::session::Session;
 use crate::event_loops::Loops;
 use crate::http::tcp::Listener;
 use crate::metric_definitions::{HttpMetrics, registry};
+use crate::outbound::webhook::WebhookClient;
 use crate::server::router::Front;
 use crate::server::starting::StartupListener;
 use crate::server::{listener, tls};

@@ -24,8 +24,8 @@ use opentelemetry_sdk::trace::{
     SpanProcessor,
 };
 
-use crate::client::otlp::OtlpClient;
 use crate::config;
+use crate::outbound::otlp::OtlpClient;
 
 const TIMEOUT_MS: u64 = 10_000;
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use muster_node::client::phoenix::Channel;
+use muster_agents::phoenix::Join;
 use muster_tests::{Agent, Node, sized};
 use serde_json::json;
 
@@ -73,14 +73,8 @@ async fn survive_kills(rounds: u64, settings: &[&str]) -> u64 {
         let stop = Arc::new(AtomicBool::new(false));
         let mut running = Vec::new();
         for (provider, tasks, books) in &producers {
-            let produce = produce(
-                node.address.clone(),
-                provider.clone(),
-                tasks.clone(),
-                books.clone(),
-                stop.clone(),
-                acknowledged.clone(),
-            );
+            let produce =
+                produce(provider.clone(), tasks.clone(), books.clone(), stop.clone(), acknowledged.clone());
             running.push(tokio::spawn(produce));
         }
         let (begun, before) = (Instant::now(), acknowledged.load(Ordering::Relaxed));
@@ -110,7 +104,6 @@ async fn survive_kills(rounds: u64, settings: &[&str]) -> u64 {
 
 /// Emits at its rate until the node is gone: first what the last life left unacknowledged, in order, with its keys.
 async fn produce(
-    address: String,
     provider: Arc<Agent>,
     tasks: Arc<Vec<String>>,
     books: Books,
@@ -118,7 +111,7 @@ async fn produce(
     acknowledged: Arc<AtomicU64>,
 ) {
     let topic = format!("agent:{}", provider.id);
-    let Ok(channel) = Channel::join(&address, "/socket/agent", &provider.key, &topic, json!({})).await else {
+    let Ok(channel) = Join::open(&provider.client, "/socket/agent", &topic).await else {
         return;
     };
     let channel = Arc::new(channel);
@@ -149,7 +142,7 @@ async fn produce(
 }
 
 fn emit(
-    channel: &Arc<Channel>,
+    channel: &Arc<Join>,
     task: &str,
     books: &Books,
     index: usize,
@@ -159,7 +152,7 @@ fn emit(
     let chunk =
         json!({ "task_id": task, "content": number.to_string(), "idempotency_key": format!("n{number}") });
     // Queued here, in order; only the answer is waited for elsewhere.
-    let answer = channel.send("task.stream_chunk", chunk);
+    let answer = channel.push("task.stream_chunk", &chunk);
     let (books, acknowledged) = (books.clone(), acknowledged.clone());
     tokio::spawn(async move {
         let Ok(response) = answer.await else { return };

@@ -168,8 +168,8 @@ fn layers_know_only_what_is_below_them() {
 fn protocol_libraries_stay_in_their_folders() {
     let homes: [(&str, &[&str]); 3] = [
         ("rmcp::", &["mcp/"]),
-        ("fastwebsockets::", &["http/", "client/"]),
-        ("hyper::", &["http/", "client/", "server/", "hosted/", "rest/realtime/mod.rs"]),
+        ("fastwebsockets::", &["http/"]),
+        ("hyper::", &["http/", "outbound/", "server/", "hosted/", "rest/realtime/mod.rs"]),
     ];
     let mut problems = Vec::new();
     for (path, text) in files(&["node/src"], &[".rs"]) {

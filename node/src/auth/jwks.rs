@@ -11,7 +11,7 @@ use muster_protocol::base::time::Timestamp;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
-use crate::client::webhook::WebhookClient;
+use crate::outbound::webhook::WebhookClient;
 
 const FRESH_MS: i64 = 600_000;
 /// How long keys are used while they cannot be fetched again.

@@ -2,11 +2,11 @@
 
 use clap::{Args, Subcommand};
 use http::Method;
+use muster_agents::http_client::read_data;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
 use super::{RunError, Server, output, print, show};
-use crate::client::rest::read_answer;
 
 #[derive(Subcommand)]
 pub(super) enum ActionCommand {
@@ -163,7 +163,7 @@ pub(super) async fn erase(
 ) -> Result<(), RunError> {
     let path = format!("/api/v1/{list}/{}", utf8_percent_encode(name, NON_ALPHANUMERIC));
     let (status, body) = server.client()?.send_with(Method::DELETE, &path, headers, None).await?;
-    let answer = read_answer(status, &body)?;
+    let answer = read_data(status, &body)?;
     print(&serde_json::to_string_pretty(&answer)?);
     if answer["removed"] == false {
         output::note("There is much to delete. The server goes on with it.");

@@ -1,20 +1,20 @@
 //! What to do about a failed request. It is printed below the server's own message.
 
-use crate::client::rest::{ClientError, NOT_MUSTER};
+use muster_agents::http_client::{NOT_MUSTER, RequestError};
 
-pub fn advice(error: &ClientError) -> Option<&'static str> {
+pub fn advice(error: &RequestError) -> Option<&'static str> {
     Some(match error {
-        ClientError::Token => return None,
-        ClientError::Address(_) => {
+        RequestError::Token => return None,
+        RequestError::Address(_) => {
             "Give --url or MUSTER_URL like http://127.0.0.1:4000, and check the ids in the command."
         }
-        ClientError::Unreachable(_, why) if why.contains("certificate") => {
+        RequestError::Unreachable { why, .. } if why.contains("certificate") => {
             "Use a host name that the certificate lists, and pass its CA with --ca FILE."
         }
-        ClientError::Unreachable(..) => {
+        RequestError::Unreachable { .. } => {
             "Start a node with `muster serve`, or set --url or MUSTER_URL to a running one; check http:// against https://."
         }
-        ClientError::Refused { status, message } => match status {
+        RequestError::Refused { status, message } => match status {
             401 if message != NOT_MUSTER => {
                 "Pass a valid token with --token or MUSTER_ADMIN_TOKEN. The node's first start printed the operator's, or \
                  wrote it to operator-token in the data directory."

@@ -2,11 +2,11 @@
 
 use clap::Subcommand;
 use http::Method;
+use muster_agents::http_client::RequestError;
 use serde_json::json;
 
 use super::users::NewCredential;
 use super::{RunError, Server, items, show, show_all};
-use crate::client::rest::ClientError;
 use crate::config;
 
 #[derive(Subcommand)]
@@ -93,13 +93,13 @@ async fn check_token(server: &Server) -> Result<(), RunError> {
     }
     let client = server.client()?;
     match client.send(Method::GET, "/api/v1/agents?limit=1", None).await {
-        Err(unknown @ ClientError::Refused { status: 401, .. }) => {
+        Err(unknown @ RequestError::Refused { status: 401, .. }) => {
             // Older nodes list agents for their owners alone, and say so to the operator with 401, too.
             let as_operator = client.send(Method::GET, "/api/v1/admin/users?limit=1", None).await;
             as_operator.map(|_users| ()).map_err(|_not_the_operator| unknown.into())
         }
         // An agent's key, for one, which owns no agents.
-        Ok(_) | Err(ClientError::Refused { .. }) => Ok(()),
+        Ok(_) | Err(RequestError::Refused { .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }

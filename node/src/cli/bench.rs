@@ -10,6 +10,8 @@ use clap::{Args, value_parser};
 use futures_util::future::join_all;
 use http::Method;
 use muster_actors::ports::environment::Environment;
+use muster_agents::http_client::HttpClient;
+use muster_agents::phoenix::Join;
 use muster_platform::system_clock;
 use muster_protocol::agents::account::Secret;
 use muster_protocol::limits::rate_limiter::Rate;
@@ -22,8 +24,6 @@ use tokio_util::sync::CancellationToken;
 use super::output::Format::Text;
 use super::output::{self, Column, text};
 use super::{RunError, Server, asked_to_stop, print};
-use crate::client::phoenix::Channel;
-use crate::client::rest::Client;
 use crate::config::Config;
 
 /// Chunks per second and stream on an existing node: half of the default limit.
@@ -80,12 +80,12 @@ struct Bench {
 
 struct Stream {
     task: String,
-    provider: Channel,
-    reader: Channel,
+    provider: Join,
+    reader: Join,
 }
 
 /// The PUT requests that retire what a run has created, oldest first.
-type Cleanup = Vec<(Client, String, Value)>;
+type Cleanup = Vec<(HttpClient, String, Value)>;
 
 pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
     let environment = system_clock::environment();
@@ -120,7 +120,7 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
     Ok(())
 }
 
-async fn post(client: &Client, path: &str, body: Value) -> Result<Value, RunError> {
+async fn post(client: &HttpClient, path: &str, body: Value) -> Result<Value, RunError> {
     Ok(client.send(Method::POST, &format!("/api/v1{path}"), Some(&body)).await?)
 }
 
@@ -136,19 +136,25 @@ impl Bench {
         config.limits.follow_changes();
         let token = Secret::generate_operator(self.environment.random()).reveal().to_owned();
         let node = Box::pin(crate::run::start(config, Some(token.clone()))).await?;
-        let rows = Box::pin(self.on_node(&Client::new(&node.url, Some(token), RootCertStore::empty()))).await;
+        let rows =
+            Box::pin(self.on_node(&HttpClient::new(&node.url, Some(token), RootCertStore::empty()))).await;
         node.drain().await;
         rows
     }
 
-    async fn on_node(&self, operator: &Client) -> Result<Vec<Value>, RunError> {
+    async fn on_node(&self, operator: &HttpClient) -> Result<Vec<Value>, RunError> {
         let user = post(operator, "/admin/users", json!({ "name": self.name })).await?;
         let tokens = format!("/admin/users/{}/tokens", text(&user["id"]));
         let issued = post(operator, &tokens, json!({})).await?;
         let owner = operator.with_token(&text(&issued["token"]));
         let mut cleanup = Cleanup::new();
+        // The providers stay connected until the cleanup has completed their tasks.
+        let mut streams = Vec::new();
         let rows = match Box::pin(self.open_streams(operator, &owner, &mut cleanup)).await {
-            Ok(streams) => self.measure(streams).await,
+            Ok(opened) => {
+                streams.extend(opened);
+                self.measure(&mut streams).await
+            }
             Err(error) => Err(error),
         };
         let cleaned = async {
@@ -170,11 +176,11 @@ impl Bench {
     /// Registers an agent and returns its id and a client with its key.
     async fn register(
         &self,
-        operator: &Client,
-        owner: &Client,
+        operator: &HttpClient,
+        owner: &HttpClient,
         number: u32,
         cleanup: &mut Cleanup,
-    ) -> Result<(String, Client), RunError> {
+    ) -> Result<(String, HttpClient), RunError> {
         let name = format!("{}-{number}", self.name);
         let agent = json!({
             "name": name,
@@ -195,8 +201,8 @@ impl Bench {
 
     async fn open_streams(
         &self,
-        operator: &Client,
-        owner: &Client,
+        operator: &HttpClient,
+        owner: &HttpClient,
         cleanup: &mut Cleanup,
     ) -> Result<Vec<Stream>, RunError> {
         let (_, client) = self.register(operator, owner, 0, cleanup).await?;
@@ -210,22 +216,20 @@ impl Bench {
                 format!("/api/v1/tasks/{task}/complete"),
                 json!({ "output": "done" }),
             ));
-            let provider =
-                Channel::join_as(&agent, "/socket/agent", &format!("agent:{id}"), json!({})).await?;
+            let provider = Join::open(&agent, "/socket/agent", &format!("agent:{id}")).await?;
             // Reads with the provider's key, because joins are rate-limited per agent.
-            let reader =
-                Channel::join_as(&agent, "/socket/agent", &format!("task_stream:{task}"), json!({})).await?;
+            let reader = Join::open(&agent, "/socket/agent", &format!("task_stream:{task}")).await?;
             streams.push(Stream { task, provider, reader });
         }
         Ok(streams)
     }
 
-    async fn measure(&self, streams: Vec<Stream>) -> Result<Vec<Value>, RunError> {
+    async fn measure(&self, streams: &mut [Stream]) -> Result<Vec<Value>, RunError> {
         let started_us = self.environment.monotonic_us();
         let end_us = started_us + self.arguments.seconds * 1_000_000;
         let share = |index: u32| (self.arguments.chunks + index) / self.arguments.streams;
         let runs =
-            streams.into_iter().zip(0..).map(|(stream, index)| self.drive(stream, share(index), end_us));
+            streams.iter_mut().zip(0..).map(|(stream, index)| self.drive(stream, share(index), end_us));
         let samples = join_all(runs)
             .await
             .into_iter()
@@ -240,8 +244,13 @@ impl Bench {
     }
 
     /// Returns each chunk's microseconds until its acknowledgement and until its delivery.
-    async fn drive(&self, stream: Stream, chunks: u32, end_us: u64) -> Result<Vec<(u64, u64)>, RunError> {
-        let Stream { task, provider, mut reader } = stream;
+    async fn drive(
+        &self,
+        stream: &mut Stream,
+        chunks: u32,
+        end_us: u64,
+    ) -> Result<Vec<(u64, u64)>, RunError> {
+        let Stream { task, provider, reader } = stream;
         let chunk = json!({ "task_id": task, "content": "x".repeat(self.arguments.bytes as usize) });
         let rate = self.arguments.rate.or(self.arguments.url.is_some().then_some(REMOTE_RATE));
         let mut pace = rate.map(|rate| tokio::time::interval(Duration::from_secs(1) / rate));
@@ -257,7 +266,7 @@ impl Bench {
             }
             let elapsed_us = || self.environment.monotonic_us() - sent_us;
             let acknowledged =
-                async { provider.push("task.stream_chunk", chunk.clone()).await.map(|_| elapsed_us()) };
+                async { provider.push("task.stream_chunk", &chunk).await.map(|_| elapsed_us()) };
             let delivered = async {
                 match tokio::time::timeout(DELIVERY_TIMEOUT, reader.wait_for(STREAM_CHUNK)).await {
                     Ok(Ok(read)) if read["seq"] == seq && read["content"] == chunk["content"] => {

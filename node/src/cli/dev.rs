@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
+use muster_agents::http_client::HttpClient;
 use muster_platform::system_clock;
 use muster_protocol::agents::account::Secret;
 
 use super::{RunError, Serve, init, operator_token, print, roots, serve};
-use crate::client::rest::Client;
 use crate::config::{self, Config, LogFormat};
 use crate::logging;
 use crate::run::Node;
@@ -50,7 +50,7 @@ async fn set_up(node: &Node, config: &Config, token: Secret) -> Result<(), RunEr
         std::fs::write(folder.join(".gitignore"), "*\n")?;
     }
     let roots = roots(config.http.tls_certificate.as_deref())?;
-    init::set_up(&Client::new(&url, Some(token.reveal().to_owned()), roots)).await?;
+    init::set_up(&HttpClient::new(&url, Some(token.reveal().to_owned()), roots)).await?;
     print(&format!("Muster is serving at {url}, with its store in {}.\n{}", folder.display(), init::DONE));
     print(&format!("Console: {}", node.console_link(token)));
     print("Start a worker in this folder, then try it: muster run CAPABILITY TEXT");

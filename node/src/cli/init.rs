@@ -1,11 +1,11 @@
 //! `muster init`: makes what a project needs on a node, and writes its keys to `./.env`. It makes nothing twice.
 
 use http::Method;
+use muster_agents::http_client::{HttpClient, RequestError};
 use serde_json::{Value, json};
 
 use super::output::text;
-use super::{RunError, env_file, lists, output};
-use crate::client::rest::{Client, ClientError};
+use super::{RunError, bare_token, env_file, lists, output};
 use crate::config;
 
 /// The name of the user and of the app.
@@ -19,7 +19,7 @@ pub(super) const DONE: &str =
     "MUSTER_URL, MUSTER_KEY and MUSTER_CLIENT_KEY are in ./.env; keep that file out of git.";
 
 /// `client` has the operator's token or a user's.
-pub(super) async fn set_up(client: &Client) -> Result<(), RunError> {
+pub(super) async fn set_up(client: &HttpClient) -> Result<(), RunError> {
     let mut missing = Vec::new();
     for (variable, role) in KEYS {
         if !has_valid_key(client, variable).await? {
@@ -40,17 +40,17 @@ pub(super) async fn set_up(client: &Client) -> Result<(), RunError> {
     Ok(())
 }
 
-async fn has_valid_key(client: &Client, variable: &str) -> Result<bool, RunError> {
-    let Some(key) = env_file::value(variable)? else { return Ok(false) };
+async fn has_valid_key(client: &HttpClient, variable: &str) -> Result<bool, RunError> {
+    let Some(key) = env_file::value(variable)?.and_then(bare_token) else { return Ok(false) };
     match client.with_token(&key).envelope("/api/v1/agents/me").await {
         Err(error) if error.is_transient() => Err(error.into()),
         found => Ok(found.is_ok()),
     }
 }
 
-async fn issue_keys(client: &Client, wanted: &[(&str, &str)]) -> Result<Vec<String>, ClientError> {
+async fn issue_keys(client: &HttpClient, wanted: &[(&str, &str)]) -> Result<Vec<String>, RequestError> {
     let user = match find_or_create(client, USERS).await {
-        Err(ClientError::Refused { status: 401 | 403, .. }) => return issue_as_user(client, wanted).await,
+        Err(RequestError::Refused { status: 401 | 403, .. }) => return issue_as_user(client, wanted).await,
         user => user?,
     };
     let tokens = format!("{USERS}/{}/tokens", text(&user["id"]));
@@ -60,7 +60,7 @@ async fn issue_keys(client: &Client, wanted: &[(&str, &str)]) -> Result<Vec<Stri
     keys
 }
 
-async fn issue_as_user(user: &Client, wanted: &[(&str, &str)]) -> Result<Vec<String>, ClientError> {
+async fn issue_as_user(user: &HttpClient, wanted: &[(&str, &str)]) -> Result<Vec<String>, RequestError> {
     let app = find_or_create(user, APPS).await?;
     let mut keys = Vec::new();
     for (_, role) in wanted {
@@ -77,7 +77,7 @@ async fn issue_as_user(user: &Client, wanted: &[(&str, &str)]) -> Result<Vec<Str
 }
 
 /// Returns the id of the user's agent in this role, and a new key of it.
-async fn agent_with_key(user: &Client, role: &str, owner: &str) -> Result<(Value, String), ClientError> {
+async fn agent_with_key(user: &HttpClient, role: &str, owner: &str) -> Result<(Value, String), RequestError> {
     let did = format!("did:muster:{role}-{owner}");
     if let Some(agent) = find(user, AGENTS, "did", &did).await? {
         let issued = post(user, &format!("{AGENTS}/{did}/credentials"), json!({})).await?;
@@ -91,18 +91,23 @@ async fn agent_with_key(user: &Client, role: &str, owner: &str) -> Result<(Value
     Ok((registered["agent"]["id"].clone(), text(&registered["api_key"])))
 }
 
-async fn find_or_create(client: &Client, path: &str) -> Result<Value, ClientError> {
+async fn find_or_create(client: &HttpClient, path: &str) -> Result<Value, RequestError> {
     match find(client, path, "name", NAME).await? {
         Some(found) => Ok(found),
         None => post(client, path, json!({ "name": NAME })).await,
     }
 }
 
-async fn find(client: &Client, path: &str, field: &str, value: &str) -> Result<Option<Value>, ClientError> {
+async fn find(
+    client: &HttpClient,
+    path: &str,
+    field: &str,
+    value: &str,
+) -> Result<Option<Value>, RequestError> {
     let listing = lists::fetch_from(client, path, "", usize::MAX).await?;
     Ok(listing.rows.into_iter().rfind(|row| row[field] == value))
 }
 
-async fn post(client: &Client, path: &str, body: Value) -> Result<Value, ClientError> {
+async fn post(client: &HttpClient, path: &str, body: Value) -> Result<Value, RequestError> {
     client.send(Method::POST, path, Some(&body)).await
 }

@@ -1,6 +1,7 @@
 //! `muster agents`, `tasks`, `connections`, `instances`, `messages`, `keys` and `storage`: the admin lists as tables or JSON arrays.
 
 use clap::{Args, Subcommand};
+use muster_agents::http_client::{HttpClient, RequestError};
 use muster_platform::system_clock;
 use muster_protocol::admin::report;
 use muster_protocol::base::ids::AgentId;
@@ -11,7 +12,6 @@ use serde_json::Value;
 use super::output::Format::{Age, Text, With};
 use super::output::{self, Column};
 use super::{RunError, Server, print};
-use crate::client::rest::{Client, ClientError};
 
 const PAGE_ROWS: usize = 100;
 
@@ -201,21 +201,21 @@ pub(super) struct Listing {
 
 /// Follows the cursors of an admin list. `filters` is empty or has the form `&name=value`.
 pub(super) async fn fetch(
-    client: &Client,
+    client: &HttpClient,
     name: &str,
     filters: &str,
     limit: usize,
-) -> Result<Listing, ClientError> {
+) -> Result<Listing, RequestError> {
     fetch_from(client, &format!("/api/v1/admin/{name}"), filters, limit).await
 }
 
 /// Like [`fetch`], for the list at any path.
 pub(super) async fn fetch_from(
-    client: &Client,
+    client: &HttpClient,
     path: &str,
     filters: &str,
     limit: usize,
-) -> Result<Listing, ClientError> {
+) -> Result<Listing, RequestError> {
     let (mut rows, mut cursor) = (Vec::new(), String::new());
     loop {
         let wanted = PAGE_ROWS.min(limit - rows.len());

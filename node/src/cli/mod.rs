@@ -32,14 +32,15 @@ use std::process::ExitCode;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use http::Method;
+use muster_agents::http_client::{HttpClient, RequestError};
 use muster_cluster::certificates;
 use muster_cluster::certificates::CertificateArguments;
 use muster_platform::error::{ConfigError, RunError};
 use muster_platform::{system_clock, tls};
+use muster_protocol::agents::account::Secret;
 use rustls::RootCertStore;
 use serde_json::{Value, json};
 
-use crate::client::rest::{Client, ClientError};
 use crate::config::{self, Config, Sources};
 
 /// A realtime server for fleets of AI agents.
@@ -235,23 +236,28 @@ enum ClusterCommand {
 
 impl Server {
     /// Waits for the server, because commands are often pasted together with the one that starts it.
-    fn client(&self) -> Result<Client, RunError> {
+    fn client(&self) -> Result<HttpClient, RunError> {
         Ok(self.at_once()?.waiting())
     }
 
-    fn at_once(&self) -> Result<Client, RunError> {
+    fn at_once(&self) -> Result<HttpClient, RunError> {
         let token = self.token.as_deref().and_then(config::given);
         // The token of `muster dev` goes only to its own node.
         if let Some((url, dev_token)) = dev::local_node()
             && token.is_none()
             && self.url.as_ref().is_none_or(|given| *given == url)
         {
-            return Ok(Client::new(&url, Some(dev_token), roots(self.ca.as_deref())?));
+            return Ok(HttpClient::new(&url, bare_token(dev_token), roots(self.ca.as_deref())?));
         }
         let url = config::given(&self.url.clone().unwrap_or_else(config::local_url))
             .ok_or("--url, or MUSTER_URL, is empty: give the address of a node")?;
-        Ok(Client::new(&url, token, roots(self.ca.as_deref())?))
+        Ok(HttpClient::new(&url, token.and_then(bare_token), roots(self.ca.as_deref())?))
     }
+}
+
+/// A token without the quotes, blanks or `Bearer` that were pasted with it.
+fn bare_token(pasted: String) -> Option<String> {
+    Secret::presented(&pasted).map(|token| token.reveal().to_owned())
 }
 
 fn roots(file: Option<&Path>) -> Result<RootCertStore, RunError> {
@@ -276,7 +282,7 @@ pub fn main() -> ExitCode {
 
 fn fail(error: &RunError) -> ExitCode {
     output::note(&format!("muster: {error}"));
-    if let Some(advice) = error.downcast_ref::<ClientError>().and_then(advice::advice) {
+    if let Some(advice) = error.downcast_ref::<RequestError>().and_then(advice::advice) {
         output::note(advice);
     }
     ExitCode::FAILURE
@@ -323,10 +329,10 @@ async fn execute(command: Command) -> Result<(), RunError> {
         // Whoever asks this wants to know how it is now.
         Command::Ready { server } => show_from(&server.at_once()?, Method::GET, "/ready", None).await,
         Command::Store(command) => Box::pin(store::run(command)).await,
-        Command::User(command) => users::user(command).await,
-        Command::Token(command) => users::token(command).await,
-        Command::Agent(command) => agents::run(command).await,
-        Command::App(command) => apps::run(command).await,
+        Command::User(command) => Box::pin(users::user(command)).await,
+        Command::Token(command) => Box::pin(users::token(command)).await,
+        Command::Agent(command) => Box::pin(agents::run(command)).await,
+        Command::App(command) => Box::pin(apps::run(command)).await,
         Command::Agreement(AgreementCommand::Verify { file, server_key }) => {
             print(&output::printable(&agreement::verify(&file, server_key.as_deref())?));
             Ok(())
@@ -388,7 +394,12 @@ async fn show(server: &Server, method: Method, path: &str, body: Option<Value>) 
     show_from(&server.client()?, method, path, body).await
 }
 
-async fn show_from(client: &Client, method: Method, path: &str, body: Option<Value>) -> Result<(), RunError> {
+async fn show_from(
+    client: &HttpClient,
+    method: Method,
+    path: &str,
+    body: Option<Value>,
+) -> Result<(), RunError> {
     let data = client.send(method, path, body.as_ref()).await?;
     print(&output::printable(&serde_json::to_string_pretty(&data)?));
     Ok(())

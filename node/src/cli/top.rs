@@ -4,13 +4,13 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
+use muster_agents::http_client::{HttpClient, RequestError};
 use serde_json::Value;
 
 use super::lists::{self, Listing};
 use super::output::Format::{Age, Text};
 use super::output::{self, Column};
 use super::{RunError, Server, asked_to_stop, print};
-use crate::client::rest::{Client, ClientError};
 
 /// Rows of each table, so that everything fits into 24 lines.
 const ROWS: usize = 5;
@@ -61,7 +61,7 @@ pub(super) async fn run(arguments: TopArguments) -> Result<(), RunError> {
     }
 }
 
-async fn redraw(client: &Client, mut shown: String, interval: u64) -> Result<(), RunError> {
+async fn redraw(client: &HttpClient, mut shown: String, interval: u64) -> Result<(), RunError> {
     while output::write(&format!("{CLEAR_SCREEN}{shown}\n\nUpdated every {interval}s; Ctrl-C exits.\n")) {
         tokio::time::sleep(Duration::from_secs(interval)).await;
         shown = match screen(client).await {
@@ -73,14 +73,14 @@ async fn redraw(client: &Client, mut shown: String, interval: u64) -> Result<(),
 }
 
 /// The totals, and the queues with the longest first.
-async fn snapshot(client: &Client) -> Result<(Value, Listing), ClientError> {
+async fn snapshot(client: &HttpClient) -> Result<(Value, Listing), RequestError> {
     let totals = client.envelope("/api/v1/admin/overview").await?["data"].take();
     let mut queues = lists::fetch(client, "queues", "", QUEUES_MAX).await?;
     queues.rows.sort_by_key(|queue| std::cmp::Reverse(queue["waiting"].as_u64()));
     Ok((totals, queues))
 }
 
-async fn screen(client: &Client) -> Result<String, ClientError> {
+async fn screen(client: &HttpClient) -> Result<String, RequestError> {
     let (totals, mut queues) = snapshot(client).await?;
     let count = |name: &str| totals[name].as_i64().unwrap_or(0);
     let mut lines = vec![

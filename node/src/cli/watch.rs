@@ -6,13 +6,13 @@ use std::io::{IsTerminal, Seek, SeekFrom};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use muster_agents::http_client::HttpClient;
 use muster_agents::sse::Event;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::wire::topic::event::{STREAM_CHUNK, STREAM_DONE, STREAM_ERROR, STREAM_RESTART};
 use serde_json::json;
 
 use super::{RunError, asked_to_stop, output};
-use crate::client::rest::Client;
 
 /// Consecutive reconnects before giving up. With the growing pause they take five minutes or more.
 const RECONNECTS_MAX: u32 = 70;
@@ -39,7 +39,7 @@ fn output_file() -> Option<(File, u64)> {
     Some((file, length))
 }
 
-pub(super) async fn run(client: &Client, task: TaskId, after: u64, json: bool) -> Result<(), RunError> {
+pub(super) async fn run(client: &HttpClient, task: TaskId, after: u64, json: bool) -> Result<(), RunError> {
     let mut printer = Printer::new(json);
     let mut position = after.to_string();
     let ended = tokio::select! {
@@ -55,7 +55,7 @@ pub(super) async fn run(client: &Client, task: TaskId, after: u64, json: bool) -
 }
 
 async fn follow(
-    client: &Client,
+    client: &HttpClient,
     task: TaskId,
     position: &mut String,
     printer: &mut Printer,

@@ -11,7 +11,7 @@ use muster_actors::settings::{
     ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings,
 };
 use muster_actors::streams::ack::Ack;
-use muster_node::client::webhook::WebhookClient;
+use muster_node::outbound::webhook::WebhookClient;
 use muster_platform::system_clock;
 use muster_protocol::agents::account::{Credential, CredentialKind, Owner, Principal, Scopes, SecretHash};
 use muster_protocol::agents::agent::{Agent, Registration};

@@ -38,16 +38,23 @@ pub mod client;
 mod error;
 mod hosted;
 mod limits;
-// This module and `sse` are public for the `muster` command alone.
-#[doc(hidden)]
-pub mod settings;
 mod signals;
 mod socket;
-#[doc(hidden)]
-pub mod sse;
 #[cfg(feature = "opentelemetry")]
 mod trace;
 pub mod worker;
+
+// These are public for the `muster` program alone.
+#[doc(hidden)]
+pub mod connector;
+#[doc(hidden)]
+pub mod http_client;
+#[doc(hidden)]
+pub mod phoenix;
+#[doc(hidden)]
+pub mod settings;
+#[doc(hidden)]
+pub mod sse;
 
 pub use bytes::Bytes;
 #[cfg(feature = "sql")]

@@ -1,20 +1,15 @@
-//! The WebSocket to Muster, with or without TLS.
+//! The frames of a WebSocket to Muster.
 
-use std::sync::Arc;
-
-use fastwebsockets::{Frame, OpCode, Payload, Role, WebSocket, WebSocketError, handshake};
-use futures_util::future::BoxFuture;
-use http::{HeaderValue, Uri};
-use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, Join, ReadHalf, Sink, WriteHalf};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
+use fastwebsockets::{Frame, OpCode, Payload, Role, WebSocket, WebSocketError};
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncWriteExt, Join, ReadHalf, Sink, WriteHalf};
 
 use crate::error::{Error, Result};
+use crate::http_client::{HttpClient, RequestError};
 use crate::limits::{self, INCOMING_BYTES_MAX};
 
-pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+type Io = TokioIo<Upgraded>;
 
 /// Why a socket ended, or never opened.
 pub enum Ended {
@@ -34,111 +29,29 @@ impl From<Error> for Ended {
     }
 }
 
-/// Where Muster is, and the key for it.
-pub struct Endpoint {
-    host: String,
-    port: u16,
-    authority: String,
-    path: String,
-    key: HeaderValue,
-    tls: Option<TlsConnector>,
+pub async fn open(
+    http: &HttpClient,
+    path: &str,
+    subprotocol: Option<&str>,
+) -> Result<(Reader, Writer), Ended> {
+    http.websocket(path, subprotocol).await.map(split).map_err(|error| match error {
+        RequestError::Refused { status: status @ (401 | 403), .. } => Ended::Refused(Error::new(
+            format_args!("Muster refused the key ({status}): it is unknown or may not host agents"),
+        )),
+        RequestError::Refused { status, .. } => Ended::Cut(WebSocketError::InvalidStatusCode(status).into()),
+        RequestError::Unreachable { why, .. } => Ended::Cut(Error::new(why)),
+        error => Ended::Cut(error.into()),
+    })
 }
 
-impl Endpoint {
-    pub fn new(url: &str, key: &str) -> Result<Self> {
-        let invalid = || Error::new("Muster's URL must look like http://HOST:PORT (or https, ws, wss)");
-        let url: Uri = url.trim().parse().map_err(|_| invalid())?;
-        let (tls, default_port) = match url.scheme_str() {
-            Some("http" | "ws") => (None, 80),
-            Some("https" | "wss") => (Some(tls_connector()?), 443),
-            _ => return Err(invalid()),
-        };
-        let authority =
-            url.authority().filter(|authority| !authority.as_str().contains('@')).ok_or_else(invalid)?;
-        Ok(Self {
-            host: authority.host().trim_matches(['[', ']']).to_owned(),
-            port: authority.port_u16().unwrap_or(default_port),
-            authority: authority.to_string(),
-            path: url.path().trim_end_matches('/').trim_end_matches("/socket/host").to_owned(),
-            key: format!("Bearer {}", key.trim())
-                .parse()
-                .map_err(|_| Error::new("the key contains invalid characters"))?,
-            tls,
-        })
-    }
-
-    pub fn authority(&self) -> &str {
-        &self.authority
-    }
-
-    pub fn request(&self, path: &str) -> http::request::Builder {
-        http::Request::get(format!("{}{path}", self.path))
-            .header("host", &self.authority)
-            .header("authorization", &self.key)
-    }
-
-    /// Opens a host's socket.
-    pub async fn connect(&self) -> Result<(Reader, Writer), Ended> {
-        self.open(self.request("/socket/host").header("sec-websocket-protocol", "muster-host.1")).await
-    }
-
-    pub async fn open(&self, request: http::request::Builder) -> Result<(Reader, Writer), Ended> {
-        let request = request
-            .header("connection", "upgrade")
-            .header("upgrade", "websocket")
-            .header("sec-websocket-version", "13")
-            .header("sec-websocket-key", handshake::generate_key())
-            .body(String::new())
-            .map_err(Error::new)?;
-        let upgraded: Box<dyn Io> = match handshake::client(&Spawner, request, self.dial().await?).await {
-            Ok((socket, _)) => Box::new(socket.into_inner()),
-            Err(WebSocketError::InvalidStatusCode(status @ (401 | 403))) => {
-                return Err(Ended::Refused(Error::new(format_args!(
-                    "Muster refused the key ({status}): it is unknown or may not host agents"
-                ))));
-            }
-            Err(error) => return Err(Ended::Cut(error.into())),
-        };
-        // The library only parses: it would make a system call for each frame, and could not read while a write waits.
-        let (read, write) = tokio::io::split(upgraded);
-        let mut socket = WebSocket::after_handshake(tokio::io::join(read, tokio::io::sink()), Role::Client);
-        socket.set_auto_close(false);
-        socket.set_auto_pong(false);
-        socket.set_max_message_size(INCOMING_BYTES_MAX + 1);
-        Ok((Reader { socket, message: Vec::new() }, Writer { io: write, buffer: Vec::new() }))
-    }
-
-    pub async fn dial(&self) -> Result<Box<dyn Io>> {
-        let tcp = TcpStream::connect((self.host.as_str(), self.port)).await?;
-        tcp.set_nodelay(true)?;
-        Ok(match &self.tls {
-            Some(tls) => Box::new(tls.connect(ServerName::try_from(self.host.clone())?, tcp).await?),
-            None => Box::new(tcp),
-        })
-    }
-}
-
-fn tls_connector() -> Result<TlsConnector> {
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    if roots.is_empty() {
-        return Err(Error::new("no trusted certificates were found; SSL_CERT_FILE can name some"));
-    }
-    // Named, because rustls panics if the program has two providers and chose none.
-    let config =
-        rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-    Ok(Arc::new(config).into())
-}
-
-struct Spawner;
-
-impl hyper::rt::Executor<BoxFuture<'static, ()>> for Spawner {
-    fn execute(&self, future: BoxFuture<'static, ()>) {
-        tokio::spawn(future);
-    }
+pub fn split(upgraded: Io) -> (Reader, Writer) {
+    // fastwebsockets only parses: its writer would make a system call for each frame, and block reading while it waits.
+    let (read, write) = tokio::io::split(upgraded);
+    let mut socket = WebSocket::after_handshake(tokio::io::join(read, tokio::io::sink()), Role::Client);
+    socket.set_auto_close(false);
+    socket.set_auto_pong(false);
+    socket.set_max_message_size(INCOMING_BYTES_MAX + 1);
+    (Reader { socket, message: Vec::new() }, Writer { io: write, buffer: Vec::new() })
 }
 
 pub enum Received {
@@ -147,7 +60,7 @@ pub enum Received {
 }
 
 pub struct Reader {
-    socket: WebSocket<Join<ReadHalf<Box<dyn Io>>, Sink>>,
+    socket: WebSocket<Join<ReadHalf<Io>, Sink>>,
     message: Vec<u8>,
 }
 
@@ -180,7 +93,7 @@ impl Reader {
 
 /// Gathers frames for one write.
 pub struct Writer {
-    io: WriteHalf<Box<dyn Io>>,
+    io: WriteHalf<Io>,
     buffer: Vec<u8>,
 }
 

@@ -25,6 +25,11 @@ pub struct Events {
 }
 
 impl Events {
+    /// The headers that ask for the events after an id.
+    pub(crate) fn headers(after: &str) -> [(&str, &str); 2] {
+        [("accept", "text/event-stream"), ("last-event-id", after)]
+    }
+
     #[must_use]
     pub fn are_in(response: &http::Response<Incoming>) -> bool {
         response

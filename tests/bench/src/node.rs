@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use http::Method;
-use muster_node::client::rest::Client;
+use muster_agents::http_client::HttpClient;
 use rustls::RootCertStore;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -30,7 +30,7 @@ pub fn own_binary() -> PathBuf {
 pub struct Node {
     pub process: Process,
     runtime: Runtime,
-    operator: Client,
+    operator: HttpClient,
     made: usize,
     _folder: TempDir,
 }
@@ -82,7 +82,7 @@ impl Node {
         let process = Process::spawn(&mut command, address);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let operator =
-            Client::new(&format!("http://{address}"), Some(OPERATOR.into()), RootCertStore::empty());
+            HttpClient::new(&format!("http://{address}"), Some(OPERATOR.into()), RootCertStore::empty());
         Self { process, runtime, operator, made: 0, _folder: folder }
     }
 
@@ -177,7 +177,7 @@ impl Node {
 
     /// Makes an app of the realtime channels whose connections send as much as they like; gives publishable keys with these actions.
     pub fn app_keys<const N: usize>(&self, actions: [&[&str]; N]) -> [String; N] {
-        let post = |client: &Client, path: &str, body: Value| {
+        let post = |client: &HttpClient, path: &str, body: Value| {
             self.runtime.block_on(client.send(Method::POST, path, Some(&body))).unwrap()
         };
         let id = |value: &Value| value["id"].as_str().unwrap().to_owned();
@@ -193,7 +193,7 @@ impl Node {
     }
 
     /// Posts all of them, [`POSTS_AT_ONCE`] at a time; the answers in the same order.
-    fn post_all(&self, posts: impl Iterator<Item = (Client, &'static str, Value)>) -> Vec<Value> {
+    fn post_all(&self, posts: impl Iterator<Item = (HttpClient, &'static str, Value)>) -> Vec<Value> {
         let mut waiting = posts.enumerate();
         let mut answers: Vec<(usize, Value)> = Vec::new();
         self.runtime.block_on(async {

@@ -14,7 +14,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use http::Method;
-use muster_node::client::rest::Client;
+use muster_agents::http_client::HttpClient;
 pub use muster_test_postgres::{free_port, free_ports};
 use rustls::RootCertStore;
 use serde_json::{Value, json};
@@ -47,7 +47,7 @@ pub fn signal(pid: u32, signal: &str) {
 pub struct Node {
     pub address: String,
     /// The operator's way in.
-    pub operator: Client,
+    pub operator: HttpClient,
     folder: PathBuf,
     settings: Vec<String>,
     wrapper: Vec<String>,
@@ -64,7 +64,7 @@ impl Node {
     pub async fn start_under(wrapper: &[&str], folder: &Path, settings: &[&str]) -> Self {
         let address = format!("127.0.0.1:{}", free_port());
         let operator =
-            Client::new(&format!("http://{address}"), Some(OPERATOR.to_owned()), RootCertStore::empty());
+            HttpClient::new(&format!("http://{address}"), Some(OPERATOR.to_owned()), RootCertStore::empty());
         let owned = |list: &[&str]| list.iter().map(|item| (*item).to_owned()).collect::<Vec<_>>();
         let (settings, wrapper) = (owned(settings), owned(wrapper));
         let mut node = Self { address, operator, folder: folder.to_owned(), settings, wrapper, child: None };
@@ -150,7 +150,7 @@ impl Drop for Node {
 pub struct Agent {
     pub id: String,
     pub key: String,
-    pub client: Client,
+    pub client: HttpClient,
 }
 
 impl Agent {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use http::header::{HeaderMap, HeaderValue};
 use http_body_util::BodyExt;
 use muster_agents::Error;
+use muster_agents::connector::ResponseBody;
 use muster_agents::worker::RawClaim;
 use muster_protocol::base::json::Json;
 use muster_protocol::doors::a2a::decoder::{cancellation, remote_task};
@@ -21,7 +22,6 @@ use tokio::sync::mpsc;
 
 use super::{Protocol, Relay};
 use crate::cli::output;
-use crate::client::connector::ResponseBody;
 
 /// Reads of the response whose parts wait to be sent. Beyond that the server has to wait.
 const UNSENT_MAX: usize = 256;

@@ -14,12 +14,12 @@ use std::sync::Arc;
 use clap::{Args, ValueEnum};
 use http::Uri;
 use http::header::{HeaderName, HeaderValue};
+use muster_agents::connector::{Connector, is_http};
 use muster_agents::{Worker, settings};
 use muster_protocol::agents::capability::has;
 
 use self::server::Server;
 use super::{RunError, roots};
-use crate::client::connector::{Connector, is_http};
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Protocol {

@@ -5,15 +5,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER, USER_AGENT};
 use http::{Method, Request, Response, Uri};
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Limited};
+use muster_agents::connector::{Connector, ResponseBody};
 use muster_protocol::doors::a2a::CARD_PATH;
 use muster_protocol::doors::a2a::card::Interface;
 use muster_protocol::doors::object::Object;
 use muster_protocol::doors::relay::Failure;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
-
-use crate::client::connector::{Connector, ResponseBody};
 
 /// For a card or an error, which are short. An answer may take any time.
 const DOCUMENT_WITHIN: Duration = Duration::from_secs(10);
@@ -113,7 +112,7 @@ impl Server {
         headers: &HeaderMap,
         body: Bytes,
     ) -> Result<Response<ResponseBody>, Failure> {
-        let mut request = Request::new(Full::new(body));
+        let mut request = Request::new(body);
         *request.method_mut() = method;
         *request.uri_mut() = url;
         let usual = [
@@ -124,7 +123,8 @@ impl Server {
         request.headers_mut().extend(usual.map(|(name, value)| (name, HeaderValue::from_static(value))));
         request.headers_mut().extend(headers.clone());
         request.headers_mut().extend(self.headers.clone());
-        Box::pin(self.connector.send(request))
+        self.connector
+            .send(request)
             .await
             .map_err(|error| Failure::transient(format!("the server cannot be reached: {error}")))
     }

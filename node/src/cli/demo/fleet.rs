@@ -1,6 +1,8 @@
 //! `muster demo --fleet`: a small fleet streams over three protocols while a hirer watches, and commands to try follow.
 
 use http::Method;
+use muster_agents::http_client::HttpClient;
+use muster_agents::phoenix::{Event, Join};
 use muster_platform::error::RunError;
 use rustls::RootCertStore;
 use serde_json::{Value, json};
@@ -8,15 +10,13 @@ use tokio::sync::mpsc;
 
 use super::lines::Lines;
 use super::{STAYS, board, new_user, register, say, say_token, text};
-use crate::client::phoenix::{Channel, Event};
-use crate::client::rest::Client;
 use crate::run::Node;
 
 struct Agent {
     id: String,
     key: String,
     name: &'static str,
-    channel: Channel,
+    channel: Join,
 }
 
 /// Tells the story, and then, unless the demo is to end with it, what to paste; stays up until it is stopped.
@@ -44,7 +44,7 @@ async fn story(
     operator: &str,
 ) -> Result<(Vec<Agent>, muster_agents::Running, String), RunError> {
     let address = node.address.to_string();
-    let admin = Client::new(&node.url, Some(operator.to_owned()), RootCertStore::empty());
+    let admin = HttpClient::new(&node.url, Some(operator.to_owned()), RootCertStore::empty());
 
     let (user_id, token) = new_user(&admin, "Ada").await?;
     let ada = admin.with_token(&token);
@@ -60,13 +60,12 @@ async fn story(
         ("Painter", "painter", ["draw", "paint"]),
     ] {
         let (id, key) = register(&admin, name, slug, &capabilities, false).await?;
-        let channel =
-            Channel::join(&address, "/socket/agent", &key, &format!("agent:{id}"), json!({})).await?;
+        let channel = Join::open(&admin.with_token(&key), "/socket/agent", &format!("agent:{id}")).await?;
         fleet.push(Agent { id, key, name, channel });
     }
 
     say("\nWho is online, as Ada's agent sees it on agents:discovery:");
-    show_presence(&address, &client_key).await?;
+    show_presence(&admin.with_token(&client_key)).await?;
 
     let poet = &fleet[0];
     let hire = json!({ "capability": "write", "input": { "prompt": "A haiku about logs" }, "client_agent_id": client_id });
@@ -74,7 +73,7 @@ async fn story(
     let task = text(&hired, "/task/id")?;
     say(&format!("\nAda hires the {}: task {task}", poet.name));
     say("The poet answers over its channel, over REST and over MCP; Ada's socket prints what arrives:\n");
-    watch_answer(&address, &token, &admin, poet, &task).await?;
+    watch_answer(&ada, poet, &task).await?;
 
     let coder = &fleet[1];
     let body = json!({ "provider_agent_id": coder.id, "capability": "code", "input": { "prompt": "yours" } });
@@ -91,8 +90,8 @@ async fn story(
     Ok((fleet, board, lines))
 }
 
-async fn show_presence(address: &str, key: &str) -> Result<(), RunError> {
-    let mut discovery = Channel::join(address, "/socket", key, "agents:discovery", json!({})).await?;
+async fn show_presence(client: &HttpClient) -> Result<(), RunError> {
+    let mut discovery = Join::open(client, "/socket", "agents:discovery").await?;
     let state = discovery.wait_for("presence_state").await?;
     let Some(entries) = state.as_object() else { return Err("presence_state is no object".into()) };
     for entry in entries.values() {
@@ -126,15 +125,8 @@ const ANSWER: [(&str, &str); 12] = [
     ("MCP", "lost.\n"),
 ];
 
-async fn watch_answer(
-    address: &str,
-    token: &str,
-    admin: &Client,
-    poet: &Agent,
-    task: &str,
-) -> Result<(), RunError> {
-    let mut stream =
-        Channel::join(address, "/socket/hirer", token, &format!("task_stream:{task}"), json!({})).await?;
+async fn watch_answer(hirer: &HttpClient, poet: &Agent, task: &str) -> Result<(), RunError> {
+    let mut stream = Join::open(hirer, "/socket/hirer", &format!("task_stream:{task}")).await?;
     let (printed, mut counted) = mpsc::channel(1);
     let watching = tokio::spawn(async move {
         let mut seqs = Vec::new();
@@ -155,12 +147,12 @@ async fn watch_answer(
         let _told = printed.send(seqs).await;
         Ok(())
     });
-    let rest = admin.with_token(&poet.key);
+    let rest = hirer.with_token(&poet.key);
     for (path, content) in ANSWER {
         let seq = match path {
             "channel" => {
                 let chunk = json!({ "task_id": task, "content": content, "kind": "chat" });
-                poet.channel.push("task.stream_chunk", chunk).await?["seq"].clone()
+                poet.channel.push("task.stream_chunk", &chunk).await?["seq"].clone()
             }
             "REST" => {
                 let chunk = json!({ "content": content, "kind": "chat" });
@@ -187,7 +179,7 @@ async fn watch_answer(
 }
 
 /// One tool call in the current, session-less form of MCP.
-async fn emit_by_mcp(client: &Client, task: &str, content: &str) -> Result<Value, RunError> {
+async fn emit_by_mcp(client: &HttpClient, task: &str, content: &str) -> Result<Value, RunError> {
     const VERSION: &str = "2026-07-28";
     let call = json!({
         "jsonrpc": "2.0",

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use http::Method;
+use muster_agents::http_client::HttpClient;
 use muster_platform::error::RunError;
 use muster_platform::system_clock;
 use muster_protocol::agents::account::Secret;
@@ -20,7 +21,6 @@ use rustls::RootCertStore;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
-use crate::client::rest::Client;
 use crate::config::{Config, LogFormat};
 use crate::run::Node;
 use crate::{cli, logging, run};
@@ -76,7 +76,7 @@ pub async fn run(arguments: DemoArguments) -> Result<(), RunError> {
             return fleet::tell(&node, &operator, arguments.exit).await;
         }
         say(&format!("Console: {}\n", node.console_link(Secret::presented(&operator).ok_or("no token")?)));
-        let admin = Client::new(&node.url, Some(operator.clone()), RootCertStore::empty());
+        let admin = HttpClient::new(&node.url, Some(operator.clone()), RootCertStore::empty());
         takeover::tell(&admin, &operator, arguments.exit).await
     };
     let ended = tokio::select! {
@@ -119,7 +119,7 @@ fn text(value: &Value, path: &str) -> Result<String, RunError> {
 }
 
 /// Creates a user; gives their id and token.
-async fn new_user(admin: &Client, name: &str) -> Result<(String, String), RunError> {
+async fn new_user(admin: &HttpClient, name: &str) -> Result<(String, String), RunError> {
     let id =
         text(&admin.send(Method::POST, "/api/v1/admin/users", Some(&json!({ "name": name }))).await?, "/id")?;
     let issued =
@@ -129,7 +129,7 @@ async fn new_user(admin: &Client, name: &str) -> Result<(String, String), RunErr
 
 /// Registers an agent; gives its id and key.
 async fn register(
-    client: &Client,
+    client: &HttpClient,
     name: &str,
     slug: &str,
     capabilities: &[&str],

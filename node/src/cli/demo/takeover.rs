@@ -2,6 +2,7 @@
 
 use muster_agents::Client;
 use muster_agents::client::TaskHandle;
+use muster_agents::http_client::HttpClient;
 use muster_platform::error::RunError;
 use serde_json::{Value, json};
 
@@ -9,12 +10,11 @@ use super::worker::{CAPABILITY, Process, WORD_OF_KILL};
 use super::{STAYS, new_user, register, say, say_token};
 use crate::cli::output::text;
 use crate::cli::run::read_lines;
-use crate::client::rest;
 use crate::typed_answer::read_answer;
 
 const MESSAGE: &str = "My teapot arrived broken. Order 1042.";
 
-pub async fn tell(admin: &rest::Client, operator: &str, exit: bool) -> Result<(), RunError> {
+pub async fn tell(admin: &HttpClient, operator: &str, exit: bool) -> Result<(), RunError> {
     let url = admin.url();
     let owner = admin.with_token(&new_user(admin, "demo").await?.1);
     let (_, shop_key) = register(&owner, "Shop", "shop", &[], true).await?;

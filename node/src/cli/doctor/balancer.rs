@@ -1,12 +1,12 @@
 //! Checks the settings that a balancer depends on, and probes the address that clients use.
 
 use http::Method;
+use muster_agents::http_client::HttpClient;
 use muster_platform::system_clock;
 
 use super::Report;
 use crate::cli::advice::advice;
 use crate::cli::output;
-use crate::client::rest::Client;
 use crate::config::Config;
 
 const CHECK: &str = "balancer";
@@ -28,7 +28,7 @@ pub(super) fn check_settings(config: &Config, report: &mut Report) {
     }
 }
 
-pub(super) async fn probe(client: &Client, report: &mut Report) {
+pub(super) async fn probe(client: &HttpClient, report: &mut Report) {
     let asked = system_clock::own_time();
     let ready = match client.envelope("/ready").await {
         Ok(ready) => ready,
@@ -37,7 +37,7 @@ pub(super) async fn probe(client: &Client, report: &mut Report) {
     let answered = system_clock::own_time();
     report.ok(CHECK, format!("a node is ready; answered in {} ms", answered.ms_since(asked)));
     // `/v1` upgrades before it checks credentials, so the probe needs none.
-    match client.websocket("/v1").await {
+    match client.websocket("/v1", None).await {
         Ok(_socket) => report.ok(CHECK, "WebSocket upgrades pass"),
         Err(error) => report.fail(
             CHECK,

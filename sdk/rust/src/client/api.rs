@@ -6,11 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Method, Response};
+use futures_util::future::{BoxFuture, TryFutureExt};
+use http::{Method, Request, Response, Uri};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
@@ -20,9 +19,10 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::text;
+use crate::connector::HttpConnection;
 use crate::error::{Error, Result};
+use crate::http_client::HttpClient;
 use crate::settings;
-use crate::socket::Endpoint;
 use crate::sse::{Event, Events};
 
 /// A server that has never answered is more likely a wrong address than an outage.
@@ -68,10 +68,10 @@ impl Backoff {
 
 pub struct Api {
     pub url: String,
-    pub endpoint: Endpoint,
+    pub http: HttpClient,
     key_name: &'static str,
     has_answered: AtomicBool,
-    idle: Mutex<Vec<SendRequest<String>>>,
+    idle: Mutex<Vec<HttpConnection>>,
     concurrency: Semaphore,
 }
 
@@ -84,7 +84,7 @@ impl Api {
         }
         let invalid = |error| Error::coded("invalid_url", format!("MUSTER_URL cannot be used: {error}."));
         Ok(Arc::new(Self {
-            endpoint: Endpoint::new(&url, key).map_err(invalid)?,
+            http: HttpClient::checked(&url, key).map_err(invalid)?,
             url,
             key_name,
             has_answered: AtomicBool::new(false),
@@ -103,7 +103,7 @@ impl Api {
 
     pub async fn request(&self, method: Method, path: &str, body: &Value) -> Result<Value> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let (mut envelope, _) = self.exchange(method, path, body).await?;
+        let (mut envelope, _) = self.exchange(method, path, body.into()).await?;
         Ok(envelope.get_mut("data").map(Value::take).unwrap_or(envelope))
     }
 
@@ -113,16 +113,27 @@ impl Api {
         struct Page<T> {
             data: Vec<T>,
         }
-        let separator = if path.contains('?') { '&' } else { '?' };
         let mut turns = Vec::new();
-        let mut next = Some(path.to_owned());
-        while let Some(page) = next {
-            let (envelope, sent) = self.exchange(Method::GET, &page, String::new()).await?;
-            turns.splice(..0, serde_json::from_slice::<Page<T>>(&sent)?.data);
-            let cursor = envelope["meta"]["pagination"]["cursor"].as_str();
-            next = cursor.map(|cursor| format!("{path}{separator}cursor={}", escaped(cursor)));
+        for page in self.pages(path).await?.iter().rev() {
+            turns.extend(serde_json::from_slice::<Page<T>>(page)?.data);
         }
         Ok(turns)
+    }
+
+    /// A list's pages as they were sent, following its cursors.
+    fn pages<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<Vec<Bytes>>> {
+        Box::pin(async move {
+            let separator = if path.contains('?') { '&' } else { '?' };
+            let mut pages = Vec::new();
+            let mut next = Some(path.to_owned());
+            while let Some(page) = next {
+                let (envelope, sent) = self.exchange(Method::GET, &page, Bytes::new()).await?;
+                pages.push(sent);
+                let cursor = envelope["meta"]["pagination"]["cursor"].as_str();
+                next = cursor.map(|cursor| format!("{path}{separator}cursor={}", escaped(cursor)));
+            }
+            Ok(pages)
+        })
     }
 
     pub async fn turn(&self, task: &str) -> Result<Value> {
@@ -137,50 +148,51 @@ impl Api {
     }
 
     /// Returns the response's envelope, parsed and as it was sent.
-    pub async fn exchange(&self, method: Method, path: &str, body: String) -> Result<(Value, Bytes)> {
-        let mut backoff = Backoff::default();
-        loop {
-            let once = async {
-                let _permit = self.concurrency.acquire().await;
-                let (connection, response) =
-                    self.send(self.endpoint.request(path).method(&method), body.clone()).await?;
-                let envelope = self.read(response).await?;
-                self.idle.lock().push(connection);
-                Ok(envelope)
-            };
-            match once.await {
-                Err(error) => backoff.pause_or_fail(error, self.has_answered.load(Ordering::Relaxed)).await?,
-                envelope => return envelope,
+    pub fn exchange<'a>(
+        &'a self,
+        method: Method,
+        path: &'a str,
+        body: Bytes,
+    ) -> BoxFuture<'a, Result<(Value, Bytes)>> {
+        Box::pin(async move {
+            let mut backoff = Backoff::default();
+            loop {
+                let request = self.http.request(method.clone(), path, &[], body.clone())?;
+                match self.exchange_once(request).await {
+                    Err(error) => {
+                        backoff.pause_or_fail(error, self.has_answered.load(Ordering::Relaxed)).await?
+                    }
+                    envelope => return envelope,
+                }
             }
-        }
+        })
     }
 
-    async fn send(
-        &self,
-        head: http::request::Builder,
-        body: String,
-    ) -> Result<(SendRequest<String>, Response<Incoming>)> {
-        let request = head.header("content-type", "application/json").body(body)?;
-        // Boxed because TLS state would make every caller's future large.
-        let exchange = Box::pin(async {
-            let mut connection = self.connection().await?;
-            let response = timeout(RESPONSE_TIMEOUT, connection.send_request(request)).await??;
+    async fn exchange_once(&self, request: Request<Bytes>) -> Result<(Value, Bytes)> {
+        let _permit = self.concurrency.acquire().await;
+        let (connection, response) = self.send(request).await?;
+        let envelope = self.read(response).await?;
+        self.idle.lock().push(connection);
+        Ok(envelope)
+    }
+
+    fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, Result<(HttpConnection, Response<Incoming>)>> {
+        let sending = async {
+            let mut connection = self.connection(request.uri()).await?;
+            let response = timeout(RESPONSE_TIMEOUT, connection.send(request)).await??;
             Ok((connection, response))
-        });
-        exchange.await.map_err(|error: Error| self.unreachable(error))
+        };
+        Box::pin(sending.map_err(|error: Error| self.unreachable(error)))
     }
 
-    async fn connection(&self) -> Result<SendRequest<String>> {
+    async fn connection(&self, uri: &Uri) -> Result<HttpConnection> {
         let take_idle = || self.idle.lock().pop();
         while let Some(mut idle) = take_idle() {
-            if idle.ready().await.is_ok() {
+            if idle.is_reusable().await {
                 return Ok(idle);
             }
         }
-        let stream = timeout(FIRST_CONTACT, self.endpoint.dial()).await??;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(connection);
-        Ok(sender)
+        Ok(timeout(FIRST_CONTACT, self.http.connector.connect(uri)).await??)
     }
 
     async fn read(&self, response: Response<Incoming>) -> Result<(Value, Bytes)> {
@@ -258,12 +270,9 @@ impl EventStream {
 
     async fn connect(&self) -> Result<Events> {
         let api = &self.api;
-        let head = api
-            .endpoint
-            .request(&self.path)
-            .header("accept", "text/event-stream")
-            .header("last-event-id", &self.after);
-        let (_, response) = api.send(head, String::new()).await?;
+        let request =
+            api.http.request(Method::GET, &self.path, &Events::headers(&self.after), Bytes::new())?;
+        let (_, response) = api.send(request).await?;
         if !Events::are_in(&response) {
             api.read(response).await?;
             return Err(api.unreachable("no event stream"));

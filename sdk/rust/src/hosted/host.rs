@@ -16,8 +16,8 @@ use super::remote::Agents;
 use super::session::Runner;
 use crate::Log;
 use crate::error::{Error, Result};
+use crate::http_client::HttpClient;
 use crate::signals::Signals;
-use crate::socket::Endpoint;
 
 /// Longer than Muster takes to stop the busiest instance.
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
@@ -37,7 +37,7 @@ const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 /// ```
 #[must_use = "a host does nothing until it is run or started"]
 pub struct Host {
-    endpoint: Endpoint,
+    http: HttpClient,
     classes: Vec<Class>,
     slots: usize,
     log: Option<Log>,
@@ -51,8 +51,8 @@ impl Host {
     /// # Errors
     /// The URL or the key is malformed, or TLS has no certificates to trust.
     pub fn new(url: &str, key: &str) -> Result<Self> {
-        let endpoint = Endpoint::new(url, key)?;
-        Ok(Self { endpoint, classes: Vec::new(), slots: SLOTS_MAX, log: None, agents: Agents::new() })
+        let http = HttpClient::checked(url, key)?;
+        Ok(Self { http, classes: Vec::new(), slots: SLOTS_MAX, log: None, agents: Agents::new() })
     }
 
     /// [`Host::new`] with `MUSTER_KEY` and `MUSTER_URL`, which is `http://127.0.0.1:4000` by default.
@@ -132,7 +132,7 @@ impl Host {
     }
 
     fn spawn(self) -> Result<(Running, watch::Receiver<bool>)> {
-        let Self { endpoint, classes, slots, log, agents } = self;
+        let Self { http, classes, slots, log, agents } = self;
         let mut names = HashSet::new();
         if let Some(twice) = classes.iter().find(|class| !names.insert(&class.name)) {
             return Err(Error::new(format_args!("two classes are named {}", twice.name)));
@@ -141,7 +141,7 @@ impl Host {
         let (ready, is_ready) = watch::channel(false);
         let drain = CancellationToken::new();
         let runner =
-            Runner { endpoint, classes, slots, log, agents: agents.clone(), drain: drain.clone(), ready };
+            Runner { http, classes, slots, log, agents: agents.clone(), drain: drain.clone(), ready };
         let task = AbortOnDropHandle::new(tokio::spawn(runner.run()));
         Ok((Running { task, outcome: None, agents, drain }, is_ready))
     }

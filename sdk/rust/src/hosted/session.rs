@@ -20,7 +20,8 @@ use super::outlet::{Input, Outlet};
 use super::remote::Agents;
 use crate::Log;
 use crate::error::{Error, Result};
-use crate::socket::{Ended, Endpoint, Reader, Received, Writer};
+use crate::http_client::HttpClient;
+use crate::socket::{self, Ended, Reader, Received, Writer};
 
 /// Shorter than Muster's 2 s, so that instances have ended here before they start elsewhere.
 const RESUME_WITHIN: Duration = Duration::from_millis(1_500);
@@ -33,7 +34,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// What outlasts sessions.
 pub struct Runner {
-    pub endpoint: Endpoint,
+    pub http: HttpClient,
     pub classes: Vec<Class>,
     pub slots: usize,
     pub log: Log,
@@ -84,7 +85,7 @@ impl Runner {
             };
             // An outage is one line, not one for each attempt.
             if last_error.as_ref() != Some(&error) {
-                (self.log)(&format!("no session with Muster at {}: {error}", self.endpoint.authority()));
+                (self.log)(&format!("no session with Muster at {}: {error}", self.http.authority()));
             }
             last_error = Some(error);
             if opened.is_none() {
@@ -98,7 +99,7 @@ impl Runner {
     async fn session(&self, socket: Socket) -> Result<Socket, Ended> {
         let names: Vec<&str> = self.classes.iter().map(|class| class.name.as_str()).collect();
         let names = if names.is_empty() { "no classes".to_owned() } else { names.join(", ") };
-        (self.log)(&format!("hosting {names} at {}", self.endpoint.authority()));
+        (self.log)(&format!("hosting {names} at {}", self.http.authority()));
         self.ready.send_replace(true);
         let id = socket.welcome.session.clone();
         let session = Session { runner: self, id, link: self.agents.link(), instances: Arc::default() };
@@ -122,7 +123,8 @@ impl Runner {
             .maybe("got", resume.map(|session| session.link.got()))
             .finish()?;
         let greet = async {
-            let (mut reader, mut writer) = self.endpoint.connect().await?;
+            let (mut reader, mut writer) =
+                socket::open(&self.http, "/socket/host", Some("muster-host.1")).await?;
             writer.text(&hello);
             writer.flush().await?;
             loop {

@@ -37,7 +37,7 @@ impl Consumer {
         loop {
             let mut has_rejoined = false;
             let on_join = async { self.offer_slots().await.map(|()| has_rejoined = true) };
-            let error = self.channel.connect(on_join, |event, payload| self.on_event(event, payload)).await;
+            let error = self.channel.connect(on_join, &|event, payload| self.on_event(event, payload)).await;
             if has_rejoined {
                 (self.log)("the connection to Muster was lost; reconnecting");
                 (backoff, has_joined) = (Backoff::default(), true);

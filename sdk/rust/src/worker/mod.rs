@@ -139,18 +139,23 @@ impl Worker {
     pub async fn serve(self, shutdown: impl Future<Output = ()>) -> Result {
         let _on_drop = self.release.clone().drop_guard();
         let drain = self.release.child_token();
-        let (sender, mut ended) = oneshot::channel();
-        let work = self.work(Handle::current(), drain.clone());
-        // The connections have a thread of their own, so that a handler which blocks keeps its claim.
-        std::thread::Builder::new().name("muster-worker".into()).spawn(move || {
-            let runtime = Builder::new_current_thread().enable_all().build().map_err(Error::new);
-            let _unless_dropped = sender.send(runtime.and_then(|runtime| runtime.block_on(work)));
-        })?;
+        let mut ended = self.start(drain.clone())?;
         tokio::select! {
             ended = &mut ended => return ended?,
             () = shutdown => drain.cancel(),
         }
         ended.await?
+    }
+
+    /// The connections have a thread of their own, so that a handler which blocks keeps its claim.
+    fn start(self, drain: CancellationToken) -> Result<oneshot::Receiver<Result>> {
+        let (sender, ended) = oneshot::channel();
+        let work = self.work(Handle::current(), drain);
+        std::thread::Builder::new().name("muster-worker".into()).spawn(move || {
+            let runtime = Builder::new_current_thread().enable_all().build().map_err(Error::new);
+            let _unless_dropped = sender.send(runtime.and_then(|runtime| runtime.block_on(work)));
+        })?;
+        Ok(ended)
     }
 
     async fn work(self, runtime: Handle, drain: CancellationToken) -> Result {

@@ -6,12 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response};
-use http_body_util::Full;
+use muster_agents::connector::Connector;
 use opentelemetry_http::{HttpClient, HttpError};
 use rustls::RootCertStore;
 use tokio::runtime::Handle;
-
-use super::connector::Connector;
 
 pub struct OtlpClient {
     connector: Connector,
@@ -43,9 +41,7 @@ impl HttpClient for OtlpClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let connector = self.connector.clone();
         let timeout = self.timeout;
-        let sending = async move {
-            tokio::time::timeout(timeout, Box::pin(connector.send(request.map(Full::new)))).await?
-        };
+        let sending = async move { tokio::time::timeout(timeout, connector.send(request)).await? };
         let sent = self.runtime.spawn(sending).await?;
         let error = match &sent {
             Ok(response) => (!response.status().is_success()).then(|| response.status().to_string()),
