@@ -39,7 +39,7 @@ fn with_variable(content: &[u8], name: &str, value: &str) -> Vec<u8> {
     new
 }
 
-/// At once, so that a full disk loses nothing. Only its owner may read the new file, since it holds keys.
+/// Replaces the file atomically, so that a full disk loses nothing. Only its owner may read the new file, since it holds keys.
 fn replace(content: &[u8]) -> io::Result<()> {
     let path = std::fs::canonicalize(ENV_FILE).or_else(|_| std::path::absolute(ENV_FILE))?;
     let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(&path))?;

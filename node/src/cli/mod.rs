@@ -326,7 +326,7 @@ async fn execute(command: Command) -> Result<(), RunError> {
             print(&backup::restore(&to.load()?, &file, overwrite)?);
             Ok(())
         }
-        // Whoever asks this wants to know how it is now.
+        // A readiness check reports the present state, so it does not wait for the node.
         Command::Ready { server } => show_from(&server.at_once()?, Method::GET, "/ready", None).await,
         Command::Store(command) => Box::pin(store::run(command)).await,
         Command::User(command) => Box::pin(users::user(command)).await,
@@ -352,7 +352,7 @@ fn print(text: &str) {
     if text.is_empty() {
         return;
     }
-    // Whoever reads may have read enough (`muster config | head`).
+    // The reader may have closed the pipe (`muster config | head`).
     let _gone = writeln!(std::io::stdout(), "{}", text.trim_end());
 }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use muster_platform::private_files;
 use muster_protocol::agents::account::Secret;
 
-/// Its file in the data folder.
+/// The token's file in the data folder.
 const FILE: &str = "operator-token";
 
 /// Returns the message about a new token, saving the token in `folder` unless output is a terminal.

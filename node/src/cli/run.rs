@@ -76,7 +76,7 @@ struct Reader {
     printer: Printer,
     /// What was printed, by seq, since a restart keeps some of it.
     texts: Vec<(u64, String)>,
-    /// The open ones. The first is being asked.
+    /// The open questions. The first is being asked.
     questions: VecDeque<Value>,
 }
 
@@ -187,7 +187,7 @@ impl Reader {
             && let Some(value) = read_answer(question, line)
         {
             match self.task.answer(&text(&question["id"]), value).await {
-                // The stream is about to say so.
+                // The stream is about to report the other answer, or the task's end.
                 Err(error) if matches!(error.code(), Some("already_answered" | "task_not_active")) => {
                     return Ok(());
                 }

@@ -256,7 +256,7 @@ struct Answer {
 }
 
 impl Answer {
-    /// Reads the rest of it, as far as it comes soon.
+    /// Reads the rest of the response's body, for at most `REST_TIMEOUT`.
     async fn finish(self) {
         let Self { mut body, mut connection, .. } = self;
         let rest = async {

@@ -115,7 +115,7 @@ impl Topic {
     }
 }
 
-/// The server passes on documents that no [`Value`] can hold, such as `1e999`. Their tasks keep what names them.
+/// The server passes on documents that no [`Value`] can hold, such as `1e999`. Such a task keeps its id and attempt.
 fn read_payload(payload: &str) -> Value {
     #[derive(serde::Deserialize)]
     struct Assignment {

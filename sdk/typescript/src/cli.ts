@@ -69,7 +69,7 @@ function numberOf(options: Options, name: "slots" | "sleep-after-ms"): number | 
   return text === undefined ? undefined : Number(text);
 }
 
-/** Its modules are loaded only here, so that other hosts start sooner. */
+/** A project's modules are loaded only here, so that other hosts start sooner. */
 async function startProject(options: Options, loneFile?: string): Promise<Started> {
   const [{ findConfig, readConfig }, { Project }] = await Promise.all([
     import("./hosted/project/config.js"),

@@ -19,7 +19,7 @@ struct Agent {
     channel: Join,
 }
 
-/// Tells the story, and then, unless the demo is to end with it, what to paste; stays up until it is stopped.
+/// Tells the story. Unless `exit` is set, it then prints commands to paste and never returns.
 pub async fn tell(node: &Node, operator: &str, exit: bool) -> Result<(), RunError> {
     let (fleet, board, lines) = story(node, operator).await?;
     if !exit {

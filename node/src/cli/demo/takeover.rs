@@ -40,7 +40,7 @@ pub async fn tell(admin: &HttpClient, operator: &str, exit: bool) -> Result<(), 
             // The user may have cancelled it in the console, and is still there.
             Err(error) => break format!("The task has ended early: {error}"),
         };
-        // Only now, so that it is the first worker that has the task.
+        // Worker B starts after the first part, so that worker A gets the task.
         if second.is_none() {
             second = Some(Process::start(url, &second_key)?);
         }
@@ -81,6 +81,6 @@ async fn ask(task: TaskHandle, question: Value, is_unattended: bool) -> Option<(
             }
         }
     };
-    // It may have been answered in the console.
+    // The question may have been answered in the console.
     task.answer(&text(&question["id"]), value).await.ok()
 }

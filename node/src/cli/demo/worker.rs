@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::sync::oneshot;
 
 pub const CAPABILITY: &str = "support";
-/// It follows the handler's last step, so a worker that is killed here leaves output to be replaced.
+/// This word follows the handler's last step, so a worker that is killed here leaves output to be replaced.
 pub const WORD_OF_KILL: &str = "warranty";
 const WORD_EVERY: Duration = Duration::from_millis(110);
 

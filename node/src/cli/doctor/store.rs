@@ -21,7 +21,7 @@ const CHECK: &str = "store";
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Reading all pages of a larger database would take minutes and compete with a running node.
 const READ_BYTES_MAX: u64 = 1 << 30;
-/// Below this, the next large task or checkpoint fails.
+/// Below this, the next large task fails, or SQLite's next copy of its write-ahead log into the database.
 const FREE_BYTES_MIN: u64 = 8 << 20;
 const FREE_BYTES_LOW: u64 = 256 << 20;
 

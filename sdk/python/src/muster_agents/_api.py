@@ -48,10 +48,10 @@ class Api:
         self._pools: dict[asyncio.AbstractEventLoop, tuple[httpx.AsyncClient, asyncio.Semaphore]] = {}
 
     def _pool(self) -> tuple[httpx.AsyncClient, asyncio.Semaphore]:
-        """One for each event loop, since a connection belongs to the loop that opened it."""
+        """One pool for each event loop, since a connection belongs to the loop that opened it."""
         loop = asyncio.get_running_loop()
         if loop not in self._pools:
-            self._pools = {known: pool for known, pool in self._pools.items() if not known.is_closed()}
+            self._pools = {other: pool for other, pool in self._pools.items() if not other.is_closed()}
             http = httpx.AsyncClient(
                 base_url=self.url,
                 headers={**self.headers, "content-type": "application/json"},

@@ -71,7 +71,7 @@ class Outbox:
             self._unsent.append(part)
 
     def add_step(self, checkpoint: Object) -> None:
-        # It replaces an unsent step, so that parallel branches share one write of the checkpoint.
+        # The step replaces an unsent one, so that parallel branches share one write of the checkpoint.
         self._unsent = deque(item for item in self._unsent if not isinstance(item, _Commit))
         self.added_steps += 1
         self._unsent.append(_Commit(checkpoint, self.added_steps, is_step=True))

@@ -32,7 +32,7 @@ class Scope:
     held: list[Object] = field(default_factory=list)
     wait: Wait | None = None
     is_failing: bool = False
-    # Its place among the operations that ended in earlier attempts.
+    # The operation's place among the operations that ended in earlier attempts.
     order: float = math.inf
 
     def path(self) -> list["Scope"]:
@@ -125,7 +125,7 @@ class Replay:
             scope.held.append(part)
 
     def take_message(self, key: str, message: Object) -> None:
-        """It ends no step, since a listener takes messages in the middle of other output."""
+        """Taking a message ends no step, since a listener takes messages in the middle of other output."""
         self.entries[key] = {"message": message["id"], "value": message["content"]}
         self._unfinished_messages.add(key)
         self.outbox.add({"type": "message", "id": message["id"], "text": message["content"]})
@@ -158,7 +158,7 @@ class Replay:
         return (scope for scope in self.operations if not scope.wait and not scope.open_operations)
 
     def note_failure(self, scope: Scope, entry: Object, error: BaseException) -> None:
-        """If the handler deals with it and goes on, a replay has to take the same way."""
+        """If the handler deals with the error and goes on, a replay has to take the same way."""
         self.entries[scope.key] = entry
         self._failures[scope] = error
         self._has_failed = True

@@ -26,7 +26,7 @@ async def run_step(attempt: Attempt, name: str, function: Callable[[], Awaitable
         began = time.monotonic()
         try:
             if "cancelled_after" in entry:
-                # The timeout that cancelled it will do so again.
+                # The timeout that cancelled the step will do so again.
                 await asyncio.sleep(entry["cancelled_after"] + _TIMEOUT_MARGIN_SECONDS)
             value = checked_json(f"the result of step {name!r}", await function())
             replay.check_output(scope)

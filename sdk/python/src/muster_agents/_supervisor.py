@@ -89,7 +89,7 @@ def _hold_seconds(attempt: Attempt, waits: list[Wait]) -> float | None:
 async def _park(attempt: Attempt, waits: list[Wait]) -> None:
     sleeps = [milliseconds(wait.until - time.time()) for wait in waits if wait.until]
     reasons = without_none(
-        # The server knows them all. Naming one shows whether they were answered just now.
+        # The server has all open questions. Naming one reveals an answer that came just now.
         questions=[wait.question for wait in waits if wait.question][:1],
         tasks=[wait.child for wait in waits if wait.child] or None,
         sleep_ms=min(*sleeps, _DELAY_MS_MAX) if sleeps else None,

@@ -34,7 +34,7 @@ def result_of(future: futures.Future[T]) -> T:
     try:
         return future.result()
     except futures.CancelledError:
-        # Unlike that one, this one passes `except Exception`.
+        # Unlike the future's CancelledError, asyncio's is not caught by `except Exception`.
         raise asyncio.CancelledError from None
     finally:
         future.cancel()

@@ -111,7 +111,7 @@ def _task_part(child: Object) -> Object:
 
 
 async def sleep(attempt: Attempt, duration: Duration) -> None:
-    # Not known by its duration, which is often computed from the clock.
+    # A sleep's key leaves out its duration, which is often computed from the clock.
     async with attempt.operation("sleep") as scope:
         entry = attempt.replay.entries.get(scope.key)
         if not entry:

@@ -81,7 +81,7 @@ impl Class {
         Self { name: kebab_case(name), start, options }
     }
 
-    /// Its entry in `hello`.
+    /// The class's entry in `hello`.
     pub fn announcement(&self) -> Value {
         let Options { again, raw, identity, access, marketplace, .. } = &self.options;
         let access = match access {

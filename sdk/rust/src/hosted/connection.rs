@@ -136,7 +136,7 @@ impl Connection {
         self.0.status.lock().admission.tags.clone()
     }
 
-    /// Whether it was admitted with this tag. The id does not count, because the client chooses it.
+    /// Whether the client was admitted with this tag. The id does not count, because the client chooses it.
     #[must_use]
     pub fn has_tag(&self, tag: &str) -> bool {
         self.0.status.lock().admission.tags.iter().skip(1).any(|own| own == tag)
@@ -148,13 +148,13 @@ impl Connection {
         self.0.status.lock().open
     }
 
-    /// Whether it is sent identity and state frames.
+    /// Whether the client is sent identity and state frames.
     #[must_use]
     pub fn is_protocol_enabled(&self) -> bool {
         self.0.status.lock().admission.protocol
     }
 
-    /// Whether it may not change the agent's state.
+    /// Whether the client may not change the agent's state.
     #[must_use]
     pub fn is_readonly(&self) -> bool {
         self.0.status.lock().admission.readonly
@@ -176,10 +176,10 @@ impl Connection {
         }
     }
 
-    /// Sends a message without waiting. One to a client that has gone is dropped.
+    /// Sends a message without waiting. A message to a client that has gone is dropped.
     ///
     /// # Errors
-    /// It is too large, the host's backlog is full, or the instance has stopped.
+    /// The message is too large, the host's backlog is full, or the instance has stopped.
     pub fn try_send(&self, message: impl Into<Message>) -> Result {
         if !self.is_open() {
             return Ok(());
@@ -199,7 +199,7 @@ impl Connection {
     /// What [`Connection::set_state`] kept, if anything.
     ///
     /// # Errors
-    /// It does not fit the type.
+    /// The state does not fit the type.
     pub fn state<T: DeserializeOwned>(&self) -> Result<Option<T>> {
         self.0.status.lock().state.read()
     }
@@ -207,7 +207,7 @@ impl Connection {
     /// Keeps a value with this connection. The client does not see it.
     ///
     /// # Errors
-    /// It is over 16 KiB or no JSON, or the instance has stopped.
+    /// The state is over 16 KiB or no JSON, or the instance has stopped.
     pub fn set_state(&self, state: impl Serialize) -> Result {
         let state = Json::of(&state)?;
         limits::check("the connection's state", state.text().len(), CONNECTION_STATE_BYTES_MAX)?;

@@ -80,7 +80,7 @@ impl<A: Agent> Context<A> {
     /// What the code that woke the instance gave it with [`Remote::props`], if anything.
     ///
     /// # Errors
-    /// It does not fit the type.
+    /// The props do not fit the type.
     pub fn props<T: DeserializeOwned>(&self) -> Result<Option<T>> {
         self.shared.props.read()
     }

@@ -178,7 +178,7 @@ impl Running {
     /// Lets running handlers finish, leaves the instances to other hosts, and ends. Clients stay connected.
     ///
     /// # Errors
-    /// It took over a minute, or as for [`Running::ended`].
+    /// The drain took over a minute, or as for [`Running::ended`].
     pub async fn drain(mut self) -> Result {
         self.drain.cancel();
         tokio::time::timeout(DRAIN_WITHIN, self.ended())

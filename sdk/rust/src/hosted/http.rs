@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 pub type Headers = Vec<(String, String)>;
 
 pub fn find_header<'a>(headers: &'a Headers, name: &str) -> Option<&'a str> {
-    headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+    headers.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
 }
 
 pub fn find_query(url: &str, name: &str) -> Option<String> {
@@ -23,7 +23,7 @@ pub fn find_query(url: &str, name: &str) -> Option<String> {
         percent_encoding::percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned()
     };
     let mut pairs = url.split_once('?')?.1.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    pairs.find(|(known, _)| decode(known) == name).map(|(_, value)| decode(value))
+    pairs.find(|(key, _)| decode(key) == name).map(|(_, value)| decode(value))
 }
 
 /// A request to an instance.
@@ -68,7 +68,7 @@ impl Request {
     /// Reads the body as JSON.
     ///
     /// # Errors
-    /// It does not fit the type.
+    /// The body does not fit the type.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
         Ok(serde_json::from_slice(&self.body)?)
     }
@@ -136,7 +136,7 @@ impl Response {
     /// The whole body.
     ///
     /// # Errors
-    /// Its stream failed.
+    /// The body's stream failed.
     pub async fn bytes(self) -> Result<Bytes> {
         match self.body {
             Body::Whole(body) => Ok(body),

@@ -51,7 +51,7 @@ pub async fn run<A: Agent>(
     }
 }
 
-/// Gives the number of its event, if it has one.
+/// A running hook. It returns its event's number, if an event caused it.
 type Handler = BoxFuture<'static, Option<u64>>;
 
 struct Instance<A: Agent> {
@@ -67,7 +67,7 @@ impl<A: Agent> Instance<A> {
         let outlet = self.context.outlet().clone();
         let (agent, context) = (self.agent.clone(), self.context.clone());
         self.begin(None, async move { event::start(&*agent, &context).await }.boxed()).await;
-        // When to look whether it may sleep; once it is stopping, when its handlers' time is up.
+        // Fires when the instance may be idle enough to sleep, or, while it stops, when its handlers' time is up.
         let mut alarm = pin!(sleep(sleep_after));
         let mut stopping = false;
         while !(outlet.ended.is_cancelled() || stopping && self.handlers.is_empty() && inbox.is_empty()) {

@@ -67,7 +67,7 @@ impl Remote {
     /// Waits until the instance has started.
     ///
     /// # Errors
-    /// It cannot be reached or does not start; see [`Error::is_retryable`].
+    /// The instance cannot be reached or does not start; see [`Error::is_retryable`].
     pub async fn wake(&self) -> Result {
         self.ask(Outgoing::ask("wake")).await.map(drop)
     }

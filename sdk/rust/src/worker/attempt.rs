@@ -157,7 +157,7 @@ pub struct Operation<'a> {
 }
 
 impl Operation<'_> {
-    /// What the checkpoint has of it; `null` at first.
+    /// The operation's entry in the checkpoint; `null` at first.
     pub fn entry(&self) -> Value {
         self.attempt.state.lock().replay.checkpoint.entries.get(&self.key).cloned().unwrap_or_default()
     }
@@ -176,8 +176,8 @@ impl Operation<'_> {
     pub async fn finish(self, is_failing: bool) {
         let Self { attempt, key } = &self;
         attempt.change(|state| state.replay.scope_mut(key).is_failing = is_failing);
-        let turn = attempt.until(|state| state.replay.may_leave(key).then_some(()));
-        let _late = tokio::time::timeout(OTHER_BRANCHES_WITHIN, turn).await;
+        let may_leave = attempt.until(|state| state.replay.may_leave(key).then_some(()));
+        let _late = tokio::time::timeout(OTHER_BRANCHES_WITHIN, may_leave).await;
         attempt.state.lock().replay.note_outcome(key);
     }
 

@@ -111,7 +111,7 @@ impl Worker {
         self
     }
 
-    /// How long running tasks may take once it is stopped, before they are released; 25 s by default.
+    /// How long running tasks may take once the worker is stopped, before they are released; 25 s by default.
     pub fn drain_timeout(self, drain_timeout: Duration) -> Self {
         Self { drain_timeout, ..self }
     }

@@ -106,7 +106,7 @@ impl Outbox {
         self.unsent.push_back(Unsent::Part(part));
     }
 
-    /// Returns the step's number. It replaces an unsent step, so that parallel branches share one write of the checkpoint.
+    /// Returns the step's number. The step replaces an unsent one, so that parallel branches share one write of the checkpoint.
     pub fn add_step(&mut self, checkpoint: Value) -> u64 {
         self.unsent.retain(|unsent| matches!(unsent, Unsent::Part(_)));
         self.added_steps += 1;

@@ -33,7 +33,7 @@ impl<T: DeserializeOwned> Question<T> {
         Self { attempt, fields, id: None, timeout: None, answer: PhantomData }
     }
 
-    /// The id under which it is answered. Without one it is known by its content.
+    /// The id under which the question is answered. By default it is derived from the question's content.
     pub fn id(self, id: &str) -> Self {
         Self { id: Some(id.to_owned()).filter(|id| !id.is_empty()), ..self }
     }

@@ -10,7 +10,7 @@ use super::attempt::Attempt;
 use crate::Result;
 use crate::client::api::task_path;
 
-/// A handler that uses it uses nothing else of its task.
+/// A handler that takes the raw claim must not use the task's other methods.
 #[derive(Clone)]
 pub struct RawClaim(Arc<Attempt>);
 

@@ -22,7 +22,7 @@ pub enum Wait {
 /// The handler, or one of its operations: a step, question, call or sleep. Steps may contain others.
 #[derive(Default)]
 pub struct Scope {
-    /// The keys from the handler's down to its own.
+    /// The scopes' keys, from the handler down to this scope.
     path: Vec<String>,
     pub is_replaying: bool,
     has_dropped: bool,
@@ -31,7 +31,7 @@ pub struct Scope {
     pub held: Vec<Part>,
     pub wait: Option<Wait>,
     pub is_failing: bool,
-    /// Its place among the operations that ended in earlier attempts.
+    /// The operation's place among the operations that ended in earlier attempts.
     order: Option<u64>,
 }
 
@@ -68,7 +68,7 @@ struct Failure {
     key: String,
     parent: String,
     error: Error,
-    /// Whether another operation has begun after its end.
+    /// Whether another operation has begun after the failed one ended.
     is_passed: bool,
 }
 
@@ -125,7 +125,7 @@ impl Replay {
 
     /// Operations end in the same order in every attempt, so that those after them begin in the same order.
     ///
-    /// One that fails also waits for the running steps of other branches: `try_join!` would drop them, and the next
+    /// An operation that fails also waits for the running steps of other branches: `try_join!` would drop them, and the next
     /// try would repeat them.
     pub fn may_leave(&self, key: &str) -> bool {
         let Scope { order, is_failing, .. } = self.scope(key);
@@ -182,7 +182,7 @@ impl Replay {
         Ok(())
     }
 
-    /// It ends no step, since a listener takes messages in the middle of other output.
+    /// Taking a message ends no step, since a listener takes messages in the middle of other output.
     pub fn take_message(&mut self, key: &str, id: &Value, text: &Value) {
         self.checkpoint.entries.insert(key.to_owned(), json!({ "message": id, "value": text }));
         self.unfinished_messages.push(key.to_owned());

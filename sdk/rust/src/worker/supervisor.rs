@@ -114,7 +114,7 @@ impl Supervisor<'_> {
         let mut children = Vec::new();
         for wait in waits {
             match wait {
-                // The server knows them all. Naming one shows whether they were answered just now.
+                // The server has all open questions. Naming one reveals an answer that came just now.
                 Wait::Question(question) => release["questions"] = json!([question]),
                 Wait::Child(id) => children.push(id),
                 Wait::Sleep(_) => {}

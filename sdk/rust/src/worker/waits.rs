@@ -36,7 +36,7 @@ pub struct Call {
 }
 
 impl Call {
-    /// Names it for replays, which otherwise know it by its target and input.
+    /// Names the call for replays, which otherwise recognise it by its target and input.
     pub fn id(self, id: &str) -> Self {
         Self { name: id.to_owned(), ..self }
     }
@@ -95,7 +95,7 @@ fn task_part(child: &Value) -> Value {
 }
 
 pub(super) async fn sleep(attempt: &Attempt, duration: Duration) -> Result {
-    // Not known by its duration, which is often computed from the clock.
+    // A sleep's key leaves out its duration, which is often computed from the clock.
     let operation = attempt.operation("sleep").await?;
     let recorded = operation.entry()["until"].as_u64();
     let until = recorded.unwrap_or_else(|| now_ms().saturating_add(milliseconds(duration)));

@@ -71,7 +71,7 @@ export class Clients {
     try {
       return (await fetchOf(this.#instance.agent)((scope.request = request))).status;
     } catch (error) {
-      // It has copied the response, as to add a header, and Node refuses that status.
+      // The agent's `fetch` has copied the response, for example to add a header, and Node refuses the status 101.
       if (isAccepted && error instanceof RangeError && error.message.includes("status")) return 101;
       throw error;
     }
@@ -114,7 +114,7 @@ export class Clients {
 
   async closed({ c, code, reason, clean, error }: Frame<"closed">): Promise<void> {
     const connection = this.#connections.get(c);
-    // One that was refused before `onConnect` gets no `onClose`.
+    // A connection that was refused before `onConnect` gets no `onClose`.
     if (!connection) return;
     this.#connections.delete(c);
     connection.markClosed();

@@ -45,7 +45,7 @@ type Classes = Record<string, AgentClass>;
 
 /** A class of any kind. */
 export interface Declared {
-  /** Its entry in the host's `hello`. */
+  /** The class's entry in the host's `hello`. */
   announcement: object;
   start: (services: Services, start: Frame<"start">) => Run;
 }

@@ -74,7 +74,7 @@ export function headOf({ status, headers: given, type, encodeBody }: Response & 
 }
 
 export async function respond(response: Response, reply: Reply): Promise<void> {
-  // Held back for one turn of the event loop, so that a response that is complete goes out as a single frame.
+  // Held back for one tick of the event loop, so that a response that is complete goes out as a single frame.
   let held: { status: number; b64?: string } | undefined = headOf(response);
   if (!response.body) return reply.done(held);
   const release = () => {
@@ -84,7 +84,7 @@ export async function respond(response: Response, reply: Reply): Promise<void> {
   const reader = (response.body as ReadableStream<Uint8Array>).getReader();
   const cancel = () => void reader.cancel().catch(() => undefined);
   reply.signal.addEventListener("abort", cancel);
-  const turn = setImmediate(release);
+  const tick = setImmediate(release);
   try {
     while (reply.isOpen) {
       const { done, value } = await reader.read();
@@ -100,7 +100,7 @@ export async function respond(response: Response, reply: Reply): Promise<void> {
     }
     reply.done(held);
   } finally {
-    clearImmediate(turn);
+    clearImmediate(tick);
     cancel();
   }
 }

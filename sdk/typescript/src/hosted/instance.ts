@@ -21,7 +21,7 @@ export class Instance extends Run {
   readonly timers = new Timers(this);
   readonly attempts = new Set<Attempt>();
   readonly state: SharedState;
-  /** Set by the constructor of `Agent`, so that those of its subclasses can use all of it. */
+  /** Set by the constructor of `Agent`, so that a subclass's constructor can already use the whole agent. */
   agent!: Agent;
   readonly #controller = new AbortController();
   #waitingFrames = 0;
@@ -69,7 +69,7 @@ export class Instance extends Run {
     });
   }
 
-  /** Handlers that began in one turn of the event loop would interleave their calls of `ctx.storage`. */
+  /** Handlers that began in one tick of the event loop would interleave their calls of `ctx.storage`. */
   override receive(frame: InstanceFrame): void {
     if (!this.isBusy && this.#waitingFrames === 0) return super.receive(frame);
     this.#waitingFrames += 1;

@@ -11,7 +11,7 @@ import type { CountedFrame, Frame, Incoming } from "./frames.js";
 import { Outbox } from "./outbox.js";
 import { sizesOf } from "./sizes.js";
 
-/** Both shorter than Muster's, so that an instance has ended here before it starts elsewhere. */
+/** Both timeouts are shorter than Muster's, so that an instance has ended here before it starts elsewhere. */
 const RESUME_WITHIN_MS = 1_500;
 const SILENCE_MAX_MS = 6_000;
 const ACK_EVERY = { ms: 1_000, frames: 64, bytes: 1024 * 1024 };

@@ -97,7 +97,7 @@ function resolveAsBundler(specifier: string, importer: string): string | undefin
 
 function needsCompiling(file: string): boolean {
   if (/\.(m?ts|[jt]sx|json)$/.test(file)) return true;
-  // Also those that need nothing of it: Node does not say where a syntax error of an imported module is.
+  // Even plain JavaScript is compiled, since Node does not say where a syntax error of an imported module is.
   if (file.endsWith(".mjs")) return true;
   return file.endsWith(".js") && /^\s*@\w|@callable/m.test(readFileSync(file, "utf8"));
 }

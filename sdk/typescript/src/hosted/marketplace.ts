@@ -23,7 +23,7 @@ export interface ChunkOptions {
 export type TaskChunk = string | ({ content: string } & ChunkOptions);
 
 export interface Task<Input = unknown> extends Omit<TaskRecord<Input>, "attempt">, WorkerTask<Input> {
-  /** A host was lost with this task. What that one sent is still in the stream. */
+  /** A host was lost with this task. What that host sent is still in the stream. */
   again: boolean;
   /** Adds a chunk to the task's stream. Resolves when there is room for more. */
   send: (content: string, options?: ChunkOptions) => Promise<void>;

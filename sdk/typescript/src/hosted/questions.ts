@@ -9,7 +9,7 @@ import type { Link } from "./link.js";
 export class AskError extends Error {
   override name = "AskError";
 
-  /** @param retry Whether it may work later. An interrupted call may have run all the same. */
+  /** @param retry Whether asking again may work later. An interrupted call may have run all the same. */
   constructor(
     message: string,
     readonly retry: boolean,

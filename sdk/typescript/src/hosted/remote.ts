@@ -1,7 +1,7 @@
 // Calls agents by name, wherever they run.
 
 import { randomUUID } from "node:crypto";
-import { setImmediate as nextTurn } from "node:timers/promises";
+import { setImmediate as nextImmediate } from "node:timers/promises";
 import { asJson, cloneOf, unwrapResult } from "./call-values.js";
 import type { StreamingResponse } from "./calls.js";
 import { scopes } from "./context.js";
@@ -86,8 +86,8 @@ export class Namespace<T = Untyped> {
   ask(question: Question): Promise<unknown> {
     const scope = scopes.getStore();
     const asker = scope?.instance.services.questions === this.#questions ? scope.instance : this.#questions;
-    // Answers get a turn each, as events do.
-    return asker.ask({ ...question, class: this.#class, level: (scope?.level ?? 0) + 1 }).finally(nextTurn);
+    // Each answer gets its own tick of the event loop, as events do.
+    return asker.ask({ ...question, class: this.#class, level: (scope?.level ?? 0) + 1 }).finally(nextImmediate);
   }
 }
 

@@ -90,7 +90,7 @@ export abstract class Run {
 
   get database(): Database {
     if (!this.isAlive) throw new Error("The agent has stopped");
-    // After all microtasks, so that the writes of one turn are stored together.
+    // After all microtasks, so that the writes of one tick are stored together.
     return (this.#database ??= new Database(this.#dialect, this.sizes.databaseBytesMax, () =>
       queueMicrotask(() => process.nextTick(() => this.#flush())),
     ));
@@ -114,7 +114,7 @@ export abstract class Run {
     }
   }
 
-  /** Counts connections and pages. The code starts when it has all, as it reads both synchronously. */
+  /** Counts the connections and pages that have arrived. The agent's code reads both synchronously, so it starts after the last. */
   loaded(count: number): void {
     if (!this.#loading || (this.#loading.missing -= count) > 0) return;
     const { start } = this.#loading;
@@ -209,7 +209,7 @@ export abstract class Run {
     return this.#syncing;
   }
 
-  /** @param overtakes Whether it goes out before the changes that have not been sent yet. */
+  /** @param overtakes Whether the question goes out before the changes that have not been sent yet. */
   ask(question: Question, overtakes = false): Promise<unknown> {
     if (this.#ended) return Promise.reject(new AskError("The agent has stopped", true));
     return this.track(this.services.questions.ask(question, this.#i, overtakes ? undefined : this.#emit));
@@ -259,7 +259,7 @@ export abstract class Run {
     this.#stopIfDone();
   }
 
-  /** A turn later, as code that awaited the last piece of work may begin the next. */
+  /** Checks a tick later, as code that awaited the last piece of work may begin the next. */
   #stopIfDone(): void {
     setImmediate(() => {
       if (this.#busy === 0) this.#stopped();

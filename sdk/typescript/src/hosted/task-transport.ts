@@ -51,7 +51,7 @@ export class TaskTransport implements Transport {
   }
 
   async #sendByRest(action: Action, payload: Fields): Promise<void> {
-    // It must overtake neither earlier chunks nor changes of the instance's state, which the link stores first.
+    // The request must overtake neither earlier chunks nor changes of the instance's state, which the link stores first.
     await this.#reply.flush();
     if (!this.#reply.isOpen) return;
     // The runs of a task that names its provider share one attempt, and so would share their keys.

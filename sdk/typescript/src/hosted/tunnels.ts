@@ -49,7 +49,7 @@ class Tunnel implements Sink {
     const frame = this.#link.checked(
       `{"t":"tunnel_send","s":${this.#s},${messageField(message, this.#link.sizes.messageBytesMax)}}`,
     );
-    this.#inTurn(() => {
+    this.#inOrder(() => {
       this.#link.send(frame);
       if ((this.#sent += frame.length + MESSAGE_WEIGHT) < WINDOW) return;
       this.#drained ??= new Deferred();
@@ -59,7 +59,7 @@ class Tunnel implements Sink {
   }
 
   close(code: number, reason: string): void {
-    this.#inTurn(() => this.closeNow(code, reason));
+    this.#inOrder(() => this.closeNow(code, reason));
   }
 
   closeNow(code: number, reason: string): void {
@@ -79,7 +79,7 @@ class Tunnel implements Sink {
     this.#drained = undefined;
   }
 
-  #inTurn(write: () => void): void {
+  #inOrder(write: () => void): void {
     if (this.#isClosed) return;
     if (this.#drained) this.#unsent.push(write);
     else write();

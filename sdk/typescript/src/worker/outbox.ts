@@ -65,7 +65,7 @@ export class Outbox {
     if (!(last && "part" in last && join(last.part, part))) this.#unsent.push(output);
   }
 
-  /** Returns the step's number. It replaces an unsent step, so that parallel branches share one write of the checkpoint. */
+  /** Returns the step's number. The step replaces an unsent one, so that parallel branches share one write of the checkpoint. */
   addStep(checkpoint: object): number {
     this.#unsent = this.#unsent.filter((output) => !("step" in output));
     this.#addedSteps += 1;

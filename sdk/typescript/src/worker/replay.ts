@@ -21,7 +21,7 @@ export interface Entry {
   text?: string;
   until?: number;
   message?: string;
-  /** Its place among the operations that have ended. */
+  /** The operation's place among the operations that have ended. */
   order?: number;
 }
 
@@ -72,7 +72,7 @@ export class Replay {
   /** The operations' keys in the order of their beginning, and how many had begun at the handler's last write. */
   readonly #begun: string[] = [];
   #lastWrite: number | undefined;
-  /** Those of the open operations that ended in an earlier attempt, sorted. */
+  /** The orders of the open operations that ended in an earlier attempt, sorted. */
   #openOrders: number[] = [];
   #lastOrder: number;
   /** The scope whose output follows the stream's last step. */
@@ -105,7 +105,7 @@ export class Replay {
     return this.isWorking ? [] : [...this.#operations].flatMap(({ wait }) => wait ?? []);
   }
 
-  /** Work that a step has begun may outlive it. */
+  /** Work that a step has begun may outlive the step. */
   nearestOpen(scope: Scope | undefined): Scope {
     return scope?.path.findLast((outer) => this.#operations.has(outer)) ?? this.root;
   }
@@ -155,7 +155,7 @@ export class Replay {
     }
   }
 
-  /** It ends no step, since a listener takes messages in the middle of other output. */
+  /** Taking a message ends no step, since a listener takes messages in the middle of other output. */
   takeMessage(key: string, id: string, text: string): void {
     this.entries[key] = { message: id, value: text };
     this.#unfinishedMessages.add(key);
@@ -180,7 +180,7 @@ export class Replay {
     return this.outbox.addStep(this.checkpoint);
   }
 
-  /** If the handler deals with it and goes on, a replay has to take the same way. */
+  /** If the handler deals with the error and goes on, a replay has to take the same way. */
   noteFailure(scope: Scope, entry: Entry, error: unknown): void {
     this.entries[scope.key] = entry;
     this.#failures.set(scope, error);

@@ -74,7 +74,7 @@ async function park(attempt: Attempt, waits: Wait[]): Promise<void> {
   try {
     await attempt.send("release", {
       checkpoint,
-      // The server knows them all. Naming one shows whether they were answered just now.
+      // The server has all open questions. Naming one reveals an answer that came just now.
       questions: waits.flatMap(({ question }) => question ?? []).slice(0, 1),
       tasks: waits.flatMap(({ child }) => child ?? []),
       sleep_ms: sleeps.length > 0 ? asDelay(Math.min(...sleeps)) : undefined,

@@ -9,7 +9,7 @@ import { runStep } from "./steps.js";
 import { ask, call, messages, sleep } from "./waits.js";
 
 export interface QuestionOptions<Answer> {
-  /** The id under which it is answered. Without one it is known by its content. */
+  /** The id under which the question is answered. By default it is derived from the question's content. */
   id?: string;
   /** `owner` excludes the end user. */
   to?: "client" | "owner";

@@ -122,7 +122,7 @@ export function call(attempt: Attempt, target: string, input: unknown, { id, ...
 
 export function sleep(attempt: Attempt, ms: number): Promise<void> {
   if (!Number.isFinite(ms)) throw new Fatal("sleep takes a number of milliseconds");
-  // Not known by its duration, which is often computed from the clock.
+  // A sleep's key leaves out its duration, which is often computed from the clock.
   return attempt.operation("sleep", async (scope, entry) => {
     const until = entry?.until ?? Date.now() + Math.max(0, Math.round(ms));
     if (!entry) await attempt.commit(scope, { until });

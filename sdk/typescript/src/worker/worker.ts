@@ -15,7 +15,7 @@ const RELEASE_MS = 3_000;
 const SIGNALS = ["SIGINT", "SIGTERM"] as const;
 
 export interface WorkerOptions extends ConnectionOptions {
-  /** How long running tasks may take once it is stopped, before they are released. Default: 25 s. */
+  /** How long running tasks may take once the worker is stopped, before they are released. Default: 25 s. */
   drainTimeoutMs?: number;
 }
 

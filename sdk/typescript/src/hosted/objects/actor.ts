@@ -116,7 +116,7 @@ export class Actor {
     }
   }
 
-  /** Fails its events and closes its sockets. Its code gets no more input, and can store nothing. */
+  /** Fails the actor's events and closes its sockets. Its code gets no more input, and can store nothing. */
   abort(reason: unknown): void {
     if (this.signal.aborted) return;
     this.gate.close();

@@ -66,7 +66,7 @@ export class Facets {
     for (const name of this.#running.keys()) this.abort(name, reason);
   }
 
-  /** Quoted, so that a path begins with another only if it lies within that. */
+  /** Names are quoted, so that only a facet's descendants have its path as their prefix. */
   #pathOf(name: string): string {
     return this.#parent.options.path + JSON.stringify(name);
   }
@@ -119,7 +119,7 @@ export class Facets {
     try {
       this.#write(savePages);
     } catch (error) {
-      // It has committed what cannot be stored.
+      // The facet has committed what cannot be stored.
       facet.abort(error);
       throw error;
     }

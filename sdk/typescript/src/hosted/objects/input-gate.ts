@@ -1,9 +1,9 @@
 // Lets events into an object one at a time, and during `blockConcurrencyWhile` only those that its callback has asked for.
 //
-// Each gets its own turn of the event loop. Storage answers within a turn, so no event comes between two of its calls.
+// Each event gets its own tick of the event loop. Storage answers within a tick, so no event comes between two storage calls.
 
-/** Asked for at once, so that a burst is answered in one write. They are wasted when the gate closes. */
-const TURNS_MAX = 64;
+/** Ticks that are scheduled at once, so that a burst is answered in one write. They are wasted if the gate closes. */
+const TICKS_MAX = 64;
 
 /** One call of `blockConcurrencyWhile`. */
 export interface Section {
@@ -16,17 +16,17 @@ interface Waiting {
 }
 
 export class InputGate {
-  /** Those that have begun and not ended, the innermost last. */
+  /** The sections that have begun and not ended, the innermost last. */
   #sections: Section[] = [];
   readonly #waitingSections: Waiting[] = [];
   readonly #waitingEvents: Waiting[] = [];
   #closures = 0;
-  /** Turns of the event loop that are yet to come. */
-  #turns = 0;
+  /** Ticks of the event loop that are yet to come. */
+  #ticks = 0;
 
   wait(section: Section | undefined, run: () => void): void {
     this.#waitingEvents.push({ section, run });
-    this.#addTurns();
+    this.#scheduleTicks();
   }
 
   /** Resolves when the section has begun, which is before any other event. */
@@ -37,13 +37,13 @@ export class InputGate {
         resolve();
       };
       this.#waitingSections.push({ section: section.parent, run });
-      this.#addTurns();
+      this.#scheduleTicks();
     });
   }
 
   end(section: Section): void {
     this.#sections = this.#sections.filter((other) => other !== section);
-    this.#addTurns();
+    this.#scheduleTicks();
   }
 
   /** Nothing passes until the returned function is called. */
@@ -51,7 +51,7 @@ export class InputGate {
     this.#closures += 1;
     return () => {
       this.#closures -= 1;
-      this.#addTurns();
+      this.#scheduleTicks();
     };
   }
 
@@ -60,23 +60,23 @@ export class InputGate {
     return section === this.#sections.at(-1);
   }
 
-  #addTurns(): void {
+  #scheduleTicks(): void {
     for (
       ;
-      this.#turns < Math.min(this.#waitingSections.length + this.#waitingEvents.length, TURNS_MAX);
-      this.#turns += 1
+      this.#ticks < Math.min(this.#waitingSections.length + this.#waitingEvents.length, TICKS_MAX);
+      this.#ticks += 1
     )
       setImmediate(this.#next);
   }
 
   readonly #next = (): void => {
-    this.#turns -= 1;
+    this.#ticks -= 1;
     if (this.#closures > 0) return;
     for (const queue of [this.#waitingSections, this.#waitingEvents]) {
       const place = queue.findIndex(({ section }) => this.admits(section));
       if (place < 0) continue;
       (place === 0 ? queue.shift() : queue.splice(place, 1)[0])?.run();
-      return this.#addTurns();
+      return this.#scheduleTicks();
     }
   };
 }

@@ -15,7 +15,7 @@ const LINGER_MS = 250;
 export class DurableObjectNamespace {
   readonly #class: string;
   readonly #tunnels: () => Tunnels;
-  /** By caller, whose output gate they pass, and by the callee's name. One session keeps calls in their order. */
+  /** Sessions by caller, whose output gate they pass, and by the callee's name. One session keeps calls in their order. */
   readonly #sessions = new WeakMap<object, Map<string, Session>>();
 
   /** @param className As Muster knows it. */
@@ -73,8 +73,8 @@ export class DurableObjectNamespace {
     const caller: ObjectRun | this = currentScope().run ?? this;
     const sessions = this.#sessions.get(caller) ?? new Map<string, Session>();
     this.#sessions.set(caller, sessions);
-    const known = sessions.get(name);
-    if (known) return known;
+    const existing = sessions.get(name);
+    if (existing) return existing;
 
     const session = new Session((packet) =>
       tunnel.send(checkSize("The RPC message", packet, this.#tunnels().messageBytesMax)),

@@ -60,11 +60,11 @@ export class ObjectRun extends Run {
       path: "",
       alarm: this.#alarm,
       sockets: this.sockets,
-      onAbort: () => this.#undoTurn(),
+      onAbort: () => this.#undoTick(),
     }));
   }
 
-  #undoTurn(): void {
+  #undoTick(): void {
     if (this.hasEnded) return;
     this.discardUnsentChanges();
     this.#alarm.updateSoon();
@@ -77,7 +77,7 @@ export class ObjectRun extends Run {
   }
 
   fetchFromClient(request: Request): Promise<Response> {
-    // Programs trust it, and only the host's own port can vouch for it.
+    // Programs trust this header, and only the host's own port knows the client's real address.
     request.headers.delete("cf-connecting-ip");
     return enter({ run: this }, () => this.#options.fetch(request));
   }

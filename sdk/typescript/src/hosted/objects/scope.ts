@@ -45,18 +45,18 @@ export function throughOutputGate(sink: Sink, run: ObjectRun | undefined): Sink 
   if (!run) return sink;
   const abort = () => sink.close(RESTART, RESTART_REASON);
   let last: Promise<unknown> | undefined;
-  const inTurn = (output: () => unknown): unknown => {
+  const inOrder = (output: () => unknown): unknown => {
     const stored = run.sync();
     if (!stored && !last) return output();
-    const turn = (last = Promise.all([last, stored]).then(output).catch(abort));
-    return turn.then(() => last === turn && (last = undefined));
+    const sent = (last = Promise.all([last, stored]).then(output).catch(abort));
+    return sent.then(() => last === sent && (last = undefined));
   };
   run.signal.addEventListener("abort", abort);
   return {
-    send: (message) => inTurn(() => sink.send(message)),
+    send: (message) => inOrder(() => sink.send(message)),
     close(code, reason) {
       run.signal.removeEventListener("abort", abort);
-      inTurn(() => sink.close(code, reason));
+      inOrder(() => sink.close(code, reason));
     },
   };
 }

@@ -67,7 +67,7 @@ export class WebSocket extends EventTarget {
     return closes === 0 && this.#isConnecting ? 0 : 1 + closes;
   }
 
-  /** Its events go to its listeners, so its object stays in memory. */
+  /** The socket's events then go to its listeners, so its Durable Object stays in memory. */
   accept({ allowHalfOpen = false } = {}): void {
     const port = portOf(this);
     if (port.saved.tags) throw new TypeError("Can't accept() WebSocket after enabling hibernation.");

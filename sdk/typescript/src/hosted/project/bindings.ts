@@ -11,8 +11,8 @@ const OWN_FILE = "muster.bindings.mjs";
 /** Their entries have a `name`; those of other kinds have a `binding`. */
 const KINDS_WITH_NAME = ["durable_objects", "send_email", "ratelimits", "unsafe", "logfwdr"];
 
-/** Those that are read, and those that concern only Cloudflare's own deployment. */
-const KNOWN_KEYS = new Set([
+/** The configuration's keys that are read, or that concern only Cloudflare's own deployment. */
+const ACCEPTED_KEYS = new Set([
   "folder",
   "main",
   "name",
@@ -82,7 +82,7 @@ function namesIn(section: unknown, field: string): string[] {
 const isEmpty = (section: unknown): boolean =>
   typeof section === "object" && Object.values(section ?? {}).every(isEmpty);
 
-/** Any method of it throws. Code that only passes it on works. */
+/** A binding whose every method throws. Code that only passes the binding on still works. */
 function unavailable(problem: string): object {
   const refuse = () => {
     throw new Error(problem);
@@ -102,7 +102,7 @@ function unavailable(problem: string): object {
 export function reportMissing(config: Config): void {
   for (const [kind, section] of Object.entries(config).filter(([key]) => !["vars", "define", "alias"].includes(key))) {
     const names = namesIn(section, KINDS_WITH_NAME.includes(kind) ? "name" : "binding");
-    if (names.length === 0 && !KNOWN_KEYS.has(kind) && !isEmpty(section))
+    if (names.length === 0 && !ACCEPTED_KEYS.has(kind) && !isEmpty(section))
       warn(`"${kind}" in the configuration is not used`);
     for (const name of names) {
       if (env[name] !== undefined && typeof env[name] !== "string") continue;

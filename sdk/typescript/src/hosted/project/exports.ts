@@ -24,7 +24,7 @@ export function entrypointOf(exported: unknown, props: unknown = {}): Handlers {
 
 export function serviceOf(exported: () => unknown, props?: unknown): object {
   const endpoint = localEndpoint((event) => {
-    // It keeps the caller's output gate, but is no part of the caller's object.
+    // The event keeps the caller's output gate, but is no part of the caller's object.
     const { run } = currentScope();
     return deliver(run ? { run } : {}, () => event(entrypointOf(exported(), props)));
   });

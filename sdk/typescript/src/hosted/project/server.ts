@@ -17,7 +17,7 @@ import { RESTART } from "../tunnels.js";
 
 const DRAIN_MS = 30_000;
 const BODY_BYTES_MAX = 100 * 1024 * 1024;
-/** They describe one connection, and the program may pass a message on. */
+/** These headers describe one connection, and the program may pass a message on. */
 const HOP_HEADERS = ["connection", "keep-alive", "transfer-encoding", "expect"];
 /** Browsers send a host's cookies to all its ports, and the console may be at another. */
 const MUSTER_COOKIE = /^\s*(__host-|__secure-)?muster_/i;
@@ -102,7 +102,7 @@ export class Server {
   readonly #fetch: Fetch;
   readonly #http = createServer({ keepAliveTimeout: 75_000 });
   readonly #sockets: WebSocketServer;
-  /** A request follows its signal only until it is collected. */
+  /** A Request stops following its signal once it is garbage-collected. */
   readonly #requests = new WeakMap<IncomingMessage, Request>();
   readonly #upgrades = new WeakMap<IncomingMessage, Response>();
 

@@ -54,7 +54,7 @@ export class Database {
   #depth = 0;
   #bindsIntegers = false;
   readonly #afterTransaction: (() => void)[] = [];
-  /** Those of this library that are known to exist. */
+  /** This library's own tables that are known to exist. */
   readonly #tables = new Set<string>();
 
   /** @param onChange Called at the first commit since the file's changes were taken. */

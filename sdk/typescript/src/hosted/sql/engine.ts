@@ -44,7 +44,7 @@ let opening: PageFile | undefined;
 export function loadEngine(): Promise<void> {
   return (loading ??= import("@sqlite.org/sqlite-wasm").then(async ({ default: initialize }) => {
     sqlite = await initialize();
-    // It would print each failed query, which is thrown anyway.
+    // SQLite would print each failed query, which is thrown anyway.
     Object.assign(sqlite.config, { warn: () => undefined });
     installFileSystem();
   }));

@@ -2,7 +2,7 @@
 //
 // A packet is a line of JSON, `[kind, id, …]`, and then a value. Each side numbers its own calls and references.
 
-import { setImmediate as nextTurn } from "node:timers/promises";
+import { setImmediate as nextImmediate } from "node:timers/promises";
 import { deserialize, isPlain, serialize } from "../../clone.js";
 import { Deferred } from "../../../deferred.js";
 import { errorText } from "../../encoding.js";
@@ -19,7 +19,7 @@ const ERROR_LENGTH_MAX = 256 * 1024;
 type Head =
   | ["call", id: number, target: number, path: string[]]
   | ["return" | "throw" | "release" | "chunk" | "end" | "taken", id: number];
-/** It calls `finish` with the result in the callee's scope, to which references in the result belong. */
+/** Serves a call, and calls `finish` with the result in the callee's scope, to which references in the result belong. */
 type Serve = (path: string[], args: unknown[] | undefined, finish: (result: unknown) => Promise<void>) => Promise<void>;
 
 export function disconnected(code: number, reason: string): Error {
@@ -38,7 +38,7 @@ export function writeError(thrown: unknown): string {
 }
 
 /** Node begins to read a request that is copied. At the input gate, that read would block `blockConcurrencyWhile` from reading the copy. */
-const inOwnTurn: Gate = (arrival) => arrival.then(nextTurn);
+const inOwnTick: Gate = (arrival) => arrival.then(nextImmediate);
 
 export class Session {
   onIdle: (() => void) | undefined;
@@ -131,7 +131,7 @@ export class Session {
     let stubs: object[] = [];
     this.#answering.add(id);
     try {
-      const args = this.#decode(text, inOwnTurn);
+      const args = this.#decode(text, inOwnTick);
       stubs = args.stubs;
       await this.#serverOf(target)(path, args.value as unknown[] | undefined, async (result) => {
         const value = await result;
