@@ -291,3 +291,6 @@ impl Replay {
         Err(Error::fatal(format!("the replay did not reach {mark}, as an earlier attempt did: {advice}")))
     }
 }
+
+#[cfg(test)]
+mod tests;
