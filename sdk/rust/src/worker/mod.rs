@@ -49,10 +49,10 @@ pub use self::question::Question;
 pub use self::raw::RawClaim;
 pub use self::task::Task;
 pub use self::waits::{Call, Messages};
+use crate::Log;
 use crate::client::api::Api;
 use crate::client::text;
 use crate::error::{Error, Result};
-use crate::session::Log;
 use crate::settings;
 use crate::signals::Signals;
 
@@ -111,7 +111,7 @@ impl Worker {
         self
     }
 
-    /// How long running tasks may take once it is stopped, before they are released; 25 s by default.
+    /// How long running tasks may take once the worker is stopped, before they are released; 25 s by default.
     pub fn drain_timeout(self, drain_timeout: Duration) -> Self {
         Self { drain_timeout, ..self }
     }
@@ -139,18 +139,23 @@ impl Worker {
     pub async fn serve(self, shutdown: impl Future<Output = ()>) -> Result {
         let _on_drop = self.release.clone().drop_guard();
         let drain = self.release.child_token();
-        let (sender, mut ended) = oneshot::channel();
-        let work = self.work(Handle::current(), drain.clone());
-        // The connections have a thread of their own, so that a handler which blocks keeps its claim.
-        std::thread::Builder::new().name("muster-worker".into()).spawn(move || {
-            let runtime = Builder::new_current_thread().enable_all().build().map_err(Error::new);
-            let _unless_dropped = sender.send(runtime.and_then(|runtime| runtime.block_on(work)));
-        })?;
+        let mut ended = self.start(drain.clone())?;
         tokio::select! {
             ended = &mut ended => return ended?,
             () = shutdown => drain.cancel(),
         }
         ended.await?
+    }
+
+    /// The connections have a thread of their own, so that a handler which blocks keeps its claim.
+    fn start(self, drain: CancellationToken) -> Result<oneshot::Receiver<Result>> {
+        let (sender, ended) = oneshot::channel();
+        let work = self.work(Handle::current(), drain);
+        std::thread::Builder::new().name("muster-worker".into()).spawn(move || {
+            let runtime = Builder::new_current_thread().enable_all().build().map_err(Error::new);
+            let _unless_dropped = sender.send(runtime.and_then(|runtime| runtime.block_on(work)));
+        })?;
+        Ok(ended)
     }
 
     async fn work(self, runtime: Handle, drain: CancellationToken) -> Result {

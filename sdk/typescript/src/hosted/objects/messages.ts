@@ -1,0 +1,149 @@
+// `Request`, `Response` and `fetch` as Workers have them.
+
+import type { IncomingMessage } from "node:http";
+import { Readable } from "node:stream";
+import { STATUSES_WITHOUT_BODY } from "../http.js";
+import { dial } from "./network-socket.js";
+import { currentScope, throughInputGate } from "./scope.js";
+import { portOf, type WebSocket, WebSocketPair } from "./socket.js";
+
+const { Request: NodeRequest, Response: NodeResponse, fetch: nodeFetch } = globalThis;
+
+type Body = ConstructorParameters<typeof Response>[0];
+
+export const isUpgrade = (request: Request): boolean => request.headers.get("upgrade")?.toLowerCase() === "websocket";
+
+export const socketOf = (response: Response): WebSocket | undefined =>
+  (response as Partial<UpgradeResponse>).webSocket ?? undefined;
+
+/** A response that may carry a WebSocket. */
+export class UpgradeResponse extends NodeResponse {
+  declare readonly webSocket: WebSocket | null;
+
+  constructor(body?: Body, init?: ResponseInit & { webSocket?: WebSocket | null; encodeBody?: string }) {
+    if (init?.webSocket && init.status !== 101)
+      throw new RangeError("Responses with a WebSocket must have status code 101.");
+    super(
+      body === "" && STATUSES_WITHOUT_BODY.includes(init?.status ?? 200) ? null : body,
+      init?.webSocket ? { headers: init.headers ?? [] } : init,
+    );
+    Object.defineProperty(this, "encodeBody", { value: init?.encodeBody ?? "automatic" });
+    if (init?.webSocket)
+      Object.defineProperties(this, {
+        webSocket: { value: init.webSocket },
+        status: { value: 101 },
+        ok: { value: false },
+      });
+  }
+}
+
+/** A request that takes a stream without the option `duplex`. */
+class StreamRequest extends NodeRequest {
+  constructor(input: Request | string | URL, init?: RequestInit) {
+    super(input, init?.body && !(init instanceof NodeRequest) ? { duplex: "half", ...init } : init);
+  }
+}
+
+export function headersOf({ rawHeaders }: IncomingMessage): Headers {
+  const headers = new Headers();
+  for (let at = 0; at < rawHeaders.length; at += 2) headers.append(rawHeaders[at]!, rawHeaders[at + 1]!);
+  return headers;
+}
+
+function upgrade({ url, headers }: Request): Promise<Response> {
+  const { 0: webSocket, 1: far } = new WebSocketPair();
+  const own = [...headers].filter(([name]) => !/^(host|connection|upgrade|sec-websocket-.*)$/.test(name));
+  const socket = dial(
+    portOf(far),
+    url,
+    headers.get("sec-websocket-protocol")?.split(/\s*,\s*/),
+    Object.fromEntries(own),
+  );
+  return new Promise((resolve, reject) => {
+    socket.on("error", reject);
+    socket.on("upgrade", (response) =>
+      resolve(new UpgradeResponse(null, { status: 101, headers: headersOf(response), webSocket })),
+    );
+    socket.on("unexpected-response", (_request, response) => {
+      const status = response.statusCode!;
+      response.on("close", () => socket.terminate());
+      resolve(
+        new Response(STATUSES_WITHOUT_BODY.includes(status) ? null : (Readable.toWeb(response) as Body), {
+          status,
+          headers: headersOf(response),
+        }),
+      );
+    });
+  });
+}
+
+interface Observer {
+  read?: <T>(reading: Promise<T>) => Promise<T>;
+  end?: (isCancelled: boolean) => void;
+}
+
+/** The same response, with a body whose reading is observed. */
+export function observed(response: Response, { read = (reading) => reading, end }: Observer): Response {
+  const reader = (response.body as ReadableStream<Uint8Array> | null)?.getReader();
+  if (!reader) {
+    end?.(false);
+    return response;
+  }
+  const pull = async (controller: ReadableStreamDefaultController) => {
+    const { done, value } = await read(reader.read());
+    if (!done) return controller.enqueue(value);
+    controller.close();
+    end?.(false);
+  };
+  const cancel = (reason: unknown) => {
+    end?.(true);
+    return reader.cancel(reason);
+  };
+  const copy = new UpgradeResponse(new ReadableStream({ pull, cancel }, { highWaterMark: 0 }), {
+    headers: response.headers,
+    encodeBody: Reflect.get(response, "encodeBody") as string,
+  });
+  return withFieldsOf(response, copy);
+}
+
+/** The constructor takes neither a URL nor every status that a server may send. */
+function withFieldsOf(original: Response, copy: Response): Response {
+  for (const name of ["status", "statusText", "ok", "url", "redirected"] as const)
+    Object.defineProperty(copy, name, { value: original[name] });
+  return Object.defineProperty(copy, "clone", {
+    value: () => withFieldsOf(original, NodeResponse.prototype.clone.call(copy)),
+  });
+}
+
+async function fetchThroughGates(input: Request | string | URL, init?: RequestInit): Promise<Response> {
+  const { run, actor } = currentScope();
+  const request = new StreamRequest(input, init);
+  const send = () => {
+    actor?.signal.throwIfAborted();
+    // The signal is passed again, since a Request stops following its signal once it is garbage-collected.
+    return isUpgrade(request) ? upgrade(request) : nodeFetch(request, init?.signal ? { signal: init.signal } : {});
+  };
+  const response = await throughInputGate(Promise.resolve(run?.sync()).then(send));
+  return actor ? observed(response, { read: throughInputGate }) : response;
+}
+
+export function installMessages(): void {
+  for (const [Own, Base] of [
+    [StreamRequest, NodeRequest],
+    [UpgradeResponse, NodeResponse],
+  ] as const) {
+    // Node's own functions return objects of the base class.
+    function hasInstance(this: unknown, value: unknown): boolean {
+      return Function.prototype[Symbol.hasInstance].call(this === Own ? Base : this, value);
+    }
+    Object.defineProperties(Own, { [Symbol.hasInstance]: { value: hasInstance }, name: { value: Base.name } });
+    for (const name of ["arrayBuffer", "blob", "formData", "json", "text"]) {
+      const read = Reflect.get(Base.prototype, name) as () => Promise<unknown>;
+      Reflect.set(Base.prototype, name, function (this: unknown) {
+        return throughInputGate(read.call(this));
+      });
+    }
+  }
+  Object.defineProperty(NodeResponse.prototype, "webSocket", { value: null });
+  Object.assign(globalThis, { Request: StreamRequest, Response: UpgradeResponse, fetch: fetchThroughGates });
+}
