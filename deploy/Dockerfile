@@ -19,8 +19,8 @@ COPY LICENSE ./
 # What was downloaded and built stays with the builder from one build to the next, so the result is copied out.
 RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     --mount=type=cache,target=/src/target,sharing=locked \
-    cargo build --profile dist --locked --package muster \
-    && install -D target/dist/muster /out/muster \
+    cargo build --release --locked --package muster \
+    && install -D target/release/muster /out/muster \
     && install -D -m 644 LICENSE /out/doc/LICENSE \
     && scripts/notices > /out/doc/THIRD-PARTY-NOTICES.txt \
     && install -d /out/empty

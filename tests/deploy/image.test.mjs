@@ -83,7 +83,7 @@ describe("the image", () => {
       const node = packages.find(({ name }) => name === "muster");
       const sources = node.targets.map(({ src_path }) => src_path);
       assert.ok(sources.length >= 2 && sources.every((file) => file.startsWith(workspace_root) && existsSync(file)));
-      assert.match(only(build, "RUN").bare, new RegExp(`cargo build --profile dist --locked --package ${node.name} `));
+      assert.match(only(build, "RUN").bare, new RegExp(`cargo build --release --locked --package ${node.name} `));
       // What is read at compile time from beyond the crates would be missing there.
       const { stdout: files } = await run(
         "grep",

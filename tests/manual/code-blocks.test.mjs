@@ -115,14 +115,15 @@ const CLAIMS = {
 
 /** Pages whose own tests answer for all their blocks. */
 const WHOLE_PAGES = {
-  "docs/commands.md": "tests/commands",
-  "docs/console.md": "tests/console",
+  "docs/commands.md": "tests/commands/*",
+  "docs/console.md": "tests/console/*",
   "docs/install.md": "tests/deploy/packages.test.mjs",
 };
 
 /** `files` is a path, which may end with `*`. */
 async function assertReads(files, page) {
-  const [folder, prefix] = [inRepository(path.dirname(files)), path.basename(files, "*")];
+  const folder = inRepository(path.dirname(files));
+  const prefix = path.basename(files).replace("*", "");
   const entries = (await readdir(folder, { withFileTypes: true })).filter(
     (entry) => entry.isFile() && entry.name.startsWith(prefix),
   );
