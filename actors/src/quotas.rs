@@ -92,8 +92,8 @@ impl Quotas {
     pub async fn admit(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
         if self.needs_refresh(owner) {
             let _slow = tokio::time::timeout(WAIT_MAX, async {
-                let turn = self.known.upsert(owner, |known| known.refreshing.clone()).lock_owned().await;
-                self.spawn_refresh(owner, turn).await
+                let guard = self.known.upsert(owner, |known| known.refreshing.clone()).lock_owned().await;
+                self.spawn_refresh(owner, guard).await
             })
             .await;
         }
@@ -103,9 +103,9 @@ impl Quotas {
     /// Like [`Self::admit`], for a caller that cannot wait for a count, and is therefore admitted until one has ended.
     pub fn admit_at_once(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
         if self.needs_refresh(owner)
-            && let Ok(turn) = self.known.upsert(owner, |known| known.refreshing.clone()).try_lock_owned()
+            && let Ok(guard) = self.known.upsert(owner, |known| known.refreshing.clone()).try_lock_owned()
         {
-            self.spawn_refresh(owner, turn);
+            self.spawn_refresh(owner, guard);
         }
         if self.known.with(&owner, |known| known.is_counted_full) != Some(true) {
             self.add(owner, bytes);
@@ -168,14 +168,14 @@ impl Quotas {
     fn spawn_refresh(
         self: &Arc<Self>,
         owner: QuotaOwner,
-        turn: tokio::sync::OwnedMutexGuard<()>,
+        guard: tokio::sync::OwnedMutexGuard<()>,
     ) -> tokio::task::JoinHandle<()> {
         let quotas = self.clone();
         tokio::spawn(async move {
             if let Err(error) = quotas.refresh(owner).await {
                 tracing::debug!(%error, "cannot read an owner's stored bytes");
             }
-            drop(turn);
+            drop(guard);
         })
     }
 

@@ -26,7 +26,7 @@ const BYTES_PER_WRITE: usize = 256 * 1024;
 const LARGE_WRITE_BYTES: usize = 1024 * 1024;
 /// While other tenants are active, a large write first pauses a millisecond for each so many bytes, and they go ahead.
 const BYTES_PER_PAUSE_MS: usize = 40 * 1024;
-/// How long a tenant counts as active after a turn.
+/// How long a tenant counts as active after it took a permit.
 const ACTIVE_MS: u64 = 5_000;
 /// How long a request waits for room while none of its tenant's earlier requests gets any.
 const WAIT: Duration = Duration::from_secs(30);
@@ -70,12 +70,12 @@ pub struct Admission {
     reads: Shares<Tenant>,
     writes: Shares<Tenant>,
     large_writes: Shares<Tenant>,
-    /// The last two tenants that took a turn, the latest first, and when.
+    /// The last two tenants that took a permit, the latest first, and when.
     latest: Mutex<[Option<(Tenant, u64)>; 2]>,
 }
 
-/// A request's turn at the store.
-pub type Turn = Share<Tenant>;
+/// Lets one request use the store.
+pub type StorePermit = Share<Tenant>;
 
 /// The share of one answer, once it is known to need one.
 #[derive(Clone, Default)]
@@ -117,15 +117,15 @@ impl Admission {
         }
     }
 
-    /// Waits for a turn. `written_bytes` is `None` for a request that only reads.
-    pub async fn turn(
+    /// Waits for a permit to use the store. `written_bytes` is `None` for a request that only reads.
+    pub async fn store_permit(
         &self,
         tenant: Tenant,
         written_bytes: Option<usize>,
         now_ms: u64,
-    ) -> Result<Turn, Refusal> {
+    ) -> Result<StorePermit, Refusal> {
         let has_neighbour = self.note_active(tenant, now_ms);
-        let (turns, weight, pause_ms) = match written_bytes {
+        let (permits, weight, pause_ms) = match written_bytes {
             None => (&self.reads, 1, 0),
             Some(bytes) if bytes > LARGE_WRITE_BYTES => (&self.large_writes, 1, bytes / BYTES_PER_PAUSE_MS),
             Some(bytes) => (&self.writes, 1 + bytes / BYTES_PER_WRITE, 0),
@@ -136,11 +136,11 @@ impl Admission {
                 "earlier requests of the same owner are still running; retry later",
             )
         };
-        let turn = turns.take_unless_stuck(tenant, weight, WAIT).await.ok_or_else(late)?;
+        let permit = permits.take_unless_stuck(tenant, weight, WAIT).await.ok_or_else(late)?;
         if has_neighbour && pause_ms > 0 {
             tokio::time::sleep(Duration::from_millis(pause_ms as u64)).await;
         }
-        Ok(turn)
+        Ok(permit)
     }
 
     /// Returns whether another tenant is active too.

@@ -32,7 +32,7 @@ impl Admin {
 
     /// The figures of each minute, the current one last.
     pub async fn last_hour(&self, user: Option<UserId>) -> StoreResult<Vec<Figures>> {
-        let _turn = self.turn(user).await;
+        let _lock = self.lock_queries(user).await;
         let agents = match user {
             Some(user) => {
                 self.core.store.owned_ids(user).await?.into_iter().map(AgentId::from_bytes).collect()

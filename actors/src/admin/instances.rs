@@ -17,7 +17,7 @@ impl Admin {
     }
 
     pub async fn instance(&self, key: &Key, user: Option<UserId>) -> StoreResult<InstanceView> {
-        let _turn = self.turn(user).await;
+        let _lock = self.lock_queries(user).await;
         let row = self.instance_row(key, user).await?;
         let state = self.core.store.instance_state(key.clone()).await?.and_then(|(_, state)| state);
         let timers = self.core.store.timers(key.clone(), None, 0, TIMERS_SHOWN).await?;
@@ -25,7 +25,7 @@ impl Admin {
     }
 
     pub async fn instance_database(&self, key: &Key, user: Option<UserId>) -> StoreResult<Vec<u8>> {
-        let _turn = self.turn(user).await;
+        let _lock = self.lock_queries(user).await;
         self.instance_row(key, user).await?;
         self.core.store.instance_database(key.clone()).await
     }

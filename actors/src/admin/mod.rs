@@ -29,8 +29,8 @@ pub struct Admin {
     core: Arc<Core>,
     realtime: Arc<Realtime>,
     surveys: Surveys,
-    operator_turn: Mutex<()>,
-    user_turn: Mutex<()>,
+    operator_queries: Mutex<()>,
+    user_queries: Mutex<()>,
     started_at: Timestamp,
     /// Seals the console's cookies; the same on all nodes.
     pub session_key: [u8; 32],
@@ -42,8 +42,8 @@ impl Admin {
             core: core.clone(),
             realtime: realtime.clone(),
             surveys: Surveys::default(),
-            operator_turn: Mutex::default(),
-            user_turn: Mutex::default(),
+            operator_queries: Mutex::default(),
+            user_queries: Mutex::default(),
             started_at: core.environment.now(),
             session_key,
         })
@@ -60,7 +60,7 @@ impl Admin {
     }
 
     pub async fn backlog(&self, user: Option<UserId>) -> StoreResult<Backlog> {
-        let _turn = self.turn(user).await;
+        let _lock = self.lock_queries(user).await;
         self.core.store.backlog(user, self.stuck_before(), self.core.environment.now()).await
     }
 
@@ -69,7 +69,7 @@ impl Admin {
         let (agents, agents_online) = match user {
             None => (context.store.count_agents().await?, online.ids().len()),
             Some(user) => {
-                let _turn = self.turn(Some(user)).await;
+                let _lock = self.lock_queries(Some(user)).await;
                 let owned = context.store.owned_ids(user).await?.into_iter().map(AgentId::from_bytes);
                 let total = agents.owned_by(user, PageRequest { limit: 1, after: None }).await?.total;
                 (total, owned.filter(|agent| online.contains(*agent)).count())
@@ -92,8 +92,8 @@ impl Admin {
     }
 
     /// A search can scan a whole table, so only two queries run at once: one of the operator's and one of a user's.
-    async fn turn(&self, user: Option<UserId>) -> MutexGuard<'_, ()> {
-        if user.is_some() { &self.user_turn } else { &self.operator_turn }.lock().await
+    async fn lock_queries(&self, user: Option<UserId>) -> MutexGuard<'_, ()> {
+        if user.is_some() { &self.user_queries } else { &self.operator_queries }.lock().await
     }
 
     fn stuck_before(&self) -> Timestamp {
@@ -108,7 +108,7 @@ impl Admin {
         page: PageRequest,
     ) -> StoreResult<Page<StoredRow>> {
         let pools = if list == StoredList::Queues { self.pools(filter.user).await? } else { BTreeMap::new() };
-        let _turn = self.turn(filter.user).await;
+        let _lock = self.lock_queries(filter.user).await;
         let online = match filter.status.as_deref() {
             Some("online" | "offline") => self.core.online.ids().into_iter().collect(),
             _ => Vec::new(),

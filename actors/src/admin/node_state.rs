@@ -64,7 +64,7 @@ impl Admin {
 
     async fn visible(&self, user: Option<UserId>) -> StoreResult<Visible> {
         let Some(user) = user else { return Ok(Visible(None)) };
-        let _turn = self.turn(Some(user)).await;
+        let _lock = self.lock_queries(Some(user)).await;
         let owned = self.core.store.owned_ids(user).await?;
         Ok(Visible(Some(owned.into_iter().chain([*user.as_bytes()]).collect())))
     }

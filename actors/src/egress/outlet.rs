@@ -279,7 +279,7 @@ impl Outlet {
     ///
     /// # Errors
     /// `reader_stalled`: the peer read nothing for `stall_timeout`.
-    pub async fn push_in_turn(
+    pub async fn push_when_ready(
         &self,
         event: &str,
         payload: &Json,

@@ -424,7 +424,7 @@ pub enum Work {
 pub enum Flushed {
     /// The queue is empty.
     Empty,
-    /// The socket would block, or a batch has the turn. Either wakes the loop again.
+    /// The socket would block, or a batch is writing to it. Either wakes the loop again.
     Blocked,
     /// The queue is empty and the close frame has gone out.
     Closed,

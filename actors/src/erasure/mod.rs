@@ -34,7 +34,7 @@ pub struct Erasure {
     realtime: Arc<Realtime>,
     hosted: Arc<Hosted>,
     running: Mutex<HashMap<Subject, Running>>,
-    turns: Semaphore,
+    permits: Semaphore,
 }
 
 fn blocked(reason: &str, Unsettled { balances, escrow, payment_channels }: &Unsettled) -> Refusal {
@@ -57,7 +57,7 @@ impl Erasure {
             realtime: realtime.clone(),
             hosted: hosted.clone(),
             running: Mutex::default(),
-            turns: Semaphore::new(RUNNING_MAX),
+            permits: Semaphore::new(RUNNING_MAX),
         })
     }
 
@@ -96,7 +96,7 @@ impl Erasure {
     }
 
     async fn run(&self, subject: &Subject) -> Result<usize, Refusal> {
-        let _turn = self.turns.acquire().await;
+        let _permit = self.permits.acquire().await;
         self.core.store.index_responses().await?;
         let mut erased = Erased::default();
         match subject {

@@ -22,20 +22,20 @@ use crate::ports::store::ClassOwner;
 #[derive(Default)]
 pub(super) struct CallOrder(Option<oneshot::Receiver<()>>);
 
-/// A position in that order; dropping it lets the next call proceed.
-pub(super) struct Turn {
+/// One call's place in a [`CallOrder`]. Dropping it lets the next call proceed.
+pub(super) struct CallPlace {
     before: Option<oneshot::Receiver<()>>,
     _next: oneshot::Sender<()>,
 }
 
 impl CallOrder {
-    pub fn turn(&mut self) -> Turn {
+    pub fn next_place(&mut self) -> CallPlace {
         let (_next, after) = oneshot::channel();
-        Turn { before: self.0.replace(after), _next }
+        CallPlace { before: self.0.replace(after), _next }
     }
 }
 
-impl Turn {
+impl CallPlace {
     async fn wait(&mut self) {
         if let Some(before) = self.before.take() {
             let _dropped = before.await;
@@ -58,18 +58,18 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    pub async fn call_as_agent(&self, caller: &Key, mut call: Call, mut turn: Turn) -> Answer {
-        turn.wait().await;
+    pub async fn call_as_agent(&self, caller: &Key, mut call: Call, mut place: CallPlace) -> Answer {
+        place.wait().await;
         if let Event::AgentCall { from, .. } = &mut call.inquiry.event {
             *from = format_smolstr!("{caller}");
         }
         let owner =
             self.classes.get(&caller.class).await.map_err(store_unavailable)?.map(|class| class.owner);
-        self.call(owner.as_slice(), call, turn).await
+        self.call(owner.as_slice(), call, place).await
     }
 
-    pub async fn call(&self, owners: &[ClassOwner], call: Call, mut turn: Turn) -> Answer {
-        turn.wait().await;
+    pub async fn call(&self, owners: &[ClassOwner], call: Call, mut place: CallPlace) -> Answer {
+        place.wait().await;
         let name = &call.key.class;
         match self.classes.get(name).await.map_err(store_unavailable)? {
             Some(class) if owners.contains(&class.owner) => {}
@@ -78,7 +78,7 @@ impl Calls {
                 return Err(Problem { why: format!("no host has ever had the agent {name}"), retry: true });
             }
         }
-        let mut answering = self.requests.send_in_turn(&call.key, call.inquiry, Some(turn)).await;
+        let mut answering = self.requests.send_in_order(&call.key, call.inquiry, Some(place)).await;
         let most = self.sizes.body_bytes_max();
         let mut head = None;
         let mut value = None;

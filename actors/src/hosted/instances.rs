@@ -220,11 +220,11 @@ impl Awake {
                 });
             }
             Effect::Call(start, question, call) => {
-                let turn = self.call_order.turn();
+                let place = self.call_order.next_place();
                 let instances = self.instances.clone();
                 let slot = self.slot.clone();
                 tokio::spawn(async move {
-                    let answer = instances.calls.call_as_agent(&slot.key, *call, turn).await;
+                    let answer = instances.calls.call_as_agent(&slot.key, *call, place).await;
                     instances.push(&slot, Input::Answered(start, question, answer));
                 });
             }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::sync::Notify;
 
-use super::calls::Turn;
+use super::calls::CallPlace;
 use super::relay::Relay;
 use super::seats::REROUTE_PAUSE;
 
@@ -85,21 +85,21 @@ impl Requests {
 
     /// Sends a request to an instance, following it if it moves, and waits for the first part of the response.
     pub async fn send(self: &Arc<Self>, key: &Key, inquiry: Inquiry) -> Answering {
-        self.send_in_turn(key, inquiry, None).await
+        self.send_in_order(key, inquiry, None).await
     }
 
-    pub(super) async fn send_in_turn(
+    pub(super) async fn send_in_order(
         self: &Arc<Self>,
         key: &Key,
         inquiry: Inquiry,
-        mut turn: Option<Turn>,
+        mut place: Option<CallPlace>,
     ) -> Answering {
         let mut moves = 0;
         loop {
             let owner = self.relay.owner(key);
             self.relay.until_clear(&owner).await;
             let mut answering = self.send_to(owner, key, inquiry.clone());
-            drop(turn.take());
+            drop(place.take());
             let first = answering.next().await;
             moves += 1;
             if !matches!(first, Part::Failed(Failure::Moved, _)) || moves == MOVES_MAX {

@@ -281,7 +281,7 @@ impl Presence {
     }
 
     /// Applies pending commands and flushes if due. Returns the callbacks that are ready to run.
-    fn turn(self: &Arc<Self>, myself: &ActorRef<Wake>, wake: &Wake) -> Vec<Told> {
+    fn apply_pending(self: &Arc<Self>, myself: &ActorRef<Wake>, wake: &Wake) -> Vec<Told> {
         let mut state = self.state.lock();
         if matches!(wake, Wake::Tick) {
             state.tick_pending = false;

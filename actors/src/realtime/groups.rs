@@ -21,7 +21,7 @@ use crate::runtime::cache::Cache;
 /// Maximum times a message is rerouted because its member has left.
 const TRIES_MAX: u8 = 3;
 /// Maximum round-robin counters.
-const TURNS_MAX: usize = 65_536;
+const ROUND_ROBINS_MAX: usize = 65_536;
 
 /// A member of a group, as all nodes know it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,12 +67,12 @@ pub(super) struct Groups {
     presence: Arc<Presence>,
     rooms: Arc<Rooms>,
     /// Round-robin counter per group.
-    turns: Cache<SmolStr, usize>,
+    round_robins: Cache<SmolStr, usize>,
 }
 
 impl Groups {
     pub fn new(context: Arc<Context>, presence: Arc<Presence>, rooms: Arc<Rooms>) -> Self {
-        Self { context, presence, rooms, turns: Cache::new(TURNS_MAX) }
+        Self { context, presence, rooms, round_robins: Cache::new(ROUND_ROBINS_MAX) }
     }
 
     /// Tracks connection `by` in presence as the group member `id`.
@@ -103,13 +103,15 @@ impl Groups {
 
     /// Delivers a message to one of `members`, round-robin.
     fn route(&self, mut routed: Routed, members: &[GroupMember]) {
-        let turn =
-            self.turns.upsert(smol_str::format_smolstr!("{}/{}", routed.topic, routed.group), |turn| {
-                *turn = turn.wrapping_add(1);
-                *turn
-            });
+        let next = self.round_robins.upsert(
+            smol_str::format_smolstr!("{}/{}", routed.topic, routed.group),
+            |next| {
+                *next = next.wrapping_add(1);
+                *next
+            },
+        );
         for at in 0..members.len() {
-            let member = &members[turn.wrapping_add(at) % members.len()];
+            let member = &members[next.wrapping_add(at) % members.len()];
             routed.to = member.id;
             let is_taken = if member.node == self.context.cluster.me().name {
                 self.deliver_here(&routed)

@@ -9,7 +9,7 @@ use muster_protocol::realtime::frame::{Message, with_kept};
 use muster_protocol::realtime::log::{ChannelId, Publication, Stored, channel_id};
 use muster_protocol::realtime::namespace::{Retention, Start};
 use muster_protocol::realtime::problem::Problem;
-use muster_protocol::tasks::queues::turn;
+use muster_protocol::tasks::queues::position;
 use smol_str::SmolStr;
 
 use super::publishing::Fanout;
@@ -108,7 +108,7 @@ impl Committer {
             publication
                 .copies
                 .iter()
-                .for_each(|copy| self.queues.hints.queued(copy.lane, turn::first(copy.now)));
+                .for_each(|copy| self.queues.hints.queued(copy.lane, position::first(copy.now)));
         }
         answer.send(stored.ok_or(Problem::HistoryFull));
     }

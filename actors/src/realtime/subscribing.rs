@@ -86,15 +86,15 @@ impl Peer {
         span::spawn(async move {
             let request = request.as_deref();
             match (begun, pattern, topic) {
-                (Begun::New(turn), _, Some((mount, topic))) => {
-                    if let Err(problem) = peer.enter_stream(&asked, turn, mount, topic, request).await {
+                (Begun::New(generation), _, Some((mount, topic))) => {
+                    if let Err(problem) = peer.enter_stream(&asked, generation, mount, topic, request).await {
                         peer.refuse(problem, request);
                     }
                 }
-                (Begun::New(turn), Some(pattern), None) => {
-                    peer.listen(&asked.name, turn, Wanted { pattern, with_metadata }, request).await;
+                (Begun::New(generation), Some(pattern), None) => {
+                    peer.listen(&asked.name, generation, Wanted { pattern, with_metadata }, request).await;
                 }
-                (Begun::New(turn), None, None) => peer.enter(&asked, turn, request).await,
+                (Begun::New(generation), None, None) => peer.enter(&asked, generation, request).await,
                 (Begun::Again(room, id), ..) => peer.enter_again(&room, id, &asked, request).await,
             }
         });
@@ -129,7 +129,7 @@ impl Peer {
         }
     }
 
-    async fn enter(self: &Arc<Self>, asked: &Asked, turn: u32, request: Option<&str>) {
+    async fn enter(self: &Arc<Self>, asked: &Asked, generation: u32, request: Option<&str>) {
         let Asked { name, channel, with_metadata, options, features } = asked;
         let slots = match self.open_slots(asked).await {
             Ok(slots) => slots,
@@ -165,14 +165,14 @@ impl Peer {
         }
         let (standing, has_entered) = {
             let mut channels = self.channels.lock();
-            let wanted = channels.wanted(name, turn);
+            let wanted = channels.wanted(name, generation);
             let has_entered = wanted.is_some();
             let standing = room.enter(has_entered.then_some(member), span, from);
             if let Some(subscribed) = wanted {
                 let shares = options.group.as_ref().map(|group| {
                     let join = || realtime.fanout.groups.join(&room.topic, group, id, self.id);
-                    let by_turns = || Share::ByTurns { _tracked: join() };
-                    Box::new((group.clone(), slots.map_or_else(by_turns, Share::BySlots)))
+                    let round_robin = || Share::RoundRobin { _tracked: join() };
+                    Box::new((group.clone(), slots.map_or_else(round_robin, Share::BySlots)))
                 });
                 let key = resumes.then(|| Box::new(self.subscription_key(name, options.from)));
                 subscribed.target = Target::Room(InRoom { room: room.clone(), id, shares, key });
@@ -195,7 +195,7 @@ impl Peer {
     async fn enter_stream(
         &self,
         asked: &Asked,
-        turn: u32,
+        generation: u32,
         mount: Mount,
         topic: String,
         request: Option<&str>,
@@ -203,7 +203,7 @@ impl Peer {
         let from = self.start_of(&asked.name, asked.options.from).await;
         {
             let mut channels = self.channels.lock();
-            if channels.wanted(&asked.name, turn).is_none() {
+            if channels.wanted(&asked.name, generation).is_none() {
                 self.acknowledge(request);
                 return Ok(());
             }
@@ -252,10 +252,16 @@ impl Peer {
         }
     }
 
-    async fn listen(self: &Arc<Self>, name: &SmolStr, turn: u32, wanted: Wanted, request: Option<&str>) {
+    async fn listen(
+        self: &Arc<Self>,
+        name: &SmolStr,
+        generation: u32,
+        wanted: Wanted,
+        request: Option<&str>,
+    ) {
         let listening = self.channels.lock().listening.get_or_insert_default().clone();
         listening.get_or_init(|| self.realtime.fanout.patterns.listen(self)).await;
-        if let Some(subscribed) = self.channels.lock().wanted(name, turn) {
+        if let Some(subscribed) = self.channels.lock().wanted(name, generation) {
             subscribed.target = Target::Pattern(wanted);
         }
         self.acknowledge(request);

@@ -26,7 +26,7 @@ const HELD_BYTES_MAX: usize = 256 * 1024;
 #[derive(Default)]
 pub(super) struct Channels {
     pub list: Vec<Subscribed>,
-    turns: u32,
+    last_generation: u32,
     /// Lives from the first pattern subscription until the connection ends.
     pub listening: Option<Arc<OnceCell<Listening>>>,
     /// Number of live `Due` guards: member lists, or the welcome frame, not yet sent.
@@ -46,8 +46,8 @@ struct Held {
 
 pub(super) struct Subscribed {
     pub name: SmolStr,
-    /// Generation number that tells repeated subscriptions to one name apart.
-    turn: u32,
+    /// Tells repeated subscriptions to one name apart.
+    generation: u32,
     pub target: Target,
 }
 
@@ -70,7 +70,7 @@ pub(super) struct InRoom {
 
 /// How a group member receives its share of messages.
 pub(super) enum Share {
-    ByTurns { _tracked: Tracked },
+    RoundRobin { _tracked: Tracked },
     BySlots(Slots),
 }
 
@@ -79,7 +79,7 @@ impl Subscribed {
         let Target::Room(place) = &self.target else { return None };
         match &place.shares.as_ref()?.1 {
             Share::BySlots(slots) => Some(slots),
-            Share::ByTurns { .. } => None,
+            Share::RoundRobin { .. } => None,
         }
     }
 }
@@ -147,8 +147,8 @@ impl Channels {
 
     /// Starts a subscription. Also returns the membership it replaces, for example when the group changes.
     pub fn begin(&mut self, name: &SmolStr, options: &SubscribeOptions) -> Result<(Begun, Target), Problem> {
-        self.turns = self.turns.wrapping_add(1);
-        let turn = self.turns;
+        self.last_generation = self.last_generation.wrapping_add(1);
+        let generation = self.last_generation;
         if let Some(subscribed) = self.find(name) {
             if let Target::Room(place) = &subscribed.target
                 && place.shares.as_ref().map(|shares| shares.0.as_str()) == options.group.as_deref()
@@ -156,12 +156,12 @@ impl Channels {
             {
                 return Ok((Begun::Again(place.room.clone(), place.id), Target::Pending));
             }
-            subscribed.turn = turn;
+            subscribed.generation = generation;
             let left = match &subscribed.target {
                 Target::Room(_) => std::mem::replace(&mut subscribed.target, Target::Pending),
                 _ => Target::Pending,
             };
-            return Ok((Begun::New(turn), left));
+            return Ok((Begun::New(generation), left));
         }
         if self.list.len() >= CHANNELS_MAX {
             return Err(Problem::ChannelLimitExceeded);
@@ -170,13 +170,13 @@ impl Channels {
             // Most connections have one subscription.
             self.list.reserve_exact(1);
         }
-        self.list.push(Subscribed { name: name.clone(), turn, target: Target::Pending });
-        Ok((Begun::New(turn), Target::Pending))
+        self.list.push(Subscribed { name: name.clone(), generation, target: Target::Pending });
+        Ok((Begun::New(generation), Target::Pending))
     }
 
     /// Returns a pending subscription unless it was cancelled or superseded.
-    pub fn wanted(&mut self, name: &str, turn: u32) -> Option<&mut Subscribed> {
-        self.find(name).filter(|subscribed| subscribed.turn == turn)
+    pub fn wanted(&mut self, name: &str, generation: u32) -> Option<&mut Subscribed> {
+        self.find(name).filter(|subscribed| subscribed.generation == generation)
     }
 
     /// Takes all subscriptions, which cancels those in progress. No frame is read after this, so none begins.

@@ -3,7 +3,7 @@
 //! One node, the first that is not draining, sends the alerts derived from figures. When that role moves, conditions
 //! that still hold are announced again. Each node reports what only it knows: agents that left it, and dropped figures.
 //!
-//! A round examines a bounded number of agents and the next continues after them, so every agent gets its turn and a
+//! A round examines a bounded number of agents and the next continues after them, so every agent is examined and a
 //! large fleet does not lengthen a round.
 
 use std::collections::{BTreeSet, HashMap, HashSet};

@@ -30,7 +30,7 @@ pub struct Weight {
     pub rows: usize,
     pub bytes: usize,
     pub urgency: Urgency,
-    /// Apps take turns, so that the backlog of one does not delay the others. The writes of each stay in order.
+    /// Apps are served round-robin, so that one app's backlog does not delay the others. An app's writes stay in order.
     pub app: Option<AppId>,
 }
 
@@ -94,7 +94,7 @@ pub fn queue<T>(bounds: Bounds) -> (Queue<T>, Batches<T>) {
             bounds,
             taken: BTreeMap::new(),
             count: 0,
-            turns: VecDeque::new(),
+            round_robin: VecDeque::new(),
             paced_until: None,
         },
     )
@@ -141,8 +141,8 @@ pub struct Batches<T> {
     bounds: Bounds,
     taken: BTreeMap<Option<AppId>, VecDeque<(T, Weight)>>,
     count: usize,
-    /// The keys of `taken`, in the order of their turns.
-    turns: VecDeque<Option<AppId>>,
+    /// The keys of `taken`, in the order in which they are served.
+    round_robin: VecDeque<Option<AppId>>,
     /// [`PACE`] after the last batch with a paced write.
     paced_until: Option<Instant>,
 }
@@ -173,9 +173,9 @@ impl<T> Batches<T> {
         let mut batch = Vec::new();
         let Bounds { rows_max: mut rows_left, bytes_max: mut bytes_left, .. } = self.bounds;
         let mut is_full = false;
-        for _ in 0..self.turns.len() {
-            let turn = self.turns.pop_front_if(|_| !is_full);
-            let Some((app, mut writes)) = turn.and_then(|app| self.taken.remove_entry(&app)) else { break };
+        for _ in 0..self.round_robin.len() {
+            let next = self.round_robin.pop_front_if(|_| !is_full);
+            let Some((app, mut writes)) = next.and_then(|app| self.taken.remove_entry(&app)) else { break };
             let mut refused = Vec::new();
             while let Some((write, weight)) = writes.pop_front_if(|_| !is_full) {
                 if !may_join(&write) {
@@ -191,7 +191,7 @@ impl<T> Batches<T> {
             refused.into_iter().rev().for_each(|write| writes.push_front(write));
             if !writes.is_empty() {
                 self.taken.insert(app, writes);
-                self.turns.push_back(app);
+                self.round_robin.push_back(app);
             }
         }
         self.count -= batch.len();
@@ -204,7 +204,7 @@ impl<T> Batches<T> {
     fn take(&mut self, (write, weight): (T, Weight)) {
         let writes = self.taken.entry(weight.app).or_default();
         if writes.is_empty() {
-            self.turns.push_back(weight.app);
+            self.round_robin.push_back(weight.app);
         }
         writes.push_back((write, weight));
         self.count += 1;

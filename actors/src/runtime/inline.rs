@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use crate::egress::batch;
 
-/// An actor whose turn another task can take.
+/// An actor whose inbox another task can process.
 pub(crate) trait Deferred {
     /// Must neither block nor panic.
     fn run(self: Arc<Self>);

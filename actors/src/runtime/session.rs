@@ -1,4 +1,4 @@
-//! Records that several parties change in turn (negotiations, payment channels, teams): one actor for each record in
+//! Records that several parties change (negotiations, payment channels, teams): one actor for each record in
 //! use on this node.
 //!
 //! The actor passes commands one at a time to a pure function ([`Rules::decide`]) and commits the result before

@@ -20,10 +20,10 @@ mod linger;
 mod moving;
 mod owning;
 mod parts;
+mod scheduling;
 mod stalling;
 mod storing;
 mod taking_over;
-mod turns;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,8 +38,8 @@ use muster_protocol::tasks::task::{Ending, Task};
 use ractor::ActorRef;
 
 use self::linger::Gathering;
+pub(super) use self::scheduling::{Parked, StreamActor};
 pub use self::stalling::stall_event;
-pub(super) use self::turns::{Parked, StreamActor};
 use super::ack::Ack;
 use super::command::Command;
 use super::reader::Reader;
@@ -233,7 +233,7 @@ impl State {
                 (other, _) => {
                     // Flush earlier chunks first, to preserve order.
                     self.send_out().await;
-                    // Boxed, because every turn would otherwise copy the largest of these futures.
+                    // Boxed, because every pass over the inbox would otherwise copy the largest of these futures.
                     Box::pin(self.handle_command(myself, other)).await;
                 }
             }

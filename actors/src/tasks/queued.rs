@@ -13,7 +13,7 @@ use muster_protocol::tasks::escrow::{Payment, RequestHash};
 use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::lifecycle::job::{Assignment, Job};
 use muster_protocol::tasks::queues::terms::{DEADLINE_MS_MAX, QueueAudience, QueueRecord};
-use muster_protocol::tasks::queues::{NOBODY, turn};
+use muster_protocol::tasks::queues::{NOBODY, position};
 use muster_protocol::tasks::task::{Task, TaskStatus};
 use muster_protocol::wire::topic::{agent_topic, event};
 
@@ -46,7 +46,7 @@ impl Tasks {
                 _ => return Err(Refusal::field(ErrorCode::NotFound, "audience", "you are in no such team")),
             }
         }
-        self.queues.quota.admit(turn::owner_of(task)).await?;
+        self.queues.quota.admit(position::owner_of(task)).await?;
         let usual = self
             .usual_terms(task.provider, asked.available_at)
             .and_then(|usual| usual.terms.rules.deadline_at);

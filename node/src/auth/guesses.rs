@@ -40,9 +40,9 @@ const LOOK_UPS_MAX: usize = 4;
 /// Queued lookups per address: enough for a reconnecting fleet, and a quarter of a node's requests in flight.
 const WAITING_MAX: usize = 1_024;
 /// Timeout of a queued lookup: long enough for a slow store, and shorter than clients' own timeouts.
-const TURN_WITHIN: Duration = Duration::from_secs(5);
+const PERMIT_WITHIN: Duration = Duration::from_secs(5);
 /// Retry delay for a client that got no lookup slot. Short, because its secret may be valid.
-const TURN_RETRY_MS: u64 = 1_000;
+const PERMIT_RETRY_MS: u64 = 1_000;
 
 impl Guesses {
     pub fn new(limits: &Limits, exempt: Networks) -> Self {
@@ -83,16 +83,16 @@ impl Lockout {
     }
 
     /// Waits for a lookup slot. Fails on a full queue or a timeout, which reveals nothing about the secret.
-    pub async fn turn(&self) -> Result<OwnedSemaphorePermit, Refusal> {
-        let _place = self.waiting.try_acquire().map_err(|_| no_turn())?;
-        let turn = tokio::time::timeout(TURN_WITHIN, self.look_ups.clone().acquire_owned()).await;
-        turn.ok().and_then(Result::ok).ok_or_else(no_turn)
+    pub async fn permit(&self) -> Result<OwnedSemaphorePermit, Refusal> {
+        let _place = self.waiting.try_acquire().map_err(|_| no_permit())?;
+        let permit = tokio::time::timeout(PERMIT_WITHIN, self.look_ups.clone().acquire_owned()).await;
+        permit.ok().and_then(Result::ok).ok_or_else(no_permit)
     }
 }
 
-fn no_turn() -> Refusal {
+fn no_permit() -> Refusal {
     let message = "many credentials from this address are being checked, and this one was not yet: try again";
-    Refusal { message: Some(message.into()), ..Refusal::rate_limited(TURN_RETRY_MS) }
+    Refusal { message: Some(message.into()), ..Refusal::rate_limited(PERMIT_RETRY_MS) }
 }
 
 #[cfg(test)]
@@ -126,7 +126,7 @@ mod tests {
     async fn take_all(lockout: &Lockout) -> Vec<OwnedSemaphorePermit> {
         let mut held = Vec::new();
         for _ in 0..LOOK_UPS_MAX {
-            held.push(lockout.turn().await.unwrap());
+            held.push(lockout.permit().await.unwrap());
         }
         held
     }
@@ -139,31 +139,31 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(3)).await;
             drop(held);
         };
-        let (turn, ()) = tokio::join!(lockout.turn(), slow_store);
-        assert!(turn.is_ok());
+        let (permit, ()) = tokio::join!(lockout.permit(), slow_store);
+        assert!(permit.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_gets_no_turn_is_to_come_back_soon() {
+    async fn a_lookup_without_a_permit_is_told_to_retry_soon() {
         let lockout = locked();
         let _held = take_all(&lockout).await;
         let waiting = (0..WAITING_MAX).map(|_| {
             let lockout = lockout.clone();
-            tokio::spawn(async move { lockout.turn().await.map(drop) })
+            tokio::spawn(async move { lockout.permit().await.map(drop) })
         });
         let waiting: Vec<_> = waiting.collect();
         while lockout.waiting.available_permits() > 0 {
             tokio::task::yield_now().await;
         }
         let began = tokio::time::Instant::now();
-        let refused = lockout.turn().await.unwrap_err();
+        let refused = lockout.permit().await.unwrap_err();
         assert_eq!(
             (refused.retry_after_ms, began.elapsed()),
             (Some(1_000), Duration::ZERO),
             "the queue is full"
         );
-        for turn in waiting {
-            assert_eq!(turn.await.unwrap().unwrap_err().retry_after_ms, Some(1_000), "it took too long");
+        for permit in waiting {
+            assert_eq!(permit.await.unwrap().unwrap_err().retry_after_ms, Some(1_000), "it took too long");
         }
     }
 }

@@ -320,15 +320,15 @@ impl Authenticator {
         if let Some(found) = remembered() {
             return Ok(found);
         }
-        let _turn = match &lockout {
+        let _permit = match &lockout {
             Some(lockout) if self.memory.recall(&hash).is_none() => {
-                let turn = lockout.turn().await;
-                let turn = turn.inspect_err(|_| self.tell(from, None, "too many lookups are queued"))?;
+                let permit = lockout.permit().await;
+                let permit = permit.inspect_err(|_| self.tell(from, None, "too many lookups are queued"))?;
                 // An earlier request in the queue may have cached the same secret.
                 if let Some(found) = remembered() {
                     return Ok(found);
                 }
-                Some(turn)
+                Some(permit)
             }
             _ => None,
         };

@@ -90,7 +90,7 @@ pub async fn connect<B>(
 }
 
 impl LivePage {
-    /// A rendering is never cancelled: its query would run on, after giving up its turn to the next.
+    /// A rendering is never cancelled: its query would run on, after giving up its lock to the next.
     async fn keep_current(&self) -> Result<(), Refusal> {
         let (clock, mut shown, mut pause) = (&self.app.core.environment, String::new(), PAUSE_MIN);
         while !self.closed.is_cancelled() {

@@ -105,10 +105,13 @@ impl Client {
         stream_events::admit(&self.app, self.party.principal())
     }
 
-    /// For a handler that waits afterwards, and so cannot have a turn at the store throughout.
-    pub async fn store_turn(&self, written_bytes: Option<usize>) -> Result<crate::admission::Turn, Refusal> {
+    /// For a handler that waits afterwards, and so cannot hold a store permit throughout.
+    pub async fn store_permit(
+        &self,
+        written_bytes: Option<usize>,
+    ) -> Result<crate::admission::StorePermit, Refusal> {
         let now_ms = self.app.core.environment.monotonic_ms();
-        self.app.admission.turn(self.party.principal().tenant, written_bytes, now_ms).await
+        self.app.admission.store_permit(self.party.principal().tenant, written_bytes, now_ms).await
     }
 
     async fn address(&self, target: &Target, request: TurnRequest) -> Result<TurnRequest, Refusal> {

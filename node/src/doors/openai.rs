@@ -40,14 +40,14 @@ pub async fn complete(
     Extension(HungUp(hung_up)): Extension<HungUp>,
     body: Bytes,
 ) -> Result<Response, Refused> {
-    let turn = client.store_turn(Some(body.len())).await?;
+    let permit = client.store_permit(Some(body.len())).await?;
     let request = Request::read(&client.read(&body)?)?;
     let (start, after_seq) = Box::pin(enter(&client, &request)).await?;
     let encoder = CompletionEncoder::new(&request, start.task, after_seq, client.app.core.environment.now());
     if request.is_streamed {
         return Ok(Following::new(client, start, encoder).cancelling().respond());
     }
-    drop((turn, body, request));
+    drop((permit, body, request));
     let output = Following::new(client, start, Silent).cancelling().wait(hung_up.cancelled()).await;
     let mut failed = match output.map(|output| encoder.whole(output)) {
         Ok(Ok(completion)) => return Ok(json_response(200, completion.encode())),

@@ -31,7 +31,7 @@ pub trait Driven: Send {
     fn note_readable(&mut self, has_end: bool);
 
     /// Writes and reads as much as possible. Ready when the connection has ended.
-    fn turn(&mut self, context: &mut Context<'_>) -> Poll<()>;
+    fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<()>;
 }
 
 /// The loops of a node. They end when this is dropped.
@@ -83,8 +83,8 @@ impl Loops {
 
     /// Runs a connection until it ends, and then drops it.
     pub fn add(&self, connection: Box<dyn Driven>) {
-        let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        self.inboxes[turn % self.inboxes.len()].leave(|waiting| waiting.arrived.push(connection));
+        let next = self.next.fetch_add(1, Ordering::Relaxed);
+        self.inboxes[next % self.inboxes.len()].leave(|waiting| waiting.arrived.push(connection));
     }
 }
 
@@ -94,11 +94,11 @@ impl Drop for Loops {
     }
 }
 
-/// A connection's waker. One that outlives its connection gives the key's next holder a needless turn.
+/// A connection's waker. One that outlives its connection gives the key's next holder a needless poll.
 struct Bell {
     inbox: Arc<Inbox>,
     key: u32,
-    /// Whether a turn is coming anyway.
+    /// Whether the connection will be polled anyway.
     is_due: AtomicBool,
 }
 
@@ -176,7 +176,7 @@ impl Loop {
         self.take_events(&mut due);
         due.extend(arrived.into_iter().filter_map(|connection| self.insert(connection)));
         for key in due.drain(..) {
-            self.turn(key);
+            self.poll_connection(key);
         }
         self.spare = due;
     }
@@ -210,12 +210,12 @@ impl Loop {
         Some(self.entries.insert(Entry { connection, bell }))
     }
 
-    fn turn(&mut self, key: usize) {
+    fn poll_connection(&mut self, key: usize) {
         let Some(Entry { connection, bell }) = self.entries.get_mut(key) else { return };
         bell.is_due.store(false, Ordering::SeqCst);
         let waker = Waker::from(bell.clone());
-        let turn = || connection.span().in_scope(|| connection.turn(&mut Context::from_waker(&waker)));
-        match catch_unwind(AssertUnwindSafe(turn)) {
+        let poll = || connection.span().in_scope(|| connection.poll_io(&mut Context::from_waker(&waker)));
+        match catch_unwind(AssertUnwindSafe(poll)) {
             Ok(Poll::Pending) => return,
             Ok(Poll::Ready(())) => {}
             Err(_panicked) => tracing::error!("a WebSocket connection crashed"),
@@ -259,7 +259,7 @@ mod tests {
 
         fn note_readable(&mut self, _has_end: bool) {}
 
-        fn turn(&mut self, _context: &mut Context<'_>) -> Poll<()> {
+        fn poll_io(&mut self, _context: &mut Context<'_>) -> Poll<()> {
             let mut byte = [0];
             while let Ok(count) = self.0.read(&mut byte) {
                 assert_ne!(&byte, b"!", "on purpose");

@@ -224,7 +224,7 @@ async fn take(
         return Err(StatusCode::BAD_REQUEST);
     }
     // One POST per session at a time, as clients send them; any others wait unread.
-    let Some(_turn) = session.turn().await else {
+    let Some(_lock) = session.lock_posts().await else {
         return Ok(Status::NotTaken);
     };
     // The memory reservation is held until the socket has accepted the messages, which may be slow.

@@ -75,11 +75,11 @@ pub enum Idempotency {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Duration {
-    /// It takes one of its tenant's turns at the store.
+    /// The request holds one of its tenant's store permits.
     Short,
-    /// It needs no turn, or may wait for others and must not hold one meanwhile.
-    ShortWithoutTurn,
-    /// It waits on purpose, so it takes no turn and is left out of the latency metric.
+    /// The request needs no permit, or may wait for others and must not hold one meanwhile.
+    ShortWithoutPermit,
+    /// The request waits on purpose, so it takes no permit and is left out of the latency metric.
     Long,
     /// Long if the query has this parameter, and otherwise short.
     LongWith(&'static str),
@@ -110,7 +110,7 @@ impl Needs {
         credential: Credential::Account,
         body: BodyLimit::Whole,
         idempotency: Idempotency::None,
-        duration: Duration::ShortWithoutTurn,
+        duration: Duration::ShortWithoutPermit,
         cors: true,
         form: Form::Envelope,
         refused: None,

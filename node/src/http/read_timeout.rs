@@ -25,7 +25,7 @@ pub struct ConnectionActivity {
     /// Whether a request had a body, which may be partly unread.
     had_body: AtomicBool,
     /// Incremented when the activity changes.
-    turn: AtomicU64,
+    version: AtomicU64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,7 +39,7 @@ enum Phase {
 impl ConnectionActivity {
     pub fn heard(&self) {
         if self.in_work.load(Ordering::Relaxed) == 0 && !self.has_head.swap(true, Ordering::Relaxed) {
-            self.turn.fetch_add(1, Ordering::Relaxed);
+            self.version.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -49,7 +49,7 @@ impl ConnectionActivity {
         self.has_begun.store(true, Ordering::Relaxed);
         self.has_head.store(false, Ordering::Relaxed);
         self.had_body.fetch_or(has_body, Ordering::Relaxed);
-        self.turn.fetch_add(1, Ordering::Relaxed);
+        self.version.fetch_add(1, Ordering::Relaxed);
         InFlightRequest(self.clone())
     }
 
@@ -85,7 +85,7 @@ impl InFlightRequest {
 impl Drop for InFlightRequest {
     fn drop(&mut self) {
         self.0.in_work.fetch_sub(1, Ordering::Relaxed);
-        self.0.turn.fetch_add(1, Ordering::Relaxed);
+        self.0.version.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -105,7 +105,7 @@ pub struct ReadTimeout {
     idle: Duration,
     /// Whether bytes between requests start a head; in HTTP/2 they may be any frame.
     has_plain_heads: bool,
-    turn: Option<u64>,
+    version: Option<u64>,
     phase: Phase,
     sleep: Pin<Box<Sleep>>,
 }
@@ -117,7 +117,7 @@ impl ReadTimeout {
         let head = Duration::from_millis(limits.handshake_timeout_ms);
         let idle = Duration::from_millis(limits.http_idle_timeout_ms);
         let sleep = Box::pin(tokio::time::sleep(head));
-        Self { pace, head, idle, has_plain_heads, turn: None, phase: Phase::Head, sleep }
+        Self { pace, head, idle, has_plain_heads, version: None, phase: Phase::Head, sleep }
     }
 }
 
@@ -126,8 +126,8 @@ impl Future for ReadTimeout {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<TimeoutKind> {
         loop {
-            let turn = self.pace.turn.load(Ordering::Relaxed);
-            if self.turn != Some(turn) {
+            let version = self.pace.version.load(Ordering::Relaxed);
+            if self.version != Some(version) {
                 let phase = match self.pace.phase() {
                     Phase::Head if !self.has_plain_heads && self.pace.has_begun.load(Ordering::Relaxed) => {
                         Phase::Idle
@@ -135,19 +135,19 @@ impl Future for ReadTimeout {
                     phase => phase,
                 };
                 // More bytes of the same head do not restart its timeout.
-                if self.turn.is_none() || phase != self.phase || phase != Phase::Head {
+                if self.version.is_none() || phase != self.phase || phase != Phase::Head {
                     let patience = if phase == Phase::Head { self.head } else { self.idle };
                     // Moving a timer to a later time takes no lock, unlike replacing it.
                     self.sleep.as_mut().reset(tokio::time::sleep(patience).deadline());
                 }
-                (self.turn, self.phase) = (Some(turn), phase);
+                (self.version, self.phase) = (Some(version), phase);
             }
             ready!(self.sleep.as_mut().poll(context));
             match self.phase {
                 Phase::Head => return Poll::Ready(TimeoutKind::Head),
                 Phase::Idle => return Poll::Ready(TimeoutKind::Idle),
                 // The request may have finished without waking this task.
-                Phase::Busy => self.turn = None,
+                Phase::Busy => self.version = None,
             }
         }
     }

@@ -61,7 +61,7 @@ fn table(app: &App) -> Vec<Job<App>> {
         job!("message expiry", EveryMs(5_000), Warn, |app| expire_messages(&app.core).await?)
             .skipping(unless_first),
         job!("retention", EveryMs(30_000), Warn, |app| app.core.maintenance.purge(&app.closing).await)
-            .skipping(in_turns),
+            .skipping(shared_among_nodes),
         job!("store upkeep", EveryMs(30_000), WarnOnce, |app| app.core.maintenance.clean_up().await?),
         job!("conversation retention", EveryMs(30_000), WarnOnce, |app| app.core.conversations.purge(&app.closing).await?)
             .skipping(unless_first),
@@ -81,7 +81,7 @@ fn table(app: &App) -> Vec<Job<App>> {
         job!("global stats", EveryMs(global_stats::REFRESH_MS), Debug, |app| app.core.stats.refresh().await?),
         job!("webhooks", EveryMsOrAfter(webhooks_ms, |app| Box::pin(app.core.webhooks.wait())), WarnOnce,
             |app| app.core.webhooks.send_due().await?)
-            .skipping(in_turns),
+            .skipping(shared_among_nodes),
         job!("app usage", EveryMs(1_000), WarnOnce, |app| app.realtime.meters.flush().await?),
         job!("token expiry", After(|app| Box::pin(app.realtime.expiries.wait(&app.core.environment))), Warn,
             |app| app.realtime.expiries.end_expired(app.core.environment.now())),
@@ -117,7 +117,7 @@ fn table(app: &App) -> Vec<Job<App>> {
 }
 
 /// The first node runs the job at every period, and all others together about as often.
-fn in_turns(app: &App) -> usize {
+fn shared_among_nodes(app: &App) -> usize {
     if app.core.presence.is_first_of_nodes() {
         0
     } else {
@@ -127,12 +127,12 @@ fn in_turns(app: &App) -> usize {
 
 /// For the jobs that every node must run. From five nodes on, all but the first run them less often, down to a tenth.
 fn in_large_cluster(app: &App) -> usize {
-    (in_turns(app) / 2).saturating_sub(1).min(9)
+    (shared_among_nodes(app) / 2).saturating_sub(1).min(9)
 }
 
 /// For the jobs that one node does for all. The others run them rarely, in case the first cannot reach the store.
 fn unless_first(app: &App) -> usize {
-    10 * in_turns(app)
+    10 * shared_among_nodes(app)
 }
 
 pub fn start(app: &Arc<App>, stop: &CancellationToken) {

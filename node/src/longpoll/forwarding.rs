@@ -189,7 +189,7 @@ async fn answer(longpolls: &LongPolls, asked: Asked) -> Answer {
     match asked.request {
         Request::Poll => session.poll().await.map_or(Answer::Gone, Answer::Body),
         Request::Post { lines, body } => {
-            let Some(_turn) = session.turn().await else {
+            let Some(_lock) = session.lock_posts().await else {
                 return Answer::Outcome(Status::NotTaken as u16);
             };
             let form = if lines { BodyForm::Lines } else { BodyForm::Whole };

@@ -13,7 +13,7 @@ use muster_protocol::wire::websocket::CloseCode;
 use super::Session;
 
 /// Messages of one POST to handle before yielding.
-const MESSAGES_PER_TURN: usize = 64;
+const MESSAGES_PER_YIELD: usize = 64;
 
 /// The outcome of a POST: `Ok`, `NotTaken` or `Gone`.
 pub type Taken = Status;
@@ -25,12 +25,12 @@ impl Session {
     }
 
     /// Waits up to one window for earlier POSTs. On timeout, ends the session and returns `None`.
-    pub async fn turn(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        let turn = tokio::time::timeout(self.window, self.posting.lock()).await;
-        if turn.is_err() {
+    pub async fn lock_posts(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        let guard = tokio::time::timeout(self.window, self.posting.lock()).await;
+        if guard.is_err() {
             self.not_taken();
         }
-        turn.ok()
+        guard.ok()
     }
 
     fn not_taken(&self) {
@@ -59,7 +59,7 @@ impl Session {
         let version = self.socket.version();
         let messages = PostedMessages::new(form, body, limits.message_bytes_max);
         for (number, posted) in messages.enumerate() {
-            if number % MESSAGES_PER_TURN == MESSAGES_PER_TURN - 1 {
+            if number % MESSAGES_PER_YIELD == MESSAGES_PER_YIELD - 1 {
                 tokio::task::yield_now().await;
             }
             if !self.may_hand_over().await {

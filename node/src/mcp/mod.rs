@@ -92,7 +92,7 @@ pub fn routes(routes: Routes, app: &Arc<App>) -> Routes {
             mcp.serve(Request::from_parts(head, body), endpoint).await
         })
     };
-    // Tool calls take their own turns.
+    // Tool calls take their own store permits.
     targets::routes(routes, &mcp)
         .area("mcp", Needs { form: needs::Form::Own, output: Some(Output::OfAnyClaim), ..Needs::PLAIN })
         .route("/mcp", serve(Endpoint::Streamable))

@@ -42,7 +42,7 @@ pub(super) struct Caller {
 
 impl Caller {
     pub async fn require_targets(&self) -> Result<(), Refusal> {
-        let _turn = self.client.store_turn(None).await?;
+        let _permit = self.client.store_permit(None).await?;
         for target in &self.targets {
             let found = self
                 .client
@@ -93,7 +93,7 @@ async fn run<T>(span: Span, method: impl Future<Output = Result<T, Refusal>>) ->
 }
 
 async fn enter(client: &Client, target: &str, sent: &Object) -> Result<Start, Refusal> {
-    let _turn = client.store_turn(Some(sent.bytes())).await?;
+    let _permit = client.store_permit(Some(sent.bytes())).await?;
     let arguments = Arguments::read(sent)?;
     if let Some(task) = &arguments.task {
         let task = client.task_named(task).await?;
@@ -197,7 +197,7 @@ impl ServerHandler for TargetTools {
     ) -> Result<GetTaskResult, ErrorData> {
         let (Caller { client, .. }, _, span) = sent(&context)?;
         let get = async {
-            let _turn = client.store_turn(None).await?;
+            let _permit = client.store_permit(None).await?;
             let task = client.task_named(&request.task_id).await?;
             let output =
                 if mcp::needs_output(&task) { client.start(&task).await?.output } else { Output::default() };
@@ -214,7 +214,7 @@ impl ServerHandler for TargetTools {
         let (Caller { client, .. }, _, span) = sent(&context)?;
         let responses = Object::of(Some(&Json::of(&request.input_responses)));
         let update = async {
-            let _turn = client.store_turn(Some(responses.bytes())).await?;
+            let _permit = client.store_permit(Some(responses.bytes())).await?;
             let task = client.task_named(&request.task_id).await?;
             let answer = |question: &Question| {
                 responses
@@ -234,7 +234,7 @@ impl ServerHandler for TargetTools {
     ) -> Result<(), ErrorData> {
         let (Caller { client, .. }, _, span) = sent(&context)?;
         let cancel = async {
-            let _turn = client.store_turn(Some(0)).await?;
+            let _permit = client.store_permit(Some(0)).await?;
             match client.cancel(client.task_named(&request.task_id).await?.id).await {
                 Err(refusal) if !is_too_late(&refusal) => Err(refusal),
                 _ => Ok(()),

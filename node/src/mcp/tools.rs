@@ -232,14 +232,17 @@ impl AgentTools {
         {
             return Some(Err(refusal.into()));
         }
-        // As over REST: what waits, or has a rate of its own, takes no turn.
+        // As over REST: what waits, or has a rate of its own, takes no store permit.
         let (admission, tenant) = (&self.app.admission, caller.principal.tenant);
         let written_bytes = entry.changes.then_some(arguments.len());
-        let _turn = match name {
+        let _permit = match name {
             "claim_task" | "wait_task" | "task_emit_chunk" => None,
             _ => {
-                match admission.turn(tenant, written_bytes, self.app.core.environment.monotonic_ms()).await {
-                    Ok(turn) => Some(turn),
+                match admission
+                    .store_permit(tenant, written_bytes, self.app.core.environment.monotonic_ms())
+                    .await
+                {
+                    Ok(permit) => Some(permit),
                     Err(refusal) => return Some(Err(refusal.into())),
                 }
             }
@@ -265,7 +268,7 @@ impl AgentTools {
             self.app.core.tasks.queues.calls.note_refusal(&caller.principal, task, refusal);
         }
         if let (Ok(answer), Some(share)) = (&outcome, share) {
-            // It is sent twice, as text and as structured content. The turn bounds the answers that wait here.
+            // It is sent twice, as text and as structured content. The permit bounds the answers that wait here.
             let bytes = 2 * answer.as_bytes().len();
             admission.reserve_answer(tenant, bytes, share).await;
         }

@@ -64,7 +64,7 @@ const NEW_TASK: Needs = Needs { idempotency: Idempotency::StoredOrRunAgain(tasks
 const CLAIM: Needs = Needs { idempotency: Idempotency::StoredAtAnySize, ..API };
 const TASK_OUTPUT: Needs = Needs { output: Some(Output::OfTask), ..API };
 const OTHER_OUTPUT: Needs = Needs { output: Some(Output::OfAnyClaim), ..API };
-const WAITS_FOR_AGENT: Needs = Needs { duration: Duration::ShortWithoutTurn, ..API };
+const WAITS_FOR_AGENT: Needs = Needs { duration: Duration::ShortWithoutPermit, ..API };
 const PROBE: Needs = Needs { is_probe: true, ..Needs::PLAIN };
 const REALTIME: Needs = Needs {
     credential: Credential::AppKey,

@@ -256,8 +256,8 @@ async fn in_a_task(
     let written_bytes = Some(request.body().len()).filter(|_| !request.method().is_safe());
     let now_ms = front.app.core.environment.monotonic_ms();
     let needs = &route.needs;
-    let turn = if needs.duration_of(request.uri()) == needs::Duration::Short {
-        Some(admission.turn(tenant, written_bytes, now_ms).await?)
+    let permit = if needs.duration_of(request.uri()) == needs::Duration::Short {
+        Some(admission.store_permit(tenant, written_bytes, now_ms).await?)
     } else {
         None
     };
@@ -276,11 +276,11 @@ async fn in_a_task(
             Ok(response) => in_envelope(app, response, &id, needs.form),
             Err(refusal) => Answer::refused(refusal).render(&id, app.core.environment.now()),
         };
-        (Box::pin(rest::idempotency::once(app, request, &id, run)).await, turn)
+        (Box::pin(rest::idempotency::once(app, request, &id, run)).await, permit)
     };
     let handled = front.app.handlers.spawn(Span::current().instrument(handling));
-    // The turn is kept until the answer is counted, which bounds the answers that wait for that.
-    let (response, _turn) = handled.await.map_err(|_panicked| ErrorCode::Internal)?;
+    // The permit is kept until the answer is counted, which bounds the answers that wait for that.
+    let (response, _permit) = handled.await.map_err(|_panicked| ErrorCode::Internal)?;
     Ok(admission.answer(tenant, response).await)
 }
 

@@ -91,10 +91,10 @@ impl Host {
         let problem = match asked {
             Asked::Agent(call) if state.calls < most => {
                 state.calls += 1;
-                let turn = state.call_order.turn();
+                let place = state.call_order.next_place();
                 let host = self.clone();
                 span::spawn(async move {
-                    let answer = host.hosts.calls.call(&host.identity.owners(), *call, turn).await;
+                    let answer = host.hosts.calls.call(&host.identity.owners(), *call, place).await;
                     let mut state = host.state.lock();
                     state.calls -= 1;
                     state.link.send(ToHost::answer(question, &answer).text());

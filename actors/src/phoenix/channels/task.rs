@@ -161,7 +161,7 @@ impl TaskChannel {
         let buckets = core.streams.agent_buckets();
         let chunks = &mut self.chunks;
         socket
-            .in_turn(|now_ms| {
+            .throttle(|now_ms| {
                 buckets.wait_ms(agent, of_agent.value, now_ms).max(chunks.wait_ms(of_stream.value, 1, now_ms))
             })
             .await;

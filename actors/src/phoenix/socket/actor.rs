@@ -8,7 +8,7 @@ use muster_protocol::wire::websocket::CloseCode;
 use ractor::{Actor, ActorCell, ActorRef, ActorRuntime, SupervisionEvent};
 
 use super::Socket;
-use super::join::{JoinActor, JoinMessage, Turn};
+use super::join::{Handling, JoinActor, JoinMessage};
 use crate::runtime::inbox::Wake;
 use crate::runtime::span::Span;
 use crate::runtime::supervisor::ActorResult;
@@ -77,7 +77,7 @@ struct AwakeJoin;
 struct Waiting {
     socket: Arc<Socket>,
     join: Arc<JoinActor>,
-    turn: Option<Turn>,
+    handling: Option<Handling>,
     done: bool,
     /// That of the socket.
     span: Span,
@@ -103,9 +103,9 @@ impl Actor for AwakeJoin {
 
     /// Here and not in `pre_start`, because a crash here is supervised.
     async fn post_start(&self, myself: ActorRef<Wake>, waiting: &mut Waiting) -> ActorResult {
-        while let Some(turn) = waiting.turn.take() {
-            let channel = waiting.span.instrument(turn).await;
-            waiting.turn = waiting.join.next_turn(&waiting.socket, channel);
+        while let Some(handling) = waiting.handling.take() {
+            let channel = waiting.span.instrument(handling).await;
+            waiting.handling = waiting.join.handle_next(&waiting.socket, channel);
         }
         waiting.done = true;
         myself.stop(None);
@@ -115,11 +115,11 @@ impl Actor for AwakeJoin {
 
 impl Socket {
     /// Spawns an actor to continue a join's pending handler.
-    pub(super) fn stay_awake(self: &Arc<Self>, join: &Arc<JoinActor>, turn: Turn) {
+    pub(super) fn stay_awake(self: &Arc<Self>, join: &Arc<JoinActor>, handling: Handling) {
         let waiting = Waiting {
             socket: self.clone(),
             join: join.clone(),
-            turn: Some(turn),
+            handling: Some(handling),
             done: false,
             span: Span::current(),
         };

@@ -54,7 +54,7 @@ pub(super) enum JoinMessage {
 }
 
 /// The handling of one message. Resolves to the channel if it is still joined.
-pub(super) type Turn = Pin<Box<dyn Future<Output = Option<Channel>> + Send>>;
+pub(super) type Handling = Pin<Box<dyn Future<Output = Option<Channel>> + Send>>;
 
 pub(super) struct JoinActor {
     pub outlet: Arc<Outlet>,
@@ -101,16 +101,16 @@ impl JoinActor {
                 }
             }
         };
-        let mut turn = self.turn(socket, channel, message);
+        let mut handling = self.handle(socket, channel, message);
         loop {
             let mut context = Context::from_waker(Waker::noop());
-            match catch_unwind(AssertUnwindSafe(|| turn.as_mut().poll(&mut context))) {
-                Ok(Poll::Ready(channel)) => match self.next_turn(socket, channel) {
-                    Some(next) => turn = next,
+            match catch_unwind(AssertUnwindSafe(|| handling.as_mut().poll(&mut context))) {
+                Ok(Poll::Ready(channel)) => match self.handle_next(socket, channel) {
+                    Some(next) => handling = next,
                     None => return true,
                 },
                 Ok(Poll::Pending) => {
-                    socket.stay_awake(self, turn);
+                    socket.stay_awake(self, handling);
                     return true;
                 }
                 Err(_panicked) => {
@@ -124,11 +124,11 @@ impl JoinActor {
     }
 
     /// Returns the handler for the next queued message; without one, the join sleeps or ends.
-    pub fn next_turn(self: &Arc<Self>, socket: &Arc<Socket>, channel: Option<Channel>) -> Option<Turn> {
+    pub fn handle_next(self: &Arc<Self>, socket: &Arc<Socket>, channel: Option<Channel>) -> Option<Handling> {
         let mut inner = self.inner.lock();
         if let Some(message) = inner.queue.as_mut().and_then(|queue| queue.pop_front()) {
             drop(inner);
-            return Some(self.turn(socket, channel, message));
+            return Some(self.handle(socket, channel, message));
         }
         inner.queue = None;
         if inner.ending {
@@ -163,7 +163,12 @@ impl JoinActor {
         queue
     }
 
-    fn turn(self: &Arc<Self>, socket: &Arc<Socket>, channel: Option<Channel>, message: JoinMessage) -> Turn {
+    fn handle(
+        self: &Arc<Self>,
+        socket: &Arc<Socket>,
+        channel: Option<Channel>,
+        message: JoinMessage,
+    ) -> Handling {
         let (this, socket) = (self.clone(), socket.clone());
         match message {
             JoinMessage::Join { topic, payload, reference, before, online, fare, permit } => {

@@ -34,7 +34,7 @@ use smol_str::SmolStr;
 use self::actor::Awake;
 use self::join::{JoinActor, JoinMessage};
 use self::join_cost::AskedFor;
-use self::throttle::Turn;
+use self::throttle::Throttle;
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::outlet::{JoinOwner, JoinRefs, reply_frame};
@@ -57,7 +57,7 @@ pub struct Socket {
     /// The memory reserved for the large message that is being received.
     next_share: Mutex<Option<Box<Share<Tenant>>>>,
     life: Arc<PeerLiveness>,
-    turn: Turn,
+    throttle: Throttle,
     awake: Mutex<Awake>,
     registered: OnceLock<Registered>,
     myself: std::sync::Weak<Self>,
@@ -119,7 +119,7 @@ impl Socket {
             in_flight: AtomicUsize::new(0),
             next_share: Mutex::default(),
             life: Arc::new(PeerLiveness::new(now_ms)),
-            turn: Turn::default(),
+            throttle: Throttle::default(),
             awake: Mutex::default(),
             registered: OnceLock::new(),
             myself: myself.clone(),

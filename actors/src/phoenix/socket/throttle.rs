@@ -16,9 +16,9 @@ const BEHIND_MS_MAX: u64 = 5_000;
 
 /// Start of the current run of delayed pushes, in monotonic milliseconds; 0 if there is none.
 #[derive(Default)]
-pub(super) struct Turn(AtomicU64);
+pub(super) struct Throttle(AtomicU64);
 
-impl Turn {
+impl Throttle {
     /// The delay for a push that the rate allows in `wait_ms`; `None` if it need not wait or a limit is exceeded.
     fn wait_ms(&self, wait_ms: u64, now_ms: u64) -> Option<u64> {
         if wait_ms == 0 {
@@ -38,10 +38,10 @@ impl Turn {
 
 impl Socket {
     /// Delays a push until its rate allows it, if that is soon. `wait_ms` maps the current time to the remaining wait.
-    pub async fn in_turn(&self, mut wait_ms: impl FnMut(u64) -> u64) {
+    pub async fn throttle(&self, mut wait_ms: impl FnMut(u64) -> u64) {
         loop {
             let now_ms = self.core.environment.monotonic_ms();
-            let Some(wait_ms) = self.turn.wait_ms(wait_ms(now_ms), now_ms) else { return };
+            let Some(wait_ms) = self.throttle.wait_ms(wait_ms(now_ms), now_ms) else { return };
             tokio::time::sleep(Duration::from_millis(wait_ms)).await;
         }
     }
@@ -53,12 +53,12 @@ mod tests {
 
     #[test]
     fn a_burst_waits_and_a_flood_does_not_for_ever() {
-        let turn = Turn::default();
-        assert_eq!(turn.wait_ms(0, 1), None);
-        assert_eq!((turn.wait_ms(5, 10), turn.wait_ms(5, 5_009)), (Some(5), Some(5)));
-        assert_eq!(turn.wait_ms(5, 5_010), None, "it was behind all the time");
-        assert_eq!(turn.wait_ms(0, 5_020), None);
-        assert_eq!(turn.wait_ms(5, 5_030), Some(5), "it had caught up");
-        assert_eq!(turn.wait_ms(1_001, 5_040), None, "that is not soon");
+        let throttle = Throttle::default();
+        assert_eq!(throttle.wait_ms(0, 1), None);
+        assert_eq!((throttle.wait_ms(5, 10), throttle.wait_ms(5, 5_009)), (Some(5), Some(5)));
+        assert_eq!(throttle.wait_ms(5, 5_010), None, "it was behind all the time");
+        assert_eq!(throttle.wait_ms(0, 5_020), None);
+        assert_eq!(throttle.wait_ms(5, 5_030), Some(5), "it had caught up");
+        assert_eq!(throttle.wait_ms(1_001, 5_040), None, "that is not soon");
     }
 }

@@ -53,8 +53,8 @@ pub struct WorkGroup {
 
 #[async_trait]
 pub trait WorkStore: Send + Sync + 'static {
-    /// Like `create_task`, for [`Job::new_task`]. Returns the task's turn if it waits for a worker. No job of its lane
-    /// waits below the turn `floor`.
+    /// Like `create_task`, for [`Job::new_task`]. Returns the task's position if it waits for a worker. No job of its lane
+    /// waits below position `floor`.
     async fn queue_task(&self, job: Box<Job>, floor: i64) -> StoreResult<Option<i64>>;
 
     /// Locks what a batch concerns, has `muster-protocol`'s assigner decide, and writes the result. Tasks end and payments
@@ -73,9 +73,9 @@ pub trait WorkStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<Orphan>>;
 
-    /// The lowest turn of each of `lanes` that has waiting work. With `named`, also returns 0 for providers with
+    /// The lowest position of each of `lanes` that has waiting work. With `named`, also returns 0 for providers with
     /// pending tasks.
-    async fn lowest_turns(&self, lanes: Vec<Lane>, named: bool) -> StoreResult<Vec<(Lane, i64)>>;
+    async fn lowest_positions(&self, lanes: Vec<Lane>, named: bool) -> StoreResult<Vec<(Lane, i64)>>;
 
     /// A page of the lanes that have waiting work.
     async fn lanes_after(&self, after: Lane, limit: usize) -> StoreResult<Vec<Lane>>;
@@ -83,7 +83,7 @@ pub trait WorkStore: Send + Sync + 'static {
     /// The tasks at the front of a lane.
     async fn front_of(&self, lane: Lane, limit: usize) -> StoreResult<Vec<Task>>;
 
-    /// Jobs that wait from the turn `floor` on. Capped at [`super::COUNTED_MAX`].
+    /// Jobs that wait from position `floor` on. Capped at [`super::COUNTED_MAX`].
     async fn count_waiting(&self, lane: Lane, floor: i64) -> StoreResult<u64>;
 
     /// How much open work a user, an agent without an owner or an app has.

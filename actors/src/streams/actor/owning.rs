@@ -273,7 +273,7 @@ impl State {
             }
         };
         let mut followers = Vec::from_iter(owning.followers);
-        // The successor should know before the others turn to it.
+        // Tell the successor first, because the other nodes will send it their requests.
         followers.sort_by_key(|(node, _)| Some(node) != owning.successor.as_ref());
         for (node, follower) in followers {
             let _gone = self.tell(node, follower.follow, news.clone());

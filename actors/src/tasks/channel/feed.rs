@@ -338,7 +338,7 @@ impl Feed {
     }
 
     async fn push(&self, event: &str, payload: &Json) -> Result<bool, ErrorCode> {
-        self.outlet.push_in_turn(event, payload, self.stall_timeout).await
+        self.outlet.push_when_ready(event, payload, self.stall_timeout).await
     }
 
     /// After the first send on a stream, records the delivery once the agent has acted on it.

@@ -74,10 +74,10 @@ impl Dispatcher {
             Command::StopWaiting(worker) => workers.stop_waiting(worker),
             Command::Unregister(worker) => workers.unregister(worker, self.state.grace_until()),
             Command::Refused(worker, why) => workers.note_refusal(worker, &why),
-            Command::Hint(lane, turn) => workers.planner.hint(lane, turn),
+            Command::Hint(lane, position) => workers.planner.hint(lane, position),
             Command::Polled(lanes) => {
-                for (lane, turn) in lanes {
-                    workers.planner.polled(lane, turn, self.state.monotonic_ms());
+                for (lane, position) in lanes {
+                    workers.planner.polled(lane, position, self.state.monotonic_ms());
                 }
             }
             Command::Changed(tasks) => {

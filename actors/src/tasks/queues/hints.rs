@@ -10,7 +10,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::realtime::log::ChannelId;
 use muster_protocol::tasks::queues::Lane;
 use muster_protocol::tasks::queues::batch::BatchResult;
-use muster_protocol::tasks::queues::turn::START;
+use muster_protocol::tasks::queues::position::START;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
@@ -74,9 +74,9 @@ impl Hints {
     }
 
     fn handle(&self, message: Message) {
-        for (lane, turn) in message.queued {
-            self.state.send(Command::Hint(lane, turn));
-            if turn > START.0 {
+        for (lane, position) in message.queued {
+            self.state.send(Command::Hint(lane, position));
+            if position > START.0 {
                 self.lanes_to_offer.add(lane);
             }
         }
@@ -135,9 +135,9 @@ impl Hints {
         self.broadcast(Message { agents: vec![agent], ..Message::default() });
     }
 
-    /// Announces new work at position `turn` of a lane.
-    pub(crate) fn queued(&self, lane: Lane, turn: i64) {
-        self.broadcast(Message { queued: vec![(lane, turn)], ..Message::default() });
+    /// Announces new work at `position` of a lane.
+    pub(crate) fn queued(&self, lane: Lane, position: i64) {
+        self.broadcast(Message { queued: vec![(lane, position)], ..Message::default() });
     }
 
     /// Announces to an agent's pool that a task names the agent.

@@ -13,7 +13,7 @@ use muster_protocol::tasks::lifecycle::event::Event as WorkEvent;
 use muster_protocol::tasks::lifecycle::event::{Effect, Reason};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::batch::BatchResult;
-use muster_protocol::tasks::queues::turn;
+use muster_protocol::tasks::queues::position;
 use muster_protocol::tasks::task::{Task, TaskStatus, TaskView};
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
 use serde::Serialize;
@@ -203,7 +203,7 @@ impl Notifier {
                 }
                 // A named task may have joined its queue without being admitted.
                 if !rules.is_named {
-                    tasks.queues.quota.remove(turn::owner_of(task));
+                    tasks.queues.quota.remove(position::owner_of(task));
                 }
             }
             _ => {}

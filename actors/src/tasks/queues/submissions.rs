@@ -11,7 +11,7 @@ use muster_protocol::tasks::conversations::conversation::{NewTurn, Placed};
 use muster_protocol::tasks::escrow::Escrow;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::batch::Batch;
-use muster_protocol::tasks::queues::turn;
+use muster_protocol::tasks::queues::position;
 use muster_protocol::tasks::task::Task;
 use tokio::sync::oneshot;
 
@@ -57,7 +57,7 @@ impl Submissions {
         let give_up_ms = self.state.monotonic_ms() + self.state.context.limits.store_call_timeout_ms;
         let stored = if !self.may_join_batch(&task) {
             self.store_alone(job, notify).await
-        } else if self.store_in_batch(job, turn::owner_of(&task), notify.clone()).await {
+        } else if self.store_in_batch(job, position::owner_of(&task), notify.clone()).await {
             Ok(())
         } else if self.state.monotonic_ms() < give_up_ms {
             self.store_again(&task, notify).await
@@ -76,7 +76,7 @@ impl Submissions {
         let task = turn.job.as_created.clone().ok_or(ErrorCode::Internal)?;
         turn.job.last_seq = self.streams.prepare(&task).then_some(0);
         let added = if self.may_join_batch(&task) {
-            let share = self.shares.take(AgentId::from_bytes(turn::owner_of(&task)), 1).await;
+            let share = self.shares.take(AgentId::from_bytes(position::owner_of(&task)), 1).await;
             let (reply, added) = Reply::channel();
             self.state.send(Command::AddTurn(Box::new(turn), reply.holding(share)));
             added.await
@@ -115,10 +115,10 @@ impl Submissions {
         let lane = job.lane;
         let due_at = job.work.due_at();
         let floor = self.state.workers.lock().planner.floor(lane);
-        let turn = self.state.context.store.queue_task(job, floor).await?;
+        let position = self.state.context.store.queue_task(job, floor).await?;
         notify();
-        if let Some(turn) = turn {
-            self.hints.queued(lane, turn);
+        if let Some(position) = position {
+            self.hints.queued(lane, position);
         }
         self.state.note_due(due_at);
         Ok(())

@@ -138,8 +138,12 @@ impl Sweeper {
             let lanes = self.state.workers.lock().planner.lanes();
             let began_ms = self.state.monotonic_ms();
             if !lanes.is_empty() {
-                let found =
-                    self.state.context.store.lowest_turns(lanes, nth.is_multiple_of(THOROUGH_EVERY)).await;
+                let found = self
+                    .state
+                    .context
+                    .store
+                    .lowest_positions(lanes, nth.is_multiple_of(THOROUGH_EVERY))
+                    .await;
                 self.state.send(Command::Polled(note("looking for work", found).unwrap_or_default()));
             }
             let took = Duration::from_millis(self.state.monotonic_ms() - began_ms);

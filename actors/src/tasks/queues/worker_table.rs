@@ -278,7 +278,7 @@ impl WorkerTable {
     pub fn add_free_workers(&mut self, batch: &mut Batch) {
         batch.scans = self.planner.plan();
         let mut new_tasks: HashMap<Lane, usize> = HashMap::new();
-        for job in batch.additions().filter(|job| job.needs_turn()) {
+        for job in batch.additions().filter(|job| job.needs_position()) {
             *new_tasks.entry(job.lane).or_default() += 1;
         }
         for (lane, count) in new_tasks {

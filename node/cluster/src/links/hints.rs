@@ -60,8 +60,8 @@ impl Nodes {
             self.all_peers().iter().filter_map(|peer| peer.address_if_up()).collect();
         if others.len() > OTHERS_MAX {
             let random = self.environment.random();
-            let turn = u64::from_be_bytes(random) % others.len() as u64;
-            others.rotate_left(usize::try_from(turn).unwrap_or(0));
+            let offset = u64::from_be_bytes(random) % others.len() as u64;
+            others.rotate_left(usize::try_from(offset).unwrap_or(0));
             others.truncate(OTHERS_MAX);
         }
         Gossip { own: self.address.clone(), others, sightings: self.sightings() }

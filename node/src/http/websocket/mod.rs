@@ -1,4 +1,4 @@
-//! One WebSocket connection: on each turn that its loop gives it, it reads and writes all it can. An idle connection
+//! One WebSocket connection: whenever its loop polls it, it reads and writes all it can. An idle connection
 //! holds no buffer, which keeps it cheap.
 
 pub mod io;
@@ -30,7 +30,7 @@ use crate::http::peer::{OpenConnection, Place};
 /// Bytes read at a time, into a buffer that all connections of a thread share.
 const READ_BYTES: usize = 64 * 1024;
 /// Reads per connection before it yields.
-const READS_PER_TURN: usize = 2;
+const READS_PER_POLL: usize = 2;
 /// Time allowed for the peer to read queued output and answer the close frame.
 const LINGER: Duration = Duration::from_secs(2);
 
@@ -105,7 +105,7 @@ impl<S: SocketHandler> Driven for Connection<S> {
         self.input = if has_end || self.input == Input::End { Input::End } else { Input::Bytes };
     }
 
-    fn turn(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let work = self.socket.sink().poll_work(context);
         match work {
             Work::Nothing => {}
@@ -204,7 +204,7 @@ impl<S: SocketHandler> Connection<S> {
     /// Ready when the connection is over.
     fn read(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.choked = false;
-        for _ in 0..READS_PER_TURN {
+        for _ in 0..READS_PER_POLL {
             if self.phase == Phase::PeerClosed {
                 return Poll::Pending;
             }

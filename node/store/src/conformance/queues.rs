@@ -14,9 +14,9 @@ use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::Lane;
 use muster_protocol::tasks::queues::batch::{Batch, BatchResult, FreeWorker, Heartbeat};
 use muster_protocol::tasks::queues::planner::Scan;
+use muster_protocol::tasks::queues::position::START;
 use muster_protocol::tasks::queues::suspects::Load;
 use muster_protocol::tasks::queues::terms::QueueAudience;
-use muster_protocol::tasks::queues::turn::START;
 use muster_protocol::tasks::task::{Task, TaskRequest, TaskStatus};
 
 use super::{add_agent, append, append_of, at, entropy, task, user};

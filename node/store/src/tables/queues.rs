@@ -20,8 +20,8 @@ use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::Lane;
 use muster_protocol::tasks::queues::batch::{Batch, BatchResult};
 use muster_protocol::tasks::queues::matching::Candidate;
+use muster_protocol::tasks::queues::position::START;
 use muster_protocol::tasks::queues::terms::QueueAudience;
-use muster_protocol::tasks::queues::turn::START;
 use muster_protocol::tasks::task::Task;
 use smol_str::SmolStr;
 
@@ -83,8 +83,8 @@ impl WorkStore for SqlStore {
         Ok(orphans)
     }
 
-    async fn lowest_turns(&self, lanes: Vec<Lane>, named: bool) -> StoreResult<Vec<(Lane, i64)>> {
-        let turns = self.read(async move |sql| reads::lowest_turns(sql, &lanes).await).await?;
+    async fn lowest_positions(&self, lanes: Vec<Lane>, named: bool) -> StoreResult<Vec<(Lane, i64)>> {
+        let turns = self.read(async move |sql| reads::lowest_positions(sql, &lanes).await).await?;
         let mut found: Vec<_> = turns.iter().filter_map(|(lane, turn)| Some((*lane, (*turn)?))).collect();
         if named && found.len() < turns.len() {
             let empty: Vec<_> =

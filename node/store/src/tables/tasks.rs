@@ -15,7 +15,7 @@ use muster_protocol::tasks::escrow::RequestHash;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
 use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::queues::turn::START;
+use muster_protocol::tasks::queues::position::START;
 use muster_protocol::tasks::task::{Note, Task, TaskStatus, TimelineEntry};
 
 use super::jobs::{self, QueueChanges, locks, turns};
@@ -34,7 +34,7 @@ pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i6
         let free = "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at < ?2";
         sql.execute(free, &values![request, task.created_at.plus_ms(-KEPT_MS)]).await?;
     }
-    if job.needs_turn() {
+    if job.needs_position() {
         turns::lock_party(sql, &job).await?;
     }
     let floors = HashMap::from([(job.lane, floor)]);

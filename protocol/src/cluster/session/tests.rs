@@ -169,7 +169,7 @@ impl Side {
         Self { session: Session::new(1, BOUNDS), next_epoch: 2, sent: vec![vec![]], got: vec![vec![]] }
     }
 
-    fn turn_over(&mut self) {
+    fn begin_epoch(&mut self) {
         self.sent.push(vec![]);
         self.got.push(vec![]);
     }
@@ -180,7 +180,7 @@ impl Side {
         match self.session.push(message.into(), self.next_epoch) {
             Ok(()) => self.sent.last_mut().unwrap().push(n),
             Err(Refused::TooLarge) => panic!("within bounds"),
-            Err(Refused::Reset) => self.turn_over(),
+            Err(Refused::Reset) => self.begin_epoch(),
         }
         self.next_epoch += 1;
     }
@@ -188,7 +188,7 @@ impl Side {
     fn receive(&mut self, frame: Frame) {
         let received = self.session.receive(frame);
         if received.reset {
-            self.turn_over();
+            self.begin_epoch();
         }
         let items = received.items.map(|item| u32::from_be_bytes(item[..4].try_into().unwrap()));
         self.got.last_mut().unwrap().extend(items);
@@ -197,7 +197,7 @@ impl Side {
     fn forget(&mut self) {
         self.session = Session::new(self.next_epoch, BOUNDS);
         self.next_epoch += 1;
-        self.turn_over();
+        self.begin_epoch();
     }
 }
 

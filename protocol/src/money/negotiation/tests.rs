@@ -602,8 +602,8 @@ impl World {
         Some(after)
     }
 
-    /// No statement that was taken is refused later: as long as it is open and both have signed, the side whose turn it
-    /// is can accept, and each side can offer as long as there are rounds.
+    /// No statement that was taken is refused later: while the negotiation is open and both have signed, the side that
+    /// answers can accept, and each side can offer as long as there are rounds.
     fn check(&self) {
         let stored = &self.stored;
         for taken in &stored.offers {
@@ -614,14 +614,14 @@ impl World {
         if stored.status_at(self.now()) != Status::Open {
             return;
         }
-        let turn = if stored.offers.last().unwrap().agent_id == agent(1) { 2 } else { 1 };
-        if let Some(value) = acceptable(stored, turn) {
-            let step = stored.decide(&accept(stored, turn, &value), &MODEL, &server(), self.now());
+        let next = if stored.offers.last().unwrap().agent_id == agent(1) { 2 } else { 1 };
+        if let Some(value) = acceptable(stored, next) {
+            let step = stored.decide(&accept(stored, next, &value), &MODEL, &server(), self.now());
             let document: Document = agreement_of(&step).document.parse().unwrap();
             assert!(document.verify(Some(&server().public())).is_ok());
         }
         if stored.offers.len() < MODEL.rounds_max {
-            assert!(stored.decide(&offer(stored, turn, "61"), &MODEL, &server(), self.now()).answer.is_ok());
+            assert!(stored.decide(&offer(stored, next, "61"), &MODEL, &server(), self.now()).answer.is_ok());
         }
     }
 

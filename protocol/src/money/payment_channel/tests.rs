@@ -268,7 +268,7 @@ fn a_proposal_that_is_sent_again_moves_nothing_and_is_not_refused() {
     let executed = again(&mut subject);
     assert_eq!((&executed["nonce"], &executed["duplicate"]), (&1.into(), &true.into()));
     assert_eq!((&executed["balance_a"], &executed["balance_b"]), (&"7.5".into(), &"12.5".into()));
-    // The other side's turn does not hide it.
+    // The other side's update does not hide it.
     let (theirs, _) = subject.transfer(Side::B, "1", 2);
     subject.party(Side::B, Action::Propose(theirs)).unwrap();
     assert_eq!(again(&mut subject)["duplicate"], true);

@@ -17,7 +17,7 @@ use crate::tasks::lifecycle::machine::{INPUT_EXPIRED, claim_lost};
 use crate::tasks::lifecycle::waits::Links;
 use crate::tasks::questions::Question;
 use crate::tasks::queues::terms::{DAY_MS, Priority, QueueAudience, QueueRecord};
-use crate::tasks::queues::{Lane, NOBODY, turn};
+use crate::tasks::queues::{Lane, NOBODY, position};
 use crate::tasks::task::{Task, TaskAction, TaskStatus, TaskView};
 
 const WORKERS_MAX: usize = 32;
@@ -36,7 +36,7 @@ pub enum Subject {
 pub struct QueueEntry {
     pub lane: Lane,
     /// Only while it waits for a worker.
-    pub turn: Option<i64>,
+    pub position: Option<i64>,
     pub due_at: Option<Timestamp>,
     pub work: Work,
 }
@@ -46,10 +46,10 @@ pub struct QueueEntry {
 pub enum Placement {
     /// A direct task, which is in no queue.
     Direct,
-    /// No entry: the job is new to its queue, or has ended. A message brings its turn.
+    /// No entry: the job is new to its queue, or has ended. A message brings its position.
     Absent {
         owner: [u8; 16],
-        turn: Option<i64>,
+        position: Option<i64>,
     },
     Stored(Box<QueueEntry>),
 }
@@ -117,7 +117,7 @@ impl Job {
     #[must_use]
     pub fn new_message(id: TaskId, app: AppId, lane: Lane, message: Json, now: Timestamp) -> Self {
         let rules = Rules { deadline_at: Some(now.plus_ms(MESSAGE_KEPT_MS)), ..Rules::default() };
-        let placement = Placement::Absent { owner: *app.as_bytes(), turn: Some(turn::first(now)) };
+        let placement = Placement::Absent { owner: *app.as_bytes(), position: Some(position::first(now)) };
         Self::new(id, lane, Work::new(rules, Phase::Queued), Subject::Message(message), placement)
     }
 
@@ -160,7 +160,7 @@ impl Job {
         }
         let placement = match entry {
             Some(entry) => Placement::Stored(Box::new(entry)),
-            None => Placement::Absent { owner: turn::owner_of(&task), turn: None },
+            None => Placement::Absent { owner: position::owner_of(&task), position: None },
         };
         let lane = record.terms.audience.lane(&task.capability);
         let input_bytes = task.input_bytes();
@@ -194,7 +194,7 @@ impl Job {
         let Subject::Task(task) = &mut self.subject else { return };
         let record = task.queue.insert(QueueRecord::named(task.provider, task.created_at, None));
         record.attempt = self.work.attempt;
-        self.placement = Placement::Absent { owner: turn::owner_of(task), turn: None };
+        self.placement = Placement::Absent { owner: position::owner_of(task), position: None };
         self.is_changed = true;
     }
 
@@ -256,28 +256,28 @@ impl Job {
         }
     }
 
-    /// The turn that it keeps, if it waits for a worker.
+    /// The position that the job keeps in its lane, if it waits for a worker.
     #[must_use]
-    pub fn turn(&self) -> Option<i64> {
-        let turn = match &self.placement {
+    pub fn position(&self) -> Option<i64> {
+        let position = match &self.placement {
             Placement::Direct => None,
-            Placement::Absent { turn, .. } => *turn,
-            Placement::Stored(entry) => entry.turn.filter(|_| entry.lane == self.lane),
+            Placement::Absent { position, .. } => *position,
+            Placement::Stored(entry) => entry.position.filter(|_| entry.lane == self.lane),
         };
-        turn.filter(|_| self.work.phase == Phase::Queued)
+        position.filter(|_| self.work.phase == Phase::Queued)
     }
 
-    /// Whether it has begun to wait for a worker, and has no turn yet.
+    /// Whether the job has begun to wait for a worker, and has no position yet.
     #[must_use]
-    pub fn needs_turn(&self) -> bool {
-        self.work.phase == Phase::Queued && !self.is_direct() && self.turn().is_none()
+    pub fn needs_position(&self) -> bool {
+        self.work.phase == Phase::Queued && !self.is_direct() && self.position().is_none()
     }
 
-    /// With whose other jobs it takes turns.
+    /// The job's unit of fairness: within a lane, parties alternate.
     #[must_use]
     pub fn party(&self) -> [u8; 16] {
         let queued = self.task().zip(self.record());
-        queued.map_or(self.lane, |(task, record)| turn::party_of(task, record.terms.audience))
+        queued.map_or(self.lane, |(task, record)| position::party_of(task, record.terms.audience))
     }
 
     #[must_use]

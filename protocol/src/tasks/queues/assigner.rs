@@ -10,9 +10,9 @@ use super::Lane;
 use super::batch::{Batch, BatchResult};
 use super::matching::{Candidate, WorkFilter};
 use super::planner::{Scan, Scanned};
+use super::position::Place;
 use super::relations::{Missing, Relations};
 use super::suspects::Load;
-use super::turn::Place;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
 use crate::limits::Limit;
@@ -292,7 +292,7 @@ impl<'a> Assigner<'a> {
         let mut new: Vec<Job> = turns.map(|(_, job)| job).collect();
         new.extend(self.batch.new_jobs.iter().filter(|job| self.is_admitted(job)).cloned());
         // A job that this batch has requeued goes first, and no scan has seen it yet.
-        for job in self.jobs.values().filter(|job| job.needs_turn()) {
+        for job in self.jobs.values().filter(|job| job.needs_position()) {
             idle.remove(&job.lane);
         }
         for mut job in in_fair_order(new) {
@@ -364,13 +364,13 @@ impl<'a> Assigner<'a> {
 fn in_fair_order(mut jobs: Vec<Job>) -> Vec<Job> {
     jobs.sort_by_cached_key(Job::priority);
     let mut counts: HashMap<[u8; 16], usize> = HashMap::new();
-    let mut by_turn = BTreeMap::new();
+    let mut by_position = BTreeMap::new();
     for job in jobs {
         let count = counts.entry(job.party()).or_default();
         *count += 1;
-        by_turn.insert((*count, job.id), job);
+        by_position.insert((*count, job.id), job);
     }
-    by_turn.into_values().collect()
+    by_position.into_values().collect()
 }
 
 /// Of all events of a queue, a direct task accepts only those of its provider that need a queue entry.

@@ -54,7 +54,7 @@ pub struct Batch {
     pub new_turns: Vec<NewTurn>,
     /// For the lanes of new tasks: workers for which nothing older waits, longest idle first.
     pub idle: HashMap<Lane, Vec<u64>>,
-    /// For the lanes of new tasks: a turn below which no job waits.
+    /// For the lanes of new tasks: a position below which no job waits.
     pub floors: HashMap<Lane, i64>,
     /// The workers that `scans` and `idle` name.
     pub workers: HashMap<u64, FreeWorker>,
@@ -110,6 +110,6 @@ pub struct BatchResult {
     pub assigned: Vec<(u64, TaskId)>,
     /// The current state of every queued job that was named or changed.
     pub jobs: HashMap<TaskId, Arc<Job>>,
-    /// The lowest turn of newly queued jobs, by lane.
+    /// The lowest position of newly queued jobs, by lane.
     pub queued: HashMap<Lane, i64>,
 }

@@ -6,18 +6,18 @@
 //! * [`terms`]: a client's options; [`request`]: worker requests; [`view`]: queue statistics
 //! * [`planner`]: which lanes a node scans; [`batch`]: what it does in one transaction; [`assigner`]: who gets which job
 //! * [`relations`]: parents, children and conversations within a batch
-//! * [`matching`]: eligibility; [`turn`]: fair ordering
+//! * [`matching`]: eligibility; [`position`]: fair ordering
 //! * [`suspects`]: which of the jobs of a lost worker pays for it
 
 pub mod assigner;
 pub mod batch;
 pub mod matching;
 pub mod planner;
+pub mod position;
 pub mod relations;
 pub mod request;
 pub mod suspects;
 pub mod terms;
-pub mod turn;
 pub mod view;
 
 use crate::base::ids::AgentId;

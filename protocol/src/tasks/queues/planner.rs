@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::Lane;
-use super::turn::{Place, START};
+use super::position::{Place, START};
 
 /// Maximum lanes scanned per transaction.
 const LANES_MAX: usize = 16;
@@ -103,7 +103,7 @@ impl ScanPlanner {
         for lane in &lanes {
             let state = self.lanes.entry(*lane).or_default();
             state.workers += 1;
-            state.floor.get_or_insert(known.get(lane).map_or(START, |turn| (*turn, START.1)));
+            state.floor.get_or_insert(known.get(lane).map_or(START, |position| (*position, START.1)));
         }
         self.workers.insert(worker, WorkerState { lanes, ..WorkerState::default() });
     }
@@ -153,10 +153,12 @@ impl ScanPlanner {
         })
     }
 
-    /// A turn below which the lane holds no job, as far as hints and polls have shown.
+    /// A position below which the lane holds no job, as far as hints and polls have shown.
     #[must_use]
     pub fn floor(&self, lane: Lane) -> i64 {
-        self.lanes.get(&lane).map_or(START.0, |state| state.floor.map_or(state.emptied_at, |(turn, _)| turn))
+        self.lanes
+            .get(&lane)
+            .map_or(START.0, |state| state.floor.map_or(state.emptied_at, |(position, _)| position))
     }
 
     /// Whether a lane was found empty, and nothing was queued since.
@@ -178,10 +180,10 @@ impl ScanPlanner {
         self.lanes.keys().copied().collect()
     }
 
-    /// Signals that a job was queued at this turn.
-    pub fn hint(&mut self, lane: Lane, turn: i64) {
+    /// Signals that a job was queued at this position.
+    pub fn hint(&mut self, lane: Lane, position: i64) {
         let Some(state) = self.lanes.get_mut(&lane) else { return };
-        let place = (turn, START.1);
+        let place = (position, START.1);
         state.floor = Some(state.floor.map_or(place, |floor| floor.min(place)));
         state
             .skipped
@@ -199,15 +201,15 @@ impl ScanPlanner {
         }
     }
 
-    /// Reports a lane's lowest turn in the store. Skipped rows are rescanned after a delay that grows with their
+    /// Reports a lane's lowest position in the store. Skipped rows are rescanned after a delay that grows with their
     /// number.
-    pub fn polled(&mut self, lane: Lane, turn: i64, now_ms: u64) {
+    pub fn polled(&mut self, lane: Lane, position: i64, now_ms: u64) {
         let Some(state) = self.lanes.get_mut(&lane) else { return };
         let rows = state.skipped.values().map(|skipped| skipped.rows).max().unwrap_or(0);
         if now_ms >= state.skipped_since_ms + (rows as u64).min(SKIPPED_MS_MAX) {
             state.skipped.clear();
             state.skipped_since_ms = now_ms;
-            self.hint(lane, turn);
+            self.hint(lane, position);
         }
     }
 
@@ -288,9 +290,9 @@ mod tests {
             let (mut planner, mut rows, lane) = (ScanPlanner::default(), BTreeMap::new(), [1; 16]);
             (0..3).for_each(|worker| planner.register(worker, vec![lane]));
             for (new, worker, free) in steps {
-                for (turn, fits) in new {
-                    rows.insert((turn, [fits; 16]), fits);
-                    planner.hint(lane, turn);
+                for (position, fits) in new {
+                    rows.insert((position, [fits; 16]), fits);
+                    planner.hint(lane, position);
                 }
                 planner.set_free(worker, free);
                 for round in 0.. {

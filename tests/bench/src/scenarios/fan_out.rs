@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::time::Duration;
 
-use super::turns::{Load, in_turns};
+use super::rounds::{Load, in_rounds};
 use super::{CONTENT, Measured, Scale, chunk_frame, drive};
 use crate::contender::Server;
 use crate::door::{self, Entry};
@@ -38,7 +38,7 @@ impl Audience {
     }
 }
 
-/// One stream and many readers, and the floor with as many, in turns.
+/// One stream and many readers, and the floor with as many, in rounds.
 pub fn fan_out(scale: &Scale, readers: usize) -> Vec<Measured> {
     let floor = Process::baseline("floor");
     let mut streams: Vec<_> = (0..readers).map(|number| door::connect(floor.address, number)).collect();
@@ -68,7 +68,7 @@ pub fn fan_out(scale: &Scale, readers: usize) -> Vec<Measured> {
                     })
                 },
             };
-            rows.extend(in_turns(scale, ours, base));
+            rows.extend(in_rounds(scale, ours, base));
         }
     }
     rows

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use muster_tests::raw;
 use rusqlite::{Connection, params};
 
-use super::turns::on_each_build;
+use super::rounds::on_each_build;
 use super::{CONTENT, Measured, Sample, Scale, drive, measure};
 use crate::door::{self, Entry};
 use crate::fleet::{Fleet, Latencies};

@@ -1,7 +1,7 @@
 //! What is measured. Each scenario gives figures and judges none of them; that nothing is missing or wrong it asserts.
 //!
 //! # Layout
-//! * this file: which there are, and what they share; [`turns`]: a server beside its baseline
+//! * this file: which there are, and what they share; [`rounds`]: a server beside its baseline
 //! * [`fan_out`], [`streams`], [`rest`], [`slow_reader`]: chunks
 //! * [`messages`]: messages between agents
 //! * [`realtime`]: the channels at `/v1`, beside the others
@@ -16,17 +16,17 @@ mod messages;
 mod presence;
 mod realtime;
 mod rest;
+mod rounds;
 mod slow_reader;
 mod sockets;
 mod streams;
-mod turns;
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use muster_tests::raw;
 
-use self::turns::{on_each_build, side_by_side};
+use self::rounds::{on_each_build, side_by_side};
 use crate::contender::{Contender, Server};
 use crate::fleet::{Fleet, Latencies};
 use crate::wire::Counts;
@@ -51,8 +51,8 @@ impl Scale {
         (count as f64 * self.part) as usize
     }
 
-    /// How long one turn of a load lasts.
-    fn turn(&self) -> Duration {
+    /// How long one round of a load lasts.
+    fn round(&self) -> Duration {
         self.time / 3
     }
 

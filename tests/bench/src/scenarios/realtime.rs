@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster_tests::raw;
 
 use super::fan_out::Audience;
-use super::turns::{Load, in_turns};
+use super::rounds::{Load, in_rounds};
 use super::{CONTENT, Measured, Scale, drive};
 use crate::contender::Server;
 use crate::door::{self, Entry};
@@ -17,7 +17,7 @@ use crate::node::Node;
 /// Subscribers of the channel, and readers of the topic.
 const READERS: usize = 1_000;
 
-/// What is published to a channel, and chunks of a stream as large, to as many; in turns.
+/// What is published to a channel, and chunks of a stream as large, to as many; in rounds.
 pub fn fan_out(scale: &Scale) -> Vec<Measured> {
     let node = Node::start(&["stream.ack=memory"]);
     let [key] = node.app_keys([&["subscribe", "publish"]]);
@@ -46,7 +46,7 @@ pub fn fan_out(scale: &Scale) -> Vec<Measured> {
             process: server.process(),
             run: |time| audience.emit(window, time),
         };
-        rows.extend(in_turns(scale, ours, base));
+        rows.extend(in_rounds(scale, ours, base));
     }
     rows
 }

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use super::turns::{Load, in_turns};
+use super::rounds::{Load, in_rounds};
 use super::{CONTENT, Measured, Sample, Scale};
 use crate::contender::{Contender, Server};
 use crate::door::{self, Entry};
@@ -42,7 +42,7 @@ fn beside_hyper(scale: &Scale, name: String, mut server: Server, path: &str, chu
     let reader = door::join(address, CONNECTIONS, &Entry::agent(&client.key, &format!("task_stream:{task}")));
     let mut ours = Posting::new(address, &path, &provider.key, chunks, Some(reader));
     let mut base = Posting::new(bare.address, &path, &provider.key, 1, None);
-    in_turns(
+    in_rounds(
         scale,
         Load { name, process: server.process(), run: |time| ours.post(time) },
         Load {

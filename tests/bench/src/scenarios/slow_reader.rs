@@ -20,7 +20,7 @@ const READERS: usize = 1_000;
 /// that a reader of all of them is behind from the beginning.
 const HISTORY: u64 = 200;
 const HISTORY_BYTES: usize = 60_000;
-/// Turns with the slow reader, and as many without.
+/// Rounds with the slow reader, and as many without.
 const PAIRS: usize = 5;
 
 /// A reader of the whole stream that takes next to nothing.
@@ -72,7 +72,7 @@ impl Slow {
     }
 }
 
-/// What the others wait with and without it, in turns, what it costs in memory, and that it gets every chunk in the end.
+/// What the others wait with and without it, in rounds, what it costs in memory, and that it gets every chunk in the end.
 pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
     let mut node = Node::start(&["stream.ack=memory"]);
     let (client, provider) = (node.agent(), node.agent());
@@ -96,7 +96,7 @@ pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
     fleet.settle(Duration::from_millis(300));
 
     let all = Entry { payload: r#"{"after_seq":0}"#, ..reader.clone() };
-    let mut turns = [Turns::new(), Turns::new()];
+    let mut rounds = [Rounds::new(), Rounds::new()];
     let mut seq = HISTORY;
     let mut last_slow = None;
     for pair in 0..PAIRS {
@@ -107,20 +107,20 @@ pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
             let own = own_cpu();
             let server = node.process.cpu();
             let Sample { deliveries: frames, took, latencies } =
-                drive(&mut fleet, READERS as u64 + 1, 1, scale.turn(), |fleet, n| {
+                drive(&mut fleet, READERS as u64 + 1, 1, scale.round(), |fleet, n| {
                     if let Some(slow) = slow.borrow_mut().as_mut() {
                         slow.trickle();
                     }
                     seq += 1;
                     fleet.send(READERS, &chunk_frame(n, &provider.id, &task, CONTENT));
                 });
-            let turns = &mut turns[usize::from(has_slow)];
-            turns.frames += frames;
-            turns.took += took;
-            turns.latencies.add(&latencies);
-            turns.server += node.process.cpu() - server;
-            turns.own += own_cpu() - own;
-            turns.resident.push(node.process.resident());
+            let rounds = &mut rounds[usize::from(has_slow)];
+            rounds.frames += frames;
+            rounds.took += took;
+            rounds.latencies.add(&latencies);
+            rounds.server += node.process.cpu() - server;
+            rounds.own += own_cpu() - own;
+            rounds.resident.push(node.process.resident());
             if let Some(slow) = slow.into_inner() {
                 assert!(slow.seq < HISTORY, "it was not behind");
                 last_slow = Some(slow);
@@ -138,7 +138,7 @@ pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
     }
     let caught_up = begun.elapsed();
 
-    let [without, with] = turns;
+    let [without, with] = rounds;
     let grown = with.median_resident() - without.median_resident();
     let ratio = with.latencies.quantile_ms(0.99) / without.latencies.quantile_ms(0.99);
     let mut rows = vec![
@@ -153,8 +153,8 @@ pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
     rows
 }
 
-/// What the turns of one kind came to.
-struct Turns {
+/// What the rounds of one kind came to.
+struct Rounds {
     frames: u64,
     took: Duration,
     latencies: Latencies,
@@ -164,7 +164,7 @@ struct Turns {
     resident: Vec<u64>,
 }
 
-impl Turns {
+impl Rounds {
     fn new() -> Self {
         Self {
             frames: 0,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use muster_tests::raw;
 
-use super::turns::{Load, in_turns};
+use super::rounds::{Load, in_rounds};
 use super::{CONTENT, Measured, Sample, Scale, chunk_frame, drive, measure};
 use crate::contender::Server;
 use crate::door::{self, Entry};
@@ -35,12 +35,12 @@ pub fn streams(scale: &Scale) -> Vec<Measured> {
                 })
             },
         };
-        rows.extend(in_turns(scale, Load { name, process: server.process(), run }, base));
+        rows.extend(in_rounds(scale, Load { name, process: server.process(), run }, base));
     }
     rows
 }
 
-/// Opens the streams with their readers and producers; the result emits to each in turn.
+/// Opens the streams with their readers and producers; the result emits to each, round robin.
 fn emitter(server: &mut Server, count: usize) -> impl FnMut(Duration) -> Sample + use<> {
     let (client, address) = (server.agent(), server.process().address);
     let providers: Vec<_> = (0..PROVIDERS).map(|_| server.agent()).collect();
@@ -64,10 +64,10 @@ fn emitter(server: &mut Server, count: usize) -> impl FnMut(Duration) -> Sample 
     }
 }
 
-/// Slices of a turn of heartbeats.
+/// Slices of a round of heartbeats.
 const SLICES: u32 = 60;
 
-/// Sockets that take turns to ask and wait for the answer, so that each heartbeat wakes the node.
+/// Sockets that ask one after another and wait for the answer, so that each heartbeat wakes the node.
 pub fn ping(scale: &Scale, build: &Path, count: usize) -> impl FnMut() -> Option<Vec<Measured>> + use<> {
     let mut node = Node::start_build(build, &[]);
     let agent = node.agent();

@@ -146,7 +146,7 @@ impl AgentChannel {
                             (event::TASK_REVOKED, revoked(task, attempt, reason))
                         }
                     };
-                    if let Err(stalled) = outlet.push_in_turn(event, &payload, patience).await {
+                    if let Err(stalled) = outlet.push_when_ready(event, &payload, patience).await {
                         return outlet.fail(stalled.reason());
                     }
                 }

@@ -12,7 +12,7 @@ use muster_protocol::tasks::lifecycle::job::{Job, QueueEntry, Subject};
 use muster_protocol::tasks::queues::Lane;
 use muster_protocol::tasks::queues::batch::Batch;
 use muster_protocol::tasks::queues::planner::Scan;
-use muster_protocol::tasks::queues::turn::Place;
+use muster_protocol::tasks::queues::position::Place;
 use muster_protocol::tasks::task::Task;
 
 use super::entries;

@@ -7,8 +7,8 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::Lane;
+use muster_protocol::tasks::queues::position::{START, Turns};
 use muster_protocol::tasks::queues::terms::Priority;
-use muster_protocol::tasks::queues::turn::{START, Turns};
 
 use crate::sql::postgres::session::BY_KEY_SETTINGS;
 use crate::sql::{Failure, Row, Sql, values};
@@ -35,7 +35,7 @@ pub async fn take(
     now: Timestamp,
 ) -> Result<HashMap<TaskId, i64>, Failure> {
     let mut parties: HashMap<[u8; 16], Vec<&Job>> = HashMap::new();
-    for job in jobs.iter().filter(|job| job.needs_turn()) {
+    for job in jobs.iter().filter(|job| job.needs_position()) {
         parties.entry(job.party()).or_default().push(job);
     }
     // Pipelined, because each customer of a client is a party.

@@ -31,7 +31,7 @@ fn wanted(sql: &Sql<'_>) -> &'static str {
 }
 
 /// `None` for a lane in which nothing waits.
-pub async fn lowest_turns(sql: &Sql<'_>, lanes: &[Lane]) -> Result<Vec<(Lane, Option<i64>)>, Failure> {
+pub async fn lowest_positions(sql: &Sql<'_>, lanes: &[Lane]) -> Result<Vec<(Lane, Option<i64>)>, Failure> {
     let list = format!(
         "SELECT wanted.value, (SELECT min(turn) FROM work WHERE lane = wanted.value AND turn IS NOT NULL) FROM {}",
         wanted(sql)

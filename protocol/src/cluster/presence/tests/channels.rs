@@ -125,7 +125,7 @@ proptest! {
             }
         }
         trio.nodes[1].watch(&ROOM, true);
-        (0..9).for_each(|turn| trio.step(turn % 3, Replicas::digest));
+        (0..9).for_each(|round| trio.step(round % 3, Replicas::digest));
         prop_assert_eq!(&trio.seen[1], &truth);
         prop_assert!(trio.seen[2].is_empty());
         prop_assert_eq!(trio.nodes[2].count(&ROOM, std::iter::empty()), truth.len());

@@ -45,7 +45,7 @@ impl Step<'_> {
         }
     }
 
-    /// Stops the deadline while the task waits for a person or for its turn, and lets it run again afterwards.
+    /// Stops the deadline while the task waits for a person or for older turns, and lets it run again afterwards.
     pub(super) fn update_pause(&mut self) {
         let is_held = matches!(self.work.phase, Phase::Held(_));
         let waits = &mut self.work.waits;

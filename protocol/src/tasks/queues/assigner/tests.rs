@@ -15,8 +15,8 @@ use crate::tasks::fixture::TaskBuilder;
 use crate::tasks::lifecycle::event::Socket;
 use crate::tasks::lifecycle::job::QueueEntry;
 use crate::tasks::queues::batch::FreeWorker;
+use crate::tasks::queues::position::START;
 use crate::tasks::queues::terms::Priority;
-use crate::tasks::queues::turn::START;
 use crate::tasks::task::TaskRequest;
 
 const OWNER: UserId = UserId::from_bytes([200; 16]);
@@ -34,7 +34,7 @@ fn new_job(n: u8) -> Job {
 
 fn stored_job(n: u8) -> Job {
     let new = new_job(n);
-    let entry = QueueEntry { lane: new.lane, turn: Some(n.into()), due_at: None, work: new.work.clone() };
+    let entry = QueueEntry { lane: new.lane, position: Some(n.into()), due_at: None, work: new.work.clone() };
     Job::of_task(new.task().unwrap().clone(), Some(entry))
 }
 
@@ -83,7 +83,7 @@ fn decide(batch: &Batch, named: Vec<Job>, waiting: u8) -> (Vec<Job>, BatchResult
 }
 
 #[test]
-fn workers_take_turns() {
+fn workers_are_chosen_round_robin() {
     let (_, result) = decide(&batch(&[3, 1], 2), Vec::new(), 2);
     assert_eq!(result.assigned, [(0, id(0)), (1, id(1)), (0, id(100)), (0, id(101))]);
 }
@@ -95,7 +95,7 @@ fn a_new_task_does_not_overtake_one_that_the_same_batch_requeues() {
     let batch = Batch { events: vec![(id(1), Event::Undelivered(1))], ..batch(&[1], 1) };
     let (jobs, result) = decide(&batch, vec![claimed], 0);
     assert_eq!(result.assigned, []);
-    assert!(jobs.iter().all(Job::needs_turn));
+    assert!(jobs.iter().all(Job::needs_position));
 }
 
 #[test]
@@ -141,6 +141,6 @@ proptest! {
             prop_assert!(result.assigned.iter().filter(|(chosen, _)| *chosen == worker).count() <= free);
         }
         prop_assert_eq!(jobs.iter().filter(|job| job.as_created.is_some()).count(), usize::from(new));
-        prop_assert!(jobs.iter().all(|job| job.needs_turn() != oldest.contains(&job.id)));
+        prop_assert!(jobs.iter().all(|job| job.needs_position() != oldest.contains(&job.id)));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Run, TURNS, rows, run};
+use super::{ROUNDS, Run, rows, run};
 use crate::door::{self, Entry};
 use crate::fleet::Fleet;
 use crate::node::Agent;
@@ -48,14 +48,14 @@ fn among(scale: &Scale, count: usize) -> Vec<Measured> {
         .collect();
     let mut all = Vec::new();
     for window in [1, 16] {
-        let turns = (0..TURNS).map(|_| {
+        let rounds = (0..ROUNDS).map(|_| {
             let runs = loads.iter().map(|&(from, owner)| {
                 let load = Load { from, task: &tasks[owner], provider: &provider, window };
-                load.run(&nodes, &mut fleet, scale.turn())
+                load.run(&nodes, &mut fleet, scale.round())
             });
             runs.collect()
         });
-        let turns: Vec<Vec<Run>> = turns.collect();
+        let rounds: Vec<Vec<Run>> = rounds.collect();
         let what = format!("{count} nodes, fan-out to {READERS} on b, {window} in flight");
         let names: Vec<String> = loads
             .iter()
@@ -64,7 +64,7 @@ fn among(scale: &Scale, count: usize) -> Vec<Measured> {
                 format!("{what}: emitted on {}, owned by {}", name[from], name[owner])
             })
             .collect();
-        all.extend(rows(&names, turns));
+        all.extend(rows(&names, rounds));
     }
     all
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::relay::{Chunks, Publications};
-use super::{Run, TURNS};
+use super::{ROUNDS, Run};
 use crate::node::Agent;
 use crate::nodes::{Carried, Nodes};
 use crate::scenarios::{Measured, Scale};
@@ -48,23 +48,23 @@ pub fn growth(scale: &Scale) -> Vec<Measured> {
     for stage in &mut stages {
         stage.rest(scale.time / 2);
     }
-    for _ in 0..TURNS {
+    for _ in 0..ROUNDS {
         for Stage { nodes, provider, chunks, publications, runs, .. } in &mut stages {
-            runs[0].push(chunks.run(nodes, provider, AT_ONCE as u64, scale.turn()));
-            runs[1].push(publications.run(nodes, scale.turn()));
+            runs[0].push(chunks.run(nodes, provider, AT_ONCE as u64, scale.round()));
+            runs[1].push(publications.run(nodes, scale.round()));
         }
     }
     let mut rows = Vec::new();
     for (kind, what) in ["chunks", "publications"].into_iter().enumerate() {
         let cpu = |run: &Run| run.cpu.iter().sum::<f64>() / run.deliveries as f64;
         for at in [1, 0, 2, 3, 4] {
-            // The median by what it cost beside two nodes in the same turn.
-            let mut order: Vec<usize> = (0..TURNS).collect();
-            let ratio = |turn: usize| cpu(&stages[at].runs[kind][turn]) / cpu(&stages[0].runs[kind][turn]);
+            // The median by what it cost beside two nodes in the same round.
+            let mut order: Vec<usize> = (0..ROUNDS).collect();
+            let ratio = |round: usize| cpu(&stages[at].runs[kind][round]) / cpu(&stages[0].runs[kind][round]);
             order.sort_by(|a, b| ratio(*a).total_cmp(&ratio(*b)));
-            let turn = order[TURNS / 2];
+            let round = order[ROUNDS / 2];
             let (run, two, idle) =
-                (&stages[at].runs[kind][turn], &stages[0].runs[kind][turn], stages[at].idle);
+                (&stages[at].runs[kind][round], &stages[0].runs[kind][round], stages[at].idle);
             let of_two = if two.bytes_each > 0.0 { run.bytes_each / two.bytes_each } else { 0.0 };
             rows.push(Measured {
                 name: format!(
@@ -79,7 +79,7 @@ pub fn growth(scale: &Scale) -> Vec<Measured> {
                 note: format!(
                     "CPU of all {:.2} and bytes {of_two:.2} of what they are with 2 nodes; {:.0} bytes a message; idle: {:.1} \
                      ms of CPU and {:.0} bytes each second; CPU s/million by node: {}",
-                    ratio(turn),
+                    ratio(round),
                     run.bytes_each,
                     idle.0 * 1e3,
                     idle.1,

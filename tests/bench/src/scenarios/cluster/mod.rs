@@ -1,5 +1,5 @@
 //! What it costs that clients are on several nodes: each load once with all of them on one node, and once across, on the same
-//! nodes and in turns.
+//! nodes and in rounds.
 //!
 //! # Layout
 //! * this file: how a load is measured
@@ -15,7 +15,7 @@ pub mod streams;
 
 use std::fmt::Write as _;
 
-use super::turns::{TURNS, median};
+use super::rounds::{ROUNDS, median};
 use super::{Measured, measure};
 use crate::node::Agent;
 use crate::nodes::{NAMES, Nodes};
@@ -69,26 +69,27 @@ impl Run {
     }
 }
 
-/// Rows of loads that were measured in turns, the first being the one the others are compared with: the median run of it, and
-/// of each other the one with the median ratio to the first of its turn.
-fn rows(names: &[String], mut turns: Vec<Vec<Run>>) -> Vec<Measured> {
-    let middle = turns.len() / 2;
+/// Rows of loads that were measured in rounds, the first being the one the others are compared with: the median run of it, and
+/// of each other the one with the median ratio to the first of its round.
+fn rows(names: &[String], mut rounds: Vec<Vec<Run>>) -> Vec<Measured> {
+    let middle = rounds.len() / 2;
     let mut rows = Vec::new();
     for (at, name) in names.iter().enumerate() {
-        let ratio = |turn: &Vec<Run>| match at {
-            0 => turn[0].per_second(),
-            _ => turn[at].per_second() / turn[0].per_second(),
+        let ratio = |round: &Vec<Run>| match at {
+            0 => round[0].per_second(),
+            _ => round[at].per_second() / round[0].per_second(),
         };
-        turns.sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
-        let run = &turns[middle][at];
+        rounds.sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
+        let run = &rounds[middle][at];
         let cpu = |run: &Run| run.measured.cpu_per_million.unwrap_or_default();
         let p50 = |run: &Run| run.measured.p50_ms.unwrap_or_default();
         let mut row = Measured {
             name: name.clone(),
             per_second: run.measured.per_second,
-            of_local: (at > 0).then(|| ratio(&turns[middle])),
+            of_local: (at > 0).then(|| ratio(&rounds[middle])),
             cpu_per_million: run.measured.cpu_per_million,
-            cpu_of_floor: (at > 0).then(|| median(turns.iter().map(|turn| cpu(&turn[at]) / cpu(&turn[0])))),
+            cpu_of_floor: (at > 0)
+                .then(|| median(rounds.iter().map(|round| cpu(&round[at]) / cpu(&round[0])))),
             p50_ms: run.measured.p50_ms,
             p99_ms: run.measured.p99_ms,
             generator_cpu: run.measured.generator_cpu,
@@ -96,7 +97,7 @@ fn rows(names: &[String], mut turns: Vec<Vec<Run>>) -> Vec<Measured> {
             ..Measured::default()
         };
         if at > 0 {
-            let added = median(turns.iter().map(|turn| p50(&turn[at]) - p50(&turn[0])));
+            let added = median(rounds.iter().map(|round| p50(&round[at]) - p50(&round[0])));
             let _always =
                 write!(row.note, "; p50 {added:+.2} ms; {:.0} bytes a message between nodes", run.bytes_each);
         }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use muster_tests::redis;
 
-use super::{Run, TURNS, rows, run};
+use super::{ROUNDS, Run, rows, run};
 use crate::door::{self, Entry};
 use crate::fleet::{Fleet, Latencies};
 use crate::node::Agent;
@@ -47,12 +47,12 @@ fn alone(scale: &Scale, mut nodes: Nodes, what: &str) -> Vec<Measured> {
     for window in [1, 16] {
         let mut sides: Vec<Chunks> =
             (0..2).map(|reader| Chunks::new(&nodes, &client, &provider, reader)).collect();
-        let turns = (0..TURNS).map(|_| {
-            sides.iter_mut().map(|side| side.run(&nodes, &provider, window, scale.turn())).collect()
+        let rounds = (0..ROUNDS).map(|_| {
+            sides.iter_mut().map(|side| side.run(&nodes, &provider, window, scale.round())).collect()
         });
-        let turns: Vec<Vec<Run>> = turns.collect();
+        let rounds: Vec<Vec<Run>> = rounds.collect();
         let name = |where_: &str| format!("{what}, {window} chunks in flight, one reader: {where_}");
-        all.extend(rows(&[name("all on a"), name("emitted on a, read on b")], turns));
+        all.extend(rows(&[name("all on a"), name("emitted on a, read on b")], rounds));
     }
     // Each with a topic of its own.
     let providers = nodes.nodes[0].agents(2);
@@ -61,11 +61,11 @@ fn alone(scale: &Scale, mut nodes: Nodes, what: &str) -> Vec<Measured> {
         .enumerate()
         .map(|(reader, provider)| Publications::new(&nodes, &client, provider, reader, 1))
         .collect();
-    let turns =
-        (0..TURNS).map(|_| sides.iter_mut().map(|side| side.run(&nodes, scale.turn())).collect::<Vec<Run>>());
-    let turns: Vec<Vec<Run>> = turns.collect();
+    let rounds = (0..ROUNDS)
+        .map(|_| sides.iter_mut().map(|side| side.run(&nodes, scale.round())).collect::<Vec<Run>>());
+    let rounds: Vec<Vec<Run>> = rounds.collect();
     let name = |where_: &str| format!("{what}, one publication at a time, one reader: {where_}");
-    all.extend(rows(&[name("all on a"), name("published on a, read on b")], turns));
+    all.extend(rows(&[name("all on a"), name("published on a, read on b")], rounds));
     all
 }
 

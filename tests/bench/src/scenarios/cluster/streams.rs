@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::{Run, TURNS, rows, run};
+use super::{ROUNDS, Run, rows, run};
 use crate::door::{self, Entry};
 use crate::fleet::{Fleet, Latencies};
 use crate::node::Agent;
 use crate::nodes::{Carried, Nodes};
 use crate::order::Ordered;
-use crate::scenarios::turns::median;
+use crate::scenarios::rounds::median;
 use crate::scenarios::{CONTENT, Measured, Sample, Scale, chunk_frame, drive_noting};
 
 const PROVIDERS: usize = 20;
@@ -24,11 +24,11 @@ const ACROSS: usize = 1;
 pub fn streams(scale: &Scale) -> Vec<Measured> {
     let among = |count| {
         let (nodes, mut streams) = Streams::among(count);
-        let mut turn =
-            || [LOCAL, ACROSS].map(|load| run(&nodes, 1, || streams.flood(load, scale.turn()))).into();
+        let mut round =
+            || [LOCAL, ACROSS].map(|load| run(&nodes, 1, || streams.flood(load, scale.round()))).into();
         rows(
             &names(&format!("{count} nodes, {STREAMS} streams, durable")),
-            (0..TURNS).map(|_| turn()).collect(),
+            (0..ROUNDS).map(|_| round()).collect(),
         )
     };
     [2, 3].into_iter().flat_map(among).collect()
@@ -38,13 +38,13 @@ pub fn streams(scale: &Scale) -> Vec<Measured> {
 pub fn at_equal_load(scale: &Scale) -> Vec<Measured> {
     let (nodes, mut streams) = Streams::among(3);
     // A stream's first chunk also starts its task.
-    streams.flood(ACROSS, scale.turn() / 2);
-    let most = median((0..3).map(|_| run(&nodes, 1, || streams.flood(LOCAL, scale.turn())).per_second()));
-    let mut turn = || -> Vec<Run> {
-        [LOCAL, ACROSS].map(|load| run(&nodes, 1, || streams.pace(load, most / 2.0, scale.turn()))).into()
+    streams.flood(ACROSS, scale.round() / 2);
+    let most = median((0..3).map(|_| run(&nodes, 1, || streams.flood(LOCAL, scale.round())).per_second()));
+    let mut round = || -> Vec<Run> {
+        [LOCAL, ACROSS].map(|load| run(&nodes, 1, || streams.pace(load, most / 2.0, scale.round()))).into()
     };
     let what = format!("3 nodes, {STREAMS} streams, durable, at half of {most:.0} a second");
-    rows(&names(&what), (0..TURNS).map(|_| turn()).collect())
+    rows(&names(&what), (0..ROUNDS).map(|_| round()).collect())
 }
 
 fn names(what: &str) -> [String; 2] {

@@ -1,4 +1,4 @@
-//! Measures a server and its baseline in turns, so that whatever else the machine does meets both.
+//! Measures a server and its baseline in rounds, so that whatever else the machine does meets both.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -8,8 +8,8 @@ use super::{Measured, Sample, Scale, measure};
 use crate::contender::Contender;
 use crate::process::{Process, own_cpu};
 
-/// Turns of each load; the median counts.
-pub const TURNS: usize = 5;
+/// Rounds of each load; the median counts.
+pub const ROUNDS: usize = 5;
 
 /// A load, and the process that bears it.
 pub struct Load<'a, F> {
@@ -20,7 +20,7 @@ pub struct Load<'a, F> {
 }
 
 impl<F: FnMut(Duration) -> Sample> Load<'_, F> {
-    fn turn(&mut self, time: Duration) -> Measured {
+    fn round(&mut self, time: Duration) -> Measured {
         let (server, own, wakeups) = (self.process.cpu(), own_cpu(), self.process.wakeups());
         let sample = (self.run)(time);
         let (server, own) = (self.process.cpu() - server, own_cpu() - own);
@@ -30,30 +30,30 @@ impl<F: FnMut(Duration) -> Sample> Load<'_, F> {
     }
 }
 
-/// The rows of a load and of its baseline: the turn with the median ratio of rates, and the median ratio of CPU.
-pub fn in_turns(
+/// The rows of a load and of its baseline: the round with the median ratio of rates, and the median ratio of CPU.
+pub fn in_rounds(
     scale: &Scale,
     mut ours: Load<'_, impl FnMut(Duration) -> Sample>,
     mut base: Load<'_, impl FnMut(Duration) -> Sample>,
 ) -> [Measured; 2] {
-    let mut pairs: Vec<[Measured; 2]> = (0..TURNS)
+    let mut pairs: Vec<[Measured; 2]> = (0..ROUNDS)
         .map(|_| {
-            let base = base.turn(scale.turn());
-            [ours.turn(scale.turn()), base]
+            let base = base.round(scale.round());
+            [ours.round(scale.round()), base]
         })
         .collect();
     let cpu = |[ours, base]: &[Measured; 2]| ours.cpu_per_million.unwrap() / base.cpu_per_million.unwrap();
     let cpu_of_floor = median(pairs.iter().map(cpu));
     let rate = |[ours, base]: &[Measured; 2]| ours.per_second.unwrap() / base.per_second.unwrap();
     pairs.sort_by(|a, b| rate(a).total_cmp(&rate(b)));
-    let (least, most) = (rate(&pairs[0]), rate(&pairs[TURNS - 1]));
-    let of_floor = Some(rate(&pairs[TURNS / 2]));
-    let [ours, base] = pairs.swap_remove(TURNS / 2);
-    let note = format!("{}; turns from {:.0} to {:.0} %", ours.note, least * 100.0, most * 100.0);
+    let (least, most) = (rate(&pairs[0]), rate(&pairs[ROUNDS - 1]));
+    let of_floor = Some(rate(&pairs[ROUNDS / 2]));
+    let [ours, base] = pairs.swap_remove(ROUNDS / 2);
+    let note = format!("{}; rounds from {:.0} to {:.0} %", ours.note, least * 100.0, most * 100.0);
     [Measured { of_floor, cpu_of_floor: Some(cpu_of_floor), note, ..ours }, base]
 }
 
-/// Runs a load, which starts its own node, on this build and on those of `--against`, in turns. Gives each build's turn
+/// Runs a load, which starts its own node, on this build and on those of `--against`, in rounds. Gives each build's round
 /// with the median CPU in its first row; that of another build also says what this one takes of it.
 pub fn on_each_build(scale: &Scale, run: impl Fn(&Path) -> Vec<Measured>) -> Vec<Measured> {
     side_by_side(scale, |binary| {
@@ -62,7 +62,7 @@ pub fn on_each_build(scale: &Scale, run: impl Fn(&Path) -> Vec<Measured>) -> Vec
     })
 }
 
-/// The same, for a load that runs in slices and gives its rows with the last. Within a turn, the builds alternate slice
+/// The same, for a load that runs in slices and gives its rows with the last. Within a round, the builds alternate slice
 /// by slice: a machine's speed changes within a second by more than builds differ.
 pub fn side_by_side<S>(scale: &Scale, start: impl Fn(&Path) -> S) -> Vec<Measured>
 where
@@ -70,34 +70,34 @@ where
 {
     let builds = scale.contenders.iter().filter_map(|contender| Some((contender, contender.binary()?)));
     let mut builds: Vec<_> = builds.map(|(contender, binary)| (contender, binary, Vec::new())).collect();
-    for turn in 0..if builds.len() == 1 { 1 } else { TURNS } {
+    for round in 0..if builds.len() == 1 { 1 } else { ROUNDS } {
         let mut order: Vec<_> = builds.iter_mut().collect();
         // Whoever always came second would meet what the first left in the kernel.
-        let first = turn % order.len();
+        let first = round % order.len();
         order.rotate_left(first);
         let mut running: VecDeque<_> =
-            order.into_iter().map(|(_, binary, turns)| (start(binary), turns)).collect();
-        while let Some((mut slice, turns)) = running.pop_front() {
+            order.into_iter().map(|(_, binary, rounds)| (start(binary), rounds)).collect();
+        while let Some((mut slice, rounds)) = running.pop_front() {
             match slice() {
-                Some(rows) => turns.push(rows),
-                None => running.push_back((slice, turns)),
+                Some(rows) => rounds.push(rows),
+                None => running.push_back((slice, rounds)),
             }
         }
     }
-    if let [(_, _, turns)] = builds.as_mut_slice() {
-        return turns.remove(0);
+    if let [(_, _, rounds)] = builds.as_mut_slice() {
+        return rounds.remove(0);
     }
     let cpu = |rows: &Vec<Measured>| rows[0].cpu_per_million.unwrap();
     let own: Vec<f64> = builds[0].2.iter().map(cpu).collect();
-    let rows = builds.into_iter().flat_map(|(contender, _, mut turns)| {
-        let mut ratios: Vec<f64> = own.iter().zip(&turns).map(|(own, rows)| own / cpu(rows)).collect();
+    let rows = builds.into_iter().flat_map(|(contender, _, mut rounds)| {
+        let mut ratios: Vec<f64> = own.iter().zip(&rounds).map(|(own, rows)| own / cpu(rows)).collect();
         ratios.sort_by(f64::total_cmp);
-        turns.sort_by(|a, b| cpu(a).total_cmp(&cpu(b)));
-        let mut rows = turns.swap_remove(TURNS / 2);
+        rounds.sort_by(|a, b| cpu(a).total_cmp(&cpu(b)));
+        let mut rows = rounds.swap_remove(ROUNDS / 2);
         if !matches!(contender, Contender::Own) {
-            let [least, middle, most] = [0, TURNS / 2, TURNS - 1].map(|at| ratios[at]);
+            let [least, middle, most] = [0, ROUNDS / 2, ROUNDS - 1].map(|at| ratios[at]);
             let ratio =
-                format!("this build takes {middle:.2} of its CPU, turns from {least:.2} to {most:.2}");
+                format!("this build takes {middle:.2} of its CPU, rounds from {least:.2} to {most:.2}");
             rows[0].note = [ratio.as_str(), &rows[0].note].join("; ").trim_end_matches("; ").to_owned();
         }
         rows.into_iter().map(|row| Measured { name: contender.row(&row.name), ..row })

@@ -1,42 +1,42 @@
-//! Fair ordering within a lane. Each client's tasks get consecutive turns starting at the front, so clients alternate
-//! and a single index gives the order.
+//! Fair ordering within a lane. Each client's tasks get consecutive positions starting at the front, so clients alternate
+//! and a single index gives the order. The store keeps a position in the column `work.turn`.
 
 use super::id_of;
 use super::terms::{Priority, QueueAudience};
 use crate::base::time::Timestamp;
 use crate::tasks::task::Task;
 
-/// A place in a lane: the turn, then the id.
+/// A place in a lane: the position, then the id.
 pub type Place = (i64, [u8; 16]);
 
 pub const START: Place = (0, [0; 16]);
 
-/// The first turn in an empty lane. It grows with time, so that scans skip earlier dead rows.
+/// The first position in an empty lane. It grows with time, so that scans skip earlier dead rows.
 #[must_use]
 pub fn first(now: Timestamp) -> i64 {
     now.unix_ms() * 1_000
 }
 
-/// The lowest turn in a lane, and one party's highest at each priority.
+/// The lowest position in a lane, and one party's highest at each priority.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Turns {
+pub struct Positions {
     pub lowest: Option<i64>,
     pub highest: [Option<i64>; 3],
 }
 
-impl Turns {
-    /// The turn of a job that is tried again. It has already waited, so it goes to the front.
+impl Positions {
+    /// The position of a job that is tried again. It has already waited, so it goes to the front.
     #[must_use]
     pub fn front(&self, now: Timestamp) -> i64 {
         self.lowest.unwrap_or_else(|| first(now))
     }
 
-    /// Takes the turn of a new job: behind its party's others of the same or a more urgent priority.
+    /// Takes the position of a new job: behind its party's others of the same or a more urgent priority.
     pub fn take(&mut self, priority: Priority, now: Timestamp) -> i64 {
         let own = self.highest[..=priority as usize].iter().copied().max().flatten();
-        let turn = self.lowest.max(own).map_or_else(|| first(now), |turn| turn + 1);
-        self.highest[priority as usize] = Some(turn);
-        turn
+        let position = self.lowest.max(own).map_or_else(|| first(now), |position| position + 1);
+        self.highest[priority as usize] = Some(position);
+        position
     }
 
     /// The less urgent priorities at which the party has jobs.
@@ -46,9 +46,9 @@ impl Turns {
         [Priority::Normal, Priority::Idle].into_iter().filter(is_overtaken).collect()
     }
 
-    /// The turn of an overtaken job that must come after `ahead`.
-    pub fn move_behind(&mut self, priority: Priority, turn: i64, ahead: i64) -> i64 {
-        let moved = turn.max(ahead + 1);
+    /// The position of an overtaken job that must come after `ahead`.
+    pub fn move_behind(&mut self, priority: Priority, position: i64, ahead: i64) -> i64 {
+        let moved = position.max(ahead + 1);
         let highest = &mut self.highest[priority as usize];
         *highest = Some(moved).max(*highest);
         moved
@@ -61,7 +61,7 @@ pub fn owner_of(task: &Task) -> [u8; 16] {
     task.client_owner.map_or(*task.client.as_bytes(), |owner| *owner.as_bytes())
 }
 
-/// The unit of fairness in a task's lane. Shared lanes use the owner, so that more clients gain no extra turns.
+/// The unit of fairness in a task's lane. Shared lanes use the owner, so that more clients gain no larger share.
 #[must_use]
 pub fn party_of(task: &Task, audience: QueueAudience) -> [u8; 16] {
     let lane = audience.lane(&task.capability);

@@ -1,8 +1,8 @@
-//! Who takes a stream's turn: its actor, or whoever has just fed it.
+//! Runs each *pass* over a stream's inbox: in the stream's actor, or in the *feeder* that has just queued a command.
 //!
-//! Between turns the state is parked in the stream's handle. Within an [`inline`] scope the feeder takes it and polls the
-//! turn once, which is enough for nearly every chunk. The actor keeps the timers, finishes a turn that has to wait,
-//! takes the large fan-outs, and is what crashes: a panic in a feeder's turn is passed on to it.
+//! Between passes the state is parked in the stream's handle. Within an [`inline`] scope the feeder takes the state and
+//! polls the pass once, which is enough for nearly every chunk. The actor keeps the timers, finishes a pass that has to
+//! wait and takes the large fan-outs. A panic in a feeder's pass is raised again in the actor, so that only it crashes.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -24,16 +24,16 @@ use crate::streams::registry::Registry;
 /// A larger fan-out would hold up the feeder, which may serve many connections.
 const INLINE_READERS_MAX: usize = 16;
 
-/// A stream's state between turns.
+/// A stream's state between passes.
 #[derive(Default)]
 pub(in crate::streams) enum Parked {
     /// The actor has it, or has ended.
     #[default]
     Away,
     Idle(Box<Stream>),
-    /// A feeder's turn that has to wait.
+    /// A feeder's pass that has to wait.
     Waiting(Pin<Box<dyn Future<Output = Box<Stream>> + Send>>),
-    /// What a feeder's turn panicked with.
+    /// What a feeder's pass panicked with.
     Crashed(Box<dyn Any + Send>),
 }
 
@@ -58,8 +58,8 @@ impl Handle {
         Ok(())
     }
 
-    /// Queues a command whatever the inbox holds. A read or a new record seldom has to wait, so the caller takes that turn,
-    /// and must hold no lock.
+    /// Queues a command whatever the inbox holds. A read or a new record seldom has to wait, so the caller runs
+    /// that pass, and must hold no lock.
     #[allow(clippy::result_large_err, reason = "as for `feed`")]
     pub(in crate::streams) fn send(self: &Arc<Self>, command: Command) -> Result<(), Refused<Command>> {
         if !matches!(command, Command::Read { .. } | Command::Updated { .. }) {
@@ -97,15 +97,15 @@ impl Deferred for Handle {
             }
         };
         let span = Span::Task(self.task);
-        let mut turn = Box::pin(async move {
+        let mut pass = Box::pin(async move {
             span.instrument(stream.state.work(&stream.actor)).await;
             stream
         });
         *parked = match catch_unwind(AssertUnwindSafe(|| {
-            turn.as_mut().poll(&mut Context::from_waker(Waker::noop()))
+            pass.as_mut().poll(&mut Context::from_waker(Waker::noop()))
         })) {
             Ok(Poll::Ready(stream)) => Parked::Idle(stream),
-            Ok(Poll::Pending) => Parked::Waiting(turn),
+            Ok(Poll::Pending) => Parked::Waiting(pass),
             Err(panic) => Parked::Crashed(panic),
         };
         if !matches!(*parked, Parked::Idle(_)) {
@@ -119,21 +119,21 @@ pub(in crate::streams) struct StreamActor;
 
 /// The actor's hold on its stream. The state ends with the actor, however that ends: readers and producers get
 /// errors, and the next use reopens the stream from the store.
-pub(in crate::streams) struct Keeper {
+pub(in crate::streams) struct StreamGuard {
     handle: Arc<Handle>,
     registry: Arc<Registry>,
     /// The state until it is first parked.
     starting: Option<Box<Stream>>,
 }
 
-impl Keeper {
-    /// Takes the state, after finishing a feeder's turn. Blocks while one is being polled.
+impl StreamGuard {
+    /// Takes the state, after finishing a feeder's pass. Blocks while one is being polled.
     async fn take(&self) -> Option<Box<Stream>> {
         let parked = std::mem::take(&mut *self.handle.parked.lock());
         match parked {
             Parked::Away => None,
             Parked::Idle(stream) => Some(stream),
-            Parked::Waiting(turn) => Some(turn.await),
+            Parked::Waiting(pass) => Some(pass.await),
             Parked::Crashed(panic) => resume_unwind(panic),
         }
     }
@@ -143,7 +143,7 @@ impl Keeper {
     }
 }
 
-impl Drop for Keeper {
+impl Drop for StreamGuard {
     fn drop(&mut self) {
         self.registry.forget(&self.handle);
         drop(self.handle.inbox.close());
@@ -154,41 +154,41 @@ impl Drop for Keeper {
 
 impl Actor for StreamActor {
     type Msg = Wake;
-    type State = Keeper;
+    type State = StreamGuard;
     type Arguments = Arguments;
 
-    async fn pre_start(&self, actor: ActorRef<Wake>, arguments: Arguments) -> ActorResult<Keeper> {
+    async fn pre_start(&self, actor: ActorRef<Wake>, arguments: Arguments) -> ActorResult<StreamGuard> {
         let handle = arguments.handle.clone();
         let registry = arguments.registry.clone();
         let starting = Some(Box::new(Stream { state: State::new(arguments), actor }));
-        Ok(Keeper { handle, registry, starting })
+        Ok(StreamGuard { handle, registry, starting })
     }
 
-    async fn post_start(&self, myself: ActorRef<Wake>, keeper: &mut Keeper) -> ActorResult {
-        let Some(mut stream) = keeper.starting.take() else { return Ok(()) };
-        keeper.handle.inbox.attach(myself.clone());
+    async fn post_start(&self, myself: ActorRef<Wake>, guard: &mut StreamGuard) -> ActorResult {
+        let Some(mut stream) = guard.starting.take() else { return Ok(()) };
+        guard.handle.inbox.attach(myself.clone());
         stream.state.schedule_tick(&myself);
-        Span::Task(keeper.handle.task).in_scope(|| stream.state.read_stall());
+        Span::Task(guard.handle.task).in_scope(|| stream.state.read_stall());
         stream.state.settle(&myself);
-        keeper.park(stream);
+        guard.park(stream);
         Ok(())
     }
 
-    async fn handle(&self, myself: ActorRef<Wake>, wake: Wake, keeper: &mut Keeper) -> ActorResult {
-        let Some(mut stream) = keeper.take().await else { return Ok(()) };
+    async fn handle(&self, myself: ActorRef<Wake>, wake: Wake, guard: &mut StreamGuard) -> ActorResult {
+        let Some(mut stream) = guard.take().await else { return Ok(()) };
         // Also on a tick, for the commands that were queued quietly.
-        Span::Task(keeper.handle.task).instrument(stream.state.work(&myself)).await;
+        Span::Task(guard.handle.task).instrument(stream.state.work(&myself)).await;
         match wake {
             Wake::Work => drop(stream.state.registry.context.metrics.wakeups.stream_by_task.inc()),
-            Wake::Tick => Span::Task(keeper.handle.task).in_scope(|| stream.state.tick(&myself)),
+            Wake::Tick => Span::Task(guard.handle.task).in_scope(|| stream.state.tick(&myself)),
         }
-        keeper.park(stream);
+        guard.park(stream);
         Ok(())
     }
 
-    /// A feeder's turn that stopped the actor still runs to its end.
-    async fn post_stop(&self, _myself: ActorRef<Wake>, keeper: &mut Keeper) -> ActorResult {
-        drop(keeper.take().await);
+    /// A feeder's pass that stopped the actor still runs to its end.
+    async fn post_stop(&self, _myself: ActorRef<Wake>, guard: &mut StreamGuard) -> ActorResult {
+        drop(guard.take().await);
         Ok(())
     }
 }
