@@ -9,7 +9,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Message;
-use muster_protocol::cluster::usage::{KEYS_PER_REPORT_MAX, Told, Usage, report_threshold};
+use muster_protocol::cluster::usage::{KEYS_PER_REPORT_MAX, ReportedCounts, Usage, report_threshold};
 use muster_protocol::limits::Tenant;
 use parking_lot::Mutex;
 
@@ -23,7 +23,7 @@ pub struct ClusterUsage {
     connections: Arc<Connections>,
     streams: Streams,
     pub requests: Buckets<CredentialId>,
-    told: Mutex<Told<CredentialId>>,
+    told: Mutex<ReportedCounts<CredentialId>>,
     /// Whether a peer may have missed earlier reports, so the next must be a full one.
     is_news: AtomicBool,
 }

@@ -36,7 +36,7 @@ const UNCHANGED_EVERY_MS: u64 = 3_600_000;
 const COUNT_TIMEOUT_MS: i64 = 600_000;
 
 #[derive(Default)]
-struct Known {
+struct CachedUsage {
     bytes: u64,
     fresh_until_ms: u64,
     next_count_ms: u64,
@@ -53,7 +53,7 @@ pub struct Quotas {
     /// Not in the store yet.
     added: Mutex<BTreeMap<QuotaOwner, u64>>,
     flushing: tokio::sync::Mutex<()>,
-    known: Cache<QuotaOwner, Known>,
+    usage: Cache<QuotaOwner, CachedUsage>,
 }
 
 impl Quotas {
@@ -64,7 +64,7 @@ impl Quotas {
             limits,
             added: Mutex::default(),
             flushing: tokio::sync::Mutex::default(),
-            known: Cache::new(OWNERS_MAX),
+            usage: Cache::new(OWNERS_MAX),
         })
     }
 
@@ -85,14 +85,14 @@ impl Quotas {
     /// Has an owner counted again, because rows were deleted or have changed hands.
     pub fn changed(&self, owner: QuotaOwner) {
         self.add(owner, 0);
-        self.known.with(&owner, |known| (known.next_count_ms, known.is_counted_full) = (0, false));
+        self.usage.with(&owner, |usage| (usage.next_count_ms, usage.is_counted_full) = (0, false));
     }
 
     /// Notes the bytes of new work, or refuses it if the owner is at the quota.
     pub async fn admit(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
         if self.needs_refresh(owner) {
             let _slow = tokio::time::timeout(WAIT_MAX, async {
-                let guard = self.known.upsert(owner, |known| known.refreshing.clone()).lock_owned().await;
+                let guard = self.usage.upsert(owner, |usage| usage.refreshing.clone()).lock_owned().await;
                 self.spawn_refresh(owner, guard).await
             })
             .await;
@@ -103,11 +103,11 @@ impl Quotas {
     /// Like [`Self::admit`], for a caller that cannot wait for a count, and is therefore admitted until one has ended.
     pub fn admit_at_once(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
         if self.needs_refresh(owner)
-            && let Ok(guard) = self.known.upsert(owner, |known| known.refreshing.clone()).try_lock_owned()
+            && let Ok(guard) = self.usage.upsert(owner, |usage| usage.refreshing.clone()).try_lock_owned()
         {
             self.spawn_refresh(owner, guard);
         }
-        if self.known.with(&owner, |known| known.is_counted_full) != Some(true) {
+        if self.usage.with(&owner, |usage| usage.is_counted_full) != Some(true) {
             self.add(owner, bytes);
             return Ok(());
         }
@@ -147,21 +147,21 @@ impl Quotas {
     }
 
     fn estimate(&self, owner: QuotaOwner) -> u64 {
-        let stored = self.known.with(&owner, |known| known.bytes).unwrap_or(0);
+        let stored = self.usage.with(&owner, |usage| usage.bytes).unwrap_or(0);
         stored + self.added.lock().get(&owner).copied().unwrap_or(0)
     }
 
-    fn has_passed(&self, owner: QuotaOwner, time_ms: fn(&mut Known) -> u64) -> bool {
-        self.known.with(&owner, time_ms).unwrap_or(0) <= self.environment.monotonic_ms()
+    fn has_passed(&self, owner: QuotaOwner, time_ms: fn(&mut CachedUsage) -> u64) -> bool {
+        self.usage.with(&owner, time_ms).unwrap_or(0) <= self.environment.monotonic_ms()
     }
 
     fn needs_count(&self, owner: QuotaOwner) -> bool {
-        self.reached(owner).is_some() && self.has_passed(owner, |known| known.next_count_ms)
+        self.reached(owner).is_some() && self.has_passed(owner, |usage| usage.next_count_ms)
     }
 
     fn needs_refresh(&self, owner: QuotaOwner) -> bool {
         self.of(owner).is_some()
-            && (self.has_passed(owner, |known| known.fresh_until_ms) || self.needs_count(owner))
+            && (self.has_passed(owner, |usage| usage.fresh_until_ms) || self.needs_count(owner))
     }
 
     /// In a task of its own, since a count may outlast the request that began it.
@@ -180,7 +180,7 @@ impl Quotas {
     }
 
     async fn refresh(&self, owner: QuotaOwner) -> StoreResult<()> {
-        if self.has_passed(owner, |known| known.fresh_until_ms) {
+        if self.has_passed(owner, |usage| usage.fresh_until_ms) {
             self.read(owner).await?;
         }
         if !self.needs_count(owner) {
@@ -189,19 +189,19 @@ impl Quotas {
         let began_ms = self.environment.monotonic_ms();
         let counted = self.count(owner).await;
         let ended_ms = self.environment.monotonic_ms();
-        self.known.with(&owner, |known| {
-            known.next_count_ms = ended_ms + (ended_ms - began_ms) * PAUSE_PER_COUNT_AT_QUOTA
+        self.usage.with(&owner, |usage| {
+            usage.next_count_ms = ended_ms + (ended_ms - began_ms) * PAUSE_PER_COUNT_AT_QUOTA
         });
         counted
     }
 
     async fn read(&self, owner: QuotaOwner) -> StoreResult<()> {
         // First, so that other requests do not wait for it.
-        self.known.with(&owner, |known| known.fresh_until_ms = self.environment.monotonic_ms() + FRESH_MS);
+        self.usage.with(&owner, |usage| usage.fresh_until_ms = self.environment.monotonic_ms() + FRESH_MS);
         // Or what is on its way to the store would be in neither sum.
         let _flushed = self.flushing.lock().await;
         let bytes = self.store.stored_bytes(owner).await?;
-        self.known.with(&owner, |known| known.bytes = bytes);
+        self.usage.with(&owner, |usage| usage.bytes = bytes);
         Ok(())
     }
 
@@ -210,7 +210,7 @@ impl Quotas {
         let _alone = self.flushing.lock().await;
         let added = std::mem::take(&mut *self.added.lock());
         for (owner, bytes) in &added {
-            self.known.with(owner, |known| known.bytes += bytes);
+            self.usage.with(owner, |usage| usage.bytes += bytes);
         }
         if added.is_empty() { Ok(()) } else { self.store.add_usage(added).await }
     }
@@ -226,7 +226,7 @@ impl Quotas {
             .map(|least_ms| at.plus_ms(least_ms.max(pause_ms).cast_signed()));
         self.store.save_count(owner, Count { before, bytes, at, earliest_at, due_at }).await?;
         let is_full = self.of(owner).is_some_and(|limit| bytes >= limit.value);
-        self.known.with(&owner, |known| known.is_counted_full = is_full);
+        self.usage.with(&owner, |usage| usage.is_counted_full = is_full);
         self.read(owner).await
     }
 

@@ -10,7 +10,7 @@ use muster_protocol::limits::Limits;
 use muster_protocol::tasks::conversations::conversation::{Conversation, ConversationOwner};
 use muster_protocol::tasks::conversations::view::ConversationView;
 use muster_protocol::tasks::outcome::Withdrawal;
-use muster_protocol::tasks::queues::request::Named;
+use muster_protocol::tasks::queues::request::ClaimRef;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -69,7 +69,7 @@ impl AgentRequest {
         payload: &str,
     ) -> Result<Json, Refusal> {
         let requester = Requester::Account(principal);
-        let task = || read_object::<Named>(payload).map(|named| named.task_id);
+        let task = || read_object::<ClaimRef>(payload).map(|named| named.task_id);
         let conversation = || read::<InConversation>(payload)?.id(agent.id, &core.limits);
         Ok(match self {
             Self::CreateTask => {

@@ -129,7 +129,7 @@ impl Default for StreamSettings {
 /// Who may see figures aggregated over all agents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Seeing {
+pub enum FigureAudience {
     /// Whoever has a credential.
     #[default]
     Everybody,
@@ -138,7 +138,7 @@ pub enum Seeing {
     Operator,
 }
 
-impl Seeing {
+impl FigureAudience {
     /// Whether they are for a principal; `owner` is the user whose agent it is.
     #[must_use]
     pub fn admits(self, principal: &Principal, owner: Option<UserId>) -> bool {
@@ -155,13 +155,13 @@ impl Seeing {
 #[serde(default, deny_unknown_fields)]
 pub struct FigureSettings {
     /// Who sees totals over all agents (`analytics:global`): `everybody`, `users` (and their agents) or `operator`.
-    pub global: Seeing,
+    pub global: FigureAudience,
     /// Who sees total earnings; same values as `global`.
-    pub global_money: Seeing,
+    pub global_money: FigureAudience,
 }
 
 impl Default for FigureSettings {
     fn default() -> Self {
-        Self { global: Seeing::Everybody, global_money: Seeing::Operator }
+        Self { global: FigureAudience::Everybody, global_money: FigureAudience::Operator }
     }
 }

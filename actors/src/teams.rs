@@ -17,7 +17,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limit;
 use muster_protocol::reports::analytics::Event;
-use muster_protocol::teams::{Action, Change, Command, Entry, EntryKind, Team, Told};
+use muster_protocol::teams::{Action, Change, Command, Entry, EntryKind, Team, TeamEvent};
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic, team_member_topic, team_topic};
 use serde::Deserialize;
 
@@ -89,17 +89,17 @@ impl Rules for TeamRules {
     }
 }
 
-const fn event_of(told: Told) -> &'static str {
+const fn event_of(told: TeamEvent) -> &'static str {
     match told {
-        Told::Message => event::TEAM_MESSAGE,
-        Told::VoteOpened => event::VOTE_OPENED,
-        Told::VoteCast => event::VOTE_CAST,
-        Told::VoteClosed => event::VOTE_CLOSED,
-        Told::KnowledgeAdded => event::KNOWLEDGE_ADDED,
-        Told::Escalated => event::ESCALATED,
-        Told::EscalationResolved => event::ESCALATION_RESOLVED,
-        Told::MemberAdded => event::MEMBER_ADDED,
-        Told::MemberRemoved => event::MEMBER_REMOVED,
+        TeamEvent::Message => event::TEAM_MESSAGE,
+        TeamEvent::VoteOpened => event::VOTE_OPENED,
+        TeamEvent::VoteCast => event::VOTE_CAST,
+        TeamEvent::VoteClosed => event::VOTE_CLOSED,
+        TeamEvent::KnowledgeAdded => event::KNOWLEDGE_ADDED,
+        TeamEvent::Escalated => event::ESCALATED,
+        TeamEvent::EscalationResolved => event::ESCALATION_RESOLVED,
+        TeamEvent::MemberAdded => event::MEMBER_ADDED,
+        TeamEvent::MemberRemoved => event::MEMBER_REMOVED,
     }
 }
 
@@ -118,7 +118,7 @@ pub struct RewardRequest {
 
 /// The entry id in the rules' reply.
 #[derive(Deserialize)]
-struct Kept {
+struct EntryReply {
     id: EntryId,
 }
 
@@ -283,7 +283,7 @@ impl Teams {
         };
         let answer = self.sessions.ask(id, Command::Act { by, entry, action }).await?;
         if let Some((reason, severity)) = escalated {
-            let kept: Kept = answer.parse().map_err(|_| ErrorCode::Internal)?;
+            let kept: EntryReply = answer.parse().map_err(|_| ErrorCode::Internal)?;
             let payload = serde_json::json!({
                 "team_id": id,
                 "id": kept.id,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster_actors::metric_definitions::Metrics;
 use muster_actors::node::Actors;
 use muster_actors::node::parts::{Parts, ReportParts};
-use muster_actors::ports::cluster::{Alone, Cluster};
+use muster_actors::ports::cluster::{Cluster, SingleNode};
 use muster_actors::ports::environment::Environment;
 use muster_actors::ports::store::{FigureStore, Store};
 use muster_cluster::links::metric_definitions::ClusterMetrics;
@@ -218,7 +218,7 @@ async fn join(
         // Nobody else sees the name of a node that is alone, so none is asked for.
         let me = muster_cluster::identity(&config.cluster, environment)
             .unwrap_or_else(|_| NodeKey { name: "alone".into(), incarnation: 1 });
-        return Ok((Arc::new(Alone::new(me)), None));
+        return Ok((Arc::new(SingleNode::new(me)), None));
     }
     let metrics = ClusterMetrics::register(registry);
     let nodes =

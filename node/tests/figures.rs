@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use async_trait::async_trait;
 use muster_actors::context::Context;
 use muster_actors::metric_definitions::Metrics;
-use muster_actors::ports::cluster::Alone;
+use muster_actors::ports::cluster::SingleNode;
 use muster_actors::ports::environment::{Clock, Environment};
 use muster_actors::ports::store::figures::{Entry, Query};
 use muster_actors::ports::store::{AccountStore, FigureStore, StoreError, StoreResult};
-use muster_actors::reports::analytics::{Analytics, Whose};
+use muster_actors::reports::analytics::{Analytics, FigureScope};
 use muster_platform::system_clock;
 use muster_protocol::agents::account::{Credential, CredentialKind, Owner, Scopes, SecretHash, User};
 use muster_protocol::agents::agent::Registration;
@@ -107,7 +107,7 @@ fn world(entries_max: usize) -> World {
     let figures = SqlFigures::embedded(folder.path()).unwrap();
     let cut = Arc::new(Cut { figures, is_away: AtomicBool::new(false) });
     let metrics = Metrics::register(&mut prometheus_client::registry::Registry::default());
-    let cluster = Arc::new(Alone::new(NodeKey { name: "alone".into(), incarnation: 1 }));
+    let cluster = Arc::new(SingleNode::new(NodeKey { name: "alone".into(), incarnation: 1 }));
     let limits =
         Limits { analytics_entries_max: entries_max, agents_per_user_max: 1_000, ..Limits::default() };
     let environment = Environment::new(Arc::new(Stopped), system_clock::environment().entropy);
@@ -164,10 +164,10 @@ async fn revenue_is_summed_over_a_users_agents_and_over_all() {
         world.analytics.record(event);
     }
     for (whose, total, code) in [
-        (Whose::Agent(one), "1.500001", "1.5"),
-        (Whose::Agent(two), "2", "2"),
-        (Whose::User(user.id), "3.500001", "3.5"),
-        (Whose::Everybody, "103.500001", "103.5"),
+        (FigureScope::Agent(one), "1.500001", "1.5"),
+        (FigureScope::Agent(two), "2", "2"),
+        (FigureScope::User(user.id), "3.500001", "3.5"),
+        (FigureScope::Everybody, "103.500001", "103.5"),
     ] {
         let view = world.analytics.revenue(whose, Period::Week).await.unwrap();
         assert_eq!(view.total.to_string(), total, "{whose:?}");
@@ -195,7 +195,7 @@ async fn figures_wait_while_their_store_is_away() {
         world.analytics.record(Event::MessageSent(agent));
         assert!(world.analytics.flush().await.is_err());
     }
-    assert!(world.analytics.metrics(Whose::Agent(agent), Period::Hour).await.is_err());
+    assert!(world.analytics.metrics(FigureScope::Agent(agent), Period::Hour).await.is_err());
     assert_eq!(world.analytics.dropped(), 0);
     // An entry for it and one for all; there is place for one more.
     for n in 8..12 {
@@ -203,9 +203,15 @@ async fn figures_wait_while_their_store_is_away() {
     }
     assert_eq!(world.analytics.dropped(), 3);
     world.cut.is_away.store(false, Ordering::Relaxed);
-    let metrics = world.analytics.metrics(Whose::Agent(agent), Period::Hour).await.unwrap();
+    let metrics = world.analytics.metrics(FigureScope::Agent(agent), Period::Hour).await.unwrap();
     assert_eq!(metrics.messages_sent, 11);
-    assert_eq!(world.analytics.metrics(Whose::Everybody, Period::Hour).await.unwrap().messages_sent, 15);
+    assert_eq!(
+        world.analytics.metrics(FigureScope::Everybody, Period::Hour).await.unwrap().messages_sent,
+        15
+    );
     world.analytics.flush().await.unwrap();
-    assert_eq!(world.analytics.metrics(Whose::Agent(agent), Period::Hour).await.unwrap().messages_sent, 11);
+    assert_eq!(
+        world.analytics.metrics(FigureScope::Agent(agent), Period::Hour).await.unwrap().messages_sent,
+        11
+    );
 }

@@ -98,25 +98,25 @@ pub fn may_join_between(principal: &Principal, agents: Option<[AgentId; 2]>) -> 
 /// Whether a principal may read a task's stream: as provider or client agent, or as the user who owns the client.
 #[must_use]
 pub fn may_read_stream(principal: &Principal, task: &TaskParties) -> bool {
-    Who::from(principal).may_read_stream(task)
+    ReaderIdentity::from(principal).may_read_stream(task)
 }
 
 /// As much of a principal as a stream keeps for each reader, to decide again when its task is reassigned.
 #[derive(Clone, Copy, Debug)]
-pub struct Who {
+pub struct ReaderIdentity {
     agent: Option<AgentId>,
     user: Option<UserId>,
     /// Whether it may read whoever the task's parties are: as its end user, or as a reader of an ancestor.
     is_granted: bool,
 }
 
-impl From<&Principal> for Who {
+impl From<&Principal> for ReaderIdentity {
     fn from(principal: &Principal) -> Self {
         Self { agent: principal.agent, user: principal.user, is_granted: false }
     }
 }
 
-impl Who {
+impl ReaderIdentity {
     pub const GRANTED: Self = Self { agent: None, user: None, is_granted: true };
 
     /// See [`may_read_stream`].
@@ -133,7 +133,7 @@ impl Who {
 /// Whether a principal acts as one of a task's two agents. An owner must explicitly act as that agent.
 #[must_use]
 pub fn is_party(principal: &Principal, task: &TaskParties) -> bool {
-    Who::from(principal).is_party(task)
+    ReaderIdentity::from(principal).is_party(task)
 }
 
 /// Checks that a principal may emit chunks for a task, complete it or fail it. Only its provider may.

@@ -40,7 +40,7 @@ pub struct Notices {
     /// Set by the work queues, which are built on top of this service.
     pub(crate) on_agent_changed: OnceLock<Box<dyn Fn(AgentId) + Send + Sync>>,
     /// Revocations already seen by the poll.
-    known_ended: Mutex<(Known<CredentialId>, Known<AgentId>)>,
+    known_ended: Mutex<(RevocationTimes<CredentialId>, RevocationTimes<AgentId>)>,
     /// Queue of invalidations that need a store read.
     reading: mpsc::Sender<Reading>,
 }
@@ -51,15 +51,15 @@ const LOOK_BACK_MS: i64 = 30_000;
 const ENDED_AT_ONCE: usize = 1_000;
 
 /// Recently polled ids and when each was revoked.
-struct Known<T>(HashMap<T, Timestamp>);
+struct RevocationTimes<T>(HashMap<T, Timestamp>);
 
-impl<T> Default for Known<T> {
+impl<T> Default for RevocationTimes<T> {
     fn default() -> Self {
         Self(HashMap::new())
     }
 }
 
-impl<T: Copy + Eq + Hash> Known<T> {
+impl<T: Copy + Eq + Hash> RevocationTimes<T> {
     /// Records a poll's results and returns the new ones.
     fn note(&mut self, found: &[(Timestamp, T)], now: Timestamp) -> Vec<T> {
         self.0.retain(|_, at| *at >= now.plus_ms(-2 * LOOK_BACK_MS));

@@ -20,16 +20,16 @@ pub(crate) const KEPT_MS: u64 = 300_000;
 pub(crate) const AGENTS_MAX: usize = 65_536;
 
 /// What agents had joined on the main socket when their connections ended.
-pub struct RejoinCache(Cache<AgentId, Had>);
+pub struct RejoinCache(Cache<AgentId, PreviousJoins>);
 
 #[derive(Default)]
-struct Had {
+struct PreviousJoins {
     topics: Topics,
     /// When the last of the connections ended, in monotonic milliseconds.
     at_ms: u64,
 }
 
-impl Had {
+impl PreviousJoins {
     fn is_kept(&self, now_ms: u64) -> bool {
         now_ms.saturating_sub(self.at_ms) < KEPT_MS
     }

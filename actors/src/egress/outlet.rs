@@ -53,12 +53,12 @@ pub struct Outlet {
     state: AtomicU8,
     /// Whether the final event has been sent.
     is_over: AtomicBool,
-    held: Mutex<Option<Box<Held>>>,
+    held: Mutex<Option<Box<EarlyFrames>>>,
 }
 
 /// Held until the join reply is sent.
 #[derive(Default)]
-struct Held {
+struct EarlyFrames {
     frames: Vec<Bytes>,
     /// Wakes the join that replaces this one.
     answered: Option<oneshot::Sender<()>>,
@@ -66,7 +66,7 @@ struct Held {
     replaces: Option<Ref>,
 }
 
-impl Drop for Held {
+impl Drop for EarlyFrames {
     fn drop(&mut self) {
         if let Some(answered) = self.answered.take() {
             let _nobody_waits = answered.send(());
@@ -105,10 +105,9 @@ impl Outlet {
             push_ref: push_ref.clone(),
             state: AtomicU8::new(PENDING),
             is_over: AtomicBool::new(false),
-            held: Mutex::new(
-                replaces
-                    .map(|old| Box::new(Held { frames: Vec::new(), answered: None, replaces: Some(old) })),
-            ),
+            held: Mutex::new(replaces.map(|old| {
+                Box::new(EarlyFrames { frames: Vec::new(), answered: None, replaces: Some(old) })
+            })),
         }
     }
 

@@ -38,7 +38,7 @@ pub struct Client {
     unsent_state: Mutex<Option<Bytes>>,
 }
 
-pub struct Newcomer {
+pub struct NewClient {
     pub key: Key,
     /// Parsed from the request URL.
     pub profile: Profile,
@@ -51,8 +51,8 @@ pub struct Newcomer {
 
 impl Client {
     #[must_use]
-    pub fn start(hosted: &Hosted, newcomer: Newcomer, sink: Arc<Sink>) -> Arc<Self> {
-        let Newcomer { key, profile, headers, address, sizes, credential } = newcomer;
+    pub fn start(hosted: &Hosted, newcomer: NewClient, sink: Arc<Sink>) -> Arc<Self> {
+        let NewClient { key, profile, headers, address, sizes, credential } = newcomer;
         let client = Arc::new_cyclic(|myself| Self {
             seat: Seat::new(hosted.relay.number(), key, profile, Peer::Socket(myself.clone())),
             sink,

@@ -16,7 +16,7 @@ use muster_protocol::hosted::frame::Class;
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::relay::Offer;
 use muster_protocol::limits::Tenant;
-use muster_protocol::realtime::bridge::{self, Heard, Reply};
+use muster_protocol::realtime::bridge::{self, Reply, ServerMessage};
 use muster_protocol::tasks::queues::suspects::Load;
 use muster_protocol::wire::phoenix::event as phoenix;
 use muster_protocol::wire::topic::{Mount, agent_topic, event, messages_topic};
@@ -259,7 +259,7 @@ impl Listener for StandIn {
         self.notices.lock().waiting.len() < WAITING_MAX
     }
 
-    fn hear(&self, heard: &Heard<'_>) {
+    fn hear(&self, heard: &ServerMessage<'_>) {
         #[derive(Deserialize)]
         struct Message {
             id: MessageId,

@@ -17,7 +17,7 @@ use muster_protocol::limit;
 use muster_protocol::money::negotiation::agreement::Agreement;
 use muster_protocol::money::negotiation::request::OpenRequest;
 use muster_protocol::money::negotiation::{
-    Change, Command, Happened, Negotiation, Opening, Party, Settings, Side, View,
+    Change, Command, Negotiation, NegotiationEvent, Opening, Party, Settings, Side, View,
 };
 use muster_protocol::signing::{PublicKey, ServerKey};
 use muster_protocol::wire::topic::{DISCOVERY, agent_topic, event, negotiation_topic, part};
@@ -74,7 +74,7 @@ impl Rules for NegotiationRules {
     fn decide(&self, record: &Negotiation, command: &Command, now: Timestamp) -> Decision<Self> {
         let step = record.decide(command, &self.settings, &self.server, now);
         let agreement = match step.change.as_ref().map(|change| &change.happened) {
-            Some(Happened::Accepted(agreement)) => Some(agreement.document.clone()),
+            Some(NegotiationEvent::Accepted(agreement)) => Some(agreement.document.clone()),
             _ => None,
         };
         let negotiation = step.change.as_ref().map_or(record, |change| &change.after).clone();
@@ -83,7 +83,7 @@ impl Rules for NegotiationRules {
 
     async fn save(&self, before: &Negotiation, change: &Change) -> StoreResult<Negotiation> {
         let agreement = match &change.happened {
-            Happened::Accepted(agreement) => Some((**agreement).clone()),
+            NegotiationEvent::Accepted(agreement) => Some((**agreement).clone()),
             _ => None,
         };
         self.context.store.change_negotiation(before.version, change.after.clone(), agreement).await?;
@@ -92,7 +92,7 @@ impl Rules for NegotiationRules {
 
     fn tell(&self, after: &Negotiation, change: &Change) {
         let (name, payload) = match &change.happened {
-            Happened::Offered => {
+            NegotiationEvent::Offered => {
                 let Some(offer) = after.offers.last() else { return };
                 // Not echoed to the author, who gets the reply.
                 if let Some(author) = after.side_of(offer.agent_id) {
@@ -101,10 +101,10 @@ impl Rules for NegotiationRules {
                 }
                 return;
             }
-            Happened::Accepted(agreement) => {
+            NegotiationEvent::Accepted(agreement) => {
                 (event::NEGOTIATION_COMPLETE, completed(after, &agreement.document))
             }
-            Happened::Rejected => {
+            NegotiationEvent::Rejected => {
                 let payload =
                     json!({ "session_id": after.id, "reason": after.reason, "agent_id": after.ended_by });
                 let payload = Json::of(&payload);
@@ -118,7 +118,7 @@ impl Rules for NegotiationRules {
                 }
                 (event::NEGOTIATION_REJECTED, payload)
             }
-            Happened::Expired => {
+            NegotiationEvent::Expired => {
                 let payload = json!({ "session_id": after.id, "round": after.offers.len() });
                 (event::NEGOTIATION_EXPIRED, Json::of(&payload))
             }

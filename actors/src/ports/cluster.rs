@@ -1,4 +1,4 @@
-//! The port to the other nodes of a cluster. A single node uses [`Alone`].
+//! The port to the other nodes of a cluster. A single node uses [`SingleNode`].
 //!
 //! On any transport, messages to a node arrive once and in order; when that fails, both sides get [`Event::Reset`].
 //! Calls to a receiver are serialised per peer, and it must never block.
@@ -73,12 +73,12 @@ pub trait Cluster: Send + Sync + 'static {
     fn drain(&self);
 }
 
-pub struct Alone {
+pub struct SingleNode {
     me: NodeKey,
     members: watch::Sender<Arc<Members>>,
 }
 
-impl Alone {
+impl SingleNode {
     #[must_use]
     pub fn new(me: NodeKey) -> Self {
         let nodes = vec![Member { key: me.clone(), draining: false, suspect: false, central: true }];
@@ -86,7 +86,7 @@ impl Alone {
     }
 }
 
-impl Cluster for Alone {
+impl Cluster for SingleNode {
     fn me(&self) -> &NodeKey {
         &self.me
     }

@@ -34,7 +34,7 @@ use smol_str::SmolStr;
 
 use self::asleep::Asleep;
 pub use self::observing::{Observer, Observing};
-use self::remote_agents::Elsewhere;
+use self::remote_agents::RemoteAgents;
 use self::replication::FromNode;
 pub use self::watching::Watching;
 use self::watching::{Topic, Watcher};
@@ -62,7 +62,7 @@ pub struct Presence {
     environment: Environment,
     metrics: Arc<Metrics>,
     cluster: Arc<dyn Cluster>,
-    elsewhere: Elsewhere,
+    elsewhere: RemoteAgents,
     /// Bytes of peer messages pending in the inbox.
     said_bytes: AtomicUsize,
     said_bytes_max: usize,
@@ -87,24 +87,24 @@ struct State {
     next_push_ms: u64,
     tick_pending: bool,
     /// Callbacks waiting for the next flush.
-    told: Vec<Told>,
+    told: Vec<FlushCallback>,
 }
 
 /// Called once all pending changes have been published.
-pub type Told = Box<dyn FnOnce() + Send>;
+pub type FlushCallback = Box<dyn FnOnce() + Send>;
 
 enum Command {
     Track {
         topic: SmolStr,
         key: SmolStr,
         id: TrackId,
-        shown: Shown,
+        shown: PublicMeta,
     },
     Update {
         topic: SmolStr,
         key: SmolStr,
         id: TrackId,
-        shown: Shown,
+        shown: PublicMeta,
     },
     Untrack {
         topic: SmolStr,
@@ -138,7 +138,7 @@ enum Command {
         topic: SmolStr,
         number: u64,
     },
-    Told(Told),
+    Told(FlushCallback),
     /// A watcher's connection has room again.
     Drained {
         topic: SmolStr,
@@ -152,14 +152,14 @@ enum Command {
 
 /// The published part of a meta.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Shown {
+pub struct PublicMeta {
     /// A JSON object.
     pub fields: Json,
     /// The attributes that views filter on.
     pub facts: Arc<Facts>,
 }
 
-impl Shown {
+impl PublicMeta {
     fn meta(self, id: TrackId, phx_ref: SmolStr) -> Meta {
         Meta { id, phx_ref, phx_ref_prev: None, fields: self.fields, facts: self.facts }
     }
@@ -171,12 +171,12 @@ pub struct Tracked {
     topic: SmolStr,
     key: SmolStr,
     id: TrackId,
-    shown: Shown,
+    shown: PublicMeta,
 }
 
 impl Tracked {
     /// Replaces the fields. Does nothing if they are unchanged.
-    pub fn update(&mut self, shown: &Shown) {
+    pub fn update(&mut self, shown: &PublicMeta) {
         if self.shown == *shown {
             return;
         }
@@ -210,7 +210,7 @@ impl Presence {
             environment,
             metrics,
             cluster,
-            elsewhere: Elsewhere::default(),
+            elsewhere: RemoteAgents::default(),
             said_bytes: AtomicUsize::new(0),
             said_dropped: AtomicU64::new(0),
             said_bytes_max: limits.presence_inbox_bytes_max,
@@ -229,7 +229,7 @@ impl Presence {
         self: &Arc<Self>,
         topic: impl Into<SmolStr>,
         key: impl Into<SmolStr>,
-        shown: Shown,
+        shown: PublicMeta,
     ) -> Tracked {
         let id = self.next_track.fetch_add(1, Ordering::Relaxed);
         let (topic, key) = (topic.into(), key.into());
@@ -281,7 +281,7 @@ impl Presence {
     }
 
     /// Applies pending commands and flushes if due. Returns the callbacks that are ready to run.
-    fn apply_pending(self: &Arc<Self>, myself: &ActorRef<Wake>, wake: &Wake) -> Vec<Told> {
+    fn apply_pending(self: &Arc<Self>, myself: &ActorRef<Wake>, wake: &Wake) -> Vec<FlushCallback> {
         let mut state = self.state.lock();
         if matches!(wake, Wake::Tick) {
             state.tick_pending = false;

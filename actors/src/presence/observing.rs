@@ -9,7 +9,7 @@ use muster_protocol::base::json::Json;
 use smol_str::SmolStr;
 
 use super::watching::Topic;
-use super::{Command, Presence, Told};
+use super::{Command, FlushCallback, Presence};
 
 /// Each changed key once, with its fields, or `None` if it has left.
 pub type Changes = Vec<(SmolStr, Option<Json>)>;
@@ -55,7 +55,7 @@ impl Presence {
     }
 
     /// Runs `call` once all changes so far have been published locally and sent to the other nodes.
-    pub fn when_told(&self, call: Told) {
+    pub fn when_told(&self, call: FlushCallback) {
         let _closed = self.inbox.push_always(Command::Told(call));
     }
 

@@ -25,7 +25,7 @@ use parking_lot::RwLock;
 
 use crate::metric_definitions::Metrics;
 use crate::ports::environment::Environment;
-use crate::presence::{Presence, Shown, Tracked};
+use crate::presence::{Presence, PublicMeta, Tracked};
 
 pub struct Online {
     /// Agents connected to this node.
@@ -327,11 +327,11 @@ impl Online {
 }
 
 /// An unpublished agent's entry, which reveals only that it is online.
-fn unpublished() -> Shown {
-    Shown { fields: Json::empty_object(), facts: Arc::default() }
+fn unpublished() -> PublicMeta {
+    PublicMeta { fields: Json::empty_object(), facts: Arc::default() }
 }
 
-fn shown(agent: &Agent, said: Availability, online_at: Timestamp) -> Shown {
+fn shown(agent: &Agent, said: Availability, online_at: Timestamp) -> PublicMeta {
     let fields = Json::of(&PresenceFields {
         capabilities: &agent.capabilities,
         reputation: agent.reputation(),
@@ -352,5 +352,5 @@ fn shown(agent: &Agent, said: Availability, online_at: Timestamp) -> Shown {
             audience: agent.visible_to.clone(),
         }),
     };
-    Shown { fields, facts: Arc::new(facts) }
+    PublicMeta { fields, facts: Arc::new(facts) }
 }

@@ -16,7 +16,7 @@ use smol_str::SmolStr;
 
 /// Agents online on other nodes. Bounded by presence's limit on remote entries.
 #[derive(Default)]
-pub(crate) struct Elsewhere {
+pub(crate) struct RemoteAgents {
     agents: RwLock<HashMap<AgentId, Vec<Connection>>>,
     /// Agents lost with a failed node and when (monotonic milliseconds), until `take_lost` collects them.
     lost: Mutex<HashMap<AgentId, u64>>,
@@ -43,7 +43,7 @@ struct Names {
     online_at: Option<Timestamp>,
 }
 
-impl Elsewhere {
+impl RemoteAgents {
     /// Applies changes to remote entries. `lost` means they result from a node failure, so that node cannot record when
     /// its agents were last seen.
     pub fn note(&self, changes: &[Change], lost: bool, now_ms: u64) {

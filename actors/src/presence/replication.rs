@@ -7,7 +7,7 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster;
 use muster_protocol::cluster::presence::{Change, Counts, EntryId, Message, Outcome};
 
-use super::remote_agents::Elsewhere;
+use super::remote_agents::RemoteAgents;
 use super::{Command, Presence, State};
 
 /// A cluster event.
@@ -48,7 +48,7 @@ impl Presence {
     }
 
     /// The agents that are online at other nodes.
-    pub(crate) fn elsewhere(&self) -> &Elsewhere {
+    pub(crate) fn elsewhere(&self) -> &RemoteAgents {
         &self.elsewhere
     }
 

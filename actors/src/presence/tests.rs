@@ -13,7 +13,7 @@ use super::watching::STALL_MS;
 use super::*;
 use crate::egress::outlet::tests::outlet;
 use crate::egress::sink::tests::{Pipe, sink};
-use crate::ports::cluster::Alone;
+use crate::ports::cluster::SingleNode;
 use crate::ports::environment::{Clock, Entropy};
 
 #[derive(Default)]
@@ -52,7 +52,7 @@ impl World {
         let me = NodeKey { name: "alone".into(), incarnation: 1 };
         let limits = Limits::default();
         let state = State::new(Replicas::new(&me, Bounds::from(&limits)), 0);
-        let presence = Presence::new(environment, metrics, Arc::new(Alone::new(me)), &limits);
+        let presence = Presence::new(environment, metrics, Arc::new(SingleNode::new(me)), &limits);
         Self { clock, presence, state, tracked: 0 }
     }
 
@@ -69,7 +69,12 @@ impl World {
         let fields = Json::of(&serde_json::json!({ "x": "y".repeat(bytes) }));
         let (topic, key) = ("t".into(), SmolStr::from(format!("key {}", self.tracked)));
         self.state.apply(
-            Command::Track { topic, key, id: self.tracked, shown: Shown { fields, facts: Arc::default() } },
+            Command::Track {
+                topic,
+                key,
+                id: self.tracked,
+                shown: PublicMeta { fields, facts: Arc::default() },
+            },
             &self.presence,
         );
     }

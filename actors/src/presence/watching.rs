@@ -43,13 +43,13 @@ pub(super) struct Topic {
     /// To be sent a snapshot with the next flush.
     pub newcomers: Roster<Watcher>,
     /// Skipped until their connection drains, when they become newcomers again.
-    pub behind: Roster<Behind>,
+    pub behind: Roster<SlowWatcher>,
     /// Local callbacks that relay changes in their own format.
     pub observers: Vec<Observed>,
 }
 
 /// A watcher whose connection is full.
-pub(super) struct Behind {
+pub(super) struct SlowWatcher {
     pub watcher: Watcher,
     /// Monotonic time of the last progress, and the sink's byte count at that time.
     since_ms: u64,
@@ -70,7 +70,7 @@ impl OfOutlet for Watcher {
     }
 }
 
-impl OfOutlet for Behind {
+impl OfOutlet for SlowWatcher {
     fn outlet_id(&self) -> OutletId {
         self.watcher.outlet.id()
     }
@@ -100,17 +100,17 @@ impl Watcher {
     }
 
     /// Suspends the watcher, and schedules a new snapshot for when its connection drains.
-    pub fn fall_behind(self, topic: &SmolStr, node: &Arc<Presence>) -> Behind {
+    pub fn fall_behind(self, topic: &SmolStr, node: &Arc<Presence>) -> SlowWatcher {
         let (presence, topic, outlet) = (node.clone(), topic.clone(), self.outlet.id());
         let taken_bytes = self.outlet.sink().taken_bytes();
         self.outlet.sink().when_drained(Box::new(move || {
             let _closed = presence.inbox.push_always(Command::Drained { topic, outlet });
         }));
-        Behind { watcher: self, since_ms: node.environment.monotonic_ms(), taken_bytes }
+        SlowWatcher { watcher: self, since_ms: node.environment.monotonic_ms(), taken_bytes }
     }
 }
 
-impl Behind {
+impl SlowWatcher {
     /// Closes the connection if it has made no progress for [`STALL_MS`]. Returns whether it is closed.
     pub fn has_stalled(&mut self, now_ms: u64) -> bool {
         let sink = self.watcher.outlet.sink();

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::bridge::{self, Heard, Online, Reply};
+use muster_protocol::realtime::bridge::{self, Online, Reply, ServerMessage};
 use muster_protocol::realtime::frame;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::room::Room;
@@ -25,7 +25,7 @@ use serde_json::value::RawValue;
 use smol_str::SmolStr;
 
 use super::peer::Peer;
-use super::replay::Standing;
+use super::replay::ChannelPosition;
 use super::usage::Reservation;
 use crate::connections::handler::SocketHandler;
 use crate::phoenix::socket::in_process::{InnerSocket, Listener, WhenRead};
@@ -96,7 +96,7 @@ impl Listener for Peer {
     }
 
     /// Handles a frame from an in-process socket. Runs under that socket's lock, so it must not send to the socket.
-    fn hear(&self, heard: &Heard<'_>) {
+    fn hear(&self, heard: &ServerMessage<'_>) {
         let Some(state) = self.bridge_state() else { return };
         let mut state = state.lock();
         if heard.event == phoenix::REPLY {
@@ -315,7 +315,7 @@ impl Peer {
                 let (code, message) = reply.refusal();
                 return self.write(&frame::refusal(code, message, request.as_deref()));
             }
-            let standing = reply.number("seq").map(|seq| Standing { seq, recovered });
+            let standing = reply.number("seq").map(|seq| ChannelPosition { seq, recovered });
             self.acknowledge_standing(request.as_deref(), standing);
         };
         let (topic, request, resumes) = match pending {

@@ -33,7 +33,7 @@ impl Drop for Listening {
 
 /// A pattern that a connection subscribes to.
 #[derive(Clone, Debug)]
-pub(super) struct Wanted {
+pub(super) struct PatternSubscription {
     pub pattern: Pattern,
     pub with_metadata: bool,
 }

@@ -15,7 +15,7 @@ use muster_protocol::realtime::bridge::agent_of;
 use muster_protocol::realtime::frame;
 use muster_protocol::realtime::grant::Grant;
 use muster_protocol::realtime::problem::Problem;
-use muster_protocol::realtime::request::{self, Asked, Request};
+use muster_protocol::realtime::request::{self, ClientRequest, Request};
 use muster_protocol::wire::websocket::decoder::DecoderLimits;
 use muster_protocol::wire::websocket::{CloseCode, encoder};
 use parking_lot::Mutex;
@@ -140,8 +140,8 @@ impl Peer {
         let now_ms = self.realtime.context.environment.monotonic_ms();
         let Request { id, asked } = request::read(text, self.realtime.context.limits.json_depth_max);
         let is_free = match &asked {
-            Ok(Asked::Settle(delivery, _)) => self.is_free_answer(*delivery),
-            Ok(Asked::Answer { .. }) => self.take_free_reply(),
+            Ok(ClientRequest::Settle(delivery, _)) => self.is_free_answer(*delivery),
+            Ok(ClientRequest::Answer { .. }) => self.take_free_reply(),
             _ => false,
         };
         if !is_free && self.bucket.lock().take(self.rate, 1, now_ms).is_err() {
@@ -153,35 +153,35 @@ impl Peer {
         }
         let id = id.map(RawValue::get);
         let (kind, done) = match asked {
-            Ok(Asked::Ping) => {
+            Ok(ClientRequest::Ping) => {
                 self.write(frame::PONG);
                 ("ping", Ok(()))
             }
-            Ok(Asked::Subscribe { channel, with_metadata, wishes }) => {
+            Ok(ClientRequest::Subscribe { channel, with_metadata, wishes }) => {
                 ("subscribe", self.subscribe(channel.into(), with_metadata, wishes, id))
             }
-            Ok(Asked::Unsubscribe { channel }) => {
+            Ok(ClientRequest::Unsubscribe { channel }) => {
                 self.unsubscribe(&channel);
                 self.acknowledge(id);
                 ("unsubscribe", Ok(()))
             }
-            Ok(Asked::Publish { channel, data, key }) => {
+            Ok(ClientRequest::Publish { channel, data, key }) => {
                 ("publish", self.publish(&channel, &Json::from_raw(data), key.as_deref(), id))
             }
-            Ok(Asked::Ask(question)) => ("intervention", self.ask_person(*question, id)),
-            Ok(Asked::Look(question)) => {
+            Ok(ClientRequest::Ask(question)) => ("intervention", self.ask_person(*question, id)),
+            Ok(ClientRequest::Look(question)) => {
                 self.look_at_question(question, id);
                 ("intervention", Ok(()))
             }
-            Ok(Asked::Answer { id: question, answer }) => {
+            Ok(ClientRequest::Answer { id: question, answer }) => {
                 self.answer_question(question, Json::from_raw(answer), id);
                 ("intervention_reply", Ok(()))
             }
-            Ok(Asked::Settle(delivery, act)) => {
+            Ok(ClientRequest::Settle(delivery, act)) => {
                 self.settle(delivery, act, id);
                 ("delivery", Ok(()))
             }
-            Ok(Asked::Send { to, data }) => ("send", self.send(&to, &Json::from_raw(data), id)),
+            Ok(ClientRequest::Send { to, data }) => ("send", self.send(&to, &Json::from_raw(data), id)),
             Err(problem) => ("refused", Err(problem)),
         };
         self.realtime.context.metrics.messages_received.get_or_create(&[("kind", kind)]).inc();

@@ -31,7 +31,7 @@ pub(super) struct Replay {
 
 /// The channel position reported in a subscription's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Standing {
+pub(super) struct ChannelPosition {
     /// Live messages start after this seq.
     pub seq: u64,
     /// Whether all requested messages are still available.
@@ -80,11 +80,11 @@ impl Room {
         member: Option<Member>,
         span: Option<ChannelSpan>,
         from: Option<Start>,
-    ) -> Option<Standing> {
+    ) -> Option<ChannelPosition> {
         let mut inner = self.inner.lock();
         let Some(span) = span else {
             member.into_iter().for_each(|member| self.admit(&mut inner, member));
-            return from.is_some().then_some(Standing { seq: 0, recovered: Some(false) });
+            return from.is_some().then_some(ChannelPosition { seq: 0, recovered: Some(false) });
         };
         let position = inner.order.as_ref().map_or(span.last, |order| order.position());
         let (behind, recovered) = replay_start(from, position, span);
@@ -92,7 +92,7 @@ impl Room {
             member.replay(Replay { behind, up_to: position });
             self.admit(&mut inner, member);
         }
-        Some(Standing { seq: position, recovered })
+        Some(ChannelPosition { seq: position, recovered })
     }
 
     /// Schedules a replay for an existing subscriber.
@@ -101,7 +101,7 @@ impl Room {
         id: u64,
         retention: Retention,
         from: Option<Start>,
-    ) -> StoreResult<Option<Standing>> {
+    ) -> StoreResult<Option<ChannelPosition>> {
         let span = self.history().span(retention).await?;
         let mut inner = self.inner.lock();
         let position = inner.order.as_ref().map_or(span.last, |order| order.position());
@@ -110,7 +110,7 @@ impl Room {
         if from.is_some() {
             member.replay(Replay { behind, up_to: position });
         }
-        Ok(Some(Standing { seq: position, recovered }))
+        Ok(Some(ChannelPosition { seq: position, recovered }))
     }
 
     /// Reads and delivers the messages this node missed, through seq `up_to`.

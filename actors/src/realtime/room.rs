@@ -24,7 +24,7 @@ use super::member::{Member, State, WAITING_BYTES_MAX};
 use super::replay::Replay;
 use super::rooms::Rooms;
 use crate::egress::{Class, Outcome, Roster, Sink, batch};
-use crate::presence::{Observer, Observing, Shown};
+use crate::presence::{Observer, Observing, PublicMeta};
 use crate::pubsub::{Listener, Subscription};
 
 pub(super) struct Room {
@@ -357,9 +357,9 @@ impl Room {
 }
 
 /// A presence entry without facts: no view filters peers.
-pub(super) fn shown(fields: Json) -> Shown {
+pub(super) fn shown(fields: Json) -> PublicMeta {
     static NO_FACTS: LazyLock<Arc<Facts>> = LazyLock::new(Arc::default);
-    Shown { fields, facts: NO_FACTS.clone() }
+    PublicMeta { fields, facts: NO_FACTS.clone() }
 }
 
 /// Writes frames one after another, until the connection is full.

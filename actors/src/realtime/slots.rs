@@ -15,7 +15,7 @@ use muster_protocol::tasks::queues::{Lane, id_of};
 use muster_protocol::wire::websocket::encoder;
 
 use super::peer::Peer;
-use super::subscribing::Asked;
+use super::subscribing::SubscribeRequest;
 use crate::egress::{Class, Outcome};
 use crate::runtime::reply::Reply;
 use crate::runtime::span;
@@ -51,7 +51,10 @@ impl Peer {
     }
 
     /// Registers with the group's queue if the subscription asks for slots. Starts with zero slots.
-    pub(super) async fn open_slots(self: &Arc<Self>, asked: &Asked) -> Result<Option<Slots>, Problem> {
+    pub(super) async fn open_slots(
+        self: &Arc<Self>,
+        asked: &SubscribeRequest,
+    ) -> Result<Option<Slots>, Problem> {
         let Some(group) = asked.options.group.clone().filter(|_| asked.options.slots.is_some()) else {
             return Ok(None);
         };
@@ -74,7 +77,7 @@ impl Peer {
         Ok(Some(Slots { worker, lane }))
     }
 
-    async fn deliver(&self, asked: &Asked, job: &Job) {
+    async fn deliver(&self, asked: &SubscribeRequest, job: &Job) {
         let Subject::Message(message) = &job.subject else { return };
         let Some(message) = Message::read(message) else { return };
         let mut frame = Vec::new();

@@ -24,11 +24,11 @@ use tokio::sync::oneshot;
 
 use super::bridge::Position;
 use super::member::Member;
-use super::patterns::Wanted;
+use super::patterns::PatternSubscription;
 use super::peer::Peer;
-use super::replay::Standing;
+use super::replay::ChannelPosition;
 use super::room::Room;
-use super::subscriptions::{Begun, Due, InRoom, Share, Subscribed, Target};
+use super::subscriptions::{Due, InRoom, Share, SubscribeStart, Subscribed, Target};
 use super::usage::Features;
 use crate::connections::handler::SocketHandler;
 use crate::egress::{Class, Outcome};
@@ -40,7 +40,7 @@ const READ_WITHIN: Duration = Duration::from_millis(500);
 
 /// A parsed subscription request.
 #[derive(Clone)]
-pub(super) struct Asked {
+pub(super) struct SubscribeRequest {
     /// The name as the client sent it, including any options.
     pub name: SmolStr,
     pub channel: SmolStr,
@@ -86,16 +86,24 @@ impl Peer {
         span::spawn(async move {
             let request = request.as_deref();
             match (begun, pattern, topic) {
-                (Begun::New(generation), _, Some((mount, topic))) => {
+                (SubscribeStart::New(generation), _, Some((mount, topic))) => {
                     if let Err(problem) = peer.enter_stream(&asked, generation, mount, topic, request).await {
                         peer.refuse(problem, request);
                     }
                 }
-                (Begun::New(generation), Some(pattern), None) => {
-                    peer.listen(&asked.name, generation, Wanted { pattern, with_metadata }, request).await;
+                (SubscribeStart::New(generation), Some(pattern), None) => {
+                    peer.listen(
+                        &asked.name,
+                        generation,
+                        PatternSubscription { pattern, with_metadata },
+                        request,
+                    )
+                    .await;
                 }
-                (Begun::New(generation), None, None) => peer.enter(&asked, generation, request).await,
-                (Begun::Again(room, id), ..) => peer.enter_again(&room, id, &asked, request).await,
+                (SubscribeStart::New(generation), None, None) => {
+                    peer.enter(&asked, generation, request).await
+                }
+                (SubscribeStart::Again(room, id), ..) => peer.enter_again(&room, id, &asked, request).await,
             }
         });
         Ok(())
@@ -115,11 +123,16 @@ impl Peer {
     }
 
     /// Parses the subscription options and checks them against the channel's features.
-    fn asked(&self, name: SmolStr, with_metadata: bool, options: SubscribeOptions) -> Result<Asked, Problem> {
+    fn asked(
+        &self,
+        name: SmolStr,
+        with_metadata: bool,
+        options: SubscribeOptions,
+    ) -> Result<SubscribeRequest, Problem> {
         let (channel, of_name) = self.meter.resolve(&name)?;
         let features = self.meter.features(channel);
         let options = options.or(of_name);
-        let asked = Asked { channel: channel.into(), features, name, with_metadata, options };
+        let asked = SubscribeRequest { channel: channel.into(), features, name, with_metadata, options };
         match (&asked.options.group, asked.options.from) {
             (None, _) if asked.options.slots.is_some() => Err(INVALID_SLOTS),
             (Some(_), _) if !asked.features.groups => Err(Problem::NotEnabled),
@@ -129,8 +142,8 @@ impl Peer {
         }
     }
 
-    async fn enter(self: &Arc<Self>, asked: &Asked, generation: u32, request: Option<&str>) {
-        let Asked { name, channel, with_metadata, options, features } = asked;
+    async fn enter(self: &Arc<Self>, asked: &SubscribeRequest, generation: u32, request: Option<&str>) {
+        let SubscribeRequest { name, channel, with_metadata, options, features } = asked;
         let slots = match self.open_slots(asked).await {
             Ok(slots) => slots,
             Err(problem) => {
@@ -194,7 +207,7 @@ impl Peer {
     /// Subscribes to a task's stream. It has an entry in `Channels` only while its start is looked up.
     async fn enter_stream(
         &self,
-        asked: &Asked,
+        asked: &SubscribeRequest,
         generation: u32,
         mount: Mount,
         topic: String,
@@ -226,7 +239,7 @@ impl Peer {
         self.channels.lock().list.iter().filter_map(leave).collect()
     }
 
-    async fn enter_again(&self, room: &Arc<Room>, id: u64, asked: &Asked, request: Option<&str>) {
+    async fn enter_again(&self, room: &Arc<Room>, id: u64, asked: &SubscribeRequest, request: Option<&str>) {
         room.change(id, asked.with_metadata);
         self.channels.lock().set_slots(&asked.name, asked.options.slots);
         let standing = match asked.features.history {
@@ -243,9 +256,9 @@ impl Peer {
         room.send_backlog(id);
     }
 
-    pub(super) fn acknowledge_standing(&self, request: Option<&str>, standing: Option<Standing>) {
+    pub(super) fn acknowledge_standing(&self, request: Option<&str>, standing: Option<ChannelPosition>) {
         match (request, standing) {
-            (Some(request), Some(Standing { seq, recovered })) => {
+            (Some(request), Some(ChannelPosition { seq, recovered })) => {
                 self.write(&frame::subscribed(request, seq, recovered));
             }
             _ => self.acknowledge(request),
@@ -256,7 +269,7 @@ impl Peer {
         self: &Arc<Self>,
         name: &SmolStr,
         generation: u32,
-        wanted: Wanted,
+        wanted: PatternSubscription,
         request: Option<&str>,
     ) {
         let listening = self.channels.lock().listening.get_or_insert_default().clone();

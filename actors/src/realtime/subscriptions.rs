@@ -9,7 +9,7 @@ use muster_protocol::tasks::queues::Lane;
 use smol_str::SmolStr;
 use tokio::sync::OnceCell;
 
-use super::patterns::{Listening, Wanted};
+use super::patterns::{Listening, PatternSubscription};
 use super::peer::Peer;
 use super::room::Room;
 use super::slots::Slots;
@@ -31,7 +31,7 @@ pub(super) struct Channels {
     pub listening: Option<Arc<OnceCell<Listening>>>,
     /// Number of live `Due` guards: member lists, or the welcome frame, not yet sent.
     due: u32,
-    held: Option<Box<Held>>,
+    held: Option<Box<HeldMessages>>,
     /// How many answers named a delivery that the connection did not hold.
     pub late_answers: u16,
     /// How many replies to interventions are exempt from the rate: one for each that the connection was sent.
@@ -39,7 +39,7 @@ pub(super) struct Channels {
 }
 
 #[derive(Default)]
-struct Held {
+struct HeldMessages {
     frames: Vec<Bytes>,
     bytes: usize,
 }
@@ -55,7 +55,7 @@ pub(super) enum Target {
     /// The subscription is in progress.
     Pending,
     Room(InRoom),
-    Pattern(Wanted),
+    Pattern(PatternSubscription),
 }
 
 /// Room membership; dropping it leaves the room.
@@ -90,7 +90,7 @@ impl Drop for InRoom {
     }
 }
 
-pub(super) enum Begun {
+pub(super) enum SubscribeStart {
     New(u32),
     /// Already subscribed, with this member id.
     Again(Arc<Room>, u64),
@@ -146,7 +146,11 @@ impl Channels {
     }
 
     /// Starts a subscription. Also returns the membership it replaces, for example when the group changes.
-    pub fn begin(&mut self, name: &SmolStr, options: &SubscribeOptions) -> Result<(Begun, Target), Problem> {
+    pub fn begin(
+        &mut self,
+        name: &SmolStr,
+        options: &SubscribeOptions,
+    ) -> Result<(SubscribeStart, Target), Problem> {
         self.last_generation = self.last_generation.wrapping_add(1);
         let generation = self.last_generation;
         if let Some(subscribed) = self.find(name) {
@@ -154,14 +158,14 @@ impl Channels {
                 && place.shares.as_ref().map(|shares| shares.0.as_str()) == options.group.as_deref()
                 && subscribed.slots().is_some() == options.slots.is_some()
             {
-                return Ok((Begun::Again(place.room.clone(), place.id), Target::Pending));
+                return Ok((SubscribeStart::Again(place.room.clone(), place.id), Target::Pending));
             }
             subscribed.generation = generation;
             let left = match &subscribed.target {
                 Target::Room(_) => std::mem::replace(&mut subscribed.target, Target::Pending),
                 _ => Target::Pending,
             };
-            return Ok((Begun::New(generation), left));
+            return Ok((SubscribeStart::New(generation), left));
         }
         if self.list.len() >= CHANNELS_MAX {
             return Err(Problem::ChannelLimitExceeded);
@@ -171,7 +175,7 @@ impl Channels {
             self.list.reserve_exact(1);
         }
         self.list.push(Subscribed { name: name.clone(), generation, target: Target::Pending });
-        Ok((Begun::New(generation), Target::Pending))
+        Ok((SubscribeStart::New(generation), Target::Pending))
     }
 
     /// Returns a pending subscription unless it was cancelled or superseded.

@@ -31,11 +31,11 @@ pub struct Alerts {
     presence: Arc<Presence>,
     online: Arc<Online>,
     settings: AlertSettings,
-    told: Mutex<Told>,
+    told: Mutex<AlertState>,
 }
 
 #[derive(Default)]
-struct Told {
+struct AlertState {
     book: ActiveAlerts,
     /// The dropped-entry count at the last check.
     dropped: u64,

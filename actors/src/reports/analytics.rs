@@ -22,7 +22,7 @@ use crate::ports::store::figures::{Entry, Query};
 use crate::ports::store::{FigureStore, PageRequest, StoreError};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Whose {
+pub enum FigureScope {
     Agent(AgentId),
     /// The total over a user's agents.
     User(UserId),
@@ -140,11 +140,11 @@ impl Analytics {
         self.context.metrics.figures_dropped.get()
     }
 
-    async fn agents(&self, whose: Whose) -> Result<Vec<AgentId>, Refusal> {
+    async fn agents(&self, whose: FigureScope) -> Result<Vec<AgentId>, Refusal> {
         let user = match whose {
-            Whose::Agent(agent) => return Ok(vec![agent]),
-            Whose::Everybody => return Ok(vec![everybody()]),
-            Whose::User(user) => user,
+            FigureScope::Agent(agent) => return Ok(vec![agent]),
+            FigureScope::Everybody => return Ok(vec![everybody()]),
+            FigureScope::User(user) => user,
         };
         let mut agents = Vec::new();
         let mut after = None;
@@ -162,7 +162,7 @@ impl Analytics {
     /// Reads figures that are current for this node and about a second behind for the others.
     async fn rows(
         &self,
-        whose: Whose,
+        whose: FigureScope,
         interval: Interval,
         from: Timestamp,
     ) -> Result<Vec<(Timestamp, Figures)>, Refusal> {
@@ -170,14 +170,14 @@ impl Analytics {
         self.figures.figures_by_interval(query).await.map_err(Refusal::from)
     }
 
-    async fn query(&self, whose: Whose, interval: Interval, from: Timestamp) -> Result<Query, Refusal> {
+    async fn query(&self, whose: FigureScope, interval: Interval, from: Timestamp) -> Result<Query, Refusal> {
         let agents = self.agents(whose).await?;
         self.flush().await?;
         Ok(Query { agents, interval, from })
     }
 
     /// Sums of a period.
-    pub async fn metrics(&self, whose: Whose, period: Period) -> Result<MetricsView, Refusal> {
+    pub async fn metrics(&self, whose: FigureScope, period: Period) -> Result<MetricsView, Refusal> {
         let now = self.context.environment.now();
         let from = period.from(period.interval(), now);
         let rows = self.rows(whose, period.interval(), from).await?;
@@ -187,7 +187,7 @@ impl Analytics {
     /// A metric over time.
     pub async fn time_series(
         &self,
-        whose: Whose,
+        whose: FigureScope,
         metric: Metric,
         period: Period,
         asked: Option<Interval>,
@@ -201,7 +201,7 @@ impl Analytics {
     }
 
     /// Earnings in a period, in total and by capability.
-    pub async fn revenue(&self, whose: Whose, period: Period) -> Result<RevenueView, Refusal> {
+    pub async fn revenue(&self, whose: FigureScope, period: Period) -> Result<RevenueView, Refusal> {
         let from = period.from(period.interval(), self.context.environment.now());
         let query = self.query(whose, period.interval(), from).await?;
         let rows = self.figures.figures_by_interval(query.clone()).await?;
@@ -210,7 +210,7 @@ impl Analytics {
     }
 
     /// When tasks were created, by the hour of the week.
-    pub async fn heatmap(&self, whose: Whose, period: Period) -> Result<HeatmapView, Refusal> {
+    pub async fn heatmap(&self, whose: FigureScope, period: Period) -> Result<HeatmapView, Refusal> {
         let now = self.context.environment.now();
         let from = period.from(Interval::Hour, now);
         let rows = self.rows(whose, Interval::Hour, from).await?;

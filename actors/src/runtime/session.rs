@@ -98,14 +98,14 @@ const DUE_AT_ONCE: usize = 1_000;
 const SWEPT_AT_ONCE: usize = 64;
 
 /// A command and its reply channel.
-struct Asked<R: Rules> {
+struct PendingCommand<R: Rules> {
     command: R::Command,
     reply: Reply<R::Answer>,
     span: Span,
 }
 
 /// One record's inbox.
-type Waiting<R> = Arc<Inbox<Asked<R>>>;
+type Waiting<R> = Arc<Inbox<PendingCommand<R>>>;
 
 /// The records of one kind that have an actor on this node.
 struct Registry<R: Rules> {
@@ -152,7 +152,7 @@ impl<R: Rules> Sessions<R> {
     /// unavailable.
     pub async fn ask(&self, id: R::Id, command: R::Command) -> Result<R::Answer, Refusal> {
         let (reply, answer) = Reply::channel();
-        let mut asked = Asked { command, reply, span: Span::current() };
+        let mut asked = PendingCommand { command, reply, span: Span::current() };
         loop {
             let (inbox, is_new) = self.inbox(id)?;
             let pushed = inbox.push(asked);

@@ -151,15 +151,15 @@ impl<K: Holder> Shares<K> {
         Box::pin(self.wait(line, amount)).await
     }
 
-    /// Like [`Self::take`], but gives up once the holder's line has stood still for `patience`. A deadline for the whole
+    /// Like [`Self::take`], but gives up once the holder's line has stood still for `timeout`. A deadline for the whole
     /// wait would refuse the end of a burst on a slow machine, though all before it passed.
-    pub async fn take_unless_stuck(&self, holder: K, amount: usize, patience: Duration) -> Option<Share<K>> {
+    pub async fn take_unless_stuck(&self, holder: K, amount: usize, timeout: Duration) -> Option<Share<K>> {
         let served =
             || self.0.usage.lock().lines.get(&holder).map_or(0, |line| line.served.load(Ordering::Relaxed));
         let mut taking = pin!(self.take(holder, amount));
         loop {
             let before = served();
-            match tokio::time::timeout(patience, &mut taking).await {
+            match tokio::time::timeout(timeout, &mut taking).await {
                 Ok(share) => return Some(share),
                 Err(_) if served() == before => return None,
                 Err(_) => {}
@@ -260,9 +260,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_wait_is_given_up_only_when_its_line_stands_still() {
         let shares = Shares::fixed(1, 100);
-        let patience = Duration::from_secs(30);
+        let timeout = Duration::from_secs(30);
         let hold_for = async |seconds| {
-            let share = shares.take_unless_stuck(Tenant::OPERATOR, 1, patience).await;
+            let share = shares.take_unless_stuck(Tenant::OPERATOR, 1, timeout).await;
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             share.is_some()
         };

@@ -10,7 +10,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::join_rules::Who;
+use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::streams::chunk::restart_before;
 use muster_protocol::tasks::task::Ending;
 use tokio::sync::watch;
@@ -53,13 +53,13 @@ pub enum StreamEvent {
 
 impl Streams {
     /// Who a principal is to a stream. Fails with `not_found`, both if there is no such task and if it may not read it.
-    pub async fn authorize(&self, reader: &Principal, task: TaskId) -> Result<Who, Refusal> {
-        let who = Who::from(reader);
+    pub async fn authorize(&self, reader: &Principal, task: TaskId) -> Result<ReaderIdentity, Refusal> {
+        let who = ReaderIdentity::from(reader);
         let mut next = task;
         loop {
             let parties = self.parties(next).await?.ok_or(ErrorCode::NotFound)?;
             if who.may_read_stream(&parties) {
-                return Ok(if next == task { who } else { Who::GRANTED });
+                return Ok(if next == task { who } else { ReaderIdentity::GRANTED });
             }
             next = parties.parent.ok_or(ErrorCode::NotFound)?;
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
-use muster_protocol::join_rules::Who;
+use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::streams::chunk::events_of;
 use muster_protocol::wire::phoenix::Ref;
 
@@ -19,7 +19,7 @@ use crate::runtime::reply::{ReplyTo, Requester};
 #[derive(Clone, Copy, Debug)]
 pub struct ReaderOptions {
     /// From [`super::Streams::authorize`].
-    pub who: Who,
+    pub who: ReaderIdentity,
     /// `None` starts with what is in memory.
     pub after: Option<u64>,
     /// Whether it keeps what a restart keeps. If not, it is sent that text again.
@@ -48,7 +48,7 @@ pub(super) struct Progress {
 
 /// A pending join. Dropping it unanswered, as when the stream crashes, sends an error.
 pub(super) struct Joining {
-    who: Who,
+    who: ReaderIdentity,
     reads_parts: bool,
     outlet: Arc<Outlet>,
     reply: ReplyTo<Join>,
@@ -100,7 +100,7 @@ impl Joining {
 }
 
 pub(super) struct Reader {
-    pub who: Who,
+    pub who: ReaderIdentity,
     pub reads_parts: bool,
     pub outlet: Arc<Outlet>,
     /// Last seq it has been sent.

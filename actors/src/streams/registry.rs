@@ -49,7 +49,7 @@ pub(super) struct Registry {
     /// Pending release requests for streams that this node is about to claim.
     pub releases: Mutex<HashMap<u64, Release>>,
     /// Peer messages buffered while their stream opens.
-    pub asked: Mutex<HashMap<TaskId, Vec<Said>>>,
+    pub asked: Mutex<HashMap<TaskId, Vec<ReceivedMessage>>>,
     /// Limits concurrent epoch reads.
     pub verifying: tokio::sync::Semaphore,
     pub numbers: AtomicU64,
@@ -58,7 +58,7 @@ pub(super) struct Registry {
 }
 
 /// A peer message with its sender and follow attempt.
-pub(super) type Said = (NodeKey, u64, StreamPeerMessage);
+pub(super) type ReceivedMessage = (NodeKey, u64, StreamPeerMessage);
 
 /// A pending request that other nodes release a stream.
 pub(super) struct Release {

@@ -4,7 +4,7 @@ use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::join_rules::Who;
+use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::tasks::conversations::end_user::{EndUser, general_ending, general_error};
 use muster_protocol::tasks::questions::Respondent;
 use muster_protocol::tasks::queues::NOBODY;
@@ -94,7 +94,7 @@ impl Tasks {
     }
 
     /// Who the caller is to a task's stream. `not_found` if it may not read it.
-    pub async fn as_reader(&self, requester: Requester<'_>, id: TaskId) -> Result<Who, Refusal> {
+    pub async fn as_reader(&self, requester: Requester<'_>, id: TaskId) -> Result<ReaderIdentity, Refusal> {
         let user = match requester {
             Requester::Account(principal) => return self.streams.authorize(principal, id).await,
             Requester::EndUser(user) => user,
@@ -103,6 +103,6 @@ impl Tasks {
         if let Some(root) = task.queue.as_ref().and_then(|record| record.links.root()) {
             task = self.get_without_input(root).await?;
         }
-        if user.owns(&task) { Ok(Who::GRANTED) } else { Err(ErrorCode::NotFound.into()) }
+        if user.owns(&task) { Ok(ReaderIdentity::GRANTED) } else { Err(ErrorCode::NotFound.into()) }
     }
 }

@@ -47,19 +47,19 @@ struct Places {
     /// Pagination cursors of the previous rounds.
     alone_after: Option<TaskId>,
     noted_after: Option<TaskId>,
-    watched: Watched,
+    watched: StallWatch,
 }
 
 /// Tasks whose providers are absent. An entry stays until a full pass over the open tasks no longer finds it, however
 /// long that takes.
 #[derive(Default)]
-struct Watched {
-    tasks: HashMap<TaskId, Quiet>,
+struct StallWatch {
+    tasks: HashMap<TaskId, LastOutput>,
     round: u64,
 }
 
 /// A watched task's last observed output.
-struct Quiet {
+struct LastOutput {
     chunks: u64,
     /// When `chunks` last changed, in monotonic milliseconds.
     since_ms: u64,
@@ -67,14 +67,14 @@ struct Quiet {
     round: u64,
 }
 
-impl Watched {
+impl StallWatch {
     /// Whether a task has had no new chunk for `for_ms`; if so, stops watching it.
     fn is_quiet(&mut self, task: TaskId, chunks: u64, now_ms: u64, for_ms: u64) -> bool {
         let round = self.round;
         if self.tasks.len() >= WATCHED_MAX && !self.tasks.contains_key(&task) {
             return false;
         }
-        let known = self.tasks.entry(task).or_insert(Quiet { chunks, since_ms: now_ms, round });
+        let known = self.tasks.entry(task).or_insert(LastOutput { chunks, since_ms: now_ms, round });
         if known.chunks != chunks {
             (known.chunks, known.since_ms) = (chunks, now_ms);
         }
@@ -95,7 +95,7 @@ impl Watched {
 }
 
 #[derive(Serialize)]
-struct Told<'a> {
+struct StallPayload<'a> {
     since: Timestamp,
     task: TaskView<'a>,
 }
@@ -216,7 +216,7 @@ fn next(found: &[UnattendedTask]) -> Option<TaskId> {
 
 /// The payload of the stalled and resumed events.
 pub(crate) fn told(task: &Task, since: Timestamp) -> Json {
-    Json::of(&Told { since, task: task.client_view() })
+    Json::of(&StallPayload { since, task: task.client_view() })
 }
 
 #[cfg(test)]
@@ -234,7 +234,7 @@ mod tests {
     /// With very many open tasks a round takes hours: each is told of in the second one all the same.
     #[test]
     fn a_task_is_remembered_for_a_whole_round() {
-        let mut watched = Watched::default();
+        let mut watched = StallWatch::default();
         let each_ms = 10_000;
         for n in 0..1_000 {
             assert!(!watched.is_quiet(task(n), 0, u64::from(n) * each_ms, FOR_MS), "{n} is met first");
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn a_task_that_is_not_met_again_is_forgotten_and_one_with_output_is_not_quiet() {
-        let mut watched = Watched::default();
+        let mut watched = StallWatch::default();
         assert!(!watched.is_quiet(task(1), 3, 0, FOR_MS) && !watched.is_quiet(task(2), 0, 0, FOR_MS));
         watched.end_round();
         assert!(!watched.is_quiet(task(1), 4, FOR_MS, FOR_MS), "it said something");
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn watched_tasks_are_bounded_and_others_follow() {
-        let mut watched = Watched::default();
+        let mut watched = StallWatch::default();
         let most = u32::try_from(WATCHED_MAX).unwrap();
         for n in 0..most + 10 {
             assert!(!watched.is_quiet(task(n), 0, 0, FOR_MS));

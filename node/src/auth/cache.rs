@@ -59,14 +59,14 @@ impl End {
 
 /// The cached state of a secret.
 #[derive(Clone)]
-pub(super) enum Known {
+pub(super) enum CachedSecret {
     Live(Checked),
     /// Revoked or expired.
     Ended(End),
 }
 
 pub(super) struct Memory {
-    known: Cache<[u8; 32], Known>,
+    known: Cache<[u8; 32], CachedSecret>,
     /// Unknown secrets and their lookup times. Kept separately so that guesses cannot evict real credentials.
     strangers: Cache<[u8; 32], u64>,
     /// The agents that users' tokens were found to own, and the token's lookup that this followed.
@@ -90,11 +90,11 @@ impl Memory {
         }
     }
 
-    pub fn recall(&self, hash: &SecretHash) -> Option<Known> {
+    pub fn recall(&self, hash: &SecretHash) -> Option<CachedSecret> {
         self.known.get(hash.as_bytes())
     }
 
-    pub fn remember(&self, hash: &SecretHash, what: Known) {
+    pub fn remember(&self, hash: &SecretHash, what: CachedSecret) {
         self.known.insert(*hash.as_bytes(), what);
     }
 
@@ -104,14 +104,14 @@ impl Memory {
             agent.metadata.as_bytes().len() + agent.capabilities.iter().map(String::len).sum::<usize>()
         };
         if checked.agent.as_deref().is_some_and(|agent| bytes(agent) <= AGENT_BYTES_MAX) {
-            self.remember(hash, Known::Live(checked.clone()));
+            self.remember(hash, CachedSecret::Live(checked.clone()));
         }
     }
 
     /// Drops the agents' records, and keeps what tells returning clients from guessers.
     pub fn forget_agents(&self) {
         self.known.retain(|known| {
-            if let Known::Live(checked) = known {
+            if let CachedSecret::Live(checked) = known {
                 checked.agent = None;
             }
             true
@@ -153,13 +153,13 @@ mod tests {
             how: "revoked",
             expired_at: None,
         };
-        memory.remember(&hash(0), Known::Ended(ended));
+        memory.remember(&hash(0), CachedSecret::Ended(ended));
         for n in 1..40_000 {
             memory.note_stranger(&hash(n), 0);
         }
         assert!(memory.strangers.count() <= STRANGERS_MAX);
         assert!(memory.is_stranger(&hash(39_999), 59_999) && !memory.is_stranger(&hash(39_999), 60_000));
-        assert!(matches!(memory.recall(&hash(0)), Some(Known::Ended(end)) if end == ended));
+        assert!(matches!(memory.recall(&hash(0)), Some(CachedSecret::Ended(end)) if end == ended));
         assert!(memory.recall(&hash(1)).is_none());
     }
 }

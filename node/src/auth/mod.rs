@@ -29,7 +29,7 @@ use muster_protocol::base::ids::{AgentId, CredentialId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::rate_limiter::Rate;
 
-use self::cache::{Checked, End, Known, Memory};
+use self::cache::{CachedSecret, Checked, End, Memory};
 use self::guesses::Guesses;
 use crate::addresses::{Networks, limit_key};
 
@@ -62,7 +62,7 @@ pub struct Authenticator {
 }
 
 /// The result of looking up a secret.
-enum Found {
+enum SecretLookup {
     Live(Checked),
     Ended(End),
     Nobodys,
@@ -164,7 +164,7 @@ impl Authenticator {
             return self.caller(secret, choice, from).await;
         };
         let checked = match self.memory.recall(&hash) {
-            Some(Known::Live(checked)) if self.is_recent(&checked, true, from) => checked,
+            Some(CachedSecret::Live(checked)) if self.is_recent(&checked, true, from) => checked,
             _ => {
                 let checked = self.identify(secret, from, true).await?;
                 self.memory.remember_with_agent(&hash, &checked);
@@ -258,8 +258,8 @@ impl Authenticator {
     ) -> Result<Option<Arc<Credential>>, Refusal> {
         let Some(secret) = secret else { return Ok(None) };
         match self.look_up(secret, from, false).await? {
-            Found::Live(checked) => Ok(checked.may_act.then_some(checked.credential)),
-            Found::Ended(_) | Found::Nobodys => Ok(None),
+            SecretLookup::Live(checked) => Ok(checked.may_act.then_some(checked.credential)),
+            SecretLookup::Ended(_) | SecretLookup::Nobodys => Ok(None),
         }
     }
 
@@ -272,12 +272,12 @@ impl Authenticator {
     ) -> Result<Option<Arc<Credential>>, Refusal> {
         let Some(secret) = secret else { return Ok(None) };
         match self.look_up(secret, from, false).await? {
-            Found::Live(checked) => Ok(checked.may_act.then_some(checked.credential)),
-            Found::Ended(end) if end.kind == CredentialKind::UserToken => {
+            SecretLookup::Live(checked) => Ok(checked.may_act.then_some(checked.credential)),
+            SecretLookup::Ended(end) if end.kind == CredentialKind::UserToken => {
                 self.tell(from, Some(end.id), end.how);
                 Err(refused(REFUSED))
             }
-            Found::Ended(_) | Found::Nobodys => Ok(None),
+            SecretLookup::Ended(_) | SecretLookup::Nobodys => Ok(None),
         }
     }
 
@@ -295,17 +295,17 @@ impl Authenticator {
         let now_ms = self.now_ms();
         let lockout = self.guesses.lockout(from, now_ms);
         match (self.look_up(secret, from, wants_agent).await?, lockout) {
-            (Found::Live(checked), _) => return Ok(checked),
-            (Found::Ended(end), _) => self.tell(from, Some(end.id), end.how),
-            (Found::Nobodys, Some(lockout)) => {
+            (SecretLookup::Live(checked), _) => return Ok(checked),
+            (SecretLookup::Ended(end), _) => self.tell(from, Some(end.id), end.how),
+            (SecretLookup::Nobodys, Some(lockout)) => {
                 self.tell(from, None, "unknown, from an address that has guessed too often");
                 return Err(lockout.refusal(self.now_ms()));
             }
             // The operator's token is not in the store, but is no guess either.
-            (Found::Nobodys, None) if self.is_operator(Some(secret), from) => {
+            (SecretLookup::Nobodys, None) if self.is_operator(Some(secret), from) => {
                 self.tell(from, None, "the operator's token is not valid here");
             }
-            (Found::Nobodys, None) => {
+            (SecretLookup::Nobodys, None) => {
                 self.guesses.failed(from, now_ms);
                 self.tell(from, None, "unknown");
             }
@@ -313,7 +313,12 @@ impl Authenticator {
         Err(refused(REFUSED))
     }
 
-    async fn look_up(&self, secret: &Secret, from: IpAddr, wants_agent: bool) -> Result<Found, Refusal> {
+    async fn look_up(
+        &self,
+        secret: &Secret,
+        from: IpAddr,
+        wants_agent: bool,
+    ) -> Result<SecretLookup, Refusal> {
         let hash = secret.hash();
         let lockout = self.guesses.lockout(from, self.now_ms());
         let remembered = || self.remembered(&hash, lockout.is_some(), wants_agent, from);
@@ -339,13 +344,13 @@ impl Authenticator {
             Ok(found) => found,
             Err(StoreError::NotFound) => {
                 self.memory.note_stranger(&hash, now_ms);
-                return Ok(Found::Nobodys);
+                return Ok(SecretLookup::Nobodys);
             }
             Err(error) => return Err(error.into()),
         };
         if let Some(end) = End::of(&credential, self.core.environment.now()) {
-            self.memory.remember(&hash, Known::Ended(end));
-            return Ok(Found::Ended(end));
+            self.memory.remember(&hash, CachedSecret::Ended(end));
+            return Ok(SecretLookup::Ended(end));
         }
         let may_act = agent.as_ref().is_none_or(|agent| agent.status.may_connect());
         let user = match credential.owner {
@@ -356,8 +361,8 @@ impl Authenticator {
         let checked = Checked { credential, agent, user, may_act, as_of, changes, at_ms: now_ms };
         // Agent records are large, so here they are cached only during a lockout.
         let kept = checked.agent.clone().filter(|_| lockout.is_some());
-        self.memory.remember(&hash, Known::Live(Checked { agent: kept, ..checked.clone() }));
-        Ok(Found::Live(checked))
+        self.memory.remember(&hash, CachedSecret::Live(Checked { agent: kept, ..checked.clone() }));
+        Ok(SecretLookup::Live(checked))
     }
 
     /// The cached result for a secret, if it is still usable.
@@ -367,15 +372,18 @@ impl Authenticator {
         is_locked_out: bool,
         wants_agent: bool,
         from: IpAddr,
-    ) -> Option<Found> {
+    ) -> Option<SecretLookup> {
         match self.memory.recall(hash) {
-            Some(Known::Ended(end)) => end.holds_at(self.core.environment.now()).then_some(Found::Ended(end)),
-            Some(Known::Live(checked)) => {
+            Some(CachedSecret::Ended(end)) => {
+                end.holds_at(self.core.environment.now()).then_some(SecretLookup::Ended(end))
+            }
+            Some(CachedSecret::Live(checked)) => {
                 let is_enough =
                     (is_locked_out || !wants_agent) && self.is_recent(&checked, wants_agent, from);
-                is_enough.then_some(Found::Live(checked))
+                is_enough.then_some(SecretLookup::Live(checked))
             }
-            None => (is_locked_out && self.memory.is_stranger(hash, self.now_ms())).then_some(Found::Nobodys),
+            None => (is_locked_out && self.memory.is_stranger(hash, self.now_ms()))
+                .then_some(SecretLookup::Nobodys),
         }
     }
 

@@ -7,7 +7,7 @@ use muster_protocol::base::ids::AgentId;
 use muster_protocol::limits::Tenant;
 
 use super::Authenticator;
-use super::cache::{Checked, Known};
+use super::cache::{CachedSecret, Checked};
 use crate::addresses::limit_key;
 
 impl Authenticator {
@@ -16,7 +16,7 @@ impl Authenticator {
     pub fn tenant(&self, secret: Option<&Secret>, from: IpAddr) -> Tenant {
         let hash = secret.map(Secret::hash);
         match hash.as_ref().and_then(|hash| self.memory.recall(hash)) {
-            Some(Known::Live(checked)) if checked.may_act => self.tenant_of(&checked, from),
+            Some(CachedSecret::Live(checked)) if checked.may_act => self.tenant_of(&checked, from),
             _ if hash == Some(self.operator.hash) && !self.operator.is_guessable => Tenant::OPERATOR,
             _ => Tenant::Anonymous(limit_key(from)),
         }

@@ -90,13 +90,13 @@ fn merge(
         None => Table::new(),
     };
     let known = known_settings()?;
-    for Known { path, sample } in known.values() {
+    for Setting { path, sample } in known.values() {
         if let Some(given) = given(&mut table, path) {
             *given = value::from_file(path, sample, given.clone());
         }
     }
     for (variable, text) in environment {
-        let Some(Known { path, sample }) = known.get(variable) else {
+        let Some(Setting { path, sample }) = known.get(variable) else {
             if may_be_a_setting(variable, text) {
                 check_spelling(variable, &known)?;
             }
@@ -108,9 +108,9 @@ fn merge(
         }
     }
     for (name, text) in flags {
-        let is_named = |known: &&Known| known.path.join(".") == value::trimmed(name);
+        let is_named = |known: &&Setting| known.path.join(".") == value::trimmed(name);
         let unknown = || ConfigError(format!("{name}: unknown setting"));
-        let Known { path, sample } = known.values().find(is_named).ok_or_else(unknown)?;
+        let Setting { path, sample } = known.values().find(is_named).ok_or_else(unknown)?;
         set(&mut table, path, value::from_text(path, sample, text));
     }
     let mut config: Config =
@@ -136,7 +136,7 @@ fn may_be_a_setting(variable: &str, text: &str) -> bool {
 }
 
 /// Fails if a variable is a misspelt setting, since the node would run without what was meant.
-fn check_spelling(variable: &str, known: &BTreeMap<String, Known>) -> Result<(), ConfigError> {
+fn check_spelling(variable: &str, known: &BTreeMap<String, Setting>) -> Result<(), ConfigError> {
     let names = known.keys().map(String::as_str).chain(OTHER_VARIABLES).filter(|name| *name != "MUSTER_URL");
     let nearest = names.map(|name| (edits(&variable.to_uppercase(), name), name)).min();
     match nearest.filter(|(edits, _)| *edits <= TYPOS_MAX) {
@@ -185,7 +185,7 @@ fn place_of(error: &toml::de::Error, text: &str) -> String {
     format!("line {}: {}", before.matches('\n').count() + 1, error.message())
 }
 
-struct Known {
+struct Setting {
     /// Its section and its name there.
     path: Vec<String>,
     /// A value of its type.
@@ -193,7 +193,7 @@ struct Known {
 }
 
 /// Every setting by the name of its variable: `http.listen` is `MUSTER_HTTP_LISTEN`.
-fn known_settings() -> Result<BTreeMap<String, Known>, ConfigError> {
+fn known_settings() -> Result<BTreeMap<String, Setting>, ConfigError> {
     // Options that are absent do not show in TOML, so they are given a value first.
     let mut all = Config::default();
     all.http.tls_certificate = Some(std::path::PathBuf::new());
@@ -209,7 +209,7 @@ fn known_settings() -> Result<BTreeMap<String, Known>, ConfigError> {
         let Value::Table(settings) = settings else { continue };
         for (setting, sample) in settings {
             let variable = format!("{PREFIX}{section}_{setting}").to_uppercase();
-            known.insert(variable, Known { path: vec![section.clone(), setting], sample });
+            known.insert(variable, Setting { path: vec![section.clone(), setting], sample });
         }
     }
     Ok(known)

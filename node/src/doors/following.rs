@@ -15,7 +15,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::doors::follower::{Encoder, Follower, INTERRUPTED, Output, Silent, encode};
 use muster_protocol::doors::history::Turn;
-use muster_protocol::join_rules::Who;
+use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::limit;
 use muster_protocol::limits::Tenant;
 use muster_protocol::streams::chunk::Chunk;
@@ -99,7 +99,8 @@ impl<E: Encoder + Send + 'static> Following<E> {
             Some(batches) => batches,
             // The handler has found the client to be the task's.
             None => {
-                let reader = ReaderOptions { who: Who::GRANTED, after: Some(after), reads_parts: true };
+                let reader =
+                    ReaderOptions { who: ReaderIdentity::GRANTED, after: Some(after), reads_parts: true };
                 self.batches.insert(Box::pin(app.core.streams.follow(reader, self.task)).await?.boxed())
             }
         };
@@ -142,23 +143,23 @@ impl<E: Encoder + Send + 'static> Following<E> {
 }
 
 impl Following<Silent> {
-    /// The output when the task has ended or waits, or else when `patience` returns.
-    pub async fn output(mut self: Box<Self>, patience: impl Future<Output = ()>) -> Result<Output, Refusal> {
+    /// The output when the task has ended or waits, or else when `deadline` resolves.
+    pub async fn output(mut self: Box<Self>, deadline: impl Future<Output = ()>) -> Result<Output, Refusal> {
         tokio::select! {
             biased;
             ended = self.next() => ended.map(|_| self.cancels = false)?,
-            () = patience => {}
+            () = deadline => {}
         }
         Ok(std::mem::take(&mut self.follower.output))
     }
 
     /// The same for a handler that has sent nothing yet. It counts as a stream, and ends with its credential or its node.
-    pub async fn wait(self: Box<Self>, patience: impl Future<Output = ()>) -> Result<Output, Refusal> {
+    pub async fn wait(self: Box<Self>, deadline: impl Future<Output = ()>) -> Result<Output, Refusal> {
         let client = self.client.clone();
         let Client { app, party, .. } = &*client;
         let waiting = app.core.connections.waiting(party.principal(), "task", app.closing.child_token());
         tokio::select! {
-            output = self.output(patience) => return output,
+            output = self.output(deadline) => return output,
             () = waiting.ended().cancelled() => {}
             () = app.end_users.ended(party.end_user()) => {}
         }

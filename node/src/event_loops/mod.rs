@@ -95,14 +95,14 @@ impl Drop for Loops {
 }
 
 /// A connection's waker. One that outlives its connection gives the key's next holder a needless poll.
-struct Bell {
+struct ConnectionWaker {
     inbox: Arc<Inbox>,
     key: u32,
     /// Whether the connection will be polled anyway.
     is_due: AtomicBool,
 }
 
-impl Wake for Bell {
+impl Wake for ConnectionWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -116,7 +116,7 @@ impl Wake for Bell {
 
 struct Entry {
     connection: Box<dyn Driven>,
-    bell: Arc<Bell>,
+    wakeup: Arc<ConnectionWaker>,
 }
 
 struct Loop {
@@ -189,7 +189,7 @@ impl Loop {
             if change != Change::Writable {
                 entry.connection.note_readable(change == Change::Ended);
             }
-            if !entry.bell.is_due.swap(true, Ordering::AcqRel) {
+            if !entry.wakeup.is_due.swap(true, Ordering::AcqRel) {
                 due.push(key);
             }
         });
@@ -205,23 +205,26 @@ impl Loop {
         }
         // Descriptors are fewer than 2^31.
         let short_key = u32::try_from(key).unwrap_or(u32::MAX);
-        let bell =
-            Arc::new(Bell { inbox: self.inbox.clone(), key: short_key, is_due: AtomicBool::new(true) });
-        Some(self.entries.insert(Entry { connection, bell }))
+        let wakeup = Arc::new(ConnectionWaker {
+            inbox: self.inbox.clone(),
+            key: short_key,
+            is_due: AtomicBool::new(true),
+        });
+        Some(self.entries.insert(Entry { connection, wakeup }))
     }
 
     fn poll_connection(&mut self, key: usize) {
-        let Some(Entry { connection, bell }) = self.entries.get_mut(key) else { return };
-        bell.is_due.store(false, Ordering::SeqCst);
-        let waker = Waker::from(bell.clone());
+        let Some(Entry { connection, wakeup }) = self.entries.get_mut(key) else { return };
+        wakeup.is_due.store(false, Ordering::SeqCst);
+        let waker = Waker::from(wakeup.clone());
         let poll = || connection.span().in_scope(|| connection.poll_io(&mut Context::from_waker(&waker)));
         match catch_unwind(AssertUnwindSafe(poll)) {
             Ok(Poll::Pending) => return,
             Ok(Poll::Ready(())) => {}
             Err(_panicked) => tracing::error!("a WebSocket connection crashed"),
         }
-        let Entry { connection, bell } = self.entries.remove(key);
-        bell.is_due.store(true, Ordering::Relaxed);
+        let Entry { connection, wakeup } = self.entries.remove(key);
+        wakeup.is_due.store(true, Ordering::Relaxed);
         // The descriptor stays open until the last writer has let go of the sink.
         self.readiness.forget(connection.tcp().as_raw_fd());
         end(connection);

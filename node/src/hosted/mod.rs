@@ -14,7 +14,7 @@ use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use muster_actors::connections::handler::RejectedSocket;
-use muster_actors::hosted::client::{Client, Newcomer};
+use muster_actors::hosted::client::{Client, NewClient};
 use muster_actors::ports::store::AgentClass;
 use muster_actors::runtime::span;
 use muster_protocol::agents::account::{Principal, Scope};
@@ -145,7 +145,7 @@ fn caller(principal: &Principal) -> Box<Caller> {
     Box::new(Caller { agent_id: principal.agent, user_id: principal.user, scopes: principal.scopes.list() })
 }
 
-async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<Newcomer, Denial> {
+async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<NewClient, Denial> {
     // A raw class speaks the SDK's protocol itself, if at all.
     let is_raw = || app.hosted.offers.is_raw(&key.class);
     if parameter(head, "__agents_transport").is_some_and(|transport| transport == "capnweb") && !is_raw() {
@@ -172,7 +172,7 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
         protocol: true,
         ..Profile::default()
     };
-    Ok(Newcomer {
+    Ok(NewClient {
         key,
         profile,
         headers: forwarding::headers(app, &head.headers),

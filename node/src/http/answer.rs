@@ -19,7 +19,7 @@ use serde::Serialize;
 
 use super::list_filters::ListFilters;
 use super::revealed::{self, HoldsSecret};
-use super::unread::{IgnoredFields, Sent};
+use super::unread::{IgnoredFields, RawRequest};
 
 #[derive(Clone, Debug)]
 pub struct Answer {
@@ -157,7 +157,7 @@ impl Answer {
     }
 
     /// Lists ignored fields, and reports a rejected field under the alias that the client used.
-    pub fn compare(&mut self, sent: &Sent, unread: &IgnoredFields) {
+    pub fn compare(&mut self, sent: &RawRequest, unread: &IgnoredFields) {
         self.ignored = unread.names(sent, self.content.is_ok());
         if let Err(refusal) = &mut self.content
             && let Some(field) = &refusal.field
@@ -168,7 +168,7 @@ impl Answer {
     }
 
     /// Applies the ignored parameters that `is_field` accepts to the listed records.
-    pub fn filter(&mut self, sent: &Sent, is_field: impl Fn(&str) -> bool) {
+    pub fn filter(&mut self, sent: &RawRequest, is_field: impl Fn(&str) -> bool) {
         let Ok(content) = self.content.as_mut() else { return };
         if self.ignored.is_empty() {
             return;

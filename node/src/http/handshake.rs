@@ -152,7 +152,7 @@ pub(crate) fn told(status: u16, refusal: &Refusal) -> Response<Body> {
         details: Json,
     }
     #[derive(Serialize)]
-    struct Told<'a> {
+    struct RejectionBody<'a> {
         status: u16,
         reason: &'static str,
         message: &'a str,
@@ -160,7 +160,7 @@ pub(crate) fn told(status: u16, refusal: &Refusal) -> Response<Body> {
     }
     let (code, message) = (refusal.code, refusal.message.as_deref().unwrap_or(refusal.code.meaning()));
     let problem = Problem { code: code.rest_code(), message, details: refusal.response() };
-    let body = Json::of(&Told { status, reason: code.reason(), message, errors: [problem] });
+    let body = Json::of(&RejectionBody { status, reason: code.reason(), message, errors: [problem] });
     let mut response = Response::new(Body::from(body.bytes()));
     let json = HeaderValue::from_static("application/json; charset=utf-8");
     response.headers_mut().insert(CONTENT_TYPE, json);

@@ -119,11 +119,11 @@ async fn within_bounds(
     let among_small = is_small(body).then(|| connection.try_acquire_many(expected as u32).ok()).flatten();
     let _among_large =
         if among_small.is_none() { Some(app.admission.large_bodies.take(tenant, 1).await?) } else { None };
-    let patience = Duration::from_millis(limits.handshake_timeout_ms);
+    let allowed = Duration::from_millis(limits.handshake_timeout_ms);
     let late = |_| limit!(limits, handshake_timeout_ms).refusal(ErrorCode::RequestTimeout);
     let now_ms = || app.core.environment.monotonic_ms();
     let left =
-        |since_ms: u64| patience.saturating_sub(Duration::from_millis(now_ms().saturating_sub(since_ms)));
+        |since_ms: u64| allowed.saturating_sub(Duration::from_millis(now_ms().saturating_sub(since_ms)));
     let (mut read, mut share, mut since_ms) = (Vec::new(), None, now_ms());
     while let Some(frame) = timeout(left(since_ms), body.frame()).await.map_err(late)? {
         let Ok(data) = frame.map_err(|_| ErrorCode::MalformedRequest)?.into_data() else { continue };

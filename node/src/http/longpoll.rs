@@ -38,7 +38,7 @@ use crate::contained::contained;
 use crate::longpoll::{LongPolls, Opening, Session, forwarding};
 
 /// The parsed query and headers of a long-poll request.
-struct Asked {
+struct PollRequest {
     mount: Mount,
     params: Params,
     token: Option<Token>,
@@ -48,7 +48,7 @@ struct Asked {
     claimed: Option<Secret>,
 }
 
-impl Asked {
+impl PollRequest {
     /// The session that the token names, unless the request presents a different credential.
     fn session(&self, app: &App) -> Option<Arc<Session>> {
         let shown: Option<SecretHash> = self.claimed.as_ref().map(Secret::hash);
@@ -104,7 +104,7 @@ async fn answer(app: &Arc<App>, request: Request<Incoming>, mount: Mount, peer: 
 }
 
 /// Reads the query and the headers; `None` when the query is not UTF-8.
-fn read<B>(request: &Request<B>, mount: Mount) -> Option<Asked> {
+fn read<B>(request: &Request<B>, mount: Mount) -> Option<PollRequest> {
     let (in_query, rest) = split_query(request.uri().query().unwrap_or_default());
     let params = Params::parse(&rest).ok()?;
     let text = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
@@ -112,11 +112,11 @@ fn read<B>(request: &Request<B>, mount: Mount) -> Option<Asked> {
     let auth_token = text(AUTH_TOKEN_HEADER).filter(|text| !text.is_empty());
     let shown = handshake::shown_secret(mount, &params, auth_token, request.headers());
     let claimed = handshake::own_shown(mount, &params, auth_token, request.headers());
-    Some(Asked { mount, params, token, shown, claimed })
+    Some(PollRequest { mount, params, token, shown, claimed })
 }
 
 /// Fetches messages, or begins a session where there is none.
-async fn get(app: &Arc<App>, asked: &Asked, address: IpAddr) -> Response<Body> {
+async fn get(app: &Arc<App>, asked: &PollRequest, address: IpAddr) -> Response<Body> {
     if let Some(session) = asked.session(app)
         && let Some(body) = session.poll().await
     {
@@ -133,7 +133,11 @@ async fn get(app: &Arc<App>, asked: &Asked, address: IpAddr) -> Response<Body> {
 }
 
 /// The checks of a WebSocket handshake, in their order.
-async fn open(app: &Arc<App>, asked: &Asked, address: IpAddr) -> Result<Arc<Session>, Box<Response<Body>>> {
+async fn open(
+    app: &Arc<App>,
+    asked: &PollRequest,
+    address: IpAddr,
+) -> Result<Arc<Session>, Box<Response<Body>>> {
     let refuse = |response| Err(Box::new(response));
     let version =
         handshake::version(app, &asked.params, address).map_err(|refusal| Box::new(refused(&refusal)))?;
@@ -169,7 +173,12 @@ fn refused(refusal: &Refusal) -> Response<Body> {
     }
 }
 
-async fn post(app: &Arc<App>, request: Request<Incoming>, asked: &Asked, from: IpAddr) -> Response<Body> {
+async fn post(
+    app: &Arc<App>,
+    request: Request<Incoming>,
+    asked: &PollRequest,
+    from: IpAddr,
+) -> Response<Body> {
     let Some(session) = asked.session(app) else {
         return post_elsewhere(app, request, asked, Tenant::Anonymous(limit_key(from))).await;
     };
@@ -186,7 +195,7 @@ async fn post(app: &Arc<App>, request: Request<Incoming>, asked: &Asked, from: I
 async fn post_elsewhere(
     app: &App,
     request: Request<Incoming>,
-    asked: &Asked,
+    asked: &PollRequest,
     tenant: Tenant,
 ) -> Response<Body> {
     if asked.token.as_ref().is_some_and(|token| token.node().is_some()) {

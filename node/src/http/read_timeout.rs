@@ -100,7 +100,7 @@ pub enum TimeoutKind {
 
 /// Resolves when a timeout expires. Checks [`ConnectionActivity`] whenever I/O wakes the connection's task.
 pub struct ReadTimeout {
-    pace: Arc<ConnectionActivity>,
+    activity: Arc<ConnectionActivity>,
     head: Duration,
     idle: Duration,
     /// Whether bytes between requests start a head; in HTTP/2 they may be any frame.
@@ -113,11 +113,11 @@ pub struct ReadTimeout {
 impl ReadTimeout {
     /// `has_plain_heads` is true for HTTP/1.1 and false for HTTP/2.
     #[must_use]
-    pub fn new(pace: Arc<ConnectionActivity>, limits: &Limits, has_plain_heads: bool) -> Self {
+    pub fn new(activity: Arc<ConnectionActivity>, limits: &Limits, has_plain_heads: bool) -> Self {
         let head = Duration::from_millis(limits.handshake_timeout_ms);
         let idle = Duration::from_millis(limits.http_idle_timeout_ms);
         let sleep = Box::pin(tokio::time::sleep(head));
-        Self { pace, head, idle, has_plain_heads, version: None, phase: Phase::Head, sleep }
+        Self { activity, head, idle, has_plain_heads, version: None, phase: Phase::Head, sleep }
     }
 }
 
@@ -126,19 +126,21 @@ impl Future for ReadTimeout {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<TimeoutKind> {
         loop {
-            let version = self.pace.version.load(Ordering::Relaxed);
+            let version = self.activity.version.load(Ordering::Relaxed);
             if self.version != Some(version) {
-                let phase = match self.pace.phase() {
-                    Phase::Head if !self.has_plain_heads && self.pace.has_begun.load(Ordering::Relaxed) => {
+                let phase = match self.activity.phase() {
+                    Phase::Head
+                        if !self.has_plain_heads && self.activity.has_begun.load(Ordering::Relaxed) =>
+                    {
                         Phase::Idle
                     }
                     phase => phase,
                 };
                 // More bytes of the same head do not restart its timeout.
                 if self.version.is_none() || phase != self.phase || phase != Phase::Head {
-                    let patience = if phase == Phase::Head { self.head } else { self.idle };
+                    let timeout = if phase == Phase::Head { self.head } else { self.idle };
                     // Moving a timer to a later time takes no lock, unlike replacing it.
-                    self.sleep.as_mut().reset(tokio::time::sleep(patience).deadline());
+                    self.sleep.as_mut().reset(tokio::time::sleep(timeout).deadline());
                 }
                 (self.version, self.phase) = (Some(version), phase);
             }
@@ -170,22 +172,22 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_head_has_little_time_and_a_pause_has_more() {
-        let pace = Arc::new(ConnectionActivity::default());
+        let activity = Arc::new(ConnectionActivity::default());
         assert_eq!(
-            given_up(&mut ReadTimeout::new(pace.clone(), &limits(), true)).await,
+            given_up(&mut ReadTimeout::new(activity.clone(), &limits(), true)).await,
             (10, TimeoutKind::Head)
         );
 
-        let mut read_timeout = ReadTimeout::new(pace.clone(), &limits(), true);
-        drop(pace.begin(false));
+        let mut read_timeout = ReadTimeout::new(activity.clone(), &limits(), true);
+        drop(activity.begin(false));
         assert_eq!(given_up(&mut read_timeout).await, (70, TimeoutKind::Idle));
 
-        pace.heard();
-        let mut trickling = ReadTimeout::new(pace.clone(), &limits(), true);
+        activity.heard();
+        let mut trickling = ReadTimeout::new(activity.clone(), &limits(), true);
         for _ in 0..3 {
             let quiet = tokio::time::timeout(Duration::from_millis(300), &mut trickling).await;
             assert!(quiet.is_err());
-            pace.heard();
+            activity.heard();
         }
         assert_eq!(
             given_up(&mut trickling).await,
@@ -196,12 +198,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_in_work_may_take_any_time() {
-        let pace = Arc::new(ConnectionActivity::default());
-        let mut read_timeout = ReadTimeout::new(pace.clone(), &limits(), true);
-        let in_work = pace.begin(true);
+        let activity = Arc::new(ConnectionActivity::default());
+        let mut read_timeout = ReadTimeout::new(activity.clone(), &limits(), true);
+        let in_work = activity.begin(true);
         let quiet = tokio::time::timeout(Duration::from_secs(100), &mut read_timeout).await;
-        assert!(quiet.is_err() && pace.had_body());
-        pace.heard();
+        assert!(quiet.is_err() && activity.had_body());
+        activity.heard();
         drop(in_work);
         assert_eq!(
             given_up(&mut read_timeout).await,
@@ -212,10 +214,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_is_heard_between_requests_of_http_2_is_no_head() {
-        let pace = Arc::new(ConnectionActivity::default());
-        let mut read_timeout = ReadTimeout::new(pace.clone(), &limits(), false);
-        drop(pace.begin(false));
-        pace.heard();
+        let activity = Arc::new(ConnectionActivity::default());
+        let mut read_timeout = ReadTimeout::new(activity.clone(), &limits(), false);
+        drop(activity.begin(false));
+        activity.heard();
         assert_eq!(given_up(&mut read_timeout).await, (70, TimeoutKind::Idle));
     }
 }

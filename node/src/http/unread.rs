@@ -16,10 +16,10 @@ const LISTED_MAX: usize = 20;
 
 /// The parameters and fields of a request that its handler did not use.
 #[derive(Clone, Default)]
-pub struct IgnoredFields(Arc<Mutex<Noted>>);
+pub struct IgnoredFields(Arc<Mutex<UnreadNames>>);
 
 #[derive(Default)]
-struct Noted {
+struct UnreadNames {
     names: Vec<String>,
     query_is_read: bool,
     /// Parameters sent under an alias, as (canonical name, alias).
@@ -54,7 +54,7 @@ impl IgnoredFields {
 
     /// The alias under which the client sent `field`, if any.
     #[must_use]
-    pub fn sent_as(&self, sent: &Sent, field: &str) -> Option<String> {
+    pub fn sent_as(&self, sent: &RawRequest, field: &str) -> Option<String> {
         let noted = self.0.lock();
         if let Some((_, name)) = noted.sent_as.iter().find(|(here, _)| here == field) {
             return Some(name.clone());
@@ -67,7 +67,7 @@ impl IgnoredFields {
     /// The ignored names. For a rejected request only those recorded by extractors, because the rest was never
     /// examined.
     #[must_use]
-    pub fn names(&self, sent: &Sent, is_done: bool) -> Vec<String> {
+    pub fn names(&self, sent: &RawRequest, is_done: bool) -> Vec<String> {
         let noted = self.0.lock();
         let mut names = noted.names.clone();
         if is_done && !noted.query_is_read {
@@ -82,12 +82,12 @@ impl IgnoredFields {
 }
 
 /// The query and body as received.
-pub struct Sent {
+pub struct RawRequest {
     uri: Uri,
     body: Bytes,
 }
 
-impl Sent {
+impl RawRequest {
     #[must_use]
     pub fn of(request: &Request<Bytes>) -> Self {
         Self { uri: request.uri().clone(), body: request.body().clone() }

@@ -60,9 +60,9 @@ impl ConnectionAbort {
 /// A stream with a bound on how long one write may wait for its peer.
 pub struct WriteTimeoutStream<S> {
     stream: S,
-    patience: Duration,
+    timeout: Duration,
     cut: Arc<ConnectionAbort>,
-    pace: Arc<ConnectionActivity>,
+    activity: Arc<ConnectionActivity>,
     /// The write timer; runs while a write is blocked.
     waits: Option<Pin<Box<Sleep>>>,
     /// The linger timer; starts when the write side is shut down.
@@ -70,14 +70,14 @@ pub struct WriteTimeoutStream<S> {
 }
 
 impl<S> WriteTimeoutStream<S> {
-    /// `patience` is the write timeout, after which `cut` is triggered.
+    /// `timeout` is the write timeout, after which `cut` is triggered.
     pub fn new(
         stream: S,
-        patience: Duration,
+        timeout: Duration,
         cut: Arc<ConnectionAbort>,
-        pace: Arc<ConnectionActivity>,
+        activity: Arc<ConnectionActivity>,
     ) -> Self {
-        Self { stream, patience, cut, pace, waits: None, lingers: None }
+        Self { stream, timeout, cut, activity, waits: None, lingers: None }
     }
 
     pub fn into_inner(self) -> S {
@@ -93,8 +93,8 @@ impl<S> WriteTimeoutStream<S> {
             self.waits = None;
             return written;
         }
-        let patience = self.patience;
-        let waits = self.waits.get_or_insert_with(|| Box::pin(tokio::time::sleep(patience)));
+        let timeout = self.timeout;
+        let waits = self.waits.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
         ready!(waits.as_mut().poll(context));
         self.cut.stalled();
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
@@ -110,7 +110,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<S> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
         if buffer.filled().len() > before {
-            self.pace.heard();
+            self.activity.heard();
         }
         read
     }
@@ -152,7 +152,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
             let shut = Pin::new(&mut self.stream).poll_shutdown(context);
             ready!(self.with_write_timeout(context, shut))?;
         }
-        if self.pace.had_body() {
+        if self.activity.had_body() {
             ready!(self.poll_linger(context));
         }
         Poll::Ready(Ok(()))
@@ -204,10 +204,10 @@ mod tests {
     #[tokio::test]
     async fn whoever_still_sends_a_body_hears_the_answer_first() {
         let (near, mut far) = duplex(10);
-        let pace = Arc::new(ConnectionActivity::default());
+        let activity = Arc::new(ConnectionActivity::default());
         let cut = Arc::new(ConnectionAbort::new(Counter::default()));
-        let mut near = WriteTimeoutStream::new(near, Duration::from_secs(9), cut, pace.clone());
-        drop(pace.begin(true));
+        let mut near = WriteTimeoutStream::new(near, Duration::from_secs(9), cut, activity.clone());
+        drop(activity.begin(true));
         let sending = tokio::spawn(async move {
             far.write_all(&[0; 100]).await.unwrap();
             let mut answer = Vec::new();

@@ -14,7 +14,7 @@ use muster_actors::ports::cluster::Polls;
 use muster_protocol::agents::account::SecretHash;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Message;
-use muster_protocol::cluster::polls::{Answer, Asked, ForwardedPoll, PollPeerMessage, Request};
+use muster_protocol::cluster::polls::{Answer, ForwardedPoll, ForwardedRequest, PollPeerMessage, Request};
 use muster_protocol::wire::phoenix::longpoll::{BodyForm, Status, Token};
 use muster_protocol::wire::topic::Mount;
 use parking_lot::Mutex;
@@ -99,7 +99,7 @@ pub async fn ask(
     let (reply, answer) = oneshot::channel();
     across.asked.lock().insert(number, (node.clone(), reply));
     let waiting = Waiting { polls, node: &node, number };
-    let asked = Asked {
+    let asked = ForwardedRequest {
         token: token.reveal(),
         mount: mount.path().into(),
         shown: shown.map(|shown| *shown.as_bytes()),
@@ -113,8 +113,8 @@ pub async fn ask(
         return None;
     }
     // Within one window the node either answers or is detected as down.
-    let patience = Duration::from_millis(2 * polls.core.limits.longpoll_window_ms);
-    let answer = tokio::time::timeout(patience, answer).await;
+    let timeout = Duration::from_millis(2 * polls.core.limits.longpoll_window_ms);
+    let answer = tokio::time::timeout(timeout, answer).await;
     drop(waiting);
     answer.ok()?.ok().filter(|answer| *answer != Answer::Gone)
 }
@@ -179,7 +179,7 @@ impl Polls for ForwardingListener {
 }
 
 /// Answers a request of another node's client.
-async fn answer(longpolls: &LongPolls, asked: Asked) -> Answer {
+async fn answer(longpolls: &LongPolls, asked: ForwardedRequest) -> Answer {
     let mount = Mount::ALL.iter().copied().find(|mount| mount.path() == asked.mount);
     let shown = asked.shown.map(SecretHash::from_bytes);
     let session = Token::presented(&asked.token)

@@ -225,7 +225,7 @@ impl Transport for Exit {
 }
 
 /// What a GET finds.
-enum Found {
+enum PollOutcome {
     Messages(Answer),
     Nothing,
     /// A newer GET has taken over, or the session has ended.
@@ -279,9 +279,9 @@ impl Session {
             tokio::pin!(changed);
             changed.as_mut().enable();
             match self.take(waiting.poll) {
-                Found::Messages(answer) => return Some(answer.finish(Status::Ok, &self.token)),
-                Found::Never => break,
-                Found::Nothing => {}
+                PollOutcome::Messages(answer) => return Some(answer.finish(Status::Ok, &self.token)),
+                PollOutcome::Never => break,
+                PollOutcome::Nothing => {}
             }
             tokio::select! {
                 () = changed => {}
@@ -293,10 +293,10 @@ impl Session {
     }
 
     /// Collects as many queued messages as fit in one response.
-    fn take(&self, poll: longpoll::Poll) -> Found {
+    fn take(&self, poll: longpoll::Poll) -> PollOutcome {
         let lifetime = self.lifetime.lock();
         if !lifetime.is_newest(poll) {
-            return Found::Never;
+            return PollOutcome::Never;
         }
         let mut answer = Answer::new(self.socket.core.limits.longpoll_answer_bytes_max);
         loop {
@@ -323,9 +323,9 @@ impl Session {
         if !answer.is_empty() {
             // Wake any POST blocked by backpressure.
             self.changed.notify_waiters();
-            return Found::Messages(answer);
+            return PollOutcome::Messages(answer);
         }
-        if self.socket.sink().is_closed() { Found::Never } else { Found::Nothing }
+        if self.socket.sink().is_closed() { PollOutcome::Never } else { PollOutcome::Nothing }
     }
 
     /// Ends the socket. With `keep_rest`, queued output is kept for a last GET.

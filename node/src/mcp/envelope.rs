@@ -24,7 +24,7 @@ const NO_SESSION: i32 = -32_001;
 
 /// The generation of MCP that a message uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Era {
+pub enum McpGeneration {
     /// Up to 2025-11-25: `initialize`, and sessions.
     Sessions,
     /// From 2026-07-28 on: every request stands alone.
@@ -79,15 +79,15 @@ pub enum Kind {
 pub(super) struct Arguments(pub Json);
 
 /// Supported methods. Prompts, resources, completion and logging are neither declared nor served.
-const SERVED: &[(&str, &[Era])] = &[
-    ("initialize", &[Era::Sessions]),
-    ("ping", &[Era::Sessions]),
-    ("server/discover", &[Era::Sessions, Era::Stateless, Era::Tasks]),
-    ("tools/list", &[Era::Sessions, Era::Stateless, Era::Tasks]),
-    ("tools/call", &[Era::Sessions, Era::Stateless, Era::Tasks]),
-    ("tasks/get", &[Era::Tasks]),
-    ("tasks/update", &[Era::Tasks]),
-    ("tasks/cancel", &[Era::Tasks]),
+const SERVED: &[(&str, &[McpGeneration])] = &[
+    ("initialize", &[McpGeneration::Sessions]),
+    ("ping", &[McpGeneration::Sessions]),
+    ("server/discover", &[McpGeneration::Sessions, McpGeneration::Stateless, McpGeneration::Tasks]),
+    ("tools/list", &[McpGeneration::Sessions, McpGeneration::Stateless, McpGeneration::Tasks]),
+    ("tools/call", &[McpGeneration::Sessions, McpGeneration::Stateless, McpGeneration::Tasks]),
+    ("tasks/get", &[McpGeneration::Tasks]),
+    ("tasks/update", &[McpGeneration::Tasks]),
+    ("tasks/cancel", &[McpGeneration::Tasks]),
 ];
 /// The standard JSON-RPC message.
 pub(super) const NO_SUCH_METHOD: &str = "Method not found";
@@ -121,10 +121,10 @@ impl AsSent {
 /// Validates and classifies a body, and normalizes it for rmcp.
 pub(super) fn check(
     request: &mut Request<Bytes>,
-    era: Era,
+    generation: McpGeneration,
     depth_max: usize,
 ) -> Result<Kind, Box<Response<Body>>> {
-    let (kind, clean) = read(request.body(), era, depth_max).map_err(|rejected| {
+    let (kind, clean) = read(request.body(), generation, depth_max).map_err(|rejected| {
         let Rejected { status, id, code, message } = rejected;
         Box::new(error(status, id.as_deref(), code, message))
     })?;
@@ -156,7 +156,11 @@ pub(super) fn unknown_method(body: &[u8]) -> Response<Body> {
 }
 
 /// Classifies a body. Also returns its normalized form, if that differs.
-pub fn read(body: &[u8], era: Era, depth_max: usize) -> Result<(Kind, Option<Bytes>), Rejected> {
+pub fn read(
+    body: &[u8],
+    generation: McpGeneration,
+    depth_max: usize,
+) -> Result<(Kind, Option<Bytes>), Rejected> {
     let fail = |code, message| Err(Rejected { status: StatusCode::BAD_REQUEST, id: None, code, message });
     let Ok(text) = std::str::from_utf8(body) else {
         return fail(PARSE_ERROR, "the body is not UTF-8");
@@ -174,7 +178,7 @@ pub fn read(body: &[u8], era: Era, depth_max: usize) -> Result<(Kind, Option<Byt
         _ => return fail(INVALID_REQUEST, "a JSON-RPC message is an object"),
     }
     let kind = match serde_json::from_str::<Envelope<'_>>(&clean) {
-        Ok(envelope) => classify(&envelope, era)?,
+        Ok(envelope) => classify(&envelope, generation)?,
         Err(_) => return fail(INVALID_REQUEST, "not a JSON-RPC message"),
     };
     let clean = match clean {
@@ -184,7 +188,7 @@ pub fn read(body: &[u8], era: Era, depth_max: usize) -> Result<(Kind, Option<Byt
     Ok((kind, clean))
 }
 
-fn classify(envelope: &Envelope<'_>, era: Era) -> Result<Kind, Rejected> {
+fn classify(envelope: &Envelope<'_>, generation: McpGeneration) -> Result<Kind, Rejected> {
     let refuse = |status, id: Option<&RawValue>, code, message| {
         Err(Rejected { status, id: id.map(ToOwned::to_owned), code, message })
     };
@@ -199,9 +203,10 @@ fn classify(envelope: &Envelope<'_>, era: Era) -> Result<Kind, Rejected> {
     let Some(method) = envelope.method.as_deref() else { return Ok(Kind::Other) };
     // Notifications get no response, even for unknown methods.
     let is_notice = envelope.id.is_none() && method != "initialize";
-    let is_served = is_notice || SERVED.iter().any(|(name, eras)| *name == method && eras.contains(&era));
-    match (method, era) {
-        _ if !is_served && era == Era::Sessions => Ok(Kind::Unknown),
+    let is_served = is_notice
+        || SERVED.iter().any(|(name, generations)| *name == method && generations.contains(&generation));
+    match (method, generation) {
+        _ if !is_served && generation == McpGeneration::Sessions => Ok(Kind::Unknown),
         _ if !is_served => refuse(StatusCode::NOT_FOUND, envelope.id, METHOD_NOT_FOUND, NO_SUCH_METHOD),
         ("initialize", _) => Ok(Kind::Initialize),
         ("tools/call", _) if is_call(envelope.params) => Ok(Kind::Call),
@@ -297,9 +302,9 @@ fn answer(status: StatusCode, answer: &Answer<'_>) -> Response<Body> {
 mod tests {
     use super::*;
 
-    fn check_text(body: &str, era: Era) -> Result<Kind, u16> {
+    fn check_text(body: &str, generation: McpGeneration) -> Result<Kind, u16> {
         let mut request = Request::new(Bytes::copy_from_slice(body.as_bytes()));
-        check(&mut request, era, 8).map_err(|response| response.status().as_u16())
+        check(&mut request, generation, 8).map_err(|response| response.status().as_u16())
     }
 
     #[test]
@@ -330,11 +335,11 @@ mod tests {
             ("[]", Err(400)),
             ("[[[[[[[[[1]]]]]]]]]", Err(400)),
         ] {
-            assert_eq!(check_text(body, Era::Sessions), want, "{body}");
+            assert_eq!(check_text(body, McpGeneration::Sessions), want, "{body}");
         }
         for method in ["initialize", "ping", "prompts/list"] {
             let body = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}"}}"#);
-            assert_eq!(check_text(&body, Era::Stateless), Err(404), "{method}");
+            assert_eq!(check_text(&body, McpGeneration::Stateless), Err(404), "{method}");
         }
     }
 
@@ -345,7 +350,7 @@ mod tests {
             r#"{{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{{"name":"a","arguments":{arguments}}}}}"#
         );
         let mut request = Request::new(Bytes::from(body));
-        assert_eq!(check(&mut request, Era::Sessions, 8).unwrap(), Kind::Call);
+        assert_eq!(check(&mut request, McpGeneration::Sessions, 8).unwrap(), Kind::Call);
         assert_eq!(request.extensions().get::<Arguments>().unwrap().0.as_str(), arguments);
     }
 }

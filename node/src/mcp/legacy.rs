@@ -30,7 +30,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, PollSendError, PollSender};
 
 use super::MESSAGES_PATH;
-use super::envelope::{self, Era, Kind, refused, unreadable};
+use super::envelope::{self, Kind, McpGeneration, refused, unreadable};
 use super::resuming::{answers_opening, opening, sent_with};
 use super::sessionless_presence::{appear, shows};
 use super::tools::AgentTools;
@@ -132,7 +132,7 @@ impl LegacySessions {
             }
             _ => return refused(&ErrorCode::NotFound.into()),
         };
-        match envelope::check(&mut request, Era::Sessions, self.app.config.limits.json_depth_max) {
+        match envelope::check(&mut request, McpGeneration::Sessions, self.app.config.limits.json_depth_max) {
             Err(response) => return *response,
             Ok(Kind::Unknown) => {
                 let Some(outbound) = outbound.upgrade() else { return refused(&ErrorCode::NotFound.into()) };

@@ -40,7 +40,7 @@ use rmcp::transport::streamable_http_server::session::local::{LocalSessionManage
 use rmcp::transport::streamable_http_server::{StreamableHttpServerConfig, StreamableHttpService};
 use serde::Deserialize;
 
-use self::envelope::{Era, Kind, refused};
+use self::envelope::{Kind, McpGeneration, refused};
 use self::form::Form;
 use self::hosts::Hosts;
 use self::legacy::LegacySessions;
@@ -143,9 +143,9 @@ impl Mcp {
             Endpoint::LegacyMessages => return self.legacy.post(request, &caller).await,
             Endpoint::Streamable => {}
         }
-        let (era, method) = (era(request.headers()), request.method().clone());
+        let (generation, method) = (generation_of(request.headers()), request.method().clone());
         let form = form::choose(&method, request.headers_mut());
-        let response = match self.streamable(&mut request, era, &caller).await {
+        let response = match self.streamable(&mut request, generation, &caller).await {
             // A request without a session goes on to rmcp, which rejects it.
             Ok((Kind::Unknown, Some(_))) => envelope::unknown_method(request.body()),
             Ok((kind, session)) => return self.handle(request, kind, form, session, &caller).await,
@@ -158,20 +158,20 @@ impl Mcp {
     async fn streamable(
         &self,
         request: &mut Request<Bytes>,
-        era: Era,
+        generation: McpGeneration,
         caller: &Caller,
     ) -> Result<(Kind, Option<Arc<Session>>), Box<Response<Body>>> {
         let refuse = |code: ErrorCode| Err(Box::new(refused(&code.into())));
-        if era == Era::Stateless && request.method() != Method::POST {
+        if generation == McpGeneration::Stateless && request.method() != Method::POST {
             return refuse(ErrorCode::MethodNotAllowed);
         }
         let kind = if request.method() == Method::POST {
-            envelope::check(request, era, self.app.config.limits.json_depth_max)?
+            envelope::check(request, generation, self.app.config.limits.json_depth_max)?
         } else {
             Kind::Other
         };
         let mut session = None;
-        if era == Era::Stateless {
+        if generation == McpGeneration::Stateless {
             request.headers_mut().remove(SESSION_ID);
             self.sessions.signs.note(&caller.principal).await;
         } else if kind == Kind::Initialize {
@@ -273,7 +273,8 @@ impl Mcp {
         if let Err(refusal) =
             self.app.core.usage.take_request(caller.principal.credential, caller.principal.tenant)
         {
-            let in_session = endpoint == Endpoint::Streamable && era(request.headers()) == Era::Sessions;
+            let in_session = endpoint == Endpoint::Streamable
+                && generation_of(request.headers()) == McpGeneration::Sessions;
             let call = if in_session { envelope::refused_call(request.body(), &refusal) } else { None };
             let Some(answer) = call else { return Err(refuse(&refusal)) };
             let form = form::choose(&Method::POST, request.headers_mut());
@@ -336,22 +337,22 @@ fn may_wait(body: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct Call<'a> {
         #[serde(borrow)]
-        params: Named<'a>,
+        params: ToolName<'a>,
     }
     #[derive(Deserialize)]
-    struct Named<'a> {
+    struct ToolName<'a> {
         name: &'a str,
     }
     serde_json::from_slice::<Call<'_>>(body)
         .is_ok_and(|call| ["claim_task", "wait_task"].contains(&call.params.name))
 }
 
-fn era(headers: &HeaderMap) -> Era {
+fn generation_of(headers: &HeaderMap) -> McpGeneration {
     let version = headers.get(VERSION).and_then(|version| version.to_str().ok());
     // Versions are dates and compare as text. rmcp rejects anything else.
     let is_date = |version: &str| version.starts_with(|first: char| first.is_ascii_digit());
     match version {
-        Some(version) if is_date(version) && version >= STATELESS_FROM => Era::Stateless,
-        _ => Era::Sessions,
+        Some(version) if is_date(version) && version >= STATELESS_FROM => McpGeneration::Stateless,
+        _ => McpGeneration::Sessions,
     }
 }

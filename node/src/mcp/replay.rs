@@ -23,11 +23,11 @@ const EVENT_BYTES_MAX: usize = BYTES_MAX / 8;
 
 pub(super) struct Replay {
     environment: Environment,
-    kept: Mutex<Kept>,
+    kept: Mutex<EventBuffer>,
 }
 
 #[derive(Default)]
-struct Kept {
+struct EventBuffer {
     events: VecDeque<Event>,
     bytes: usize,
 }

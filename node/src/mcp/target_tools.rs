@@ -60,9 +60,9 @@ impl Caller {
 pub(super) struct TargetTools;
 
 /// What the transport adds to a request.
-type Sent = (Caller, Option<envelope::Arguments>, Span);
+type TransportContext = (Caller, Option<envelope::Arguments>, Span);
 
-fn sent(context: &RequestContext<RoleServer>) -> Result<&Sent, ErrorData> {
+fn sent(context: &RequestContext<RoleServer>) -> Result<&TransportContext, ErrorData> {
     let head = context.extensions.get::<http::request::Parts>();
     head.and_then(|head| head.extensions.get()).ok_or_else(|| error(ErrorCode::Internal.into()))
 }
@@ -120,10 +120,10 @@ async fn call(
     let has_tasks = context.client_capabilities().is_some_and(|capabilities| capabilities.supports_tasks());
     let start = Box::pin(enter(client, target, sent)).await?;
     let id = start.task;
-    let patience = async {
+    let deadline = async {
         _ = tokio::time::timeout(if has_tasks { TASK_AFTER } else { WAIT_MAX }, context.ct.cancelled()).await
     };
-    let output = match Following::new(client.clone(), start, Silent).wait(patience).await {
+    let output = match Following::new(client.clone(), start, Silent).wait(deadline).await {
         // The task goes on, and the client can wait for it on another node.
         Err(refusal) if refusal.code.retryable() => {
             return Ok(match has_tasks {

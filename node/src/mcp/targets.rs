@@ -17,9 +17,9 @@ use rmcp::transport::streamable_http_server::StreamableHttpService;
 use rmcp::transport::streamable_http_server::session::never::NeverSessionManager;
 use tokio_util::sync::CancellationToken;
 
-use super::envelope::{self, Era, Kind};
+use super::envelope::{self, Kind, McpGeneration};
 use super::target_tools::{Caller, TargetTools};
-use super::{Mcp, SESSION_ID, era, events_in, form, service_config};
+use super::{Mcp, SESSION_ID, events_in, form, generation_of, service_config};
 use crate::doors::DOOR;
 use crate::doors::client::Client;
 use crate::doors::following::KEEP_ALIVE;
@@ -62,9 +62,13 @@ async fn serve(service: &Service, caller: Caller, mut request: Request<Bytes>) -
     let client = caller.client.clone();
     client.admit_stream()?;
     caller.targets.iter().try_for_each(|target| client.target(target).map(drop))?;
-    let era = if era(request.headers()) == Era::Stateless { Era::Tasks } else { Era::Sessions };
+    let generation = if generation_of(request.headers()) == McpGeneration::Stateless {
+        McpGeneration::Tasks
+    } else {
+        McpGeneration::Sessions
+    };
     let form = form::choose(&Method::POST, request.headers_mut());
-    let kind = match envelope::check(&mut request, era, client.app.config.limits.json_depth_max) {
+    let kind = match envelope::check(&mut request, generation, client.app.config.limits.json_depth_max) {
         Ok(Kind::Unknown) => return Ok(form::fit(envelope::unknown_method(request.body()), form).await),
         Ok(kind) => kind,
         Err(response) => return Ok(*response),

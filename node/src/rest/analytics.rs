@@ -1,6 +1,6 @@
 //! Analytics over REST: the same data as on the `analytics:…` topics.
 
-use muster_actors::reports::analytics::{Series, Whose};
+use muster_actors::reports::analytics::{FigureScope, Series};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::join_rules::may_see_figures;
@@ -46,11 +46,11 @@ pub struct SeriesView {
 }
 
 /// Checks that the caller may see this agent's figures; otherwise `not_found`.
-async fn visible(app: &App, caller: &Caller, agent: AgentId) -> Result<Whose, Refused> {
+async fn visible(app: &App, caller: &Caller, agent: AgentId) -> Result<FigureScope, Refused> {
     let owner = app.core.agents.owner_of(agent).await?;
     may_see_figures(&caller.principal, AnalyticsScope::Agent(Some(agent)), owner)
         .map_err(|_| Refusal::from(ErrorCode::NotFound))?;
-    Ok(Whose::Agent(agent))
+    Ok(FigureScope::Agent(agent))
 }
 
 /// The subject and period of an analytics request.
@@ -59,7 +59,7 @@ async fn asked(
     caller: &Caller,
     agent: AgentId,
     period: Option<&str>,
-) -> Result<(Whose, Period), Refused> {
+) -> Result<(FigureScope, Period), Refused> {
     Ok((visible(app, caller, agent).await?, Period::parse(period)?))
 }
 
@@ -81,7 +81,7 @@ pub async fn metrics(
     responses((status = 200, body = Envelope<MetricsView>), Refusals))]
 pub async fn all_metrics(app: State, _: Operator, Params(params): Params<PeriodParams>) -> Handled {
     let period = Period::parse(params.period.as_deref())?;
-    Answer::ok(&app.core.analytics.metrics(Whose::Everybody, period).await?)
+    Answer::ok(&app.core.analytics.metrics(FigureScope::Everybody, period).await?)
 }
 
 /// Shows the revenue of all agents, as the operator.
@@ -89,7 +89,7 @@ pub async fn all_metrics(app: State, _: Operator, Params(params): Params<PeriodP
     responses((status = 200, body = Envelope<RevenueView>), Refusals))]
 pub async fn all_revenue(app: State, _: Operator, Params(params): Params<PeriodParams>) -> Handled {
     let period = Period::parse(params.period.as_deref())?;
-    Answer::ok(&app.core.analytics.revenue(Whose::Everybody, period).await?)
+    Answer::ok(&app.core.analytics.revenue(FigureScope::Everybody, period).await?)
 }
 
 /// A metric of an agent over time.

@@ -25,7 +25,7 @@ use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::needs::{Idempotency, Needs};
 use crate::http::peer::Origin;
-use crate::http::unread::{IgnoredFields, Sent};
+use crate::http::unread::{IgnoredFields, RawRequest};
 
 pub(super) const NEEDS: Needs = Needs {
     idempotency: Idempotency::None,
@@ -64,7 +64,7 @@ async fn answer(app: &Arc<App>, request: &Request<Bytes>, origin: &Origin, task:
         accept(app, principal, headers, task, chunk).await
     };
     let mut answer = handled.await.unwrap_or_else(|Refused(refusal)| Answer::refused(refusal));
-    answer.compare(&Sent::of(request), &unread);
+    answer.compare(&RawRequest::of(request), &unread);
     answer
 }
 

@@ -5,7 +5,7 @@ use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::MessageId;
 use muster_protocol::base::json::Json;
-use muster_protocol::messages::handoff::{Answer as Said, Handoff, HandoffView};
+use muster_protocol::messages::handoff::{Answer as HandoffAnswer, Handoff, HandoffView};
 use muster_protocol::messages::message::Verdict;
 use muster_protocol::tasks::outcome::{Failure, Withdrawal};
 use muster_protocol::tasks::task::{Ending, Task};
@@ -56,16 +56,16 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled 
     responses((status = 200, body = Envelope<HandoffView<'static>>), Refusals))]
 pub async fn accept(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled {
     as_recipient(&app, &caller, id).await?;
-    answer(&app, &caller, id, Said::Accept).await
+    answer(&app, &caller, id, HandoffAnswer::Accept).await
 }
 
 /// Answering a handoff implies receipt, so this also settles its message and stops redelivery.
-async fn answer(app: &App, caller: &Caller, id: MessageId, said: Said) -> Handled {
-    let verdict = match &said {
-        Said::Accept => Verdict::Acknowledged,
-        Said::Decline(reason) => Verdict::Rejected(reason.clone()),
+async fn answer(app: &App, caller: &Caller, id: MessageId, given: HandoffAnswer) -> Handled {
+    let verdict = match &given {
+        HandoffAnswer::Accept => Verdict::Acknowledged,
+        HandoffAnswer::Decline(reason) => Verdict::Rejected(reason.clone()),
     };
-    let answered = app.core.handoffs.answer(id, said, caller.principal.agent).await?;
+    let answered = app.core.handoffs.answer(id, given, caller.principal.agent).await?;
     let (reply, settled) = Reply::channel();
     app.core.messages.settle(answered.0.to, id, verdict, reply).await;
     // The message may already be settled, expired or deleted.
@@ -84,8 +84,8 @@ pub async fn decline(
     Body(body): Body<Withdrawal>,
 ) -> Handled {
     as_recipient(&app, &caller, id).await?;
-    let said = Said::decline(body.reason(), &app.config.limits)?;
-    answer(&app, &caller, id, said).await
+    let given = HandoffAnswer::decline(body.reason(), &app.config.limits)?;
+    answer(&app, &caller, id, given).await
 }
 
 /// The result of a handed-off task.

@@ -50,10 +50,10 @@ pub(super) const NEEDS: Needs =
 
 fn is_exactly_once(body: &[u8]) -> bool {
     #[derive(Deserialize)]
-    struct Sent {
+    struct GuaranteeField {
         delivery_guarantee: String,
     }
-    serde_json::from_slice::<Sent>(body).is_ok_and(|sent| sent.delivery_guarantee == "exactly_once")
+    serde_json::from_slice::<GuaranteeField>(body).is_ok_and(|sent| sent.delivery_guarantee == "exactly_once")
 }
 
 /// Messages to send together.

@@ -72,7 +72,7 @@ pub fn respond(
     events: impl Stream<Item = Bytes> + Send + 'static,
 ) -> Response<Body> {
     app.metrics.event_streams.inc();
-    let counted = Counted(app.clone());
+    let counted = OpenStreamGuard(app.clone());
     let ended = app.end_users.ended(party.end_user()).map(|()| drop(counted));
     let description = Description { topics: vec![topic], ..Description::of("events") };
     let response = event_stream::respond(
@@ -87,9 +87,9 @@ pub fn respond(
 }
 
 /// Counts as an open event stream until it is dropped.
-struct Counted(Arc<App>);
+struct OpenStreamGuard(Arc<App>);
 
-impl Drop for Counted {
+impl Drop for OpenStreamGuard {
     fn drop(&mut self) {
         self.0.metrics.event_streams.dec();
     }

@@ -44,8 +44,8 @@ pub struct TicketView {
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/stream-tickets",
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 201, body = Envelope<TicketView>, description = "The ticket, shown this once."), Refusals))]
-pub async fn create(app: State, maker: Maker, Id(task): Id<TaskId>) -> Handled {
-    let Maker { party, secret } = maker;
+pub async fn create(app: State, maker: TicketCreator, Id(task): Id<TaskId>) -> Handled {
+    let TicketCreator { party, secret } = maker;
     let principal = party.principal();
     app.core.tasks.as_reader(party.requester(), task).await?;
     let environment = &app.core.environment;
@@ -74,13 +74,13 @@ pub async fn create(app: State, maker: Maker, Id(task): Id<TaskId>) -> Handled {
 }
 
 /// The caller that creates a ticket, and its secret. A ticket grants read access, so its creator must have that too.
-pub struct Maker {
+pub struct TicketCreator {
     party: Party,
     /// `None` for an end user.
     secret: Option<Secret>,
 }
 
-impl FromRequestParts<Arc<App>> for Maker {
+impl FromRequestParts<Arc<App>> for TicketCreator {
     type Rejection = Refused;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
@@ -101,13 +101,13 @@ impl FromRequestParts<Arc<App>> for Reader {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
         #[derive(Deserialize)]
-        struct Shown {
+        struct TicketParam {
             ticket: Option<String>,
         }
         if let Some(user) = end_user(parts, app).await? {
             return Ok(Self(Party::EndUser(user)));
         }
-        let shown = read_query::<Shown>(&parts.uri).ok().and_then(|shown| shown.ticket);
+        let shown = read_query::<TicketParam>(&parts.uri).ok().and_then(|shown| shown.ticket);
         // Only this server's own headers override a ticket, because gateways add unrelated keys.
         let Some(shown) = shown.filter(|_| own_secret(&parts.headers).is_none()) else {
             // A first read follows its task's submission. One that resumes is checked like any other request.

@@ -92,11 +92,11 @@ struct WriteProgress {
 }
 
 impl WriteProgress {
-    /// Resolves after one to two times `patience` without progress.
-    async fn stalled(&self, patience: Duration) {
+    /// Resolves after one to two times `timeout` without progress.
+    async fn stalled(&self, timeout: Duration) {
         let mut before = None;
         loop {
-            tokio::time::sleep(patience).await;
+            tokio::time::sleep(timeout).await;
             let portions = self.portions.load(Ordering::Relaxed);
             let waits = self.waits.load(Ordering::Relaxed);
             if waits && before == Some(portions) {
@@ -117,14 +117,14 @@ struct Next {
 #[derive(Clone)]
 pub struct Tasks {
     next: Arc<Mutex<Option<Next>>>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Tasks {
     #[must_use]
     pub fn new(limits: &Limits) -> Self {
-        let patience = Duration::from_millis(limits.reader_stall_timeout_ms);
-        Self { next: Arc::default(), patience }
+        let timeout = Duration::from_millis(limits.reader_stall_timeout_ms);
+        Self { next: Arc::default(), timeout }
     }
 
     /// Associates this request with the next spawned task. This relies on the connection calling the service
@@ -147,12 +147,12 @@ where
             tokio::spawn(future);
             return;
         };
-        let patience = self.patience;
+        let timeout = self.timeout;
         tokio::spawn(async move {
             tokio::select! {
                 _ended = future => {}
                 () = cut.done() => {}
-                () = taking.stalled(patience) => cut.stalled(),
+                () = taking.stalled(timeout) => cut.stalled(),
             }
         });
     }

@@ -118,9 +118,9 @@ fn patient<S>(
     stream: S,
     cut: &Arc<ConnectionAbort>,
 ) -> (TokioIo<WriteTimeoutStream<S>>, Arc<ConnectionActivity>) {
-    let patience = Duration::from_millis(limits.reader_stall_timeout_ms);
-    let pace = Arc::<ConnectionActivity>::default();
-    (TokioIo::new(WriteTimeoutStream::new(stream, patience, cut.clone(), pace.clone())), pace)
+    let timeout = Duration::from_millis(limits.reader_stall_timeout_ms);
+    let activity = Arc::<ConnectionActivity>::default();
+    (TokioIo::new(WriteTimeoutStream::new(stream, timeout, cut.clone(), activity.clone())), activity)
 }
 
 async fn http1(front: Arc<Front>, stream: impl Duplex + 'static, peer: Peer, stop: CancellationToken) {
@@ -144,8 +144,8 @@ pub(super) async fn over_http1<S, F, E>(
     F: Future<Output = Result<Response<Body>, E>>,
     E: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let (stream, pace) = patient(limits, stream, &cut);
-    let read_timeout = ReadTimeout::new(pace.clone(), limits, true);
+    let (stream, activity) = patient(limits, stream, &cut);
+    let read_timeout = ReadTimeout::new(activity.clone(), limits, true);
     let mut builder = http1::Builder::new();
     // hyper's header timeout would include the idle time between requests.
     builder
@@ -153,7 +153,7 @@ pub(super) async fn over_http1<S, F, E>(
         .max_headers(limits.http_headers_max)
         .max_buf_size(limits.http_head_bytes_max);
     let service = service_fn(|request: Request<Incoming>| {
-        let in_work = pace.begin(!request.body().is_end_stream());
+        let in_work = activity.begin(!request.body().is_end_stream());
         let answered = answer(request);
         async move { answered.await.map(|response| response.map(|body| in_work.until_sent(body))) }
     });
@@ -163,14 +163,14 @@ pub(super) async fn over_http1<S, F, E>(
 
 async fn http2(front: Arc<Front>, stream: impl Duplex + 'static, peer: Peer, stop: CancellationToken) {
     let limits = &front.app.config.limits;
-    let (stream, pace) = patient(limits, stream, &peer.cut);
-    let read_timeout = ReadTimeout::new(pace.clone(), limits, false);
+    let (stream, activity) = patient(limits, stream, &peer.cut);
+    let read_timeout = ReadTimeout::new(activity.clone(), limits, false);
     let tasks = http2::Tasks::new(limits);
     let builder = http2::builder(limits, tasks.clone());
     let cut = peer.cut.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         let (front, mut peer) = (front.clone(), peer.clone());
-        let in_work = pace.begin(!request.body().is_end_stream());
+        let in_work = activity.begin(!request.body().is_end_stream());
         let is_head = request.method() == Method::HEAD;
         peer.cut = Arc::new(ConnectionAbort::new(front.app.core.metrics.readers_stalled.clone()));
         let answering = tasks.announce(peer.cut.clone());

@@ -37,7 +37,7 @@ use crate::http::needs::{self, BodyLimit, Form, Needs};
 use crate::http::open_body::Handover;
 use crate::http::peer::{HungUp, Origin, Peer};
 use crate::http::routes::{Route, Routes};
-use crate::http::unread::{IgnoredFields, Sent};
+use crate::http::unread::{IgnoredFields, RawRequest};
 use crate::mcp::Waited;
 use crate::metric_definitions::RequestLabels;
 use crate::rest::realtime::answer::{OwnForm, in_its_form};
@@ -74,7 +74,7 @@ impl Front {
     }
 
     async fn handle(&self, route: &Route, mut request: Request<Bytes>) -> Response<Body> {
-        let (sent, unread) = (Sent::of(&request), IgnoredFields::default());
+        let (sent, unread) = (RawRequest::of(&request), IgnoredFields::default());
         let is_get = request.method() == Method::GET;
         request.extensions_mut().insert(unread.clone());
         let Ok(mut response) = self.router.clone().oneshot(request.map(Body::from)).await;

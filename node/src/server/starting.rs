@@ -137,8 +137,8 @@ impl StartupState {
             let id = hex(&self.environment.random::<12>());
             return Ok(answer.render(&id, self.environment.now()));
         }
-        let patience = Duration::from_millis(self.limits.store_call_timeout_ms);
-        let opened = match tokio::time::timeout(patience, front.wait_for(Option::is_some)).await {
+        let timeout = Duration::from_millis(self.limits.store_call_timeout_ms);
+        let opened = match tokio::time::timeout(timeout, front.wait_for(Option::is_some)).await {
             Ok(Ok(front)) => front.clone(),
             _ => None,
         };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use muster_actors::node::Actors;
-use muster_actors::ports::cluster::Alone;
+use muster_actors::ports::cluster::SingleNode;
 use muster_actors::ports::store::Store;
 use muster_actors::services::Core;
 use muster_actors::streams::{ReaderOptions, StreamEvent};
@@ -22,7 +22,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 use muster_protocol::tasks::lifecycle::event::{Act, Event, Reason};
 use muster_protocol::tasks::queues::matching::WorkFilter;
-use muster_protocol::tasks::queues::request::Named;
+use muster_protocol::tasks::queues::request::ClaimRef;
 use muster_protocol::tasks::task::{Ending, Task, TaskRequest, TaskStatus};
 use muster_store::{SqlFigures, SqlStore};
 use tokio::sync::mpsc;
@@ -59,7 +59,7 @@ impl Node {
         let folder = tempfile::tempdir().unwrap();
         let store: Arc<dyn Store> = Arc::new(SqlStore::embedded(folder.path(), &Limits::default()).unwrap());
         let figures = Arc::new(SqlFigures::embedded(folder.path()).unwrap());
-        let cluster = Arc::new(Alone::new(NodeKey { name: "a".into(), incarnation: 1 }));
+        let cluster = Arc::new(SingleNode::new(NodeKey { name: "a".into(), incarnation: 1 }));
         let mut parts = parts(store.clone(), figures, cluster, Limits::default());
         parts.ledger.required = true;
         let actors = Actors::start(parts).await.unwrap();
@@ -166,7 +166,7 @@ async fn a_worker_that_reconnects_keeps_its_claim() {
     let task = lost.assigned().await;
     drop(lost);
     let back = node.worker(0).await;
-    assert_eq!(back.handle.hold(&[Named { task_id: task, attempt: Some(1) }]).await, Ok(Vec::new()));
+    assert_eq!(back.handle.hold(&[ClaimRef { task_id: task, attempt: Some(1) }]).await, Ok(Vec::new()));
     assert_eq!(node.complete(&back, task).await, Ok(()));
 }
 

@@ -373,8 +373,8 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
     // Who reads here wants chunks.
     assert_eq!(there.streams.read(task.id, Some(0), 1_000).await.unwrap().seq, 0);
     assert_eq!(emit(&core, &principal, task.id, "first").await, Ok(1));
-    let patience = Duration::from_secs(20);
-    tokio::time::timeout(patience, tail.wait_for(|tail| tail.seq == 1)).await.unwrap().unwrap();
+    let timeout = Duration::from_secs(20);
+    tokio::time::timeout(timeout, tail.wait_for(|tail| tail.seq == 1)).await.unwrap().unwrap();
     fleet.bus.holds_chunks.store(true, Ordering::Relaxed);
     for seq in 2..=5 {
         assert_eq!(emit(&core, &principal, task.id, &seq.to_string()).await, Ok(seq));
@@ -382,7 +382,7 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
     let ending = Ending::completed(Json::of("done"));
     core.streams.finish(task.id, ending.clone(), Some(task.provider), None).await.unwrap();
     let ended = tail.wait_for(|tail| tail.ended);
-    let tail_at_end = *tokio::time::timeout(patience, ended).await.unwrap().unwrap();
+    let tail_at_end = *tokio::time::timeout(timeout, ended).await.unwrap().unwrap();
     assert_eq!(tail_at_end.seq, 5);
     let reading = there.streams.read(task.id, Some(1), 100_000).await.unwrap();
     assert_eq!(reading.chunks.iter().map(|(seq, _)| *seq).collect::<Vec<_>>(), [2, 3, 4, 5]);

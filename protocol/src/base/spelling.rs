@@ -82,7 +82,7 @@ const PAGINATION_PARAMS: &[(&str, &[&str])] = &[
 
 /// The known name that the client probably meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Meant<'a> {
+pub struct Suggestion<'a> {
     /// The canonical name.
     pub name: &'a str,
     /// How it was found.
@@ -125,7 +125,10 @@ fn singular(letters: &str) -> String {
 
 /// Like [`meant`] for a body, where a foreign alias may really be another system's field.
 #[must_use]
-pub fn meant_in_body<'a>(written: &str, known: impl Iterator<Item = &'a str> + Clone) -> Option<Meant<'a>> {
+pub fn meant_in_body<'a>(
+    written: &str,
+    known: impl Iterator<Item = &'a str> + Clone,
+) -> Option<Suggestion<'a>> {
     let found = meant(written, known)?;
     (found.by != Likeness::OtherWord || CRITICAL_FIELDS.contains(&found.name)).then_some(found)
 }
@@ -150,12 +153,12 @@ pub fn edits(written: &str, word: &str) -> usize {
 
 /// The known name that `written` probably means, if any.
 #[must_use]
-pub fn meant<'a>(written: &str, known: impl Iterator<Item = &'a str> + Clone) -> Option<Meant<'a>> {
+pub fn meant<'a>(written: &str, known: impl Iterator<Item = &'a str> + Clone) -> Option<Suggestion<'a>> {
     if written.len() > NAME_BYTES_MAX {
         return None;
     }
     let written = letters(written);
-    let found = |by| move |name: &'a str| Meant { name, by };
+    let found = |by| move |name: &'a str| Suggestion { name, by };
     let spelt = |name: &&str| singular(&letters(name)) == singular(&written);
     let called = |name: &&str| {
         let others = FOREIGN_ALIASES.iter().find(|(here, _)| here == name);

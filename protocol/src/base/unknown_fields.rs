@@ -37,7 +37,7 @@ enum Step {
 }
 
 /// An object as it was sent.
-type Sent<'a> = BTreeMap<String, &'a RawValue>;
+type RawObject<'a> = BTreeMap<String, &'a RawValue>;
 
 /// A struct's field names, aliases included; `None` for other types.
 #[must_use]
@@ -151,7 +151,7 @@ fn look<T: DeserializeOwned>(
     }
     let known = if text.starts_with('{') { fields_at::<T>(path) } else { None };
     let Some(known) = known else { return Ok(()) };
-    let sent: Sent<'_> = serde_json::from_str(text).unwrap_or_default();
+    let sent: RawObject<'_> = serde_json::from_str(text).unwrap_or_default();
     // Fields that were sent under an alias.
     let mut taken: Vec<&str> = Vec::new();
     for (name, value) in &sent {
@@ -179,7 +179,7 @@ fn look<T: DeserializeOwned>(
 /// The alias under which `field` was sent, if any.
 #[must_use]
 pub fn sent_name<T: DeserializeOwned>(text: &[u8], field: &str) -> Option<String> {
-    let sent: Sent<'_> = serde_json::from_slice(text).ok()?;
+    let sent: RawObject<'_> = serde_json::from_slice(text).ok()?;
     let known = fields::<T>()?;
     if !known.contains(&field) || sent.contains_key(field) {
         return None;
@@ -190,7 +190,7 @@ pub fn sent_name<T: DeserializeOwned>(text: &[u8], field: &str) -> Option<String
 /// Like [`sent_name`] for the object at `path`.
 fn other_name<'a, T: DeserializeOwned>(
     path: &[Step],
-    sent: &'a Sent<'_>,
+    sent: &'a RawObject<'_>,
     known: &[&str],
     field: &str,
 ) -> Option<&'a str> {

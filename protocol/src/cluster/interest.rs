@@ -18,7 +18,7 @@ const TOPICS_PER_PEER_MAX: usize = 4_194_304;
 
 #[derive(Debug, Default)]
 pub struct Interests {
-    mine: HashMap<SmolStr, Mine>,
+    mine: HashMap<SmolStr, LocalInterest>,
     peers: HashMap<NodeKey, Peer>,
     wanted_by: HashMap<SmolStr, Vec<NodeKey>>,
     tokens: u64,
@@ -26,7 +26,7 @@ pub struct Interests {
 }
 
 #[derive(Debug, Default)]
-struct Mine {
+struct LocalInterest {
     subscribers: usize,
     /// Peers that have not acknowledged the subscription.
     unconfirmed: HashSet<NodeKey>,
@@ -56,7 +56,7 @@ impl Interests {
         }
         let mut send = self.count_join(topic);
         if self.defer(topic) {
-            self.mine.insert(topic.clone(), Mine { subscribers: 1, ..Mine::default() });
+            self.mine.insert(topic.clone(), LocalInterest { subscribers: 1, ..LocalInterest::default() });
             return (send, true);
         }
         let (announcements, confirmed) = self.announce(topic);
@@ -66,7 +66,8 @@ impl Interests {
 
     /// Adds a new topic, and asks the peers to acknowledge it.
     fn announce(&mut self, topic: &SmolStr) -> (ToSend, bool) {
-        let mut mine = Mine { subscribers: 1, unconfirmed: HashSet::new(), stale_token: self.tokens };
+        let mut mine =
+            LocalInterest { subscribers: 1, unconfirmed: HashSet::new(), stale_token: self.tokens };
         let mut send = Vec::with_capacity(self.peers.len());
         for (key, peer) in &mut self.peers {
             self.tokens += 1;

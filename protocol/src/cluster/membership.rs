@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use smol_str::SmolStr;
 
-use super::reachability::{Reachability, Seen, Sighting, fit_in_header};
+use super::reachability::{LastContact, Reachability, Sighting, fit_in_header};
 use super::{Member, Members};
 use crate::base::node_key::NodeKey;
 
@@ -28,7 +28,7 @@ pub struct Timing {
 
 /// Liveness information from one frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Heard {
+pub struct LivenessReport {
     pub key: NodeKey,
     /// Whether the sender is shutting down.
     pub draining: bool,
@@ -66,7 +66,7 @@ pub enum Refusal {
 
 /// A node's liveness status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum Liveness {
     Up,
     /// Silent for [`Timing::suspect_after_ms`].
     Suspect,
@@ -77,9 +77,9 @@ pub enum Standing {
 
 /// A known peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct PeerRecord {
     pub key: NodeKey,
-    pub standing: Standing,
+    pub liveness: Liveness,
     /// Whether it is shutting down.
     pub draining: bool,
     /// When it was heard last, in monotonic milliseconds.
@@ -96,11 +96,11 @@ const REFUSED_DOWN_AFTER_MS: u64 = 1_500;
 /// Allowance for a late heartbeat in that timeout.
 const HEARTBEAT_LATE_MS: u64 = 500;
 
-impl Known {
+impl PeerRecord {
     /// Whether it is up, suspect or not.
     #[must_use]
     pub fn is_up(&self) -> bool {
-        matches!(self.standing, Standing::Up | Standing::Suspect)
+        matches!(self.liveness, Liveness::Up | Liveness::Suspect)
     }
 }
 
@@ -112,7 +112,7 @@ pub struct Membership {
     peers_max: usize,
     /// The number of configured addresses that have never answered.
     unanswered: usize,
-    known: BTreeMap<SmolStr, Known>,
+    known: BTreeMap<SmolStr, PeerRecord>,
     /// The live peers' reachability reports.
     sights: Reachability,
     /// Names of the nodes that every node reaches.
@@ -147,7 +147,7 @@ impl Membership {
             return Err(Refusal::OurName { name: key.name.clone() });
         }
         let Some(known) = self.known.get(&key.name) else {
-            let is_full = self.known.len() >= self.peers_max && self.known.values().all(Known::is_up);
+            let is_full = self.known.len() >= self.peers_max && self.known.values().all(PeerRecord::is_up);
             return if is_full { Err(Refusal::Full { most: self.peers_max }) } else { Ok(()) };
         };
         let is_past = !known.is_up() && now_ms >= known.heard_at_ms.saturating_add(OLDER_REFUSED_FOR_MS);
@@ -161,14 +161,14 @@ impl Membership {
     ///
     /// # Errors
     /// [`Self::admits`] rejects the sender.
-    pub fn heard(&mut self, heard: &Heard, now_ms: u64) -> Result<Vec<Change>, Refusal> {
-        let Heard { key, draining, goodbye, sightings } = heard;
+    pub fn heard(&mut self, heard: &LivenessReport, now_ms: u64) -> Result<Vec<Change>, Refusal> {
+        let LivenessReport { key, draining, goodbye, sightings } = heard;
         self.admits(key, now_ms)?;
         let mut changes = Vec::new();
-        let standing = if *goodbye { Standing::Left } else { Standing::Up };
-        let known = Known {
+        let liveness = if *goodbye { Liveness::Left } else { Liveness::Up };
+        let known = PeerRecord {
             key: key.clone(),
-            standing,
+            liveness,
             draining: *draining,
             heard_at_ms: now_ms,
             is_refused: false,
@@ -176,7 +176,7 @@ impl Membership {
         };
         if let Some(before) = self.known.get(&key.name) {
             let is_same = before.key == *key;
-            if is_same && before.standing == Standing::Left {
+            if is_same && before.liveness == Liveness::Left {
                 // Late frames must not revive a node that has left.
                 return Ok(changes);
             }
@@ -193,7 +193,7 @@ impl Membership {
                 changes.push(Change::Up(key.clone()));
             }
         }
-        let stands = |known: &Known| (known.standing, known.draining);
+        let stands = |known: &PeerRecord| (known.liveness, known.draining);
         let before = self.known.get(&key.name);
         self.has_changed |=
             before.is_none_or(|before| before.key != *key || stands(before) != stands(&known));
@@ -216,7 +216,7 @@ impl Membership {
     pub fn sightings(&self, now_ms: u64) -> Option<Vec<Sighting>> {
         let up = self.known.values().filter(|known| known.is_up());
         let sightings: Vec<Sighting> = up
-            .map(|Known { key, heard_at_ms, .. }| {
+            .map(|PeerRecord { key, heard_at_ms, .. }| {
                 Sighting(key.name.clone(), key.incarnation, now_ms.saturating_sub(*heard_at_ms))
             })
             .collect();
@@ -225,12 +225,14 @@ impl Membership {
 
     /// Recomputes which nodes everyone reaches. Call periodically: the result depends on elapsed time.
     pub fn update_reachability(&mut self, now_ms: u64) {
-        let seen = |fits: fn(&Known) -> bool| -> Vec<Seen<'_>> {
+        let seen = |fits: fn(&PeerRecord) -> bool| -> Vec<LastContact<'_>> {
             let known = self.known.values().filter(|known| fits(known));
-            known.map(|Known { key, heard_at_ms, .. }| Seen { key, heard_at_ms: *heard_at_ms }).collect()
+            known
+                .map(|PeerRecord { key, heard_at_ms, .. }| LastContact { key, heard_at_ms: *heard_at_ms })
+                .collect()
         };
-        let silent = seen(|known| known.standing == Standing::Silent);
-        let central = self.sights.central(&self.me, &seen(Known::is_up), &silent, now_ms);
+        let silent = seen(|known| known.liveness == Liveness::Silent);
+        let central = self.sights.central(&self.me, &seen(PeerRecord::is_up), &silent, now_ms);
         self.has_changed |= central != self.central;
         self.central = central;
     }
@@ -254,15 +256,15 @@ impl Membership {
             self.timing.down_after_ms
         };
         if silent_ms >= down_after_ms {
-            known.standing = Standing::Silent;
+            known.liveness = Liveness::Silent;
             self.sights.forget(name);
             self.has_changed = true;
             return Some(Change::Down(known.key.clone()));
         }
-        let standing =
-            if silent_ms >= self.timing.suspect_after_ms { Standing::Suspect } else { Standing::Up };
-        self.has_changed |= known.standing != standing;
-        known.standing = standing;
+        let liveness =
+            if silent_ms >= self.timing.suspect_after_ms { Liveness::Suspect } else { Liveness::Up };
+        self.has_changed |= known.liveness != liveness;
+        known.liveness = liveness;
         None
     }
 
@@ -318,19 +320,19 @@ impl Membership {
         let up = self.known.values().filter(|known| known.is_up()).map(|known| Member {
             key: known.key.clone(),
             draining: known.draining,
-            suspect: known.standing == Standing::Suspect,
+            suspect: known.liveness == Liveness::Suspect,
             central: self.central.contains(&known.key.name),
         });
         let mut nodes: Vec<Member> = up.chain([me]).collect();
         nodes.sort_by(|a, b| a.key.name.cmp(&b.key.name));
-        let is_heard = self.known.values().any(|known| known.standing == Standing::Up);
+        let is_heard = self.known.values().any(|known| known.liveness == Liveness::Up);
         let is_awaited =
-            self.unanswered > 0 || self.known.values().any(|known| known.standing != Standing::Left);
+            self.unanswered > 0 || self.known.values().any(|known| known.liveness != Liveness::Left);
         Members { isolated: is_awaited && !is_heard, nodes }
     }
 
     /// All nodes that are known, by name.
-    pub fn known(&self) -> impl Iterator<Item = &Known> {
+    pub fn known(&self) -> impl Iterator<Item = &PeerRecord> {
         self.known.values()
     }
 
@@ -361,8 +363,8 @@ mod tests {
         Membership::new(key("a", 10), TIMING, 3)
     }
 
-    fn from(name: &str, incarnation: u64) -> Heard {
-        Heard { key: key(name, incarnation), draining: false, goodbye: false, sightings: None }
+    fn from(name: &str, incarnation: u64) -> LivenessReport {
+        LivenessReport { key: key(name, incarnation), draining: false, goodbye: false, sightings: None }
     }
 
     fn up(name: &str, incarnation: u64) -> Change {
@@ -407,7 +409,7 @@ mod tests {
             members.heard(&from("b", 1), at_ms).unwrap();
             look(&mut members, "a word");
         }
-        members.heard(&Heard { draining: true, ..from("b", 1) }, 100).unwrap();
+        members.heard(&LivenessReport { draining: true, ..from("b", 1) }, 100).unwrap();
         look(&mut members, "draining");
         for (at_ms, what) in [(200, "a moment"), (3_200, "silence"), (6_200, "long silence")] {
             members.tick("b", at_ms);
@@ -415,7 +417,7 @@ mod tests {
         }
         members.heard(&from("b", 2), 7_000).unwrap();
         look(&mut members, "another process");
-        members.heard(&Heard { goodbye: true, ..from("b", 2) }, 7_001).unwrap();
+        members.heard(&LivenessReport { goodbye: true, ..from("b", 2) }, 7_001).unwrap();
         look(&mut members, "a goodbye");
         members.set_unanswered(1);
         look(&mut members, "an address where nobody answers");
@@ -440,10 +442,10 @@ mod tests {
     fn a_goodbye_is_the_last_word_and_leaves_nobody_cut_off() {
         let mut members = membership();
         members.heard(&from("b", 1), 0).unwrap();
-        let draining = Heard { draining: true, ..from("b", 1) };
+        let draining = LivenessReport { draining: true, ..from("b", 1) };
         assert_eq!(members.heard(&draining, 1), Ok(vec![]));
         assert!(members.members().nodes[1].draining);
-        let goodbye = Heard { goodbye: true, ..from("b", 1) };
+        let goodbye = LivenessReport { goodbye: true, ..from("b", 1) };
         assert_eq!(members.heard(&goodbye, 2), Ok(vec![down("b", 1)]));
         assert_eq!(members.heard(&from("b", 1), 3), Ok(vec![]), "late words do not bring it back");
         assert_eq!(members.members().nodes.len(), 1);
@@ -478,7 +480,7 @@ mod tests {
     #[test]
     fn where_a_link_is_cut_between_two_the_one_that_hears_both_is_central_and_they_know_it() {
         let mut members = membership();
-        let says = |name: &str, heard: &[(&str, u64, u64)]| Heard {
+        let says = |name: &str, heard: &[(&str, u64, u64)]| LivenessReport {
             sightings: Some(
                 heard.iter().map(|(name, life, ms)| Sighting((*name).into(), *life, *ms)).collect(),
             ),
@@ -515,7 +517,7 @@ mod tests {
     fn a_node_where_nobody_listens_any_more_is_gone_soon_unless_it_is_heard() {
         let mut members = Membership::new(NodeKey { name: "a".into(), incarnation: 1 }, TIMING, 8);
         let key = NodeKey { name: "b".into(), incarnation: 1 };
-        let heard = Heard { key: key.clone(), draining: false, goodbye: false, sightings: None };
+        let heard = LivenessReport { key: key.clone(), draining: false, goodbye: false, sightings: None };
         members.heard(&heard, 0).unwrap();
         members.refused("b");
         assert_eq!(members.tick("b", 1_499), None);

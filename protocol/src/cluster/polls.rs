@@ -17,7 +17,7 @@ pub struct ForwardedPoll {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PollPeerMessage {
     /// To the session's node: a forwarded request.
-    Ask(Asked),
+    Ask(ForwardedRequest),
     /// To the session's node: the client disconnected, so cancel the request.
     GivenUp,
     Answer(Answer),
@@ -25,7 +25,7 @@ pub enum PollPeerMessage {
 
 /// The parts of a request that the session's node needs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Asked {
+pub struct ForwardedRequest {
     /// The session token that the client presented.
     pub token: String,
     /// The requested socket path.
@@ -58,9 +58,9 @@ pub enum Answer {
 }
 
 // Tokens and messages stay out of logs.
-impl std::fmt::Debug for Asked {
+impl std::fmt::Debug for ForwardedRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Asked").field("mount", &self.mount).finish_non_exhaustive()
+        f.debug_struct("ForwardedRequest").field("mount", &self.mount).finish_non_exhaustive()
     }
 }
 
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn requests_and_answers_arrive_as_they_left_and_show_no_secret() {
         let asked = |request| {
-            PollPeerMessage::Ask(Asked {
+            PollPeerMessage::Ask(ForwardedRequest {
                 token: "secret".into(),
                 mount: "/socket".into(),
                 shown: Some([7; 32]),

@@ -34,7 +34,7 @@ fn names_fit<'a>(names: impl Iterator<Item = &'a SmolStr>) -> bool {
 
 /// A node as this one knows it.
 #[derive(Clone, Copy, Debug)]
-pub struct Seen<'a> {
+pub struct LastContact<'a> {
     pub key: &'a NodeKey,
     /// When it was heard last, in monotonic milliseconds.
     pub heard_at_ms: u64,
@@ -45,11 +45,11 @@ pub struct Seen<'a> {
 pub struct Reachability {
     heartbeat_ms: u64,
     /// By reporting node.
-    told: BTreeMap<SmolStr, Told>,
+    told: BTreeMap<SmolStr, PeerReport>,
 }
 
 #[derive(Debug, Default)]
-struct Told {
+struct PeerReport {
     at_ms: u64,
     /// When each node was heard there.
     heard: BTreeMap<NodeKey, u64>,
@@ -64,7 +64,7 @@ impl Reachability {
     }
 
     /// A node's latest report, unless it has expired.
-    fn told_by(&self, node: &NodeKey, now_ms: u64) -> Option<&Told> {
+    fn told_by(&self, node: &NodeKey, now_ms: u64) -> Option<&PeerReport> {
         let told = self.told.get(&node.name)?;
         (now_ms.saturating_sub(told.at_ms) < KEPT_HEARTBEATS * self.heartbeat_ms).then_some(told)
     }
@@ -102,8 +102,8 @@ impl Reachability {
     pub fn central(
         &self,
         me: &NodeKey,
-        up: &[Seen<'_>],
-        silent: &[Seen<'_>],
+        up: &[LastContact<'_>],
+        silent: &[LastContact<'_>],
         now_ms: u64,
     ) -> BTreeSet<SmolStr> {
         // A cluster of this size sends no reports, and those from while it was smaller miss the nodes that came later.
@@ -111,19 +111,19 @@ impl Reachability {
             return up.iter().map(|node| node.key).chain([me]).map(|key| key.name.clone()).collect();
         }
         let difference_ms = DIFFERENCE_HEARTBEATS * self.heartbeat_ms;
-        let hears = |by: &NodeKey, node: Seen<'_>| {
+        let hears = |by: &NodeKey, node: LastContact<'_>| {
             let heard_at_ms = self.told_by(by, now_ms).and_then(|told| told.heard.get(node.key));
             heard_at_ms.is_some_and(|at_ms| *at_ms >= node.heard_at_ms + difference_ms)
         };
-        let alive_elsewhere: Vec<Seen<'_>> =
+        let alive_elsewhere: Vec<LastContact<'_>> =
             silent.iter().copied().filter(|node| up.iter().any(|by| hears(by.key, *node))).collect();
-        let misses = |by: &NodeKey, node: Seen<'_>| {
+        let misses = |by: &NodeKey, node: LastContact<'_>| {
             let since_ms = self.told_by(by, now_ms).and_then(|told| told.missed.get(node.key));
             // Heard after the peer lost it, so it is alive.
             since_ms
                 .is_some_and(|since_ms| now_ms >= since_ms + difference_ms && node.heard_at_ms > *since_ms)
         };
-        let myself = Seen { key: me, heard_at_ms: now_ms };
+        let myself = LastContact { key: me, heard_at_ms: now_ms };
         let all = || up.iter().copied().chain([myself]);
         // Usually no node misses any, and no pair has to be looked at.
         let reporting =
@@ -134,7 +134,7 @@ impl Reachability {
                 cut_off.extend([by.key, node.key]);
             }
         }
-        let is_central = |node: Seen<'_>| {
+        let is_central = |node: LastContact<'_>| {
             !cut_off.contains(node.key)
                 && alive_elsewhere.iter().all(|other| node.key != me && hears(node.key, *other))
         };
@@ -159,7 +159,7 @@ mod tests {
     ) -> Vec<String> {
         let keys: Vec<_> = up.iter().chain(silent).map(|(name, at_ms)| (key(name), *at_ms)).collect();
         let seen: Vec<_> =
-            keys.iter().map(|(key, heard_at_ms)| Seen { key, heard_at_ms: *heard_at_ms }).collect();
+            keys.iter().map(|(key, heard_at_ms)| LastContact { key, heard_at_ms: *heard_at_ms }).collect();
         let (up, silent) = seen.split_at(up.len());
         sights.central(&key("a"), up, silent, now_ms).iter().map(ToString::to_string).collect()
     }

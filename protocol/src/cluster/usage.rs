@@ -65,15 +65,15 @@ pub fn rate_report_threshold(rate: Rate, nodes: usize) -> u32 {
 
 /// The counts last reported, kept so that only changes are sent.
 #[derive(Debug)]
-pub struct Told<K>(HashMap<K, u32>);
+pub struct ReportedCounts<K>(HashMap<K, u32>);
 
-impl<K> Default for Told<K> {
+impl<K> Default for ReportedCounts<K> {
     fn default() -> Self {
         Self(HashMap::new())
     }
 }
 
-impl<K: Copy + Eq + Hash> Told<K> {
+impl<K: Copy + Eq + Hash> ReportedCounts<K> {
     /// The counts that changed since the last report, with 0 for those now below the threshold. Returns all counts if
     /// `whole`.
     pub fn changes(&mut self, numbers: impl Iterator<Item = (K, u32)>, whole: bool) -> Vec<(K, u32)> {
@@ -166,7 +166,7 @@ mod tests {
                 (proptest::collection::hash_map(0_u8..6, 1_u32..4, 0..6), any::<bool>()), 1..20
             )
         ) {
-            let (mut told, mut elsewhere) = (Told::default(), PeerCounts::default());
+            let (mut told, mut elsewhere) = (ReportedCounts::default(), PeerCounts::default());
             for (numbers, whole) in seconds {
                 let changes = told.changes(numbers.clone().into_iter(), whole);
                 elsewhere.note(&node("a"), whole, changes);

@@ -27,7 +27,7 @@ pub const LARGE_STATE_BYTES: usize = 16 * 1024;
 
 /// An SDK frame from a client.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Said {
+pub enum ClientFrame {
     /// Replaces the state.
     Write {
         /// The complete state.
@@ -52,7 +52,7 @@ fn string(raw: Option<&RawValue>) -> Option<SmolStr> {
 
 /// Parses a text frame. `None` for an application message, including one that only resembles an SDK frame.
 #[must_use]
-pub fn read(text: &str) -> Option<Said> {
+pub fn read(text: &str) -> Option<ClientFrame> {
     let (written, prefixed) = match text.strip_prefix(PREFIX) {
         Some(written) => (written, true),
         None => (text, false),
@@ -66,19 +66,19 @@ pub fn read(text: &str) -> Option<Said> {
     let fields: BTreeMap<SmolStr, &RawValue> = serde_json::from_str(&written).ok()?;
     let field = |name: &str| fields.get(name).copied();
     if prefixed {
-        return Some(Said::Write { value: Json::from_raw(field("state")?), prefixed });
+        return Some(ClientFrame::Write { value: Json::from_raw(field("state")?), prefixed });
     }
     match &*string(field("type"))? {
-        "cf_agent_state" => Some(Said::Write { value: Json::from_raw(field("state")?), prefixed }),
+        "cf_agent_state" => Some(ClientFrame::Write { value: Json::from_raw(field("state")?), prefixed }),
         "rpc" => {
             let args = field("args").filter(|args| args.get().starts_with('['))?;
-            Some(Said::Call {
+            Some(ClientFrame::Call {
                 id: string(field("id"))?,
                 method: string(field("method"))?,
                 args: Json::from_raw(args),
             })
         }
-        "cf_agent_stream_resume_request" => Some(Said::Resume { probe: string(field("probeId")) }),
+        "cf_agent_stream_resume_request" => Some(ClientFrame::Resume { probe: string(field("probeId")) }),
         _ => None,
     }
 }
@@ -149,7 +149,7 @@ pub fn failure(call: &str, error: &str) -> Json {
     ])
 }
 
-/// The reply to [`Said::Resume`].
+/// The reply to [`ClientFrame::Resume`].
 #[must_use]
 pub fn nothing_to_resume(probe: Option<&str>) -> Json {
     #[derive(Serialize)]
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn the_frames_of_all_versions_are_read() {
-        let write = |value: &str, prefixed| Some(Said::Write { value: json(value), prefixed });
+        let write = |value: &str, prefixed| Some(ClientFrame::Write { value: json(value), prefixed });
         assert_eq!(read(r#"{"state":{"n":1},"type":"cf_agent_state"}"#), write(r#"{"n":1}"#, false));
         assert_eq!(read(r#"{"type":"cf_agent_state","state":null}"#), write("null", false));
         assert_eq!(read(r#"cf_agent_state:{"type":"cf_agent_state","state":[]}"#), write("[]", true));
@@ -190,10 +190,10 @@ mod tests {
             read(r#"{"type":"cf_agent_st\u0061te","\ud800":0,"state":2,"state":3}"#),
             write("3", false)
         );
-        let call = Some(Said::Call { id: "7".into(), method: "add".into(), args: json("[1,2]") });
+        let call = Some(ClientFrame::Call { id: "7".into(), method: "add".into(), args: json("[1,2]") });
         assert_eq!(read(r#"{"args":[1,2],"id":"7","method":"add","type":"rpc"}"#), call);
         let resume = r#"{"type":"cf_agent_stream_resume_request","probeId":"p"}"#;
-        assert_eq!(read(resume), Some(Said::Resume { probe: Some("p".into()) }));
+        assert_eq!(read(resume), Some(ClientFrame::Resume { probe: Some("p".into()) }));
     }
 
     #[test]

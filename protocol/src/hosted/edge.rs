@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::client::{self, Said};
+use super::client::{self, ClientFrame};
 use super::event::{Body, Caller, Event};
 use super::relay::{Numbered, ToEdge, Visit};
 use crate::base::json::{Json, as_text};
@@ -146,11 +146,11 @@ impl Edge {
             numbered.again = true;
             let Event::Message(body) = &numbered.event else { return true };
             match body.as_text().filter(|_| !raw).and_then(client::read) {
-                Some(Said::Call { id, .. }) => {
+                Some(ClientFrame::Call { id, .. }) => {
                     out.push(ToSocket::Write(client::failure(&id, client::RESTARTED).into()));
                     return false;
                 }
-                Some(Said::Write { .. } | Said::Resume { .. }) => {}
+                Some(ClientFrame::Write { .. } | ClientFrame::Resume { .. }) => {}
                 None => has_lost_message |= !again,
             }
             true

@@ -2,8 +2,8 @@
 //!
 //! [`read`] parses a host's frames; [`event`] encodes an instance's events.
 
-mod asked;
 mod event_frame;
+mod host_request;
 mod reading;
 mod start;
 #[cfg(test)]
@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-pub use self::asked::{Asked, Call};
 pub use self::event_frame::event;
+pub use self::host_request::{Call, HostRequest};
 pub use self::reading::read;
 pub use self::start::{connections, pages};
 use super::event::{Body, Headers};
@@ -101,7 +101,7 @@ pub struct Head {
 
 /// An event's output, whole or partial.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Given {
+pub struct EventOutput {
     pub value: Option<Json>,
     /// Sent once per HTTP request.
     pub head: Option<Head>,
@@ -144,19 +144,19 @@ pub enum InstanceFrame {
     /// Closes a client's connection.
     Close { client: u64, code: u16, reason: String },
     /// Partial output of an event.
-    Part { event: u64, given: Given },
+    Part { event: u64, given: EventOutput },
     /// An event has finished.
     Done {
         event: u64,
         /// Its output or error.
-        result: Result<Given, String>,
+        result: Result<EventOutput, String>,
     },
     /// The instance is idle.
     Idle,
     /// The last frame of this start.
     Stopped,
     /// A request and its number.
-    Ask(u64, Asked),
+    Ask(u64, HostRequest),
 }
 
 /// A host's frame about a tunnel: a connection through its link, by which it is the client of an instance.
@@ -188,7 +188,7 @@ pub enum FromHost {
     /// About a tunnel, by the number that the host gave it.
     Tunnel(u64, TunnelFrame),
     /// A request from code outside any instance, and its number.
-    Ask(u64, Asked),
+    Ask(u64, HostRequest),
 }
 
 /// Why an instance is stopped.

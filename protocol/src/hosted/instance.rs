@@ -22,7 +22,7 @@ use smol_str::SmolStr;
 use self::clients::Client;
 pub use self::dormant::Dormant;
 use self::queue::{Queue, Waiting};
-use self::storing::Held;
+use self::storing::UnappliedFrames;
 use super::frame::{self, Call, Class, FromHost, InstanceFrame, ToHost};
 use super::names::Key;
 use super::relay::{HostNews, HostOrder, Relayed, Visit};
@@ -113,7 +113,7 @@ struct Run {
     /// Those of them whose answer has begun. It may go on for hours, so they leave their slots to others.
     streaming: BTreeSet<u64>,
     numbers: u64,
-    held: Held,
+    held: UnappliedFrames,
     /// Bytes received from the host and not yet acknowledged to its node.
     heard_bytes: usize,
     /// Pending calls to other agents.
@@ -139,7 +139,7 @@ pub struct Instance {
     is_busy: bool,
     /// The epoch of a start that may have left an empty row.
     cleanup_epoch: Option<u64>,
-    doubt: Doubt,
+    doubt: Reread,
     /// Hash of the state that clients had when the last start ended.
     shown: Option<Hash>,
     failed_starts: u32,
@@ -159,7 +159,7 @@ pub struct Instance {
 
 /// Whether state and ownership must be reread from the store before more events go to the host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Doubt {
+enum Reread {
     None,
     Raised,
     Reading,
@@ -179,7 +179,7 @@ impl Instance {
             run: Run::default(),
             is_busy: false,
             cleanup_epoch: None,
-            doubt: Doubt::None,
+            doubt: Reread::None,
             shown: None,
             failed_starts: 0,
             retry_at_ms: 0,
@@ -232,7 +232,7 @@ impl Instance {
             Input::Stored(outcome) => self.stored(outcome),
             Input::Owned(is_owner) => self.is_owner = is_owner,
             Input::NodeLost(node) => self.node_lost(&node),
-            Input::Doubt => self.doubt = Doubt::Raised,
+            Input::Doubt => self.doubt = Reread::Raised,
             Input::Time => {
                 self.refuse_expired();
                 self.run_client_deadlines();

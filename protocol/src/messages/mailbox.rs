@@ -71,7 +71,7 @@ pub struct Attempt {
 
 /// A message returned by the store after counting its push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Counted {
+pub struct CountedPush {
     /// Position in the queue.
     pub seq: u64,
     pub id: MessageId,
@@ -82,7 +82,7 @@ pub struct Counted {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Flight {
+struct UnackedPush {
     id: MessageId,
     retries: u32,
     due_ms: u64,
@@ -94,7 +94,7 @@ struct Flight {
 pub struct Mailbox {
     terms: Terms,
     /// In-flight messages by seq, bounded by the window.
-    under_way: BTreeMap<u64, Flight>,
+    under_way: BTreeMap<u64, UnackedPush>,
     places: HashMap<MessageId, u64>,
     /// Whether the store may have more messages to fetch.
     has_more: bool,
@@ -192,8 +192,8 @@ impl Mailbox {
             return Step::Wait(Some(self.paused_until_ms));
         }
         let heard_ms = self.heard_ms;
-        let due = |flight: &Flight| flight.due_ms <= now_ms;
-        let is_last = |flight: &Flight| flight.retries >= RETRIES_MAX;
+        let due = |flight: &UnackedPush| flight.due_ms <= now_ms;
+        let is_last = |flight: &UnackedPush| flight.retries >= RETRIES_MAX;
         let over: Vec<u64> = self
             .under_way
             .iter()
@@ -223,7 +223,7 @@ impl Mailbox {
         }
         // Messages still due are out of retries, and fail only after activity from the recipient.
         let look_again_ms = now_ms.saturating_add(self.terms.first_delay_ms.max(1));
-        let next = |flight: &Flight| if due(flight) { look_again_ms } else { flight.due_ms };
+        let next = |flight: &UnackedPush| if due(flight) { look_again_ms } else { flight.due_ms };
         Step::Wait(self.under_way.values().map(next).min())
     }
 
@@ -236,7 +236,7 @@ impl Mailbox {
     /// `jitter` returns a random byte.
     pub fn fetched(
         &mut self,
-        found: &[Counted],
+        found: &[CountedPush],
         full: bool,
         now_ms: u64,
         jitter: impl FnMut() -> u8,
@@ -250,7 +250,7 @@ impl Mailbox {
     pub fn retried(
         &mut self,
         asked: &[Attempt],
-        found: &[Counted],
+        found: &[CountedPush],
         now_ms: u64,
         jitter: impl FnMut() -> u8,
     ) -> Vec<usize> {
@@ -281,7 +281,7 @@ impl Mailbox {
         self.paused_until_ms = now_ms.saturating_add(pause_ms);
     }
 
-    fn take(&mut self, found: &[Counted], now_ms: u64, mut jitter: impl FnMut() -> u8) -> Vec<usize> {
+    fn take(&mut self, found: &[CountedPush], now_ms: u64, mut jitter: impl FnMut() -> u8) -> Vec<usize> {
         let mut pushed = Vec::with_capacity(found.len());
         for (at, counted) in found.iter().enumerate() {
             if self.settled.contains(&counted.id) {
@@ -291,7 +291,8 @@ impl Mailbox {
             pushed.push(at);
             if counted.is_open {
                 let due_ms = now_ms.saturating_add(self.terms.delay_ms(counted.retries, jitter()));
-                let flight = Flight { id: counted.id, retries: counted.retries, due_ms, pushed_ms: now_ms };
+                let flight =
+                    UnackedPush { id: counted.id, retries: counted.retries, due_ms, pushed_ms: now_ms };
                 self.under_way.insert(counted.seq, flight);
                 self.places.insert(counted.id, counted.seq);
             }

@@ -184,7 +184,7 @@ pub enum Command {
 }
 
 #[derive(Clone, Debug)]
-pub enum Happened {
+pub enum NegotiationEvent {
     /// An offer was appended.
     Offered,
     Accepted(Box<Agreement>),
@@ -196,7 +196,7 @@ pub enum Happened {
 #[derive(Clone, Debug)]
 pub struct Change {
     pub after: Negotiation,
-    pub happened: Happened,
+    pub happened: NegotiationEvent,
 }
 
 /// The result of a command. Even a rejected command may change the state.
@@ -207,7 +207,7 @@ pub struct Step {
 }
 
 impl Step {
-    fn changed(after: Negotiation, happened: Happened) -> Self {
+    fn changed(after: Negotiation, happened: NegotiationEvent) -> Self {
         Self { change: Some(Change { after, happened }), answer: Ok(()) }
     }
 
@@ -216,8 +216,8 @@ impl Step {
     }
 }
 
-impl From<Result<(Negotiation, Happened), Refusal>> for Step {
-    fn from(decided: Result<(Negotiation, Happened), Refusal>) -> Self {
+impl From<Result<(Negotiation, NegotiationEvent), Refusal>> for Step {
+    fn from(decided: Result<(Negotiation, NegotiationEvent), Refusal>) -> Self {
         decided.map_or_else(Self::refused, |(after, happened)| Self::changed(after, happened))
     }
 }
@@ -324,7 +324,7 @@ impl Negotiation {
 
     fn expired(&self, now: Timestamp) -> Change {
         let after = Self { status: Status::Expired, ..self.changed(now) };
-        Change { after, happened: Happened::Expired }
+        Change { after, happened: NegotiationEvent::Expired }
     }
 
     /// Pins the key that a side has just signed with.
@@ -366,7 +366,7 @@ impl Negotiation {
             }
             Command::Reject { reason, .. } => {
                 let ended = Self { status: Status::Rejected, ended_by: Some(by), ..self.changed(now) };
-                Step::changed(Self { reason: reason.clone(), ..ended }, Happened::Rejected)
+                Step::changed(Self { reason: reason.clone(), ..ended }, NegotiationEvent::Rejected)
             }
             Command::Expire => Step { change: None, answer: Ok(()) },
         }
@@ -395,7 +395,7 @@ impl Negotiation {
         }
         let mut after = self.changed(now).keyed(side, key);
         after.add_offer(side, amount, signature.cloned(), statement, now);
-        Step::changed(after, Happened::Offered)
+        Step::changed(after, NegotiationEvent::Offered)
     }
 
     fn accept(
@@ -406,7 +406,7 @@ impl Negotiation {
         server: &ServerKey,
         settings: &Settings,
         now: Timestamp,
-    ) -> Result<(Self, Happened), Refusal> {
+    ) -> Result<(Self, NegotiationEvent), Refusal> {
         let by = self.party(side).agent;
         let key = self.party(side).key.or(key).ok_or(ErrorCode::NoPublicKey)?;
         let is_signed = |offer: &&Offer| offer.signature.is_some();
@@ -438,7 +438,7 @@ impl Negotiation {
         let agreement =
             Agreement::conclude(&after, LastOffers { client, provider }, expected, accept, id, server, now)?;
         (after.status, after.ended_by, after.agreement) = (Status::Accepted, Some(by), Some(id));
-        Ok((after, Happened::Accepted(Box::new(agreement))))
+        Ok((after, NegotiationEvent::Accepted(Box::new(agreement))))
     }
 }
 

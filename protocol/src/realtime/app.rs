@@ -282,7 +282,7 @@ pub fn new_secret(id: AppKeyId, entropy: [u8; 32]) -> String {
 
 /// A key as a client presents it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Shown<'a> {
+pub enum PresentedKey<'a> {
     /// `pk_live_…`
     Publishable(AppKeyId),
     /// `sk_id_…:sk_secret_…`, or the secret alone.
@@ -291,21 +291,21 @@ pub enum Shown<'a> {
 
 /// Parses a presented key; `None` if it is malformed or an id without its secret.
 #[must_use]
-pub fn shown(text: &str) -> Option<Shown<'_>> {
+pub fn shown(text: &str) -> Option<PresentedKey<'_>> {
     let text = without_wrapping(text);
     let id = |text: &str| text.get(..ID_CHARS).filter(|id| !id.contains('-'))?.parse().ok();
     if let Some(publishable) = text.strip_prefix(PUBLISHABLE) {
-        return id(publishable).filter(|_| publishable.len() == ID_CHARS).map(Shown::Publishable);
+        return id(publishable).filter(|_| publishable.len() == ID_CHARS).map(PresentedKey::Publishable);
     }
     let (named, secret) = match text.strip_prefix(SECRET_ID).and_then(|rest| rest.split_once(':')) {
         Some((named, secret)) => (Some(id(named).filter(|_| named.len() == ID_CHARS)?), secret.trim()),
         None => (None, text),
     };
     if let Some(rest) = secret.strip_prefix(OPAQUE_SECRET) {
-        return Some(Shown::Secret(named.or_else(|| id(rest))?, format!("{SECRET}{rest}").into()));
+        return Some(PresentedKey::Secret(named.or_else(|| id(rest))?, format!("{SECRET}{rest}").into()));
     }
     let of = id(secret.strip_prefix(SECRET)?)?;
-    Some(Shown::Secret(named.unwrap_or(of), secret.into()))
+    Some(PresentedKey::Secret(named.unwrap_or(of), secret.into()))
 }
 
 /// Parses a key id of the form `sk_id_…` or `pk_live_…`.
@@ -331,11 +331,11 @@ mod tests {
         let id = AppKeyId::from_bytes([7; 16]);
         let secret = new_secret(id, [9; 32]);
         let name = format!("sk_id_{}", hex(id));
-        let same = Shown::Secret(id, secret.as_str().into());
+        let same = PresentedKey::Secret(id, secret.as_str().into());
         assert_eq!(shown(&format!("{name}:{secret}\r\n")), Some(same.clone()));
         assert_eq!(shown(&secret), Some(same.clone()));
         assert_eq!(shown(&secret.replace("sk_secret_", "sk_live_")), Some(same));
-        assert_eq!(shown(&format!(" \"pk_live_{}\" ", hex(id))), Some(Shown::Publishable(id)));
+        assert_eq!(shown(&format!(" \"pk_live_{}\" ", hex(id))), Some(PresentedKey::Publishable(id)));
         assert_eq!(named_by_token(&name), Some(id));
         for nothing in [
             &*name,

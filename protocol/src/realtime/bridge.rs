@@ -75,7 +75,7 @@ pub fn message(join: u64, reference: u64, topic: &str, event: &str, payload: &Js
 
 /// A Phoenix message from the server.
 #[derive(Debug)]
-pub struct Heard<'a> {
+pub struct ServerMessage<'a> {
     /// The `join_ref`; `None` applies to any join.
     pub join: Option<u64>,
     /// The `ref` of the request it replies to.
@@ -85,7 +85,7 @@ pub struct Heard<'a> {
     pub payload: &'a RawValue,
 }
 
-impl<'a> Heard<'a> {
+impl<'a> ServerMessage<'a> {
     /// Whether it only announces a message that is also pushed on the messages topic.
     #[must_use]
     pub fn is_only_a_hint(&self) -> bool {
@@ -363,10 +363,10 @@ mod tests {
     #[test]
     fn what_one_side_says_the_other_reads() {
         let text = message(1, 7, "t\"", "e", &Json::empty_object());
-        let heard = Heard::read(&text).unwrap();
+        let heard = ServerMessage::read(&text).unwrap();
         assert_eq!((heard.join, heard.reference), (Some(1), Some(7)));
         assert_eq!((&*heard.topic, &*heard.event), ("t\"", "e"));
-        assert!(Heard::read(r#"[null,null,"t","e",{}]"#).unwrap().reference.is_none());
+        assert!(ServerMessage::read(r#"[null,null,"t","e",{}]"#).unwrap().reference.is_none());
         let sent: Value = letter(ID.parse().unwrap(), &Json::of(&json!([1.5]))).parse().unwrap();
         assert_eq!(sent, json!({ "to_agent_id": ID, "type": "direct", "payload": { "data": [1.5] } }));
         let come = |kind: &str, payload: Value| {

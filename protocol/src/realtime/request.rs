@@ -26,12 +26,12 @@ const KEY_CHARS_MAX: usize = 128;
 pub struct Request<'a> {
     /// The `requestId` to echo, as JSON. Without one, only errors get a reply.
     pub id: Option<&'a RawValue>,
-    pub asked: Result<Asked<'a>, Problem>,
+    pub asked: Result<ClientRequest<'a>, Problem>,
 }
 
 /// What a client asks for.
 #[derive(Debug)]
-pub enum Asked<'a> {
+pub enum ClientRequest<'a> {
     Subscribe {
         /// A channel name or pattern.
         channel: String,
@@ -189,7 +189,7 @@ pub fn read(frame: &str, depth_max: usize) -> Request<'_> {
     Request { id, asked: asked(frame, &envelope) }
 }
 
-fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<Asked<'a>, Problem> {
+fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<ClientRequest<'a>, Problem> {
     let channel = || text(envelope.channel).ok_or(Problem::InvalidChannel);
     let checked = || {
         let channel = channel()?;
@@ -201,23 +201,25 @@ fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<Asked<'a>, Problem>
     };
     let settle = |act| {
         let delivery = envelope.delivery.and_then(|delivery| read_object(delivery.get()).ok());
-        delivery.map(|delivery| Asked::Settle(delivery, act)).ok_or(INVALID_DELIVERY)
+        delivery.map(|delivery| ClientRequest::Settle(delivery, act)).ok_or(INVALID_DELIVERY)
     };
     let kind = text(envelope.kind).ok_or(Problem::MalformedMessage)?;
     match kind.as_str() {
-        "subscribe" => Ok(Asked::Subscribe {
+        "subscribe" => Ok(ClientRequest::Subscribe {
             channel: checked()?,
             with_metadata: envelope.include_sender_metadata.is_some_and(|wanted| wanted.get() == "true"),
             wishes: wishes(envelope)?,
         }),
-        "unsubscribe" => Ok(Asked::Unsubscribe { channel: channel()? }),
-        "publish" => {
-            Ok(Asked::Publish { channel: checked()?, data: data()?, key: key(envelope.idempotency_key)? })
-        }
+        "unsubscribe" => Ok(ClientRequest::Unsubscribe { channel: channel()? }),
+        "publish" => Ok(ClientRequest::Publish {
+            channel: checked()?,
+            data: data()?,
+            key: key(envelope.idempotency_key)?,
+        }),
         "send" => {
             let to = text(envelope.to).ok_or(Problem::InvalidPeerId)?;
             check_peer(&to)?;
-            Ok(Asked::Send { to, data: data()? })
+            Ok(ClientRequest::Send { to, data: data()? })
         }
         "done" => settle(Act::Complete(Json::null())),
         "renew" => settle(Act::Renew(Report::default())),
@@ -226,12 +228,12 @@ fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<Asked<'a>, Problem>
                 .map(|ms| i64::try_from(ms).unwrap_or(i64::MAX).min(MESSAGE_KEPT_MS));
             settle(Act::Release { delay_ms, message: None })
         }
-        "ping" => Ok(Asked::Ping),
-        "intervention" if envelope.id.is_some() => intervention(envelope.id).map(Asked::Look),
-        "intervention" => question(frame).map(|question| Asked::Ask(Box::new(question))),
+        "ping" => Ok(ClientRequest::Ping),
+        "intervention" if envelope.id.is_some() => intervention(envelope.id).map(ClientRequest::Look),
+        "intervention" => question(frame).map(|question| ClientRequest::Ask(Box::new(question))),
         "intervention_reply" => {
             let id = intervention(envelope.id)?;
-            envelope.answer.map(|answer| Asked::Answer { id, answer }).ok_or(Problem::MissingData)
+            envelope.answer.map(|answer| ClientRequest::Answer { id, answer }).ok_or(Problem::MissingData)
         }
         _ => Err(Problem::UnknownType),
     }

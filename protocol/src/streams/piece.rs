@@ -143,13 +143,13 @@ pub fn from_json<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Pi
             Ok(Piece::of(bytes))
         }
     }
-    struct Sent(Piece);
-    impl<'de> Deserialize<'de> for Sent {
+    struct RawPiece(Piece);
+    impl<'de> Deserialize<'de> for RawPiece {
         fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
             deserializer.deserialize_bytes(Text).map(Self)
         }
     }
-    Ok(Option::<Sent>::deserialize(deserializer)?.map(|sent| sent.0))
+    Ok(Option::<RawPiece>::deserialize(deserializer)?.map(|sent| sent.0))
 }
 
 #[cfg(test)]
@@ -157,13 +157,13 @@ mod tests {
     use super::*;
 
     #[derive(Deserialize)]
-    struct Said {
+    struct TextField {
         #[serde(default, deserialize_with = "from_json")]
         text: Option<Piece>,
     }
 
     fn piece(json: &str) -> Piece {
-        serde_json::from_str::<Said>(&format!("{{\"text\":{json}}}")).unwrap().text.unwrap()
+        serde_json::from_str::<TextField>(&format!("{{\"text\":{json}}}")).unwrap().text.unwrap()
     }
 
     /// The text of pieces one after another, and the half that is left.
@@ -191,8 +191,8 @@ mod tests {
             assert_eq!(joined(pieces), (text.to_owned(), left), "{pieces:?}");
         }
         assert!(piece(r#""""#).is_empty() && !piece(r#""\ud83d""#).is_empty());
-        assert!(serde_json::from_str::<Said>(r#"{"text":null}"#).unwrap().text.is_none());
-        assert!(serde_json::from_str::<Said>(r#"{"text":7}"#).is_err());
+        assert!(serde_json::from_str::<TextField>(r#"{"text":null}"#).unwrap().text.is_none());
+        assert!(serde_json::from_str::<TextField>(r#"{"text":7}"#).is_err());
     }
 
     #[test]

@@ -150,11 +150,11 @@ pub fn events(reader: Owner, task: &Task, change: Change, ended_by: Option<Agent
 pub fn notice_of(name: &str, payload: &Json) -> Option<Notice> {
     #[derive(Deserialize)]
     struct Payload {
-        task: Option<Shown>,
+        task: Option<TaskFields>,
         hiring: Option<Hired>,
     }
     #[derive(Deserialize)]
-    struct Shown {
+    struct TaskFields {
         id: TaskId,
         status: TaskStatus,
         created_at: Timestamp,

@@ -7,20 +7,20 @@ use crate::base::ids::EntryId;
 use crate::base::json::Json;
 
 #[derive(Serialize)]
-pub(super) struct Said<'a> {
+pub(super) struct MessageBody<'a> {
     pub content: &'a Json,
 }
 
 /// A knowledge entry.
 #[derive(Serialize)]
-pub(super) struct Known<'a> {
+pub(super) struct KnowledgeBody<'a> {
     pub topic: &'a str,
     pub content: &'a Json,
 }
 
 /// An escalation's resolution.
 #[derive(Serialize)]
-pub(super) struct Resolved<'a> {
+pub(super) struct ResolutionBody<'a> {
     pub escalation_id: EntryId,
     pub decision: &'a Json,
 }

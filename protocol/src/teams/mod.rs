@@ -13,7 +13,7 @@ pub mod terms;
 pub use self::command::{
     Action, Choice, Command, EscalationRequest, KnowledgeRequest, ResolutionRequest, Severity, VoteRequest,
 };
-use self::entry_bodies::{Escalated, Known, Resolved, Said};
+use self::entry_bodies::{Escalated, KnowledgeBody, MessageBody, ResolutionBody};
 use self::tally::VoteView;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, EntryId, TeamId, VoteId};
@@ -94,12 +94,12 @@ pub struct Change {
     /// New log entries.
     pub entries: Vec<Entry>,
     /// Events and payloads to publish to members.
-    pub told: Vec<(Told, Json)>,
+    pub told: Vec<(TeamEvent, Json)>,
 }
 
 /// Events published to members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum TeamEvent {
     Message,
     VoteOpened,
     /// Does not reveal the choice.
@@ -234,7 +234,7 @@ impl Change {
             return Err(limit!(limits, team_members_max).refusal(ErrorCode::LimitReached));
         }
         self.team.members.push(agent);
-        self.tell(Told::MemberAdded, &serde_json::json!({ "agent_id": agent }));
+        self.tell(TeamEvent::MemberAdded, &serde_json::json!({ "agent_id": agent }));
         Ok(Some(self.team.view()))
     }
 
@@ -250,7 +250,7 @@ impl Change {
             return Err(ErrorCode::NotFound.into());
         }
         self.team.members.retain(|member| *member != agent);
-        self.tell(Told::MemberRemoved, &serde_json::json!({ "agent_id": agent }));
+        self.tell(TeamEvent::MemberRemoved, &serde_json::json!({ "agent_id": agent }));
         Ok(Some(self.team.view()))
     }
 
@@ -267,13 +267,13 @@ impl Change {
         match action {
             Action::Say(content) => {
                 check_size(content, "content", limits)?;
-                self.keep(id, EntryKind::Message, by, Told::Message, now, &Said { content });
+                self.keep(id, EntryKind::Message, by, TeamEvent::Message, now, &MessageBody { content });
             }
             Action::AddKnowledge(request) => {
                 check_text(&request.topic, "topic", limit!(limits, name_chars_max))?;
                 check_size(&request.content, "content", limits)?;
-                let said = Known { topic: &request.topic, content: &request.content };
-                self.keep(id, EntryKind::Knowledge, by, Told::KnowledgeAdded, now, &said);
+                let said = KnowledgeBody { topic: &request.topic, content: &request.content };
+                self.keep(id, EntryKind::Knowledge, by, TeamEvent::KnowledgeAdded, now, &said);
             }
             Action::Escalate(request) => {
                 check_text(&request.reason, "reason", limit!(limits, note_chars_max))?;
@@ -282,7 +282,7 @@ impl Change {
                 }
                 let (reason, details) = (&request.reason, request.details.as_ref());
                 let said = Escalated { reason, severity: request.severity, details };
-                self.keep(id, EntryKind::Escalation, by, Told::Escalated, now, &said);
+                self.keep(id, EntryKind::Escalation, by, TeamEvent::Escalated, now, &said);
             }
             Action::Resolve(request) => self.resolve(id, by, request, now, limits)?,
             Action::OpenVote(vote, request) => return self.open_vote(by, *vote, request, now, limits),
@@ -314,8 +314,8 @@ impl Change {
             self.team.resolved.remove(0);
         }
         self.team.resolved.push(escalation);
-        let said = Resolved { escalation_id: escalation, decision: &request.decision };
-        self.keep(id, EntryKind::Resolution, by, Told::EscalationResolved, now, &said);
+        let said = ResolutionBody { escalation_id: escalation, decision: &request.decision };
+        self.keep(id, EntryKind::Resolution, by, TeamEvent::EscalationResolved, now, &said);
         Ok(())
     }
 
@@ -355,7 +355,7 @@ impl Change {
             ballots: Vec::new(),
         };
         let view = Json::of(&vote.view());
-        self.told.push((Told::VoteOpened, view.clone()));
+        self.told.push((TeamEvent::VoteOpened, view.clone()));
         self.team.votes.push(vote);
         Ok(Some(view))
     }
@@ -393,7 +393,7 @@ impl Change {
         let ballots = vote.ballots.len();
         if is_new {
             self.tell(
-                Told::VoteCast,
+                TeamEvent::VoteCast,
                 &serde_json::json!({ "vote_id": id, "agent_id": by, "ballots": ballots }),
             );
         }
@@ -406,7 +406,7 @@ impl Change {
         self.team.votes = open;
         for vote in over {
             let body = Json::of(&vote.result());
-            self.told.push((Told::VoteClosed, body.clone()));
+            self.told.push((TeamEvent::VoteClosed, body.clone()));
             let id = self.next_entry(EntryId::from_bytes(*vote.id.as_bytes()));
             let (kind, author) = (EntryKind::Vote, vote.opened_by);
             self.put(Entry { id, kind, author, body, inserted_at: vote.closes_at });
@@ -428,7 +428,7 @@ impl Change {
         id: EntryId,
         kind: EntryKind,
         author: AgentId,
-        told: Told,
+        told: TeamEvent,
         now: Timestamp,
         content: &impl Serialize,
     ) {
@@ -445,7 +445,7 @@ impl Change {
         self.put(Entry { id, kind, author, body, inserted_at: now });
     }
 
-    fn tell(&mut self, told: Told, payload: &impl Serialize) {
+    fn tell(&mut self, told: TeamEvent, payload: &impl Serialize) {
         self.told.push((told, Json::of(payload)));
     }
 }

@@ -16,7 +16,7 @@ const CHARS_MAX: usize = 60;
 
 /// The stored body of a knowledge entry.
 #[derive(Deserialize)]
-struct Known {
+struct StoredKnowledge {
     topic: String,
     content: Json,
 }
@@ -24,7 +24,7 @@ struct Known {
 /// An entry's index terms.
 #[must_use]
 pub fn of_entry(body: &Json) -> Vec<String> {
-    let Ok(Known { topic, content }) = body.parse::<Known>() else { return Vec::new() };
+    let Ok(StoredKnowledge { topic, content }) = body.parse::<StoredKnowledge>() else { return Vec::new() };
     let mut terms = vec![as_a_whole(&topic)];
     let mut words = BTreeSet::new();
     add_words(&topic, &mut words);

@@ -20,7 +20,7 @@ struct World {
     team: Team,
     limits: Limits,
     entries: Vec<Entry>,
-    told: Vec<(Told, Value)>,
+    told: Vec<(TeamEvent, Value)>,
     count: u8,
 }
 
@@ -104,7 +104,7 @@ fn members_say_things_and_nobody_else_does() {
     let said = Action::Say(Json::of(&json!({ "text": "hello" })));
     assert_eq!(world.act(4, said.clone(), at(5)), Err(ErrorCode::Unauthorized));
     let answer = world.act(2, said, at(5)).unwrap();
-    assert_eq!(world.told[0].0, Told::Message);
+    assert_eq!(world.told[0].0, TeamEvent::Message);
     assert_eq!(world.told[0].1["content"]["text"], "hello");
     assert_eq!(world.told[0].1["from_agent_id"], agent(2).to_string());
     assert_eq!(world.told[0].1["id"], answer["id"]);
@@ -139,7 +139,7 @@ fn a_vote_counts_one_ballot_of_each_and_ends_in_time() {
         Err(ErrorCode::InvalidPayload)
     );
     assert_eq!(world.cast(3, 2, "yes", 5), Err(ErrorCode::NotFound));
-    let casts: Vec<_> = world.told.iter().filter(|(told, _)| *told == Told::VoteCast).collect();
+    let casts: Vec<_> = world.told.iter().filter(|(told, _)| *told == TeamEvent::VoteCast).collect();
     assert_eq!(casts.len(), 3, "who changes their mind is not told of twice");
     assert!(
         casts.iter().all(|(_, body)| body.get("option").is_none()),
@@ -153,7 +153,7 @@ fn a_vote_counts_one_ballot_of_each_and_ends_in_time() {
     // Too late, before the sweep has come: it is closed by that.
     assert_eq!(world.cast(2, 1, "no", 60_000), Err(ErrorCode::NotFound));
     let (told, result) = world.told.last().unwrap();
-    assert_eq!(*told, Told::VoteClosed);
+    assert_eq!(*told, TeamEvent::VoteClosed);
     assert_eq!(result["winner"], "yes");
     assert_eq!(
         result["tally"],
@@ -175,7 +175,7 @@ fn a_tie_and_an_empty_vote_have_no_winner() {
     world.cast(1, 1, "yes", 1).unwrap();
     world.cast(2, 1, "no", 1).unwrap();
     world.ask(&Command::Due, at(86_400_000)).unwrap();
-    let closed: Vec<_> = world.told.iter().filter(|(told, _)| *told == Told::VoteClosed).collect();
+    let closed: Vec<_> = world.told.iter().filter(|(told, _)| *told == TeamEvent::VoteClosed).collect();
     assert_eq!(closed.len(), 2);
     assert!(closed.iter().all(|(_, body)| body["winner"].is_null()));
 }

@@ -2,8 +2,8 @@
 
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::hosted::client::{self, Said};
-use muster_protocol::hosted::frame::{self, Asked, FromHost, InstanceFrame};
+use muster_protocol::hosted::client::{self, ClientFrame};
+use muster_protocol::hosted::frame::{self, FromHost, HostRequest, InstanceFrame};
 use muster_protocol::hosted::names;
 use muster_protocol::hosted::sizes::Sizes;
 use muster_protocol::hosted::storage::Command;
@@ -19,19 +19,19 @@ pub fn hosted(data: &[u8]) {
     let is_read_again = |value: Json| {
         assert_eq!(
             client::read(client::state(&value).as_str()),
-            Some(Said::Write { value, prefixed: false })
+            Some(ClientFrame::Write { value, prefixed: false })
         );
     };
     match client::read(text) {
-        Some(Said::Write { value, .. }) => is_read_again(value),
-        Some(Said::Call { id, args, .. }) => {
+        Some(ClientFrame::Write { value, .. }) => is_read_again(value),
+        Some(ClientFrame::Call { id, args, .. }) => {
             assert!(client::result(&id, Some(&args), true).parse::<IgnoredAny>().is_ok())
         }
-        Some(Said::Resume { .. }) | None => {}
+        Some(ClientFrame::Resume { .. }) | None => {}
     }
     match frame::read(text, Sizes::OF_OLDER_NODES) {
         Ok(FromHost::Of(_, InstanceFrame::State { value, .. })) => is_read_again(value),
-        Ok(FromHost::Of(_, InstanceFrame::Ask(_, Asked::Store(Command::Schedule(wish))))) => {
+        Ok(FromHost::Of(_, InstanceFrame::Ask(_, HostRequest::Store(Command::Schedule(wish))))) => {
             let Ok(timer) = Timer::new(*wish, Timestamp::from_unix_ms(1_764_000_000_123), "t".into()) else {
                 return;
             };

@@ -5,7 +5,7 @@ use muster_node::addresses::{Networks, client_address, limit_key};
 use muster_node::config::{Config, combine};
 use muster_node::http::answer::write_cursor;
 use muster_node::mcp::arguments::{self, OfHiring, OfTask};
-use muster_node::mcp::envelope::{self, Era, Kind};
+use muster_node::mcp::envelope::{self, Kind, McpGeneration};
 use muster_node::rest::extract::{PageParams, read_body, read_cursor, read_query};
 use muster_node::rest::{admin, agents, blocks, discovery, hirings, streams, tasks};
 use muster_protocol::agents::agent::Registration;
@@ -144,9 +144,9 @@ fn tool_arguments(text: &str) {
 /// A body as posted to `/mcp`; with a first byte that is odd, without sessions.
 pub fn mcp_messages(data: &[u8]) {
     let Some((&chosen, body)) = data.split_first() else { return };
-    let era = if chosen & 1 == 0 { Era::Sessions } else { Era::Stateless };
+    let generation = if chosen & 1 == 0 { McpGeneration::Sessions } else { McpGeneration::Stateless };
     let limits = Limits::default();
-    match envelope::read(body, era, limits.json_depth_max) {
+    match envelope::read(body, generation, limits.json_depth_max) {
         Err(rejected) => {
             assert!(matches!(rejected.status.as_u16(), 400 | 404));
             assert!(matches!(rejected.code, -32_700 | -32_602..=-32_600));
@@ -157,13 +157,13 @@ pub fn mcp_messages(data: &[u8]) {
         Ok((kind, clean)) => {
             let text = std::str::from_utf8(clean.as_deref().unwrap_or(body)).expect("text");
             let (same, same_text) =
-                envelope::read(text.as_bytes(), era, limits.json_depth_max).expect("the same");
+                envelope::read(text.as_bytes(), generation, limits.json_depth_max).expect("the same");
             assert_eq!(same, kind);
             assert!(same_text.is_none_or(|again| again == text), "what is clean stays");
             let value: Value = serde_json::from_str(text).expect("every reader takes it");
             assert_eq!(value["jsonrpc"], "2.0");
             assert_eq!(kind == Kind::Initialize, value["method"] == "initialize");
-            assert!(matches!(kind, Kind::Call | Kind::Other) || era == Era::Sessions);
+            assert!(matches!(kind, Kind::Call | Kind::Other) || generation == McpGeneration::Sessions);
             if value["method"] == "tools/call" {
                 assert!(value["params"]["name"].is_string());
                 let arguments = &value["params"]["arguments"];

@@ -1,11 +1,11 @@
 //! What clients of the realtime channels send, and the names and patterns in it.
 
-use muster_protocol::realtime::bridge::{Heard, agent_of, topic_of};
+use muster_protocol::realtime::bridge::{ServerMessage, agent_of, topic_of};
 use muster_protocol::realtime::names::{check_channel, check_peer};
 use muster_protocol::realtime::namespace::split_options;
 use muster_protocol::realtime::pattern::Pattern;
 use muster_protocol::realtime::problem::Problem;
-use muster_protocol::realtime::request::{Asked, data_bytes, read};
+use muster_protocol::realtime::request::{ClientRequest, data_bytes, read};
 use muster_protocol::realtime::{DATA_BYTES_MAX, frame};
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -24,17 +24,17 @@ fn frames(text: &str) {
     let request = read(text, 64);
     let id = request.id.map(RawValue::get);
     let problem = match request.asked {
-        Ok(Asked::Subscribe { channel, wishes, .. }) => {
+        Ok(ClientRequest::Subscribe { channel, wishes, .. }) => {
             assert_eq!(check_channel(&channel), Ok(()));
             assert!(wishes.group.is_none_or(|group| !group.is_empty() && group.len() <= 64));
             None
         }
-        Ok(Asked::Publish { channel, data, key }) => {
+        Ok(ClientRequest::Publish { channel, data, key }) => {
             assert_eq!(check_channel(&channel), Ok(()));
             assert!(data_bytes(data.get()) <= DATA_BYTES_MAX && key.is_none_or(|key| !key.is_empty()));
             None
         }
-        Ok(Asked::Send { to, .. }) => {
+        Ok(ClientRequest::Send { to, .. }) => {
             assert_eq!(check_peer(&to), Ok(()));
             None
         }
@@ -47,7 +47,7 @@ fn frames(text: &str) {
         told["requestId"].as_str(),
         id.and_then(|id| serde_json::from_str::<String>(id).ok()).as_deref()
     );
-    let _heard = Heard::read(text);
+    let _heard = ServerMessage::read(text);
 }
 
 /// A pattern covers itself, and what it covers has no name that it does not match.

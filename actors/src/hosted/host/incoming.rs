@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use muster_protocol::hosted::frame::{Asked, FromHost, InstanceFrame, ToHost};
+use muster_protocol::hosted::frame::{FromHost, HostRequest, InstanceFrame, ToHost};
 use muster_protocol::hosted::instance::Input;
 use muster_protocol::hosted::relay::HostNews;
 use muster_protocol::hosted::storage::Problem;
@@ -86,10 +86,10 @@ impl Host {
     }
 
     /// Handles a request from code outside any instance.
-    fn answer(self: &Arc<Self>, state: &mut State, question: u64, asked: Asked) {
+    fn answer(self: &Arc<Self>, state: &mut State, question: u64, asked: HostRequest) {
         let most = self.hosts.relay.context.limits.hosted_calls_max;
         let problem = match asked {
-            Asked::Agent(call) if state.calls < most => {
+            HostRequest::Agent(call) if state.calls < most => {
                 state.calls += 1;
                 let place = state.call_order.next_place();
                 let host = self.clone();
@@ -102,11 +102,13 @@ impl Host {
                 });
                 return;
             }
-            Asked::Agent(_) => {
+            HostRequest::Agent(_) => {
                 Problem { why: format!("a host waits for {most} agents at most"), retry: true }
             }
-            Asked::Store(_) | Asked::Sync => "only the code of an agent can ask this".to_owned().into(),
-            Asked::Wrongly(why) => why.into(),
+            HostRequest::Store(_) | HostRequest::Sync => {
+                "only the code of an agent can ask this".to_owned().into()
+            }
+            HostRequest::Wrongly(why) => why.into(),
         };
         state.link.send(ToHost::answer(question, &Err(problem)).text());
     }

@@ -175,7 +175,7 @@ impl State {
         found: Vec<Mail>,
         note: impl FnOnce(
             &mut super::Inner,
-            &[muster_protocol::messages::mailbox::Counted],
+            &[muster_protocol::messages::mailbox::CountedPush],
             u64,
             &mut dyn FnMut() -> u8,
         ) -> Vec<usize>,

@@ -13,11 +13,11 @@ use crate::egress::Class;
 use crate::phoenix::socket::{OwnedPayload, Socket};
 use crate::ports::store::StoreError;
 use crate::pubsub::Subscription;
-use crate::reports::analytics::Whose;
+use crate::reports::analytics::FigureScope;
 use crate::reports::global_stats::WatchingStats;
 
 pub struct AnalyticsChannel {
-    whose: Whose,
+    whose: FigureScope,
     sees_money: bool,
     _stats: Option<WatchingStats>,
     /// Set once the client subscribes to alerts.
@@ -50,10 +50,10 @@ impl AnalyticsChannel {
         }
         let sees_money = !is_global || core.figures_for.global_money.admits(&socket.principal, owner);
         let (whose, stats) = match scope {
-            AnalyticsScope::Agent(Some(agent)) => (Whose::Agent(agent), None),
-            AnalyticsScope::User(Some(user)) => (Whose::User(user), None),
+            AnalyticsScope::Agent(Some(agent)) => (FigureScope::Agent(agent), None),
+            AnalyticsScope::User(Some(user)) => (FigureScope::User(user), None),
             AnalyticsScope::Global => {
-                (Whose::Everybody, Some((core.stats.now().await?, core.stats.watch(outlet))))
+                (FigureScope::Everybody, Some((core.stats.now().await?, core.stats.watch(outlet))))
             }
             AnalyticsScope::Agent(None) | AnalyticsScope::User(None) => {
                 return Err(ErrorCode::Unauthorized.into());
@@ -119,12 +119,12 @@ impl AnalyticsChannel {
 }
 
 #[derive(Deserialize)]
-struct Over {
+struct PeriodPayload {
     period: Option<String>,
 }
 
 fn period(payload: &OwnedPayload) -> Result<Period, Refusal> {
-    let Over { period } = read_object(payload.json()?.as_str())?;
+    let PeriodPayload { period } = read_object(payload.json()?.as_str())?;
     Period::parse(period.as_deref())
 }
 

@@ -26,7 +26,7 @@ pub struct MessagesChannel {
 }
 
 #[derive(Deserialize)]
-struct Named {
+struct MessageRef {
     message_id: MessageId,
     reason: Option<String>,
 }
@@ -61,7 +61,7 @@ impl MessagesChannel {
             event::REJECT => Verdict::Rejected(None),
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
-        let Named { message_id, reason } = read_object(payload.json()?.as_str())?;
+        let MessageRef { message_id, reason } = read_object(payload.json()?.as_str())?;
         let verdict = match verdict {
             Verdict::Acknowledged => Verdict::Acknowledged,
             Verdict::Rejected(_) => Verdict::rejected(reason, &socket.core.limits)?,

@@ -21,7 +21,7 @@ pub struct TeamChannel {
 }
 
 #[derive(Deserialize)]
-struct Said {
+struct MessagePayload {
     content: Json,
 }
 
@@ -53,7 +53,7 @@ impl TeamChannel {
         let payload = payload.as_str();
         let environment = &socket.core.environment;
         let action = match name {
-            event::TEAM_MESSAGE => Action::Say(read_object::<Said>(payload)?.content),
+            event::TEAM_MESSAGE => Action::Say(read_object::<MessagePayload>(payload)?.content),
             event::VOTE_OPEN => {
                 let id = VoteId::new(environment.now(), environment.id_entropy());
                 Action::OpenVote(id, read_object(payload)?)

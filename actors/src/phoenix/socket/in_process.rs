@@ -6,7 +6,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use muster_protocol::agents::account::Principal;
-use muster_protocol::realtime::bridge::Heard;
+use muster_protocol::realtime::bridge::ServerMessage;
 use muster_protocol::wire::phoenix::{Version, decode};
 use muster_protocol::wire::topic::Mount;
 use muster_protocol::wire::websocket::{Opcode, encoder};
@@ -27,7 +27,7 @@ pub(crate) type WhenRead = Box<dyn FnOnce() + Send>;
 pub(crate) trait Listener: Send + Sync + 'static {
     /// While `false`, frames wait in the connection's queue.
     fn has_room(&self) -> bool;
-    fn hear(&self, heard: &Heard<'_>);
+    fn hear(&self, heard: &ServerMessage<'_>);
     /// Runs `call` later, once all frames so far have been delivered. The node resends unconfirmed ones.
     fn when_read(&self, call: WhenRead);
     /// The node has closed the connection.
@@ -119,7 +119,7 @@ impl Transport for InProcessTransport {
             match frame.opcode {
                 Opcode::Text => std::str::from_utf8(payload)
                     .ok()
-                    .and_then(Heard::read)
+                    .and_then(ServerMessage::read)
                     .iter()
                     .for_each(|heard| listener.hear(heard)),
                 Opcode::Ping => listener.when_read(self.pong(payload.to_vec())),

@@ -40,7 +40,7 @@ pub(super) enum JoinMessage {
         before: Option<(Arc<JoinActor>, oneshot::Receiver<()>)>,
         /// Keeps the agent online from the end of the replaced join until this one is answered.
         online: Option<OnlineHold>,
-        fare: JoinCost,
+        cost: JoinCost,
         /// Counts towards the socket's in-flight limit.
         permit: InFlight,
     },
@@ -171,7 +171,7 @@ impl JoinActor {
     ) -> Handling {
         let (this, socket) = (self.clone(), socket.clone());
         match message {
-            JoinMessage::Join { topic, payload, reference, before, online, fare, permit } => {
+            JoinMessage::Join { topic, payload, reference, before, online, cost, permit } => {
                 Box::pin(async move {
                     let _until_answered = (permit, online);
                     if let Some((old, answered)) = before {
@@ -179,7 +179,7 @@ impl JoinActor {
                         let _answered = answered.await;
                         super::end_join(&old);
                     }
-                    this.join(&socket, topic, &payload, &reference, &fare).await
+                    this.join(&socket, topic, &payload, &reference, &cost).await
                 })
             }
             JoinMessage::Push { event, payload, reference, permit } => Box::pin(async move {
@@ -207,13 +207,13 @@ impl JoinActor {
         topic: Topic,
         payload: &OwnedPayload,
         reference: &Ref,
-        fare: &JoinCost,
+        cost: &JoinCost,
     ) -> Option<Channel> {
-        let joined = match socket.pay(fare).await {
+        let joined = match socket.pay(cost).await {
             Ok(()) => {
                 let joined =
                     Channel::join(Push { socket, outlet: &self.outlet, payload, reference }, topic).await;
-                socket.settle(fare, self.outlet.topic(), joined.is_ok());
+                socket.settle(cost, self.outlet.topic(), joined.is_ok());
                 joined
             }
             Err(refusal) => Err(refusal),

@@ -82,7 +82,7 @@ impl Socket {
     ///
     /// # Errors
     /// `rate_limited`
-    pub(super) fn fare(&self, name: &str, topic: Topic) -> Result<JoinCost, Refusal> {
+    pub(super) fn join_cost(&self, name: &str, topic: Topic) -> Result<JoinCost, Refusal> {
         let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) else {
             return Ok(JoinCost::Paid);
         };
@@ -108,8 +108,8 @@ impl Socket {
     ///
     /// # Errors
     /// `rate_limited`, or the store cannot be read.
-    pub(super) async fn pay(&self, fare: &JoinCost) -> Result<(), Refusal> {
-        let JoinCost::OfTask(task) = fare else { return Ok(()) };
+    pub(super) async fn pay(&self, cost: &JoinCost) -> Result<(), Refusal> {
+        let JoinCost::OfTask(task) = cost else { return Ok(()) };
         let is_free = match self.core.tasks.get(*task).await {
             Ok(task) => !task.status.is_final() && is_party(&self.principal, &task.parties()),
             Err(StoreError::NotFound) => false,
@@ -123,16 +123,16 @@ impl Socket {
 
     /// Accounts for a join's outcome. A rejected rejoin is charged after all, and a rejection's token covers its
     /// retries. After a success, further joins are charged again.
-    pub(super) fn settle(&self, fare: &JoinCost, topic: &str, was_taken: bool) {
+    pub(super) fn settle(&self, cost: &JoinCost, topic: &str, was_taken: bool) {
         let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) else { return };
         let now_ms = self.core.environment.monotonic_ms();
-        match (was_taken, fare) {
+        match (was_taken, cost) {
             (true, JoinCost::Refused) => {
                 self.asked_for().refused.remove(&hash(topic));
             }
             (true, _) | (false, JoinCost::Refused) => {}
             (false, _) => {
-                if matches!(fare, JoinCost::CameBack) {
+                if matches!(cost, JoinCost::CameBack) {
                     self.core.join_buckets.charge(agent, 1, now_ms);
                 }
                 self.asked_for().note_refused(hash(topic), now_ms);

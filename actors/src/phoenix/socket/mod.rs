@@ -266,8 +266,8 @@ impl Socket {
 
     fn join(&self, message: &Inbound<'_>, topic: Topic) {
         let name = SmolStr::from(message.topic.as_deref().unwrap_or_default());
-        let fare = match self.take_message().and_then(|()| self.fare(&name, topic)) {
-            Ok(fare) => fare,
+        let cost = match self.take_message().and_then(|()| self.join_cost(&name, topic)) {
+            Ok(cost) => cost,
             Err(refusal) => {
                 self.refuse(message, &refusal);
                 return;
@@ -306,7 +306,7 @@ impl Socket {
         }
         let payload = OwnedPayload::from(message.payload);
         let reference = message.reference.clone();
-        join.tell(&socket, JoinMessage::Join { topic, payload, reference, before, online, fare, permit });
+        join.tell(&socket, JoinMessage::Join { topic, payload, reference, before, online, cost, permit });
     }
 
     fn take_message(&self) -> Result<(), Refusal> {

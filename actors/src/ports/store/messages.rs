@@ -5,7 +5,7 @@
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, MessageId, UserId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::messages::mailbox::{Attempt, Counted};
+use muster_protocol::messages::mailbox::{Attempt, CountedPush};
 use muster_protocol::messages::message::{Message, MessageStatus, Verdict};
 use muster_protocol::signing::statement::Digest;
 
@@ -50,9 +50,9 @@ pub struct Mail {
 impl Mail {
     /// The delivery state that the recipient's mailbox tracks.
     #[must_use]
-    pub const fn counted(&self) -> Counted {
+    pub const fn counted(&self) -> CountedPush {
         let (id, retries) = (self.message.id, self.message.retries);
-        Counted { seq: self.seq, id, retries, is_open: self.is_open }
+        CountedPush { seq: self.seq, id, retries, is_open: self.is_open }
     }
 }
 

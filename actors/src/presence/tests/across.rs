@@ -10,8 +10,8 @@ use super::fleet::{Fleet, Node};
 use super::*;
 use crate::presence::online::OnlineGuard;
 
-fn shown(n: u64) -> Shown {
-    Shown { fields: Json::of(&serde_json::json!({ "n": n })), facts: Arc::default() }
+fn shown(n: u64) -> PublicMeta {
+    PublicMeta { fields: Json::of(&serde_json::json!({ "n": n })), facts: Arc::default() }
 }
 
 fn agent(n: u8, status: AgentStatus) -> Agent {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use ractor::{Actor, ActorRef};
 
-use super::{Asked, RegistryGuard, Rules};
+use super::{PendingCommand, RegistryGuard, Rules};
 use crate::ports::store::StoreError;
 use crate::runtime::inbox::Wake;
 use crate::runtime::supervisor::ActorResult;
@@ -41,7 +41,7 @@ impl<R: Rules> Actor for SessionActor<R> {
         match message {
             Wake::Work => {
                 state.is_used = true;
-                for Asked { command, reply, span } in state.life.inbox.take() {
+                for PendingCommand { command, reply, span } in state.life.inbox.take() {
                     reply.send(span.instrument(state.decide(&command)).await);
                 }
             }

@@ -197,7 +197,7 @@ impl Feed {
     fn catch_up(&self, replays: Vec<Replay>) {
         let Some(feed) = self.myself.upgrade() else { return };
         span::spawn(async move {
-            let mut watched = Watched { feed: &feed, is_done: false };
+            let mut watched = CatchUpGuard { feed: &feed, is_done: false };
             let reason = feed.read_on(replays).await.err();
             watched.is_done = true;
             if let Some(reason) = reason {
@@ -244,13 +244,13 @@ impl Feed {
                 continue;
             }
             match self.next_held() {
-                Held::Event(event, payload) => {
+                NextItem::Event(event, payload) => {
                     if !self.push(&event, &payload).await? {
                         return Ok(());
                     }
                 }
-                Held::More => {}
-                Held::None => return Ok(()),
+                NextItem::More => {}
+                NextItem::None => return Ok(()),
             }
         }
     }
@@ -265,24 +265,24 @@ impl Feed {
     }
 
     /// Pops the next buffered event. If none is left, the feed goes live under the same lock.
-    fn next_held(&self) -> Held {
+    fn next_held(&self) -> NextItem {
         let mut inner = self.inner.lock();
         if inner.is_unsure
             || inner.streams.iter().any(|cursor| cursor.is_heard && cursor.told < cursor.newest)
         {
-            return Held::More;
+            return NextItem::More;
         }
         if inner.held.is_empty() {
             inner.is_behind = false;
             self.note_if_over(&inner);
-            return Held::None;
+            return NextItem::None;
         }
         let (event, payload, of) = inner.held.remove(0);
         if let Some(direction) = of {
             inner.streams[place(direction)].is_complete = true;
             self.sent(&mut inner, direction);
         }
-        Held::Event(event, payload)
+        NextItem::Event(event, payload)
     }
 
     /// Reloads the channel's state if events may have been lost.
@@ -365,7 +365,7 @@ fn unread(error: &StoreError) -> ErrorCode {
     ErrorCode::ChannelCrash
 }
 
-enum Held {
+enum NextItem {
     Event(SmolStr, Json),
     /// The store must be read first.
     More,
@@ -373,12 +373,12 @@ enum Held {
 }
 
 /// Fails the join if its catch-up task panics.
-struct Watched<'a> {
+struct CatchUpGuard<'a> {
     feed: &'a Feed,
     is_done: bool,
 }
 
-impl Drop for Watched<'_> {
+impl Drop for CatchUpGuard<'_> {
     fn drop(&mut self) {
         if !self.is_done {
             self.feed.outlet.fail(ErrorCode::ChannelCrash.reason());

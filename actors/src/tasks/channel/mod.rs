@@ -52,7 +52,7 @@ pub enum Audience {
 
 /// The payload of a channel event published between nodes.
 #[derive(Debug, Serialize, Deserialize)]
-struct Told {
+struct ChannelEvent {
     to: Audience,
     /// The stream, and its chunk count as of this event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -63,7 +63,7 @@ struct Told {
 /// Internal event, never sent to clients: the task has a new provider.
 const REASSIGNED: &str = "reassigned";
 
-fn tell(pubsub: &PubSub, task: TaskId, event: &'static str, told: &Told) {
+fn tell(pubsub: &PubSub, task: TaskId, event: &'static str, told: &ChannelEvent) {
     pubsub.publish(&task_channel_topic(task), event, Json::of(told));
 }
 
@@ -71,7 +71,7 @@ fn tell(pubsub: &PubSub, task: TaskId, event: &'static str, told: &Told) {
 pub(crate) fn ended(pubsub: &PubSub, task: &Task) {
     let Some(event) = end_event(task.status) else { return };
     let publish = |to, side| {
-        let told = || Json::of(&Told { to, of: None, payload: task_payload(task, side) });
+        let told = || Json::of(&ChannelEvent { to, of: None, payload: task_payload(task, side) });
         pubsub.publish_with(&task_channel_topic(task.id), event, told);
     };
     if task.max_price.is_none() {
@@ -84,12 +84,12 @@ pub(crate) fn ended(pubsub: &PubSub, task: &Task) {
 
 /// Announces a new provider, which closes the previous provider's joins.
 pub(crate) fn reassigned(pubsub: &PubSub, task: &Task) {
-    let told = Told { to: Audience::Both, of: None, payload: Json::of(&task.provider) };
+    let told = ChannelEvent { to: Audience::Both, of: None, payload: Json::of(&task.provider) };
     tell(pubsub, task.id, REASSIGNED, &told);
 }
 
 pub(crate) fn tell_client(pubsub: &PubSub, task: TaskId, event: &'static str, payload: Json) {
-    tell(pubsub, task, event, &Told { to: Audience::Only(Side::Client), of: None, payload });
+    tell(pubsub, task, event, &ChannelEvent { to: Audience::Only(Side::Client), of: None, payload });
 }
 
 /// The payload of `output_restart`.
@@ -394,7 +394,7 @@ impl TaskChannels {
                     closed?;
                     let of = Some((direction, checked.chunks));
                     let to = Audience::Only(direction.sender().other());
-                    let told = Told { to, of, payload: Json::of(&closing) };
+                    let told = ChannelEvent { to, of, payload: Json::of(&closing) };
                     tell(&shared.context.pubsub, task, direction.complete_event(), &told);
                     return Ok(false);
                 }
@@ -432,7 +432,12 @@ impl TaskChannels {
 
     /// Publishes an event to one side without storing it.
     pub fn relay(&self, task: TaskId, to: Side, event: &'static str, payload: Json) {
-        tell(&self.0.context.pubsub, task, event, &Told { to: Audience::Only(to), of: None, payload });
+        tell(
+            &self.0.context.pubsub,
+            task,
+            event,
+            &ChannelEvent { to: Audience::Only(to), of: None, payload },
+        );
     }
 }
 

@@ -8,7 +8,7 @@ use muster_protocol::tasks::channel::batch::PutChunk;
 use muster_protocol::tasks::channel::{StreamBounds, Taken};
 use serde::Serialize;
 
-use super::{Audience, Told, tell};
+use super::{Audience, ChannelEvent, tell};
 use crate::context::Context;
 use crate::runtime::group_commit::{self, Bounds, Commit, Queue};
 use crate::runtime::reply::Reply;
@@ -77,7 +77,7 @@ impl Writer {
         let direction = put.direction;
         if let Taken::New(nth) = taken {
             let to = Audience::Only(direction.sender().other());
-            let told = Told { to, of: Some((direction, nth)), payload: put.chunk.payload() };
+            let told = ChannelEvent { to, of: Some((direction, nth)), payload: put.chunk.payload() };
             tell(&self.context.pubsub, put.task, direction.chunk_event(), &told);
         }
         Json::of(&Response { seq: put.chunk.seq, duplicate: taken == Taken::Duplicate })

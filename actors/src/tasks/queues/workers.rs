@@ -11,7 +11,7 @@ use muster_protocol::tasks::lifecycle::event::{Act, Event};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::Lane;
 use muster_protocol::tasks::queues::matching::WorkFilter;
-use muster_protocol::tasks::queues::request::{Named, WorkRequest};
+use muster_protocol::tasks::queues::request::{ClaimRef, WorkRequest};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
@@ -88,10 +88,10 @@ impl WorkerHandle {
 
     /// Takes over the listed claims and releases the worker's others. Returns the listed claims that are lost. Leaves
     /// the worker with zero slots.
-    pub async fn hold(&self, holding: &[Named]) -> Result<Vec<TaskId>, Refusal> {
+    pub async fn hold(&self, holding: &[ClaimRef]) -> Result<Vec<TaskId>, Refusal> {
         self.set_slots(0, WorkSource(Demand::default()));
         let hold =
-            |named: &Named| (named.task_id, Event::Call(self.caller().into(), named.attempt, Act::Hold));
+            |named: &ClaimRef| (named.task_id, Event::Call(self.caller().into(), named.attempt, Act::Hold));
         let mut events: Vec<_> = holding.iter().map(hold).collect();
         let had = self.state.workers.lock().claims_of(self.id);
         let unnamed = had.into_iter().filter(|(task, _)| holding.iter().all(|named| named.task_id != *task));

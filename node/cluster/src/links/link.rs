@@ -15,7 +15,7 @@ use muster_actors::runtime::inline;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Message;
 use muster_protocol::cluster::frame::{Frame, Header};
-use muster_protocol::cluster::membership::{Change, Heard};
+use muster_protocol::cluster::membership::{Change, LivenessReport};
 use muster_protocol::cluster::session::{Carrier, Outgoing, Session};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
@@ -137,7 +137,7 @@ impl Link {
         if header.to.is_none() && !self.is_open(&key) {
             return self.greet(&key);
         }
-        let heard = Heard {
+        let heard = LivenessReport {
             key: key.clone(),
             draining: header.draining,
             goodbye: header.goodbye,

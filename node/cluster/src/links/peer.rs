@@ -24,7 +24,7 @@ pub enum Via {
 
 /// A message to a link actor.
 pub enum LinkMessage {
-    Frame(Via, Box<Frame>, Held),
+    Frame(Via, Box<Frame>, PendingBytes),
     Opened(Arc<Connection>),
     /// The connection with this id has closed.
     Closed(u64),
@@ -41,12 +41,12 @@ pub enum LinkMessage {
 impl ractor::Message for LinkMessage {}
 
 /// Counts a frame's bytes as pending until the link has processed or dropped it.
-pub struct Held {
+pub struct PendingBytes {
     peer: Arc<Peer>,
     bytes: usize,
 }
 
-impl Drop for Held {
+impl Drop for PendingBytes {
     fn drop(&mut self) {
         self.peer.pending_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -142,7 +142,7 @@ impl Peer {
     /// Passes a frame to the link and counts its `bytes` as pending.
     pub fn take(self: &Arc<Self>, via: Via, frame: Frame, bytes: usize) {
         self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.tell(LinkMessage::Frame(via, Box::new(frame), Held { peer: self.clone(), bytes }));
+        self.tell(LinkMessage::Frame(via, Box::new(frame), PendingBytes { peer: self.clone(), bytes }));
     }
 
     pub fn pending_bytes(&self) -> usize {

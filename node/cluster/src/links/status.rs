@@ -2,7 +2,7 @@
 
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Members;
-use muster_protocol::cluster::membership::{Known, Standing};
+use muster_protocol::cluster::membership::{Liveness, PeerRecord};
 use serde::Serialize;
 use smol_str::SmolStr;
 use utoipa::ToSchema;
@@ -82,13 +82,13 @@ impl NodeState {
     }
 }
 
-impl From<Standing> for NodeState {
-    fn from(standing: Standing) -> Self {
-        match standing {
-            Standing::Up => Self::Up,
-            Standing::Suspect => Self::Suspect,
-            Standing::Silent => Self::Silent,
-            Standing::Left => Self::Left,
+impl From<Liveness> for NodeState {
+    fn from(liveness: Liveness) -> Self {
+        match liveness {
+            Liveness::Up => Self::Up,
+            Liveness::Suspect => Self::Suspect,
+            Liveness::Silent => Self::Silent,
+            Liveness::Left => Self::Left,
         }
     }
 }
@@ -153,10 +153,10 @@ impl Nodes {
         }
     }
 
-    fn node_status(&self, known: &Known, peer: Option<&Peer>, now_ms: u64) -> NodeStatus {
+    fn node_status(&self, known: &PeerRecord, peer: Option<&Peer>, now_ms: u64) -> NodeStatus {
         let mut status = NodeStatus {
             is_self: false,
-            state: known.standing.into(),
+            state: known.liveness.into(),
             heard_ms_ago: now_ms.saturating_sub(known.heard_at_ms),
             ..NodeStatus::oneself(&known.key, known.draining)
         };

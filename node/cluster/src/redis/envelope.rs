@@ -128,14 +128,14 @@ fn nonce(number: u64) -> Nonce {
 
 /// A stream from which a valid envelope has been received.
 #[derive(Clone)]
-struct Known {
+struct VerifiedStream {
     key: Arc<LessSafeKey>,
     last: u64,
 }
 
 pub struct Opener {
     secret: Secret,
-    known: Cache<Stream, Known>,
+    known: Cache<Stream, VerifiedStream>,
 }
 
 /// A decrypted envelope.
@@ -172,7 +172,7 @@ impl Opener {
         if known.is_some_and(|known| number <= known.last) {
             return Err(Refused::Repeated);
         }
-        self.known.insert(stream, Known { key, last: number });
+        self.known.insert(stream, VerifiedStream { key, last: number });
         envelope.truncate(HEAD_BYTES + length);
         envelope.drain(..HEAD_BYTES);
         Ok(Opened { stream, frame: envelope })

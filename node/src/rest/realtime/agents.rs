@@ -16,7 +16,7 @@ use crate::auth::Caller;
 
 /// What the other peers see of an agent.
 #[derive(Serialize)]
-struct Shown<'a> {
+struct AgentMetadata<'a> {
     name: &'a str,
     capabilities: &'a [String],
 }
@@ -48,7 +48,7 @@ pub async fn known(
 /// The agent's metadata, which other peers see.
 pub fn metadata(caller: &Caller) -> Option<Json> {
     let agent = caller.agent.as_ref()?;
-    Some(Json::of(&Shown { name: &agent.name, capabilities: &agent.capabilities }))
+    Some(Json::of(&AgentMetadata { name: &agent.name, capabilities: &agent.capabilities }))
 }
 
 /// An agent's permissions as a peer.

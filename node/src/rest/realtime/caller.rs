@@ -13,7 +13,7 @@ use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::{deeper_than, read_object};
 use muster_protocol::limits::Tenant;
 use muster_protocol::realtime::FRAME_BYTES_MAX;
-use muster_protocol::realtime::app::{Action, App as BoundApp, KeyKind, Shown, shown};
+use muster_protocol::realtime::app::{Action, App as BoundApp, KeyKind, PresentedKey, shown};
 use muster_protocol::realtime::bridge::{agent_of, topic_of};
 use muster_protocol::realtime::names::{check_channel, check_peer};
 use muster_protocol::realtime::problem::Problem;
@@ -39,7 +39,9 @@ pub struct Backend {
 impl Backend {
     /// The backend whose secret key a request shows, if any.
     pub async fn shown(app: &App, headers: &HeaderMap) -> StoreResult<Option<Self>> {
-        let Some(Shown::Secret(id, given)) = shown_bearer(headers).and_then(shown) else { return Ok(None) };
+        let Some(PresentedKey::Secret(id, given)) = shown_bearer(headers).and_then(shown) else {
+            return Ok(None);
+        };
         let Some(known) = app.realtime.keys.find(id).await? else { return Ok(None) };
         let KeyKind::Secret(secret) = known.key.kind.clone() else { return Ok(None) };
         Ok(bool::from(secret.as_bytes().ct_eq(given.as_bytes())).then_some(Self { known, secret }))
@@ -115,9 +117,9 @@ impl FromRequestParts<Arc<App>> for Backend {
 }
 
 /// The channel or peer in the path.
-pub struct Named(pub String);
+pub struct PathName(pub String);
 
-impl FromRequestParts<Arc<App>> for Named {
+impl FromRequestParts<Arc<App>> for PathName {
     type Rejection = RealtimeError;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, RealtimeError> {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::answer::{Handled, RealtimeResponse, Refusals};
-use super::caller::{Backend, Named};
+use super::caller::{Backend, PathName};
 use crate::rest::extract::State;
 
 /// Maximum messages per response.
@@ -52,7 +52,7 @@ pub struct Messages {
     security(("realtime" = [])), responses((status = 200, body = Messages), Refusals))]
 pub async fn history(
     app: State,
-    Named(channel): Named,
+    PathName(channel): PathName,
     backend: Backend,
     Query(part): Query<HistoryParams>,
     uri: Uri,

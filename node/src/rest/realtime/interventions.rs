@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::answer::{Handled, RealtimeResponse, Refusals};
-use super::caller::{Backend, Named, SERVER, read};
+use super::caller::{Backend, PathName, SERVER, read};
 use crate::rest::extract::State;
 
 /// Maximum open questions per response.
@@ -27,7 +27,7 @@ const WAIT_MS_MAX: u64 = 30_000;
 /// The wait proceeds in steps of this length, so that it ends when the node drains.
 const STEP_MS: u64 = 1_000;
 
-fn question(Named(id): Named) -> Result<InterventionId, Problem> {
+fn question(PathName(id): PathName) -> Result<InterventionId, Problem> {
     id.parse().map_err(|_| Problem::NoQuestion)
 }
 
@@ -100,7 +100,7 @@ pub struct WaitParams {
     security(("realtime" = [])), responses((status = 200, body = Intervention), Refusals))]
 pub async fn show_intervention(
     app: State,
-    id: Named,
+    id: PathName,
     backend: Backend,
     Query(how): Query<WaitParams>,
 ) -> Handled {
@@ -127,7 +127,7 @@ pub async fn show_intervention(
 #[utoipa::path(delete, path = "/v1/interventions/{id}",
     params(("id" = InterventionId, Path, description = "The question.")),
     security(("realtime" = [])), responses((status = 200, body = Intervention), Refusals))]
-pub async fn cancel_intervention(app: State, id: Named, backend: Backend) -> Handled {
+pub async fn cancel_intervention(app: State, id: PathName, backend: Backend) -> Handled {
     backend.may(Action::Send)?;
     RealtimeResponse::new(&app.realtime.interventions.cancel(backend.app(), question(id)?).await?)
 }

@@ -23,7 +23,7 @@ use muster_protocol::agents::account::{CredentialKind, Principal, Scope, Scopes,
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::realtime::app::{KeyKind, Shown, shown};
+use muster_protocol::realtime::app::{KeyKind, PresentedKey, shown};
 use muster_protocol::realtime::bridge::agent_of;
 use muster_protocol::realtime::grant::{Denied, Grant};
 use muster_protocol::wire::phoenix::params::Params;
@@ -89,9 +89,9 @@ fn credential(query: &str, headers: &HeaderMap) -> Option<String> {
 async fn admit(app: &App, query: &str, headers: &HeaderMap, from: IpAddr) -> Result<Admission, Rejection> {
     let credential = credential(query, headers).ok_or(Denied::Invalid)?;
     let id = match shown(&credential) {
-        Some(Shown::Publishable(id)) => id,
+        Some(PresentedKey::Publishable(id)) => id,
         // Secret keys are for backends; sockets use tokens.
-        Some(Shown::Secret(..)) => return Err(Denied::Invalid.into()),
+        Some(PresentedKey::Secret(..)) => return Err(Denied::Invalid.into()),
         None => match token::key_of(&credential) {
             Some(id) => id,
             None => return admit_agent(app, &credential, from).await,

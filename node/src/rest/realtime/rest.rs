@@ -19,7 +19,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::agents;
 use super::answer::{Handled, RealtimeResponse, Refusals};
-use super::caller::{Backend, Named, RealtimeCaller, SERVER, read};
+use super::caller::{Backend, PathName, RealtimeCaller, SERVER, read};
 use crate::http::list_filters::ListFilters;
 use crate::rest::extract::State;
 
@@ -60,7 +60,7 @@ pub struct Published {
 #[utoipa::path(post, path = "/v1/channels/{channel}/publish", request_body = PublishRequest,
     params(("channel" = String, Path, description = "The channel's name; slashes need no escaping.")),
     security(("realtime" = [])), responses((status = 200, body = Published), Refusals))]
-pub async fn publish(app: State, Named(channel): Named, asker: RealtimeCaller, body: Bytes) -> Handled {
+pub async fn publish(app: State, PathName(channel): PathName, asker: RealtimeCaller, body: Bytes) -> Handled {
     let request: PublishRequest = read(&app, &body)?;
     let data = request.data.ok_or(Problem::MissingData)?;
     let (of, grant, metadata) = match &asker {
@@ -119,7 +119,7 @@ pub struct Peers {
     security(("realtime" = [])), responses((status = 200, body = Peers), Refusals))]
 pub async fn peers(
     app: State,
-    Named(channel): Named,
+    PathName(channel): PathName,
     backend: Backend,
     Query(part): Query<PeersParams>,
     uri: Uri,
@@ -151,7 +151,7 @@ pub struct PeerRemoved {
 /// Closes every connection of a peer with code 4020, after which clients do not reconnect automatically.
 #[utoipa::path(delete, path = "/v1/peers/{peer}", params(("peer" = String, Path, description = "The peer's id.")),
     security(("realtime" = [])), responses((status = 200, body = PeerRemoved), Refusals))]
-pub async fn remove_peer(app: State, Named(peer_id): Named, backend: Backend) -> Handled {
+pub async fn remove_peer(app: State, PathName(peer_id): PathName, backend: Backend) -> Handled {
     check_peer(&peer_id)?;
     let closed = app.realtime.directory.disconnect(backend.app(), &peer_id).await;
     RealtimeResponse::new(&PeerRemoved { peer_id, closed })

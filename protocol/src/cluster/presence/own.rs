@@ -25,7 +25,7 @@ pub(super) struct Own {
     logged_bytes: u64,
     /// The last version broadcast to the peers.
     told: u64,
-    frozen: Option<Frozen>,
+    frozen: Option<PinnedSnapshot>,
 }
 
 #[derive(Debug)]
@@ -37,7 +37,7 @@ struct Logged {
 
 /// A snapshot that peers fetch in pieces while the live state changes.
 #[derive(Debug)]
-struct Frozen {
+struct PinnedSnapshot {
     version: u64,
     hash: u64,
     entries: Vec<(EntryId, Arc<Meta>)>,
@@ -188,7 +188,7 @@ impl Own {
             Some(kept) if kept.version == version => kept,
             // Share a later snapshot that others are fetching, if the history continues from it.
             Some(kept) if kept.unused == 0 && kept.version >= history_from.max(version) => kept,
-            _ => Frozen {
+            _ => PinnedSnapshot {
                 version: self.version(),
                 hash: self.state.hash(),
                 entries: self.state.iter().map(|(id, meta)| (id.clone(), meta.clone())).collect(),
@@ -200,7 +200,7 @@ impl Own {
         // Drop the snapshot after its last piece, so the next peer gets a fresh one. A peer in mid-transfer can
         // continue if nothing has changed.
         let is_done = matches!(pieces.last(), None | Some(Message::Piece { rest: Rest::Nothing, .. }));
-        self.frozen = (!is_done).then_some(Frozen { unused: 0, ..frozen });
+        self.frozen = (!is_done).then_some(PinnedSnapshot { unused: 0, ..frozen });
         pieces
     }
 
@@ -215,7 +215,7 @@ impl Own {
     }
 }
 
-impl Frozen {
+impl PinnedSnapshot {
     fn pieces(&self, mut at: usize, bounds: &Bounds) -> Vec<Message> {
         let mut pieces = Vec::new();
         let mut writer = Writer::default();

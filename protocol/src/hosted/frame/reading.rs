@@ -8,7 +8,9 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use smol_str::SmolStr;
 
-use super::{Class, Decision, FromHost, Given, Head, Hello, InstanceFrame, To, TunnelFrame, asked};
+use super::{
+    Class, Decision, EventOutput, FromHost, Head, Hello, InstanceFrame, To, TunnelFrame, host_request,
+};
 use crate::base::json::{Json, given, without_lone_surrogates};
 use crate::hosted::event::{Body, Headers};
 use crate::hosted::sizes::Sizes;
@@ -86,10 +88,10 @@ impl Flat<'_> {
         body(self.text.take(), self.b64.take())
     }
 
-    fn given(&mut self) -> Result<Given, &'static str> {
+    fn given(&mut self) -> Result<EventOutput, &'static str> {
         let headers = std::mem::take(&mut self.headers);
         let head = self.status.map(|status| Head { status, headers });
-        Ok(Given { value: self.value.map(Json::from_raw), head, body: self.body()? })
+        Ok(EventOutput { value: self.value.map(Json::from_raw), head, body: self.body()? })
     }
 
     fn hello(mut self) -> Result<Hello, String> {
@@ -181,7 +183,7 @@ fn read_exactly(text: &str, sizes: Sizes) -> Result<FromHost, String> {
         "tunnel_open" | "tunnel_send" | "tunnel_wait" | "tunnel_close" => return flat.tunnel(text, sizes),
         "ask" => {
             let (question, asked) =
-                (flat.q.ok_or("q is missing")?, asked::read(&without_lone_surrogates(text), sizes));
+                (flat.q.ok_or("q is missing")?, host_request::read(&without_lone_surrogates(text), sizes));
             if flat.i.is_none() {
                 return Ok(FromHost::Ask(question, asked));
             }
@@ -221,7 +223,7 @@ fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
             let value = flat.value.take().map(|raw| Json::from_trusted_bytes(raw.get().to_owned().into()));
             InstanceFrame::Part {
                 event: flat.n.ok_or("n is missing")?,
-                given: Given { value, ..flat.given()? },
+                given: EventOutput { value, ..flat.given()? },
             }
         }
         "done" => InstanceFrame::Done {

@@ -18,7 +18,7 @@ const LIST_BYTES: usize = 256 * 1024;
 const PAGES_PER_FRAME: usize = 64;
 
 #[derive(Serialize)]
-struct Known<'a> {
+struct ConnectionEntry<'a> {
     c: u64,
     id: &'a str,
     url: &'a str,
@@ -37,8 +37,16 @@ pub fn connections<'a>(i: u64, clients: impl IntoIterator<Item = (u64, &'a Profi
     let mut clients = clients.into_iter().peekable();
     while let Some((c, Profile { id, url, tags, state, readonly, protocol, caller, .. })) = clients.next() {
         let (state, caller) = (state.as_ref(), caller.as_deref());
-        let known =
-            Json::of(&Known { c, id, url, tags, state, readonly: *readonly, protocol: *protocol, caller });
+        let known = Json::of(&ConnectionEntry {
+            c,
+            id,
+            url,
+            tags,
+            state,
+            readonly: *readonly,
+            protocol: *protocol,
+            caller,
+        });
         bytes += known.as_bytes().len();
         list.push(known);
         if bytes >= LIST_BYTES || clients.peek().is_none() {

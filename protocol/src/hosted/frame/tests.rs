@@ -55,7 +55,7 @@ fn a_wrong_question_is_answered_and_ends_no_link() {
     ] {
         let read = read(&format!(r#"{{"t":"ask","q":1,{fields}}}"#));
         assert!(
-            matches!(&read, Ok(FromHost::Ask(1, Asked::Wrongly(why))) if why.contains(problem)),
+            matches!(&read, Ok(FromHost::Ask(1, HostRequest::Wrongly(why))) if why.contains(problem)),
             "{read:?}"
         );
     }

@@ -1,7 +1,7 @@
 //! An instance's clients: joins, leaves and state synchronisation.
 
 use super::queue::Source;
-use super::{Doubt, Effect, Instance, Phase};
+use super::{Effect, Instance, Phase, Reread};
 use crate::base::json::Json;
 use crate::base::node_key::NodeKey;
 use crate::hosted::client;
@@ -41,7 +41,7 @@ impl Instance {
         if is_back {
             // The previous owner may have stored a state without broadcasting it.
             self.stale.insert(number);
-            self.doubt = Doubt::Raised;
+            self.doubt = Reread::Raised;
         }
         if profile.is_inside && self.run.phase != Phase::Claiming {
             let frames = frame::connections(self.start(), [(number, &profile)]);

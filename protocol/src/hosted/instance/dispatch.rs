@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 
 use super::queue::{Source, Waiting};
-use super::{Doubt, Effect, Instance, Phase};
+use super::{Effect, Instance, Phase, Reread};
 use crate::base::json::Json;
 use crate::base::node_key::NodeKey;
-use crate::hosted::client::{self, Said};
+use crate::hosted::client::{self, ClientFrame};
 use crate::hosted::event::{Body, Event};
 use crate::hosted::frame::{self, Access, ToHost};
 use crate::hosted::relay::{Failure, HostOrder, Part, Relayed, ToEdge, Visit};
@@ -24,8 +24,8 @@ fn call_in(event: &Event) -> Option<smol_str::SmolStr> {
     match event {
         Event::Call { id, .. } => Some(id.clone()),
         Event::Message(Body::Text(text)) if text.contains("\"rpc\"") => match client::read(text)? {
-            Said::Call { id, .. } => Some(id),
-            Said::Write { .. } | Said::Resume { .. } => None,
+            ClientFrame::Call { id, .. } => Some(id),
+            ClientFrame::Write { .. } | ClientFrame::Resume { .. } => None,
         },
         _ => None,
     }
@@ -119,7 +119,7 @@ impl Instance {
     pub(super) fn dispatch(&mut self) {
         let may = self.run.phase == Phase::Awake
             && !self.run.is_host_full
-            && self.doubt == Doubt::None
+            && self.doubt == Reread::None
             && self.run.held.bytes() < self.limits.hosted_queue_bytes_max
             && !self.is_holding_back();
         // A handler waiting for another agent frees its slot, since that agent may call back.
@@ -171,17 +171,19 @@ impl Instance {
             // In particular, drop messages that a client sent before `onConnect` rejected it.
             _ if client.is_closed => return,
             Event::Message(Body::Text(text)) if !is_raw => match client::read(text) {
-                Some(Said::Write { value, prefixed }) => {
+                Some(ClientFrame::Write { value, prefixed }) => {
                     waiting.event = Event::Write(value);
                     if prefixed && !std::mem::replace(&mut client.profile.prefixed, true) {
                         self.share_profile(number);
                     }
                 }
-                Some(Said::Call { id, .. }) if id.len() > CALL_ID_BYTES_MAX => {
+                Some(ClientFrame::Call { id, .. }) if id.len() > CALL_ID_BYTES_MAX => {
                     return self.close(number, 1009, "the id of a call has 256 bytes at most");
                 }
-                Some(Said::Call { id, method, args }) => waiting.event = Event::Call { id, method, args },
-                Some(Said::Resume { probe }) => {
+                Some(ClientFrame::Call { id, method, args }) => {
+                    waiting.event = Event::Call { id, method, args }
+                }
+                Some(ClientFrame::Resume { probe }) => {
                     let reply = client::nothing_to_resume(probe.as_deref());
                     return self.tell_edge(number, ToEdge::Ended(seq, Some(reply.into())));
                 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::clients::Client;
-use super::{Doubt, Instance};
+use super::{Instance, Reread};
 use crate::base::idempotency::Hash;
 use crate::hosted::names::Key;
 use crate::limits::Limits;
@@ -18,7 +18,7 @@ pub struct Dormant {
 impl Instance {
     /// Extracts the compact form if only clients remain. The caller must then drop the instance.
     pub fn make_dormant(&mut self) -> Option<Dormant> {
-        let is_plain = self.is_owner && self.failed_starts == 0 && self.doubt == Doubt::None;
+        let is_plain = self.is_owner && self.failed_starts == 0 && self.doubt == Reread::None;
         (is_plain && self.is_asleep() && self.queue.is_empty()).then(|| Dormant {
             clients: std::mem::take(&mut self.clients).into_iter().collect(),
             shown: self.shown,

@@ -4,7 +4,7 @@ use super::queue::{Source, Waiting};
 use super::{Effect, Instance, Phase};
 use crate::hosted::client;
 use crate::hosted::event::{Body, Event};
-use crate::hosted::frame::{Asked, Decision, Given, InstanceFrame, StopReason, To, ToHost};
+use crate::hosted::frame::{Decision, EventOutput, HostRequest, InstanceFrame, StopReason, To, ToHost};
 use crate::hosted::relay::{Failure, Part, ToEdge};
 use crate::hosted::storage::Problem;
 
@@ -56,20 +56,20 @@ impl Instance {
         }
     }
 
-    fn asked(&mut self, question: u64, asked: Asked) {
+    fn asked(&mut self, question: u64, asked: HostRequest) {
         let most = self.limits.hosted_calls_max;
         let problem = match asked {
-            Asked::Agent(call) if self.run.calls < most => {
+            HostRequest::Agent(call) if self.run.calls < most => {
                 self.run.calls += 1;
                 return self.out.push(Effect::Call(self.start(), question, call));
             }
-            Asked::Agent(_) => {
+            HostRequest::Agent(_) => {
                 Problem { why: format!("an agent waits for {most} others at most"), retry: true }
             }
             // Reached only after deletion; otherwise the command went to the store.
-            Asked::Store(_) => "this agent was deleted".to_owned().into(),
-            Asked::Sync => return self.tell(&ToHost::answer(question, &Ok(None))),
-            Asked::Wrongly(why) => why.into(),
+            HostRequest::Store(_) => "this agent was deleted".to_owned().into(),
+            HostRequest::Sync => return self.tell(&ToHost::answer(question, &Ok(None))),
+            HostRequest::Wrongly(why) => why.into(),
         };
         self.tell(&ToHost::answer(question, &Err(problem)));
     }
@@ -97,7 +97,7 @@ impl Instance {
     }
 
     /// Forwards an event's partial output.
-    fn pass_on(&mut self, event: u64, given: Given) {
+    fn pass_on(&mut self, event: u64, given: EventOutput) {
         let Some(sent) = self.run.sent.get(&event) else { return };
         if self.run.streaming.len() < self.limits.hosted_connections_max {
             self.run.streaming.insert(event);
@@ -114,10 +114,10 @@ impl Instance {
         parts.into_iter().flatten().for_each(|part| self.respond(&source, part));
     }
 
-    fn done(&mut self, sent: &Waiting, result: Result<Given, String>) {
+    fn done(&mut self, sent: &Waiting, result: Result<EventOutput, String>) {
         match (&sent.source, result) {
             (&Source::Client(number, seq), result) => self.done_for_client(number, seq, sent, result),
-            (source, Ok(Given { value, head, body })) => {
+            (source, Ok(EventOutput { value, head, body })) => {
                 let parts =
                     [head.map(Part::Head), body.map(Part::Body), value.map(Part::Value), Some(Part::End)];
                 parts.into_iter().flatten().for_each(|part| self.respond(source, part));
@@ -129,7 +129,13 @@ impl Instance {
         }
     }
 
-    fn done_for_client(&mut self, number: u64, seq: u64, sent: &Waiting, result: Result<Given, String>) {
+    fn done_for_client(
+        &mut self,
+        number: u64,
+        seq: u64,
+        sent: &Waiting,
+        result: Result<EventOutput, String>,
+    ) {
         let mut reply = None;
         match (&sent.event, result) {
             (Event::Connect(_), result) => {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::queue::{Source, Waiting};
-use super::{Doubt, Effect, Instance, Phase, storing};
+use super::{Effect, Instance, Phase, Reread, storing};
 use crate::hosted::event::Event;
 use crate::hosted::frame::{InstanceFrame, StopReason, ToHost};
 use crate::hosted::relay::{Failure, HostOrder, Part, Relayed, ToEdge};
@@ -74,7 +74,7 @@ impl Instance {
     pub(super) fn abandon_start(&mut self) {
         self.tell(&ToHost::Stop { i: self.start(), why: StopReason::Moved, ms: 0 });
         self.lose_start();
-        self.doubt = Doubt::Raised;
+        self.doubt = Reread::Raised;
     }
 
     /// Ends a start that the host has not ended itself.
@@ -145,7 +145,7 @@ impl Instance {
         self.stale.clear();
         self.absent.clear();
         self.mixed_up.clear();
-        (self.doubt, self.retry_at_ms) = (Doubt::None, 0);
+        (self.doubt, self.retry_at_ms) = (Reread::None, 0);
     }
 
     /// Shuts down after an internal error and turns away all later clients and callers.

@@ -5,19 +5,19 @@ use std::collections::VecDeque;
 
 use super::queue::Source;
 use super::starting::RETRY_MS;
-use super::{Doubt, Instance, Phase};
+use super::{Instance, Phase, Reread};
 use crate::base::idempotency;
 use crate::base::idempotency::Hash;
 use crate::base::json::Json;
 use crate::hosted::client::LARGE_STATE_BYTES;
 use crate::hosted::event::Event;
-use crate::hosted::frame::{Asked, InstanceFrame, StopReason, ToHost};
+use crate::hosted::frame::{HostRequest, InstanceFrame, StopReason, ToHost};
 use crate::hosted::relay::Failure;
 use crate::hosted::storage::{Answer, Change, Command, Job, Outcome, Pages};
 
 /// Host frames that are not yet applied.
 #[derive(Debug, Default)]
-pub(super) struct Held {
+pub(super) struct UnappliedFrames {
     /// Each with its size in bytes.
     frames: VecDeque<(InstanceFrame, usize)>,
     bytes: usize,
@@ -29,7 +29,7 @@ pub(super) struct Held {
     partial: Pages,
 }
 
-impl Held {
+impl UnappliedFrames {
     pub const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -85,7 +85,7 @@ impl Held {
                 InstanceFrame::Pages { pages, .. } => {
                     change.pages.get_or_insert_default().merge(std::mem::take(pages))
                 }
-                InstanceFrame::Ask(_, Asked::Store(_)) | InstanceFrame::Stopped => break,
+                InstanceFrame::Ask(_, HostRequest::Store(_)) | InstanceFrame::Stopped => break,
                 _ => {}
             }
             self.saving += 1;
@@ -117,12 +117,12 @@ impl Instance {
                 next,
                 InstanceFrame::State { .. }
                     | InstanceFrame::Pages { .. }
-                    | InstanceFrame::Ask(_, Asked::Store(_))
+                    | InstanceFrame::Ask(_, HostRequest::Store(_))
             );
             if needs_store && self.run.held.saved == 0 && !self.run.is_deleted {
                 if !self.is_busy {
                     let job = match next {
-                        InstanceFrame::Ask(_, Asked::Store(command)) => {
+                        InstanceFrame::Ask(_, HostRequest::Store(command)) => {
                             Job::Command(self.run.epoch, self.complete(command.clone()))
                         }
                         _ => Job::Save(self.run.epoch, self.run.held.gather()),
@@ -174,8 +174,8 @@ impl Instance {
                 if self.run.phase == Phase::Claiming {
                     self.end_start();
                 }
-                if self.doubt == Doubt::Reading {
-                    self.doubt = Doubt::Raised;
+                if self.doubt == Reread::Reading {
+                    self.doubt = Reread::Raised;
                 }
                 self.retry_at_ms = self.now_ms + RETRY_MS;
             }
@@ -183,7 +183,9 @@ impl Instance {
     }
 
     fn answered(&mut self, answer: &Answer) {
-        let Some(InstanceFrame::Ask(question, Asked::Store(command))) = self.run.held.pop() else { return };
+        let Some(InstanceFrame::Ask(question, HostRequest::Store(command))) = self.run.held.pop() else {
+            return;
+        };
         self.tell(&ToHost::answer(question, answer));
         let changed = match command {
             _ if answer.is_err() => return,
@@ -221,27 +223,27 @@ impl Instance {
 
     /// Sends the state to stale clients, first reading it from the store if it is in doubt or not loaded.
     pub(super) fn resolve_doubt(&mut self) {
-        if self.doubt == Doubt::None && !self.stale.is_empty() {
+        if self.doubt == Reread::None && !self.stale.is_empty() {
             if self.run.phase == Phase::Claiming {
-                self.doubt = Doubt::Raised;
+                self.doubt = Reread::Raised;
             } else {
                 let stale = std::mem::take(&mut self.stale);
                 self.show(stale, self.run.state.clone());
             }
         }
-        if self.doubt == Doubt::Raised && !self.is_busy && self.now_ms >= self.retry_at_ms {
-            self.doubt = Doubt::Reading;
+        if self.doubt == Reread::Raised && !self.is_busy && self.now_ms >= self.retry_at_ms {
+            self.doubt = Reread::Reading;
             self.ask_store(Job::Read);
         }
     }
 
     fn compare(&mut self, row: Option<(u64, Option<Json>)>) {
         let (epoch, state) = row.unwrap_or_default();
-        if self.doubt != Doubt::Reading {
+        if self.doubt != Reread::Reading {
             // A client that joined during the read may have seen a newer state.
             return;
         }
-        self.doubt = Doubt::None;
+        self.doubt = Reread::None;
         if self.placement.is_none() {
             self.show_stored(state);
         } else if epoch != self.run.epoch && !self.run.is_deleted {

@@ -16,8 +16,8 @@ fn id(n: u64) -> MessageId {
     MessageId::new(Timestamp::from_unix_ms(1), entropy)
 }
 
-fn counted(seq: u64, retries: u32) -> Counted {
-    Counted { seq, id: id(seq), retries, is_open: true }
+fn counted(seq: u64, retries: u32) -> CountedPush {
+    CountedPush { seq, id: id(seq), retries, is_open: true }
 }
 
 /// A mailbox that has fetched these.
@@ -158,7 +158,7 @@ fn an_acknowledgement_under_way_wins() {
 fn what_is_pushed_at_most_once_takes_no_place() {
     let mut mailbox = Mailbox::new(TERMS);
     mailbox.step(0, true);
-    let once = Counted { is_open: false, ..counted(1, 0) };
+    let once = CountedPush { is_open: false, ..counted(1, 0) };
     assert_eq!(mailbox.fetched(&[once, counted(2, 0)], false, 0, || NO_JITTER), [0, 1]);
     assert_eq!(mailbox.behind(0, 10), [2]);
 }
@@ -264,20 +264,20 @@ impl Stored {
 }
 
 impl Store {
-    fn fetch(&mut self, known: &[u64], room: usize) -> (Vec<Counted>, bool) {
+    fn fetch(&mut self, known: &[u64], room: usize) -> (Vec<CountedPush>, bool) {
         let open = self.messages.iter_mut().filter(|(seq, one)| one.is_open() && !known.contains(seq));
         let found: Vec<_> = open
             .take(room)
             .map(|(seq, one)| {
                 one.state = State::Delivered;
-                Counted { seq: *seq, id: id(*seq), retries: one.retries, is_open: !one.is_once }
+                CountedPush { seq: *seq, id: id(*seq), retries: one.retries, is_open: !one.is_once }
             })
             .collect();
         let full = found.len() >= room;
         (found, full)
     }
 
-    fn retry(&mut self, asked: &[Attempt]) -> Vec<Counted> {
+    fn retry(&mut self, asked: &[Attempt]) -> Vec<CountedPush> {
         let mut found = Vec::new();
         for attempt in asked {
             let one = self.messages.get_mut(&attempt.seq).unwrap();
@@ -330,7 +330,7 @@ struct Node {
 struct UnderWay {
     node: usize,
     step: Step,
-    found: Vec<Counted>,
+    found: Vec<CountedPush>,
     full: bool,
 }
 

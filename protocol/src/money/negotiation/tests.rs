@@ -139,7 +139,7 @@ fn accept(negotiation: &Negotiation, n: u8, value: &str) -> Command {
 
 fn agreement_of(step: &Step) -> Agreement {
     match &step.change.as_ref().unwrap().happened {
-        Happened::Accepted(agreement) => (**agreement).clone(),
+        NegotiationEvent::Accepted(agreement) => (**agreement).clone(),
         other => panic!("{other:?}"),
     }
 }
@@ -297,7 +297,7 @@ fn the_eleventh_offer_ends_it() {
     let step = decide(&negotiation, &offer(&negotiation, 2, "50"), at(1));
     assert_eq!(step.answer.unwrap_err().code, ErrorCode::RoundLimitReached);
     let change = step.change.unwrap();
-    assert!(matches!(change.happened, Happened::Expired));
+    assert!(matches!(change.happened, NegotiationEvent::Expired));
     assert_eq!((change.after.status, change.after.offers.len()), (Status::Expired, 10));
     assert_eq!(code(&change.after, &offer(&negotiation, 2, "50")), ErrorCode::SessionExpired);
     // Until then the tenth can still be accepted.
@@ -586,7 +586,7 @@ impl World {
         assert_eq!(before.status, Status::Open, "what is over stays as it is: {command:?}");
         assert_eq!(change.after.version, before.version + 1);
         let mut after = self.clone();
-        if let Happened::Accepted(agreement) = &change.happened {
+        if let NegotiationEvent::Accepted(agreement) = &change.happened {
             after.agreements += 1;
             let document = read(agreement.document.as_str()).unwrap();
             document.verify(Some(&server().public())).unwrap();

@@ -49,15 +49,15 @@ pub enum Audience {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct Notification {
     pub to: Audience,
     pub event: &'static str,
     pub payload: Json,
 }
 
 /// Relays one side's event to the other under the same name.
-fn passed_on(by: Side, event: &'static str, payload: &Json) -> Told {
-    Told { to: Audience::Only(by.other()), event, payload: payload.clone() }
+fn passed_on(by: Side, event: &'static str, payload: &Json) -> Notification {
+    Notification { to: Audience::Only(by.other()), event, payload: payload.clone() }
 }
 
 /// A change that is stored atomically and then published.
@@ -67,7 +67,7 @@ pub struct Step {
     /// The ledger entry to post with it.
     pub entry: Option<Entry>,
     /// Events to publish, in order.
-    pub told: Vec<Told>,
+    pub told: Vec<Notification>,
 }
 
 /// A channel's timeouts.
@@ -154,7 +154,8 @@ impl Channel {
         };
         let entry = self.accounts().deposit(Side::B, self.deposit_b, now);
         let payload = channel_payload(&after);
-        let told = vec![Told { to: Audience::Both, event: event::CHANNEL_OPENED, payload: payload.clone() }];
+        let told =
+            vec![Notification { to: Audience::Both, event: event::CHANNEL_OPENED, payload: payload.clone() }];
         Ok((Some(Step { after, entry, told }), payload))
     }
 
@@ -197,7 +198,8 @@ impl Channel {
             "statement": statement, "lapses_at": lapses_at,
         }));
         let passed_on = passed_on(from, event::PROPOSE_TRANSFER, &payload);
-        let told = Told { to: Audience::Only(from.other()), event: event::TRANSFER_PROPOSED, payload };
+        let told =
+            Notification { to: Audience::Only(from.other()), event: event::TRANSFER_PROPOSED, payload };
         let answer = json!({ "nonce": nonce, "lapses_at": lapses_at });
         let pending = Proposal {
             nonce: *nonce,
@@ -287,7 +289,7 @@ impl Channel {
             last: Some(last),
             ..self.changed(now)
         };
-        let told = vec![Told { to: Audience::Both, event: event::TRANSFER_COMPLETE, payload }];
+        let told = vec![Notification { to: Audience::Both, event: event::TRANSFER_COMPLETE, payload }];
         let answer = json!({ "nonce": nonce, "balance_a": balance_a, "balance_b": balance_b });
         Ok((Some(Step { after, entry: Some(entry), told }), Json::of(&answer)))
     }
@@ -327,7 +329,7 @@ impl Channel {
         let after = Self { nonce, pending: None, ..self.changed(now) };
         let payload =
             Json::of(&json!({ "channel_id": self.id, "nonce": nonce, "reason": reason, "agent_id": by }));
-        let told = vec![Told { to: Audience::Both, event: event::TRANSFER_REJECTED, payload }];
+        let told = vec![Notification { to: Audience::Both, event: event::TRANSFER_REJECTED, payload }];
         Step { after, entry: None, told }
     }
 
@@ -363,7 +365,8 @@ impl Channel {
             ..current.changed(now)
         };
         let passed_on = passed_on(by, event::DISPUTE, &payload);
-        let told = vec![Told { to: Audience::Both, event: event::DISPUTE_OPENED, payload }, passed_on];
+        let told =
+            vec![Notification { to: Audience::Both, event: event::DISPUTE_OPENED, payload }, passed_on];
         let step = Step { after, entry: None, told };
         let answer = json!({ "status": ChannelStatus::Disputed });
         Ok((joined(cancelled, Some(step)), Json::of(&answer)))
@@ -435,7 +438,11 @@ impl Channel {
             "channel_id": self.id, "status": status, "nonce": self.nonce, "balance_a": paid.0,
             "balance_b": paid.1, "resolved": by_operator,
         }));
-        Step { after, entry, told: vec![Told { to: Audience::Both, event: event::CHANNEL_CLOSED, payload }] }
+        Step {
+            after,
+            entry,
+            told: vec![Notification { to: Audience::Both, event: event::CHANNEL_CLOSED, payload }],
+        }
     }
 
     fn check_nonce(&self, nonce: u64, expected: u64) -> Result<(), Refusal> {

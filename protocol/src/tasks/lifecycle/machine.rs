@@ -7,7 +7,7 @@ pub use self::waiting::INPUT_EXPIRED;
 use serde::Serialize;
 
 use super::event::{Act, Effect, Event, Reason, Report, Socket, Worker};
-use super::state::{Claim, Hold, Phase, Try, Work};
+use super::state::{Claim, FailedAttempt, Hold, Phase, Work};
 use crate::base::backoff::Backoff;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
@@ -55,7 +55,7 @@ struct DeadLetter<'a> {
 
 #[derive(Serialize)]
 struct Details<'a> {
-    tries: &'a [Try],
+    tries: &'a [FailedAttempt],
     #[serde(skip_serializing_if = "Option::is_none")]
     last_error: Option<&'a Json>,
 }
@@ -388,7 +388,7 @@ impl Step<'_> {
         // A client that allows one try says that the work must not run twice, whoever is to blame.
         let may_be_excused = reason == Reason::Lease && self.work.rules.tries_max > 1;
         let lost_with = if may_be_excused { claim.load.others(self.work.suspect_limit()) } else { 0 };
-        self.work.tries.push(Try {
+        self.work.tries.push(FailedAttempt {
             attempt: self.work.attempt,
             agent_id: claim.agent,
             last_heard_at: claim.heard_at,
@@ -433,7 +433,7 @@ impl Step<'_> {
 
     fn give_up(&mut self, kind: &str, why: &str, by: Option<AgentId>) {
         let message = match self.work.tries.last() {
-            Some(Try { attempt, agent_id, last_heard_at, message, .. }) => {
+            Some(FailedAttempt { attempt, agent_id, last_heard_at, message, .. }) => {
                 format!(
                     "{why}; in attempt {attempt} agent {agent_id}, last heard at {last_heard_at}, {message}"
                 )

@@ -119,7 +119,7 @@ pub struct Serving {
 
 /// An attempt that failed or was lost, as the error of a dead letter shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Try {
+pub struct FailedAttempt {
     pub attempt: u32,
     pub agent_id: AgentId,
     pub last_heard_at: Timestamp,
@@ -145,7 +145,7 @@ pub struct Work {
     /// The newest claim. Kept when lost, since its worker may return before another claims the job.
     pub claim: Option<Claim>,
     /// Failed and lost attempts.
-    pub tries: Vec<Try>,
+    pub tries: Vec<FailedAttempt>,
     /// The error of the last attempt that failed, whole.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<Json>,

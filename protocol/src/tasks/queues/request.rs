@@ -24,7 +24,7 @@ const HOLDING_MAX: usize = 1_000;
 
 /// A request's reference to a claim.
 #[derive(Clone, Copy, Debug, Deserialize)]
-pub struct Named {
+pub struct ClaimRef {
     pub task_id: TaskId,
     pub attempt: Option<u32>,
 }
@@ -36,7 +36,7 @@ pub struct Ready {
     capabilities: Option<Vec<String>>,
     min_price: Option<Amount>,
     /// The claims that the process is still working on.
-    pub holding: Option<Vec<Named>>,
+    pub holding: Option<Vec<ClaimRef>>,
 }
 
 impl Ready {

@@ -10,7 +10,7 @@ use muster_protocol::base::unknown_fields::read;
 use muster_protocol::tasks::lifecycle::event::{Act, Event, Report};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::outcome::{Completion, Failure};
-use muster_protocol::tasks::queues::request::{Closing, Named, Ready, Release, Renewal};
+use muster_protocol::tasks::queues::request::{ClaimRef, Closing, Ready, Release, Renewal};
 use muster_protocol::tasks::task::Ending;
 use muster_protocol::wire::phoenix::encode::Status;
 use muster_protocol::wire::topic::event;
@@ -129,7 +129,7 @@ impl AgentChannel {
         let agent = socket.principal.acting_agent()?;
         Ok(self.working.get_or_insert_with(|| {
             let (worker, mut events) = socket.core.tasks.queues.workers.register(agent);
-            let (outlet, patience) =
+            let (outlet, timeout) =
                 (outlet.clone(), Duration::from_millis(socket.core.limits.reader_stall_timeout_ms));
             let tasks = socket.core.tasks.clone();
             span::spawn(async move {
@@ -146,7 +146,7 @@ impl AgentChannel {
                             (event::TASK_REVOKED, revoked(task, attempt, reason))
                         }
                     };
-                    if let Err(stalled) = outlet.push_when_ready(event, &payload, patience).await {
+                    if let Err(stalled) = outlet.push_when_ready(event, &payload, timeout).await {
                         return outlet.fail(stalled.reason());
                     }
                 }
@@ -166,7 +166,7 @@ impl AgentChannel {
         if name == event::WORK_READY {
             return self.ready(push, &read(payload)?).await;
         }
-        let task = read::<Named>(payload)?.task_id;
+        let task = read::<ClaimRef>(payload)?.task_id;
         match name {
             event::TASK_CLAIM => Ok(push.claim(caller, task).await),
             event::TASK_RENEW => {

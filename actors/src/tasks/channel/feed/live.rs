@@ -10,7 +10,7 @@ use muster_protocol::wire::topic::event;
 use super::{Cursor, Feed, HELD_EVENTS_MAX, Inner, place};
 use crate::egress::{Class, Outcome};
 use crate::pubsub::Listener;
-use crate::tasks::channel::{Audience, REASSIGNED, Told};
+use crate::tasks::channel::{Audience, ChannelEvent, REASSIGNED};
 
 impl Feed {
     /// A new attempt restarted the output. A client still catching up on the old output must rejoin.
@@ -49,7 +49,7 @@ impl Feed {
     }
 
     /// Handles any other event. Returns whether it was buffered, which requires a catch-up.
-    fn event(&self, inner: &mut Inner, name: &str, told: Told) -> bool {
+    fn event(&self, inner: &mut Inner, name: &str, told: ChannelEvent) -> bool {
         let direction = told.of.map(|(direction, _)| direction);
         if let Some((direction, nth)) = told.of {
             let cursor = &mut inner.streams[place(direction)];
@@ -89,7 +89,7 @@ fn is_end(name: &str) -> bool {
 
 impl Listener for Feed {
     fn hear(&self, name: &str, payload: &Json) {
-        let Ok(told) = payload.parse::<Told>() else {
+        let Ok(told) = payload.parse::<ChannelEvent>() else {
             tracing::error!(name, "cannot decode a task channel event from another node");
             return;
         };

@@ -13,7 +13,7 @@ use muster_actors::ports::environment::Environment;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Members;
 use muster_protocol::cluster::frame::{Frame, Header, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
-use muster_protocol::cluster::membership::{Change, Heard, Known, Membership, Refusal, Timing};
+use muster_protocol::cluster::membership::{Change, LivenessReport, Membership, PeerRecord, Refusal, Timing};
 use muster_protocol::cluster::reachability::Sighting;
 use muster_protocol::cluster::session::Bounds;
 use muster_protocol::limits::Limits;
@@ -176,7 +176,7 @@ impl Nodes {
         self.membership.lock().admits(key, self.now_ms())
     }
 
-    pub(crate) fn heard(&self, heard: &Heard, now_ms: u64) -> Result<Vec<Change>, Refusal> {
+    pub(crate) fn heard(&self, heard: &LivenessReport, now_ms: u64) -> Result<Vec<Change>, Refusal> {
         self.change(|membership| membership.heard(heard, now_ms))
     }
 
@@ -263,7 +263,7 @@ impl Nodes {
             .map(|known| known.key.clone())
     }
 
-    pub(crate) fn known(&self) -> Vec<Known> {
+    pub(crate) fn known(&self) -> Vec<PeerRecord> {
         self.membership.lock().known().cloned().collect()
     }
 

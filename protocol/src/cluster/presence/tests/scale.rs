@@ -9,7 +9,7 @@ use super::simulation::Dice;
 use super::*;
 use crate::base::ids::TaskId;
 use crate::cluster;
-use crate::cluster::membership::{self, Heard, Membership, Timing};
+use crate::cluster::membership::{self, LivenessReport, Membership, Timing};
 use crate::cluster::owner::owner_of;
 
 const STEP_MS: u64 = 10;
@@ -39,7 +39,7 @@ impl Node {
 }
 
 /// A heartbeat has no message.
-type Frame = (Heard, Option<Message>);
+type Frame = (LivenessReport, Option<Message>);
 
 struct World {
     dice: Dice,
@@ -76,10 +76,12 @@ impl World {
                 node.apply(changes, &mut out);
                 message.into_iter().for_each(|message| node.replicas.receive(&heard.key, message, &mut out));
             }
-            let heard = Heard { key: node.key.clone(), draining: false, goodbye: false, sightings: None };
+            let heard =
+                LivenessReport { key: node.key.clone(), draining: false, goodbye: false, sightings: None };
             let mut frames = Vec::new();
             if now_ms % TIMING.heartbeat_ms == node.phase_ms {
-                let heartbeat = Heard { sightings: node.membership.sightings(now_ms), ..heard.clone() };
+                let heartbeat =
+                    LivenessReport { sightings: node.membership.sightings(now_ms), ..heard.clone() };
                 for peer in self.keys.iter().filter(|key| **key != heard.key) {
                     let change = node.membership.tick(&peer.name, now_ms);
                     node.apply(change, &mut out);

@@ -15,7 +15,7 @@ use crate::hosted::storage::Command;
 const PROPS_BYTES_MAX: usize = 1024 * 1024;
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Asked {
+pub enum HostRequest {
     Agent(Box<Call>),
     /// An operation on the instance's storage.
     Store(Command),
@@ -52,11 +52,11 @@ struct Flat {
     skip: u32,
 }
 
-pub(super) fn read(text: &str, sizes: Sizes) -> Asked {
-    try_read(text, sizes).unwrap_or_else(Asked::Wrongly)
+pub(super) fn read(text: &str, sizes: Sizes) -> HostRequest {
+    try_read(text, sizes).unwrap_or_else(HostRequest::Wrongly)
 }
 
-fn try_read(text: &str, sizes: Sizes) -> Result<Asked, String> {
+fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
     let flat: Flat = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let Flat { method, url, headers, props, .. } = flat;
     let level = flat.level.max(1);
@@ -75,12 +75,12 @@ fn try_read(text: &str, sizes: Sizes) -> Result<Asked, String> {
         }
         "schedule" => {
             let wish = serde_json::from_str(text).map_err(|error| error.to_string())?;
-            return Ok(Asked::Store(Command::Schedule(wish)));
+            return Ok(HostRequest::Store(Command::Schedule(wish)));
         }
-        "schedules" => return Ok(Asked::Store(Command::Schedules(flat.id, flat.skip))),
-        "cancel" => return Ok(Asked::Store(Command::Cancel(flat.id.ok_or("id is missing")?))),
-        "sync" => return Ok(Asked::Sync),
-        "delete" => return Ok(Asked::Store(Command::Delete)),
+        "schedules" => return Ok(HostRequest::Store(Command::Schedules(flat.id, flat.skip))),
+        "cancel" => return Ok(HostRequest::Store(Command::Cancel(flat.id.ok_or("id is missing")?))),
+        "sync" => return Ok(HostRequest::Sync),
+        "delete" => return Ok(HostRequest::Store(Command::Delete)),
         other => return Err(format!("the server cannot be asked for {other:.100}")),
     };
     if level > LEVELS_MAX {
@@ -92,7 +92,7 @@ fn try_read(text: &str, sizes: Sizes) -> Result<Asked, String> {
     }
     let class = names::class(&flat.class).ok_or(names::CLASS_RULE)?;
     let name = names::instance(&flat.name).ok_or(names::INSTANCE_RULE)?;
-    Ok(Asked::Agent(Box::new(Call {
+    Ok(HostRequest::Agent(Box::new(Call {
         key: Key { class, name },
         inquiry: Inquiry { event, props, again: false },
     })))
