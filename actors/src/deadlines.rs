@@ -22,7 +22,7 @@ struct Schedule {
 impl Schedule {
     /// Takes the earliest deadline, and returns whether it has passed.
     fn update(&mut self, earliest: Option<Timestamp>, now: Timestamp) -> bool {
-        // One that a sweep could not end would otherwise be retried without a pause.
+        // Ignore a deadline that the last sweep could not end, or the sweep would be retried without a pause.
         let awaited = earliest.filter(|_| earliest != self.overdue);
         self.wait_ms = awaited.map(|deadline| deadline.ms_since(now).max(WAIT_MS_MIN).unsigned_abs());
         self.overdue = earliest.filter(|deadline| *deadline <= now);

@@ -113,7 +113,7 @@ metrics! {
     }
 }
 
-/// Who wakes whom. On the path of a chunk, a wake-up costs more than the work that it leads to.
+/// Counts wake-ups by their cause. On the path of a chunk, a wake-up costs more than the work that it leads to.
 #[derive(Clone, Default)]
 pub struct Wakeups {
     /// A WebSocket has become readable or writable.

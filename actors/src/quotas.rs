@@ -42,7 +42,7 @@ struct CachedUsage {
     next_count_ms: u64,
     /// Whether this node's last count reached the quota, and nothing was deleted since.
     is_counted_full: bool,
-    /// Held while it is read or counted for a request.
+    /// Held while the owner's usage is read or counted for a request.
     refreshing: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -50,7 +50,7 @@ pub struct Quotas {
     store: Arc<dyn Store>,
     environment: Environment,
     limits: Arc<Limits>,
-    /// Not in the store yet.
+    /// Bytes that each owner has added and that are not in the store yet.
     added: Mutex<BTreeMap<QuotaOwner, u64>>,
     flushing: tokio::sync::Mutex<()>,
     usage: Cache<QuotaOwner, CachedUsage>,
@@ -198,7 +198,7 @@ impl Quotas {
     async fn read(&self, owner: QuotaOwner) -> StoreResult<()> {
         // First, so that other requests do not wait for it.
         self.usage.with(&owner, |usage| usage.fresh_until_ms = self.environment.monotonic_ms() + FRESH_MS);
-        // Or what is on its way to the store would be in neither sum.
+        // Wait for a running flush, or the bytes on their way to the store would be in neither sum.
         let _flushed = self.flushing.lock().await;
         let bytes = self.store.stored_bytes(owner).await?;
         self.usage.with(&owner, |usage| usage.bytes = bytes);

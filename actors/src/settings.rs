@@ -12,7 +12,7 @@ pub enum Acknowledge {
     /// When the chunk would survive a power cut.
     #[default]
     Durable,
-    /// When it is in memory and on its way to the readers.
+    /// When the chunk is in memory and on its way to the readers.
     Memory,
 }
 
@@ -130,7 +130,7 @@ impl Default for StreamSettings {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FigureAudience {
-    /// Whoever has a credential.
+    /// Any caller with a credential.
     #[default]
     Everybody,
     /// Users, and agents that have an owner.
@@ -139,7 +139,7 @@ pub enum FigureAudience {
 }
 
 impl FigureAudience {
-    /// Whether they are for a principal; `owner` is the user whose agent it is.
+    /// Whether a principal may see the figures. `owner` is the user who owns the principal's agent.
     #[must_use]
     pub fn admits(self, principal: &Principal, owner: Option<UserId>) -> bool {
         match self {

@@ -167,7 +167,7 @@ impl Admission {
         let share = AnswerShare::default();
         self.reserve_answer(tenant, bytes as usize, &share).await;
         let (head, body) = response.into_parts();
-        // It is in memory; reading it cannot fail.
+        // The body is in memory; reading it cannot fail.
         let body = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
         Response::from_parts(head, Body::from(Bytes::from_owner(SharedBytes(body, share))))
     }

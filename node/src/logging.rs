@@ -13,7 +13,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::config::{LogConfig, LogFormat, log_filter};
 
-/// What dependencies say that is of no use to whoever runs the node, or costs too much to say.
+/// Turns off the log lines of dependencies that are of no use to an operator, or cost too much to write.
 const QUIET: &str = "ractor=warn,ractor_cluster=error,rmcp=warn,hyper=warn,rustls=warn";
 
 /// Writes each line with the current span at its end.

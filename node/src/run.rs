@@ -42,7 +42,7 @@ use crate::{clock_sync, jobs, longpoll};
 
 pub struct Node {
     pub address: SocketAddr,
-    /// Its address, as clients write it.
+    /// The node's address, as clients write it.
     pub url: String,
     /// The operator's token, when it was made just now: it is shown only once.
     pub new_operator_token: Option<Secret>,
@@ -118,7 +118,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         server_key,
         drills: config.drills.enabled,
     };
-    // Apart, for it is large, and needed once.
+    // Boxed, because this future is large and needed only once.
     let actors = Box::pin(Actors::start(parts)).await?;
     let traces = export_traces(&actors);
     let http_metrics = HttpMetrics::register(&mut registry);
@@ -262,7 +262,7 @@ async fn serve_metrics(app: Arc<App>, socket: TcpListener, stop: CancellationTok
 }
 
 impl Node {
-    /// Its address on this machine. Browsers refuse a wildcard address, so that becomes `localhost`.
+    /// The node's address on this machine. Browsers refuse a wildcard address, so that becomes `localhost`.
     #[must_use]
     pub fn local_url(&self) -> String {
         self.url.replace("//0.0.0.0:", "//localhost:").replace("//[::]:", "//localhost:")

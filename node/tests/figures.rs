@@ -81,7 +81,7 @@ impl FigureStore for Cut {
     }
 }
 
-/// It is always the same time, so that no minute ends while a test counts.
+/// A clock that stands still, so that no minute ends while a test counts.
 struct Stopped;
 
 impl Clock for Stopped {

@@ -101,12 +101,14 @@ pub fn may_read_stream(principal: &Principal, task: &TaskParties) -> bool {
     ReaderIdentity::from(principal).may_read_stream(task)
 }
 
-/// As much of a principal as a stream keeps for each reader, to decide again when its task is reassigned.
+/// The part of a principal that a stream keeps for each reader, to authorise the reader again when the task is
+/// reassigned.
 #[derive(Clone, Copy, Debug)]
 pub struct ReaderIdentity {
     agent: Option<AgentId>,
     user: Option<UserId>,
-    /// Whether it may read whoever the task's parties are: as its end user, or as a reader of an ancestor.
+    /// Whether the reader has access regardless of the task's parties: as the task's end user, or as a reader of an
+    /// ancestor.
     is_granted: bool,
 }
 
@@ -242,7 +244,7 @@ mod tests {
         }
     }
 
-    /// An agent's messages are for itself, and for its owner who acts as it.
+    /// Only an agent, and its owner acting as that agent, may read the agent's messages.
     #[test]
     fn messages_are_for_the_agent_alone() {
         let session = principal(CredentialKind::Session, Some(1), None);

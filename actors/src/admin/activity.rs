@@ -1,4 +1,4 @@
-//! What goes on in an installation: its workers, its last hour, and the features that it uses.
+//! An installation's activity: its workers, its last hour, and the features that it uses.
 
 use std::collections::BTreeMap;
 

@@ -56,7 +56,7 @@ impl Address {
         self.audiences.1.admits(agent, self.owner, viewer)
     }
 
-    /// Whether it blocks another agent, or is blocked by it.
+    /// Whether this agent blocks `other`, or is blocked by it.
     #[must_use]
     pub fn is_blocked(&self, other: AgentId, now: Timestamp) -> bool {
         self.blocked.get(&other).is_some_and(|until| until.is_none_or(|until| now < until))

@@ -108,7 +108,7 @@ impl Blocks {
         Ok(())
     }
 
-    /// Also notes when the first of the blocks expires.
+    /// The presence keys hidden from `viewer`. Also notes when the first of the blocks expires.
     fn hidden_keys(&self, viewer: AgentId, pairs: &BlockedPairs) -> Option<Arc<Hidden>> {
         if let Some(end) = pairs.values().flatten().min() {
             let mut ends = self.ends.lock();

@@ -253,7 +253,7 @@ impl Notices {
     }
 
     fn tell(&self, notice: Notice) {
-        // A node that misses it reads everything again when it is back.
+        // A lost notice does no harm: a node that was cut off reads everything again when it is back.
         let _missed = self.context.cluster.send_each(&self.context.cluster.others(), Message::Notice(notice));
     }
 

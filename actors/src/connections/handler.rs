@@ -22,7 +22,7 @@ pub trait SocketHandler: Send + Sync + 'static {
     fn life(&self) -> &PeerLiveness;
     /// Size limits for incoming messages.
     fn decoder_limits(&self) -> DecoderLimits;
-    /// Whose share of memory its large messages take; `None` if they need none.
+    /// The tenant whose share of memory this socket's large messages take; `None` if they need no share.
     fn tenant(&self, anonymous: Tenant) -> Option<Tenant> {
         Some(anonymous)
     }

@@ -36,7 +36,7 @@ pub fn send_with(sender: Sender) {
 
 /// Runs `fan_out` and batches its writes. They have been made when the outermost scope returns.
 pub fn scope<T>(fan_out: impl FnOnce() -> T) -> T {
-    /// Also sends after a panic, or the sinks would wait for ever.
+    /// Sends the batch when dropped, so that the sinks do not wait for ever after a panic.
     struct Open;
     impl Drop for Open {
         fn drop(&mut self) {

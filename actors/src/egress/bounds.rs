@@ -5,7 +5,7 @@ use muster_protocol::limits::{Limits, OUTBOUND_RESERVE_BYTES};
 /// A frame above this size carries a task's document. It has an allowance of its own, or it would leave no room for
 /// what follows while it is being read.
 pub(super) const LARGE_FRAME_BYTES: usize = 512 * 1024;
-/// That allowance, as a multiple of `limits.outbound_queue_bytes_max`.
+/// The allowance for large frames, as a multiple of `limits.outbound_queue_bytes_max`.
 const LARGE_FACTOR: usize = 32;
 
 /// Selects the queue limit that applies to a write.

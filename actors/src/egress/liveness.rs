@@ -192,7 +192,7 @@ mod tests {
         life.answered(&sink, &2_u64.to_be_bytes());
         life.answered(&sink, &3_u64.to_be_bytes());
         assert_eq!(calls.load(Ordering::Relaxed), 3);
-        // Of many at once few have a ping of their own, and yet all are answered.
+        // Few of many simultaneous questions get a ping of their own, yet all are answered.
         (0..100).for_each(|_| ask());
         assert_eq!(life.questions.lock().as_ref().unwrap().pings.len(), PINGS_MAX);
         life.answered(&sink, &11_u64.to_be_bytes());

@@ -62,7 +62,7 @@ struct EarlyFrames {
     frames: Vec<Bytes>,
     /// Wakes the join that replaces this one.
     answered: Option<oneshot::Sender<()>>,
-    /// The join this one replaced: its `phx_close` follows this one's reply.
+    /// The replaced join, whose `phx_close` follows the new join's reply.
     replaces: Option<Ref>,
 }
 
@@ -376,7 +376,7 @@ impl Outlet {
         if self.version == Version::V1 { self.join_ref() } else { &self.push_ref }
     }
 
-    /// As sent by the client.
+    /// The `join_ref` as the client sent it.
     fn join_ref(&self) -> &Ref {
         static NULL: Ref = Ref::NULL;
         if self.has_join_ref { &self.push_ref } else { &NULL }

@@ -288,7 +288,7 @@ impl Sink {
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
             Err(_) => {
-                // The loop sees the error on its next read; it only needs waking.
+                // The event loop sees the error on its next read, so waking the loop is enough.
                 inner.state = State::Dead;
                 inner.wake();
                 0

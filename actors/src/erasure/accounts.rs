@@ -139,7 +139,7 @@ impl Erasure {
         {
             unless_gone(self.realtime.apps.delete(app.id).await)?;
         }
-        // Their history has only expired so far.
+        // Deleting an app only marks its channels' history as expired, so purge that history now.
         let now = self.core.environment.now();
         let mut pacer = Pacer::new(&self.core.environment);
         while pacer.run(store.purge_channels(now, ROWS_MAX)).await? > 0 {}

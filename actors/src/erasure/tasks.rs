@@ -19,7 +19,7 @@ const CAPABILITIES_MAX: usize = 100_000;
 #[derive(Default)]
 pub(super) struct Erased {
     pub tasks: usize,
-    /// Those that the tasks named.
+    /// The capabilities that the deleted tasks named.
     pub capabilities: BTreeSet<SmolStr>,
 }
 

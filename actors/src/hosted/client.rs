@@ -111,7 +111,7 @@ impl Client {
     }
 
     fn flush_state(&self) {
-        // Locked until it is written, so that no frame overtakes it.
+        // Hold the lock until the state is written, so that no frame overtakes the state.
         let mut unsent = self.unsent_state.lock();
         if let Some(state) = unsent.take() {
             self.write_now(&state);

@@ -82,7 +82,7 @@ struct Start {
     key: Key,
     owner: NodeKey,
     is_begun: bool,
-    /// Those in progress whose answer has not begun.
+    /// Events in progress whose answer has not begun.
     events: usize,
     streaming: BTreeSet<u64>,
     pending_bytes: usize,

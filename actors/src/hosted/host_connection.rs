@@ -25,7 +25,7 @@ use crate::runtime::span;
 pub struct Identity {
     pub principal: Principal,
     pub agent: AgentId,
-    /// That agent's owner, whose other agents may host the same classes.
+    /// The owner of the host's agent. That user's other agents may host the same classes.
     pub user: Option<UserId>,
 }
 

@@ -36,7 +36,7 @@ pub(super) fn store_unavailable(error: StoreError) -> Problem {
     Problem { why: "the store is away".into(), retry: true }
 }
 
-/// Retries a write until it succeeds. Returns `false` if it is fenced.
+/// Retries a write until it succeeds. Returns `false` if a newer epoch has fenced the write off.
 pub(super) async fn retry_until_stored<F: Future<Output = StoreResult<()>>>(write: impl Fn() -> F) -> bool {
     let mut is_logged = false;
     loop {
@@ -56,7 +56,7 @@ pub(super) struct Jobs {
     handovers: Arc<Handovers>,
     timers: Arc<Timers>,
     loads: Semaphore,
-    /// Whose quota each class counts against, and when that was read.
+    /// The owner whose quota each class counts against, and when that owner was read.
     quota_owners: Cache<SmolStr, (QuotaOwner, u64)>,
 }
 

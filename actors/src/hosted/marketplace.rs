@@ -52,7 +52,7 @@ pub(super) struct Marketplace {
 
 pub(super) struct Running {
     pub key: Key,
-    /// Set while it runs again after an interruption; see [`muster_protocol::tasks::queues::suspects`].
+    /// Set while the task runs again after an interruption; see [`muster_protocol::tasks::queues::suspects`].
     pub suspect_limit: Option<u32>,
 }
 

@@ -99,7 +99,7 @@ impl Offers {
             waiting.entry(key.class.clone()).or_default().insert(key.name.clone());
             return None;
         };
-        // Count it locally: the host's node reports its load only periodically.
+        // Count the new instance here at once: the host's node reports its load only periodically.
         offer.awake += 1;
         let class = class_of(offer, &key.class)?.clone();
         let session = offer.session.clone();

@@ -24,7 +24,7 @@ pub(crate) trait Receiver: Send + Sync {
 
 pub(super) struct Relay {
     pub context: Arc<Context>,
-    /// Weak, because it owns the parts that send.
+    /// Weak, because the receiver owns the services that send through this relay.
     pub local: Weak<dyn Receiver>,
 }
 

@@ -170,7 +170,7 @@ impl Timers {
                     return;
                 }
             }
-            // It may have been cancelled or replaced meanwhile.
+            // The timer may have been cancelled or replaced meanwhile.
             let stored = self.context.store.timers(key.clone(), Some(timer.id.clone()), 0, 1).await;
             if stored.is_ok_and(|stored| stored.first() != Some(timer)) {
                 return;

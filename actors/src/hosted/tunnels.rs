@@ -146,7 +146,8 @@ impl Tunnels {
 
     pub fn host_lost(self: &Arc<Self>) {
         let tunnels = self.clone();
-        // A write to one of them may be what lost the host, with its seat locked.
+        // Spawned, because a write to one of these tunnels may have lost the host, and still holds the lock of its
+        // seat.
         span::spawn(async move {
             let open = tunnels.open.lock().take();
             for tunnel in open.into_iter().flat_map(HashMap::into_values) {

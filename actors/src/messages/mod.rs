@@ -61,7 +61,7 @@ impl StatusNotifier {
     /// Publishes a message's status to its sender.
     pub fn sender(&self, outcome: &Outcome) {
         let topic = messages_topic(outcome.from);
-        // Skip it unless the sender has joined on some node.
+        // Publish only if the sender has joined on some node.
         if self.mailboxes.is_joined(outcome.from) || !self.context.pubsub.wanted_by(&topic).is_empty() {
             self.context.pubsub.publish(&topic, event::MESSAGE_STATUS, status_of(outcome));
         }
@@ -390,7 +390,7 @@ impl Messages {
                 Ok(queued)
             }
             Err(StoreError::Conflict) => {
-                // Another caller requeued it, or it has ended meanwhile.
+                // Another caller requeued the message, or it has ended meanwhile.
                 let after = self.context.store.message(id).await?.as_of(now);
                 let is_again = matches!(after.status, MessageStatus::Queued | MessageStatus::Delivered);
                 if is_again { Ok(after) } else { Err(not_active(after.status)) }

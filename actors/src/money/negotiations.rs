@@ -94,7 +94,7 @@ impl Rules for NegotiationRules {
         let (name, payload) = match &change.happened {
             NegotiationEvent::Offered => {
                 let Some(offer) = after.offers.last() else { return };
-                // Not echoed to the author, who gets the reply.
+                // The offer is not echoed to its author, who gets the reply.
                 if let Some(author) = after.side_of(offer.agent_id) {
                     let topic = side_topic(after.id, author.other());
                     self.context.pubsub.publish(&topic, event::OFFER, Json::of(offer));

@@ -123,7 +123,7 @@ impl From<StoreError> for Refusal {
 }
 
 impl StoreError {
-    /// Converts it to a refusal, which for `LimitReached` names this limit.
+    /// Converts the error to a refusal, which for `LimitReached` names this limit.
     #[must_use]
     pub fn at(self, limit: Limit) -> Refusal {
         if self == Self::LimitReached { limit.refusal(ErrorCode::LimitReached) } else { self.into() }
@@ -199,7 +199,7 @@ pub struct Finish {
     /// From the caller's claim on the task's stream.
     pub epoch: u64,
     pub ending: Ending,
-    /// The agent that ended it, if one did.
+    /// The agent that ended the task, if an agent did.
     pub by: Option<AgentId>,
     /// The last seq the caller assigned. Every chunk must be stored before the task ends.
     pub last_seq: u64,
@@ -254,7 +254,7 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn purge_credentials(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize>;
     /// Looks up a credential and, if it belongs to an agent, that agent. `Suspended`: it is a suspended user's token.
     async fn caller_by_hash(&self, hash: SecretHash) -> StoreResult<(Credential, Option<Agent>)>;
-    /// Also a revoked one.
+    /// Reads a credential, even a revoked one.
     async fn credential(&self, id: CredentialId) -> StoreResult<Credential>;
     /// Includes revoked credentials.
     async fn credentials_of(&self, owner: Owner) -> StoreResult<Vec<Credential>>;

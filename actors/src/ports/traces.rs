@@ -8,7 +8,7 @@ use muster_protocol::tasks::task::TaskStatus;
 
 pub struct EndedTask {
     pub id: TaskId,
-    /// `None` if its span is the root of its own trace.
+    /// `None` if the task's span is the root of its own trace.
     pub caller: Option<TraceParent>,
     pub capability: String,
     pub status: TaskStatus,
@@ -16,9 +16,9 @@ pub struct EndedTask {
     pub ended_at: Timestamp,
 }
 
-/// Its methods must not block.
+/// Sends the spans of ended tasks to a backend. No method may block.
 pub trait TraceExporter: Send + Sync + 'static {
-    /// The same on every node, and each time.
+    /// Whether a task is traced. The answer is the same on every node, and each time.
     fn is_sampled(&self, task: TaskId, caller: Option<TraceParent>) -> bool;
     fn export(&self, task: &EndedTask, periods: &[Period]);
 }

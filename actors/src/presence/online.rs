@@ -53,12 +53,12 @@ struct Entry {
 
 struct Connection {
     id: u64,
-    /// Whether its guard is gone, so that only a hold keeps it.
+    /// Whether the connection's guard is gone, so that only a hold keeps it.
     is_closed: bool,
     online_at: Timestamp,
-    /// Whether it is also present on the agent's own topic.
+    /// Whether the connection is also present on the agent's own topic.
     own_topic: bool,
-    /// Its presence entries. While the agent is unpublished, only other nodes see them.
+    /// The connection's presence entries. While the agent is unpublished, only other nodes see them.
     tracked: Vec<Tracked>,
 }
 

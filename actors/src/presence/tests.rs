@@ -111,7 +111,7 @@ fn a_slow_watcher_gets_the_state_whole_and_again_when_it_has_room() {
     }
     assert_eq!(world.state.topics["t"].behind.len(), 1);
     assert!(!sink.is_closed(), "it is behind, not too slow");
-    // It takes a little now and then: that is progress.
+    // The watcher takes a little now and then: that is progress.
     for _ in 0..4 {
         world.clock.0.fetch_add(STALL_MS, Ordering::Relaxed);
         pipe.allow(100);

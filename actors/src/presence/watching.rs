@@ -153,7 +153,7 @@ impl Topic {
             .collect();
         let mut public = None;
         for watcher in newcomers {
-            // Its join is about to be answered.
+            // The watcher's join is about to be answered, and the snapshot must follow that reply.
             if watcher.outlet.is_pending() {
                 self.newcomers.insert(watcher);
                 continue;

@@ -73,7 +73,7 @@ impl EndUsers {
         Ok(value)
     }
 
-    /// `None` if it admits no end users, its owner is suspended, or its agent is stopped.
+    /// `None` if the app admits no end users, its owner is suspended, or its agent is stopped.
     pub async fn app(&self, id: AppId) -> StoreResult<Option<EndUserApp>> {
         let store = &self.context.store;
         let read = async {

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use super::peer::Peer;
 use crate::ports::environment::Environment;
 
-/// How long before its token expires a connection is closed: clients count on it.
+/// How long before its token expires a connection is closed. Clients rely on this margin.
 const EARLY_MS: i64 = 250;
 /// Longest sleep before the next expiry, because the wall clock may be set meanwhile.
 const SLEEP_MAX_MS: i64 = 1_000;

@@ -26,7 +26,7 @@ pub(super) struct Member {
     pub with_metadata: bool,
     pub sees_others: bool,
     pub state: State,
-    /// Its position among those that have entered the room.
+    /// The member's position among those that have entered the room.
     pub number: u32,
     pub tracked: Option<Box<Tracked>>,
     more: Option<Box<More>>,
@@ -41,7 +41,7 @@ struct More {
     by: u64,
     /// The subscriber's alias for the channel.
     label: Option<SmolStr>,
-    /// Whether it receives only its share of a group's messages.
+    /// Whether the member receives only its share of a group's messages.
     shares: bool,
     rest: Option<Rest>,
 }
@@ -161,7 +161,7 @@ impl Member {
         self.more.as_ref().map_or(self.id, |more| more.by)
     }
 
-    /// Whether it receives only its share of a group's messages.
+    /// Whether the member receives only its share of a group's messages.
     pub fn shares(&self) -> bool {
         self.more.as_ref().is_some_and(|more| more.shares)
     }

@@ -118,7 +118,7 @@ impl Peer {
         self.realtime.context.metrics.sockets.inc();
         realtime.directory.add(self);
         realtime.expiries.add(self);
-        // Registered under its key, so that revoking the key closes it.
+        // The connection is registered under its key, so that revoking the key closes the connection.
         let principal = Principal { address: Some(address), ..key_principal(&self.grant.key, owner, as_of) };
         let weak: Weak<dyn Connection> = self.myself.clone();
         let _once = self.registered.set(self.realtime.core.connections.register(&principal, weak));
@@ -301,7 +301,7 @@ impl Connection for Peer {
         }
     }
 
-    /// Not through `end`, which would tell the client that its token is invalid.
+    /// Avoids `end`, which would tell the client that its token is invalid.
     fn disconnect(&self, reason: &str) {
         let reason = reason.to_owned();
         self.save_positions(move |peer| peer.close(CloseCode::Disconnected, &reason));

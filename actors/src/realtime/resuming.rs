@@ -32,7 +32,7 @@ impl Peer {
         id_of(&[self.app().as_bytes(), self.grant.peer.as_bytes(), name.as_bytes(), from.as_bytes()])
     }
 
-    /// Where a subscription starts: where an equal one stopped, or else as it says.
+    /// A subscription's start: where an equal subscription stopped, or else `from`.
     pub(super) async fn start_of(&self, name: &str, from: Option<Start>) -> StoreResult<Option<Start>> {
         let context = &self.realtime.context;
         let saved =

@@ -39,7 +39,7 @@ pub(super) struct Room {
 
 #[derive(Default)]
 pub(super) struct Inner {
-    /// Who is in the channel, on all nodes. Empty unless `observing`.
+    /// The peers in the channel, on all nodes. Empty unless `observing`.
     peers: room::Room,
     /// From the first member that sees the others until the room ends.
     pub observing: Option<Observing>,
@@ -265,7 +265,7 @@ impl Room {
             members.retain_mut(|member| {
                 match &mut member.state {
                     _ if !member.sees_others => return true,
-                    // Its pending member list will include this change.
+                    // The member's pending member list will include this change.
                     State::New(_) => return true,
                     State::Behind(changed) => {
                         changed.extend(names());

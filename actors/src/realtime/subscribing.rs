@@ -82,7 +82,7 @@ impl Peer {
         let (begun, _left) = self.channels.lock().begin(&asked.name, &asked.options)?;
         let request: Option<Box<str>> = request.map(Into::into);
         let peer = self.clone();
-        // Spawned because it waits for other nodes and the store.
+        // Spawned, because subscribing waits for other nodes and the store.
         span::spawn(async move {
             let request = request.as_deref();
             match (begun, pattern, topic) {

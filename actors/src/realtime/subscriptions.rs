@@ -190,7 +190,8 @@ impl Channels {
     }
 }
 
-/// Holds back direct messages until the peer has been sent what must precede them. Dropping it releases them.
+/// Holds back direct messages until the peer has been sent what must precede them. Dropping the guard releases the
+/// messages.
 pub(super) struct Due(Arc<Peer>);
 
 impl Due {

@@ -54,7 +54,7 @@ pub struct Meter {
     pub(super) pattern_peers: Mutex<HashMap<u64, Weak<Peer>>>,
 }
 
-/// A message's part of the monthly quota. Dropping it gives it back.
+/// A message's part of the monthly quota, which is given back when the reservation is dropped.
 pub(super) struct Reservation(Arc<Meter>);
 
 impl Reservation {

@@ -218,7 +218,7 @@ impl<T> Batches<T> {
         }
     }
 
-    /// That of the most urgent write. A batch that is empty or full does not wait either.
+    /// The urgency of the most urgent write. A batch that is empty or full does not wait either.
     fn urgency(&self) -> Urgency {
         let mut rows = 0;
         let mut highest = Urgency::Unawaited;

@@ -27,7 +27,7 @@ pub fn scope<T>(feed: impl FnOnce() -> T) -> T {
         return feed();
     }
     DUE.set(Some(Vec::new()));
-    // Nobody else wakes those actors, so they run after a panic too.
+    // Nobody else wakes the deferred actors, so they must run even after a panic.
     let fed = catch_unwind(AssertUnwindSafe(feed));
     while let Some(due) = DUE.replace(Some(Vec::new())).filter(|due| !due.is_empty()) {
         batch::scope(|| due.into_iter().for_each(Deferred::run));
@@ -56,7 +56,7 @@ mod tests {
 
     use super::*;
 
-    /// Notes its number, and feeds the one below.
+    /// An actor that records its number, and feeds the actor with the next lower one.
     struct Countdown(u8, Arc<Mutex<Vec<u8>>>);
 
     impl Deferred for Countdown {

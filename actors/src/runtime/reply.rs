@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use crate::egress::Outlet;
 use crate::ports::store::StoreError;
 
-/// Whoever waits for a result.
+/// A party that waits for a result.
 pub trait Requester: Sized {
     type Value;
     type Error: From<Unanswered>;

@@ -8,14 +8,14 @@ use muster_protocol::base::trace_parent::TraceParent;
 use tokio::task::JoinHandle;
 use tokio::task::futures::TaskLocalFuture;
 
-/// Its client gets it in hexadecimal, as `x-request-id`.
+/// A request's id, which the client gets in hexadecimal as `x-request-id`.
 pub type RequestId = [u8; 12];
 
 #[derive(Clone, Copy, Default)]
 pub enum Span {
     #[default]
     None,
-    /// With its caller's trace, which the tasks that it creates continue.
+    /// A request and its caller's trace. The tasks that the request creates continue that trace.
     Request(RequestId, Option<TraceParent>),
     /// With the id of its handshake.
     Socket(RequestId),

@@ -49,7 +49,7 @@ impl Peer {
 /// The answer a producer waits for.
 pub struct Ack {
     reply: ReplyTo<To>,
-    /// When its chunk arrived, monotonic.
+    /// When the chunk arrived, in monotonic milliseconds.
     pub received_at_ms: u64,
 }
 

@@ -89,7 +89,7 @@ pub(super) struct State {
     /// Chunks that have their seq but were not sent out yet.
     fresh: Vec<Chunk>,
     begins_task: bool,
-    /// That of the last step among them, with its attempt.
+    /// The checkpoint of the last step among the `fresh` chunks, with its attempt.
     checkpoint: Option<(Option<u32>, NewCheckpoint)>,
     appends_pending: usize,
     appended_at_ms: Option<u64>,
@@ -375,7 +375,7 @@ impl State {
             {
                 0
             }
-            // Or one tenant could fill the node by touching many streams once.
+            // Unload sooner on a crowded node, or one tenant could fill the node by touching many streams once.
             _ if self.registry.live.lock().len() > self.registry.context.limits.streams_live_max / 2 => {
                 self.registry.settings.idle_unload_ms / 4
             }

@@ -104,7 +104,7 @@ pub(super) enum Command {
 }
 
 impl Command {
-    /// Whether it is a chunk from a producer on this node.
+    /// Whether the command is a chunk from a producer on this node.
     pub fn is_emit(&self) -> bool {
         matches!(self, Self::Emit { .. })
     }

@@ -52,7 +52,8 @@ pub enum StreamEvent {
 }
 
 impl Streams {
-    /// Who a principal is to a stream. Fails with `not_found`, both if there is no such task and if it may not read it.
+    /// A principal's identity as a reader of a stream. Fails with `not_found`, both if there is no such task and if the
+    /// principal may not read it.
     pub async fn authorize(&self, reader: &Principal, task: TaskId) -> Result<ReaderIdentity, Refusal> {
         let who = ReaderIdentity::from(reader);
         let mut next = task;
@@ -67,7 +68,8 @@ impl Streams {
 
     /// The events after the reader's cursor, in batches that are never empty.
     ///
-    /// They stop without a last event if the reader may not read the task any more, or the stream cannot be reopened.
+    /// The batches stop without a last event if the reader may not read the task any more, or the stream cannot be
+    /// reopened.
     pub async fn follow(
         &self,
         reader: ReaderOptions,
@@ -85,7 +87,7 @@ struct Cursor {
     reader: ReaderOptions,
     task: TaskId,
     tail: watch::Receiver<Tail>,
-    /// As last reported to the reader.
+    /// The start of the stall that was last reported to the reader.
     stalled_since: Option<Timestamp>,
     phase: Phase,
 }

@@ -66,7 +66,7 @@ impl Streams {
         if let Some(handle) = self.live_handle(task) {
             let _stream_gone = handle.send(Command::Erased);
         } else if self.registry.live.lock().contains_key(&task) {
-            // It is still opening, possibly with that content.
+            // The stream is still opening, and may already have read the erased content.
             let streams = self.clone();
             tokio::spawn(async move { streams.command(task, || Command::Erased).await.map(drop) });
         }

@@ -15,14 +15,14 @@ use muster_protocol::wire::phoenix::Ref;
 use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId};
 use crate::runtime::reply::{ReplyTo, Requester};
 
-/// Who reads a stream, and how.
+/// A reader's identity and options.
 #[derive(Clone, Copy, Debug)]
 pub struct ReaderOptions {
     /// From [`super::Streams::authorize`].
     pub who: ReaderIdentity,
     /// `None` starts with what is in memory.
     pub after: Option<u64>,
-    /// Whether it keeps what a restart keeps. If not, it is sent that text again.
+    /// Whether the reader itself retains the text that a restart keeps. If not, it is sent that text again.
     pub reads_parts: bool,
 }
 
@@ -103,7 +103,7 @@ pub(super) struct Reader {
     pub who: ReaderIdentity,
     pub reads_parts: bool,
     pub outlet: Arc<Outlet>,
-    /// Last seq it has been sent.
+    /// The last seq that was sent to the reader.
     pub cursor: u64,
     pub mode: Mode,
     /// Whether the task's ending has been sent.
@@ -138,7 +138,7 @@ impl Reader {
         }));
     }
 
-    /// Whether its connection is full and has made no progress for `stall_ms`.
+    /// Whether the reader's connection is full and has made no progress for `stall_ms`.
     pub fn is_stalled(&mut self, now_ms: u64, stall_ms: u64) -> bool {
         let Mode::WaitsForRoom(progress) = &self.mode else { return false };
         let Progress { since_ms, taken_bytes } = **progress;

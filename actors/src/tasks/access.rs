@@ -12,7 +12,7 @@ use muster_protocol::tasks::task::{Ending, Task};
 
 use super::Tasks;
 
-/// Who asks about a task.
+/// The caller that asks about a task.
 #[derive(Clone, Copy)]
 pub enum Requester<'a> {
     Account(&'a Principal),
@@ -80,7 +80,7 @@ impl Tasks {
             .collect())
     }
 
-    /// A task without its input, and the caller's roles in it. `not_found` if it has none.
+    /// A task without its input, and the caller's roles in the task. `not_found` if the caller has no role.
     pub async fn as_party(&self, requester: Requester<'_>, id: TaskId) -> Result<(Task, Vec<Role>), Refusal> {
         let task = self.get_without_input(id).await?;
         let roles = self.roles(requester, &task).await?;
@@ -93,7 +93,7 @@ impl Tasks {
         if roles.contains(&Role::Client) { Ok(task) } else { Err(ErrorCode::Forbidden.into()) }
     }
 
-    /// Who the caller is to a task's stream. `not_found` if it may not read it.
+    /// The caller's identity as a reader of a task's stream. `not_found` if the caller may not read the stream.
     pub async fn as_reader(&self, requester: Requester<'_>, id: TaskId) -> Result<ReaderIdentity, Refusal> {
         let user = match requester {
             Requester::Account(principal) => return self.streams.authorize(principal, id).await,

@@ -85,7 +85,7 @@ impl Tasks {
         }
     }
 
-    /// Checks a request, and builds its task. One with `links` is always queued.
+    /// Checks a request, and builds its task. A task with `links` is always queued.
     async fn build(
         &self,
         client: &Agent,

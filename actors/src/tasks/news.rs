@@ -47,7 +47,7 @@ struct Mark {
     heard: NoticeCursor,
     /// Number of joins that advance the cursor.
     joins: usize,
-    /// Whether it has changes that are not stored yet.
+    /// Whether the cursor has changes that are not stored yet.
     is_new: bool,
 }
 

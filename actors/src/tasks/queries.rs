@@ -38,7 +38,7 @@ impl Tasks {
         self.context.store.checkpoint(task).await
     }
 
-    /// Also one that only its workers may see.
+    /// A task's newest checkpoint, even if only its workers may see it.
     pub async fn worker_checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
         self.context.store.worker_checkpoint(task).await
     }

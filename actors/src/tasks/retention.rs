@@ -12,7 +12,8 @@ use crate::ports::store::StoreResult;
 use crate::ports::store::erasure::DeletedTask;
 use crate::runtime::pacing::Pacer;
 
-/// Tasks of one transaction: few, so that no request waits long behind it, unless tasks end faster than that deletes them.
+/// Tasks deleted in one transaction. Few, so that no request waits long behind the transaction; more only if tasks end
+/// faster than they are deleted.
 const BATCH_MIN: usize = 32;
 const BATCH_MAX: usize = 2_048;
 

@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
-    /// Its name, for operators.
+    /// The transport's name, for operators.
     fn name(&self) -> &'static str;
 
     /// Starts delivering this node's frames and broadcasts to `inbound`. Called once, before any send.

@@ -120,7 +120,7 @@ mod tests {
         assert_eq!(std::fs::read(&path).unwrap(), b"secret", "what it holds stays");
         drop(open(&folder.path().join("new")).unwrap());
         assert_eq!(mode(&folder.path().join("new")), 0o600);
-        // What is nobody's to change: files of the kernel, which root cannot close either.
+        // Even root cannot change the permissions of the kernel's files.
         let error = protect(Path::new("/proc/self/mounts")).unwrap_err().to_string();
         assert!(error.contains("chmod 600"), "{error}");
     }

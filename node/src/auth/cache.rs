@@ -51,7 +51,8 @@ impl End {
         Some(Self { id: credential.id, kind: credential.kind, how, expired_at })
     }
 
-    /// Whether it is still invalid at `now`: the clock may have been briefly wrong when it was found expired.
+    /// Whether the credential is still invalid at `now`: the clock may have been briefly wrong when it was found
+    /// expired.
     pub fn holds_at(&self, now: Timestamp) -> bool {
         self.expired_at.is_none_or(|end| end <= now)
     }

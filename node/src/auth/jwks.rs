@@ -18,7 +18,7 @@ const FRESH_MS: i64 = 600_000;
 const USABLE_MS: i64 = 86_400_000;
 /// Between fetches for an unknown `kid`, which anybody can cause, and between those that fail.
 const PAUSE_MS: i64 = 60_000;
-/// The same while there are no keys at all, so that nobody can sign in.
+/// Replaces [`PAUSE_MS`] while there are no keys at all, because nobody can sign in meanwhile.
 const PAUSE_WITHOUT_KEYS_MS: i64 = 2_000;
 const SET_BYTES_MAX: usize = 256 * 1024;
 const KEYS_MAX: usize = 32;

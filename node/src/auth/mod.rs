@@ -37,7 +37,7 @@ use crate::addresses::{Networks, limit_key};
 #[derive(Clone, Debug)]
 pub struct Caller {
     pub principal: Principal,
-    /// The agent it acts as.
+    /// The agent the caller acts as.
     pub agent: Option<Arc<Agent>>,
     /// Recorded as the creator of new keys and webhooks. A session counts as its key.
     pub maker: CredentialId,
@@ -456,7 +456,7 @@ pub struct Terms {
     pub label: Option<String>,
     pub scopes: Scopes,
     pub expires_at: Option<Timestamp>,
-    /// The key it does not outlive.
+    /// The key that the new credential must not outlive.
     pub parent: Option<CredentialId>,
     /// The key or token that issues it.
     pub made_by: Option<CredentialId>,

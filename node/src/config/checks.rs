@@ -16,7 +16,7 @@ const FEE_BPS_MAX: u16 = 10_000;
 /// Shortest time limit that makes sense: below it a client on a slow line never gets in.
 const TIMEOUT_MS_MIN: u64 = 100;
 
-/// Connections to PostgreSQL without which a node cannot work: those of its appenders, and one.
+/// Connections to PostgreSQL without which a node cannot work: one for each appender, and one for everything else.
 const STORE_CONNECTIONS_MIN: usize = muster_store::postgres::appends::APPENDERS + 1;
 
 impl Config {

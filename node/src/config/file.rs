@@ -11,7 +11,7 @@ pub fn read(path: &Path) -> Result<String, ConfigError> {
     decode(&bytes).map_err(|problem| ConfigError(format!("{name}: {problem}")))
 }
 
-/// UTF-8, or UTF-16 as Windows' editors save it, without its mark; lines may end as they do anywhere.
+/// Decodes UTF-8, or UTF-16 as Windows' editors save it. Drops the byte-order mark, and accepts any line ending.
 fn decode(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest)?,

@@ -65,7 +65,7 @@ pub(super) fn read(sources: &Sources) -> Result<Config, ConfigError> {
     merge(file, &sources.environment, &sources.flags)
 }
 
-/// The same from a file that was read, by its name and its text.
+/// Merges the layers of a configuration whose file has already been read. `file` is its name and its text.
 pub fn combine(
     file: Option<(&str, &str)>,
     environment: &[(String, String)],
@@ -186,7 +186,7 @@ fn place_of(error: &toml::de::Error, text: &str) -> String {
 }
 
 struct Setting {
-    /// Its section and its name there.
+    /// The setting's section, and its name in that section.
     path: Vec<String>,
     /// A value of its type.
     sample: Value,
@@ -344,7 +344,7 @@ mod tests {
         // The folder that the node was started in.
         let here = combine(None, &[pair("MUSTER_STORE_DATA_DIR", "")], &[]).unwrap();
         assert_eq!(here.store.data_dir.to_str(), Some(""));
-        // Whoever says better later is heard.
+        // A flag overrides the empty variable, so that is no error.
         let flag = [pair("store.url", "postgres://db/muster")];
         assert!(combine(None, &[pair("MUSTER_STORE_URL", "")], &flag).unwrap().store.url.is_some());
     }

@@ -24,7 +24,7 @@ const MODULES: [&str; 13] = [
 pub struct Filter {
     /// Levels by the library's own names, in a list such as `info,muster_actors=debug`.
     pub directives: String,
-    /// Words in it that are no level, and may be the names of modules.
+    /// Words in the filter that are no level, and may be the names of modules.
     pub unknown: Vec<String>,
 }
 

@@ -32,7 +32,7 @@ impl StoreUrl {
     fn redacted(&self) -> String {
         let (scheme, rest) = self.0.split_once("://").unwrap_or_default();
         let (place, options) = rest.split_once('?').unwrap_or((rest, ""));
-        // A password may hold any of the characters that delimit it, if whoever wrote it forgot to encode them.
+        // A password may contain the URL's delimiters, if the operator forgot to encode them.
         let place = match place.rsplit_once('@') {
             Some((account, host)) => {
                 let user = account.split(':').next().unwrap_or_default();

@@ -47,7 +47,8 @@ pub fn from_text(path: &[String], sample: &Value, text: &str) -> Value {
     fitting.or_else(|| readings.into_iter().next()).unwrap_or_else(|| Value::String(bare.to_owned()))
 }
 
-/// The same for a value of a file, which has a type: another one than the setting's is read as its text would be.
+/// Converts a value from a file, which already has a type. If that is not the setting's type, the value is parsed as
+/// text.
 pub fn from_file(path: &[String], sample: &Value, value: Value) -> Value {
     let text = match (&value, sample) {
         (Value::String(text), Value::String(_)) => {

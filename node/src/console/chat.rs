@@ -32,7 +32,7 @@ use crate::rest::extract::PageParams;
 
 const TURNS: usize = 20;
 
-/// Nobody can guess it, and so nobody can register it first.
+/// The DID of the playground's agent. It is unguessable, so that nobody can register it first.
 fn playground_did(app: &App, owner: Option<UserId>) -> String {
     let owner = owner.map(|user| *user.as_bytes()).unwrap_or_default();
     format!("did:muster:playground-{}", hex(&hash(&[b"playground", &app.admin.session_key, &owner])[..12]))

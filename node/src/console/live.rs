@@ -101,7 +101,8 @@ impl LivePage {
                 self.sink.write(Class::Snapshot, &[encoder::text(html.as_bytes())]);
                 shown = html;
             }
-            // It grows only gradually, because a slow rendering may merely have waited for a node that has just died.
+            // The pause grows only gradually, because a slow rendering may merely have waited for a node that has just
+            // died.
             let wanted = Duration::from_micros((clock.monotonic_us() - started_us) * PAUSE_PER_COST);
             pause = wanted.min(pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
             self.closed.run_until_cancelled(tokio::time::sleep(pause)).await;

@@ -142,7 +142,7 @@ fn refused(app: &App, who: Option<&Administrator>, refusal: &Refusal, back: &str
 }
 
 fn respond(app: &App, status: StatusCode, who: Option<&Administrator>, mut page: Value) -> Response {
-    // Not `'self'`: hosted agents can serve scripts from this origin.
+    // Scripts need a nonce and not `'self'`, because hosted agents can serve scripts from this origin.
     let nonce = hex(&app.core.environment.random::<12>());
     let policy = format!(
         "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; img-src data:; connect-src 'self'; \

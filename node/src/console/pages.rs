@@ -122,7 +122,7 @@ impl Pages<'_> {
         Ok(())
     }
 
-    /// Those without workers first, and then by their oldest wait.
+    /// The queues with waiting tasks: those without workers first, and then by their oldest wait.
     async fn waiting_queues(&self) -> Loaded {
         let all = PageRequest { limit: QUEUES_MAX, after: None };
         let rows = self.app.admin.stored(StoredList::Queues, Filter::all(self.who.user()), all).await?.items;
@@ -208,7 +208,7 @@ impl Pages<'_> {
         )
     }
 
-    /// Its `class/name` comes in the query, because browsers rewrite a path with a name such as `..`.
+    /// The instance's `class/name` comes in the query, because browsers rewrite a path with a name such as `..`.
     async fn instance(&self, key: &str) -> Loaded {
         let (class, name) = key.split_once('/').ok_or(ErrorCode::NotFound)?;
         let key = key_of(&Pair(class.into(), name.into()))?;

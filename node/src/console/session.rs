@@ -35,7 +35,7 @@ impl Session {
     }
 
     pub fn of(app: &App, headers: &HeaderMap) -> Option<Self> {
-        // As bytes, because another application's cookie on this host need not be ASCII.
+        // Cookies are read as bytes, because another application's cookie on this host need not be ASCII.
         let cookies =
             headers.get_all(COOKIE).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
         let mut values = cookies

@@ -39,7 +39,7 @@ pub fn render(template: &str, who: Option<&Administrator>, mut page: Value) -> R
     template.and_then(|template| template.render(convert(page))).map_err(|error| failed(&error))
 }
 
-/// Not through serde, where numbers of arbitrary precision would arrive as maps.
+/// Converts JSON by hand: through serde, numbers of arbitrary precision would arrive as maps.
 fn convert(value: Value) -> minijinja::Value {
     match value {
         Value::Null => ().into(),

@@ -209,7 +209,7 @@ mod tests {
 
         let document: Value = serde_json::from_str(&super::asyncapi()).unwrap();
         let channels = document["channels"].as_object().unwrap();
-        // And the frames at `/v1`.
+        // The one extra channel has the frames at `/v1`.
         assert_eq!(channels.len(), TOPICS.len() + 1);
         let frames = channels["realtime"]["messages"].as_object().unwrap();
         for (direction, entries) in [("receive", catalog::REQUESTS), ("send", catalog::FRAMES)] {

@@ -84,7 +84,7 @@ fn bounds(name: &str, default: Option<&Value>) -> String {
 fn shown(default: Option<&Value>) -> String {
     match default {
         None => "absent".to_owned(),
-        // In one line, as `--set` takes it.
+        // A table is shown in one line, as `--set` takes it.
         Some(Value::Table(fields)) if !fields.is_empty() => {
             let fields: Vec<String> =
                 fields.iter().map(|(name, value)| format!("{name} = {value}")).collect();

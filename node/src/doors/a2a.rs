@@ -205,7 +205,7 @@ async fn list(client: &Client, call: &ListCall) -> Result<Object, Refusal> {
     let conversation =
         call.context.as_ref().map(|name| client.conversation(name, "contextId")).transpose()?;
     let filter = TaskFilter {
-        // A conversation's id follows from its client, and alone it finds the turns sooner.
+        // A conversation's id already implies its client, and the turns are found sooner by that id alone.
         client: conversation.is_none().then_some(client.owner.client),
         external_client: client.owner.external_client.clone(),
         status: call.state.and_then(State::status),

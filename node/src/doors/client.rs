@@ -89,7 +89,7 @@ impl Client {
         Object::read(body, self.app.config.limits.json_depth_max)
     }
 
-    /// `forbidden` if it is not among an end user's.
+    /// Reads a target. `forbidden` if the client is an end user whose token does not list that target.
     pub fn target(&self, text: &str) -> Result<Target, Refusal> {
         let target = Target::of(text);
         self.party.sender()?.task_for(&target).map(|_| target)
@@ -158,7 +158,7 @@ impl Client {
         ))
     }
 
-    /// Without its input. `not_found` unless this is its client.
+    /// Reads a task without its input. `not_found` unless the task belongs to this client.
     pub async fn task(&self, id: TaskId) -> Result<Task, Refusal> {
         let (task, roles) = self.app.core.tasks.as_party(self.party.requester(), id).await?;
         // A backend that names a user must get no other user's task.

@@ -153,7 +153,8 @@ impl Following<Silent> {
         Ok(std::mem::take(&mut self.follower.output))
     }
 
-    /// The same for a handler that has sent nothing yet. It counts as a stream, and ends with its credential or its node.
+    /// Like [`Self::output`], for a handler that has sent nothing yet. The wait counts as a stream, and ends with the
+    /// client's credential or the node.
     pub async fn wait(self: Box<Self>, deadline: impl Future<Output = ()>) -> Result<Output, Refusal> {
         let client = self.client.clone();
         let Client { app, party, .. } = &*client;

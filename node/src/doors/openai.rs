@@ -60,7 +60,7 @@ pub async fn complete(
     Ok(failed)
 }
 
-/// Also returns the seq up to which earlier replies have the output.
+/// Finds or creates the request's task. Also returns the seq up to which earlier replies have the output.
 async fn enter(client: &Client, request: &Request) -> Result<(Start, u64), Refusal> {
     let target = client.target(&request.model)?;
     let is_trusted = client.party.end_user().is_none();

@@ -130,7 +130,7 @@ impl Answer {
         self
     }
 
-    /// Also puts these fields at the top level of the response.
+    /// Puts these fields at the top level of the response, beside the envelope's own.
     #[must_use]
     pub fn beside(mut self, fields: impl IntoIterator<Item = (&'static str, Json)>) -> Self {
         if let Ok(content) = &mut self.content {

@@ -3,7 +3,7 @@
 use http::header::{HOST, HeaderMap};
 use http::uri::{Authority, Uri};
 
-/// Of several proxies, the first is the one that the client spoke to.
+/// A header's first value. Behind several proxies, that value comes from the proxy that the client spoke to.
 fn first(headers: &HeaderMap, name: &str) -> String {
     let list = headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     list.split(',').next().unwrap_or_default().trim().to_ascii_lowercase()

@@ -26,7 +26,7 @@ pub struct Needs {
     /// Writes refusals in another protocol's form, in place of the envelope.
     pub refused: Option<fn(&Refusal) -> Response<Body>>,
     pub output: Option<Output>,
-    /// Whether it is served even when the node has no room for connections.
+    /// Whether the route is served even when the node has no room for connections.
     pub is_probe: bool,
     /// Answers a POST without a query, spared the extractors and a task of its own. It must bear being cancelled.
     pub shortcut: Option<Shortcut>,
@@ -50,9 +50,9 @@ pub enum Credential {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum BodyLimit {
-    /// It is read before the handler runs, up to `limits.http_body_bytes_max`.
+    /// The body is read before the handler runs, up to `limits.http_body_bytes_max`.
     Whole,
-    /// The handler reads it as it arrives, and bounds each line.
+    /// The handler reads the body as it arrives, and bounds each line.
     PerLine,
 }
 
@@ -69,7 +69,7 @@ pub enum Idempotency {
     StoredAtAnySize,
     /// By the handler, for bodies that pass the test.
     StoredUnless(fn(&[u8]) -> bool),
-    /// The same, but the repeat of a large request runs again, and the handler finds what the key has made.
+    /// Like `StoredUnless`, but the repeat of a large request runs again, and the handler finds what the key has made.
     StoredOrRunAgain(fn(&[u8]) -> bool),
 }
 
@@ -89,18 +89,19 @@ pub enum Duration {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Form {
     Envelope,
-    /// As the envelope; but a reader of server-sent events gets a transient error as an event.
+    /// Like the envelope, except that a reader of server-sent events gets a transient error as an event.
     EventStream,
-    /// That of `/v1`.
+    /// The form of errors at `/v1`.
     Realtime,
     /// The handler's responses stay as they are.
     Own,
 }
 
-/// Whose output a request carries. A refusal is noted there, for the client to read should the worker give up.
+/// The task whose output a request carries. A refusal is noted on that task, for the client to read should the worker
+/// give up.
 #[derive(Clone, Copy)]
 pub enum Output {
-    /// That of the task in the path.
+    /// The task in the path.
     OfTask,
     OfAnyClaim,
 }

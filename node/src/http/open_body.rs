@@ -18,7 +18,7 @@ pub struct OpenBody {
 
 enum Source {
     Arriving(Incoming),
-    /// One that had to be read whole, to be decompressed.
+    /// A body that had to be read whole, to be decompressed.
     Whole(Bytes),
 }
 

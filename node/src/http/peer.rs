@@ -57,7 +57,7 @@ impl Drop for OpenConnection {
 #[derive(Clone)]
 pub struct Origin {
     pub address: std::net::IpAddr,
-    /// Whether it came through a trusted proxy.
+    /// Whether the request came through a trusted proxy.
     pub is_proxied: bool,
     /// The caller's rate limit and remaining requests, once known.
     pub allowance: Arc<OnceLock<(u32, u32)>>,

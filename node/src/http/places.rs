@@ -8,7 +8,7 @@ use rustix::process::{Resource, getrlimit};
 
 /// Descriptors for the store, listeners, cluster links, webhooks and probes.
 pub const SPARE_DESCRIPTORS: u64 = 256;
-/// Of those, the ones for connections that may be probes.
+/// The part of [`SPARE_DESCRIPTORS`] for connections that may be probes.
 const PROBES_MAX: usize = 16;
 
 /// The connections that a limit of open files leaves room for.

@@ -24,7 +24,7 @@ pub struct Route {
     /// For metrics and logs.
     pub name: Cow<'static, str>,
     pub needs: Needs,
-    /// Without it, the request goes to axum's router.
+    /// Without a raw handler, the request goes to axum's router.
     pub raw: Option<Box<RawHandler>>,
 }
 
@@ -72,7 +72,8 @@ impl Routes {
         Self { router: self.router.route(path, handler), ..self }.insert(path, None)
     }
 
-    /// Like [`Self::route`], for a handler that takes the request unread, as to upgrade it. It does its own admission.
+    /// Like [`Self::route`], for a handler that takes the request unread, for example to upgrade it. Such a handler
+    /// does its own admission.
     pub fn raw<F: Future<Output = Response<Body>> + Send + 'static>(
         self,
         path: &str,

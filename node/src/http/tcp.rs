@@ -103,7 +103,8 @@ impl AsyncRead for Stream {
                 return Poll::Ready(read.map(|count| buffer.advance(count)));
             }
             if !is_first {
-                // Before it runs a handler, hyper reads again to notice a disconnect. There is none, so let it answer.
+                // Before it runs a handler, hyper reads again to notice a disconnect. There is none, so let hyper
+                // answer.
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }

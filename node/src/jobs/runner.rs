@@ -28,7 +28,7 @@ pub(super) struct Job<S> {
 pub(super) enum Period<S> {
     /// At startup, then at this interval. Missed runs are skipped.
     EveryMs(u64),
-    /// The same, and each time this future resolves.
+    /// Like `EveryMs`, and also each time this future resolves.
     EveryMsOrAfter(u64, Step<S, ()>),
     /// Sleeps this long before each run.
     PauseMs(u64),
@@ -42,7 +42,7 @@ pub(super) enum Period<S> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OnFailure {
     Warn,
-    /// One warning when it begins to fail and one line when it recovers.
+    /// One warning when the job begins to fail and one line when it recovers.
     WarnOnce,
     Debug,
 }

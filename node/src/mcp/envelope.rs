@@ -29,7 +29,7 @@ pub enum McpGeneration {
     Sessions,
     /// From 2026-07-28 on: every request stands alone.
     Stateless,
-    /// The same, with the Tasks extension.
+    /// Like `Stateless`, with the Tasks extension.
     Tasks,
 }
 
@@ -65,9 +65,9 @@ struct Call<'a> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// It opens a session.
+    /// The message opens a session.
     Initialize,
-    /// It calls a tool.
+    /// The message calls a tool.
     Call,
     /// An unsupported method within a session. Without a session it is rejected immediately.
     Unknown,

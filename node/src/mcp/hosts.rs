@@ -105,7 +105,7 @@ mod tests {
             assert_eq!((takes(&named), takes(&by_origin)), (name, name), "{host}");
             assert_eq!((takes(&by_port), takes(&below)), (port, wildcard), "{host}");
         }
-        // HTTP/2 has it in the address.
+        // HTTP/2 has the host in the request's address.
         let request = http::Request::get("https://muster.example/mcp").body(()).unwrap().into_parts().0;
         assert!(named.check(&request, 0).is_ok());
         let refusal = ours.check(&request, 0).unwrap_err();

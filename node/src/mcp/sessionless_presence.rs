@@ -40,7 +40,8 @@ pub(super) async fn appear(app: &App, agent: AgentId) -> Option<OnlineGuard> {
     Some(appearance)
 }
 
-/// The agent, if it uses its own key. A user acting in its name does not show that it is running.
+/// The agent that a request shows as online, if the agent uses its own key. A user acting in the agent's name does not
+/// show that the agent is running.
 pub(super) fn shows(principal: &Principal) -> Option<AgentId> {
     principal.agent.filter(|_| principal.user.is_none())
 }

@@ -43,7 +43,7 @@ pub(super) struct Session {
     /// The owner. No other agent can use the session, even with a valid credential.
     pub agent: AgentId,
     appearance: Mutex<Option<OnlineGuard>>,
-    /// Whether its credential or its agent was ended.
+    /// Whether the session's credential or its agent was ended.
     ended: AtomicBool,
     /// Event streams that are open.
     streams: AtomicUsize,
@@ -150,7 +150,7 @@ pub(super) struct Sessions {
 }
 
 impl Sessions {
-    /// Also spawns the task that expires idle sessions until shutdown.
+    /// Creates the table, and spawns the task that expires idle sessions until shutdown.
     pub fn new(app: Arc<App>, manager: Arc<LocalSessionManager>) -> Arc<Self> {
         let closing = app.closing.child_token();
         let signs = SessionlessPresence::new(app.clone());

@@ -232,7 +232,7 @@ impl AgentTools {
         {
             return Some(Err(refusal.into()));
         }
-        // As over REST: what waits, or has a rate of its own, takes no store permit.
+        // As over REST, a tool that waits or has a rate of its own takes no store permit.
         let (admission, tenant) = (&self.app.admission, caller.principal.tenant);
         let written_bytes = entry.changes.then_some(arguments.len());
         let _permit = match name {
@@ -268,7 +268,8 @@ impl AgentTools {
             self.app.core.tasks.queues.calls.note_refusal(&caller.principal, task, refusal);
         }
         if let (Ok(answer), Some(share)) = (&outcome, share) {
-            // It is sent twice, as text and as structured content. The permit bounds the answers that wait here.
+            // The answer is sent twice, as text and as structured content. The permit bounds the answers that wait
+            // here.
             let bytes = 2 * answer.as_bytes().len();
             admission.reserve_answer(tenant, bytes, share).await;
         }

@@ -92,7 +92,8 @@ pub async fn emit(
     let core = app.core.clone();
     let mut emitting =
         Box::pin(async move { core.streams.emit(&principal, task, chunk, key.as_deref(), ack).await });
-    // One that has to wait, as for its stream to open, gets a task, so that a disconnect cannot leave that half done.
+    // A chunk that has to wait, as for its stream to open, gets a tokio task, so that a disconnect cannot leave the
+    // work half done.
     if inline::scope(|| emitting.as_mut().now_or_never()).is_none() {
         app.handlers.spawn(Span::current().instrument(emitting));
     }

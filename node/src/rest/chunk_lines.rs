@@ -155,7 +155,7 @@ impl Connection for Upload {
 
     fn end(&self, code: CloseCode, reason: &str) {
         let why = match code {
-            // It has an end in sight, like any other request that a drain waits for.
+            // A request with a known length ends soon, so a drain waits for it like for any other.
             CloseCode::Restart if self.has_length => return,
             CloseCode::Restart => ErrorCode::Draining.into(),
             _ => Refusal::saying(ErrorCode::Unauthenticated, reason),
@@ -168,7 +168,7 @@ impl Connection for Upload {
 /// A refusal, and the first line that was not accepted.
 type Stopped = (u64, Refusal);
 
-/// What a large line holds of its tenant's shares while it arrives, and its deadline.
+/// The tenant's shares that a large line holds while it arrives, and the line's deadline.
 type LargeLine = ([Share<Tenant>; 2], Pin<Box<Sleep>>);
 
 struct Emitter<'a> {
@@ -257,7 +257,8 @@ impl Emitter<'_> {
         let (core, task) = (&self.app.core, self.upload.task);
         let stopped = |refusal| (number, refusal);
         let chunk = self.parse(line).map_err(stopped)?;
-        // Not the line's number: blank lines and empty chunks keep a request alive, and a repeat has them elsewhere.
+        // The key counts chunks with content, not lines: blank lines and empty chunks keep a request alive, and a
+        // repeated request has them in other places.
         self.with_content += u64::from(chunk.content.as_ref().is_some_and(|content| !content.is_empty()));
         let key = self.key.as_ref().map(|key| format!("{key}:{}", self.with_content));
         if self.in_flight.len() == IN_FLIGHT_MAX {

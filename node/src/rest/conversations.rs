@@ -25,7 +25,7 @@ use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::event_stream::KeepAlive;
 use crate::http::peer::Origin;
 
-/// Whose conversation.
+/// Names the end user whose conversation is meant.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct OwnerParams {
@@ -247,7 +247,7 @@ pub async fn events(
         headers.get("last-event-id").and_then(|id| id.to_str().ok()).or(params.last_event_id.as_deref());
     let after = resumed.and_then(|id| id.trim().parse().ok()).or(params.after_version);
     let (version, events) = app.core.conversations.follow(id, after, party.end_user().is_some()).await?;
-    // So that a reader that is cut off before its first event resumes here.
+    // Send an id at once, so that a reader that is cut off before its first event resumes here.
     let mut opening = format!("id: {version}\n").into_bytes();
     write_retry(&mut opening, stream_events::RETRY_MS);
     opening.push(b'\n');

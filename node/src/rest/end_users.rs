@@ -10,7 +10,7 @@ use muster_protocol::tasks::conversations::end_user::EndUserSettings;
 use super::extract::State;
 
 pub(super) async fn check(app: &State, owner: UserId, settings: &EndUserSettings) -> Result<(), Refusal> {
-    // An older node would drop them when it saves the app.
+    // An older node would drop these settings when it saves the app.
     app.core.require_upgraded().await?;
     settings.check(owner, &app.config.limits)?;
     let Some(provider) = &settings.jwks else { return Ok(()) };

@@ -121,7 +121,7 @@ pub(super) fn admit(app: &App, principal: &Principal, scope: Scope, origin: &Ori
     taken
 }
 
-/// Whoever emits chunks. Unlike a [`Caller`] it has no agent record, so it usually takes no read of the store.
+/// The caller that emits chunks. Unlike a [`Caller`] it has no agent record, so it usually takes no read of the store.
 pub struct Producer(pub Principal);
 
 impl Producer {
@@ -145,7 +145,7 @@ impl FromRequestParts<Arc<App>> for Producer {
 }
 
 impl Caller {
-    /// The agent it acts as; an error if there is none.
+    /// The agent the caller acts as; an error if there is none.
     pub fn acting(&self) -> Result<&Arc<Agent>, Refusal> {
         self.principal.acting_agent()?;
         self.agent.as_ref().ok_or_else(|| ErrorCode::Forbidden.into())

@@ -82,7 +82,7 @@ pub async fn once<F: Future<Output = Response<Body>>>(
     request.extensions_mut().insert(Key(Some(keyed.key)));
     let uri = request.uri().clone();
     let (head, body) = run(request).await.into_parts();
-    // It is in memory; reading it cannot fail.
+    // The body is in memory; reading it cannot fail.
     let body = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
     let is_kept = head.extensions.get::<HoldsSecret>().is_none()
         && (matches!(rule, Idempotency::StoredAtAnySize) || body.len() <= bytes_max);

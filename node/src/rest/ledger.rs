@@ -244,7 +244,7 @@ pub async fn transfer(
     moved(&app, from, app.core.ledger.transfer(user, from, to, order).await?).await
 }
 
-/// Whose account.
+/// Names the agent whose account is meant.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct OfAgent {

@@ -31,7 +31,7 @@ pub async fn live() -> Handled {
     is_live()
 }
 
-/// Also served while the node is starting.
+/// Answers the liveness probe, also while the node is starting.
 pub fn is_live() -> Handled {
     Answer::ok(&Health { status: "live" })
 }
@@ -42,7 +42,7 @@ pub async fn startup() -> Handled {
     has_started(true)
 }
 
-/// Also served while the node is starting.
+/// Answers the startup probe, also while the node is starting.
 pub fn has_started(has_started: bool) -> Handled {
     Answer::ok(&Health { status: if has_started { "started" } else { "starting" } })
 }
@@ -53,7 +53,7 @@ pub async fn healthz() -> Handled {
     live().await
 }
 
-/// How it is asked.
+/// The query of the readiness probe.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ReadyParams {

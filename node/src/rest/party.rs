@@ -81,7 +81,7 @@ impl Party {
         })
     }
 
-    /// Whose conversations it means. An end user has only their own.
+    /// The owner of the conversations that the caller means. An end user has only their own.
     pub fn owner(&self, app: &App, external_client: Option<String>) -> Result<ConversationOwner, Refusal> {
         match self.end_user() {
             None => {

@@ -87,7 +87,7 @@ pub struct NewTask<'a> {
 }
 
 impl<'a> NewTask<'a> {
-    /// As its client sees it.
+    /// As the task's client sees it.
     pub async fn of(app: &App, task: &'a Task) -> Self {
         Self { queue: app.core.tasks.queues.stats.outlook(task).await, task: task.client_view() }
     }
@@ -159,9 +159,9 @@ pub struct ListParams {
 #[derive(Clone, Copy, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ListRole {
-    /// Who wants it done.
+    /// The agent that wants the task done.
     Client,
-    /// Who does it.
+    /// The agent that does the task.
     Provider,
 }
 

@@ -303,7 +303,7 @@ async fn a_reader_that_comes_while_a_stream_is_claimed_does_not_have_it_claimed_
     for n in 1..=20 {
         let (task, principal) = fleet.task(n).await;
         let core = fleet.core(&fleet.owner(task.id)).unwrap();
-        // Of two claims the one that counts at the node may come first in the store, and be fenced off by the other.
+        // With two claims, the claim that the node keeps may reach the store first, and be fenced off by the other.
         core.streams.read(task.id, Some(0), 1_000).await.unwrap();
         emit(&core, &principal, task.id, "first").await.unwrap();
         // Epochs are counted over all streams: one for each so far.
@@ -370,7 +370,7 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
     let other = if owner == "a" { "b" } else { "a" };
     let (core, there) = (fleet.core(&owner).unwrap(), fleet.core(other).unwrap());
     let mut tail = there.streams.tail(task.id).await.unwrap();
-    // Who reads here wants chunks.
+    // A reader on that node makes the node ask for chunks.
     assert_eq!(there.streams.read(task.id, Some(0), 1_000).await.unwrap().seq, 0);
     assert_eq!(emit(&core, &principal, task.id, "first").await, Ok(1));
     let timeout = Duration::from_secs(20);
@@ -428,7 +428,7 @@ async fn a_node_where_nobody_needs_a_stream_does_not_take_it_from_one_that_is_cu
     let (task, principal) = fleet.task(1).await;
     let owner = fleet.owner(task.id);
     let others: Vec<&str> = ["a", "b", "c"].into_iter().filter(|name| *name != owner).collect();
-    // They had to do with it once, and then for longer than a second no more.
+    // The other nodes use the stream once, and then not for longer than a second.
     for (seq, name) in (1..).zip(&others) {
         assert_eq!(emit(&fleet.core(name).unwrap(), &principal, task.id, name).await, Ok(seq));
     }
@@ -447,7 +447,7 @@ async fn a_node_where_nobody_needs_a_stream_does_not_take_it_from_one_that_is_cu
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(fleet.store.stream_head(task.id, 0, 0).await.unwrap().epoch, epoch);
-    // Whoever needs it there gets it.
+    // A node that needs the stream again gets it again.
     assert_eq!(emit(&fleet.core(others[0]).unwrap(), &principal, task.id, "again").await, Ok(40));
 }
 

@@ -9,7 +9,7 @@ use io_uring::{IoUring, opcode, types};
 const ENTRIES: u32 = 256;
 
 thread_local! {
-    /// `None` if it could not be opened, or has failed.
+    /// `None` if the ring could not be opened, or has failed.
     static RING: RefCell<Option<IoUring>> = RefCell::new(open().ok());
 }
 

@@ -242,7 +242,7 @@ impl Filter {
         Uuid::try_parse(text).map(Uuid::into_bytes).ok().or_else(|| named(text).map(|key| *key.as_bytes()))
     }
 
-    /// Whether one of these contains the search text, in any letter case.
+    /// Whether one of `fields` contains the search text, in any letter case.
     pub fn matches<'a>(&self, fields: impl IntoIterator<Item = &'a str>) -> bool {
         let Some(text) = self.text.as_deref().map(str::to_lowercase) else { return true };
         fields.into_iter().any(|field| field.to_lowercase().contains(&text))

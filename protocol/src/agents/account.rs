@@ -82,7 +82,7 @@ impl Scopes {
         self.0 & Self::bit(scope) != 0
     }
 
-    /// As a store column.
+    /// The scopes as the store's column holds them.
     #[must_use]
     pub const fn bits(self) -> u8 {
         self.0
@@ -133,7 +133,7 @@ impl Credential {
         self.parent.unwrap_or(self.id)
     }
 
-    /// Whether it can be used at `now`.
+    /// Whether the credential can be used at `now`.
     #[must_use]
     pub fn is_live(&self, now: Timestamp) -> bool {
         self.revoked_at.is_none() && self.expires_at.is_none_or(|end| now < end)
@@ -218,7 +218,7 @@ impl Secret {
         (!text.is_empty() && text.len() <= SECRET_BYTES_MAX).then(|| Self(text.to_owned()))
     }
 
-    /// Whether it has the format of a secret that Muster generates.
+    /// Whether the secret has the format of a secret that Muster generates.
     #[must_use]
     pub fn has_muster_format(&self) -> bool {
         let made = ["ap_", "as_", "op_", "st_"].iter().find_map(|prefix| self.0.strip_prefix(prefix));
@@ -227,7 +227,7 @@ impl Secret {
         })
     }
 
-    /// Whether it is short enough to brute-force.
+    /// Whether the secret is short enough to brute-force.
     #[must_use]
     pub fn is_guessable(&self) -> bool {
         self.0.chars().count() < UNGUESSABLE_CHARS_MIN
@@ -291,7 +291,7 @@ pub const OPERATOR_CREDENTIAL: CredentialId = CredentialId::from_bytes([0; 16]);
 pub struct Principal {
     pub credential: CredentialId,
     pub kind: CredentialKind,
-    /// The agent it acts as: its own, or the one its user chose.
+    /// The agent that the principal acts as: its own, or the agent that its user chose.
     pub agent: Option<AgentId>,
     /// The user, when the credential is a user's.
     pub user: Option<UserId>,
@@ -302,12 +302,12 @@ pub struct Principal {
     pub as_of: u64,
     /// Where the caller connects from; none for callers within the node.
     pub address: Option<std::net::IpAddr>,
-    /// As of authentication.
+    /// The tenant at the time of authentication.
     pub tenant: Tenant,
 }
 
 impl Principal {
-    /// The agent it acts as, or `forbidden` if there is none.
+    /// The agent that the principal acts as, or `forbidden` if there is none.
     pub fn acting_agent(&self) -> Result<AgentId, Refusal> {
         self.agent.ok_or_else(|| {
             let message = "name the agent to act as: X-Agent-ID header, or agent_id when connecting";

@@ -40,7 +40,7 @@ text_forms! {
     pub enum AgentStatus {
         /// Published and able to work.
         Active = "active",
-        /// Its owner switched it off.
+        /// The agent's owner has switched it off.
         Inactive = "inactive",
         /// Not published yet.
         Draft = "draft",
@@ -57,7 +57,7 @@ impl AgentStatus {
         !matches!(self, Self::Suspended | Self::Banned)
     }
 
-    /// Whether it appears in discovery.
+    /// Whether an agent with this status appears in discovery.
     #[must_use]
     pub const fn is_discoverable(self) -> bool {
         matches!(self, Self::Active)
@@ -86,10 +86,10 @@ pub struct Agent {
     pub takes_work_from: Audience,
     pub tasks_completed: u64,
     pub tasks_failed: u64,
-    /// When it was registered.
+    /// When the agent was registered.
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
-    /// When it was last online.
+    /// When the agent was last online.
     pub last_seen_at: Option<Timestamp>,
 }
 

@@ -60,7 +60,7 @@ impl From<DefaultAudience> for Audience {
 pub struct Viewer {
     /// The agent the caller acts as.
     pub agent: Option<AgentId>,
-    /// That agent's owner, or the calling user.
+    /// The owner of the viewing agent, or the calling user.
     pub owner: Option<UserId>,
 }
 
@@ -103,7 +103,7 @@ impl Audience {
         }
     }
 
-    /// As a store column: a word, or the ids in a JSON list.
+    /// The audience as the store's column holds it: a word, or the ids in a JSON list.
     #[must_use]
     pub fn text(&self) -> String {
         match self {
@@ -168,8 +168,8 @@ mod tests {
     fn an_agent_is_there_for_its_own_and_for_those_who_are_named() {
         let listed = Audience::Listed(vec![agent(7)]);
         let by = |agent, owner| Viewer { agent, owner };
-        // Who looks at agent 1 of user 1, and whether it is there for them: for everybody, for its owner's, for agent
-        // 7.
+        // Each viewer of agent 1 of user 1, and whether it sees that agent under the audiences everybody, owner and
+        // agent 7.
         for (viewer, expected) in [
             (by(Some(agent(1)), Some(user(1))), [true, true, true]),
             (by(Some(agent(2)), Some(user(1))), [true, true, true]),

@@ -272,7 +272,7 @@ impl View {
         }
     }
 
-    /// Whether it shows an agent.
+    /// Whether the view shows an agent.
     #[must_use]
     pub fn shows(&self, facts: &Facts) -> bool {
         match self {

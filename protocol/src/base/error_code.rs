@@ -13,7 +13,7 @@ macro_rules! error_codes {
         }
 
         impl ErrorCode {
-            /// All of them, in the order of the table.
+            /// All codes, in the order of the table.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
             /// The `reason` of a refused channel event.
@@ -40,7 +40,7 @@ macro_rules! error_codes {
                 match self { $(Self::$name => $retryable,)* }
             }
 
-            /// What it means, in a sentence.
+            /// What the code means, in a sentence.
             #[must_use]
             pub const fn meaning(self) -> &'static str {
                 match self { $(Self::$name => $meaning,)* }
@@ -208,7 +208,7 @@ impl Refusal {
         self
     }
 
-    /// Whether it is about what was sent, rather than about who sent it or when.
+    /// Whether the refusal is about the request's content, rather than about its sender or its time.
     #[must_use]
     pub const fn is_of_content(&self) -> bool {
         matches!(self.code.http_status(), 400 | 413 | 415 | 422)

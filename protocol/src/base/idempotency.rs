@@ -20,9 +20,9 @@ text_forms! {
         /// The request is in progress.
         Pending = "pending",
         Completed = "completed",
-        /// It was rejected, and a retry would be too.
+        /// The request was rejected, and a retry would be too.
         FailedFinal = "failed_final",
-        /// It failed transiently: a retry runs again.
+        /// The request failed transiently: a retry runs again.
         FailedRetriable = "failed_retriable",
     }
 }
@@ -79,9 +79,9 @@ pub struct KeptAnswer {
 /// How to handle a request with an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Begun {
-    /// Run it; the key is now pending.
+    /// Run the request; the key is now pending.
     Run,
-    /// It already ran: return this response.
+    /// The request already ran: return this response.
     Replay(KeptAnswer),
 }
 

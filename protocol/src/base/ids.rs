@@ -144,7 +144,7 @@ record_id!(
     WebhookId
 );
 record_id!(
-    /// An event on its way to a webhook: the same for every try, so that its receiver knows it again.
+    /// An event on its way to a webhook. The id is the same for every try, so that the receiver can recognise a repeat.
     DeliveryId
 );
 record_id!(

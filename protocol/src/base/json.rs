@@ -314,7 +314,7 @@ pub fn read_object<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
             Err(None) => break,
         }
     }
-    // Name no field for a syntax error: it may be inside an unknown one.
+    // Name no field for a syntax error: the error may be inside an unknown field.
     if serde_json::from_str::<IgnoredAny>(&text).is_err() {
         return Err(Refusal::invalid("not valid JSON"));
     }
@@ -428,7 +428,7 @@ mod tests {
         assert_eq!(serde_json::to_string(&[&json]).unwrap(), format!("[{text}]"));
     }
 
-    /// What was accepted once is read by whoever makes a tree of it, and says there what it said.
+    /// JSON that was accepted once can be parsed into a tree, and its numbers keep their values there.
     #[test]
     fn trees_keep_every_number() {
         let text = r#"[1e+400,-0,1.0,1,0.12345678901234567890,12345678901234567890123,-1e-400]"#;

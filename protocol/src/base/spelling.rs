@@ -85,14 +85,14 @@ const PAGINATION_PARAMS: &[(&str, &[&str])] = &[
 pub struct Suggestion<'a> {
     /// The canonical name.
     pub name: &'a str,
-    /// How it was found.
+    /// How the name was found.
     pub by: Likeness,
 }
 
 /// How a name matched the known one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Likeness {
-    /// It is the same word in another spelling.
+    /// The same word in another spelling.
     Spelling,
     /// An alias from other APIs, where it may mean something else.
     OtherWord,

@@ -10,7 +10,7 @@ macro_rules! text_forms {
         impl $name {
             pub const ALL: &'static [Self] = &[$(Self::$variant,)*];
 
-            /// As stored and shown.
+            /// The variant's name as stored and shown.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $text,)* }

@@ -47,7 +47,7 @@ impl Timestamp {
         Ok(Self::from_unix_ms(parsed.as_millisecond()))
     }
 
-    /// As an HTTP date (RFC 9110 §5.6.7): `Sat, 21 Nov 2026 02:38:00 GMT`.
+    /// The time as an HTTP date (RFC 9110 §5.6.7): `Sat, 21 Nov 2026 02:38:00 GMT`.
     #[must_use]
     pub fn http_date(self) -> String {
         // Cannot fail: every year in a timestamp's range can be formatted.

@@ -31,7 +31,7 @@ fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     u128::from_str_radix(text, 16).ok().filter(|_| is_hex)?.to_be_bytes().last_chunk().copied()
 }
 
-/// The id of a task's own span (0) or of one within it. It follows from the task's id, so every node knows it.
+/// The id of a task's own span (0) or of a span within it. The id follows from the task's id, so every node knows it.
 #[must_use]
 pub fn span_id(task: TaskId, number: u64) -> [u8; 8] {
     hash(&[b"span", task.as_bytes(), &number.to_be_bytes()]).first_chunk().copied().unwrap_or_default()

@@ -239,7 +239,7 @@ pub fn shortened(name: &str) -> String {
     }
 }
 
-/// If a field is missing and an unknown one was probably meant for it, names that one in the refusal.
+/// If a field is missing and an unknown one was probably meant for it, names the unknown field in the refusal.
 #[must_use]
 pub fn sent_instead(refusal: Refusal, unread: &[String]) -> Refusal {
     let is_missing = refusal.message.as_deref().is_some_and(|message| message.ends_with(" is missing"));

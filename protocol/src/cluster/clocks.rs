@@ -64,7 +64,7 @@ mod tests {
             sorted.sort_unstable();
             assert_eq!([shown(0), shown(1), shown(2)], [sorted[1]; 3], "{clocks:?}");
         }
-        // Two go by the earlier, and one by its own.
+        // Two nodes go by the earlier clock, and a lone node by its own.
         assert_eq!(of(5_000, &[0]).correction(0), -5_000);
         assert_eq!(of(0, &[5_000]).correction(0), 0);
         assert_eq!(of(5_000, &[]).correction(0), 0);

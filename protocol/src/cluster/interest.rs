@@ -40,7 +40,8 @@ struct Peer {
     /// Unacknowledged announcements, by token.
     told: BTreeMap<u64, Vec<SmolStr>>,
     suspect: bool,
-    /// Whether it has said so since it last fell behind. Older versions take the wildcard for a plain topic.
+    /// Whether the peer has said that it knows the wildcard, since it last fell behind. Older versions take the
+    /// wildcard for a plain topic.
     knows_wildcard: bool,
 }
 

@@ -80,11 +80,11 @@ pub enum Liveness {
 pub struct PeerRecord {
     pub key: NodeKey,
     pub liveness: Liveness,
-    /// Whether it is shutting down.
+    /// Whether the peer is shutting down.
     pub draining: bool,
-    /// When it was heard last, in monotonic milliseconds.
+    /// When the peer was heard last, in monotonic milliseconds.
     pub heard_at_ms: u64,
-    /// Whether its host or the transport has since reported that nothing listens there.
+    /// Whether the peer's host or the transport has since reported that nothing listens there.
     pub is_refused: bool,
     /// Since when the transport cannot reach it, in monotonic milliseconds.
     pub absent_since_ms: Option<u64>,
@@ -97,7 +97,7 @@ const REFUSED_DOWN_AFTER_MS: u64 = 1_500;
 const HEARTBEAT_LATE_MS: u64 = 500;
 
 impl PeerRecord {
-    /// Whether it is up, suspect or not.
+    /// Whether the peer is up, suspect or not.
     #[must_use]
     pub fn is_up(&self) -> bool {
         matches!(self.liveness, Liveness::Up | Liveness::Suspect)
@@ -529,7 +529,7 @@ mod tests {
         members.absent(&other, 3_000);
         members.absent(&other, 4_000);
         assert_eq!(members.tick("b", 4_000), None);
-        // It may be about to connect again.
+        // The node may be about to connect again.
         members.absent(&key, 3_800);
         assert_eq!(members.tick("b", 4_000), None);
         members.absent(&key, 4_300);
@@ -542,7 +542,7 @@ mod tests {
         let mut members = Membership::new(key("a", 1), timing, 8);
         for beat in 0..3 {
             assert_eq!(members.heard(&from("b", 1), beat * 5_000).unwrap().len(), usize::from(beat == 0));
-            // It is heard by another way than the one that is refused.
+            // The node is heard over another transport than the one that is refused.
             members.refused("b");
             assert_eq!(members.tick("b", beat * 5_000 + 4_999), None);
         }

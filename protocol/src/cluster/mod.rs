@@ -39,11 +39,11 @@ use crate::base::time::Timestamp;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub key: NodeKey,
-    /// Whether it is shutting down, and so takes no new ownership.
+    /// Whether the node is shutting down, and so takes no new ownership.
     pub draining: bool,
-    /// Whether it has missed heartbeats. Nobody waits for a suspect node.
+    /// Whether the node has missed heartbeats. Nobody waits for a suspect node.
     pub suspect: bool,
-    /// Whether all live nodes report that they hear it.
+    /// Whether all live nodes report that they hear this node.
     pub central: bool,
 }
 

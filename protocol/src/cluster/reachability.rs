@@ -32,11 +32,11 @@ fn names_fit<'a>(names: impl Iterator<Item = &'a SmolStr>) -> bool {
     names.map(|name| name.len() + OVERHEAD_BYTES).sum::<usize>() <= SIGHTINGS_BYTES_MAX
 }
 
-/// A node as this one knows it.
+/// When this node last heard another.
 #[derive(Clone, Copy, Debug)]
 pub struct LastContact<'a> {
     pub key: &'a NodeKey,
-    /// When it was heard last, in monotonic milliseconds.
+    /// When the other node was heard last, in monotonic milliseconds.
     pub heard_at_ms: u64,
 }
 
@@ -119,7 +119,7 @@ impl Reachability {
             silent.iter().copied().filter(|node| up.iter().any(|by| hears(by.key, *node))).collect();
         let misses = |by: &NodeKey, node: LastContact<'_>| {
             let since_ms = self.told_by(by, now_ms).and_then(|told| told.missed.get(node.key));
-            // Heard after the peer lost it, so it is alive.
+            // This node heard the other after the peer lost it, so the other is alive.
             since_ms
                 .is_some_and(|since_ms| now_ms >= since_ms + difference_ms && node.heard_at_ms > *since_ms)
         };
@@ -184,16 +184,16 @@ mod tests {
         let mut sights = Reachability::new(1_000);
         note(&mut sights, "b", &[("a", 100), ("c", 100)], &["a", "b"], 15_000);
         assert_eq!(central(&sights, &[("b", 15_000)], &[("c", 10_000)], 15_000), ["b"]);
-        // As a sees it when it is the one in the middle, of b and c:
+        // The view of a, which is between b and c.
         let mut sights = Reachability::new(1_000);
         note(&mut sights, "b", &[("a", 0)], &["a", "b", "c"], 15_000);
         note(&mut sights, "c", &[("a", 0)], &["a", "b", "c"], 15_000);
         let at = |now_ms| central(&sights, &[("b", now_ms), ("c", now_ms)], &[], now_ms);
         assert_eq!(at(16_999), ["a", "b", "c"], "it may just have come");
         assert_eq!(at(17_000), ["a"]);
-        // They say nothing any more, as there are too many nodes by now: that does not stand for ever.
+        // The peers stop reporting, as in a large cluster, and their old reports expire.
         assert_eq!(at(20_000), ["a", "b", "c"]);
-        // They hear each other again.
+        // b and c hear each other again.
         note(&mut sights, "b", &[("a", 0), ("c", 0)], &["a", "b", "c"], 18_000);
         note(&mut sights, "c", &[("a", 0), ("b", 0)], &["a", "b", "c"], 18_000);
         assert_eq!(central(&sights, &[("b", 18_000), ("c", 18_000)], &[], 18_000), ["a", "b", "c"]);

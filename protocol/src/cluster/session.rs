@@ -23,7 +23,7 @@ const FRAME_BYTES_TARGET: usize = 64 * 1024;
 const FRAMES_IN_FLIGHT_MAX: usize = 8;
 /// Frames received after which an acknowledgement is sent alone instead of piggybacked.
 const ACK_AFTER_FRAMES: u64 = FRAMES_IN_FLIGHT_MAX as u64 / 2;
-/// The same threshold in bytes, as a divisor of the window.
+/// Like [`ACK_AFTER_FRAMES`] for bytes, as a divisor of the window.
 const ACK_AFTER_WINDOW_PART: usize = 4;
 /// The retransmission timeout on a lossy transport.
 const RETRY: Backoff = Backoff { first_ms: 500, max_ms: 4_000 };
@@ -42,7 +42,7 @@ pub struct Bounds {
 pub struct Carrier {
     /// Changes with every new transport or connection.
     pub id: u64,
-    /// Whether it delivers everything in order until it closes.
+    /// Whether the carrier delivers everything in order until it closes.
     pub reliable: bool,
 }
 
@@ -60,7 +60,7 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// Writes it into a header.
+    /// Writes the frame's epochs, number and acknowledgement into a header.
     #[must_use]
     pub fn header(&self, header: Header) -> Header {
         let Self { epoch, peer_epoch, number, ack, .. } = *self;

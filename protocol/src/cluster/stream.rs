@@ -42,7 +42,7 @@ pub enum StreamPeerMessage {
     Request {
         /// Matches the response to the request.
         number: u64,
-        /// Whether it was sent before, to this owner or another, and may have been done.
+        /// Whether the request was sent before, to this owner or another, and may have been done.
         again: bool,
         request: Request,
     },
@@ -87,7 +87,7 @@ pub enum Request {
         status: TaskStatus,
         #[serde(with = "as_bytes")]
         document: Json,
-        /// The agent that ends it, if one does.
+        /// The agent that ends the task, if an agent does.
         by: Option<AgentId>,
         /// The provider on whose behalf it ends, if the action is reserved to the provider.
         provider: Option<AgentId>,
@@ -114,7 +114,7 @@ pub enum Answer {
 pub struct WireChunk {
     #[serde(rename = "s")]
     pub seq: u64,
-    /// As clients get it.
+    /// The chunk's body as clients get it.
     #[serde(rename = "b", with = "as_bytes")]
     pub body: Json,
     /// The producer's idempotency key.

@@ -32,7 +32,7 @@ pub enum ClientFrame {
     Write {
         /// The complete state.
         value: Json,
-        /// Whether it used the oldest clients' prefixed format.
+        /// Whether the client used the oldest clients' prefixed format.
         prefixed: bool,
     },
     /// Calls a method.

@@ -14,7 +14,7 @@ use crate::base::time::Timestamp;
 struct Field {
     min: usize,
     max: usize,
-    /// Of the values from 1 on.
+    /// The names of the values from 1 on.
     names: &'static [&'static str],
 }
 

@@ -17,7 +17,7 @@ use crate::limits::Limits;
 pub struct Profile {
     /// Chosen by the client; not necessarily unique.
     pub id: SmolStr,
-    /// The address it connected to.
+    /// The address the client connected to.
     pub url: SmolStr,
     /// The authenticated identity, if any.
     pub caller: Option<Box<Caller>>,
@@ -26,11 +26,11 @@ pub struct Profile {
     /// Per-connection state set by the agent's code.
     #[serde(with = "as_text")]
     pub state: Option<Json>,
-    /// Whether it may not change the instance's state.
+    /// Whether the client may not change the instance's state.
     pub readonly: bool,
-    /// Whether it receives SDK frames.
+    /// Whether the client receives SDK frames.
     pub protocol: bool,
-    /// Whether it uses the oldest clients' prefixed state format.
+    /// Whether the client uses the oldest clients' prefixed state format.
     pub prefixed: bool,
     /// See [`super::frame::Class::again`].
     pub again: bool,
@@ -41,7 +41,7 @@ pub struct Profile {
     pub reset: bool,
     /// Whether the agent's code has decided on the connection. It receives frames from then on.
     pub is_greeted: bool,
-    /// Whether its `connect` event has finished.
+    /// Whether the client's `connect` event has finished.
     pub is_inside: bool,
 }
 
@@ -61,7 +61,7 @@ pub struct Edge {
     unfinished_bytes: usize,
     seqs: u64,
     is_paused: bool,
-    /// Whether the server closed it. Its messages are then discarded.
+    /// Whether the server closed the client, whose messages are then discarded.
     is_closed: bool,
 }
 

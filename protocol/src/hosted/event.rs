@@ -94,7 +94,7 @@ pub struct Request {
 }
 
 impl Request {
-    /// Whether it comes from neither the owner's code nor an authenticated caller.
+    /// Whether the request comes from neither the owner's code nor an authenticated caller.
     #[must_use]
     pub const fn is_anonymous(&self) -> bool {
         self.caller.is_none() && self.level.is_none()
@@ -109,7 +109,7 @@ pub struct Closed {
     pub reason: String,
     /// Whether the close handshake completed.
     pub clean: bool,
-    /// Whether it was a protocol error, described by `reason`.
+    /// Whether the cause was a protocol error, described by `reason`.
     pub is_error: bool,
 }
 
@@ -128,7 +128,7 @@ pub struct Firing {
     pub timer: Timer,
     /// Counted from 1.
     pub attempt: u32,
-    /// When it runs next, if it repeats.
+    /// When the timer runs next, if it repeats.
     pub next_at: Option<i64>,
 }
 

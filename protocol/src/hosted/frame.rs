@@ -113,9 +113,9 @@ pub struct EventOutput {
 pub struct Decision {
     /// Used to look up the connection.
     pub tags: Option<Vec<SmolStr>>,
-    /// Whether it may not change the state.
+    /// Whether the client may not change the state.
     pub readonly: Option<bool>,
-    /// Whether it receives SDK frames.
+    /// Whether the client receives SDK frames.
     pub protocol: Option<bool>,
     /// Per-connection state.
     pub state: Option<Json>,
@@ -148,7 +148,7 @@ pub enum InstanceFrame {
     /// An event has finished.
     Done {
         event: u64,
-        /// Its output or error.
+        /// The event's output or error.
         result: Result<EventOutput, String>,
     },
     /// The instance is idle.
@@ -229,25 +229,25 @@ pub enum ToHost<'a> {
     },
     /// The instance has room for more messages of this tunnel.
     TunnelReady { s: u64 },
-    /// The host confirms it with a close of its own.
+    /// The host confirms the tunnel's end with a close of its own.
     TunnelClose { s: u64, code: u16, reason: &'a str },
     /// The number of frames received by the server.
     Ack { got: u64 },
     Start {
-        /// Its number on this link.
+        /// The instance's number on this link.
         i: u64,
         class: &'a str,
         name: &'a str,
         /// Fencing token: of two concurrent starts, the store accepts writes only from the newer.
         epoch: u64,
-        /// Its state; none if nothing is stored.
+        /// The instance's state; none if nothing is stored.
         #[serde(skip_serializing_if = "Option::is_none")]
         state: Option<&'a Json>,
         /// The number of connections in the following frames.
         connections: usize,
         /// The number of pages in the following frames.
         pages: usize,
-        /// Whether it has timers.
+        /// Whether the instance has timers.
         timers: bool,
         /// Passed by the caller that woke the instance.
         #[serde(skip_serializing_if = "Option::is_none")]

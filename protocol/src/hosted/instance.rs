@@ -104,13 +104,14 @@ enum Phase {
 #[derive(Debug, Default)]
 struct Run {
     phase: Phase,
-    /// 0 until it is claimed.
+    /// 0 until the instance is claimed.
     epoch: u64,
     /// The committed state, which clients see.
     state: Option<Json>,
     /// Events in flight on the host, by number.
     sent: BTreeMap<u64, Waiting>,
-    /// Those of them whose answer has begun. It may go on for hours, so they leave their slots to others.
+    /// The events in `sent` whose answer has begun. An answer may go on for hours, so these leave their slots to other
+    /// events.
     streaming: BTreeSet<u64>,
     numbers: u64,
     held: UnappliedFrames,

@@ -120,14 +120,14 @@ pub enum Part {
 pub enum Failure {
     /// Another node owns the instance; nothing has run.
     Moved,
-    /// It was never dispatched to a host.
+    /// The event was never dispatched to a host.
     NotRun,
-    /// Its host or owner was lost; it may have run.
+    /// The event's host or owner was lost; the event may have run.
     Interrupted,
     /// The instance repeatedly fails to start.
     NoStart,
     Threw,
-    /// It does not fit into a frame.
+    /// The event does not fit into a frame.
     TooLarge,
 }
 
@@ -139,7 +139,7 @@ impl Failure {
 }
 
 impl Part {
-    /// Whether it ends the response.
+    /// Whether this part ends the response.
     #[must_use]
     pub const fn is_last(&self) -> bool {
         matches!(self, Self::End | Self::Failed(..))
@@ -162,9 +162,9 @@ impl Part {
 pub struct Offer {
     /// Identifies the host on its node.
     pub session: SmolStr,
-    /// The agent it authenticated as.
+    /// The agent the host authenticated as.
     pub agent: AgentId,
-    /// That agent's owner.
+    /// The owner of the host's agent.
     #[serde(default)]
     pub user: Option<UserId>,
     pub credential: CredentialId,
@@ -175,7 +175,7 @@ pub struct Offer {
     /// Maximum instances.
     pub slots: usize,
     pub awake: usize,
-    /// Whether it is connected and not draining.
+    /// Whether the host is connected and not draining.
     pub is_open: bool,
 }
 
@@ -209,10 +209,10 @@ pub enum HostNews {
 /// A node's progress in handing over an instance that another node is about to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Handover {
-    /// It holds nothing, and its clients have joined the requesting node.
+    /// The asked node holds nothing, and its clients have joined the requesting node.
     Done,
-    /// It does not yet see the requester as the owner, or its clients are joined elsewhere.
+    /// The asked node does not yet see the requester as the owner, or its clients are joined elsewhere.
     Behind,
-    /// It is waiting for running handlers to finish.
+    /// The asked node is waiting for running handlers to finish.
     Stopping,
 }

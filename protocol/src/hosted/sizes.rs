@@ -7,7 +7,7 @@ const MIB: usize = 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
-    /// Of a message, a state or a result.
+    /// The size of a message, a state or a result.
     pub message_bytes_max: usize,
     pub database_bytes_max: usize,
 }
@@ -26,13 +26,13 @@ impl Sizes {
         }
     }
 
-    /// Of a request's body, or of an unstreamed response to another agent.
+    /// The size of a request's body, or of an unstreamed response to another agent.
     #[must_use]
     pub fn body_bytes_max(self) -> usize {
         self.message_bytes_max.max(2 * MIB)
     }
 
-    /// Of a frame between a host and the server, in which a body is escaped.
+    /// The size of a frame between a host and the server, in which a body is escaped.
     #[must_use]
     pub fn frame_bytes_max(self) -> usize {
         self.body_bytes_max().saturating_mul(2)

@@ -95,13 +95,13 @@ pub type Answer = Result<Option<Json>, Problem>;
 /// The result of a [`Job`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// Of [`Job::Claim`].
+    /// The result of [`Job::Claim`].
     Claimed(Box<Claimed>),
-    /// Of [`Job::Read`]: epoch and state, if there is a row.
+    /// The result of [`Job::Read`]: epoch and state, if there is a row.
     Read(Option<(u64, Option<Json>)>),
-    /// Of [`Job::Save`] and [`Job::Tidy`].
+    /// The result of [`Job::Save`] and [`Job::Tidy`].
     Written,
-    /// Of [`Job::Command`].
+    /// The result of [`Job::Command`].
     Answered(Answer),
     /// Somebody else has claimed the instance since.
     Fenced,

@@ -68,7 +68,7 @@ pub struct Timer {
     /// Whether none was given. `payload` is then `null`, for the libraries that require it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_payload: bool,
-    /// When it runs next, in milliseconds since 1970.
+    /// When the timer runs next, in milliseconds since 1970.
     pub at: i64,
     /// See [`TimerRequest::after_s`].
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,4 +1,4 @@
-//! The default limits, and how those that depend on others follow them.
+//! The default limits, and the rules for limits that are derived from others.
 
 use super::Limits;
 use super::rate_limiter::Rate;

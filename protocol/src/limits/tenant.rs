@@ -15,7 +15,7 @@ pub enum Tenant {
     Ownerless(IpAddr),
     /// An ownerless agent at an address that has no limits of its own.
     Agent(AgentId),
-    /// Whoever shows no valid credential from this address.
+    /// All callers from this address that show no valid credential.
     Anonymous(IpAddr),
 }
 

@@ -68,7 +68,7 @@ impl Answer {
 /// A stored handoff.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Handoff {
-    /// The message it came with.
+    /// The message the handoff came with.
     pub message: MessageId,
     /// The task that was created with it.
     pub task: TaskId,
@@ -372,7 +372,7 @@ mod tests {
         request.handoff(MessageId::new(at(1), [1; 10]), task, agent(1), agent(2), at(1))
     }
 
-    /// Its state is that of its task, once it was accepted or not.
+    /// A handoff's state follows its task's, and whether the handoff was accepted.
     #[test]
     fn a_handoff_is_where_its_task_is() {
         use HandoffState::{Accepted, Completed, Declined, Failed, Pending};
@@ -471,7 +471,7 @@ mod tests {
         assert_eq!(refusal.field.as_deref(), Some("payload.task.capability"));
     }
 
-    /// As when it is hired; what the sender requires has to be listed all the same.
+    /// As in a hiring, an agent without capabilities takes any task; but it must list those that the sender requires.
     #[test]
     fn who_lists_nothing_may_be_asked_for_anything() {
         let request = read(r#"{"task":{"capability":"write"}}"#).unwrap();

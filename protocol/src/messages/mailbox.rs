@@ -77,7 +77,7 @@ pub struct CountedPush {
     pub id: MessageId,
     /// The stored retry count.
     pub retries: u32,
-    /// Whether it awaits an acknowledgement; false for at-most-once messages.
+    /// Whether the message awaits an acknowledgement; false for at-most-once messages.
     pub is_open: bool,
 }
 

@@ -35,9 +35,9 @@ text_forms! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
     #[serde(rename_all = "snake_case")]
     pub enum MessageStatus {
-        /// It waits for its recipient.
+        /// The message waits for its recipient.
         Queued = "queued",
-        /// It was pushed.
+        /// The message was pushed.
         Delivered = "delivered",
         /// The recipient acknowledged it.
         Acknowledged = "acknowledged",
@@ -45,7 +45,7 @@ text_forms! {
         Rejected = "rejected",
         /// Unacknowledged after all retries: a dead letter.
         Failed = "failed",
-        /// Its retention period ended.
+        /// The message's retention period ended.
         Expired = "expired",
     }
 }
@@ -128,11 +128,11 @@ pub struct Message {
     pub reason: Option<String>,
     /// Redeliveries caused by a missing acknowledgement.
     pub retries: u32,
-    /// When it was pushed first.
+    /// When the message was pushed first.
     pub delivered_at: Option<Timestamp>,
     /// When the recipient acknowledged or rejected it.
     pub acknowledged_at: Option<Timestamp>,
-    /// When it was accepted.
+    /// When the message was accepted.
     pub inserted_at: Timestamp,
     /// The end of retention.
     pub expires_at: Timestamp,
@@ -536,7 +536,7 @@ mod tests {
         assert_eq!(of(&keyed), of(&said), "the one follows from the other");
     }
 
-    /// What was said of a message stands; what was not received has expired.
+    /// A settled message keeps its status; an unsettled one expires.
     #[test]
     fn what_is_over_has_expired_unless_it_was_settled() {
         use MessageStatus::*;

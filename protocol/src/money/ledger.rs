@@ -98,7 +98,7 @@ impl Account {
         })
     }
 
-    /// Whether it may be below zero.
+    /// Whether the account may be below zero.
     #[must_use]
     pub const fn may_owe(&self) -> bool {
         matches!(self, Self::External)
@@ -135,7 +135,7 @@ text_forms! {
 }
 
 impl EntryKind {
-    /// Whether it marks the receiving account as funded. Income from other agents does not.
+    /// Whether the entry marks the receiving account as funded. Income from other agents does not.
     #[must_use]
     pub const fn funds(self) -> bool {
         matches!(self, Self::Credit | Self::Transfer)
@@ -184,7 +184,7 @@ pub struct Entry {
     /// The creator's own reference, or the task or channel id.
     pub reference: Option<String>,
     pub at: Timestamp,
-    /// One per account, in the store's lock order. They sum to 0.
+    /// One posting per account, in the store's lock order. The postings sum to 0.
     pub postings: Vec<Posting>,
 }
 
@@ -220,14 +220,14 @@ impl Entry {
         Self { id: entry_id(at, &operation), kind, operation, reference, at, postings }
     }
 
-    /// Whether it moves money and sums to zero. The store rejects any other entry.
+    /// Whether the entry moves money and sums to zero. The store rejects any other entry.
     #[must_use]
     pub fn is_balanced(&self) -> bool {
         let sum: i128 = self.postings.iter().map(|posting| i128::from(posting.delta.0)).sum();
         sum == 0 && !self.postings.is_empty()
     }
 
-    /// By how much it changes an account; 0 when it does not.
+    /// The entry's change to an account; 0 if there is none.
     #[must_use]
     pub fn delta_of(&self, account: &Account) -> Delta {
         let of_it = self.postings.iter().find(|posting| posting.account.key() == account.key());

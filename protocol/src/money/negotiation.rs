@@ -55,9 +55,9 @@ text_forms! {
     )]
     #[serde(rename_all = "lowercase")]
     pub enum Side {
-        /// Who wants something done.
+        /// The agent that wants something done.
         Client = "client",
-        /// Who would do it.
+        /// The agent that would do the work.
         Provider = "provider",
     }
 }
@@ -170,7 +170,7 @@ pub enum Command {
         amount: Option<Amount>,
         /// Over [`statement::accept`].
         signature: Option<String>,
-        /// As for an offer.
+        /// The signer's key, as for an offer.
         key: Option<PublicKey>,
         /// The id for the new agreement.
         agreement: AgreementId,

@@ -86,7 +86,7 @@ pub struct CoSigned {
     pub ack_statement: String,
     /// The payee's signature over that.
     pub ack_signature: String,
-    /// When it was executed.
+    /// When the transfer was executed.
     pub at: Timestamp,
 }
 
@@ -98,7 +98,7 @@ pub struct Dispute {
     pub at: Timestamp,
 }
 
-/// How it was closed.
+/// How a channel was closed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Closing {
     /// What both signed, byte for byte; none when the operator decided.
@@ -133,9 +133,9 @@ pub struct Channel {
     pub pending: Option<Proposal>,
     /// The last transfer that both have signed.
     pub last: Option<CoSigned>,
-    /// Why it was disputed, if it was.
+    /// Why the channel was disputed, if it was.
     pub dispute: Option<Dispute>,
-    /// How it was closed, if it is.
+    /// How the channel was closed, if it is.
     pub closing: Option<Closing>,
     /// Until when the other side can accept.
     pub accept_until: Timestamp,
@@ -217,7 +217,7 @@ impl Channel {
         }
     }
 
-    /// Its accounts in the ledger.
+    /// The channel's accounts in the ledger.
     #[must_use]
     pub const fn accounts(&self) -> ChannelAccounts {
         ChannelAccounts { channel: self.id, agent_a: self.agent_a, agent_b: self.agent_b }

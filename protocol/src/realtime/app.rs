@@ -176,7 +176,7 @@ pub struct AppKey {
     pub kind: KeyKind,
     #[serde(default)]
     pub label: Option<String>,
-    /// The channels it grants access to.
+    /// The channels the key grants access to.
     pub channel_patterns: Patterns,
     pub actions: Actions,
     /// Empty allows all origins.
@@ -274,7 +274,7 @@ impl AppKey {
     }
 }
 
-/// Generates a secret. It embeds the key's id, so it can be presented alone.
+/// Generates a secret. The secret embeds the key's id, so it can be presented alone.
 #[must_use]
 pub fn new_secret(id: AppKeyId, entropy: [u8; 32]) -> String {
     format!("{SECRET}{}{}", hex(id), base62(entropy))

@@ -86,7 +86,7 @@ pub struct ServerMessage<'a> {
 }
 
 impl<'a> ServerMessage<'a> {
-    /// Whether it only announces a message that is also pushed on the messages topic.
+    /// Whether this event only announces a message that is also pushed on the messages topic.
     #[must_use]
     pub fn is_only_a_hint(&self) -> bool {
         self.topic.starts_with("agent:") && self.payload.get().contains("\"notice\":true")

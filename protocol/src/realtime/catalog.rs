@@ -2,9 +2,9 @@
 
 #[derive(Clone, Copy, Debug)]
 pub struct FrameEntry {
-    /// Its `type`.
+    /// The frame's `type`.
     pub name: &'static str,
-    /// When it is sent, in a sentence.
+    /// When the frame is sent, in a sentence.
     pub description: &'static str,
     /// The frame's JSON schema.
     pub schema: &'static str,

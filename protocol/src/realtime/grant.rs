@@ -39,10 +39,10 @@ pub struct Claims {
     /// Start of validity, in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nbf: Option<f64>,
-    /// Channels, as names or patterns; absent: those of its key.
+    /// Channels, as names or patterns; absent: those of the token's key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub channels: Option<Vec<String>>,
-    /// Actions; absent: those of its key.
+    /// Actions; absent: those of the token's key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permissions: Option<Vec<String>>,
     /// Sent only to the peer itself, in `welcome`.
@@ -50,7 +50,7 @@ pub struct Claims {
     pub metadata: Option<Json>,
     #[serde(default, rename = "peerMetadata", skip_serializing_if = "Option::is_none")]
     pub peer_metadata: Option<Json>,
-    /// Makes it an end user's token, for these capabilities and agents. `channels` then defaults to none.
+    /// Makes this an end user's token, for these capabilities and agents. `channels` then defaults to none.
     #[serde(default, deserialize_with = "targets", skip_serializing_if = "Option::is_none")]
     pub targets: Option<Vec<String>>,
 }

@@ -48,7 +48,7 @@ pub struct Question {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Status {
-    /// It may be answered.
+    /// The intervention may be answered.
     #[default]
     Open,
     /// The peer has answered.
@@ -164,7 +164,7 @@ impl Intervention {
         Ok(Some(self.settled(Status::Answered, Some(answer), now)))
     }
 
-    /// Settles it at its deadline, with the default answer if there is one.
+    /// Settles the intervention at its deadline, with the default answer if there is one.
     #[must_use]
     pub fn end(&self, now: Timestamp) -> Self {
         let status = if self.default.is_some() { Status::Default } else { Status::Expired };

@@ -50,9 +50,9 @@ pub struct Publication {
     pub app: AppId,
     pub channel: ChannelId,
     pub retention: Retention,
-    /// Its id, if it is new.
+    /// The message's id, if it is new.
     pub id: MessageId,
-    /// When it was published.
+    /// When the message was published.
     pub now: Timestamp,
     /// Hash of the idempotency key.
     pub key: Option<Hash>,

@@ -209,7 +209,7 @@ mod tests {
         assert!((0..1_000).all(|_| !cruel.matches(&name)));
     }
 
-    /// The same by trying everything.
+    /// A reference matcher that tries every possibility.
     fn tried(parts: &[Part], name: &[char]) -> bool {
         match (parts.first(), name.first()) {
             (None, rest) => rest.is_none(),

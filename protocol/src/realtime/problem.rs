@@ -24,7 +24,7 @@ macro_rules! problems {
                 match self { $(Self::$name => $status,)* Self::Invalid(_) => Self::InvalidRequest.http_status() }
             }
 
-            /// What it means, in a sentence.
+            /// What the code means, in a sentence.
             #[must_use]
             pub const fn meaning(self) -> &'static str {
                 match self { $(Self::$name => $meaning,)* Self::Invalid(sentence) => sentence }

@@ -40,7 +40,7 @@ pub enum ClientRequest<'a> {
         wishes: SubscribeOptions,
     },
     Unsubscribe {
-        /// As for `Subscribe`.
+        /// A channel name or pattern.
         channel: String,
     },
     Publish {

@@ -122,7 +122,7 @@ impl Room {
         for (peer, entry) in changes {
             let place = self.peers.binary_search_by(|(known, _)| known.cmp(&peer));
             match (place, entry) {
-                // Its metadata may have changed on reconnect.
+                // The peer's metadata may have changed on reconnect.
                 (Ok(at), Some(entry)) if self.peers[at].1 != entry => {
                     news.joined.push((peer, entry.clone()));
                     self.peers[at].1 = entry;

@@ -135,7 +135,7 @@ pub fn dead_letters(window: &Figures) -> Option<Severity> {
 /// A change of a condition, to be reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// It has begun, or has become worse.
+    /// The condition has begun, or has become worse.
     Raised(Severity),
     Cleared,
 }

@@ -31,7 +31,7 @@ macro_rules! figures {
         }
 
         impl Figures {
-            /// Their names, which are those of the store's columns.
+            /// The figures' names, which are those of the store's columns.
             pub const NAMES: &'static [&'static str] = &[$(stringify!($name),)*];
 
             /// In the order of [`Self::NAMES`].
@@ -58,7 +58,7 @@ macro_rules! figures {
 figures! {
     /// Tasks given to the agent.
     tasks_created,
-    /// Tasks that it completed.
+    /// Tasks that the agent completed.
     tasks_completed,
     /// Tasks that failed.
     tasks_failed,
@@ -74,7 +74,7 @@ figures! {
     messages_received,
     /// Messages to the agent that could not be delivered.
     messages_dead,
-    /// What it earned, in millionths of the currency unit.
+    /// What the agent earned, in millionths of the currency unit.
     revenue,
     /// Streams that got their first chunk.
     first_chunks,

@@ -108,9 +108,9 @@ impl Decimal {
 
 /// Whether a number converts to a double without loss.
 ///
-/// It does if it is a usual rendering of that double: the shortest form, or the exact value to any number of digits.
-/// The last digit of a full-precision fraction may differ, since it comes from a calculation. In an integer every digit
-/// counts, because it may be an id.
+/// A number does if it is a usual rendering of that double: the shortest form, or the exact value to any number of
+/// digits. The last digit of a full-precision fraction may differ, since it comes from a calculation. In an integer
+/// every digit counts, because it may be an id.
 fn is_kept(number: &str) -> bool {
     let Ok(double) = number.parse::<f64>() else { return false };
     let said = Decimal::of(number);
@@ -163,7 +163,7 @@ mod tests {
         ] {
             let double = f64::from_bits(bits);
             assert_eq!(of(form).unwrap(), form);
-            // As Rust, C and Python write it, and its exact value.
+            // The double as Rust, C and Python write it, and its exact value.
             let exact = format!("{double:.1080}");
             let exact = exact.trim_end_matches('0').trim_end_matches('.').to_owned();
             for written in [format!("{double:e}"), format!("{double:.16e}"), format!("{double:.17e}"), exact]

@@ -50,7 +50,7 @@ impl PublicKey {
         self.0.as_bytes()
     }
 
-    /// As shown: base64.
+    /// The key as it is shown: in base64.
     #[must_use]
     pub fn to_base64(&self) -> String {
         BASE64.encode(self.as_bytes())

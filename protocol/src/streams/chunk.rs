@@ -79,7 +79,7 @@ impl NewCheckpoint {
 pub struct ServerPart {
     /// From 1 within its task.
     pub number: u32,
-    /// The attempt that caused it; 0 if it was no worker of this task.
+    /// The attempt that caused the part; 0 if no worker of this task did.
     pub attempt: u32,
     pub part: Json,
 }
@@ -117,7 +117,7 @@ impl ServerPart {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkClaim {
     pub attempt: u32,
-    /// Whether it continues the text of earlier attempts.
+    /// Whether the chunk continues the text of earlier attempts.
     pub resume: bool,
     /// Whether the task ends after it. If so it is acknowledged only once all earlier chunks are on disk, regardless of
     /// `stream.ack`.
@@ -141,7 +141,7 @@ impl NewChunk {
         self.content.is_empty() && self.part.is_none()
     }
 
-    /// Bytes of its content and its part.
+    /// Bytes of the chunk's content and its part.
     #[must_use]
     pub fn output_bytes(&self) -> usize {
         self.content.text.len() + self.part.as_ref().map_or(0, |typed| typed.part.as_bytes().len())

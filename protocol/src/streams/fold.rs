@@ -13,7 +13,7 @@ use super::part::{Part, PartKind, Savepoint};
 use super::summary::{ends_step, is_kept, output_bytes};
 use crate::base::json::Json;
 
-/// What a later chunk must repeat to extend a part: its type, its id and, for data, its name.
+/// The fields that a later chunk must repeat to extend a part: type, id and, for data, name.
 type Identity = (PartKind, String, Option<String>);
 
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ pub struct Lines {
     bytes: Vec<u8>,
     /// Where the current line begins.
     start: usize,
-    /// How far that line is known to go on, so that no byte is searched twice.
+    /// How far the current line has been searched for its end, so that no byte is searched twice.
     searched: usize,
     /// Lines before the current one.
     ended: u64,

@@ -36,7 +36,7 @@ text_forms! {
         Raw = "raw",
         /// Questions for the client.
         Wait = "wait",
-        /// The answer to one of them.
+        /// The answer to a question.
         Answer = "answer",
     }
 }
@@ -47,7 +47,7 @@ const TYPE: &str = "{\"type\":\"";
 impl PartKind {
     /// All but those that only the server writes.
     pub const OF_WORKERS: &[Self] = Self::ALL.split_at(Self::Wait as usize).0;
-    /// Those of a client's message.
+    /// The kinds that a client's message may have.
     pub const OF_MESSAGES: &[Self] = &[Self::Text, Self::File, Self::Data, Self::Raw];
 
     /// The type of the part that `encoded` begins with.
@@ -107,7 +107,7 @@ pub struct Part {
     pub kind: PartKind,
     /// The field `text`, or a call's `arguments`.
     pub text: Option<String>,
-    /// The chunk that began it. Only folded parts have one.
+    /// The chunk that began the part. Only folded parts have a seq.
     pub seq: Option<u64>,
     fields: Fields,
 }
@@ -215,7 +215,7 @@ impl Part {
         self.text.as_deref().unwrap_or_default()
     }
 
-    /// Whether it is the task's own, and not a sub-agent's.
+    /// Whether the part is the task's own, and not a sub-agent's.
     #[must_use]
     pub fn is_own(&self) -> bool {
         self.get("parent").is_none()

@@ -17,7 +17,7 @@ use crate::base::json::replace_surrogates;
 pub struct HighSurrogate(u16);
 
 impl HighSurrogate {
-    /// As four hex digits.
+    /// The surrogate as four hex digits.
     #[must_use]
     pub fn digits(self) -> String {
         format!("{:04x}", self.0)
@@ -96,13 +96,13 @@ impl Piece {
         Self { text: replace_surrogates(text), halves: Halves { begins, ends } }
     }
 
-    /// Whether it has neither text nor a surrogate.
+    /// Whether the piece has neither text nor a surrogate.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.text.is_empty() && self.halves.are_none()
     }
 
-    /// Whether it starts with a low surrogate, which may pair with the end of the previous piece.
+    /// Whether the piece starts with a low surrogate, which may pair with the end of the previous piece.
     #[must_use]
     pub fn begins_with_half(&self) -> bool {
         self.halves.begins.is_some()

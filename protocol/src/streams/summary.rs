@@ -10,11 +10,11 @@ const ENVELOPE_BYTES: usize = 96;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// It covers the chunks up to this one.
+    /// The summary covers the chunks up to this seq.
     pub last_seq: u64,
     /// The last chunk that a restart would keep.
     pub keep_seq: u64,
-    /// That of the last chunk.
+    /// The attempt of the last chunk.
     pub attempt: u32,
     /// How many of the chunks the server wrote.
     pub server_parts: u32,

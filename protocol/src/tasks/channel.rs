@@ -90,7 +90,7 @@ impl Direction {
         }
     }
 
-    /// As stored: 0 or 1.
+    /// The direction as stored: 0 or 1.
     #[must_use]
     pub const fn number(self) -> i16 {
         match self {
@@ -127,7 +127,7 @@ pub struct ChannelChunk {
     /// Assigned by the sender.
     pub seq: u64,
     pub bytes: Vec<u8>,
-    /// Whether it is received and delivered as base64; otherwise it is UTF-8.
+    /// Whether the chunk is received and delivered as base64; otherwise it is UTF-8.
     pub is_base64: bool,
 }
 
@@ -140,9 +140,9 @@ pub struct StreamState {
     pub last_seq: Option<u64>,
     /// The chunk count, which is also the newest chunk's arrival number.
     pub chunks: u64,
-    /// Their bytes, decoded.
+    /// The chunks' bytes, decoded.
     pub bytes: u64,
-    /// How it ended, if it has.
+    /// How the stream ended, if it has.
     pub closing: Option<Closing>,
 }
 
@@ -307,7 +307,7 @@ impl Verifier {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Percent(f64);
 
-// It is never NaN.
+// A percentage is never NaN.
 impl Eq for Percent {}
 
 impl Percent {

@@ -78,7 +78,7 @@ pub struct Hiring {
     /// The agent that is hired.
     pub agent: AgentId,
     pub agent_did: String,
-    /// The task that carries it out; a retry makes a new one.
+    /// The task that carries the hiring out; a retry makes a new task.
     pub task: TaskId,
     /// Derived from the task's status.
     pub status: HiringStatus,
@@ -153,7 +153,7 @@ text_forms! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
     #[serde(rename_all = "snake_case")]
     pub enum FailureReason {
-        /// It took too long.
+        /// The task took too long.
         Timeout = "timeout",
         /// The agent lacks the capability.
         CapabilityMismatch = "capability_mismatch",

@@ -98,7 +98,7 @@ impl Question {
         self.kind != QuestionKind::Approval || value.parse::<bool>().is_ok()
     }
 
-    /// As the root of `task` shows it.
+    /// The question as the root of `task` shows it.
     #[must_use]
     pub fn forwarded(&self, task: TaskId) -> Self {
         Self { id: forwarded_id(task, &self.id), task_id: Some(task), ..self.clone() }
@@ -168,7 +168,7 @@ pub struct Answer {
     pub extra: Option<Json>,
 }
 
-/// Who gave an answer.
+/// The source of an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AnsweredBy {
@@ -194,7 +194,8 @@ impl Answer {
     }
 }
 
-/// The same for documents that differ only in spacing, escapes or the order of their fields. It fits an SQL integer.
+/// A hash that is equal for documents that differ only in spacing, escapes or the order of their fields. It fits an SQL
+/// integer.
 #[must_use]
 pub fn fingerprint(document: &Json) -> u64 {
     /// A tree takes many times the memory of its text, so larger documents are compared as they were sent.

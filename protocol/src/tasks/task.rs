@@ -96,7 +96,7 @@ pub struct Task {
     pub input_omitted: bool,
     /// Set on completion.
     pub output: Option<Json>,
-    /// Why it failed or was cancelled: `{"type", "message"?, "details"?}`.
+    /// Why the task failed or was cancelled: `{"type", "message"?, "details"?}`.
     pub error: Option<Json>,
     /// What the client would pay at most.
     pub max_price: Option<Amount>,
@@ -106,13 +106,13 @@ pub struct Task {
     pub metadata: Option<Json>,
     /// What an end user's token says about them.
     pub claims: Option<Json>,
-    /// The hiring it belongs to.
+    /// The hiring the task belongs to.
     pub hiring: Option<HiringId>,
     pub payment: Payment,
     pub created_at: Timestamp,
     /// Strictly increasing, even if the writing node's clock is behind.
     pub updated_at: Timestamp,
-    /// When it reached a final state.
+    /// When the task reached a final state.
     pub ended_at: Option<Timestamp>,
     /// The provider's latest progress report.
     pub progress: Option<Progress>,
@@ -128,7 +128,7 @@ pub struct TaskParties {
     pub provider: AgentId,
     /// Whether claims decide who works on it.
     pub is_queued: bool,
-    /// Whoever may read its stream may read this task's too.
+    /// Any reader of the parent's stream may read this task's stream too.
     pub parent: Option<TaskId>,
 }
 
@@ -157,7 +157,7 @@ impl Task {
         if self.input_omitted { 2 * REPEATED_INPUT_BYTES_MAX } else { self.input.as_bytes().len() }
     }
 
-    /// A copy for those who only follow its state.
+    /// A copy without the input, for callers that only follow the task's state.
     #[must_use]
     pub fn without_input(&self) -> Self {
         Self { input: Json::null(), input_omitted: true, ..self.clone() }
@@ -203,7 +203,7 @@ impl Task {
         self.queue.as_ref()?.links.turn_of()
     }
 
-    /// Whether its input is that of a turn.
+    /// Whether the task's input has the form of a turn's.
     #[must_use]
     pub fn has_message(&self) -> bool {
         self.queue.as_ref().is_some_and(|record| record.links.has_message || record.links.turn_of().is_some())
@@ -214,7 +214,7 @@ impl Task {
         self.queue.iter().flat_map(|record| record.waits.questions())
     }
 
-    /// Whether it is parked or held, so that nobody may work on it.
+    /// Whether the task is parked or held, so that nobody may work on it.
     #[must_use]
     pub fn is_withheld(&self) -> bool {
         self.queue.as_ref().is_some_and(|record| record.waits.is_withheld)

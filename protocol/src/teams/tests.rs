@@ -145,7 +145,7 @@ fn a_vote_counts_one_ballot_of_each_and_ends_in_time() {
         casts.iter().all(|(_, body)| body.get("option").is_none()),
         "what was chosen is nobody's business yet"
     );
-    // Who has left has voted all the same.
+    // The ballot of a member who has left still counts.
     world.ask(&Command::Remove { by: agent(1), agent: agent(3) }, at(6)).unwrap();
     assert_eq!(world.ask(&Command::Due, at(59_999)).unwrap(), json!({}));
     assert_eq!(world.team.votes.len(), 1);

@@ -28,7 +28,7 @@ pub struct WebhookEvent {
     pub event: EventKind,
     /// The affected record's id. The delivery id derives from it, the event and the time.
     pub subject: [u8; 16],
-    /// The agents it concerns, and through them their owners.
+    /// The agents that the event concerns, and through them their owners.
     pub agents: Vec<AgentId>,
     pub users: Vec<UserId>,
     pub data: Json,
@@ -67,7 +67,7 @@ impl WebhookEvent {
         };
         let mut events =
             job.as_created.as_deref().map(|created| Self::of_task(created, true)).unwrap_or_default();
-        // A provider hears of a task when it may work on it.
+        // A provider hears of a task only once it may work on the task.
         if job.as_created.as_deref().is_some_and(Task::is_withheld) {
             events.iter_mut().for_each(|event| event.agents.retain(|agent| *agent != task.provider));
         }

@@ -25,15 +25,15 @@ text_forms! {
     pub enum EventKind {
         /// A task was created.
         TaskCreated = "task.created",
-        /// Its provider took it on, which is when it begins.
+        /// A task's provider has taken the task on, which begins it.
         TaskClaimed = "task.claimed",
-        /// It has begun: told with `task.claimed`.
+        /// A task has begun. Sent together with `task.claimed`.
         TaskInProgress = "task.in_progress",
-        /// It was completed.
+        /// A task was completed.
         TaskCompleted = "task.completed",
-        /// It has failed.
+        /// A task has failed.
         TaskFailed = "task.failed",
-        /// Its client withdrew it.
+        /// A task's client has cancelled the task.
         TaskCancelled = "task.cancelled",
         /// A payment channel is disputed: told with `payment.disputed`, for receivers that know the public API's names
         /// alone.
@@ -49,13 +49,13 @@ text_forms! {
         AgentStatusChanged = "agent.status_changed",
         /// A message was given up.
         MessageDeadLetter = "message.dead_letter",
-        /// Its owner tries it out; sent whatever it is subscribed to.
+        /// A webhook's owner tries the webhook out. Sent regardless of its subscriptions.
         Test = "webhook.test",
         /// A payment channel is disputed. Behind the others, whose bits are stored.
         PaymentDisputed = "payment.disputed",
         /// The provider of an open task is gone for long.
         TaskStalled = "task.stalled",
-        /// It is back, or works on.
+        /// A stalled task's provider is back, or the task's work goes on.
         TaskResumed = "task.resumed",
         /// A task waits in its queue again.
         TaskRequeued = "task.requeued",
@@ -67,7 +67,7 @@ text_forms! {
 }
 
 impl EventKind {
-    /// Its bit in [`Events`].
+    /// The event's bit in [`Events`].
     #[must_use]
     pub const fn bit(self) -> u32 {
         1 << self as u32
@@ -110,7 +110,7 @@ impl Events {
         Ok(Self(bits))
     }
 
-    /// As a store column.
+    /// The events as the store's column holds them.
     #[must_use]
     pub const fn bits(self) -> u32 {
         self.0
@@ -136,7 +136,7 @@ pub struct Webhook {
     pub owner: Owner,
     /// The credential that created it, with which it ends. `None` for webhooks that predate this field.
     pub made_by: Option<CredentialId>,
-    /// When that credential expires.
+    /// When the credential that made the webhook expires.
     pub ends_at: Option<Timestamp>,
     pub url: String,
     /// Signs deliveries, so it is stored unhashed.

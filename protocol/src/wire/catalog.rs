@@ -15,9 +15,9 @@ use super::topic::Mount;
 pub struct TopicEntry {
     /// Name, with its id in braces.
     pub pattern: &'static str,
-    /// Where it can be joined.
+    /// Where the topic can be joined.
     pub mounts: &'static [Mount],
-    /// What it is for, and who may join.
+    /// What the topic is for, and who may join.
     pub description: &'static str,
     /// JSON schema of the join payload.
     pub join: &'static str,
@@ -31,9 +31,9 @@ pub struct TopicEntry {
 #[derive(Clone, Copy, Debug)]
 pub struct EventEntry {
     pub name: &'static str,
-    /// When it is sent.
+    /// When the event is sent.
     pub description: &'static str,
-    /// Its payload, as a JSON schema.
+    /// The event's payload, as a JSON schema.
     pub payload: &'static str,
     /// JSON schema of the ok reply; `None` for server pushes.
     pub reply: Option<&'static str>,

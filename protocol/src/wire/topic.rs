@@ -58,7 +58,7 @@ pub enum Topic {
     Team(Option<TeamId>),
 }
 
-/// Whose metrics a topic carries.
+/// The subject of an analytics topic's metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AnalyticsScope {
     /// `analytics:agent:<id>`: one agent.

@@ -55,7 +55,7 @@ impl Sink {
         inner.wake();
     }
 
-    /// Whether it is closing or dead.
+    /// Whether the sink is closing or dead.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.inner.lock().state != State::Open

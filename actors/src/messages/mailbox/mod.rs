@@ -71,9 +71,9 @@ struct Seat {
     life: Arc<PeerLiveness>,
     /// In-flight messages up to this seq have been pushed to it.
     upto: u64,
-    /// Whether it must catch up on in-flight messages before it gets new ones.
+    /// Whether the join must catch up on in-flight messages before it gets new ones.
     is_behind: bool,
-    /// Whether it is paused until its sink drains.
+    /// Whether the join is paused until its sink drains.
     is_full: bool,
 }
 

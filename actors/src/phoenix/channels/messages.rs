@@ -21,7 +21,7 @@ pub struct MessagesChannel {
     _subscription: Subscription,
     /// Set with the write scope, since delivery takes messages from the queue.
     _membership: Option<Membership>,
-    /// Set without it: the join only observes messages.
+    /// Set without the write scope: the join only observes messages.
     _listening: Option<Listening>,
 }
 

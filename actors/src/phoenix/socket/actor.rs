@@ -79,7 +79,7 @@ struct Waiting {
     join: Arc<JoinActor>,
     handling: Option<Handling>,
     done: bool,
-    /// That of the socket.
+    /// The socket's span.
     span: Span,
 }
 
@@ -147,7 +147,7 @@ impl Socket {
         } else if is_joined {
             join.outlet.fail(ErrorCode::ChannelCrash.reason());
         } else {
-            // It was replaced or is being left; the reply to that reports its end.
+            // The join was replaced or is being left, and the reply to that request reports its end.
             join.outlet.silence();
         }
         for message in waiting {

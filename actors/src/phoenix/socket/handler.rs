@@ -75,7 +75,7 @@ impl SocketHandler for Socket {
         self.close(code, reason);
     }
 
-    /// Its joins finish their queued messages, then end.
+    /// The socket's joins finish their queued messages, then end.
     fn finish(&self) {
         self.count_close();
         self.sink.kill();

@@ -69,7 +69,7 @@ impl InnerSocket {
         decode::text(Version::V2, text, &self.0.core.limits).map(|message| self.0.receive(&message)).is_ok()
     }
 
-    /// Keeps it from being closed as idle.
+    /// Records activity, which keeps the socket from being closed as idle.
     pub fn heard(&self) {
         self.0.heard();
     }

@@ -298,7 +298,7 @@ impl Socket {
             if matches!(topic, Topic::Agent(_) | Topic::Discovery) {
                 online = self.principal.agent.and_then(|agent| self.core.online.hold(agent));
             }
-            // Every join gets a reply: the new one waits for the old one's.
+            // Every join gets a reply, so the new join waits until the old join has been answered.
             match old.outlet.when_answered() {
                 Some(answered) => before = Some((old, answered)),
                 None => end_join(&old),

@@ -52,8 +52,8 @@ pub trait AppHistoryStore: Send + Sync + 'static {
         bytes_max: usize,
     ) -> StoreResult<Vec<(Kept, Json)>>;
     async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()>;
-    /// Uses up one saved position of a subscription. Of several, which one peer's connections left, it returns the
-    /// lowest and keeps it for the others, so that none of them loses a message.
+    /// Uses up one saved position of a subscription. If a peer's connections have left several, returns the lowest and
+    /// keeps it for the other connections, so that none loses a message.
     async fn take_position(&self, key: SubscriptionKey, now: Timestamp) -> StoreResult<Option<u64>>;
     /// Deletes expired history, bounded by `rows_max`. Returns the number of rows deleted.
     async fn purge_channels(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize>;

@@ -51,7 +51,7 @@ pub enum TurnRemoval {
 
 #[async_trait]
 pub trait ConversationStore: Send + Sync + 'static {
-    /// `None` if it does not exist or is deleted.
+    /// `None` if the conversation does not exist or is deleted.
     async fn conversation(&self, id: ConversationId) -> StoreResult<Option<Conversation>>;
     /// By their last turns, newest first.
     async fn conversations(
@@ -78,13 +78,14 @@ pub trait ConversationStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<TurnEntry>>;
     /// Keeps the fold of an ended turn.
     async fn save_fold(&self, task: TaskId, folded: Folded) -> StoreResult<()>;
-    /// Those that are deleted but not erased, and those without an open turn or a new one since `idle_since`.
+    /// Conversations that are deleted but not erased, and those with neither an open turn nor a new turn since
+    /// `idle_since`.
     async fn conversations_to_delete(
         &self,
         idle_since: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<ConversationId>>;
-    /// Marks it as deleted. `NotFound` also if it has had a turn since `idle_since`.
+    /// Marks the conversation as deleted. `NotFound` also if it has had a turn since `idle_since`.
     async fn delete_conversation(
         &self,
         id: ConversationId,

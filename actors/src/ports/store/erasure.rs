@@ -21,7 +21,7 @@ pub type ExpiryCursor = (Timestamp, TaskId);
 /// How many records of one kind a refusal names.
 pub const NAMED_MAX: usize = 20;
 
-/// Who is erased.
+/// The account that an erasure removes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Subject {
     User(UserId),
@@ -91,14 +91,14 @@ pub trait ErasureStore: Send + Sync + 'static {
         after: ExpiryCursor,
         limit: usize,
     ) -> StoreResult<Option<ExpiredTasks>>;
-    /// The open ones among a task, its ancestors and its descendants.
+    /// The open tasks among a task, its ancestors and its descendants.
     async fn open_relatives(&self, task: TaskId) -> StoreResult<Vec<TaskId>>;
     /// `None` once none is left.
     async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskBatch>>;
     /// Notes what the responses that older nodes have stored are about, so that erasure finds them.
     async fn index_responses(&self) -> StoreResult<()>;
 
-    /// Records an erasure, bans its agents and revokes its credentials, which it returns.
+    /// Records an erasure, bans its agents and revokes its credentials. Returns the revoked credentials.
     async fn begin_erasure(
         &self,
         subject: Subject,

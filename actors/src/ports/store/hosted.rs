@@ -104,11 +104,11 @@ pub type ClassOwner = [u8; 16];
 /// A class of hosted agents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentClass {
-    /// As spelled in addresses.
+    /// The class's name as spelled in addresses.
     pub name: SmolStr,
-    /// Who may host it.
+    /// The account that may host the class.
     pub owner: ClassOwner,
-    /// As declared by the newest host.
+    /// The access rule that the newest host declared.
     pub access: Access,
     /// The rule under which a former owner's instances were written. The class is never more open than this.
     pub access_min: Access,

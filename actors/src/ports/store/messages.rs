@@ -41,9 +41,9 @@ pub fn queued_bytes(message: &Message) -> usize {
 pub struct Mail {
     /// Increases with each message to the same recipient.
     pub seq: u64,
-    /// Its counters already include this delivery attempt.
+    /// The message's counters already include this delivery attempt.
     pub message: Message,
-    /// Whether it waits for an acknowledgement.
+    /// Whether the message waits for an acknowledgement.
     pub is_open: bool,
 }
 

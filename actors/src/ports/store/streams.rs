@@ -46,14 +46,14 @@ pub struct Append {
     pub chunks: Vec<Chunk>,
     /// Whether this moves the task from pending to in progress.
     pub begins_task: bool,
-    /// That of its last step, with the attempt that must still hold the task, if it is queued.
+    /// The checkpoint of the append's last step. For a queued task, also the attempt that must still hold the task.
     pub checkpoint: Option<(Option<u32>, NewCheckpoint)>,
     pub urgency: Urgency,
     pub now: Timestamp,
 }
 
 impl Append {
-    /// Bytes of its chunks, as [`Chunk::weight`] counts them.
+    /// Bytes of the append's chunks, as [`Chunk::weight`] counts them.
     #[must_use]
     pub fn weight(&self) -> usize {
         self.chunks.iter().map(Chunk::weight).sum()

@@ -14,7 +14,7 @@ pub type QuotaOwner = Option<UserId>;
 
 /// What a task, an agent or a negotiation counts beside its content, for its other columns, rows and indexes.
 pub const RECORD_BYTES: usize = 1_024;
-/// The same for a chunk, a message and other small rows.
+/// Like [`RECORD_BYTES`], for a chunk, a message and other small rows.
 pub const ROW_BYTES: usize = 128;
 
 #[derive(Clone, Copy, Debug)]
@@ -25,13 +25,13 @@ pub struct Usage {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Count {
-    /// As the count began. What was added since stays.
+    /// The usage when the count began. Bytes added since then stay on top of the count.
     pub before: Usage,
     pub bytes: u64,
     pub at: Timestamp,
     /// When to count again if something changes.
     pub earliest_at: Timestamp,
-    /// And if nothing does, since rows expire.
+    /// When to count again even if nothing changes, since rows expire.
     pub due_at: Timestamp,
 }
 
@@ -47,7 +47,7 @@ pub struct UsageTotals {
 #[async_trait]
 pub trait UsageStore: Send + Sync + 'static {
     async fn stored_bytes(&self, owner: QuotaOwner) -> StoreResult<u64>;
-    /// Also brings these owners' next counts forward.
+    /// Adds bytes to these owners' usage, and brings their next counts forward.
     async fn add_usage(&self, added: BTreeMap<QuotaOwner, u64>) -> StoreResult<()>;
     /// The owner whose count has been due the longest.
     async fn owner_to_count(&self, now: Timestamp) -> StoreResult<Option<QuotaOwner>>;

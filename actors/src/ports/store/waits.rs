@@ -11,7 +11,7 @@ use super::StoreResult;
 pub trait WaitStore: Send + Sync + 'static {
     /// The parts that the server has written for an open task, after the first `after`.
     async fn server_parts(&self, task: TaskId, after: u32) -> StoreResult<Vec<ServerPart>>;
-    /// A task's newest checkpoint, also if its client may not see it.
+    /// A task's newest checkpoint, even if the task's client may not see it.
     async fn worker_checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>>;
     /// Filters `tasks` to the children of `parent`.
     async fn children_among(&self, parent: TaskId, tasks: Vec<TaskId>) -> StoreResult<Vec<TaskId>>;

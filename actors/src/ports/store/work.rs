@@ -31,7 +31,7 @@ pub struct Orphan {
 /// Task counts of one lane.
 #[derive(Clone, Debug)]
 pub struct LaneCount {
-    /// One of its tasks.
+    /// One of the lane's tasks.
     pub sample: Task,
     /// Tasks that wait for a worker.
     pub waiting: u64,
@@ -47,7 +47,7 @@ pub struct LaneCount {
 pub struct WorkGroup {
     pub lane: Lane,
     pub channel: ChannelId,
-    /// When it last had a member.
+    /// When the group last had a member.
     pub used_at: Timestamp,
 }
 

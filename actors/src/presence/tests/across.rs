@@ -105,7 +105,7 @@ fn a_node_that_is_gone_takes_its_entries_in_one_diff_for_each_topic() {
         assert_eq!(watcher.sync(), ["presence_diff"]);
         assert_eq!(watcher.held.len(), left);
     }
-    // It starts again, and is another one: nothing of the old one comes back.
+    // The node restarts as a new incarnation, so none of its old entries come back.
     fleet.start(0, 2);
     fleet.settle();
     fleet.second();
@@ -311,7 +311,7 @@ fn being_online_is_a_matter_of_all_nodes() {
     }
     assert!(a.online.is_here(unpublished.id) && !b.online.is_here(unpublished.id));
     assert_eq!(b.presence.metrics.agents_online.get(), 1, "the metric is of this node");
-    // It leaves here, and is still there: then it is not gone.
+    // The agent leaves this node but is still on another, so it stays online.
     drop(here);
     fleet.settle();
     assert!(a.online.contains(seen.id));

@@ -108,7 +108,7 @@ async fn two_nodes_change_one_record_and_every_change_counts_once() {
         .map(|n| {
             let node = nodes[n % 2].clone();
             tokio::spawn(async move {
-                // Whoever comes late too often is told to come back, and does.
+                // A command that loses the race too often is refused as retryable, so retry it.
                 loop {
                     match node.ask(1, Command::Add(1)).await {
                         Ok(answer) => return answer,

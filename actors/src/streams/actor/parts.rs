@@ -1,7 +1,8 @@
 //! On the owner: appends the parts that the server has written, such as questions and answers.
 //!
-//! A batch stores them with the task's change, and counts them in its record. The owner appends them as soon as it has
-//! that record, so they precede the chunks of every later claim, and no reader finds a record without its parts.
+//! A batch stores these parts with the task's change, and counts them in the task's record. The owner appends them as
+//! soon as it has that record, so they precede the chunks of every later claim, and no reader finds a record without
+//! its parts.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limit;

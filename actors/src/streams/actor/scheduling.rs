@@ -176,7 +176,7 @@ impl Actor for StreamActor {
 
     async fn handle(&self, myself: ActorRef<Wake>, wake: Wake, guard: &mut StreamGuard) -> ActorResult {
         let Some(mut stream) = guard.take().await else { return Ok(()) };
-        // Also on a tick, for the commands that were queued quietly.
+        // A tick empties the inbox too, because commands that were queued quietly send no wake-up.
         Span::Task(guard.handle.task).instrument(stream.state.work(&myself)).await;
         match wake {
             Wake::Work => drop(stream.state.registry.context.metrics.wakeups.stream_by_task.inc()),

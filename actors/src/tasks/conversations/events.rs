@@ -126,7 +126,7 @@ struct Follower {
     conversations: Arc<Conversations>,
     id: ConversationId,
     is_end_user: bool,
-    /// That of the last event, counting those in `missed`.
+    /// The version of the last event, counting the events in `missed`.
     version: u64,
     /// Tells the conversation from a later one of the same name.
     created_at: Option<Timestamp>,

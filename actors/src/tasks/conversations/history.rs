@@ -40,7 +40,7 @@ impl HistoryParams {
     }
 }
 
-/// The same as they get it.
+/// A page of turns, in the form in which clients get it.
 #[derive(Serialize)]
 pub struct HistoryPage {
     turns: Vec<TurnView>,
@@ -75,7 +75,8 @@ impl Conversations {
         Ok(shown_to(requester, self.views(self.path(id, task, page).await?, None).await?))
     }
 
-    /// The history of any task, for its parties. While it is open, its own parts are those that a new attempt keeps.
+    /// The history of any task, for its parties. While the task is open, its own parts are those that a new attempt
+    /// keeps.
     pub async fn history_of_task(
         &self,
         requester: Requester<'_>,
@@ -207,7 +208,7 @@ impl Conversations {
                 self.store().save_fold(task.id, folded.clone()).await?;
                 Ok(folded)
             }
-            // Its chunks have just expired, and were folded before that.
+            // The turn's chunks have just expired, and were folded before that.
             (true, Some(conversation)) => {
                 Ok(self.stored_turn(conversation, task.id, true).await?.folded.ok_or(ErrorCode::NotFound)?)
             }

@@ -99,7 +99,8 @@ impl Conversations {
         self.erase(self.store().delete_conversation(id, None).await?).await
     }
 
-    /// Takes an ended turn out of its conversation, which goes with its last turn. If turns are open, only returns those.
+    /// Takes an ended turn out of its conversation; removing the last turn deletes the conversation. If any turns are
+    /// open, removes nothing and returns them.
     pub(crate) async fn remove_turn(&self, id: ConversationId, task: TaskId) -> Result<Vec<TaskId>, Refusal> {
         match self.store().remove_turn(id, task, self.tasks.context.environment.now()).await? {
             TurnRemoval::Removed => events::notify_changed(&self.tasks.context.pubsub, id, events::UPDATED),

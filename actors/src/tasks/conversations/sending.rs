@@ -22,7 +22,7 @@ use muster_protocol::tasks::task::{Task, TaskRequest, check_document};
 use super::Conversations;
 use crate::ports::store::StoreError;
 
-/// Who sends a turn.
+/// The sender of a turn.
 #[derive(Clone, Copy)]
 pub enum Sender<'a> {
     /// For itself, or for the request's `external_client`.

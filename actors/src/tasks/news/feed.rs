@@ -58,7 +58,7 @@ struct Inner {
 enum Progress {
     /// Loading missed notifications.
     Reading,
-    /// Replaying them.
+    /// Replaying the missed notifications.
     Telling,
     CaughtUp,
 }

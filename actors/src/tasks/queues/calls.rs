@@ -20,7 +20,7 @@ use crate::streams::queued::WorkClaims;
 
 /// Bytes of one agent's calls that wait for the store.
 const CALL_BYTES_PER_AGENT: usize = 8 * 1024 * 1024;
-/// The same of all agents together.
+/// Bytes of all agents' calls that wait for the store.
 const CALL_BYTES_MAX: usize = 32 * CALL_BYTES_PER_AGENT;
 /// Chunks within this time of a renewal do not renew again, so a lease may expire this much early.
 const RENEWED_MS: i64 = 250;
@@ -45,7 +45,7 @@ impl Renewal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
     pub agent: AgentId,
-    /// Its worker id on this node; `None` for a request without a socket.
+    /// The caller's worker id on this node; `None` for a request without a socket.
     pub worker_id: Option<u64>,
 }
 
@@ -67,7 +67,7 @@ fn weight(bytes: usize) -> usize {
     bytes.max(CALL_BYTES_PER_AGENT / BATCH_MAX)
 }
 
-/// Whose share an event counts against. Timeouts and the calls of clients have one together.
+/// The agent whose share an event counts against. Timeouts and the calls of clients use one common share.
 fn share_owner(event: &Event) -> AgentId {
     match event {
         Event::Call(worker, ..) | Event::Claim(worker, _) => worker.agent,

@@ -33,7 +33,7 @@ pub(super) enum Command {
     /// Ends a waiting request once it is certain that there is no work for it.
     StopWaiting(u64),
     Unregister(u64),
-    /// A worker's message was refused unread, so it may concern any of its claims.
+    /// A worker's message was refused unread, so the refusal may concern any of the worker's claims.
     Refused(u64, String),
     Hint(Lane, i64),
     Polled(Vec<(Lane, i64)>),
@@ -44,7 +44,7 @@ pub(super) enum Command {
     CheckSilent,
 }
 
-/// What became of a new turn, and its task as it was created.
+/// The outcome of adding a turn, and the turn's task as it was created.
 pub(crate) type AddedTurn = (Placed, Option<Arc<Task>>);
 
 pub(super) fn added_turn(result: &BatchResult, place: usize, task: TaskId) -> Result<AddedTurn, Refusal> {

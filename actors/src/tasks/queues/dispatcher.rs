@@ -156,8 +156,8 @@ impl Dispatcher {
 
     /// Replies to a committed batch. Returns the jobs whose notifications are still to be published.
     ///
-    /// Streams know of a claim before its worker does, clients of a task before they hear of its claim, and a worker has
-    /// its answers before its next task.
+    /// Announces a committed batch. The order matters: a stream learns of a claim before the worker does, a client
+    /// learns of a task before its claim, and a worker gets its answers before its next task.
     fn committed(&self, batch: &Batch, replies: Replies, mut result: BatchResult) -> Vec<Arc<Job>> {
         let grace_until = self.state.grace_until();
         let worker_events = self.state.workers.lock().record_claims(batch, &result, grace_until);

@@ -26,9 +26,9 @@ pub(super) struct Demand {
     pub filter: Arc<WorkFilter>,
     /// Lanes that follow from its agent's record.
     pub lanes: Vec<Lane>,
-    /// Those of `lanes`, by name.
+    /// The names of the capabilities that `lanes` stand for.
     pub capabilities: Arc<[String]>,
-    /// The lane of tasks that name its agent, or its group's lane.
+    /// The lane of the tasks that name the worker's agent, or the lane of the worker's group.
     pub own_lane: Option<Lane>,
     pub lease_ms: Option<i64>,
 }

@@ -478,7 +478,7 @@ mod tests {
         hear(&nodes, key("b", 1), Some(nodes.me.clone()));
         until(|| *receiver.came.lock() == [key("b", 1)]).await;
         let peer = nodes.find_peer("b").unwrap();
-        // As if its wake were lost with it.
+        // Act as if the link's wake-up had been lost in the crash.
         peer.is_woken.store(true, Ordering::SeqCst);
         hear(&nodes, key("b", 2), Some(nodes.me.clone()));
         until(|| *receiver.came.lock() == [key("b", 1), key("b", 2)]).await;

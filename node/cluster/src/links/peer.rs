@@ -93,7 +93,7 @@ pub(crate) struct Direct {
     pub(crate) connection: Arc<Connection>,
     /// When the last frame arrived, on the monotonic clock.
     pub(crate) heard_at_ms: u64,
-    /// When it was opened or the peer last confirmed receiving on it, in monotonic milliseconds.
+    /// When the connection was opened or the peer last confirmed receiving on it, in monotonic milliseconds.
     pub(crate) peer_confirmed_ms: u64,
 }
 

@@ -272,7 +272,7 @@ impl Inner {
         }
     }
 
-    /// One connection, until it fails.
+    /// Serves one connection to Redis until the connection fails.
     async fn serve(self: &Arc<Self>, inbound: &Arc<dyn Inbound>) -> Result<(), String> {
         let unread = Arc::new(AtomicUsize::new(0));
         let pushed = Pushed { redis: self.clone(), inbound: inbound.clone(), unread: unread.clone() };

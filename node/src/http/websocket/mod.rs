@@ -1,4 +1,4 @@
-//! One WebSocket connection: whenever its loop polls it, it reads and writes all it can. An idle connection
+//! One WebSocket connection, which reads and writes all it can whenever its event loop polls it. An idle connection
 //! holds no buffer, which keeps it cheap.
 
 pub mod io;
@@ -41,7 +41,7 @@ thread_local! {
     static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES]);
 }
 
-/// Dropping it for any reason ends its channel joins.
+/// Dropping a connection for any reason ends its channel joins.
 pub struct Connection<S: SocketHandler> {
     socket: Arc<S>,
     /// The socket's sink, which holds the transport.
@@ -63,7 +63,7 @@ pub struct Connection<S: SocketHandler> {
     peer: (Place, Arc<OpenConnection>),
     /// The client's address, behind any trusted proxy.
     from: IpAddr,
-    /// That of its handshake.
+    /// The id of the handshake's request.
     id: RequestId,
 }
 

@@ -50,7 +50,7 @@ pub async fn instance_database(
     Ok(([(CONTENT_TYPE, "application/vnd.sqlite3")], Body::from(Bytes::from_owner(file))).into_response())
 }
 
-/// Holds its share of the node's memory until the client has read it.
+/// A download, which holds its share of the node's memory until the client has read it.
 struct File {
     content: Vec<u8>,
     _share: Share<Tenant>,

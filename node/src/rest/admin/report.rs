@@ -19,7 +19,7 @@ pub async fn explain_task(app: State, who: Administrator, Id(id): Id<TaskId>) ->
     Answer::ok(&load(&app, &who, id).await?.0)
 }
 
-/// Also returns the task, and the caller's roles in it.
+/// Loads a task's report. Also returns the task, and the caller's roles in it.
 pub async fn load(
     app: &App,
     who: &Administrator,

@@ -41,7 +41,7 @@ struct PinnedSnapshot {
     version: u64,
     hash: u64,
     entries: Vec<(EntryId, Arc<Meta>)>,
-    /// Seconds since it was last asked for.
+    /// Seconds since the snapshot was last asked for.
     unused: u32,
 }
 

@@ -256,7 +256,7 @@ impl Replica {
             return;
         }
         state.set_version(version);
-        // Where they differ at one version, the writer is right.
+        // Where the replica and the writer differ at one version, the writer is right.
         out.changes.extend(if self.diverged { self.state.replace(state) } else { self.state.merge(state) });
         self.diverged = false;
         self.incomplete = incomplete;

@@ -49,7 +49,7 @@ struct Pair {
 }
 
 impl Pair {
-    /// Of which the first has these entries before the second is up.
+    /// Two nodes. The first has these entries before the second is up.
     fn new(bounds: Bounds, entries: u64) -> Self {
         let names = [key_of("a", 1), key_of("b", 1)];
         let nodes = [Replicas::new(&names[0], bounds), Replicas::new(&names[1], bounds)];
@@ -423,7 +423,7 @@ fn messages_travel_as_they_are() {
     }
 }
 
-/// A writer's life: what it did, one change each.
+/// A writer's history, one change for each item.
 #[derive(Clone, Debug)]
 struct Life(Vec<(u8, bool)>);
 
@@ -471,7 +471,7 @@ fn merged(mut left: Vec<State>, right: &[State]) -> Vec<State> {
 }
 
 proptest! {
-    /// Of three nodes' views of three writers, in any order and grouping, comes the same.
+    /// Merging three nodes' views of three writers gives the same result in any order and grouping.
     #[test]
     fn merging_is_commutative_associative_and_idempotent(
         lives in proptest::collection::vec(life(), 9),

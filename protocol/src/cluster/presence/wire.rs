@@ -200,7 +200,7 @@ impl Writer {
 #[derive(Debug)]
 pub(super) struct Malformed;
 
-/// As bytes, so that decoding a message never recurses.
+/// Wraps a message as bytes, so that decoding a message never recurses.
 pub(super) fn wrap(message: &Message) -> Message {
     Message::Channels(Run(rmp_serde::to_vec_named(message).unwrap_or_default().into()))
 }
@@ -251,7 +251,7 @@ pub(super) fn read(run: &Run, count: u64, origin: u16, bounds: &Bounds) -> Resul
 impl Content<'_> {
     fn check(self) -> Result<(Json, Arc<Facts>), Malformed> {
         let text = self.fields.as_bytes();
-        // It must be an object, because references are inserted into it.
+        // The fields must be an object, because references are inserted into them.
         let is_object = text.starts_with(b"{") && text.ends_with(b"}");
         if !is_object || !self.reputation.is_finite() {
             return Err(Malformed);

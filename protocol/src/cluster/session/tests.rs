@@ -232,7 +232,7 @@ struct World {
     sides: [Side; 2],
     /// Frames under way to each side, over the carrier that may lose, repeat and reorder.
     lossy: [Vec<Frame>; 2],
-    /// And over the one that does not, by connection.
+    /// The frames on the reliable transport, by connection.
     reliable: [VecDeque<Frame>; 2],
     carriers: [Carrier; 2],
     next_carrier: u64,

@@ -54,7 +54,7 @@ struct Flat<'a> {
     more: bool,
 }
 
-/// Not part of `Flat`: an `ask` has the same fields, and a wrong one there must not end the link.
+/// These fields are not part of `Flat`: an `ask` has the same ones, and a wrong field there must not end the link.
 #[derive(Deserialize)]
 struct Opening {
     class: SmolStr,

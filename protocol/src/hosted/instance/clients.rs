@@ -22,9 +22,9 @@ const ABSENT_MS: u64 = 3_000;
 pub(super) struct Client {
     pub node: NodeKey,
     pub profile: Profile,
-    /// Whether its `connect` event was dispatched to a host.
+    /// Whether the client's `connect` event was dispatched to a host.
     pub is_announced: bool,
-    /// Whether the server closed it. Its messages are then discarded.
+    /// Whether the server closed the client, whose messages are then discarded.
     pub is_closed: bool,
     pub has_left: bool,
     told_at_ms: Option<u64>,

@@ -210,7 +210,7 @@ impl Instance {
         if let (Source::Client(number, _), Event::Call { .. }) = (&waiting.source, &waiting.event)
             && self.clients.get(number).is_some_and(|client| client.has_left)
         {
-            // Run it for its side effects, but cancel the output: an unread stream would never end.
+            // Run the event for its side effects, but cancel the output: an unread stream would never end.
             self.tell(&ToHost::Cancel { i: self.start(), n: self.run.numbers });
         }
         self.run.sent.insert(self.run.numbers, waiting);

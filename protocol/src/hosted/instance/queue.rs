@@ -30,7 +30,7 @@ pub(super) struct Waiting {
     pub event: Event,
     pub props: Option<Json>,
     pub at_ms: u64,
-    /// When it is rejected if still queued.
+    /// When the event is rejected if still queued.
     pub expires_ms: Option<u64>,
     pub again: bool,
     pub interruptions: u8,

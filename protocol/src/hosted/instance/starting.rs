@@ -73,7 +73,7 @@ impl Instance {
                 continue;
             };
             if needs_credential && profile.caller.is_none() {
-                // It may have a credential that was never checked, so let it reconnect.
+                // The client may have a credential that was never checked, so let it reconnect.
                 self.close(number, CloseCode::Restart.number(), client::NEEDS_CREDENTIAL);
             } else if (profile.again, profile.raw) != manner {
                 (profile.again, profile.raw) = manner;

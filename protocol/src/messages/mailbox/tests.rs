@@ -62,8 +62,8 @@ fn a_message_is_pushed_six_times_and_then_given_up() {
     assert_eq!(mailbox.step(now_ms, true), Step::Fetch { known: vec![], room: 4 });
 }
 
-/// Who says nothing at all may be gone. Its messages are pushed as often as ever and not given up; when its
-/// connection has ended they are as if they had not been pushed.
+/// A silent recipient may be gone. Its messages are pushed as often as ever, but not given up. Once its connection has
+/// ended, they count as never pushed.
 #[test]
 fn silence_is_no_want_of_an_acknowledgement() {
     let mut mailbox = with(1..=2);
@@ -94,7 +94,7 @@ fn silence_is_no_want_of_an_acknowledgement() {
     assert_eq!(mailbox.step(now_ms, true), Step::Fetch { known: vec![], room: 4 }, "they are found again");
 }
 
-/// Whoever shows life and acknowledges nothing is given up on.
+/// Messages are given up only for a recipient that shows signs of life and acknowledges nothing.
 #[test]
 fn a_sign_of_life_after_the_last_push_is_enough() {
     let mut mailbox = Mailbox::new(TERMS);

@@ -112,7 +112,7 @@ fn an_entry_to_oneself_moves_nothing() {
     assert_eq!(Delta(-1_500_000).to_string(), "-1.5");
 }
 
-/// What one agent paid another, and no other movement.
+/// Only money that one agent paid another counts as a payment.
 #[test]
 fn what_one_agent_paid_another_is_a_payment() {
     let channel = ChannelAccounts {

@@ -4,8 +4,8 @@
 //! everything else (base price, keys, roles, time, and which signatures belong together), so a holder cannot alter any
 //! field. In the database, triggers refuse changes and a negotiation has at most one agreement.
 //!
-//! All nodes share the server key. It is stored unencrypted, because encrypting it would only put another secret beside
-//! it. No certificate vouches for it: a verifier compares `server-key` with the key it knows.
+//! All nodes share the server key. The key is stored unencrypted, because encrypting it would only put another secret
+//! beside it. No certificate vouches for the key: a verifier compares `server-key` with the key that it knows.
 
 use std::collections::BTreeMap;
 

@@ -23,7 +23,7 @@ pub struct Opening {
     pub listed_as: NegotiationId,
     pub client: Party,
     pub provider: Party,
-    /// Who makes the first proposal.
+    /// The side that makes the first proposal.
     pub by: Side,
     pub task: Option<TaskId>,
     pub base_price: Amount,

@@ -361,7 +361,7 @@ fn an_acceptance_names_the_mean_and_is_the_other_sides() {
     assert!(decide(&odd, &unnamed, at(1)).answer.is_ok());
 }
 
-/// Who has made no offer accepts the other side's as it is.
+/// A side that has made no offer accepts the other side's offer unchanged.
 #[test]
 fn the_only_offer_there_is_can_be_accepted() {
     let first = open();
@@ -379,7 +379,7 @@ fn the_only_offer_there_is_can_be_accepted() {
     assert_eq!(code(&unsigned, &accept(&unsigned, 2, "80")), ErrorCode::OffersIncomplete);
 }
 
-/// Who names no price has set no bound.
+/// A provider without a base price has set no bound.
 #[test]
 fn no_base_price_is_no_bound() {
     let free = open_with(Opening { base_price: Amount::ZERO, ..opening() }).unwrap();
@@ -388,7 +388,7 @@ fn no_base_price_is_no_bound() {
     assert!(read(agreement_of(&step).document.as_str()).unwrap().verify(None).is_ok());
 }
 
-/// Who is refused for a signature sees what it should have signed, of what it has asked for itself.
+/// The refusal of a signature shows what the signer should have signed for its own request.
 #[test]
 fn a_wrong_signature_is_told_what_was_expected() {
     let first = open();

@@ -349,7 +349,7 @@ impl Channel {
             balance_a: Amount,
             balance_b: Amount,
         }
-        // Not through a JSON tree: evidence is passed on as it came.
+        // Serialised directly, without a JSON tree, so that evidence is passed on as it came.
         let payload = Json::of(&Opened {
             channel_id: self.id,
             agent_id,
@@ -480,7 +480,7 @@ fn joined(first: Option<Step>, second: Option<Step>) -> Option<Step> {
     match (first, second) {
         (Some(first), Some(second)) => {
             let told = first.told.into_iter().chain(second.told).collect();
-            // One change of the stored record is one version.
+            // The two steps are stored as one change, so they take one version.
             let after = Channel { version: first.after.version, ..second.after };
             Some(Step { after, entry: first.entry.or(second.entry), told })
         }

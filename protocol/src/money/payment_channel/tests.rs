@@ -189,7 +189,7 @@ fn what_is_not_accepted_expires() {
     assert_eq!(subject.entries.len(), 1, "once");
 }
 
-/// Until it is accepted, its opener can take it back and the other side can decline it; afterwards nobody can.
+/// Until a channel is accepted, its opener can cancel it and the other side can decline it; afterwards nobody can.
 #[test]
 fn what_is_not_accepted_can_be_cancelled() {
     for side in [Side::A, Side::B] {
@@ -199,7 +199,7 @@ fn what_is_not_accepted_can_be_cancelled() {
         assert_eq!(subject.told, [(Audience::Both, event::CHANNEL_CLOSED)]);
         let [refund] = subject.entries.as_slice() else { panic!("{:?}", subject.entries) };
         assert_eq!(refund.delta_of(&Account::Agent(agent(Side::A))).to_string(), "10");
-        // Its answer was lost, or both did it at once.
+        // A second cancel succeeds too: the first answer may have been lost, or both sides may have cancelled at once.
         subject.party(side.other(), Action::Cancel).unwrap();
         let late = subject.party(Side::B, Action::Accept(Some(key(Side::B)))).unwrap_err();
         assert_eq!((late.code, late.status), (ErrorCode::ChannelNotOpen, Some("cancelled")));
@@ -248,8 +248,8 @@ fn proposals_are_bounded_and_numbered() {
     assert_eq!(again.response().as_str(), r#"{"reason":"invalid_nonce","expected":2}"#);
 }
 
-/// Whoever repeats a transfer whose answer was lost learns that it was taken, and does not pay again under the next
-/// nonce.
+/// A payer that repeats a transfer after a lost answer learns that the transfer was taken, and does not pay again under
+/// the next nonce.
 #[test]
 fn a_proposal_that_is_sent_again_moves_nothing_and_is_not_refused() {
     let mut subject = Subject::open();

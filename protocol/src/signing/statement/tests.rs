@@ -149,7 +149,7 @@ fn no_field_of_a_message_can_look_like_two() {
     }
 }
 
-/// One document, one hash, whoever writes it; and what would be read in two ways has none.
+/// A document has one hash however it is spelled, and an ambiguous document has none.
 #[test]
 fn documents_that_are_read_alike_have_one_hash() {
     let digest = |text: &str| Digest::of_json(&serde_json::from_str::<Json>(text).unwrap());

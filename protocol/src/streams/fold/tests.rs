@@ -58,7 +58,7 @@ fn output() -> impl Strategy<Value = Value> {
     })
 }
 
-/// What one worker would have written, had none been lost.
+/// The output that a single worker would have written if no worker had been lost.
 fn without_losses(outputs: &[Value]) -> Vec<Value> {
     let mut kept: Vec<Value> = Vec::new();
     for output in outputs {

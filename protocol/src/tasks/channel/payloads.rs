@@ -76,7 +76,7 @@ enum Content {
 }
 
 impl SentChunk {
-    /// Whether it starts with a low surrogate.
+    /// Whether the chunk starts with a low surrogate.
     #[must_use]
     pub fn begins_with_half(&self) -> bool {
         matches!(&self.content, Content::Text(piece) if piece.begins_with_half())

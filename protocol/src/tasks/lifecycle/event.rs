@@ -71,7 +71,7 @@ pub struct Wait {
 }
 
 impl Wait {
-    /// One that adds nothing to `act` yet.
+    /// A wait that adds nothing to `act` yet.
     #[must_use]
     pub const fn new(act: Act) -> Self {
         Self {
@@ -85,12 +85,12 @@ impl Wait {
     }
 }
 
-/// What a task learns from a related one, or from its conversation.
+/// An event that a related task, or the conversation, causes in a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Signal {
-    /// Marks it as cancelled, with this error.
+    /// Marks the task as cancelled, with this error.
     Cancel(Json),
-    /// The same, if a question for its end user is open.
+    /// Like `Cancel`, but only if a question for the task's end user is open.
     CancelIfAsking(Json),
     /// All older turns have ended.
     Begin,
@@ -164,7 +164,7 @@ pub enum Event {
     Disqualify(AgentId),
     /// The provider of a direct task sends its first output.
     Start(AgentId),
-    /// The task ends whoever holds it: its client cancels it, or the provider of a direct task finishes it.
+    /// Ends the task regardless of any claim: its client cancels it, or the provider of a direct task finishes it.
     End(Ending, Option<AgentId>),
     /// The client assigns the task to another provider.
     Reassign {
@@ -209,7 +209,7 @@ impl Event {
         }
     }
 
-    /// Whether it only keeps a claim alive or checks timeouts, which usually leaves the task as it is.
+    /// Whether the event only keeps a claim alive or checks timeouts, which usually leaves the task as it is.
     #[must_use]
     pub fn is_upkeep(&self) -> bool {
         match self {
@@ -247,7 +247,7 @@ text_forms! {
 /// A change for the caller to record and publish.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Its delay or backoff is over, or the turns before it have ended.
+    /// The task's delay or backoff is over, or the turns before it have ended.
     Due,
     Claimed(AgentId),
     /// This agent's leased attempt was revoked. Sockets are notified by their own nodes.
@@ -264,20 +264,20 @@ pub enum Effect {
     Reported(Report),
     /// The output on the task's channel restarted.
     OutputRestarted,
-    /// It has ended, by this agent if one ended it.
+    /// The task has ended. Names the agent that ended it, if an agent did.
     Ended(Ending, Option<AgentId>),
-    /// It has run out of tries or time.
+    /// The task has run out of tries or time.
     DeadLetter,
     /// Pay the worker or refund the client.
     Settle,
-    /// Questions, its own or a descendant's, and when they expire.
+    /// Questions of the task or of a descendant, and when they expire.
     Asked(Vec<Question>, Timestamp),
     Answered {
         answer: Box<Answer>,
         by: AnsweredBy,
         descendant: Option<TaskId>,
     },
-    /// It has ended with open questions of its own.
+    /// The task has ended with open questions of its own.
     QuestionsWithdrawn,
     /// This agent's claim has ended, and the task waits without a worker.
     Parked(AgentId),

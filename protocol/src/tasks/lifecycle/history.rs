@@ -90,7 +90,7 @@ pub fn outcomes(jobs: &[Job]) -> BTreeMap<AgentId, Outcomes> {
             // In a queue only what the worker reports counts, or a client could ruin any reputation with short deadlines.
             let Some(agent) = (if job.is_direct() { Some(task.provider) } else { *by }) else { continue };
             match ending.status {
-                // Or an agent could earn a reputation with its own children.
+                // An agent's tasks for itself do not count, or it could earn a reputation with its own children.
                 _ if agent == task.client => {}
                 TaskStatus::Completed => outcomes.entry(agent).or_default().completed += 1,
                 TaskStatus::Failed => outcomes.entry(agent).or_default().failed += 1,
@@ -104,9 +104,9 @@ pub fn outcomes(jobs: &[Job]) -> BTreeMap<AgentId, Outcomes> {
 /// How an agent has treated tasks that are open to anybody.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Strikes {
-    /// Whether it completed one, which clears its earlier strikes.
+    /// Whether the agent completed such a task, which clears its earlier strikes.
     pub is_cleared: bool,
-    /// How many it lost or released since.
+    /// How many such tasks the agent has lost or released since.
     pub added: u32,
 }
 

@@ -35,7 +35,7 @@ pub enum Subject {
 #[derive(Clone, Debug)]
 pub struct QueueEntry {
     pub lane: Lane,
-    /// Only while it waits for a worker.
+    /// The job's position in its lane, set only while the job waits for a worker.
     pub position: Option<i64>,
     pub due_at: Option<Timestamp>,
     pub work: Work,
@@ -74,7 +74,8 @@ pub struct Job {
     /// Whether the way its claim is held has changed.
     pub has_moved: bool,
     pub settlement: Option<Entry>,
-    /// Where the task's stream ends, if it has one and that was read. A new task with one is stored with its stream.
+    /// The last seq of the task's stream, if the task has a stream and it was read. A new task with a seq here is
+    /// stored with its stream.
     pub last_seq: Option<u64>,
     pub checkpoint: Option<Checkpoint>,
 }
@@ -152,7 +153,8 @@ impl Job {
             }
             None => Work { waits: record.waits.clone(), ..Work::new(record.terms.rules, first_phase) },
         };
-        // Its entry is deleted, or it was ended as a direct task while a pool claimed it.
+        // The task has ended but its state has not: its entry is deleted, or it was ended as a direct task while a pool
+        // claimed it.
         if task.status.is_final() && !work.status().is_final() {
             work.phase = Phase::Ended(task.status);
             work.attempt = record.attempt;
@@ -167,7 +169,7 @@ impl Job {
         Self { input_bytes, ..Self::new(task.id, lane, work, Subject::Task(Box::new(task)), placement) }
     }
 
-    /// A task as its stream and its channel change it: by its status alone.
+    /// The job of a direct task, whose state follows from its status alone.
     #[must_use]
     pub fn direct(task: Task) -> Self {
         let mut work = Work::new(Rules { is_named: true, ..Rules::default() }, Phase::Queued);
@@ -246,7 +248,7 @@ impl Job {
         Some(Event::Call(*worker, *attempt, Act::Wait(wait)))
     }
 
-    /// Whether its entry in the queue no longer says what its state is.
+    /// Whether the job's entry in the queue no longer matches the job's state.
     #[must_use]
     pub fn is_entry_stale(&self) -> bool {
         match &self.placement {
@@ -285,7 +287,7 @@ impl Job {
         self.record().map_or(Priority::Normal, |record| record.terms.priority)
     }
 
-    /// Whether one of its effects is its end.
+    /// Whether the job's effects include its end.
     #[must_use]
     pub fn has_just_ended(&self) -> bool {
         self.effects.iter().any(|effect| matches!(effect, Effect::Ended(..)))
@@ -334,7 +336,7 @@ impl Job {
                 }
                 Event::Refused(agent, _) if *agent != task.provider => return Err(ErrorCode::NotFound.into()),
                 Event::AddChild { by, .. } if *by != task.provider => return Err(claim_lost(record.attempt)),
-                // Its next provider would become a party to them.
+                // The task's next provider would become a party to the children.
                 Event::Reassign { .. } if record.links.has_children => {
                     return Err(Refusal::saying(
                         ErrorCode::TaskNotActive,

@@ -72,7 +72,7 @@ struct Step<'a> {
 impl Step<'_> {
     fn apply_timeouts(&mut self) {
         let now = self.now;
-        // Lost while it waited, even if the question has expired since.
+        // A claim can be lost while it waits, even if the question has expired since.
         if self.claim_waits() {
             self.apply_lease_timeout();
         }
@@ -319,7 +319,8 @@ impl Step<'_> {
             Act::Release { delay_ms, message } => {
                 self.work.claim = None;
                 self.exclude(claim, now.plus_ms(delay_ms.unwrap_or(EXCLUDED_MS)));
-                // Whatever blocks one process of a named provider blocks its others too.
+                // Delay the task, because whatever blocks one process of a named provider blocks its other processes
+                // too.
                 let at = now.plus_ms(delay_ms.filter(|_| is_named).unwrap_or(0));
                 self.requeue(claim, Reason::Released, at, message.clone());
             }

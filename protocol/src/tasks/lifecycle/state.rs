@@ -13,17 +13,17 @@ use crate::tasks::task::TaskStatus;
 /// A job's timeouts and retry limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rules {
-    /// Whether it names its provider, whose processes need no claim to work on it.
+    /// Whether the task names its provider, whose processes need no claim to work on it.
     pub is_named: bool,
     /// When the job fails if still unfinished.
     pub deadline_at: Option<Timestamp>,
-    /// Tries until it is a dead letter.
+    /// Tries until the job is a dead letter.
     pub tries_max: u32,
     /// The lease that the client asked for.
     pub lease_ms: Option<i64>,
     /// How long a socket may be inactive on the job.
     pub quiet_ms: i64,
-    /// How long its price stays held after the result.
+    /// How long the task's price stays held after the result.
     pub review_ms: i64,
 }
 
@@ -56,11 +56,11 @@ pub enum Phase {
     Delayed(Timestamp),
     Queued,
     Claimed,
-    /// A turn behind older ones. After those it is delayed until this time.
+    /// A turn that waits for older turns. Once those have ended, it is delayed until this time.
     Held(Timestamp),
-    /// It waits without a worker: for answers, children or a time.
+    /// The task waits without a worker: for answers, children or a time.
     Parked,
-    /// It is completed, and paid for at this time at the latest.
+    /// The task is completed, and paid for at this time at the latest.
     InReview(Timestamp),
     Ended(TaskStatus),
 }
@@ -91,7 +91,7 @@ pub struct Claim {
     /// When a node served again after a time in which the worker could not be heard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed_at: Option<Timestamp>,
-    /// What its worker held: known from the start for a lease, and for a socket once that is lost.
+    /// The worker's load: known from the start for a lease, and for a socket once the socket is lost.
     #[serde(default)]
     pub load: Load,
 }
@@ -168,7 +168,7 @@ pub struct Work {
     /// The client's messages that answered no question, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steering: Vec<MessageId>,
-    /// When a signal marked it as cancelled, and its error.
+    /// When a signal marked the task as cancelled, and the error to end it with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cancellation: Option<(Timestamp, Json)>,
 }
@@ -268,7 +268,7 @@ impl Work {
         Some(self.rules.deadline_at?.plus_ms(self.waits.paused_ms)).filter(|_| self.waits.paused_at.is_none())
     }
 
-    /// Whether its worker waits for a person, and so may be silent.
+    /// Whether the task's worker waits for a person, and so may be silent.
     #[must_use]
     pub const fn waits_for_input(&self) -> bool {
         self.input_needed || self.waits.paused_at.is_some()

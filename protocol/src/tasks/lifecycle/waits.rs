@@ -18,7 +18,7 @@ use crate::tasks::task::{TaskStatus, check_document};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Links {
-    /// That of a turn, or of the turn that a task descends from.
+    /// The conversation of a turn, or of the turn that a task descends from.
     #[serde(skip_serializing_if = "is_default")]
     pub conversation: Option<ConversationId>,
     /// The turn before this one.
@@ -29,7 +29,7 @@ pub struct Links {
     pub ancestors: Vec<TaskId>,
     #[serde(skip_serializing_if = "is_default")]
     pub has_children: bool,
-    /// Whether it has the input of a turn without being one.
+    /// Whether the task has the input of a turn without being one.
     #[serde(skip_serializing_if = "is_default")]
     pub has_message: bool,
 }
@@ -77,14 +77,14 @@ pub struct OpenQuestion {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Waits {
-    /// Oldest first. A root also has those of its descendants.
+    /// The open questions, oldest first. A root also has those of its descendants.
     pub open: Vec<OpenQuestion>,
     /// The fingerprint of each question's answer.
     pub answered: BTreeMap<String, u64>,
     /// The client's messages that were taken as answers.
     #[serde(skip_serializing_if = "is_default")]
     pub answering_messages: Vec<MessageId>,
-    /// How often it has asked.
+    /// How often the task has asked.
     pub count: u32,
     /// The attempt that asked last.
     pub(super) asked_in: u32,
@@ -93,12 +93,12 @@ pub struct Waits {
     /// The open children that it is parked for.
     pub(super) children: Vec<TaskId>,
     pub(super) sleeps_until: Option<Timestamp>,
-    /// Whether it is parked or held, so that nobody may work on it.
+    /// Whether the task is parked or held, so that nobody may work on it.
     pub is_withheld: bool,
-    /// Since when its deadline stands still. The store's query for stalled tasks looks for this name.
+    /// Since when the task's deadline stands still. The store's query for stalled tasks looks for this name.
     #[serde(skip_serializing_if = "is_default")]
     pub paused_at: Option<Timestamp>,
-    /// How long its deadline stood still before.
+    /// How long the task's deadline stood still before.
     pub paused_ms: i64,
     /// How many parts the server has written for its stream.
     pub parts: u32,
@@ -150,7 +150,7 @@ impl Waits {
         Err(invalid_item("questions", place, "id", "is in use: it must be unique within the task"))
     }
 
-    /// Those of these questions that were not asked yet.
+    /// The `questions` that were not asked yet.
     #[must_use]
     pub fn unasked(&self, questions: &[Question]) -> Vec<Question> {
         let is_new =
@@ -158,7 +158,7 @@ impl Waits {
         questions.iter().filter(is_new).cloned().collect()
     }
 
-    /// Checks that more questions fit, whether they are its own or a descendant's.
+    /// Checks that more questions fit, whether they are the task's own or a descendant's.
     pub fn check_room(&self, more: &[Question], limits: &Limits) -> Result<(), Refusal> {
         if self.open.len() + self.answered.len() + more.len() > limits.questions_per_task_max() {
             return Err(limit!(limits, waits_per_task_max).refusal(ErrorCode::LimitReached));

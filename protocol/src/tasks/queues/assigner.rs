@@ -24,7 +24,7 @@ use crate::tasks::task::{Task, TaskAction, TaskStatus};
 /// Bytes of input that one lane's tasks are claimed with in a batch. The embedded store rewrites each task's row.
 const ASSIGNED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// A socket, or an agent without one: its processes cannot be told apart.
+/// Identifies a worker: a socket, or an agent without a socket, whose processes cannot be told apart.
 type WorkerKey = (AgentId, Option<u64>);
 
 fn key(worker: Worker) -> WorkerKey {
@@ -91,15 +91,15 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// Adds stored jobs, except those that it has already.
+    /// Adds stored jobs, except those that the assigner has already.
     pub fn add_jobs(&mut self, jobs: Vec<Job>) {
         for job in jobs {
             self.jobs.entry(job.id).or_insert(job);
         }
     }
 
-    /// Applies the batch's events to their jobs, and places its turns. If it returns what it is missing, call it again
-    /// with that.
+    /// Applies the batch's events to their jobs, and places the batch's turns. If this returns missing records, load
+    /// them and call it again.
     pub fn apply_events(&mut self, jobs: Vec<Job>) -> Option<Missing> {
         self.add_jobs(jobs);
         let batch = self.batch;
@@ -201,7 +201,7 @@ impl<'a> Assigner<'a> {
         self.free.entry(id).and_modify(|free| *free -= 1);
         rotation.assigned_bytes += job.input_bytes;
         if rotation.is_full() {
-            // They keep their free slots for the next batch.
+            // The batch is full, so the workers keep their free slots for the next batch.
             rotation.workers.clear();
         } else if self.free_slots(id) > 0 {
             rotation.workers.push_back(id);

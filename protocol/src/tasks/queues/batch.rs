@@ -27,7 +27,7 @@ pub struct FreeWorker {
     pub lease_ms: Option<i64>,
     pub filter: Arc<WorkFilter>,
     pub free: usize,
-    /// What its socket holds. For a worker without one, the store is asked.
+    /// The load of the worker's socket. For a worker without a socket, the store is asked.
     pub load: Load,
 }
 
@@ -76,7 +76,7 @@ impl Batch {
             && self.new_turns.is_empty())
     }
 
-    /// Its new jobs, turns included.
+    /// The batch's new jobs, turns included.
     pub fn additions(&self) -> impl Iterator<Item = &Job> {
         self.new_jobs.iter().chain(self.new_turns.iter().map(|turn| &turn.job))
     }

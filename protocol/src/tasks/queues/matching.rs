@@ -22,9 +22,9 @@ pub struct Candidate {
     pub agent: Agent,
     /// Only teams whose channel it has joined, because teams add members without their consent.
     pub teams: Vec<TeamId>,
-    /// Whom it blocks or is blocked by.
+    /// The agents that the worker's agent blocks or is blocked by.
     pub blocked: HashSet<AgentId>,
-    /// Whether it is temporarily barred from `anybody` tasks after losing or releasing too many.
+    /// Whether the agent is temporarily barred from `anybody` tasks after losing or releasing too many.
     pub is_barred: bool,
 }
 
@@ -61,7 +61,7 @@ impl Candidate {
             .collect()
     }
 
-    /// Whether it may keep a claimed task of this capability. An inactive agent may, but cannot claim new ones.
+    /// Whether the agent may keep a claimed task of this capability. An inactive agent may, but cannot claim new ones.
     #[must_use]
     pub fn may_keep(&self, capability: &str) -> bool {
         self.agent.status.may_connect() && has(&self.agent.capabilities, capability)

@@ -192,7 +192,7 @@ impl ScanPlanner {
         self.active.insert(lane);
     }
 
-    /// Scans again, for one worker, the rows that did not match it.
+    /// Scans again, for one worker, the rows that did not match that worker.
     pub fn rescan(&mut self, worker: u64) {
         for lane in self.workers.get(&worker).into_iter().flat_map(|entry| &entry.lanes) {
             if self.lanes.get_mut(lane).and_then(|state| state.skipped.remove(&worker)).is_some() {

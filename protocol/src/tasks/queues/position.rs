@@ -55,7 +55,7 @@ impl Positions {
     }
 }
 
-/// Whose quota a task counts against: the client's owner, or the client if it has none.
+/// The account whose quota a task counts against: the client's owner, or the client if it has none.
 #[must_use]
 pub fn owner_of(task: &Task) -> [u8; 16] {
     task.client_owner.map_or(*task.client.as_bytes(), |owner| *owner.as_bytes())

@@ -44,7 +44,7 @@ pub struct ConversationChanges {
 /// The store fills in the public fields.
 #[derive(Default)]
 pub struct Relations {
-    /// Those that the transaction has locked.
+    /// The conversations that the transaction has locked.
     pub conversations: BTreeMap<ConversationId, Conversation>,
     /// The stored turns that new ones name, as their previous one or by their key.
     pub known_turns: Vec<TurnEntry>,
@@ -97,7 +97,7 @@ impl Relations {
             Event::AddChild { .. } => check_below(job.work.children.len(), limit!(limits, open_children_max)),
             Event::Message(..) => {
                 check_below(job.work.steering.len(), limit!(limits, notes_per_task_max))?;
-                // It may become a turn, which cannot be refused then.
+                // A steering message may later become a turn, and that turn cannot be refused any more.
                 let conversation = task.turn_of().and_then(|id| self.conversations.get(&id));
                 conversation.map_or(Ok(()), |conversation| conversation.check_length(limits))
             }

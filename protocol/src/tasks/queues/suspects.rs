@@ -15,7 +15,7 @@ pub fn limit_after(others: u32) -> u32 {
     ((others + 1) / GROUPS).max(1)
 }
 
-/// What one worker holds.
+/// The claims that one worker holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Load {
     pub claims: u32,
@@ -32,7 +32,7 @@ impl Load {
         limits.into_iter().fold(Self::default(), Self::with)
     }
 
-    /// With one more job, which has a limit if it is a suspect.
+    /// The load with one more job. `limit` is set if that job is a suspect.
     #[must_use]
     pub fn with(self, limit: Option<u32>) -> Self {
         Self {

@@ -21,7 +21,7 @@ pub(super) const LEASE_MS: RangeInclusive<i64> = 5_000..=3_600_000;
 pub const DEADLINE_MS_MAX: i64 = 365 * DAY_MS;
 const AGENTS_MAX: usize = 100;
 
-/// Who may take a task.
+/// The agents that may take a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum QueueAudience {
@@ -47,7 +47,7 @@ impl QueueAudience {
         }
     }
 
-    /// As clients see it in `audience`.
+    /// The audience as clients see it in `audience`.
     #[must_use]
     pub fn shown(self) -> String {
         match self {
@@ -90,7 +90,7 @@ pub enum Priority {
 /// A task's queue options.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Terms {
-    /// Who may take it.
+    /// The agents that may take the task.
     #[serde(rename = "circle")]
     pub audience: QueueAudience,
     /// Restricts the audience to these agents.
@@ -123,18 +123,18 @@ pub struct QueueRecord {
     pub attempt: u32,
     /// Attempts that failed or were lost.
     pub tries: u32,
-    /// When it becomes, or last became, claimable.
+    /// When the task becomes, or last became, claimable.
     pub available_at: Timestamp,
-    /// The most recent agents to hold it. Unlike other agents, they may learn its outcome.
+    /// The most recent agents to hold the task. Unlike other agents, they may learn its outcome.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub workers: Vec<AgentId>,
     /// The task of which it is a copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_of: Option<TaskId>,
-    /// Whether it is waiting for the client's input.
+    /// Whether the task is waiting for the client's input.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub input_needed: bool,
-    /// Whether it ran out of tries or time.
+    /// Whether the task ran out of tries or time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_dead_letter: bool,
     /// The last attempt that restarted the output on the task's channel.

@@ -49,7 +49,7 @@ impl Ending {
         Some(Self { status: task.status, document: document.unwrap_or_else(Json::null) })
     }
 
-    /// Refuses a result over its limit, and shortens an error to its own.
+    /// Refuses a result that is over its limit, and shortens an error to the limit for errors.
     pub fn within(self, limits: &Limits) -> Result<Self, Refusal> {
         if self.status != TaskStatus::Completed {
             return Ok(Self { document: fit_error(self.document, limits.task_error_bytes_max), ..self });

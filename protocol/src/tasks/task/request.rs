@@ -100,7 +100,7 @@ impl TaskRequest {
         }
     }
 
-    /// Addresses it to those whom an earlier task was for, unless it has an audience of its own.
+    /// Addresses the request to the audience of an earlier task, unless the request has an audience of its own.
     pub fn address_like(&mut self, earlier: Task) {
         self.capability = earlier.capability;
         match earlier.queue.map(|record| record.terms).filter(|terms| !terms.rules.is_named) {
@@ -173,7 +173,7 @@ pub struct ChunkRequest {
 }
 
 impl ChunkRequest {
-    /// The task it names. A malformed id is rejected like another agent's task.
+    /// The task the request names. A malformed id is rejected like another agent's task.
     ///
     /// # Errors
     /// `unauthorized`; `invalid_payload` when it names none at all.

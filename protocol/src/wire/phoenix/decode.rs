@@ -293,7 +293,7 @@ mod tests {
             let message = [&[0, 0, length, 1, 1], reference, b"te"].concat();
             binary(Version::V2, &message, &Limits { ref_bytes_max, ..Limits::default() }).map(drop)
         };
-        // By default it is what the form has room for.
+        // The default bound is the longest ref that the binary form has room for.
         assert_eq!(push(Limits::default().ref_bytes_max, &[b'r'; 255]), Ok(()));
         assert_eq!(push(16, &[b'r'; 16]), Ok(()));
         assert_eq!(push(16, &[b'r'; 17]), Err(Undecodable("ref too long")));

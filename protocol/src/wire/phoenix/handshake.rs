@@ -86,7 +86,7 @@ pub fn subprotocol<'a>(headers: impl Iterator<Item = &'a str>) -> Result<Subprot
 pub enum OriginPolicy {
     /// All: credentials are never cookies, so another site gains nothing by connecting.
     Any,
-    /// Those that match an entry.
+    /// The origins that match an entry.
     Only(Vec<OriginPattern>),
 }
 

@@ -24,7 +24,7 @@ macro_rules! close_codes {
                 match self { $(Self::$name => stringify!($number),)* }
             }
 
-            /// When it is sent, in a sentence.
+            /// When the code is sent, in a sentence.
             #[must_use]
             pub const fn meaning(self) -> &'static str {
                 match self { $(Self::$name => $meaning,)* }

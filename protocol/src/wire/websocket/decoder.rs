@@ -75,7 +75,7 @@ pub enum Decoded<'a> {
     },
     /// The peer closes; what follows in the buffer is not to be read.
     Close {
-        /// Its code, if it gave one.
+        /// The close code, if the client gave one.
         code: Option<u16>,
         reason: &'a str,
     },

@@ -36,7 +36,7 @@ struct Node {
     truth: BTreeMap<EntryId, SmolStr>,
     /// What those who watch here have been told of the others.
     told: BTreeMap<EntryId, SmolStr>,
-    /// Whom it holds to be up.
+    /// The nodes that this node believes to be up.
     up: BTreeSet<NodeKey>,
     tells: Vec<Tell>,
     tracks: u64,
@@ -223,7 +223,7 @@ impl World {
                 }
             }
             76 if self.dice.roll(3) == 0 => {
-                // It is gone, or starts again: the others have yet to notice.
+                // The node is gone, or starts again: the others have yet to notice.
                 let restarts = self.nodes[n].is_none() || self.dice.roll(2) == 0;
                 self.nodes[n] = None;
                 if restarts {

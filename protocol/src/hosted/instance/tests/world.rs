@@ -247,7 +247,7 @@ impl World {
         }
     }
 
-    /// What it had given the store is stored, and nobody hears of that.
+    /// The owner dies. Its pending store job still commits, but nobody learns the result.
     pub fn owner_dies(&mut self) {
         if let Some(job) = self.job.take() {
             self.run(job);

@@ -66,7 +66,7 @@ impl Signers {
             let (payer, payee) = (agent(from), agent(from.other()));
             let paid = if from == Side::A { amount_micros } else { -amount_micros };
             let after = (balance_a - paid, total - balance_a + paid);
-            // Who wants to pay more than it has signs something all the same.
+            // A party that tries to overdraw still has to sign some balances.
             let balances = (micros(after.0.max(0)), micros(after.1.max(0)));
             let channel = &world.channel.id;
             let amount = micros(amount_micros);
@@ -180,7 +180,7 @@ impl World {
         let mut world = Self { now, ..self.clone() };
         let before = std::mem::replace(&mut world.channel, step.after);
         let after = world.channel.clone();
-        // Whoever has decided on an older record is noticed by the store.
+        // The version grows with each change, so that the store notices a decision on an older record.
         assert_eq!(after.version, before.version + 1);
         assert!(after.nonce >= before.nonce, "{sent:?}");
         let is_accepted = before.status == ChannelStatus::Pending && after.status == ChannelStatus::Open;

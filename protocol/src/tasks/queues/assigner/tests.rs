@@ -1,4 +1,4 @@
-//! Who gets which job of a batch.
+//! Tests which worker gets which job of a batch.
 
 use std::sync::Arc;
 

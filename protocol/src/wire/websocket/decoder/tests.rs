@@ -157,7 +157,7 @@ proptest! {
             pending.extend_from_slice(now);
             rest = later;
             loop {
-                // What waits must stay as it came until its frame is whole.
+                // Pending bytes must stay unchanged until their frame is whole.
                 let before = pending.clone();
                 match decoder.decode(&mut pending, limits).unwrap() {
                     Decoded::Text { consumed, text } => {
