@@ -71,7 +71,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     })?;
     let address = socket.local_addr()?;
     let (stop, connections) = (CancellationToken::new(), TaskTracker::new());
-    // A store may take long to be migrated: whoever looks after the process is told, and does not end it.
+    // A migration may take long, so answer probes meanwhile. Otherwise a supervisor would end the process.
     let door = StartupListener::new(
         Listener::new(socket)?,
         tls.clone(),
@@ -86,7 +86,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     let server_key = ServerKey::from_seed(store.server_seed(environment.random()).await?);
     let mut registry = registry();
     if config.cluster.is_clustered() {
-        // Before anything bears a time of this node.
+        // Correct the clock before this node writes any timestamp.
         let me = muster_cluster::identity(&config.cluster, &environment)?;
         clock_sync::correct(store.compare_clocks(&me.name, system_clock::own_time).await);
     }
@@ -369,7 +369,7 @@ async fn close_sockets(app: &App, over: Duration) {
     }
 }
 
-/// How long streams have to move to other nodes once everybody has left this one.
+/// How long streams have to move to other nodes once all clients have left this node.
 const STREAMS_MOVE_WITHIN: Duration = Duration::from_secs(3);
 /// Pause between two batches of closes, on average.
 const DRAIN_STEP: Duration = Duration::from_millis(20);

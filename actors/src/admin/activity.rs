@@ -13,7 +13,7 @@ use super::survey::Request;
 use crate::ports::store::StoreResult;
 use crate::ports::store::figures::Query;
 
-/// Capabilities that one node reports.
+/// The most capabilities that one node reports.
 const POOLS_MAX: usize = 5_000;
 const MINUTES: i64 = 60;
 

@@ -39,7 +39,7 @@ impl Queue {
         self.frames.push_back(frames);
     }
 
-    /// Puts back what was on its way to the kernel and was not taken.
+    /// Puts back the frames that the kernel did not take.
     pub fn push_front(&mut self, frames: Bytes) {
         self.bytes += frames.len();
         if self.snapshot_bytes > 0 {

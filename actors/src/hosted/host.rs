@@ -65,7 +65,7 @@ struct State {
     starts: BTreeMap<u64, Start>,
     /// Instances whose events are paused by backpressure.
     paused: BTreeSet<u64>,
-    /// This and `pending_bytes` are totals over `starts`.
+    /// `events` and `pending_bytes` are totals over `starts`.
     events: usize,
     pending_bytes: usize,
     /// Pending calls from code outside any instance.

@@ -83,7 +83,7 @@ impl Instances {
         self.slots.read().contains_key(key)
     }
 
-    /// Whether none of them belongs to another node by now.
+    /// Whether this node still owns all the instances that it runs.
     pub fn owns_all(&self) -> bool {
         self.slots.read().keys().all(|key| self.relay.owns(key))
     }

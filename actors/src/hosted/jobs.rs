@@ -25,7 +25,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Concurrent claims and state reads. When a host or node joins, all instances could otherwise flood the store.
 const LOADS_MAX: usize = 64;
 const CLASSES_MAX: usize = 65_536;
-/// How long the owner of a class is taken to be the same.
+/// How long a class's cached owner is used before it is read again.
 const OWNER_FRESH_MS: u64 = 1_000;
 /// Page size when listing timers.
 const TIMERS_PER_ANSWER: usize = 200;

@@ -80,7 +80,7 @@ impl Marketplace {
         for offer in self.offers.all() {
             let Some(key) = offer.classes.iter().find_map(key_of) else { continue };
             let (chosen, _) = wanted.entry(offer.agent).or_insert_with(|| (key.clone(), offer));
-            // Where two versions of the code name two instances, all nodes choose the same.
+            // Where two versions of the code name two instances, all nodes choose the same instance.
             *chosen = key.min(chosen.clone());
         }
         wanted.retain(|_, (key, _)| owns(key) && !self.core.is_draining());
@@ -127,7 +127,7 @@ pub(super) struct StandIn {
     pub principal: Principal,
     pub key: Key,
     pub ended: CancellationToken,
-    /// There may be a new task.
+    /// Notified when there may be a new task.
     pub assigned: Notify,
     /// A task has ended here.
     pub freed: Notify,

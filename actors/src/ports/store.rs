@@ -167,7 +167,7 @@ pub struct TaskFilter {
     pub external_client: Option<String>,
     pub hiring: Option<HiringId>,
     pub parent: Option<TaskId>,
-    /// Matches its turns.
+    /// Matches the turns of this conversation.
     pub conversation: Option<ConversationId>,
 }
 
@@ -176,7 +176,7 @@ pub struct TaskFilter {
 pub struct CapabilitySearch {
     pub client: AgentId,
     pub audience: QueueAudience,
-    /// In its folded form.
+    /// Finds only this capability, given in its normalized form.
     pub only: Option<String>,
     pub limit: usize,
 }
@@ -196,7 +196,7 @@ pub struct HiringFilter {
 #[derive(Clone, Debug)]
 pub struct Finish {
     pub task: TaskId,
-    /// From the caller's claim on the task's stream.
+    /// The epoch of the caller's claim on the task's stream.
     pub epoch: u64,
     pub ending: Ending,
     /// The agent that ended the task, if an agent did.
@@ -210,7 +210,7 @@ pub struct Finish {
 #[derive(Clone, Debug)]
 pub struct Reassign {
     pub task: TaskId,
-    /// From the caller's claim on the task's stream.
+    /// The epoch of the caller's claim on the task's stream.
     pub epoch: u64,
     /// The new provider.
     pub provider: AgentId,

@@ -42,7 +42,7 @@ pub(super) struct Topic {
     pub watchers: Roster<Watcher>,
     /// To be sent a snapshot with the next flush.
     pub newcomers: Roster<Watcher>,
-    /// Skipped until their connection drains, when they become newcomers again.
+    /// Slow watchers, which are skipped until their connections drain. They then become newcomers again.
     pub behind: Roster<SlowWatcher>,
     /// Local callbacks that relay changes in their own format.
     pub observers: Vec<Observed>,

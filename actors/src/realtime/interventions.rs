@@ -67,7 +67,7 @@ impl Questions {
     }
 }
 
-/// Wakes whoever waits for an answer.
+/// Wakes the caller that waits for an answer.
 impl Listener for Notify {
     fn hear(&self, _event: &str, _payload: &Json) {
         self.notify_one();
@@ -205,7 +205,7 @@ impl Interventions {
     pub async fn end_expired(&self) -> StoreResult<()> {
         let now = self.context.environment.now();
         for (app, asked) in self.context.store.due_interventions(now, DUE_MAX).await? {
-            // Another node may have settled it first. Failures are retried by the next sweep.
+            // Another node may have settled the question first. Failures are retried by the next sweep.
             let _settled = self.settle(app, &asked.end(now)).await;
         }
         Ok(())
@@ -251,7 +251,7 @@ impl Peer {
                 after = Some(last.id);
                 for asked in &open {
                     peer.expect_reply();
-                    // There may be many, so respect backpressure.
+                    // There may be many open questions, so respect backpressure.
                     let frame = [encoder::text(asked.frame().as_bytes())];
                     loop {
                         match peer.sink.write(Class::Stream, &frame) {

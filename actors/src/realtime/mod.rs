@@ -195,7 +195,7 @@ impl Realtime {
 impl Listener for Weak<Realtime> {
     fn hear(&self, event: &str, payload: &Json) {
         let Some(realtime) = self.upgrade() else { return };
-        // A newer node may send what this one cannot read.
+        // A newer node may send events that this node cannot read.
         let _unreadable = match event {
             REQUEST => payload.parse().map(|request| realtime.handle_request(request)),
             REPLY => payload.parse().map(|reply| realtime.nodes.handle_reply(&reply)),

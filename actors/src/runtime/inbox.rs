@@ -84,8 +84,8 @@ impl<T> Inbox<T> {
         self.push_within(item, self.items_max, Inner::claim)
     }
 
-    /// Takes over the duty to see the pending items handled, unless there are none or somebody has it. Whoever gets
-    /// `true` must call [`Self::take`] or [`Self::hand_over`].
+    /// Takes over the duty to get the pending items handled, unless there are none or another task has that duty. A
+    /// caller that gets `true` must call [`Self::take`] or [`Self::hand_over`].
     pub fn claim(&self) -> bool {
         self.inner.lock().claim()
     }

@@ -110,7 +110,7 @@ impl<T: Send + 'static> Reply<T> {
         replies.into_iter().for_each(|reply| reply.send(Err(refusal.clone())));
     }
 
-    /// The reply to a push on a channel. Those of one transaction share few writes.
+    /// The reply to a push on a channel. The replies of one transaction share few writes.
     pub fn to_push(
         outlet: Arc<Outlet>,
         reference: Ref,

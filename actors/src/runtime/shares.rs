@@ -57,7 +57,7 @@ struct Usage<K> {
 #[derive(Default)]
 struct Line {
     first: tokio::sync::Mutex<()>,
-    /// How many have got their share after waiting.
+    /// How many requests have got their share after waiting.
     served: AtomicU64,
 }
 

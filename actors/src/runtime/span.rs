@@ -17,7 +17,7 @@ pub enum Span {
     None,
     /// A request and its caller's trace. The tasks that the request creates continue that trace.
     Request(RequestId, Option<TraceParent>),
-    /// With the id of its handshake.
+    /// A socket, with the id of its handshake.
     Socket(RequestId),
     Task(TaskId),
 }

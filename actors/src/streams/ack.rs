@@ -71,7 +71,7 @@ impl Ack {
         Self { reply: ReplyTo::to(To::Peer { peer, number }), received_at_ms }
     }
 
-    /// Whether another node waits for it.
+    /// Whether another node waits for this acknowledgement.
     pub(super) fn is_of_peer(&self) -> bool {
         matches!(self.reply.requester(), Some(To::Peer { .. }))
     }

@@ -413,7 +413,8 @@ impl State {
 
 impl Drop for State {
     fn drop(&mut self) {
-        // Before the readers are dropped, which tells them of a crash: what comes after that must reopen the stream.
+        // Forget the stream before dropping its readers. That tells them of a crash, and their next request must reopen
+        // the stream.
         self.registry.forget(&self.handle);
         self.registry.context.metrics.streams.dec();
         self.registry.count_bytes(self.bytes_counted, 0);

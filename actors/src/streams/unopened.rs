@@ -37,7 +37,8 @@ impl Unopened {
         self.0.with(&task, |task| task.parties())
     }
 
-    /// The stream's head, once: whoever takes it writes under the epoch that the stream was created with.
+    /// Returns the stream's head to the first caller only, who then writes under the epoch that the stream was created
+    /// with.
     pub fn take(&self, task: TaskId) -> Option<StreamHead> {
         let task = *self.0.remove(&task)?;
         Some(StreamHead {

@@ -87,7 +87,7 @@ impl Tasks {
         if roles.is_empty() { Err(ErrorCode::NotFound.into()) } else { Ok((task, roles)) }
     }
 
-    /// Like [`Self::as_party`], but `forbidden` for its provider.
+    /// Like [`Self::as_party`], but `forbidden` for the task's provider.
     pub async fn as_client(&self, requester: Requester<'_>, id: TaskId) -> Result<Task, Refusal> {
         let (task, roles) = self.as_party(requester, id).await?;
         if roles.contains(&Role::Client) { Ok(task) } else { Err(ErrorCode::Forbidden.into()) }

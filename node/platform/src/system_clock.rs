@@ -15,7 +15,7 @@ struct SystemClock {
 /// How far the wall clock has been moved by drills, in milliseconds.
 static MOVED_MS: AtomicI64 = AtomicI64::new(0);
 
-/// What is added to the wall clock so that the nodes of a cluster go by one time, in milliseconds.
+/// The milliseconds added to the wall clock, so that the nodes of a cluster go by one time.
 static CORRECTION_MS: AtomicI64 = AtomicI64::new(0);
 
 /// Shifts this process's wall clock, to test long deadlines and clock skew. The monotonic clock is unaffected.

@@ -21,7 +21,8 @@ use serde::Deserialize;
 use super::jwks::Jwks;
 use super::token;
 
-/// How the `kid` of a token begins that an app's agent has asked for. The app's id and that of the agent's key follow.
+/// The prefix of the `kid` in a token that an app's agent has asked for. The ids of the app and of the agent's key
+/// follow it.
 const AGENT_KID: &str = "agent:";
 /// Clock skew allowed for `nbf`.
 const NOT_BEFORE_MS: i64 = 30_000;

@@ -34,7 +34,7 @@ struct KeySet {
 }
 
 impl KeySet {
-    /// Without a `kid`, all keys.
+    /// The usable keys with this `kid`; without a `kid`, all usable keys.
     fn find(&self, kid: Option<&str>, now: Timestamp) -> Vec<DecodingKey> {
         let usable = self.keys.iter().filter(|_| now.ms_since(self.fetched_at) < USABLE_MS);
         usable.filter(|(id, _)| kid.is_none() || id.as_deref() == kid).map(|(_, key)| key.clone()).collect()

@@ -83,7 +83,7 @@ fn merge(
     let mut table: Table = match file {
         Some((name, text)) => {
             let broken = |error| ConfigError(format!("{name}: {}", place_of(&error, text)));
-            // What is pasted from a page has blanks that do not break lines, which look like any other.
+            // Text pasted from a web page may have non-breaking spaces, which look like any other.
             let again = |error| text.replace('\u{a0}', " ").parse::<Table>().map_err(|_| broken(error));
             text.parse::<Table>().or_else(again)?
         }

@@ -304,7 +304,7 @@ pub fn local_url() -> String {
 }
 
 /// A value from the environment or the command line, without the blanks, line ends and quotes that files of variables
-/// leave around it; what is empty is absent.
+/// leave around it. `None` if the value is empty.
 #[must_use]
 pub fn given(text: &str) -> Option<String> {
     Some(value::bare(text)).filter(|text| !text.is_empty()).map(str::to_owned)

@@ -28,7 +28,7 @@ impl StoreUrl {
         &self.0
     }
 
-    /// Without the password, wherever in it that is.
+    /// The URL without its password, wherever in the URL that stands.
     fn redacted(&self) -> String {
         let (scheme, rest) = self.0.split_once("://").unwrap_or_default();
         let (place, options) = rest.split_once('?').unwrap_or((rest, ""));

@@ -5,7 +5,7 @@ use toml::{Table, Value};
 
 use super::Config;
 
-/// Without blanks around it, nor what editors and env files leave there.
+/// The text without surrounding blanks, or the invisible characters that editors and env files leave.
 pub fn trimmed(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}' | '\0'))
 }
@@ -18,7 +18,7 @@ pub fn bare(text: &str) -> &str {
     let text = trimmed(text);
     let inside = |(open, close): (char, char)| {
         let inside = text.strip_prefix(open)?.strip_suffix(close)?;
-        // Two values in quotes of their own are not one.
+        // Two quoted values in a row are not one quoted value.
         (!inside.contains([open, close])).then_some(inside)
     };
     QUOTES.into_iter().find_map(inside).map_or(text, trimmed)
@@ -132,7 +132,7 @@ fn number(path: &[String], text: &str) -> Option<Value> {
     let unit = unit.to_lowercase();
     let (_, factor) = units.iter().find(|(names, _)| names.contains(&unit.as_str()))?;
     let (whole, fraction) = digits.trim().split_once('.').unwrap_or((digits.trim(), ""));
-    // In integers: 1.5s are 1500 exactly.
+    // Computed in integers, so that `1.5s` is exactly 1500.
     let digits: u64 = format!("{whole}{fraction}").replace('_', "").parse().ok()?;
     let scale = 10_u64.checked_pow(u32::try_from(fraction.len()).ok()?)?;
     let product = digits.checked_mul(*factor)?;

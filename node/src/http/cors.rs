@@ -35,7 +35,7 @@ pub fn allow_origin(policy: &OriginPolicy, origin: Option<&HeaderValue>, headers
     let Some(origin) = origin else { return };
     match policy {
         OriginPolicy::Any => {
-            // Hosted code may have set its own.
+            // Hosted code may have set this header itself.
             headers.entry(ACCESS_CONTROL_ALLOW_ORIGIN).or_insert(HeaderValue::from_static("*"));
         }
         OriginPolicy::Only(_) => {

@@ -21,7 +21,7 @@ pub fn is_secure(headers: &HeaderMap) -> bool {
     told(headers, "proto").iter().any(|scheme| scheme == "https" || scheme == "wss")
 }
 
-/// From `Host`, or in HTTP/2 from the URI.
+/// The request's host: from `Host`, or in HTTP/2 from the URI.
 #[must_use]
 pub fn host(headers: &HeaderMap, uri: &Uri) -> Authority {
     let in_header = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());

@@ -59,7 +59,7 @@ pub async fn read(
     let limit = limit!(app.config.limits, http_body_bytes_max);
     let (body, mut share) = read_as_sent(app, body, small, tenant).await?;
     if is_packed(&head.headers, &body) && !share.as_mut().is_some_and(|share| share.resize(limit.value)) {
-        // Released first: whoever waits while holding a share could wait for others who do the same.
+        // Release the share first: requests that wait while holding shares could deadlock.
         drop(share);
         share = Some(app.admission.large_bytes.take(tenant, limit.value).await?);
     }

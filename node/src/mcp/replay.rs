@@ -16,7 +16,7 @@ use tokio::sync::broadcast::error::RecvError;
 
 /// Bound on buffered events, across all sessions.
 const EVENTS_MAX: usize = 1_024;
-/// Bound on their total size.
+/// Bound on the total size of the buffered events.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
 /// A larger event is not buffered, since it would evict those of all other sessions.
 const EVENT_BYTES_MAX: usize = BYTES_MAX / 8;

@@ -37,7 +37,7 @@ const ENDED_MAX: usize = 16_384;
 /// The version assumed for a client that sends none, as Streamable HTTP requires.
 const VERSION_DEFAULT: &str = "2025-03-26";
 
-/// Keeps its agent online while it has an open event stream or a recent request.
+/// A session, which keeps its agent online while it has an open event stream or a recent request.
 pub(super) struct Session {
     app: Arc<App>,
     /// The owner. No other agent can use the session, even with a valid credential.

@@ -18,7 +18,8 @@ pub(super) async fn check(app: &State, owner: UserId, settings: &EndUserSettings
     checked.map_err(|problem| Refusal::field(ErrorCode::InvalidPayload, "end_users.jwks.url", problem))
 }
 
-/// Sets or removes them, if `settings` is given. Either way their agent must be among the app's `agents`.
+/// Sets or removes an app's settings for end users, if `settings` is given. Either way the settings' agent must be
+/// among the app's `agents`.
 pub(super) fn apply(
     app: &State,
     changed: &mut App,

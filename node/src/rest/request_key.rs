@@ -40,7 +40,7 @@ fn in_body(body: &[u8]) -> Option<HeaderValue> {
 }
 
 /// Reads the key, if any. `X-Idempotency-Key` takes precedence, being this server's own header. Clients and proxies
-/// send `Idempotency-Key` to any server, so that one accepts any text.
+/// send `Idempotency-Key` to any server, so that header accepts any text.
 ///
 /// Fails if `X-Idempotency-Key` is not 1 to `bytes_max` bytes of printable ASCII.
 pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<String>, Refusal> {

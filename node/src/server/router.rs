@@ -102,7 +102,7 @@ pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer
     let mut response =
         Span::Request(id, trace).instrument(dispatch(&front, request, peer, &request_id)).await;
     if let Ok(value) = HeaderValue::try_from(request_id) {
-        // Hosted code may have set its own.
+        // Hosted code may have set this header itself.
         response.headers_mut().entry(REQUEST_ID).or_insert(value);
     }
     response

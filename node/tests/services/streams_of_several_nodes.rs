@@ -60,7 +60,7 @@ impl Cluster for Port {
     }
 
     fn send(&self, to: &NodeKey, message: Message) -> bool {
-        // What is left of a node that was killed is not heard.
+        // Messages from a killed node's remaining tasks are dropped.
         if !self.bus.sees(&self.me, to) || !self.bus.nodes.lock().contains_key(&self.me) {
             return false;
         }
@@ -387,7 +387,7 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
     let reading = there.streams.read(task.id, Some(1), 100_000).await.unwrap();
     assert_eq!(reading.chunks.iter().map(|(seq, _)| *seq).collect::<Vec<_>>(), [2, 3, 4, 5]);
     assert_eq!(reading.ending, Some(ending));
-    // What comes late says nothing new.
+    // Chunks that arrive after the end change nothing.
     fleet.bus.holds_chunks.store(false, Ordering::Relaxed);
     for (to, event) in std::mem::take(&mut *fleet.bus.held.lock()) {
         fleet.bus.event(&to, event);

@@ -175,7 +175,7 @@ pub const LISTINGS: [&Listing; 18] = [
     &NODES,
 ];
 
-/// Filters as somebody typed them. Blank ones do not apply.
+/// Filters as a user typed them. Blank filters do not apply.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Typed<'a> {
     pub q: Option<&'a str>,
@@ -193,7 +193,7 @@ pub struct Filter {
     pub status: Option<String>,
     pub agent: Option<AgentId>,
     pub capability: Option<String>,
-    /// Only its children.
+    /// Only the children of this task.
     pub parent: Option<TaskId>,
 }
 

@@ -117,7 +117,8 @@ pub struct Credential {
     pub owner: Owner,
     /// The key that created this session. The session ends with it.
     pub parent: Option<CredentialId>,
-    /// The key or token that issued it, if known. Revoking an agent's key also revokes what it issued.
+    /// The key or token that issued this credential, if known. Revoking an agent's key also revokes what that key
+    /// issued.
     pub made_by: Option<CredentialId>,
     pub label: Option<String>,
     pub scopes: Scopes,
@@ -127,7 +128,8 @@ pub struct Credential {
 }
 
 impl Credential {
-    /// The issuer to record for credentials created with this one: a session's key, otherwise itself.
+    /// The issuer to record for credentials created with this credential: a session's key, otherwise the credential
+    /// itself.
     #[must_use]
     pub fn maker(&self) -> CredentialId {
         self.parent.unwrap_or(self.id)
@@ -157,7 +159,7 @@ impl SecretHash {
         Self(Sha256::digest(secret.as_bytes()).into())
     }
 
-    /// For a store column.
+    /// The hash as the store's column holds it.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0

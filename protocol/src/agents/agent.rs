@@ -74,7 +74,7 @@ pub struct Agent {
     pub capabilities: Vec<String>,
     pub pricing_model: PricingModel,
     pub base_price: Amount,
-    /// Verifies its signatures.
+    /// Verifies the agent's signatures.
     pub public_key: Option<PublicKey>,
     /// Protocol versions it speaks.
     pub protocol_versions: Vec<String>,

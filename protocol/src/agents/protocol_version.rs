@@ -309,7 +309,7 @@ mod tests {
         assert_eq!((gone.code, gone.code.http_status()), (ErrorCode::ProtocolVersionBlocked, 426));
         let requested = negotiate(&[Version::CORE], &both, Some(OLD), day(190), &table).unwrap_err();
         assert_eq!(requested.code, ErrorCode::ProtocolVersionBlocked);
-        // What is left in common goes on.
+        // The versions that both agents still have in common keep working.
         let more = [OLD, Version::CORE];
         assert_eq!(negotiate(&more, &more, None, day(190), &table).unwrap().version, Version::CORE);
         assert_eq!(negotiate(&more, &more, Some(OLD), day(189), &table).unwrap().version, OLD);

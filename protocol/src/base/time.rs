@@ -171,7 +171,7 @@ mod tests {
         assert_eq!(Timestamp::from_unix_ms(0).to_string(), "1970-01-01T00:00:00.000Z");
         assert_eq!(Timestamp::from_unix_ms(951_827_696_789).to_string(), "2000-02-29T12:34:56.789Z");
         assert_eq!(Timestamp::from_unix_ms(i64::MAX).to_string(), "9999-12-30T22:00:00.999Z");
-        // What is written can be read again, to the very end.
+        // Every written time can be read again, up to the latest one.
         for ms in [0, UNIX_MS_MAX, i64::MAX] {
             let time = Timestamp::from_unix_ms(ms);
             assert_eq!(Timestamp::parse(&time.to_string()), Ok(time));

@@ -28,7 +28,7 @@ impl Clocks {
     pub fn off_by_ms(&self) -> Option<i64> {
         let mut all = self.all_ahead_ms.clone();
         all.sort_unstable();
-        // Take the lower median, so that all nodes choose the same.
+        // Take the lower median, so that all nodes choose the same offset.
         Some(all.get(all.len().saturating_sub(1) / 2)? - self.ahead_ms)
     }
 

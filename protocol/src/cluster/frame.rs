@@ -64,7 +64,7 @@ pub struct Header {
     /// The last `sent_us` that the sender got from the receiver, or 0.
     #[serde(default)]
     pub echo_us: u64,
-    /// Time between receiving that value and echoing it.
+    /// Time between receiving the echoed value and sending it back.
     #[serde(default)]
     pub held_us: u64,
     /// The sender's advertised HOST:PORT.

@@ -30,7 +30,7 @@ struct LocalInterest {
     subscribers: usize,
     /// Peers that have not acknowledged the subscription.
     unconfirmed: HashSet<NodeKey>,
-    /// Tokens up to this one belong to an earlier subscription, which has been released.
+    /// Tokens up to this value belong to an earlier subscription, which has been released.
     stale_token: u64,
 }
 

@@ -524,7 +524,7 @@ mod tests {
         // By another way.
         members.heard(&heard, 1_499).unwrap();
         assert_eq!(members.tick("b", 4_000), None);
-        // What is known of another process of that name says nothing of this one.
+        // The absence of another process of the same name says nothing about this process.
         let other = NodeKey { incarnation: 2, ..key.clone() };
         members.absent(&other, 3_000);
         members.absent(&other, 4_000);

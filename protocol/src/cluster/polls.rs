@@ -53,7 +53,7 @@ pub enum Answer {
     Body(#[serde(with = "raw_bytes")] Vec<u8>),
     /// A long-poll status without messages.
     Outcome(u16),
-    /// There is no such session, or it is somebody else's.
+    /// There is no such session, or it belongs to another client.
     Gone,
 }
 

@@ -273,7 +273,7 @@ impl Replicas {
         }
     }
 
-    /// Sets whether this node wants a channel's remote entries. It gets those of other topics in any case.
+    /// Sets whether this node wants a channel's remote entries. The entries of other topics arrive in any case.
     pub fn watch(&mut self, topic: &SmolStr, is_watching: bool) {
         if self.is_recording() && is_channel(topic) {
             self.channels.watch(topic, is_watching);
@@ -414,7 +414,7 @@ impl Replicas {
     }
 }
 
-/// Answers a peer's request from `own`, or applies what it has sent to its replica.
+/// Answers a peer's request from `own`, or applies the peer's changes to its replica.
 fn handle(message: Message, own: &mut Own, peer: &mut Replica, bounds: &Bounds, out: &mut Outcome) {
     let answer = match message {
         Message::Wanted { after } => own.changes_after(after, bounds),

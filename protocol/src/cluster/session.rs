@@ -351,7 +351,7 @@ impl Session {
 
     fn take_ack(&mut self, ack: u64) {
         while let Some(frame) = self.in_flight.front() {
-            // What was never sent is not acknowledged, whatever the peer says.
+            // A frame that was never sent is not acknowledged, whatever the peer says.
             if frame.number > ack || !frame.was_sent {
                 break;
             }

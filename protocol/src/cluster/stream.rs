@@ -19,7 +19,7 @@ use crate::tasks::task::{Ending, TaskStatus};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StreamMessage {
     pub task: TaskId,
-    /// Which attempt to follow it belongs to.
+    /// The attempt at following that the message belongs to.
     pub follow: u64,
     pub what: StreamPeerMessage,
 }
@@ -139,7 +139,7 @@ impl From<WireChunk> for Chunk {
 pub struct WireNewChunk {
     #[serde(rename = "c")]
     pub content: String,
-    /// Split surrogate pairs at its ends.
+    /// Split surrogate pairs at the chunk's ends.
     #[serde(rename = "h", default, skip_serializing_if = "Halves::are_none")]
     pub halves: Halves,
     #[serde(rename = "t")]

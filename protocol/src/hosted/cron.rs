@@ -49,7 +49,8 @@ impl Field {
         (first <= last).then(|| (first..=last).step_by(step).collect())
     }
 
-    /// A field with all its values becomes `*`, so that of day and weekday only the other one counts.
+    /// A field with all its values becomes `*`, so that a full day field leaves the choice to the weekday field, and
+    /// vice versa.
     fn as_list(&self, text: &str) -> Option<String> {
         let canonical = |value: usize| if *self == WEEKDAY { value % 7 } else { value };
         let items: Vec<_> = text.split(',').map(|item| self.values(item)).collect::<Option<_>>()?;

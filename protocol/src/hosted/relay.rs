@@ -145,7 +145,7 @@ impl Part {
         matches!(self, Self::End | Self::Failed(..))
     }
 
-    /// Bytes of its content.
+    /// Bytes of the part's content.
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {

@@ -26,7 +26,7 @@ impl Pages {
     }
 }
 
-/// What is written in one transaction.
+/// The changes that one transaction writes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Change {
     /// The state, if it has changed.
@@ -38,7 +38,7 @@ pub struct Change {
 /// The stored data that an instance starts with.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Claimed {
-    /// Higher than that of any start before.
+    /// The start's epoch, which is higher than that of any earlier start.
     pub epoch: u64,
     /// None if none was ever stored.
     pub state: Option<Json>,

@@ -394,7 +394,7 @@ impl ChannelAccounts {
 pub struct Balance {
     /// Whether the operator or the owner has ever funded it. If so, it pays through the ledger.
     pub is_funded: bool,
-    /// In its own account.
+    /// The money in the holder's own account.
     pub available: Amount,
     /// Held for it in tasks and payment channels.
     pub escrow: Amount,

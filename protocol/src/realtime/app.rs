@@ -42,7 +42,7 @@ pub struct App {
     /// Protocol extensions, by channel prefix.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub namespaces: Vec<Namespace>,
-    /// Whether agents are bridged into it as peers.
+    /// Whether agents are bridged into the app as peers.
     #[serde(default)]
     pub is_bound: bool,
     /// Incremented on every change.

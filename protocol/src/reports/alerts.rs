@@ -206,7 +206,7 @@ pub fn next_part(agents: &BTreeSet<AgentId>, after: &mut Option<AgentId>, most: 
 mod tests {
     use super::*;
 
-    /// Nobody is passed over for good, however many there are and whoever comes and goes meanwhile.
+    /// No agent is skipped for good, however many there are and whichever come and go meanwhile.
     #[test]
     fn parts_go_on_where_the_last_one_ended() {
         let agent = |n: u8| AgentId::from_bytes([n; 16]);

@@ -40,7 +40,7 @@ macro_rules! figures {
                 vec![$(self.$name,)*]
             }
 
-            /// From values in the order of [`Self::NAMES`]; what is missing is 0.
+            /// Builds figures from values in the order of [`Self::NAMES`]. Missing values are 0.
             #[must_use]
             pub fn from_values(values: impl IntoIterator<Item = u64>) -> Self {
                 let mut values = values.into_iter();

@@ -55,7 +55,7 @@ pub struct ChunkPart {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewCheckpoint {
-    /// One more than the last, if absent.
+    /// The checkpoint's seq. Defaults to one more than the last.
     pub seq: Option<u32>,
     pub state: Json,
 }
@@ -77,7 +77,7 @@ impl NewCheckpoint {
 /// appends it before it takes another chunk or reader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerPart {
-    /// From 1 within its task.
+    /// The part's number within its task, from 1.
     pub number: u32,
     /// The attempt that caused the part; 0 if no worker of this task did.
     pub attempt: u32,

@@ -84,7 +84,7 @@ impl StreamLog {
         self.summary.last_seq == self.last_seq
     }
 
-    /// Completes the summary, given that of the chunks that are only in the store.
+    /// Completes the summary, given the summary of the chunks that are only in the store.
     pub fn summarise(&mut self, stored: Summary) {
         self.summary = stored;
         self.chunks.iter().for_each(|chunk| self.summary.add(chunk));

@@ -164,7 +164,7 @@ impl Part {
         let mut fields: Fields = json
             .parse()
             .map_err(|_| Refusal::invalid("must be an object with a type").named(path.to_owned()))?;
-        // Python sends `None` for what it leaves out.
+        // Python clients send `None` for the fields that they leave out.
         fields
             .retain(|name, value| name != "seq" && (form_of(name).is_none() || value.as_bytes() != b"null"));
         let kind = fields.remove("type").and_then(|kind| PartKind::parse(&kind.parse::<String>().ok()?));

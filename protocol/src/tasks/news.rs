@@ -46,7 +46,7 @@ impl Change {
         }
     }
 
-    /// Whether a change delivered later makes this one obsolete.
+    /// Whether a change that is delivered later makes this change obsolete.
     #[must_use]
     pub fn is_superseded_by(self, later: Self) -> bool {
         self.place() <= later.place()
@@ -196,7 +196,7 @@ pub fn notice_of(name: &str, payload: &Json) -> Option<Notice> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NoticeCursor {
     until: Timestamp,
-    /// With their delivery times, oldest first.
+    /// The notices with their delivery times, oldest first.
     notices: VecDeque<(Timestamp, Notice)>,
 }
 

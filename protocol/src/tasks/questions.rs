@@ -132,7 +132,7 @@ pub fn check_questions(questions: &mut [Question], limits: &Limits) -> Result<()
         let invalid = |field, message: &str| Err(invalid_item("questions", place, field, message));
         question.task_id = None;
         if question.kind == QuestionKind::Approval {
-            // Python sends `None` for what it leaves out.
+            // Python clients send `None` for the fields that they leave out.
             question.default.take_if(|default| *default == Json::null());
         }
         if !(1..=ID_CHARS_MAX).contains(&question.id.chars().count()) {

@@ -126,7 +126,7 @@ pub struct TaskParties {
     pub client: AgentId,
     pub client_owner: Option<UserId>,
     pub provider: AgentId,
-    /// Whether claims decide who works on it.
+    /// Whether claims decide who works on the task.
     pub is_queued: bool,
     /// Any reader of the parent's stream may read this task's stream too.
     pub parent: Option<TaskId>,

@@ -173,7 +173,7 @@ impl Team {
         self.votes.iter().map(|vote| vote.closes_at).min()
     }
 
-    /// What members see of it.
+    /// The team as its members see it.
     #[must_use]
     pub fn view(&self) -> Json {
         #[derive(Serialize)]

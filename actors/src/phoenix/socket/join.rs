@@ -36,7 +36,7 @@ pub(super) enum JoinMessage {
         payload: OwnedPayload,
         /// What the reply must echo.
         reference: Ref,
-        /// The join of the same topic that this one replaces, and a signal that it has been answered.
+        /// The join of the same topic that is replaced, and a signal that the replaced join has been answered.
         before: Option<(Arc<JoinActor>, oneshot::Receiver<()>)>,
         /// Keeps the agent online from the end of the replaced join until this one is answered.
         online: Option<OnlineHold>,

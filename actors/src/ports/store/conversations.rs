@@ -28,7 +28,7 @@ pub struct HistoryRequest {
 pub struct StoredTurn {
     pub task: Task,
     pub siblings: Vec<TaskId>,
-    /// Stored some time after its end.
+    /// The turn's folded output, which is stored some time after the turn has ended.
     pub folded: Option<Folded>,
 }
 
@@ -36,7 +36,7 @@ pub struct StoredTurn {
 #[derive(Clone, Debug, Default)]
 pub struct ErasedTasks {
     pub erased: Vec<TaskId>,
-    /// These must end first.
+    /// The open tasks, which must end first.
     pub open: Vec<TaskId>,
 }
 
@@ -53,7 +53,7 @@ pub enum TurnRemoval {
 pub trait ConversationStore: Send + Sync + 'static {
     /// `None` if the conversation does not exist or is deleted.
     async fn conversation(&self, id: ConversationId) -> StoreResult<Option<Conversation>>;
-    /// By their last turns, newest first.
+    /// Lists conversations by their last turns, newest first.
     async fn conversations(
         &self,
         owner: ConversationOwner,
@@ -69,7 +69,7 @@ pub trait ConversationStore: Send + Sync + 'static {
     async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>>;
     /// The turn with the first of these names that any has.
     async fn find_turn(&self, id: ConversationId, names: Vec<TurnName>) -> StoreResult<Option<TurnEntry>>;
-    /// In the order of their last changes.
+    /// The changed turns, in the order of their last changes.
     async fn turns_changed(
         &self,
         id: ConversationId,

@@ -68,9 +68,9 @@ pub struct DeletedTask {
 pub enum TaskBatch {
     /// Empty if this step only prepared the next.
     Deleted(Vec<DeletedTask>),
-    /// These have to end first.
+    /// These tasks have to end first.
     Open(Vec<TaskId>),
-    /// This has to be deleted first.
+    /// This conversation has to be deleted first.
     InConversation(ConversationId),
 }
 
@@ -118,7 +118,7 @@ pub trait ErasureStore: Send + Sync + 'static {
     async fn erase_references(&self, account: AccountId) -> StoreResult<()>;
     /// Whether any agent lists a capability.
     async fn is_offered(&self, folded_capability: String) -> StoreResult<bool>;
-    /// Nothing may refer to them any more.
+    /// Deletes accounts. No row may refer to them any more.
     async fn delete_accounts(&self, accounts: Vec<AccountId>) -> StoreResult<Result<(), Unsettled>>;
 
     /// Empties the embedded store's journals, which may hold copies of deleted rows.

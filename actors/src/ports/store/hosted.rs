@@ -51,7 +51,7 @@ pub trait HostedStore: Send + Sync + 'static {
     async fn tidy_instance(&self, key: Key, epoch: u64) -> StoreResult<()>;
     /// Deletes an instance with its state, pages and timers.
     async fn delete_instance(&self, key: Key, epoch: u64) -> StoreResult<()>;
-    /// Like `delete_instance`, whoever has claimed it.
+    /// Like `delete_instance`, regardless of which node has claimed the instance.
     async fn remove_instance(&self, key: Key) -> StoreResult<()>;
     /// An instance's SQLite file.
     async fn instance_database(&self, key: Key) -> StoreResult<Vec<u8>>;

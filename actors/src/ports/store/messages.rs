@@ -13,7 +13,7 @@ use super::{Page, PageRequest, StoreResult};
 
 #[derive(Clone, Debug)]
 pub struct NewMessage {
-    /// In the queued state.
+    /// The message, in the queued state.
     pub message: Message,
     /// For `exactly_once`: the idempotency key, and the digest that a repeat must match.
     pub once: Option<(String, Digest)>,
@@ -60,7 +60,7 @@ impl Mail {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Waiting {
     pub messages: usize,
-    /// Bytes of their payloads.
+    /// Bytes of the waiting messages' payloads.
     pub bytes: usize,
     /// `(messages, bytes)` of each sender with a large share of the queue.
     pub heavy: Vec<(AgentId, (usize, usize))>,

@@ -24,7 +24,7 @@ pub enum Urgency {
 pub struct StreamHead {
     /// The fencing token of the latest claim; 0 if the stream was never claimed or has ended.
     pub epoch: u64,
-    /// Without its input.
+    /// The task, without its input.
     pub task: Task,
     /// Seq of the newest chunk; 0 if none was ever appended.
     pub last_seq: u64,

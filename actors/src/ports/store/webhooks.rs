@@ -16,7 +16,7 @@ pub enum Whose {
     Everybody,
     /// An agent's, or a user's own.
     Of(Owner),
-    /// A user's own, and those of their agents.
+    /// A user's own webhooks, and those of the user's agents.
     Under(UserId),
 }
 

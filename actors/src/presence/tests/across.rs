@@ -217,7 +217,7 @@ fn what_waits_is_bounded_and_what_is_dropped_comes_again() {
     drop(tracked);
 }
 
-/// Topics that nobody here watches take little; whoever begins to watch one sees all that is on it.
+/// Topics that nobody here watches take little memory, and a new watcher still sees all their entries.
 #[test]
 fn a_topic_sleeps_while_nobody_watches_it() {
     let mut fleet = Fleet::new(2);

@@ -10,7 +10,7 @@ use crate::egress::outlet::tests::messages;
 use crate::ports::cluster::Receiver;
 use crate::presence::online::Online;
 
-/// What is under way between nodes, as bytes.
+/// The messages under way between nodes, as bytes.
 #[derive(Default)]
 pub(super) struct Wires {
     under_way: VecDeque<(NodeKey, NodeKey, Vec<u8>)>,
@@ -169,7 +169,7 @@ impl Fleet {
         }
     }
 
-    /// What is under way arrives.
+    /// Delivers the messages that are under way.
     pub(super) fn deliver(&self) -> bool {
         let under_way = std::mem::take(&mut self.wires.lock().under_way);
         let arrives = !under_way.is_empty();

@@ -19,7 +19,7 @@ use crate::streams::command::Command;
 
 /// Sentinel seq for a key whose store lookup failed.
 const UNKNOWABLE: u64 = u64::MAX;
-/// Chunks this far apart come at the pace of a model, not at that of their acknowledgements.
+/// Chunks this far apart are paced by a model, not by their acknowledgements.
 const PACED_GAP_MS: u64 = 8;
 
 impl State {

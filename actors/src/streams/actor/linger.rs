@@ -23,7 +23,7 @@ pub(super) struct Gathering {
     fan_out_us: u64,
     /// Chunks in the largest recent batch.
     window: usize,
-    /// Batches since that one.
+    /// Batches since the last of those fan-outs.
     rounds: u8,
 }
 
@@ -54,7 +54,7 @@ impl Gathering {
         (1..self.window).contains(&waiting)
     }
 
-    /// How long to wait for them, in microseconds.
+    /// How long to wait for more chunks, in microseconds.
     fn patience_us(&self) -> u64 {
         (self.fan_out_us / PART).min(WAIT_US_MAX)
     }

@@ -64,7 +64,8 @@ impl Producer {
 }
 
 impl State {
-    /// Takes no chunk while it waits for the store, so the next owner finds no tail in this node's journal.
+    /// Hands the stream to `node`. The stream takes no chunk while this waits for the store, so the next owner finds no
+    /// tail in this node's journal.
     pub(super) async fn move_to(&mut self, node: NodeKey) {
         let name = node.to_smolstr();
         let may_move = self.registry.settings.owner == StreamOwner::Producer
@@ -97,7 +98,8 @@ impl State {
         }
     }
 
-    /// For when nodes disagree on the owner, perhaps because this one has missed a move.
+    /// Reads the producer's node from the store. Needed when nodes disagree on the owner, perhaps because this node has
+    /// missed a move.
     pub(super) fn read_producer_node(&mut self) {
         if self.registry.context.environment.monotonic_ms() < self.producer.next_read_ms {
             return;
@@ -112,7 +114,8 @@ impl State {
         });
     }
 
-    /// `known` is what this node believed when it asked. What it has learnt since may be newer than `stored`.
+    /// Takes the store's answer. `known` is what this node believed when it asked; what it has learnt since may be
+    /// newer than `stored`.
     pub(super) fn producer_read(
         &mut self,
         myself: &ActorRef<Wake>,

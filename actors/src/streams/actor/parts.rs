@@ -21,7 +21,8 @@ impl State {
             && !self.is_leaving()
     }
 
-    /// Whether a chunk cannot be appended before [`Self::prepare`]. A restart must know what it keeps, and a turn its size.
+    /// Whether a chunk cannot be appended before [`Self::prepare`]. A restart must know which text it keeps, and a turn
+    /// must know its size.
     pub(super) fn is_unprepared_for(&self, chunk: &NewChunk) -> bool {
         let needs_summary = || {
             self.task.turn_of().is_some()

@@ -175,7 +175,7 @@ impl Conversations {
         for turn in stored.items {
             let is_own = Some(turn.task.id) == own;
             let view = self.view(turn, is_own).await?;
-            // The store did not know the size of what was not folded yet.
+            // The store could not count the size of the turns that were not folded yet.
             bytes += view.bytes();
             if bytes > self.tasks.context.limits.history_page_bytes_max && !page.items.is_empty() {
                 page.next = Some(*view.id.as_bytes());

@@ -29,7 +29,7 @@ use crate::ports::store::{ErasedTasks, Page, PageRequest, Store, StoreError, Sto
 use crate::runtime::rate_limits::Buckets;
 use crate::settings::ConversationSettings;
 
-/// Conversations that one look of the retention job deletes.
+/// Conversations that one run of the retention job deletes.
 const EXPIRED_MAX: usize = 100;
 
 pub struct Conversations {

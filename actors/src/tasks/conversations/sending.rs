@@ -25,7 +25,7 @@ use crate::ports::store::StoreError;
 /// The sender of a turn.
 #[derive(Clone, Copy)]
 pub enum Sender<'a> {
-    /// For itself, or for the request's `external_client`.
+    /// An agent, which sends for itself or for the request's `external_client`.
     Agent(&'a Agent),
     EndUser(&'a EndUser),
 }
@@ -155,7 +155,7 @@ impl Conversations {
         })
     }
 
-    /// Gives a turn the target of the previous one. A new root takes that of the head.
+    /// Gives a turn the target of the previous turn. A new root takes the target of the conversation's head.
     async fn inherit_target(
         &self,
         id: ConversationId,

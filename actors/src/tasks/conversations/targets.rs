@@ -23,7 +23,7 @@ impl Sender<'_> {
         user.check_target(&task).map(|()| task)
     }
 
-    /// `None` if nobody could take its queued tasks.
+    /// The search for the sender's targets; `None` if nobody could take the sender's queued tasks.
     fn search(self) -> Option<CapabilitySearch> {
         let terms = match self {
             Self::Agent(_) => TaskRequest::default(),

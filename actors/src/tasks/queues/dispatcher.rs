@@ -210,7 +210,8 @@ impl Worker for Dispatcher {
             self.state.note_store(result.is_ok());
             match result {
                 Ok(result) => {
-                    // A batch's notifications overlap the next transaction, but finish before that one's begin.
+                    // A batch's notifications overlap the next transaction, but finish before the next batch's
+                    // notifications begin.
                     notifying.join_next().await;
                     let jobs = self.committed(&batch, replies, result);
                     let notifier = self.notifier.clone();

@@ -70,7 +70,7 @@ impl Quota {
         fits
     }
 
-    /// Takes back what was added for a task that has ended, so that a queue that keeps up is seldom counted.
+    /// Lowers an owner's count for a task that has ended, so that a queue that keeps up is seldom counted again.
     pub(super) fn remove(&self, owner: [u8; 16]) {
         if let Some(open) = self.owners.lock().get_mut(&owner) {
             open.added = open.added.saturating_sub(1);

@@ -24,7 +24,7 @@ use crate::runtime::reply::Reply;
 pub(super) struct Demand {
     pub slots: usize,
     pub filter: Arc<WorkFilter>,
-    /// Lanes that follow from its agent's record.
+    /// Lanes that follow from the worker's agent's record.
     pub lanes: Vec<Lane>,
     /// The names of the capabilities that `lanes` stand for.
     pub capabilities: Arc<[String]>,

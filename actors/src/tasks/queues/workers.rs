@@ -76,7 +76,7 @@ impl WorkerHandle {
         }))
     }
 
-    /// Notes on all its claims that a message of the worker was refused unread.
+    /// Notes on all the worker's claims that one of its messages was refused unread.
     pub fn note_refusal(&self, why: String) {
         self.state.send(Command::Refused(self.id, why));
     }

@@ -67,7 +67,7 @@ pub struct Connection<S: SocketHandler> {
     id: RequestId,
 }
 
-/// What the kernel has for this connection. It reports only changes.
+/// The input that the kernel has for this connection. Remembered here, because the kernel reports only changes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Input {
     Nothing,

@@ -25,7 +25,7 @@ const PAUSE_SECONDS: u8 = 30;
 
 #[derive(Debug, Default)]
 pub(super) struct Wildcard {
-    /// In the current second.
+    /// Joins in the current second.
     joins: usize,
     /// Topics that were subscribed or released since the last announcement.
     changed: BTreeSet<SmolStr>,

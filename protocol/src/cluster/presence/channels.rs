@@ -182,7 +182,7 @@ impl Channels {
         out.changes.extend(peer.received.into_removals());
     }
 
-    /// Sends all entries to all nodes from now on, for as long as this one is up.
+    /// Sends all entries to all nodes from now on, for as long as the older `node` is up.
     pub fn note_older(&mut self, node: &NodeKey, shared: &mut Own) {
         let Some(older) = self.peers.get_mut(&node.name) else { return };
         older.is_older = true;

@@ -172,7 +172,7 @@ fn what_was_missed_comes_from_the_history_and_all_entries_where_it_does_not_reac
     }
 }
 
-/// A peer gets a state that is not older than its question, whoever asked before.
+/// A peer gets a state that is not older than its question, even if another peer asked before.
 #[test]
 fn all_entries_are_those_of_now() {
     let bounds = Bounds { history_bytes_max: 3_000, ..BOUNDS };
@@ -370,7 +370,7 @@ fn serde_bytes(bytes: &[u8]) -> impl Serialize + '_ {
     Bytes(bytes)
 }
 
-/// What is the same on several topics travels once, and is kept once.
+/// Content that is equal on several topics travels once, and is kept once.
 #[test]
 fn equal_content_is_shared() {
     let mut pair = Pair::new(BOUNDS, 0);
@@ -453,7 +453,7 @@ fn merged(mut left: Vec<State>, right: &[State]) -> Vec<State> {
         let before = state.clone();
         let mut told = state.clone();
         let changes = state.merge(other.clone());
-        // What is told of a merge leads from one state to the other.
+        // The changes that a merge reports lead from the old state to the new.
         for Change { id, meta } in changes {
             match meta {
                 Some(meta) => told.put(id, meta),

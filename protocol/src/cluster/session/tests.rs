@@ -158,7 +158,7 @@ fn a_peer_cannot_acknowledge_what_was_not_sent() {
 struct Side {
     session: Session,
     next_epoch: u64,
-    /// What was pushed, by generation.
+    /// The pushed messages, by generation.
     sent: Vec<Vec<u32>>,
     /// What came, by generation.
     got: Vec<Vec<u32>>,

@@ -139,7 +139,7 @@ fn nobody_there_consumes_no_retry() {
     assert_eq!(mailbox.step(1_000_000, true), Step::Retry(vec![Attempt { seq: 1, retries: 0 }]));
 }
 
-/// What is settled while the store is asked is not pushed, however the answer reads.
+/// A message that is settled while the store is asked is not pushed, whatever the store answers.
 #[test]
 fn an_acknowledgement_under_way_wins() {
     let mut mailbox = Mailbox::new(TERMS);
@@ -484,8 +484,8 @@ impl World {
     }
 }
 
-/// Two nodes, senders, lost pushes, hints and acknowledgements, connections and nodes that come and go. What is
-/// acknowledged is never pushed again, nothing is lost, and first pushes to a connection are in the order of the queue.
+/// Two nodes, senders, lost pushes, hints and acknowledgements, connections and nodes that come and go. An acknowledged
+/// message is never pushed again, nothing is lost, and first pushes to a connection are in the order of the queue.
 #[test]
 fn two_nodes_over_one_store() {
     for seed in 0..300 {

@@ -226,7 +226,7 @@ impl Document {
             [("client_offer", client, &self.client_offer), ("provider_offer", provider, &self.provider_offer)]
         {
             let Some(offer) = offer else {
-                // Nobody is bound by what they have not signed.
+                // A side is bound only by what it has signed.
                 if self.accept.agent_id != agent {
                     return Err(format!("{what}: there is none, and that side has not accepted either"));
                 }

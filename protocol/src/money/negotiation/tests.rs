@@ -34,7 +34,7 @@ fn public(n: u8) -> PublicKey {
 }
 
 thread_local! {
-    /// What was signed before, by whom and what: the model signs the same again and again.
+    /// A cache of signatures by signer and text, because the model signs the same texts again and again.
     static SIGNED: RefCell<BTreeMap<(u8, String), String>> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -87,7 +87,7 @@ fn decide(negotiation: &Negotiation, command: &Command, now: Timestamp) -> Step 
     negotiation.decide(command, &Settings::default(), &server(), now)
 }
 
-/// What is left when a command was taken.
+/// The negotiation after a command that must be accepted.
 fn taken(negotiation: &Negotiation, command: &Command) -> Negotiation {
     let step = decide(negotiation, command, at(1));
     assert_eq!(step.answer, Ok(()), "{command:?}");
@@ -511,7 +511,7 @@ fn no_field_of_an_agreement_can_be_changed() {
     assert!(forged.verify(Some(&server().public())).is_err(), "which is why its key is compared");
 }
 
-/// A signed message under way: whoever has seen it can bring it again, at any time.
+/// A signed message under way. Anybody who has seen it can deliver it again, at any time.
 #[derive(Clone, Debug)]
 struct Letter {
     name: String,
@@ -577,8 +577,8 @@ impl World {
         letters
     }
 
-    /// Brings a letter; `None` when it changes nothing. What is stored when the server crashes before is nothing, which
-    /// is as if it had not been brought; when it crashes behind, its author does not learn of it.
+    /// Delivers a letter; `None` when it changes nothing. A crash before the commit stores nothing, as if the letter
+    /// had not come. After a crash behind the commit, the author does not learn of the change.
     fn bring(&self, command: &Command, author: Option<usize>) -> Option<Self> {
         let step = self.stored.decide(command, &MODEL, &server(), self.now());
         let change = step.change?;

@@ -314,7 +314,7 @@ fn acknowledgements_are_the_counterpartys() {
     assert_eq!(subject.entries.len(), 2, "B's deposit and one transfer");
 }
 
-/// What is rejected, withdrawn or has lapsed is burnt.
+/// A transfer that is rejected, withdrawn or has lapsed burns its nonce.
 #[test]
 fn what_is_not_taken_is_burnt() {
     for how in ["rejected", "withdrawn", "lapsed", "lapsed while acknowledged"] {
@@ -449,8 +449,8 @@ fn closing_takes_both() {
     assert_eq!(subject.channel.status, ChannelStatus::Closed);
 }
 
-/// What is altered, of another channel, of another purpose, by another key, or spelled in another way than
-/// the one is no signature.
+/// A signature is refused if it is altered, of another channel or purpose, by another key, or not in its canonical
+/// spelling.
 #[test]
 fn signatures_that_are_none() {
     let mut subject = Subject::open();

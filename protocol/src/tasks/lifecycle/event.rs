@@ -99,7 +99,7 @@ pub enum Signal {
     DescendantAsks(TaskId, bool),
     /// A descendant's questions, and when they expire.
     Ask(Vec<Question>, Timestamp),
-    /// A question that both tasks show was answered on the other.
+    /// A question that two related tasks show was answered on the other task.
     Answer(Box<Answer>, AnsweredBy),
     /// This descendant has ended with open questions.
     Withdraw(TaskId),

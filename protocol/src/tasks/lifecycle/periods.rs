@@ -119,7 +119,7 @@ pub fn periods(timeline: &[TimelineEntry]) -> Vec<Period> {
             }
             _ => continue,
         };
-        // The parked period says the same.
+        // The parked period covers the same wait, so drop the question's own period.
         periods.pop_if(|question| event == "parked" && is_asking(question));
         for period in periods.iter_mut().skip(current).filter(|period| period.ended_at.is_none()) {
             period.ended_at = Some(entry.at);

@@ -102,7 +102,7 @@ impl Claim {
         Self { agent, socket, hold, heard_at, resumed_at: None, load: Load::default() }
     }
 
-    /// From when the worker's silence counts.
+    /// The time from which the worker's silence counts.
     #[must_use]
     pub fn silent_since(&self) -> Timestamp {
         self.resumed_at.map_or(self.heard_at, |at| at.max(self.heard_at))

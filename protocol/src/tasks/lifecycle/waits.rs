@@ -58,7 +58,7 @@ text_forms! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
     #[serde(rename_all = "snake_case")]
     pub enum WaitingFor {
-        /// Answers to its questions.
+        /// Answers to the task's questions.
         Input = "input",
         /// The end of its children.
         Tasks = "tasks",
@@ -118,7 +118,7 @@ impl Waits {
         self.open.iter().filter_map(|open| open.expires_at).min()
     }
 
-    /// Whether questions of its own are open.
+    /// Whether the task has open questions of its own.
     #[must_use]
     pub fn is_asking(&self) -> bool {
         self.expires_at().is_some()

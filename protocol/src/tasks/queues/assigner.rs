@@ -59,7 +59,7 @@ pub struct Assigner<'a> {
     candidates: HashMap<AgentId, Candidate>,
     claims: HashMap<AgentId, usize>,
     free: HashMap<u64, usize>,
-    /// What each worker holds. That of an agent without a socket is read only when it meets a suspect.
+    /// Each worker's load. The load of an agent without a socket is read only when the agent meets a suspect.
     loads: HashMap<WorkerKey, Load>,
     /// By lane: the workers for which no stored job is left.
     idle: HashMap<Lane, Rotation>,
@@ -68,7 +68,7 @@ pub struct Assigner<'a> {
 }
 
 impl<'a> Assigner<'a> {
-    /// `claims` counts those of the claimants that the batch does not count itself.
+    /// `claims` has the number of claims of each claimant whose claims the batch does not count itself.
     #[must_use]
     pub fn new(
         batch: &'a Batch,
@@ -336,7 +336,7 @@ impl<'a> Assigner<'a> {
         self.new_leases().into_iter().filter(is_stale).map(|(agent, _)| agent).collect()
     }
 
-    /// Notes on each lease what its agent holds now. When the lease runs out, no node knows that.
+    /// Notes on each lease the current load of its agent, because no node knows that load when the lease runs out.
     fn note_leased_loads(&mut self) {
         for agent in self.new_leases().into_keys() {
             let Some(claims) = self.claims.get(&agent) else { continue };

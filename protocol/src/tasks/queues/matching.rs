@@ -20,7 +20,7 @@ const BARRED: Backoff = Backoff { first_ms: 60_000, max_ms: 3_600_000 };
 #[derive(Clone, Debug)]
 pub struct Candidate {
     pub agent: Agent,
-    /// Only teams whose channel it has joined, because teams add members without their consent.
+    /// Only teams whose channel the agent has joined, because teams add members without their consent.
     pub teams: Vec<TeamId>,
     /// The agents that the worker's agent blocks or is blocked by.
     pub blocked: HashSet<AgentId>,
@@ -31,7 +31,7 @@ pub struct Candidate {
 /// A worker's filter on the tasks it is eligible for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkFilter {
-    /// Only these of its agent's capabilities.
+    /// Limits the worker to these of its agent's capabilities.
     pub capabilities: Option<Vec<String>>,
     /// Does not apply to tasks that name this provider.
     pub min_price: Option<Amount>,

@@ -261,7 +261,7 @@ impl ScanPlanner {
             scan.workers.iter().filter(|worker| self.workers.get(worker).is_some_and(|entry| entry.free > 0))
         {
             let skipped = state.skipped.entry(*worker).or_default();
-            // The scan may have reread, for other workers, rows that this one had already skipped.
+            // The scan may have reread, for other workers, rows that this worker had already skipped.
             if found.last >= skipped.until || found.is_end {
                 *skipped = Skipped {
                     until: skipped.until.max(found.last),

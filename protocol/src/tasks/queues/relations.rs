@@ -48,7 +48,7 @@ pub struct Relations {
     pub conversations: BTreeMap<ConversationId, Conversation>,
     /// The stored turns that new ones name, as their previous one or by their key.
     pub known_turns: Vec<TurnEntry>,
-    /// How many conversations the owners of new ones have, by the id of the owner and that of its agent.
+    /// How many conversations the owners of new conversations have, by the owner's id and by its agent's id.
     pub counts: HashMap<[u8; 16], usize>,
     pub steered_turn: Option<SteeredTurn>,
     new_turns: Vec<TurnEntry>,
@@ -64,7 +64,7 @@ fn check_below(count: usize, limit: Limit) -> Result<(), Refusal> {
 }
 
 impl Relations {
-    /// Asks once for those of these jobs that are not loaded.
+    /// Asks once for the jobs among `ids` that are not loaded.
     fn request(&mut self, jobs: &Jobs, mut ids: Vec<TaskId>) -> Option<Missing> {
         ids.retain(|id| !jobs.contains_key(id) && self.requested.insert(*id));
         (!ids.is_empty()).then_some(Missing::Jobs(ids))

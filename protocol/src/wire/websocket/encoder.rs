@@ -68,9 +68,9 @@ fn write_header(header: &mut [u8; HEADER_BYTES_MAX], opcode: Opcode, payload_byt
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame {
     pub opcode: Opcode,
-    /// Bytes of its header.
+    /// Bytes of the frame's header.
     pub header_bytes: usize,
-    /// Bytes of its payload.
+    /// Bytes of the frame's payload.
     pub payload_bytes: usize,
 }
 

@@ -131,7 +131,7 @@ impl World {
         self.pages.get_mut(&client).unwrap()
     }
 
-    /// The host turns away whoever is no friend.
+    /// Connects a client. The host turns away any client that is no friend.
     pub fn connect(&mut self, client: u64, id: &str) {
         let mut edge = Edge::new(client, Profile { id: id.into(), protocol: true, ..Profile::default() });
         edge.push(Event::Connect(Vec::new()));

@@ -170,7 +170,7 @@ impl World {
         self.network.insert(Sent::FiveMinutes);
     }
 
-    /// What comes of a message; none when nothing does.
+    /// The world after a message; `None` if the message changes nothing.
     fn after(&self, sent: Sent, signers: &mut Signers) -> Option<Self> {
         let now = if sent == Sent::FiveMinutes { self.now.plus_ms(PERIODS.proposal_ms) } else { self.now };
         let command = signers.command(sent, self);
