@@ -137,8 +137,8 @@ impl Connection for Control {
         let Some(cut) = &self.cut else { return };
         let handed_at_ms = self.handed_at_ms.load(Ordering::Relaxed);
         let ended = self.ended.is_cancelled();
-        let patience_ms = if ended { LINGER_MS } else { self.stall_ms };
-        if handed_at_ms == 0 || now_ms.saturating_sub(handed_at_ms) < patience_ms || cut.is_done() {
+        let timeout_ms = if ended { LINGER_MS } else { self.stall_ms };
+        if handed_at_ms == 0 || now_ms.saturating_sub(handed_at_ms) < timeout_ms || cut.is_done() {
             return;
         }
         if ended { cut.now() } else { cut.stalled() }

@@ -242,12 +242,12 @@ impl Emitter<'_> {
         if bytes <= SMALL_BYTES {
             self.large = None;
         } else if self.large.is_none() {
-            let patience = Duration::from_millis(self.app.config.limits.handshake_timeout_ms);
+            let timeout = Duration::from_millis(self.app.config.limits.handshake_timeout_ms);
             let (admission, tenant) = (&self.app.admission, self.principal.tenant);
             let place = admission.large_bodies.take(tenant, 1).await?;
             let bytes =
                 admission.large_bytes.take(tenant, self.app.config.limits.http_body_bytes_max).await?;
-            self.large = Some(([place, bytes], Box::pin(tokio::time::sleep(patience))));
+            self.large = Some(([place, bytes], Box::pin(tokio::time::sleep(timeout))));
         }
         Ok(())
     }

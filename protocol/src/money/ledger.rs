@@ -392,11 +392,11 @@ impl ChannelAccounts {
 /// An agent's or user's balance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Balance {
-    /// Whether the operator or the owner has ever funded it. If so, it pays through the ledger.
+    /// Whether the operator or the owner has ever funded the holder, who then pays through the ledger.
     pub is_funded: bool,
     /// The money in the holder's own account.
     pub available: Amount,
-    /// Held for it in tasks and payment channels.
+    /// Held for the holder in tasks and payment channels.
     pub escrow: Amount,
 }
 

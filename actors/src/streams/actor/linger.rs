@@ -23,7 +23,7 @@ pub(super) struct Gathering {
     fan_out_us: u64,
     /// Chunks in the largest recent batch.
     window: usize,
-    /// Batches since the last of those fan-outs.
+    /// Batches since that largest batch.
     rounds: u8,
 }
 
@@ -55,7 +55,7 @@ impl Gathering {
     }
 
     /// How long to wait for more chunks, in microseconds.
-    fn patience_us(&self) -> u64 {
+    fn wait_us(&self) -> u64 {
         (self.fan_out_us / PART).min(WAIT_US_MAX)
     }
 }
@@ -78,7 +78,7 @@ impl State {
         }
         let chunks = || self.handle.inbox.count(Command::is_emit);
         let environment = &self.registry.context.environment;
-        let (begun_us, patience_us) = (environment.monotonic_us(), self.gathering.patience_us());
+        let (begun_us, wait_us) = (environment.monotonic_us(), self.gathering.wait_us());
         let (mut waiting, mut changed_us) = (chunks(), begun_us);
         while self.gathering.expects_more(waiting) {
             tokio::task::yield_now().await;
@@ -86,7 +86,7 @@ impl State {
             if more != waiting {
                 (waiting, changed_us) = (more, now_us);
             }
-            if now_us - changed_us >= patience_us / 2 || now_us - begun_us >= patience_us {
+            if now_us - changed_us >= wait_us / 2 || now_us - begun_us >= wait_us {
                 return;
             }
         }
@@ -132,8 +132,8 @@ mod tests {
     fn the_linger_is_half_a_fan_out_within_a_bound() {
         let mut gathering = Gathering::default();
         gathering.fanned_out(1_200);
-        assert_eq!(gathering.patience_us(), 600);
+        assert_eq!(gathering.wait_us(), 600);
         gathering.fanned_out(10_000_000);
-        assert_eq!(gathering.patience_us(), WAIT_US_MAX);
+        assert_eq!(gathering.wait_us(), WAIT_US_MAX);
     }
 }

@@ -421,11 +421,11 @@ impl Lifetime {
     /// Time until the next expiry check; 0 if the session has expired.
     #[must_use]
     pub fn left_ms(&self, now_ms: u64) -> u64 {
-        let patience_ms = self.window_ms + self.window_ms.div_ceil(2);
+        let timeout_ms = self.window_ms + self.window_ms.div_ceil(2);
         if self.waiting {
-            return patience_ms;
+            return timeout_ms;
         }
-        patience_ms.saturating_sub(now_ms.saturating_sub(self.since_ms))
+        timeout_ms.saturating_sub(now_ms.saturating_sub(self.since_ms))
     }
 }
 
