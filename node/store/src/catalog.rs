@@ -17,7 +17,7 @@ pub enum Erased {
     /// The table's key, and the rows that belong to these agents and users.
     WithAccount(&'static str, &'static str),
     ByOwnCode,
-    /// It holds nothing that a user wrote.
+    /// The table holds nothing that a user wrote.
     Never,
 }
 
@@ -37,7 +37,8 @@ const OF_WEBHOOK: &str =
 /// The one table of [`TABLES`] that the embedded store keeps in another file.
 pub const FIGURES: &str = "figures";
 
-/// A table comes after those that it refers to. The copy goes through them in this order, and erasure in reverse.
+/// A table comes after the tables that it refers to. The copy goes through the list in this order, and erasure in
+/// reverse.
 #[rustfmt::skip]
 pub const TABLES: &[Table] = &[
     table("meta", &[Never]),
@@ -119,7 +120,7 @@ pub const TABLES: &[Table] = &[
     table("hosted_classes", &[ByOwnCode]),
     table("hosted_pages", &[WithAccount("class, name, number", OF_CLASS)]),
     table("hosted_timers", &[WithAccount("class, name, id", OF_CLASS)]),
-    // Erased before its pages, which fences off whoever still writes them.
+    // An instance is erased before its pages, which fences off any node that still writes them.
     table("hosted_instances", &[WithAccount("class, name", OF_CLASS)]),
 
     table(FIGURES, &[ByOwnCode]),

@@ -102,7 +102,7 @@ impl SqlStore {
         }
     }
 
-    /// Whether it has no user, agent or money yet.
+    /// Whether the store has no user, agent or money yet.
     pub async fn is_empty(&self) -> StoreResult<bool> {
         self.read(async |sql| copy::is_empty(sql).await).await
     }

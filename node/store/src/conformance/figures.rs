@@ -70,7 +70,7 @@ async fn figures_add_up(store: &dyn FigureStore) {
     assert_eq!(rest, by_agent[1..]);
 }
 
-/// What is kept is bounded, in time and by agent.
+/// The stored figures are bounded, in time and by agent.
 async fn figures_are_bounded(store: &dyn FigureStore) {
     let names: Vec<String> = (0..CAPABILITIES_MAX + 20).map(|n| format!("c{n}")).collect();
     store.add_figures(names.iter().map(|name| entry(agent(3), 0, name, 1)).collect()).await.unwrap();
@@ -115,7 +115,7 @@ async fn all(store: &dyn FigureStore) {
 async fn figures_on_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     all(&SqlFigures::embedded(folder.path()).unwrap()).await;
-    // What was written is there for the next one.
+    // The figures are still there when the store is opened again.
     let again = SqlFigures::embedded(folder.path()).unwrap();
     assert_eq!(again.figures_by_interval(query(&[1], Interval::Day, 0)).await.unwrap()[0].1.chunks, 23);
     again.close_figures().await;

@@ -100,7 +100,7 @@ pub async fn timers_run_in_their_order_one_at_a_time(store: &dyn Store) {
     assert_eq!(others.len(), 1, "what runs holds back its own instance alone");
     store.keep_timers([taken.clone(), others].concat(), at(20)).await.unwrap();
     assert!(due(10).await.is_empty());
-    // Whoever had them is gone.
+    // The node that leased the timers is gone.
     assert_eq!(due(20).await.len(), 2);
     store.end_timer(taken[0].clone(), None).await.unwrap();
     let next = due(21).await;

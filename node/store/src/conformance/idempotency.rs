@@ -38,7 +38,7 @@ pub async fn a_key_is_free_again_after_a_passing_failure_or_its_lease(store: &dy
     assert_eq!(begin(store, request(1, 2, 2), 1).await, Err(ErrorCode::IdempotencyMismatch));
     assert_eq!(begin(store, request(1, 1, 2), 1).await, Ok(Begun::Run));
     assert_eq!(begin(store, request(1, 1, 3), 1 + LEASE_MS).await, Ok(Begun::Run), "its node is gone");
-    // It was not: what it says now counts no more.
+    // The first request was still running after all, but its late answer no longer counts.
     store.end_request(request(1, 1, 2), answer(200, Some("late")), Default::default()).await.unwrap();
     assert_eq!(begin(store, request(1, 1, 4), 2 + LEASE_MS).await, Err(ErrorCode::IdempotencyPending));
     store.end_request(request(1, 1, 3), answer(200, Some("x")), Default::default()).await.unwrap();

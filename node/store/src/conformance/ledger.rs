@@ -23,7 +23,7 @@ pub fn credit(account: Account, text: &str, name: &str) -> Entry {
     ledger::credit(account, amount(text), name, Some(name.into()), at(1))
 }
 
-/// What it has, and what is held for it.
+/// An account's balance, and the amount that is held for it.
 pub async fn has(store: &dyn Store, account: Account) -> (String, String) {
     let balance = store.balance(account).await.unwrap();
     (balance.available.to_string(), balance.escrow.to_string())

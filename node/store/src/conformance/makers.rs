@@ -36,7 +36,7 @@ pub async fn a_key_takes_along_what_it_has_issued(store: &dyn Store) {
     let late = store.create_credential(key(6, second.id), hash(6), 10).await;
     assert_eq!(late, Err(StoreError::NotFound), "what is revoked issues nothing");
 
-    // The successor has its place: between its maker and what it has issued.
+    // The successor takes the old key's place: below the key's maker, and above the keys that it issued.
     let child = key(7, other.id);
     store.create_credential(child.clone(), hash(7), 10).await.unwrap();
     let next = credential(8, CredentialKind::AgentKey, owner);
@@ -89,7 +89,7 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
         of(1, Some(first.id)),
         of(2, Some(stolen.id)),
         of(3, Some(passing.id)),
-        // As those are that were made before it was kept who has made them.
+        // Like a webhook from before the store recorded makers.
         of(4, None),
     ];
     for hook in [&kept, &gone, &old] {
@@ -104,7 +104,7 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
     assert_eq!(listed(store, Whose::Of(Owner::User(user(1).id))).await, []);
     assert_eq!(listed(store, Whose::Under(user(2).id)).await, []);
 
-    // One is on its way, others wait, when what it was made with ends.
+    // One delivery is on its way and others wait when the webhook's credential ends.
     for n in [1, 2] {
         store.queue_delivery(gone.id, delivery(n, 1)).await.unwrap();
     }
@@ -118,7 +118,7 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
     assert_eq!(store.create_webhook(of(5, Some(stolen.id)), 10).await, Err(StoreError::NotFound));
     assert_eq!(listed(store, Whose::Of(owner)).await, [kept.clone(), ends.clone(), old.clone()]);
 
-    // What is replaced hands them on.
+    // A rotated key hands its webhooks on to its successor.
     let next = credential(6, CredentialKind::AgentKey, owner);
     store.rotate_credential(first.id, next.clone(), hash(6)).await.unwrap();
     kept.made_by = Some(next.id);

@@ -88,7 +88,7 @@ async fn waiting(store: &dyn Store, to: u8, most: usize) -> usize {
     store.waiting_mail(agent(to), most, (usize::MAX, usize::MAX)).await.unwrap().messages
 }
 
-/// What waits is told by number and bytes, and who has much of it.
+/// Waiting messages are counted by number and bytes, and the heavy senders are named.
 pub async fn what_waits_is_counted_by_sender(store: &dyn Store) {
     let sized = |n, from, bytes: usize| Message {
         payload: Some(Json::of(&"x".repeat(bytes - 2))),
@@ -140,7 +140,7 @@ pub async fn what_nobody_took_is_queued_again(store: &dyn Store) {
     assert_eq!(status(2).await.0, MessageStatus::Delivered);
 }
 
-/// What was accepted comes back as it was, in the order in which it came.
+/// Accepted messages come back unchanged, in the order in which they came.
 pub async fn messages_wait_in_order(store: &dyn Store) {
     let all: Vec<Message> = (1..=6).map(|n| message(n, 1 + n % 2, 9)).collect();
     accept(store, &all[..3]).await;
@@ -179,7 +179,7 @@ pub async fn messages_wait_in_order(store: &dyn Store) {
     assert!(none.is_empty() && !full);
 }
 
-/// Who settles a message, how often, and what others see of it.
+/// Tests who may settle a message, how often, and what others see of it.
 pub async fn messages_are_settled_once(store: &dyn Store) {
     let all: Vec<Message> = (1..=3).map(|n| message(n, 1, 9)).collect();
     accept(store, &all).await;
@@ -206,7 +206,7 @@ pub async fn messages_are_settled_once(store: &dyn Store) {
         Err(StoreError::NotFound)
     );
     assert_eq!(ids(store, 9, Vec::new(), 100).await, [all[2].id]);
-    // Of one batch each is what it would be alone.
+    // Each item of a batch has the result that it would have alone.
     let settle_of = |id, to| Settle { id, to: agent(to), verdict: Verdict::Acknowledged, now: at(14) };
     let batch = vec![settle_of(all[2].id, 9), settle_of(all[2].id, 1), settle_of(all[2].id, 9)];
     let settled = store.settle_messages(batch).await.unwrap();
@@ -266,7 +266,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
     assert_eq!(store.redeliver_message(message(9, 1, 1).id, at(506)).await, Err(StoreError::NotFound));
     assert_eq!(store.redeliver_message(all[2].id, all[2].expires_at).await, Err(StoreError::Conflict));
     assert_eq!(ids(store, 9, Vec::new(), 100).await, [all[1].id]);
-    // It came late, but it came.
+    // A late acknowledgement still counts.
     assert_eq!(
         settle(store, all[2].id, 9, Verdict::Acknowledged, at(507)).await.unwrap().status,
         MessageStatus::Acknowledged
@@ -274,7 +274,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
     assert!(dead(9).await.is_empty());
 }
 
-/// What is pushed at most once is given once.
+/// An at-most-once message is handed out once.
 pub async fn what_is_pushed_at_most_once_is_given_once(store: &dyn Store) {
     let most = Message { guarantee: Guarantee::AtMostOnce, ..message(1, 1, 9) };
     accept(store, &[most.clone(), message(2, 1, 9)]).await;

@@ -86,7 +86,7 @@ pub async fn a_negotiation_has_one_agreement(store: &dyn Store) {
     store.create_negotiation(first.clone(), 10).await.unwrap();
     let made = agreement(1, &first);
     let after = accepted(&first, &made);
-    // Of two nodes that accept at once one is late, and leaves nothing.
+    // When two nodes accept at once, the later one fails and stores nothing.
     let late = agreement(2, &first);
     let (one, other) = tokio::join!(
         store.change_negotiation(1, after.clone(), Some(made.clone())),
@@ -112,7 +112,7 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
         store.create_negotiation(open(n, &owned, &other), 3).await.unwrap();
     }
     assert_eq!(store.create_negotiation(open(4, &owned, &other), 3).await, Err(StoreError::LimitReached));
-    // Those that others opened with it do not count, nor do those that are over.
+    // Negotiations that others opened with the agent do not count, nor do those that are over.
     store.create_negotiation(open(5, &other, &owned), 3).await.unwrap();
     let by_provider = open_as(Opening { by: Side::Provider, ..opening(6, &other, &stranger) }, 6);
     store.create_negotiation(by_provider, 1).await.unwrap();

@@ -15,7 +15,7 @@ use super::{add_agent, at, entropy};
 mod ed25519_key {
     use muster_protocol::signing::PublicKey;
 
-    /// That of the vectors.
+    /// The key of the test vectors.
     pub fn key() -> PublicKey {
         PublicKey::parse("iojj3XQJ8ZX9UtstPLpdcspnCb8dlBIb83SIAbQPb1w=").unwrap()
     }
@@ -182,7 +182,7 @@ pub async fn channels_that_are_not_over_are_bounded(store: &dyn Store) {
     assert_eq!(open(3, a, b, 2).await, Err(StoreError::LimitReached));
     let resolved = step(&disputed.after, &Command::Resolve(Resolution::default()));
     save(store, &disputed.after, &resolved).await.unwrap();
-    // Of two at once one has the place.
+    // Of two simultaneous openings, only one gets the last place.
     let (one, other) = tokio::join!(open(3, a, b, 2), open(6, a, b, 2));
     assert_eq!([one, other].iter().filter(|made| made.is_ok()).count(), 1);
     assert_sound(store).await;

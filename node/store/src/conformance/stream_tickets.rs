@@ -87,12 +87,12 @@ pub async fn tickets_end_a_while_after_their_task(store: &dyn Store) {
     let ending = Ending::cancelled(None);
     let finish = Finish { task: order.id, epoch, ending, by: None, last_seq: 0, now: at(500) };
     store.finish_task(finish).await.unwrap();
-    // Who comes back hears the end, and may have to come once more for it.
+    // A returning reader gets the task's end, and may have to reconnect once more for it.
     assert_eq!(using(&reader, 400 + HOUR_MS).await.unwrap().expires_at, at(500 + HOUR_MS));
     assert_eq!(using(&gone, 500 + HOUR_MS).await, Err(StoreError::NotFound));
     assert!(using(&reader, 300 + 2 * HOUR_MS).await.is_ok());
     assert_eq!(using(&reader, 300 + 3 * HOUR_MS).await, Err(StoreError::NotFound));
-    // What has ended can still be read from its beginning, by a ticket made for that.
+    // An ended task can still be read from its beginning, with a ticket made after its end.
     add(store, &late, 1_000).await;
     assert!(using(&late, 2_000).await.is_ok());
     assert_eq!(using(&late, 2_000 + HOUR_MS).await, Err(StoreError::NotFound));

@@ -20,7 +20,7 @@ fn chunks_of(task: TaskId, epoch: u64, seqs: std::ops::RangeInclusive<u64>) -> A
     append_of(task, epoch, seqs.map(chunk).collect())
 }
 
-/// A task, and the epoch of whoever owns its stream.
+/// A task, and the epoch of its stream's owner.
 pub async fn owned_task(store: &dyn Store) -> (TaskId, u64) {
     let (client, provider) = (add_agent(store, 1, None).await, add_agent(store, 2, None).await);
     let order = task(1, &client, &provider);

@@ -97,7 +97,7 @@ pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &dyn
     assert_eq!(store.set_progress(order.id, provider.id, progress.clone(), at(80)).await.unwrap(), Ok(()));
     let state = store.task_channel(order.id).await.unwrap();
     assert_eq!((state.task.progress, state.task.status), (Some(progress.clone()), TaskStatus::InProgress));
-    // What has begun by its channel is not handed on, and its stream can still begin.
+    // A task that has begun through its channel cannot be reassigned, and its stream can still begin.
     let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
     let reassign = Reassign { task: order.id, epoch, provider: stranger.id, by: client.id, now: at(81) };
     assert_eq!(store.reassign_task(reassign).await, Err(StoreError::WrongStatus(TaskStatus::InProgress)));

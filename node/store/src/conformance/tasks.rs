@@ -152,7 +152,7 @@ pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
     assert_eq!(list(HiringFilter { status: Some(HiringStatus::Queued), ..all }).await, 1);
     assert_eq!(list(HiringFilter { status: Some(HiringStatus::Failed), ..all }).await, 0);
     assert_eq!(list(HiringFilter { user: Some(user(2).id), ..all }).await, 0);
-    // Its first chunk begins it, and the hiring is found as what it is then.
+    // The first chunk begins the task, and the hiring is then listed under its new status.
     let epoch = store.claim_stream(again.id, 0, 0).await.unwrap().epoch;
     let chunk = Chunk { seq: 1, body: Json::of(&"x"), idempotency_key: None };
     append(store, append_of(again.id, epoch, vec![chunk])).await.unwrap();

@@ -146,7 +146,7 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
     store.finish_task(finish.clone()).await.unwrap();
     assert!(store.finish_task(finish).await.is_err());
     assert_eq!(drain(store).await, heard(&[(1, "task.completed"), (2, "task.completed")]));
-    // What is given to another is told to whom it is taken from, and to whom it is given.
+    // A reassignment is reported to both the old and the new provider.
     let given = task(3, &client, &provider);
     store.create_task(given.clone(), None).await.unwrap();
     drain(store).await;
@@ -351,7 +351,7 @@ pub async fn a_queue_has_a_bound(store: &dyn Store) {
     assert_eq!(store.queue_delivery(hook.id, many(elsewhere)).await, Err(StoreError::LimitReached));
     store.queue_delivery(hook.id, many(first_free)).await.unwrap();
     assert_eq!(store.queue_delivery(hook.id, many(first_free + 256)).await, Err(StoreError::LimitReached));
-    // What happens goes on; its webhook misses it.
+    // The task is created although the queue is full; only the webhook misses the event.
     store.create_task(task(1, &agent, &agent), None).await.unwrap();
     store.delete_webhook(Whose::Of(Owner::Agent(agent.id)), hook.id).await.unwrap();
 }

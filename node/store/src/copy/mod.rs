@@ -34,7 +34,7 @@ pub struct Progress {
 
 pub struct Copied {
     pub rows: u64,
-    /// The same in both stores.
+    /// The ledger's audit, which is the same in both stores.
     pub ledger: Audit,
 }
 

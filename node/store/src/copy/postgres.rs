@@ -8,7 +8,7 @@ use crate::postgres::direct::connected;
 use crate::postgres::{self, Settings};
 use crate::sql::{Failure, Sql};
 
-/// Not if its first migrations were cut short.
+/// Whether the database has a store. It has none if its first migrations were cut short.
 async fn has_store(sql: &Sql<'_>) -> Result<bool, Failure> {
     sql.exists("SELECT 1 WHERE to_regclass('muster_schema') IS NOT NULL AND to_regclass('ledger_entries') IS NOT NULL", &[]).await
 }

@@ -1,7 +1,7 @@
 //! Consecutive chunks as bytes, for journals and segments.
 //!
-//! Their number comes first, then each chunk: the length of its key plus one (0: no key), the key, the length of its body,
-//! the body. Numbers are LEB128: seven bits a byte, lowest first.
+//! The number of chunks comes first, then each chunk: the length of its key plus one (0: no key), the key, the length
+//! of its body, the body. Numbers are LEB128: seven bits a byte, lowest first.
 
 use bytes::Bytes;
 use muster_actors::ports::store::StoreError;

@@ -21,7 +21,7 @@ struct Coverage {
     found: u64,
 }
 
-/// Those of these streams that have a pending segment with chunks up to the seq `upto`.
+/// The `tasks` whose streams have a pending segment with chunks up to the seq `upto`.
 pub async fn find(sql: &Sql<'_>, tasks: Vec<TaskId>, upto: u64) -> Result<Vec<TaskId>, Failure> {
     if sql.dialect() == Dialect::Sqlite || tasks.is_empty() {
         return Ok(Vec::new());

@@ -22,7 +22,7 @@ pub(super) struct Batch {
     appends: Vec<Append>,
     answers: Vec<AppendReply>,
     barriers: Vec<(TaskId, AppendReply)>,
-    /// Those without an append are only folded.
+    /// The streams to lock. A stream without an append is only compacted.
     pub streams: Streams,
 }
 
@@ -33,7 +33,7 @@ impl Batch {
         self.answers.push(answer);
     }
 
-    /// Keeps a barrier until its stream is done; that of a stream outside the batch is passed at once.
+    /// Keeps a barrier until its stream is done. The barrier of a stream outside the batch is passed at once.
     pub fn add_barrier(&mut self, task: TaskId, reply: AppendReply) {
         if self.streams.contains(&task) {
             self.barriers.push((task, reply));
@@ -114,7 +114,7 @@ impl Batch {
         }
     }
 
-    /// Gives the answers, and returns what has none yet.
+    /// Sends the replies, and returns the part of the batch that has no result yet.
     fn answer(self, results: Results, skipped: Streams) -> Self {
         let mut rest = Self { streams: skipped, ..Self::default() };
         for ((append, answer), result) in self.appends.into_iter().zip(self.answers).zip(results) {

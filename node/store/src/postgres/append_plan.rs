@@ -53,7 +53,7 @@ impl AppendPlan {
         let mut own = HashSet::new();
         for key in append.chunks.iter().filter_map(|chunk| chunk.idempotency_key.as_deref()) {
             let known = keys.contains(&(append.task, key)) || taken.contains(&(append.task, key.to_owned()));
-            // Another writer used the key, so this one has lost ownership.
+            // Another writer used the key, so this writer has lost ownership.
             if known || !own.insert((append.task, key)) {
                 return Err(StoreError::Fenced);
             }

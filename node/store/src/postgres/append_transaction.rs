@@ -34,9 +34,9 @@ pub(super) type Results = Vec<Option<StoreResult<()>>>;
 pub(super) struct Request<'a> {
     pub streams: &'a Streams,
     pub appends: &'a [Append],
-    /// Those that this node has in memory. Each counts only if the stream is still attached in that way.
+    /// The tails that this node has in memory. Each counts only if its stream is still attached in the same way.
     pub tails: HashMap<TaskId, (Attachment, Vec<Chunk>)>,
-    /// This node's current journal. It has none while an older node runs.
+    /// This node's current journal. There is none while an older node runs.
     pub journal: Option<i64>,
     pub to_attach: Streams,
     pub locked: Locked,
@@ -51,7 +51,7 @@ pub(super) struct Outcome {
 
 /// A locked stream.
 struct Stream {
-    /// As its row has it.
+    /// The head as the stream's row has it.
     head: Head,
     has_segments: bool,
     journal: Option<i64>,
@@ -78,7 +78,7 @@ pub(super) async fn append_all<'a>(
     // by the time of the claim.
     let (mut streams, mut taken) = try_join(lock(sql, request), keys_in_rows(sql, appends)).await?;
     read_tails(sql, request, &mut streams).await?;
-    // Their appends fail at once: waiting would take the connections of all other streams.
+    // Appends to streams with pending keys fail at once: waiting would take the connections of all other streams.
     let pending = Box::pin(with_pending_keys(sql, request, &streams)).await?;
     streams.retain(|task, _| !pending.contains(task));
     taken.extend(packed_keys(sql, appends, &streams).await?);
@@ -191,7 +191,7 @@ async fn keys_in_rows(sql: &Sql<'_>, appends: &[Append]) -> Result<HashSet<(Task
     if keys.is_empty() {
         return Ok(HashSet::new());
     }
-    // The limit keeps it one lookup for each key; as a join it may walk the whole index.
+    // The limit forces one lookup for each key; a join may walk the whole index.
     let taken = "SELECT x.task, x.key FROM unnest(?1::uuid[], ?2::text[]) x (task, key),
         LATERAL (SELECT FROM chunks WHERE chunks.task = x.task AND chunks.key = x.key LIMIT 1) found";
     let asked = [Value::ids(of), Value::Texts(keys)];

@@ -28,7 +28,7 @@ use super::journal_writer::{self, JournalWriter};
 use crate::append::{self, AppendReply, BeginTasks};
 use crate::sql::postgres::pool::Pool;
 
-/// A longer life of a journal makes better segments, but whoever reads a tail searches all its rows.
+/// A journal that lives longer makes better segments, but reading a tail searches all the journal's rows.
 const ROTATE_EVERY: Duration = Duration::from_secs(10);
 /// The most transactions of appends at once, each on its own connection.
 pub const APPENDERS: usize = 4;
@@ -90,7 +90,8 @@ impl Appends {
         settled.await
     }
 
-    /// Folds those of these streams that this node has attached. A transaction that ends them then needs no fence.
+    /// Compacts the streams among `tasks` that this node has attached. A transaction that ends them then needs no
+    /// fence.
     pub async fn detach(&self, mut tasks: Vec<TaskId>) -> StoreResult<()> {
         tasks.retain(|task| self.writer.tails.lock().is_attached(*task));
         try_join_all(tasks.into_iter().map(|task| self.settle(task))).await.map(drop)
@@ -116,7 +117,7 @@ impl Appends {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Commit {
     Journal,
-    /// Also folds streams out of an earlier journal.
+    /// A commit that also compacts streams out of an earlier journal.
     Rotation,
     Locked(Locked),
 }
@@ -126,7 +127,7 @@ struct Dispatcher {
     appenders: usize,
     begin_tasks: BeginTasks,
     batches: Batches<Waiting>,
-    /// Each ends with what it left undone.
+    /// The running commits. Each returns the part of its batch that it left undone.
     running: JoinSet<Batch>,
     /// The streams of each running commit. A stream is in one at a time, which keeps its chunks in order.
     busy: HashMap<tokio::task::Id, (Commit, Streams)>,

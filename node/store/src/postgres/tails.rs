@@ -12,7 +12,7 @@ use smol_str::SmolStr;
 use crate::logs::journals::{Attachment, FOLDED_MAX, RecordCodec, TAIL_BYTES_MAX};
 use crate::logs::segments::{self, KeyHash};
 
-/// What one transaction folds, unless a single tail is larger. Its streams wait meanwhile.
+/// The bytes that one transaction compacts, unless a single tail is larger. Its streams wait meanwhile.
 const FOLD_BYTES: usize = 512 * 1024;
 
 pub type KeyHashes = HashSet<KeyHash, RandomState>;
@@ -21,10 +21,10 @@ pub type KeyHashes = HashSet<KeyHash, RandomState>;
 pub struct Tail {
     attachment: Attachment,
     epoch: u64,
-    /// Of all the stream's keys; `None` if they were not read.
+    /// The hashes of all the stream's keys; `None` if the keys were not read.
     key_hashes: Option<KeyHashes>,
     chunks: Vec<Chunk>,
-    /// How many of them are committed.
+    /// How many of the tail's chunks are committed.
     committed: usize,
     bytes: usize,
     codec: RecordCodec,

@@ -73,7 +73,7 @@ fn append_of(task: TaskId, epoch: u64, seqs: std::ops::RangeInclusive<u64>) -> A
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cut {
     Nothing,
-    /// It happens, but nobody is told.
+    /// The commit happens, but its answer is lost.
     Answer,
     /// Every other one does not even arrive.
     EveryOther,
@@ -670,7 +670,7 @@ const HISTORY: &str = "
     SELECT gen_random_uuid(), webhooks.id, 'task.created', '{}', n, n FROM webhooks, generate_series(1, 10000) n;
     VACUUM ANALYZE messages; ANALYZE deliveries; ANALYZE webhooks";
 
-/// What is looked for often is found by an index, however much else there is.
+/// Frequent lookups use an index, however many other rows there are.
 #[tokio::test]
 async fn what_is_looked_for_has_an_index() {
     use messages::lists::{WAITING, statements};

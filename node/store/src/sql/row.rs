@@ -29,7 +29,7 @@ pub enum Cell<'r> {
     Int(i64),
     Real(f64),
     Text(&'r str),
-    /// Also used for ids.
+    /// Binary data, or an id.
     Bytes(&'r [u8]),
 }
 

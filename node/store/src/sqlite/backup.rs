@@ -314,7 +314,7 @@ mod tests {
                 let chunks = copy.read_chunks(*id, 0, u64::MAX >> 1, usize::MAX).await.unwrap();
                 assert!(chunks.len() as u64 >= before, "{} of {before}", chunks.len());
                 assert!(chunks.iter().zip(1..).all(|(found, seq)| *found == chunk(seq)));
-                // It goes on where it was.
+                // The stream continues in the copy at the seq that it had reached.
                 let head = copy.claim_stream(*id, 0, 0).await.unwrap();
                 let next = append_of(*id, head.epoch, vec![chunk(head.last_seq + 1)]);
                 append(&copy, next).await.unwrap();

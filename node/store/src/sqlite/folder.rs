@@ -157,10 +157,10 @@ mod tests {
             }
             assert!(found.values().all(|mode| *mode == 0o600), "{round}: {found:?}");
             assert_eq!(folder.metadata().unwrap().permissions().mode() & 0o777, 0o700, "{round}");
-            // Its writer would otherwise delete files while they are listed.
+            // The store's writer would otherwise delete files while they are listed.
             store.close().await;
             drop(store);
-            // As a node of before left them.
+            // Leave the files as an older node did.
             std::fs::copy(folder.join("muster.db"), folder.join("muster.db.bak")).unwrap();
             for name in modes(&folder).keys() {
                 std::fs::set_permissions(folder.join(name), Permissions::from_mode(0o644)).unwrap();

@@ -73,7 +73,7 @@ impl Database {
         connection.pragma_update(None, "synchronous", "FULL").map_err(sql_error)?;
         // Concurrent streams dirty the same pages repeatedly, so rarer checkpoints copy fewer pages.
         connection.pragma_update(None, "wal_autocheckpoint", WAL_PAGES).map_err(sql_error)?;
-        // Or the log's file would keep the size of the largest transaction, such as a migration.
+        // Without a limit, the log's file would keep the size of the largest transaction, such as a migration.
         connection.pragma_update(None, "journal_size_limit", 8 * WAL_PAGES * 4_096).map_err(sql_error)?;
         connection.pragma_update(None, "foreign_keys", true).map_err(sql_error)?;
         configure(&connection)?;
@@ -158,7 +158,7 @@ impl Database {
 
 /// The analytics database. It uses `synchronous=NORMAL`, so commits do not fsync.
 pub struct FiguresDatabase {
-    /// None once it is closed.
+    /// None once the database is closed.
     writer: Arc<Mutex<Option<Embedded>>>,
     readers: Arc<Readers>,
 }
@@ -226,7 +226,7 @@ impl FiguresDatabase {
 /// Settings of every connection.
 pub(crate) fn configure(connection: &Connection) -> StoreResult<()> {
     connection.set_prepared_statement_cache_capacity(256);
-    // Or SQLite plans with the values of parameters, and compiles such a statement again for every call.
+    // Without this, SQLite plans with the values of parameters, and compiles such a statement again for every call.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map_err(sql_error)?;
     connection.busy_timeout(BUSY_TIMEOUT).map_err(sql_error)?;
     // On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore this.

@@ -53,7 +53,7 @@ pub async fn has_room(sql: &Sql<'_>) -> Result<bool, Failure> {
 
 /// Moves a few pages from the file's end into free ones.
 pub async fn step(sql: &Sql<'_>) -> Result<(), Failure> {
-    // It frees a page for each row that is read.
+    // The pragma frees one page for each row of its result that is read.
     sql.many("PRAGMA incremental_vacuum(64)", &[], |_| Ok(())).await.map(drop)
 }
 

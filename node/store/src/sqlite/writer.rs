@@ -45,7 +45,7 @@ pub enum Write {
 }
 
 impl Write {
-    /// Its bytes are those that it adds to the journal.
+    /// A write's bytes are those that it adds to the journal.
     fn weight(&self) -> Weight {
         match self {
             Self::Append { append, .. } => append::weight(append),
@@ -125,7 +125,7 @@ struct Work {
     journal: Journal,
     /// Set after a failed transaction, until the journal has been reloaded.
     is_in_doubt: bool,
-    /// Who waits for the journal's rows below a number to go.
+    /// Callers that wait until the journal's rows below a number are deleted.
     clearings: Vec<(i64, Reply<bool, StoreError>)>,
 }
 

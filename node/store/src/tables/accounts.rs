@@ -130,7 +130,7 @@ pub async fn create_credential(
     let (agent, user) = owner_columns(credential.owner);
     let is_session = credential.kind == CredentialKind::Session;
     let now = credential.created_at;
-    // As the index has it, so that ended credentials are not visited.
+    // Written exactly as in the index, so that ended credentials are not visited.
     const LIVE: &str = "credentials INDEXED BY credentials_live WHERE revoked_at IS NULL
         AND coalesce(expires_at, 9223372036854775807) > ?1 AND coalesce(agent, user_id) = ?2";
     let owner = agent.map(|agent| *agent.as_bytes()).or(user.map(|user| *user.as_bytes()));

@@ -26,7 +26,7 @@ pub async fn take(sql: &Sql<'_>, key: SubscriptionKey, now: Timestamp) -> Result
     let saved = of(sql, key, now).await?;
     for (_, connection) in saved.iter().rev() {
         let delete = "DELETE FROM app_positions WHERE key = ?1 AND connection = ?2";
-        // Another node may have taken this one meanwhile.
+        // Another node may have taken this position meanwhile.
         if sql.execute(delete, &values![key.to_vec(), connection.clone()]).await? > 0 {
             return Ok(saved.first().map(|(seq, _)| *seq));
         }

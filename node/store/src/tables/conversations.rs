@@ -1,4 +1,5 @@
-//! Conversations. One has no owner node: the lock of its row orders its turns, and is taken before theirs.
+//! Conversations. A conversation has no owner node: the lock of its row orders its turns, and is taken before their
+//! locks.
 
 pub mod batch;
 mod erasure;
@@ -93,7 +94,7 @@ async fn select(sql: &Sql<'_>, condition: &str, values: &[Value<'_>]) -> Result<
     sql.many(&format!("SELECT {FIXED}, {CHANGING} FROM conversations WHERE {condition}"), values, read).await
 }
 
-/// Also one that is deleted but not erased yet.
+/// Locks a conversation, even one that is deleted but not erased yet.
 async fn lock(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, Failure> {
     Ok(select(sql, "id = ?1 FOR UPDATE", &values![id]).await?.pop().ok_or(StoreError::NotFound)?)
 }
@@ -110,7 +111,7 @@ async fn count(sql: &Sql<'_>, conversations: &[Conversation], change: i64) -> Re
 }
 
 async fn list(sql: &Sql<'_>, owner: [u8; 16], request: &PageRequest) -> Result<Page<Conversation>, Failure> {
-    // Not `= false`, which would let the planner choose the index of all conversations by age.
+    // `IS NOT TRUE`, because `= false` would let the planner choose the index of all conversations by age.
     let newest = "owner = ?1 AND last_turn < ?2 AND is_deleted IS NOT TRUE ORDER BY last_turn DESC LIMIT ?3";
     let items = select(sql, newest, &values![owner, before(request), page_rows(request)]).await?;
     let total = row_counts::of(sql, row_counts::CONVERSATIONS, &owner).await?;

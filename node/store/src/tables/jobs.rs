@@ -24,7 +24,7 @@ use crate::sql::{Dialect, Failure, Sql, Writes, values};
 /// What queued jobs are written with.
 #[derive(Default)]
 pub struct QueueChanges<'a> {
-    /// Of the jobs that have begun to wait.
+    /// The positions of the jobs that have begun to wait.
     pub turns: HashMap<TaskId, i64>,
     pub heartbeat: Option<&'a Heartbeat>,
 }

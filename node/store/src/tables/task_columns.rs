@@ -160,10 +160,10 @@ pub static WHOLE: LazyLock<String> = LazyLock::new(|| NAMES.all().join(", "));
 pub static WITHOUT_INPUT: LazyLock<String> =
     LazyLock::new(|| Columns { input: "NULL::text", ..NAMES }.all().join(", "));
 
-/// Without an input that events do not repeat.
+/// The columns without an input that events do not repeat.
 pub static BRIEF: LazyLock<String> = LazyLock::new(|| brief_if("true"));
 
-/// Without the documents of large tasks.
+/// The columns without the documents of large tasks.
 pub static LISTED: LazyLock<String> = LazyLock::new(|| {
     let is_small = format!("octet_length(input) + coalesce(octet_length(output), 0) <= {LISTED_BYTES_MAX}");
     let input = format!("CASE WHEN {is_small} THEN input END AS input");

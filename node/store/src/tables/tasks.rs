@@ -86,7 +86,7 @@ async fn save(sql: &Sql<'_>, mut job: Job, now: Timestamp) -> Result<Task, Failu
 pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure> {
     let head = streams::lock(sql, finish.task).await?;
     let task = locks::direct(sql, finish.task).await?;
-    // It has just joined its queue, and only a batch can end its children and its questions.
+    // The task has just joined its queue, and only a batch can end its children and its questions.
     if task.queue.as_ref().is_some_and(|record| record.links.has_children || record.waits.parts > 0) {
         return Err(StoreError::Conflict.into());
     }
@@ -107,7 +107,7 @@ pub async fn reassign_task(sql: &Sql<'_>, reassign: &Reassign) -> Result<Task, F
     if head.is_none_or(|head| head.epoch != reassign.epoch) {
         return Err(StoreError::Fenced.into());
     }
-    // Its provider's pool has queued it meanwhile.
+    // The provider's pool has queued the task meanwhile.
     if job.record().is_some() {
         return Err(StoreError::WrongStatus(TaskStatus::Pending).into());
     }

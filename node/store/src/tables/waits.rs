@@ -35,7 +35,7 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
                 parts.push(Vec::from(values![job.id, new.number, new.attempt, &new.part]))
             }
             (Effect::Checkpoint(new), _) => checkpoints::save(sql, job.id, new, now).await?,
-            // Or a client could read it, by reassigning the task to an agent of its own.
+            // Drop the checkpoint, or a client could read it by reassigning the task to an agent of its own.
             (Effect::Reassigned { .. }, _) => {
                 _ = sql.execute("DELETE FROM worker_checkpoints WHERE task = ?1", &values![job.id]).await?
             }

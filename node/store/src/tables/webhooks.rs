@@ -434,7 +434,7 @@ mod tests {
     #[test]
     fn what_is_due_whom_it_concerns_and_whether_there_is_room_are_found_by_indexes() {
         let tables = ["webhooks", "w", "deliveries", "d", "agents"];
-        // Of which one statement reads the first entry.
+        // One statement scans this index, but reads only its first entry.
         let first = "SCAN deliveries USING COVERING INDEX deliveries_by_due";
         for (sql, parameters) in [(DUE, 1), (INSERT, 10), (CONCERNED, 4)] {
             let plan = plan(sql, parameters);

@@ -58,7 +58,7 @@ async fn a_call_that_waits_several_times_costs_no_other_connection() {
     store.close().await;
 }
 
-/// A way to a server. What is open on it falls silent when that is told; what is opened afterwards leads on.
+/// A proxy to a server. On a signal its open connections fall silent; later connections still reach the server.
 async fn way_to(server: &Server) -> (u16, watch::Sender<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (port, server_port) = (listener.local_addr().unwrap().port(), server.port);

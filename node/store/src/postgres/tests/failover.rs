@@ -6,7 +6,8 @@ use muster_actors::ports::store::FigureStore;
 
 use super::*;
 
-/// A name that moves: a port that leads to whichever server it is told. What is open stays where it is.
+/// Stands in for a host name that moves: a port that leads to the server last set. Open connections stay where they
+/// are.
 struct Name {
     port: u16,
     target: Arc<AtomicU16>,
@@ -152,7 +153,7 @@ async fn connections_to_a_server_that_takes_no_writes_any_more_are_made_anew() {
     store.create_user(user(1)).await.unwrap();
     old.confirm_by_standby(false);
     new.promote();
-    // What it is from now on: it answers, and refuses every write.
+    // The old server now answers, but refuses every write.
     old.set("default_transaction_read_only", "on");
     name.move_to(&new);
     assert_eq!(append(&store, append_of(order.id, epoch, 2..=2)).await, Ok(()), "in the same call");
@@ -175,7 +176,7 @@ async fn of_several_hosts_the_one_that_takes_writes_is_found() {
     let _url = primary.database("fleet");
     let standby = primary.standby();
     primary.confirm_by_standby(true);
-    // It takes connections and never says a word, as a machine does that hangs.
+    // A host that accepts connections and never answers, like a machine that hangs.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let hosts = [silent.local_addr().unwrap().port(), standby.port, primary.port]
         .map(|port| format!("127.0.0.1:{port}"));
@@ -264,7 +265,7 @@ async fn a_role_that_may_not_make_tables_is_told_the_grant() {
     let store = open(&own).await;
     assert_eq!(store.create_user(user(1)).await, Ok(()));
     store.close().await;
-    // What is there already can be worked with by who may make nothing new.
+    // A role that may create nothing can still use the tables that exist.
     let _none = server.query("fleet", "REVOKE CREATE ON SCHEMA public FROM ada");
     let store = open(&own).await;
     assert_eq!(store.user(user(1).id).await, Ok(user(1)));

@@ -51,7 +51,8 @@ pub struct LastStatement<'a> {
 #[derive(Clone, Copy)]
 enum Start {
     AfterBegin,
-    /// They must only read: should BEGIN itself fail, they run outside a transaction.
+    /// The first statements are sent together with BEGIN. They must only read: should BEGIN fail, they run outside a
+    /// transaction.
     WithBegin,
 }
 
@@ -400,7 +401,8 @@ impl Pool {
                 Ok(()) => Ok(running.await),
                 Err(failure) => Err(failure),
             },
-            // Only BEGIN's failure cuts the other short, and it is the one that counts: the other's follows from it.
+            // Only a failure of BEGIN cuts the statements short. That failure is the one to report, because theirs
+            // follows from it.
             Start::WithBegin => {
                 try_join(connection.batch(&begin), async { Ok(running.await) }).await.map(|((), ran)| ran)
             }

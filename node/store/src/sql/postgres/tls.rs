@@ -59,7 +59,7 @@ impl Tls {
         let key = PrivateKeyDer::from_pem_file(file).map_err(|error| {
             format!("sslkey: {}: {error}; it must be PEM without a passphrase", file.display())
         })?;
-        // Not `with_client_auth_cert`, which cannot read a certificate of X.509 version 1.
+        // Avoids `with_client_auth_cert`, which cannot read a certificate of X.509 version 1.
         let key =
             tls::provider().key_provider.load_private_key(key).map_err(|error| format!("sslkey: {error}"))?;
         Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key)))))

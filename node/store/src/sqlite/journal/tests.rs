@@ -495,7 +495,7 @@ async fn a_transaction_that_fails_leaves_memory_as_the_disk_is() {
     assert_eq!(append(&store, appended(id, 1, vec![chunk(last + 1, None, 1)])).await, Ok(()));
     assert_eq!(bodies(&store, id).await.len() as u64, last + 1);
     store.close().await;
-    // It holds the lock of the folder.
+    // The store holds the lock of the folder.
     drop(store);
     let store = SqlStore::embedded(folder.path(), &Limits::default()).unwrap();
     assert_eq!(bodies(&store, id).await.len() as u64, last + 1, "after a restart too");

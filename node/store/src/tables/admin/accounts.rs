@@ -81,7 +81,7 @@ pub async fn agent_names(
 pub async fn keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let mut select = Select::from("credentials c");
     select.and("c.kind <> 'session'");
-    // Those of erased accounts.
+    // Leave out the keys of erased accounts.
     select.with("c.agent IS NULL OR c.agent <> ?", Some(NOBODY));
     select.belonging(&query.filter, &["c.user_id"], &["c.agent"]);
     select.search(&query.filter, "c.id = ? OR c.user_id = ?", &["c.label"]);

@@ -20,7 +20,7 @@ use crate::sql::{Failure, Row, Sql, values};
 const OPEN: &str = "t.status IN ('pending', 'in_progress')";
 const WAITING: &str = "w.turn IS NOT NULL";
 const PARKED: &str = "w.phase = 'parked'";
-/// Of an open task. `?` is the time before which it must have become available.
+/// The condition that an open task is stuck. `?` is the time before which the task must have become available.
 const STUCK: &str = "EXISTS (SELECT 1 FROM stalls s WHERE s.task = t.id AND s.provider = t.provider)
     OR t.status = 'pending' AND t.updated_at < ? AND NOT EXISTS (
         SELECT 1 FROM work w WHERE w.id = t.id AND (w.phase IN ('parked', 'held') OR w.available_at >= ?))";

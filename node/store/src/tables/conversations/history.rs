@@ -87,7 +87,7 @@ pub(super) async fn path(sql: &Sql<'_>, request: &HistoryRequest) -> Result<Page
     let total = depth(sql, request.conversation, request.task).await?;
     let newest = request.page.after.map_or(request.task, TaskId::from_bytes);
     if newest != request.task {
-        // Or a cursor would lead a worker into other branches.
+        // The cursor must lie on the task's path, or it would lead a worker into other branches.
         let distance = total.saturating_sub(depth(sql, request.conversation, newest).await?);
         let on_path = format!("{PATH} SELECT 1 FROM path WHERE id = ?3");
         sql.one(&on_path, &values![request.task, distance, newest], |_| Ok(())).await?;

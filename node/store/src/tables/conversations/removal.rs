@@ -1,4 +1,4 @@
-//! Takes one turn out of its conversation. The turns after it then follow the one before it.
+//! Takes one turn out of its conversation. The turn's successors then follow its predecessor.
 
 use muster_actors::ports::store::TurnRemoval;
 use muster_protocol::base::ids::{ConversationId, TaskId};

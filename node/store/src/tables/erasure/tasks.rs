@@ -34,7 +34,7 @@ pub async fn expired(
     sql.many(query, &values![ended_before, after.0, after.1, limit], read).await
 }
 
-/// The open ones among a task, its ancestors and its descendants.
+/// The open tasks among a task, its ancestors and its descendants.
 pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, Failure> {
     let record = task_sizes::without_input(sql, id).await?.queue;
     let ancestors = record.map(|record| record.links.ancestors).unwrap_or_default();
@@ -131,13 +131,13 @@ pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
     erase_older_deliveries(sql, tasks).await
 }
 
-/// Those that an older node has queued have no subject, and are searched for these ids.
+/// Deliveries that an older node has queued have no subject, so their data is searched for these ids.
 pub async fn erase_older_deliveries(sql: &Sql<'_>, ids: &[impl ToString + Sync]) -> Result<(), Failure> {
     let rows: Vec<_> = ids.iter().map(|id| Vec::from(values![id.to_string()])).collect();
     sql.each("DELETE FROM deliveries WHERE subject IS NULL AND strpos(data, ?1) > 0", &rows).await.map(drop)
 }
 
-/// Also waits for the responses that are being stored.
+/// Locks tasks and their streams. Also waits for the responses that are being stored.
 pub async fn lock(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     sql.lock("SELECT 1 FROM streams WHERE task = ANY(?1) ORDER BY task FOR UPDATE", &list(tasks)).await?;
     sql.lock("SELECT 1 FROM tasks WHERE id = ANY(?1) ORDER BY id FOR UPDATE", &list(tasks)).await

@@ -79,7 +79,7 @@ pub async fn purge_table(sql: &Sql<'_>, table: &str, name: &str, rows_max: usize
 }
 
 pub async fn purge(sql: &Sql<'_>, name: &str, rows_max: usize) -> Result<usize, Failure> {
-    // Instances first, which fences off whoever still writes to them.
+    // Delete the instances first, which fences off any node that still writes to them.
     for table in ["hosted_instances", "hosted_timers", "hosted_pages"] {
         if let purged @ 1.. = purge_table(sql, table, name, rows_max).await? {
             return Ok(purged);

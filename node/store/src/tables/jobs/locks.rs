@@ -59,7 +59,7 @@ impl EntryRow {
         sql.many(&query, values, read).await
     }
 
-    /// `None` if it is a task's entry, and that is not among `tasks`.
+    /// `None` if this is the entry of a task that is not among `tasks`.
     fn into_job(self, tasks: &mut HashMap<TaskId, TaskRow>) -> Option<Job> {
         match self.message {
             Some(message) => Some(Job::of_message(self.id, message, self.entry)),
@@ -207,7 +207,7 @@ pub async fn direct(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
         .await
 }
 
-/// Those of these tasks that are pending, without their inputs.
+/// Locks the pending tasks among `ids`, and reads them without their inputs.
 pub async fn pending(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Failure> {
     let lock = format!(
         "SELECT {}, {INPUT_BYTES} FROM tasks WHERE id = ANY(?1) AND status = 'pending' ORDER BY id FOR NO KEY UPDATE",

@@ -124,7 +124,7 @@ fn history(dialect: Dialect, cast: &Cast) -> Vec<String> {
     filling
 }
 
-/// Of an agent's account, too, no more is counted.
+/// Checks that the list of an agent's account bounds its count too.
 async fn check_account(store: &dyn Store, agent: AgentId) {
     let request = PageRequest { limit: ROWS as usize, after: None };
     let page = store.entries_of(Account::Agent(agent), request).await.unwrap();

@@ -39,7 +39,7 @@ pub async fn lowest_positions(sql: &Sql<'_>, lanes: &[Lane]) -> Result<Vec<(Lane
     sql.many(&list, &[Value::Ids(lanes.to_vec())], |row| Ok((row.take()?, row.take()?))).await
 }
 
-/// Those of these providers whose pools have direct tasks to claim.
+/// The `providers` whose pools have direct tasks to claim.
 pub async fn with_direct_tasks(sql: &Sql<'_>, providers: &[Lane]) -> Result<Vec<Lane>, Failure> {
     let list = format!(
         "SELECT wanted.value FROM {} WHERE (SELECT id FROM {} LIMIT 1) IS NOT NULL",

@@ -36,7 +36,7 @@ async fn save(sql: &Sql<'_>, owner: QuotaOwner, count: Count) -> Result<(), Fail
     if owner.is_some() && !sql.exists("SELECT 1 FROM users WHERE id = ?1", &values![owner]).await? {
         return sql.execute("DELETE FROM storage_usage WHERE owner = ?1", &values![owner]).await.map(drop);
     }
-    // Of two counts at once, the first to end holds.
+    // When two counts run at once, the first to end is kept.
     let save = "UPDATE storage_usage SET bytes = bytes - ?2 + ?4, counted_at = greatest(?5, counted_at + 1), earliest_at = ?6,
             due_at = CASE WHEN due_at = earliest_at THEN ?6::bigint ELSE ?7::bigint END
         WHERE owner = ?1 AND counted_at = ?3";
