@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use muster_protocol::admin::live::{LiveRow, PoolRow};
 use muster_protocol::admin::{Filter, LiveList};
-use muster_protocol::agents::capability::folded;
+use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::reports::analytics::{Figures, Interval, everybody};
 
@@ -18,14 +18,14 @@ const POOLS_MAX: usize = 5_000;
 const MINUTES: i64 = 60;
 
 impl Admin {
-    /// The connected workers of all nodes, by folded capability.
+    /// The connected workers of all nodes, by normalized capability.
     pub async fn pools(&self, user: Option<UserId>) -> StoreResult<BTreeMap<String, PoolRow>> {
         let request =
             Request::List { list: LiveList::Pools, filter: Filter::all(user), below: None, count: POOLS_MAX };
         let rows = self.survey(request).await?.rows.into_iter();
         Ok(rows
             .filter_map(|(_, row)| {
-                if let LiveRow::Pool(pool) = row { Some((folded(&pool.capability), pool)) } else { None }
+                if let LiveRow::Pool(pool) = row { Some((normalized(&pool.capability), pool)) } else { None }
             })
             .collect())
     }

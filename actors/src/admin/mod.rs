@@ -14,7 +14,7 @@ use std::sync::Arc;
 use muster_protocol::admin::live::{LiveRow, Part};
 use muster_protocol::admin::stored::StoredRow;
 use muster_protocol::admin::{AgentRef, Backlog, Filter, List, LiveList, Overview, StoredList};
-use muster_protocol::agents::capability::folded;
+use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::ids::{AgentId, ConnectionId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -128,7 +128,7 @@ impl Admin {
                 owner.quota_bytes = self.core.quotas.of(owner.user_id).map(|limit| limit.value);
             }
             if let StoredRow::Queue(queue) = &mut row
-                && let Some(pool) = pools.get(&folded(&queue.capability))
+                && let Some(pool) = pools.get(&normalized(&queue.capability))
             {
                 queue.workers = pool.workers;
                 queue.free_slots = pool.free_slots;

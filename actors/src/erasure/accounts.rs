@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use muster_protocol::agents::capability::folded;
+use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json::Json;
@@ -160,7 +160,7 @@ impl Erasure {
             .extend(figures.figures_by_capability(own).await?.into_iter().map(|(name, _)| name.into()));
         let mut unused = Vec::new();
         for capability in capabilities {
-            if !self.core.store.is_offered(folded(&capability)).await? {
+            if !self.core.store.is_offered(normalized(&capability)).await? {
                 unused.push(capability);
             }
         }

@@ -118,7 +118,7 @@ impl Member {
         (!std::mem::replace(&mut rest.is_coming, true)).then_some(())
     }
 
-    /// The range still to be read from the store. A large buffered backlog is folded into it, so that it is sent in
+    /// The range still to be read from the store. A large buffered backlog is merged into it, so that it is sent in
     /// pages.
     pub fn missing(&mut self) -> Option<Replay> {
         let rest = self.rest()?;

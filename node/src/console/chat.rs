@@ -8,7 +8,7 @@ use muster_actors::tasks::access::Requester;
 use muster_actors::tasks::conversations::Sender;
 use muster_protocol::admin;
 use muster_protocol::agents::agent::Agent;
-use muster_protocol::agents::capability::folded;
+use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::{AgentId, ConversationId, UserId};
@@ -135,8 +135,8 @@ pub async fn begin(
     message: &str,
 ) -> Result<ConversationId, Refused> {
     let provider = provider(app, who, capability).await?;
-    let has_pool =
-        provider.owner.is_some() && app.admin.pools(provider.owner).await?.contains_key(&folded(capability));
+    let has_pool = provider.owner.is_some()
+        && app.admin.pools(provider.owner).await?.contains_key(&normalized(capability));
     let mut request = turn(message);
     request.capability = Some(capability.into());
     request.provider_agent_id = (!has_pool).then_some(provider.id);

@@ -5,7 +5,7 @@ use muster_actors::ports::store::{COUNTED_MAX, Page, PageRequest};
 use muster_protocol::admin::live::PoolRow;
 use muster_protocol::admin::stored::{InstanceView, QueueRow, StoredRow};
 use muster_protocol::admin::{self, Filter, Listing, StoredList};
-use muster_protocol::agents::capability::folded;
+use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, AppId, MessageId};
 use muster_protocol::base::json::Json;
@@ -105,9 +105,9 @@ impl Pages<'_> {
         }
         let mut pools = self.app.admin.pools(self.who.user()).await?;
         for row in &rows.items {
-            pools.remove(&folded(&Object::of(Some(row)).text("capability")));
+            pools.remove(&normalized(&Object::of(Some(row)).text("capability")));
         }
-        pools.retain(|name, _| query.q.as_ref().is_none_or(|text| name.contains(&folded(text))));
+        pools.retain(|name, _| query.q.as_ref().is_none_or(|text| name.contains(&normalized(text))));
         rows.items.extend(pools.into_values().map(|PoolRow { capability, workers, free_slots }| {
             Json::of(&QueueRow {
                 capability,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::account::check_name;
 use super::audience::{Audience, Viewer, is_there};
-use super::capability::folded;
+use super::capability::normalized;
 use super::protocol_version::{Version, read_declared};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -267,10 +267,10 @@ pub fn require_capabilities<'a>(
     required: impl IntoIterator<Item = &'a str>,
 ) -> Result<(), Refusal> {
     let listed: std::collections::HashSet<String> =
-        capabilities.iter().map(|capability| folded(capability)).collect();
+        capabilities.iter().map(|capability| normalized(capability)).collect();
     let mut missing: Vec<&str> = Vec::new();
     for required in required {
-        if !listed.contains(&folded(required)) && !missing.contains(&required) {
+        if !listed.contains(&normalized(required)) && !missing.contains(&required) {
             missing.push(required);
         }
     }

@@ -1,9 +1,9 @@
 //! Capabilities are compared case-insensitively: a search for `code` finds `Code`. They are shown as written; the store
-//! keeps the folded form beside each name for lookups.
+//! keeps the normalized form beside each name for lookups, in the column `folded`.
 
-/// The case-folded form used for comparison.
+/// The form used for comparison: trimmed and in lower case.
 #[must_use]
-pub fn folded(capability: &str) -> String {
+pub fn normalized(capability: &str) -> String {
     capability.trim().to_lowercase()
 }
 
@@ -15,7 +15,7 @@ pub fn is_same(one: &str, other: &str) -> bool {
         // ASCII fast path: a presence view runs this for every agent.
         return one.eq_ignore_ascii_case(other);
     }
-    folded(one) == folded(other)
+    normalized(one) == normalized(other)
 }
 
 /// Whether `capabilities` contains `wanted`, ignoring case.

@@ -117,7 +117,7 @@ pub trait ErasureStore: Send + Sync + 'static {
     /// Removes users' text from an account's entries in the ledger.
     async fn erase_references(&self, account: AccountId) -> StoreResult<()>;
     /// Whether any agent lists a capability.
-    async fn is_offered(&self, folded_capability: String) -> StoreResult<bool>;
+    async fn is_offered(&self, normalized_capability: String) -> StoreResult<bool>;
     /// Deletes accounts. No row may refer to them any more.
     async fn delete_accounts(&self, accounts: Vec<AccountId>) -> StoreResult<Result<(), Unsettled>>;
 

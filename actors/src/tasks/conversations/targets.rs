@@ -1,7 +1,7 @@
 //! The targets that a door's client may address.
 
 use muster_protocol::agents::agent::check_capabilities;
-use muster_protocol::agents::capability::folded;
+use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::doors::target::Target;
@@ -51,7 +51,7 @@ impl Conversations {
         let is_valid =
             check_capabilities(std::slice::from_ref(capability), &self.tasks.context.limits).is_ok();
         if let Some(search) = sender.search().filter(|_| is_valid) {
-            let search = CapabilitySearch { only: Some(folded(capability)), limit: 1, ..search };
+            let search = CapabilitySearch { only: Some(normalized(capability)), limit: 1, ..search };
             if !self.store().served_capabilities(search).await?.is_empty() {
                 return Ok(());
             }

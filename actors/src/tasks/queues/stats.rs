@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use muster_protocol::admin::live::PoolRow;
 use muster_protocol::agents::audience::Viewer;
-use muster_protocol::agents::capability::folded;
+use muster_protocol::agents::capability::normalized;
 use muster_protocol::agents::discovery::{Found, Query};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::AgentId;
@@ -50,14 +50,14 @@ impl Stats {
         Self { state: state.clone(), online, cache: Cache::new(CACHED_MAX) }
     }
 
-    /// The workers of these agents on this node, by folded capability.
+    /// The workers of these agents on this node, by normalized capability.
     pub(crate) fn pools(&self, is_wanted: impl Fn(AgentId) -> bool) -> HashMap<String, PoolRow> {
         let workers = self.state.workers.lock().capacities(is_wanted);
         let mut pools = HashMap::new();
         for (capabilities, free_slots) in workers {
             for capability in capabilities.iter() {
                 let new = || PoolRow { capability: capability.clone(), workers: 0, free_slots: 0 };
-                let pool = pools.entry(folded(capability)).or_insert_with(new);
+                let pool = pools.entry(normalized(capability)).or_insert_with(new);
                 pool.workers += 1;
                 pool.free_slots += free_slots;
             }

@@ -11,7 +11,7 @@ use crate::copy::columns;
 use crate::sql::sqlite::Embedded;
 use crate::sql::{Sql, ready};
 
-/// Not copied. Journals are folded first, and cleared by an erasure; the others are about running nodes.
+/// Not copied. Journals are compacted first, and cleared by an erasure; the others are about running nodes.
 const ONLY_SQLITE: [&str; 2] = ["chunk_journal", "loads"];
 const ONLY_POSTGRES: [&str; 6] =
     ["clocks", "loads", "muster_schema", "stream_journal_rows", "stream_journals", "writes"];

@@ -312,7 +312,7 @@ async fn sqlite() -> Fixture {
 }
 
 /// Chunks are moved to their table as soon as can be.
-async fn sqlite_folding() -> Fixture {
+async fn sqlite_compacting() -> Fixture {
     sqlite_with(Limits { store_journal_bytes_max: 0, ..Limits::default() }).await
 }
 
@@ -358,5 +358,5 @@ async fn citus(url: String, schema: String) -> Fixture {
 }
 
 conformance_of!(each_by_itself, on_sqlite, super::sqlite);
-conformance_of!(each_by_itself, on_sqlite_folding, super::sqlite_folding);
+conformance_of!(each_by_itself, on_sqlite_compacting, super::sqlite_compacting);
 conformance_of!(one_server_a_part, on_postgres, super::postgres);

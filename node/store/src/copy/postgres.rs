@@ -38,7 +38,7 @@ pub async fn read(
         require_unused(&sql, "source").await?;
         sql.batch("BEGIN ISOLATION LEVEL REPEATABLE READ").await?;
         migrations::migrate_uncommitted(&sql).await?;
-        // Like the migrations, these folds are never committed.
+        // Like the migrations, these compactions are never committed.
         for journal in sql
             .many("SELECT DISTINCT journal FROM streams WHERE journal IS NOT NULL", &[], |row| row.take())
             .await?

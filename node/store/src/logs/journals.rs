@@ -3,7 +3,7 @@
 //! A journal belongs to one process and lives for some seconds. Each commit adds one row, with a record for each stream.
 //! A stream is *attached* to the journal that `streams.journal` names. Its row does not change meanwhile, so locking that row
 //! does not stop its writer. Whoever claims or ends it first adds it to the journal's *fence*, which every write checks,
-//! and then folds its tail.
+//! and then compacts its tail.
 //!
 //! A journal's id is its shard column: its fence and its rows are on one worker of Citus.
 
@@ -18,8 +18,8 @@ use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 
 /// A journal with this many fenced streams is closed for all: its node is gone, or is handing them over.
 const FENCED_MAX: usize = 100;
-/// Streams that one transaction folds.
-pub const FOLDED_MAX: usize = 256;
+/// Streams that one transaction compacts.
+pub const COMPACTED_MAX: usize = 256;
 /// The size of a record before compression, and so of a tail.
 pub const TAIL_BYTES_MAX: usize = 1024 * 1024;
 const DICTIONARY_BYTES_MAX: usize = 1024;
@@ -51,10 +51,10 @@ impl RecordCodec {
         record
     }
 
-    /// No chunks if the record is of an earlier tail, which ended by `folded_seq`.
-    fn decode(&mut self, mut record: &[u8], folded_seq: u64) -> Result<Vec<Chunk>, Damaged> {
+    /// No chunks if the record is of an earlier tail, which ended by `compacted_seq`.
+    fn decode(&mut self, mut record: &[u8], compacted_seq: u64) -> Result<Vec<Chunk>, Damaged> {
         let first_seq = codec::read_number(&mut record)?;
-        if first_seq <= folded_seq {
+        if first_seq <= compacted_seq {
             return Ok(Vec::new());
         }
         let length = usize::try_from(codec::read_number(&mut record)?).map_err(|_| Damaged)?;
@@ -128,8 +128,8 @@ async fn lock(sql: &Sql<'_>, selection: &str, values: &[Value<'_>]) -> Result<Ve
     Ok(sql.many(&query, values, read).await?.into_iter().flatten().collect())
 }
 
-/// Folds the tails of locked streams that nobody can write to, and detaches them.
-pub async fn fold(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(), Failure> {
+/// Compacts the tails of locked streams that nobody can write to, and detaches them.
+pub async fn compact(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(), Failure> {
     let tails = tails(sql, streams).await?;
     let mut packed = Packed::default();
     let mut heads = Vec::new();
@@ -148,13 +148,13 @@ pub async fn detach(sql: &Sql<'_>, tasks: Vec<TaskId>) -> Result<(), Failure> {
     }
     let streams = lock(sql, "task = ANY(?1) ORDER BY task", &[Value::ids(tasks)]).await?;
     require_fenced(sql, &streams).await?;
-    Box::pin(fold(sql, &streams)).await
+    Box::pin(compact(sql, &streams)).await
 }
 
 /// Detaches some streams from a journal that nobody writes any more. Returns whether there were any.
 pub async fn detach_some(sql: &Sql<'_>, journal: i64) -> Result<bool, Failure> {
-    let streams = lock(sql, "journal = ?1 ORDER BY task LIMIT ?2", &values![journal, FOLDED_MAX]).await?;
-    fold(sql, &streams).await?;
+    let streams = lock(sql, "journal = ?1 ORDER BY task LIMIT ?2", &values![journal, COMPACTED_MAX]).await?;
+    compact(sql, &streams).await?;
     Ok(!streams.is_empty())
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Each chunk up to `streams.last_seq` is in a compressed [segment](segments) or in a [row](rows) of its own. The chunks
 //! after that seq are the stream's *tail*. They are in a journal, which many streams share: [`journals`] on PostgreSQL,
-//! and `sqlite::journal` in the embedded store. To *fold* a tail is to move it into segments and rows.
+//! and `sqlite::journal` in the embedded store. To *compact* a tail is to move it into segments and rows.
 
 pub mod codec;
 pub mod journals;

@@ -1,7 +1,7 @@
 //! Reads a stream from its rows, its segments and PostgreSQL's journals. The embedded store's tails are in memory.
 //!
 //! The statements share no snapshot, and on Citus not even a server. So a read is bounded by the stream's row, and is
-//! repeated if a fold or a purge has changed that meanwhile.
+//! repeated if a compaction or a purge has changed that meanwhile.
 
 use futures_util::future::try_join;
 use muster_protocol::base::ids::TaskId;
@@ -17,7 +17,7 @@ use crate::sql::{Failure, Row, Sql, values};
 struct Layout {
     epoch: u64,
     first_seq: u64,
-    folded_seq: u64,
+    compacted_seq: u64,
     has_segments: bool,
     journal: Option<i64>,
     producer_node: Option<SmolStr>,
@@ -30,7 +30,7 @@ impl Layout {
             Ok(Self {
                 epoch: row.take()?,
                 first_seq: row.take()?,
-                folded_seq: row.take()?,
+                compacted_seq: row.take()?,
                 has_segments: row.take()?,
                 journal: row.take()?,
                 producer_node: row.take()?,
@@ -58,15 +58,15 @@ impl Log {
     /// Leaves out a tail that begins after `upto`.
     async fn open_upto(sql: &Sql<'_>, task: TaskId, upto: u64) -> Result<Self, Failure> {
         let before = Layout::read(sql, task).await?;
-        let Some(journal) = before.journal.filter(|_| upto > before.folded_seq) else {
+        let Some(journal) = before.journal.filter(|_| upto > before.compacted_seq) else {
             return Ok(Self { task, layout: before, tail: Vec::new() });
         };
         let tails =
-            Box::pin(journals::tails(sql, &[Attachment { task, journal, last_seq: before.folded_seq }]))
+            Box::pin(journals::tails(sql, &[Attachment { task, journal, last_seq: before.compacted_seq }]))
                 .await;
         let layout = Layout::read(sql, task).await?;
-        // After a fold, segments and rows have all that was acknowledged before this read began.
-        let is_same_tail = (layout.journal, layout.folded_seq) == (before.journal, before.folded_seq);
+        // After a compaction, segments and rows have all that was acknowledged before this read began.
+        let is_same_tail = (layout.journal, layout.compacted_seq) == (before.journal, before.compacted_seq);
         let tail = if is_same_tail { tails?.pop().unwrap_or_default() } else { Vec::new() };
         Ok(Self { task, layout, tail })
     }
@@ -84,7 +84,7 @@ impl Log {
     }
 
     pub const fn last_seq(&self) -> u64 {
-        self.layout.folded_seq + self.tail.len() as u64
+        self.layout.compacted_seq + self.tail.len() as u64
     }
 
     /// The newest chunks that fit both limits, oldest first.
@@ -98,9 +98,10 @@ impl Log {
         if after >= self.last_seq() || bytes_max == 0 {
             return Ok(Vec::new());
         }
-        let mut found = rows::newest(sql, self.task, self.layout.folded_seq, chunks_max, bytes_max).await?;
+        let mut found =
+            rows::newest(sql, self.task, self.layout.compacted_seq, chunks_max, bytes_max).await?;
         if self.layout.has_segments {
-            found.extend(segments::read(sql, self.task, after, self.layout.folded_seq, usize::MAX).await?);
+            found.extend(segments::read(sql, self.task, after, self.layout.compacted_seq, usize::MAX).await?);
         }
         found.extend_from_slice(&self.tail);
         found.sort_by_key(|chunk| std::cmp::Reverse(chunk.seq));
@@ -130,7 +131,7 @@ impl Log {
         upto: u64,
         bytes_max: usize,
     ) -> Result<Vec<Chunk>, Failure> {
-        if after >= self.layout.folded_seq {
+        if after >= self.layout.compacted_seq {
             return Ok(self
                 .tail
                 .iter()
@@ -138,7 +139,7 @@ impl Log {
                 .cloned()
                 .collect());
         }
-        let mut upto = upto.min(self.layout.folded_seq);
+        let mut upto = upto.min(self.layout.compacted_seq);
         let mut found = Vec::new();
         if self.layout.has_segments {
             found = segments::read(sql, self.task, after, upto, bytes_max).await?;
@@ -163,7 +164,7 @@ impl Log {
         if self.layout.has_segments {
             found.extend(segments::seqs_of_keys(sql, self.task, &keys).await?);
         }
-        found.retain(|(_, seq)| *seq <= self.layout.folded_seq);
+        found.retain(|(_, seq)| *seq <= self.layout.compacted_seq);
         found.extend(segments::seqs_in(&self.tail, &keys));
         if found.len() < keys.len() && !pending.is_empty() {
             return Err(Failure::RetryAfter(Vec::new()));
@@ -213,7 +214,7 @@ pub async fn read_chunks(
             bytes += next.iter().map(Chunk::weight).sum::<usize>();
             chunks.extend(next);
             // Rows end early only when the next one does not fit.
-            if !log.layout.has_segments && position < log.layout.folded_seq {
+            if !log.layout.has_segments && position < log.layout.compacted_seq {
                 break;
             }
         }

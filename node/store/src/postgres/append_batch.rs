@@ -59,7 +59,7 @@ impl Batch {
         inline::scope(|| self.answer(results, Streams::default()))
     }
 
-    /// Folds and appends under the locks of the streams' rows. Returns what was skipped.
+    /// Compacts and appends under the locks of the streams' rows. Returns what was skipped.
     pub async fn write_locked(self, writer: &JournalWriter, locked: Locked, begin_tasks: BeginTasks) -> Self {
         let mut request = self.request(&writer.tails.lock(), locked, begin_tasks);
         let written = async move {

@@ -1,5 +1,5 @@
 //! The transaction that appends to many streams under their locks: it reads their heads, decides, and writes with one
-//! statement. That makes two round trips, and more when it starts a task, saves a checkpoint, folds or attaches.
+//! statement. That makes two round trips, and more when it starts a task, saves a checkpoint, compacts or attaches.
 
 use std::collections::{HashMap, HashSet};
 

@@ -3,7 +3,7 @@
 //! A commit costs both sides far more than a chunk does, so it takes everything that waits, and the next begins when it
 //! has ended. If it takes longer than [`LINGER`], the next begins beside it, with the streams that it does not have.
 //!
-//! The tokens of attached streams go to the journal. All other appends lock their streams' rows, and so does a fold.
+//! The tokens of attached streams go to the journal. All other appends lock their streams' rows, and so does a compaction.
 //! Streams whose rows are locked already, as by a paused node, are skipped and wait in a transaction of their own.
 
 use std::collections::HashMap;
@@ -171,7 +171,7 @@ impl Dispatcher {
         self.batches.next(may_join).await
     }
 
-    /// Retires the earlier journals that are empty, and returns the next streams to fold out of the others.
+    /// Retires the earlier journals that are empty, and returns the next streams to compact out of the others.
     fn advance_rotation(&self) -> Vec<TaskId> {
         let mut tails = self.writer.tails.lock();
         if !tails.is_rotating() || self.is_running(Commit::Rotation) {

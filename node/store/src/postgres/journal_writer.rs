@@ -122,7 +122,7 @@ async fn insert(connection: Connection, row: &JournalRow) -> Result<Written, Fai
     Ok(Written::Refused((fenced.len() > row.fenced).then_some(fenced)))
 }
 
-/// Closes a journal, folds what is left in it, and deletes it. Any node may do so at any time.
+/// Closes a journal, compacts what is left in it, and deletes it. Any node may do so at any time.
 pub async fn retire(pool: &Pool, journal: i64) -> StoreResult<()> {
     let run = |statement: &'static str| {
         pool.repeatable(move |c| async move { c.execute(statement, &[&journal]).await })
@@ -143,7 +143,7 @@ pub async fn retire_abandoned(pool: &Pool) -> StoreResult<()> {
         pool.read(|c| async move { Sql::Postgres(&c).many(query, &[], |row| row.take()).await }).await?
     {
         if let Err(error) = Box::pin(retire(pool, journal)).await {
-            tracing::warn!(%error, journal, "cannot fold the journal of a node that is gone");
+            tracing::warn!(%error, journal, "cannot compact the journal of a node that is gone");
         }
     }
     Ok(())

@@ -9,11 +9,11 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 use smol_str::SmolStr;
 
-use crate::logs::journals::{Attachment, FOLDED_MAX, RecordCodec, TAIL_BYTES_MAX};
+use crate::logs::journals::{Attachment, COMPACTED_MAX, RecordCodec, TAIL_BYTES_MAX};
 use crate::logs::segments::{self, KeyHash};
 
 /// The bytes that one transaction compacts, unless a single tail is larger. Its streams wait meanwhile.
-const FOLD_BYTES: usize = 512 * 1024;
+const COMPACTION_BYTES: usize = 512 * 1024;
 
 pub type KeyHashes = HashSet<KeyHash, RandomState>;
 
@@ -43,7 +43,7 @@ impl Tail {
         }
     }
 
-    /// Returns whether the journal can take the append. If not, the tail is only good for being folded.
+    /// Returns whether the journal can take the append. If not, the tail is only good for being compacted.
     fn stage(&mut self, append: &Append) -> bool {
         let seqs = self.attachment.last_seq + self.chunks.len() as u64 + 1..;
         self.bytes += append.weight();
@@ -89,7 +89,7 @@ pub struct JournalRow {
 pub struct Tails {
     tails: HashMap<TaskId, Tail, RandomState>,
     journals: BTreeMap<i64, Journal>,
-    /// The journal that streams are attached to. The tails in the others are due to be folded.
+    /// The journal that streams are attached to. The tails in the others are due to be compacted.
     current: Option<i64>,
     bytes_max: usize,
 }
@@ -147,7 +147,7 @@ impl Tails {
         self.tails.get(&task).map(|tail| (tail.attachment, tail.chunks[..tail.committed].to_vec()))
     }
 
-    /// Returns whether the append can be journaled. If not, its stream must be folded before anything else.
+    /// Returns whether the append can be journaled. If not, its stream must be compacted before anything else.
     pub fn stage(&mut self, append: &Append) -> bool {
         let Some(id) = self.tails.get(&append.task).map(|tail| tail.attachment.journal) else { return false };
         let has_room = self.journals.values().map(|journal| journal.bytes).sum::<usize>() <= self.bytes_max;
@@ -156,7 +156,7 @@ impl Tails {
             && self.tails.get_mut(&append.task).is_some_and(|tail| tail.stage(append));
         if is_staged && let Some(journal) = self.journals.get_mut(&id) {
             journal.bytes += append.weight();
-            // The other half is for the next journal, while this one is folded.
+            // The other half is for the next journal, while this one is compacted.
             self.current.take_if(|current| *current == id && journal.bytes > self.bytes_max / 2);
         }
         is_staged
@@ -207,16 +207,16 @@ impl Tails {
         (row.tasks, row.records) = entries.filter(|(task, _)| self.takes(row.journal, *task)).unzip();
     }
 
-    /// The next streams to fold out of the earlier journals.
+    /// The next streams to compact out of the earlier journals.
     pub fn due(&self, is_free: impl Fn(TaskId) -> bool) -> Vec<TaskId> {
         let due = self
             .tails
             .iter()
             .filter(|(task, tail)| Some(tail.attachment.journal) != self.current && is_free(**task));
         let fitting = due.scan(0, |bytes, (task, tail)| {
-            (std::mem::replace(bytes, *bytes + tail.bytes) < FOLD_BYTES).then_some(*task)
+            (std::mem::replace(bytes, *bytes + tail.bytes) < COMPACTION_BYTES).then_some(*task)
         });
-        fitting.take(FOLDED_MAX).collect()
+        fitting.take(COMPACTED_MAX).collect()
     }
 
     /// Forgets and returns the earlier journals that have no tail any more.

@@ -233,7 +233,7 @@ fn take_out(backup: &Connection, figures: &Partial) -> StoreResult<()> {
     backup.execute_batch("DROP TABLE backup_figures").map_err(sql_error)
 }
 
-/// Checkpoints the old database into a single file, so that it can be replaced atomically.
+/// Makes the old database a single file with a WAL checkpoint, so that it can be replaced atomically.
 fn settle(path: &Path) -> StoreResult<()> {
     if is_full(path) {
         // Corruption is only logged: it may be the reason for the restore.

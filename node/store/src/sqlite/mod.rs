@@ -71,7 +71,7 @@ impl Database {
         connection.pragma_update(None, "journal_mode", "WAL").map_err(sql_error)?;
         // Sync every commit before acknowledging it, to survive a machine failure as well as a process crash.
         connection.pragma_update(None, "synchronous", "FULL").map_err(sql_error)?;
-        // Concurrent streams dirty the same pages repeatedly, so rarer checkpoints copy fewer pages.
+        // Concurrent streams dirty the same pages repeatedly, so rarer WAL checkpoints copy fewer pages.
         connection.pragma_update(None, "wal_autocheckpoint", WAL_PAGES).map_err(sql_error)?;
         // Without a limit, the log's file would keep the size of the largest transaction, such as a migration.
         connection.pragma_update(None, "journal_size_limit", 8 * WAL_PAGES * 4_096).map_err(sql_error)?;
@@ -214,7 +214,7 @@ impl FiguresDatabase {
 
     pub(crate) async fn close(&self) {
         let writer = self.writer.clone();
-        // Closing blocks on any running write, and then on the checkpoint.
+        // Closing blocks on any running write, and then on the WAL checkpoint.
         let closed = tokio::task::spawn_blocking(move || drop(writer.lock().take())).await;
         if closed.is_err() {
             tracing::warn!("the analytics store did not close cleanly");

@@ -40,7 +40,7 @@ pub enum Write {
         /// Applies the write and returns the reply to send after the commit. An error rolls it back.
         run: Run,
     },
-    /// Folds the journal, and then empties the write-ahead log. Replies whether its readers allowed that.
+    /// Compacts the journal, and then empties the write-ahead log. Replies whether its readers allowed that.
     ClearJournals(Reply<bool, StoreError>),
 }
 
@@ -114,8 +114,8 @@ impl Writer {
     }
 }
 
-/// Interval between folds while the journal is below its size limit.
-const FOLD_EVERY: Duration = Duration::from_secs(60);
+/// Interval between compactions while the journal is below its size limit.
+const COMPACT_EVERY: Duration = Duration::from_secs(60);
 /// Bytes that a transaction moves from the journal to the table when there is nothing else to do.
 const IDLE_SLICE_BYTES: usize = 256 * 1024;
 
@@ -133,13 +133,13 @@ impl Work {
     fn run(mut self, timer: &Runtime, mut batches: Batches<Write>) {
         let mut due = {
             let _timers = timer.enter();
-            tokio::time::interval(FOLD_EVERY)
+            tokio::time::interval(COMPACT_EVERY)
         };
-        // Whether to continue a fold even when there are no writes.
-        let mut folds_alone = false;
+        // Whether to continue a compaction even when there are no writes.
+        let mut compacts_alone = false;
         loop {
-            folds_alone &= self.journal.is_folding();
-            if !folds_alone {
+            compacts_alone &= self.journal.is_compacting();
+            if !compacts_alone {
                 let is_open = timer.block_on(async {
                     tokio::select! {
                         biased;
@@ -151,19 +151,19 @@ impl Work {
                     Some(true) => {}
                     Some(false) => break,
                     None => {
-                        self.journal.begin_fold(true);
-                        folds_alone = true;
+                        self.journal.begin_compaction(true);
+                        compacts_alone = true;
                         continue;
                     }
                 }
             }
             let batch = timer.block_on(batches.next(|_| true));
-            // A failed fold is retried when next due, not immediately.
-            folds_alone &= self.commit(batch);
+            // A failed compaction is retried when next due, not immediately.
+            compacts_alone &= self.commit(batch);
             self.answer_clearings();
             let is_clearing = !self.clearings.is_empty();
-            folds_alone |= is_clearing;
-            self.journal.begin_fold(is_clearing);
+            compacts_alone |= is_clearing;
+            self.journal.begin_compaction(is_clearing);
         }
         self.end();
     }
@@ -178,20 +178,20 @@ impl Work {
         }
     }
 
-    /// Folds the whole journal, so that the next start has nothing to recover.
+    /// Compacts the whole journal, so that the next start has nothing to recover.
     fn end(&mut self) {
         loop {
-            self.journal.begin_fold(true);
-            if !self.journal.is_folding() || !self.commit(Vec::new()) {
+            self.journal.begin_compaction(true);
+            if !self.journal.is_compacting() || !self.commit(Vec::new()) {
                 break;
             }
         }
         if let Err(error) = self.connection.lock().execute_batch("PRAGMA wal_checkpoint(TRUNCATE)") {
-            tracing::warn!(%error, "checkpoint at close");
+            tracing::warn!(%error, "WAL checkpoint at close");
         }
     }
 
-    /// Runs one transaction and sends its replies. With an empty batch it only advances the current fold.
+    /// Runs one transaction and sends its replies. With an empty batch it only advances the current compaction.
     fn commit(&mut self, batch: Vec<Write>) -> bool {
         let mut answers = Vec::with_capacity(batch.len());
         // A panic outside a write's savepoint fails the whole transaction.
@@ -223,7 +223,7 @@ impl Work {
         }
         execute(connection, "BEGIN IMMEDIATE")?;
         let appended = batch.iter().map(|write| write.weight().bytes).sum();
-        journal.fold(database, if batch.is_empty() { IDLE_SLICE_BYTES } else { appended })?;
+        journal.compact(database, if batch.is_empty() { IDLE_SLICE_BYTES } else { appended })?;
         for write in batch {
             match write {
                 Write::Append { append, done } => {

@@ -7,7 +7,7 @@ use muster_actors::ports::store::{BlockedPairs, CapabilitySearch, Page, PageRequ
 use muster_protocol::agents::account::{Credential, SecretHash};
 use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel};
 use muster_protocol::agents::audience::{Audience, Viewer};
-use muster_protocol::agents::capability::folded;
+use muster_protocol::agents::capability::normalized;
 use muster_protocol::agents::discovery::{Query, SortBy};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json::Json;
@@ -100,7 +100,8 @@ pub async fn create_agent(
 }
 
 async fn insert_capabilities(sql: &Sql<'_>, agent: &Agent) -> Result<(), Failure> {
-    let row = |capability: &'_ String| Vec::from(values![capability.clone(), agent.id, folded(capability)]);
+    let row =
+        |capability: &'_ String| Vec::from(values![capability.clone(), agent.id, normalized(capability)]);
     let rows: Vec<_> = agent.capabilities.iter().map(row).collect();
     sql.each("INSERT INTO agent_capabilities (capability, agent, folded) VALUES (?1, ?2, ?3)", &rows).await?;
     Ok(())
@@ -262,7 +263,7 @@ const fn order_by(sort: SortBy) -> &'static str {
     }
 }
 
-/// The discovery query. The capability lookup also matches rows written by older nodes, which lack the folded name.
+/// The discovery query. The capability lookup also matches rows written by older nodes, which lack the normalized name.
 pub fn discovery_query(by_capability: bool, sort: SortBy) -> String {
     let able = if by_capability {
         "id IN (SELECT agent FROM agent_capabilities WHERE folded = ?10 OR capability = ?1)"
@@ -302,7 +303,7 @@ pub async fn find_agents(
         viewer.agent,
         viewer.owner,
         viewer.agent.map(|agent| agent.to_string()),
-        query.capability.as_deref().map(folded),
+        query.capability.as_deref().map(normalized),
     ];
     sql.many(&discovery_query(query.capability.is_some(), query.sort_by), &values, read_agent).await
 }

@@ -248,7 +248,7 @@ impl StreamStore for SqlStore {
         upto: u64,
         bytes_max: usize,
     ) -> StoreResult<Vec<Chunk>> {
-        // Read the memtable before the table, so that a concurrent fold cannot hide a chunk.
+        // Read the memtable before the table, so that a concurrent compaction cannot hide a chunk.
         let fresh = self.memtable().map(|memtable| memtable.lock().read(task, after, upto, bytes_max));
         let fresh = fresh.unwrap_or_default();
         let before = match fresh.first() {

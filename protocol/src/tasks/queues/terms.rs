@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use super::{Lane, id_of};
-use crate::agents::capability::folded;
+use crate::agents::capability::normalized;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId, TeamId, UserId};
 use crate::base::json::{Json, is_default};
@@ -38,7 +38,7 @@ impl QueueAudience {
     /// The lane for this audience and a capability.
     #[must_use]
     pub fn lane(self, capability: &str) -> Lane {
-        let of = |id: &[u8]| id_of(&[id, folded(capability).as_bytes()]);
+        let of = |id: &[u8]| id_of(&[id, normalized(capability).as_bytes()]);
         match self {
             Self::Owner(user) => of(user.as_bytes()),
             Self::Team(team) => of(team.as_bytes()),

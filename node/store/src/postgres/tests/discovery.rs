@@ -27,7 +27,7 @@ async fn a_capability_is_looked_up_by_an_index() {
         for sort in [SortBy::Reputation, SortBy::Price, SortBy::Name] {
             let (except, nobody, own) = (Value::Ids(Vec::new()), Value::Null, Value::Null);
             let [capability, reputation, price, price_max] = values!["C77", 0.0_f64, 0_i64, i64::MAX];
-            let [limit, folded] = values![9_i64, "c77"];
+            let [limit, normalized] = values![9_i64, "c77"];
             let values = [
                 capability,
                 reputation,
@@ -38,7 +38,7 @@ async fn a_capability_is_looked_up_by_an_index() {
                 nobody.clone(),
                 nobody,
                 own,
-                folded,
+                normalized,
             ];
             plans.push(plan(&c, &agents::discovery_query(true, sort), &values).await);
         }

@@ -42,7 +42,7 @@ async fn a_claim_elsewhere_gets_exactly_what_was_acknowledged_and_fences_no_othe
 }
 
 #[tokio::test]
-async fn the_journal_of_a_node_that_is_gone_is_folded_and_deleted() {
+async fn the_journal_of_a_node_that_is_gone_is_compacted_and_deleted() {
     let server = Server::start_without_fsync();
     let url = server.database("gone");
     let ((paused, streams), other) = (with_streams(&url, 1).await, open(&url).await);
@@ -56,7 +56,7 @@ async fn the_journal_of_a_node_that_is_gone_is_folded_and_deleted() {
 }
 
 #[tokio::test]
-async fn full_journals_are_folded_while_their_streams_grow_and_are_read() {
+async fn full_journals_are_compacted_while_their_streams_grow_and_are_read() {
     let server = Server::start_without_fsync();
     let url = server.database("filled");
     let (reader, streams) = with_streams(&url, 4).await;

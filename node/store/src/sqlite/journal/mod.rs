@@ -5,13 +5,13 @@
 //! that true in the [`Memtable`], which readers see too. After a transaction that failed, memory is read from the
 //! journal again, as at the start ([`Journal::load`]).
 //!
-//! **Folding** moves chunks to the table: the tasks of the memtable, sorted as the table is, a slice in each
+//! **Compaction** moves chunks to the table: the tasks of the memtable, sorted as the table is, a slice in each
 //! transaction. A slice is at least twice what the transaction appends, so the memtable shrinks whatever the load, and
 //! never holds more than its bound and a few transactions. Then the journal rows of before are dropped, a few in each
 //! transaction.
 //!
-//! The second write pays for itself: a direct insert dirties about 8 KiB for a 150-byte chunk, while a fold writes each
-//! page once. A fold starts at `limits.store_journal_bytes_max`, or after a minute if the node has time. Anything that
+//! The second write pays for itself: a direct insert dirties about 8 KiB for a 150-byte chunk, while a compaction writes each
+//! page once. A compaction starts at `limits.store_journal_bytes_max`, or after a minute if the node has time. Anything that
 //! needs a whole log in the table (opening a stream, ending a task) has the writer move it first.
 
 mod codec;
@@ -37,13 +37,13 @@ use crate::append::{BeginTasks, checkpoints};
 use crate::sql::sqlite::{Embedded, execute, sql_error};
 use crate::sql::{Sql, ready};
 
-/// Minimum size of a fold slice, measured by [`Chunk::weight`].
+/// Minimum size of a compaction slice, measured by [`Chunk::weight`].
 const SLICE_BYTES_MIN: usize = 64 * 1024;
 /// Capacity of the row buffer that is kept for reuse.
 const ROW_KEPT_BYTES: usize = 1024 * 1024;
 /// Journal rows deleted per transaction; raised if needed to finish within [`DROP_TRANSACTIONS_MAX`].
 const DROP_ROWS: i64 = 64;
-/// Bound on the transactions that delete a fold's journal rows, because the next fold must wait for them.
+/// Bound on the transactions that delete a compaction's journal rows, because the next compaction must wait for them.
 const DROP_TRANSACTIONS_MAX: i64 = 16;
 /// Appends of this size ([`Append::weight`]) fill whole table pages, so they bypass the journal.
 const DIRECT_BYTES: usize = 16 * 1024;
@@ -52,16 +52,16 @@ const DIRECT_BYTES: usize = 16 * 1024;
 pub struct Journal {
     begin_tasks: BeginTasks,
     memtable: Arc<Mutex<Memtable>>,
-    /// Bytes of the memtable above which a fold begins.
+    /// Bytes of the memtable above which a compaction begins.
     bytes_max: usize,
     staged: Staged,
-    fold: Option<Fold>,
+    compaction: Option<Compaction>,
     /// Id of the oldest row.
     first_row: i64,
     /// Id of the next row.
     next_row: i64,
-    /// Bytes of the rows written since the last fold began.
-    bytes_since_fold: usize,
+    /// Bytes of the rows written since the last compaction began.
+    bytes_since_compaction: usize,
 }
 
 /// Changes to apply to the memtable when the transaction commits.
@@ -74,13 +74,13 @@ struct Staged {
     /// Tasks to be settled before the commit, whose chunks are not all in `row`.
     large: HashSet<TaskId>,
     /// Tasks and the last seq the table now has.
-    folded: Vec<(TaskId, u64)>,
+    compacted: Vec<(TaskId, u64)>,
     /// The row to be written.
     row: Vec<u8>,
 }
 
-/// A fold under way.
-struct Fold {
+/// A compaction under way.
+struct Compaction {
     /// Tasks whose chunks are still to be moved, the next one last.
     tasks: Vec<TaskId>,
     /// Exclusive end of the journal rows that can be deleted once the chunks are moved.
@@ -100,10 +100,10 @@ impl Journal {
             memtable: Arc::default(),
             bytes_max,
             staged: Staged::default(),
-            fold: None,
+            compaction: None,
             first_row: 1,
             next_row: 1,
-            bytes_since_fold: 0,
+            bytes_since_compaction: 0,
         };
         journal.reload(c)?;
         Ok(journal)
@@ -121,7 +121,7 @@ impl Journal {
     /// As [`Self::load`]; memory is as it was before the transaction, and not to be relied on.
     pub fn reload(&mut self, c: &Connection) -> StoreResult<()> {
         self.staged = Staged::default();
-        self.fold = None;
+        self.compaction = None;
         let mut read = Memtable::default();
         let mut statement =
             c.prepare_cached("SELECT id, data FROM chunk_journal ORDER BY id").map_err(sql_error)?;
@@ -142,7 +142,7 @@ impl Journal {
         }
         self.first_row = first_row.unwrap_or(next_row);
         self.next_row = next_row;
-        self.bytes_since_fold = bytes;
+        self.bytes_since_compaction = bytes;
         *self.memtable.lock() = read;
         Ok(())
     }
@@ -247,18 +247,18 @@ impl Journal {
         streams::store_chunks(database, task, head, &chunks)
     }
 
-    /// Starts a fold if the memtable exceeds its bound, the journal twice that, or `is_due` and it is not empty. The
-    /// journal's size matters because tasks that end are settled early and leave rows that only a fold deletes.
-    pub fn begin_fold(&mut self, is_due: bool) {
-        if self.fold.is_some() {
+    /// Starts a compaction if the memtable exceeds its bound, the journal twice that, or `is_due` and it is not empty. The
+    /// journal's size matters because tasks that end are settled early and leave rows that only a compaction deletes.
+    pub fn begin_compaction(&mut self, is_due: bool) {
+        if self.compaction.is_some() {
             return;
         }
         let rows = self.next_row - self.first_row;
         let mut tasks = {
             let memtable = self.memtable.lock();
             let is_due = is_due && (rows > 0 || !memtable.is_empty());
-            let is_full =
-                memtable.bytes() > self.bytes_max || self.bytes_since_fold > self.bytes_max.saturating_mul(2);
+            let is_full = memtable.bytes() > self.bytes_max
+                || self.bytes_since_compaction > self.bytes_max.saturating_mul(2);
             if !is_full && !is_due {
                 return;
             }
@@ -266,9 +266,9 @@ impl Journal {
         };
         // Reverse table order, because tasks are popped from the end.
         tasks.sort_unstable_by(|a, b| b.cmp(a));
-        self.bytes_since_fold = 0;
+        self.bytes_since_compaction = 0;
         let drop_rows = DROP_ROWS.max(rows / DROP_TRANSACTIONS_MAX);
-        self.fold = Some(Fold { tasks, rows_end: self.next_row, drop_rows });
+        self.compaction = Some(Compaction { tasks, rows_end: self.next_row, drop_rows });
     }
 
     /// The ids of its rows.
@@ -278,16 +278,16 @@ impl Journal {
     }
 
     #[must_use]
-    pub fn is_folding(&self) -> bool {
-        self.fold.is_some()
+    pub fn is_compacting(&self) -> bool {
+        self.compaction.is_some()
     }
 
-    /// Moves the next slice of a running fold: twice `appended_bytes`, and at least `SLICE_BYTES_MIN`. An error fails
+    /// Moves the next slice of a running compaction: twice `appended_bytes`, and at least `SLICE_BYTES_MIN`. An error fails
     /// the transaction.
-    pub fn fold(&mut self, database: &Embedded, appended_bytes: usize) -> StoreResult<()> {
-        let Some(fold) = &mut self.fold else { return Ok(()) };
-        if fold.tasks.is_empty() {
-            let end = fold.rows_end.min(self.first_row + fold.drop_rows);
+    pub fn compact(&mut self, database: &Embedded, appended_bytes: usize) -> StoreResult<()> {
+        let Some(compaction) = &mut self.compaction else { return Ok(()) };
+        if compaction.tasks.is_empty() {
+            let end = compaction.rows_end.min(self.first_row + compaction.drop_rows);
             database
                 .lock()
                 .prepare_cached("DELETE FROM chunk_journal WHERE id < ?1")
@@ -295,15 +295,15 @@ impl Journal {
                 .map_err(sql_error)?;
             // Safe before the commit: a failed transaction reloads the journal.
             self.first_row = end;
-            if end == fold.rows_end {
-                self.fold = None;
+            if end == compaction.rows_end {
+                self.compaction = None;
             }
             return Ok(());
         }
-        let slice = slice_of(fold, &self.memtable.lock(), SLICE_BYTES_MIN.max(appended_bytes * 2));
+        let slice = slice_of(compaction, &self.memtable.lock(), SLICE_BYTES_MIN.max(appended_bytes * 2));
         for (task, head, chunks) in slice {
             streams::store_chunks(database, task, head, &chunks)?;
-            self.staged.folded.push((task, head.last_seq));
+            self.staged.compacted.push((task, head.last_seq));
         }
         Ok(())
     }
@@ -325,7 +325,7 @@ impl Journal {
             .and_then(|mut s| s.execute(params![self.next_row, self.staged.row]))
             .map_err(sql_error)?;
         self.next_row += 1;
-        self.bytes_since_fold += self.staged.row.len();
+        self.bytes_since_compaction += self.staged.row.len();
         self.staged.row.clear();
         self.staged.row.shrink_to(ROW_KEPT_BYTES);
         Ok(())
@@ -336,7 +336,7 @@ impl Journal {
         let mut moved = Vec::new();
         {
             let mut memtable = self.memtable.lock();
-            for (task, seq) in self.staged.folded.drain(..) {
+            for (task, seq) in self.staged.compacted.drain(..) {
                 memtable.take_upto(task, seq, &mut moved);
             }
             for task in self.staged.settled.drain() {
@@ -367,18 +367,22 @@ fn begin(database: &Embedded, append: &Append, is_first: bool, begin_tasks: Begi
     begun
 }
 
-/// Takes the next slice of a fold, with each task's resulting table head. The last task may be taken only in part.
-fn slice_of(fold: &mut Fold, memtable: &Memtable, bytes_min: usize) -> Vec<(TaskId, Head, Vec<Chunk>)> {
+/// Takes the next slice of a compaction, with each task's resulting table head. The last task may be taken only in part.
+fn slice_of(
+    compaction: &mut Compaction,
+    memtable: &Memtable,
+    bytes_min: usize,
+) -> Vec<(TaskId, Head, Vec<Chunk>)> {
     let (mut slice, mut bytes) = (Vec::new(), 0);
     while bytes < bytes_min
-        && let Some(task) = fold.tasks.pop()
+        && let Some(task) = compaction.tasks.pop()
     {
-        // The task may have been settled since the fold began.
+        // The task may have been settled since the compaction began.
         let Some(tail) = memtable.tail(task) else { continue };
         let mut chunks = Vec::new();
         for chunk in tail.chunks() {
             if bytes >= bytes_min {
-                fold.tasks.push(task);
+                compaction.tasks.push(task);
                 break;
             }
             bytes += chunk.weight();

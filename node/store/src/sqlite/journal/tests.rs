@@ -1,4 +1,4 @@
-//! Tests the journal against a plain map, across folds, rejected appends, rollbacks and reloads.
+//! Tests the journal against a plain map, across compactions, rejected appends, rollbacks and reloads.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -59,7 +59,7 @@ enum Step {
     },
     /// The transaction fails, or the process is killed: what was not committed is gone.
     Crash,
-    /// A fold is due.
+    /// A compaction is due.
     Due,
 }
 
@@ -133,14 +133,14 @@ impl Subject {
         self.journal.append(&self.connection, append)
     }
 
-    /// Ends a transaction as the writer does, and begins the next with a slice of a fold.
+    /// Ends a transaction as the writer does, and begins the next with a slice of a compaction.
     fn commit(&mut self, appended_bytes: usize) {
         self.journal.write(&self.connection).unwrap();
         self.connection.lock().execute_batch("COMMIT").unwrap();
         self.journal.committed();
-        self.journal.begin_fold(false);
+        self.journal.begin_compaction(false);
         self.connection.lock().execute_batch("BEGIN").unwrap();
-        self.journal.fold(&self.connection, appended_bytes).unwrap();
+        self.journal.compact(&self.connection, appended_bytes).unwrap();
     }
 
     fn crash(&mut self, bytes_max: usize, anew: bool) {
@@ -228,14 +228,14 @@ proptest! {
                 Step::Due => {
                     subject.commit(0);
                     committed.clone_from(&model);
-                    subject.journal.begin_fold(true);
+                    subject.journal.begin_compaction(true);
                 }
             }
             prop_assert_eq!(subject.journal.memtable.lock().bytes(), subject.bytes());
         }
         // At the end of everything the tables have it all, and the journal is empty.
         subject.commit(0);
-        while { subject.journal.begin_fold(true); subject.journal.is_folding() } {
+        while { subject.journal.begin_compaction(true); subject.journal.is_compacting() } {
             subject.commit(usize::MAX / 2);
         }
         for (number, log) in &model {
@@ -285,9 +285,9 @@ fn rows_are_dropped_in_parts_once_all_of_them_is_moved() {
         subject.connection.lock().query_row(count, [], |row| row.get(0)).unwrap()
     };
     assert_eq!(rows(&subject), 200);
-    subject.journal.begin_fold(true);
+    subject.journal.begin_compaction(true);
     let mut counts = Vec::new();
-    while subject.journal.is_folding() {
+    while subject.journal.is_compacting() {
         subject.commit(0);
         counts.push(rows(&subject));
     }
@@ -364,8 +364,8 @@ fn chunks_of_a_deleted_task_are_neither_restored_nor_taken() {
     );
 }
 
-/// Limits under which a fold is always under way.
-fn folding() -> Limits {
+/// Limits under which a compaction is always under way.
+fn compacting() -> Limits {
     Limits { store_journal_bytes_max: 0, ..Limits::default() }
 }
 
@@ -394,7 +394,7 @@ async fn bodies(store: &SqlStore, id: TaskId) -> Vec<Chunk> {
 /// What a `kill -9` leaves is a copy of the files as they are.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_the_files_has_what_was_acknowledged() {
-    for limits in [Limits::default(), folding()] {
+    for limits in [Limits::default(), compacting()] {
         let folders = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let store = SqlStore::embedded(folders.0.path(), &limits).unwrap();
         let mut expected = Vec::new();
@@ -430,7 +430,7 @@ async fn a_copy_of_the_files_has_what_was_acknowledged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_misses_nothing_while_chunks_are_moved() {
     let folder = tempfile::tempdir().unwrap();
-    let store = Arc::new(SqlStore::embedded(folder.path(), &folding()).unwrap());
+    let store = Arc::new(SqlStore::embedded(folder.path(), &compacting()).unwrap());
     let id = stream_of(&store, 1).await.unwrap();
     let other = stream_of(&store, 2).await.unwrap();
     let ended = Arc::new(AtomicBool::new(false));

@@ -5,7 +5,7 @@ use muster_protocol::admin::AgentRef;
 use muster_protocol::admin::stored::{AgentRow, AppKeyRow, AppRow, KeyRow, StoredRow};
 use muster_protocol::agents::account::{CredentialKind, Scopes};
 use muster_protocol::agents::agent::AgentStatus;
-use muster_protocol::agents::capability::folded;
+use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::realtime::app::{App, AppKey};
 use muster_protocol::tasks::queues::NOBODY;
@@ -23,7 +23,7 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         UNION ALL SELECT agent FROM team_members WHERE team = ?)";
     select.search(filter, by_id, &["a.name", "a.did"]);
     let capable = "EXISTS (SELECT 1 FROM agent_capabilities c WHERE c.folded = ? AND c.agent = a.id)";
-    select.with(capable, filter.capability.as_deref().map(folded));
+    select.with(capable, filter.capability.as_deref().map(normalized));
     let online = || Some(Value::ids(query.online.iter().copied()));
     match (filter.status.as_deref(), sql.dialect()) {
         (Some("online"), Dialect::Sqlite) => select.with("a.id = ANY(?)", online()),

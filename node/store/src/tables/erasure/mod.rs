@@ -108,9 +108,9 @@ impl ErasureStore for SqlStore {
         }
     }
 
-    async fn is_offered(&self, folded_capability: String) -> StoreResult<bool> {
+    async fn is_offered(&self, normalized_capability: String) -> StoreResult<bool> {
         const OFFERED: &str = "SELECT 1 FROM agent_capabilities WHERE folded = ?1 LIMIT 1";
-        self.read(async move |sql| sql.exists(OFFERED, &values![&folded_capability]).await).await
+        self.read(async move |sql| sql.exists(OFFERED, &values![&normalized_capability]).await).await
     }
 
     async fn delete_accounts(&self, accounts: Vec<AccountId>) -> StoreResult<Result<(), Unsettled>> {
