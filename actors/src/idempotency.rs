@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::Refusal;
-use muster_protocol::base::idempotency::{Begun, KeptAnswer};
+use muster_protocol::base::idempotency::{KeptAnswer, KeyDecision};
 use muster_protocol::base::subjects::Subjects;
 
 use crate::context::Context;
@@ -18,7 +18,7 @@ impl Idempotency {
         Self { context: context.clone() }
     }
 
-    pub async fn begin(&self, request: KeyedRequest) -> StoreResult<Result<Begun, Refusal>> {
+    pub async fn begin(&self, request: KeyedRequest) -> StoreResult<Result<KeyDecision, Refusal>> {
         self.context.store.begin_request(request, self.context.environment.now()).await
     }
 

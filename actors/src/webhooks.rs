@@ -28,7 +28,9 @@ use serde_json::json;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::context::Context;
-use crate::ports::store::{AttemptEntry, Claim, Page, PageRequest, Settled, StoreError, StoreResult, Whose};
+use crate::ports::store::{
+    AttemptEntry, Claim, Page, PageRequest, Settled, StoreError, StoreResult, WebhookScope,
+};
 
 /// Resolves to whether a delivery should still be sent. Awaited after connecting, just before sending the request.
 pub type Wanted<'a> = Pin<Box<dyn Future<Output = bool> + Send + 'a>>;
@@ -152,7 +154,7 @@ impl Webhooks {
     ///
     /// # Errors
     /// The webhook is unknown, belongs to someone else, is disabled, or has a full queue.
-    pub async fn test(&self, whose: Whose, id: WebhookId) -> Result<DeliveryId, Refusal> {
+    pub async fn test(&self, whose: WebhookScope, id: WebhookId) -> Result<DeliveryId, Refusal> {
         let webhook = self.context.store.webhook(whose, id).await?;
         if let Some(disabled_at) = webhook.disabled_at {
             return Err(Refusal::new(ErrorCode::WebhookDisabled).with("disabled_at", &disabled_at));
@@ -176,7 +178,7 @@ impl Webhooks {
     ///
     /// # Errors
     /// The webhook is unknown or belongs to someone else.
-    pub async fn attempts(&self, whose: Whose, id: WebhookId) -> Result<Vec<AttemptEntry>, Refusal> {
+    pub async fn attempts(&self, whose: WebhookScope, id: WebhookId) -> Result<Vec<AttemptEntry>, Refusal> {
         let webhook = self.context.store.webhook(whose, id).await?;
         self.context.store.attempts_of(webhook.id, ATTEMPTS_KEPT).await.map_err(Refusal::from)
     }
@@ -270,15 +272,15 @@ impl Webhooks {
         self.context.pubsub.publish(&topic, event::WEBHOOK_DISABLED, Json::of(&payload));
     }
 
-    pub async fn get(&self, whose: Whose, id: WebhookId) -> StoreResult<Webhook> {
+    pub async fn get(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {
         self.context.store.webhook(whose, id).await
     }
 
-    pub async fn list(&self, whose: Whose, page: PageRequest) -> StoreResult<Page<Webhook>> {
+    pub async fn list(&self, whose: WebhookScope, page: PageRequest) -> StoreResult<Page<Webhook>> {
         self.context.store.webhooks(whose, page).await
     }
 
-    pub async fn delete(&self, whose: Whose, id: WebhookId) -> StoreResult<()> {
+    pub async fn delete(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<()> {
         self.context.store.delete_webhook(whose, id).await
     }
 }

@@ -68,7 +68,7 @@ pub use self::streams::{Append, AppendDone, StreamHead, StreamStore, Urgency};
 pub use self::task_channel::{ChannelState, ChunkRange, CloseStream, NOBODY, StoredChunk, TaskChannelStore};
 pub use self::teams::TeamStore;
 pub use self::waits::WaitStore;
-pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookStore, Whose};
+pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookScope, WebhookStore};
 pub use self::work::{LaneCount, Orphan, WorkGroup, WorkStore};
 
 /// Why a transaction failed. Nothing was changed, unless the database became unreachable during the commit.

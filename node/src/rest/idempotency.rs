@@ -19,7 +19,7 @@ use http_body_util::BodyExt;
 use muster_actors::ports::store::KeyedRequest;
 use muster_protocol::agents::account::{Owner, Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::idempotency::{Begun, ERASED_BODY, Hash, KeptAnswer, hash};
+use muster_protocol::base::idempotency::{ERASED_BODY, Hash, KeptAnswer, KeyDecision, hash};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::subjects::Subjects;
 use muster_protocol::limits::Tenant;
@@ -60,19 +60,19 @@ pub async fn once<F: Future<Output = Response<Body>>>(
     let may_run_again =
         matches!(rule, Idempotency::StoredOrRunAgain(_)) && request.body().len() > bytes_max / 2;
     let begun = app.core.idempotency.begin(keyed).await;
-    if let (false, Some(credential)) = (matches!(begun, Ok(Ok(Begun::Run))), owner.credential) {
+    if let (false, Some(credential)) = (matches!(begun, Ok(Ok(KeyDecision::Run))), owner.credential) {
         // A request that is not run still counts against the rate limit, which was checked earlier.
         let _left = app.core.usage.take_request(credential, owner.tenant);
     }
     match begun {
-        Ok(Ok(Begun::Run)) => {}
-        Ok(Ok(Begun::Replay(KeptAnswer { status: 201, body: None }))) if may_run_again => {
+        Ok(Ok(KeyDecision::Run)) => {}
+        Ok(Ok(KeyDecision::Replay(KeptAnswer { status: 201, body: None }))) if may_run_again => {
             request.extensions_mut().insert(Key(Some(keyed.key)));
             let mut response = run(request).await;
             response.headers_mut().insert(REPLAYED_HEADER, HeaderValue::from_static("true"));
             return response;
         }
-        Ok(Ok(Begun::Replay(answer))) => return replay(answer).unwrap_or_else(refused),
+        Ok(Ok(KeyDecision::Replay(answer))) => return replay(answer).unwrap_or_else(refused),
         Ok(Err(refusal)) => return refused(refusal),
         Err(error) => {
             tracing::error!(%error, "store");

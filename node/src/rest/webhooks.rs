@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use http::request::Parts;
-use muster_actors::ports::store::{AttemptEntry, Whose};
+use muster_actors::ports::store::{AttemptEntry, WebhookScope};
 use muster_actors::webhooks::NewWebhook;
 use muster_protocol::agents::account::Owner;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -123,7 +123,7 @@ fn owner(caller: &Caller) -> Result<Owner, Refusal> {
 }
 
 /// Which webhooks the caller may manage.
-pub struct WebhookAccess(Whose);
+pub struct WebhookAccess(WebhookScope);
 
 impl FromRequestParts<Arc<App>> for WebhookAccess {
     type Rejection = Refused;
@@ -132,12 +132,12 @@ impl FromRequestParts<Arc<App>> for WebhookAccess {
         let from = Origin::from_request_parts(parts, app).await?;
         if app.auth.is_operator(presented_secret(&parts.headers).as_ref(), from.address) {
             Operator::from_request_parts(parts, app).await?;
-            return Ok(Self(Whose::Everybody));
+            return Ok(Self(WebhookScope::Everybody));
         }
         let caller = Caller::from_request_parts(parts, app).await?;
         Ok(Self(match owner(&caller)? {
-            Owner::User(user) => Whose::Under(user),
-            agent @ Owner::Agent(_) => Whose::Of(agent),
+            Owner::User(user) => WebhookScope::Under(user),
+            agent @ Owner::Agent(_) => WebhookScope::Of(agent),
         }))
     }
 }

@@ -78,7 +78,7 @@ pub struct KeptAnswer {
 
 /// How to handle a request with an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Begun {
+pub enum KeyDecision {
     /// Run the request; the key is now pending.
     Run,
     /// The request already ran: return this response.
@@ -89,17 +89,19 @@ pub enum Begun {
 ///
 /// # Errors
 /// `idempotency_mismatch` if the key was used for another request; `idempotency_pending` if this one is running.
-pub fn begin(record: Option<&Record>, fingerprint: &Hash, now: Timestamp) -> Result<Begun, Refusal> {
+pub fn begin(record: Option<&Record>, fingerprint: &Hash, now: Timestamp) -> Result<KeyDecision, Refusal> {
     let Some(record) = record.filter(|record| now < record.created_at.plus_ms(KEPT_MS)) else {
-        return Ok(Begun::Run);
+        return Ok(KeyDecision::Run);
     };
     if record.fingerprint != *fingerprint {
         return Err(ErrorCode::IdempotencyMismatch.into());
     }
     match (record.state, &record.answer) {
         (KeyState::Pending, _) if now < record.lease_until => Err(ErrorCode::IdempotencyPending.into()),
-        (KeyState::Completed | KeyState::FailedFinal, Some(answer)) => Ok(Begun::Replay(answer.clone())),
-        _ => Ok(Begun::Run),
+        (KeyState::Completed | KeyState::FailedFinal, Some(answer)) => {
+            Ok(KeyDecision::Replay(answer.clone()))
+        }
+        _ => Ok(KeyDecision::Run),
     }
 }
 
@@ -122,18 +124,18 @@ mod tests {
         let begun = |state, fingerprint, ms| {
             begin(Some(&record(state)), &[fingerprint; 32], at(ms)).map_err(|refusal| refusal.code)
         };
-        let replay = Ok(Begun::Replay(KeptAnswer { status: 201, body: Some(b"{}".to_vec()) }));
-        assert_eq!(begin(None, &[1; 32], at(0)), Ok(Begun::Run));
+        let replay = Ok(KeyDecision::Replay(KeptAnswer { status: 201, body: Some(b"{}".to_vec()) }));
+        assert_eq!(begin(None, &[1; 32], at(0)), Ok(KeyDecision::Run));
         assert_eq!(begun(KeyState::Pending, 1, 1), Err(ErrorCode::IdempotencyPending));
-        assert_eq!(begun(KeyState::Pending, 1, LEASE_MS), Ok(Begun::Run), "its node is gone");
+        assert_eq!(begun(KeyState::Pending, 1, LEASE_MS), Ok(KeyDecision::Run), "its node is gone");
         assert_eq!(begun(KeyState::Completed, 1, KEPT_MS - 1), replay);
         assert_eq!(begun(KeyState::FailedFinal, 1, 1), replay);
-        assert_eq!(begun(KeyState::FailedRetriable, 1, 1), Ok(Begun::Run));
+        assert_eq!(begun(KeyState::FailedRetriable, 1, 1), Ok(KeyDecision::Run));
         for state in
             [KeyState::Pending, KeyState::Completed, KeyState::FailedFinal, KeyState::FailedRetriable]
         {
             assert_eq!(begun(state, 2, LEASE_MS), Err(ErrorCode::IdempotencyMismatch), "{state:?}");
-            assert_eq!(begun(state, 2, KEPT_MS), Ok(Begun::Run), "{state:?}");
+            assert_eq!(begun(state, 2, KEPT_MS), Ok(KeyDecision::Run), "{state:?}");
         }
     }
 

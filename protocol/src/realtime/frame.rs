@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::DATA_BYTES_MAX;
-use super::log::Kept;
+use super::log::MessageStamp;
 use super::problem::Problem;
 use super::request::Delivery;
 use crate::base::ids::InterventionId;
@@ -45,7 +45,7 @@ pub fn ack(request: &str) -> Vec<u8> {
 
 /// The ack for a publish to a channel with history.
 #[must_use]
-pub fn published(request: &str, kept: &Kept) -> Vec<u8> {
+pub fn published(request: &str, kept: &MessageStamp) -> Vec<u8> {
     let mut out = format!(r#"{{"type":"ack","requestId":{request}"#).into_bytes();
     push_kept(&mut out, kept);
     out.push(b'}');
@@ -72,7 +72,7 @@ pub fn add_delivery(frame: &mut Vec<u8>, delivery: Delivery) {
     frame.extend_from_slice(format!(r#","delivery":{}}}"#, Json::of(&delivery).as_str()).as_bytes());
 }
 
-fn push_kept(out: &mut Vec<u8>, Kept { id, seq, ts }: &Kept) {
+fn push_kept(out: &mut Vec<u8>, MessageStamp { id, seq, ts }: &MessageStamp) {
     out.extend_from_slice(format!(r#","id":"{id}","seq":{seq},"ts":{ts}"#).as_bytes());
 }
 
@@ -119,7 +119,7 @@ pub struct Message<'a> {
     #[serde(borrow, default)]
     pub channel: Option<&'a RawValue>,
     /// Set if the message is stored in history.
-    pub kept: Option<Kept>,
+    pub kept: Option<MessageStamp>,
     /// A direct message's `requestId` as JSON, which replies can refer to.
     #[serde(borrow, default)]
     pub request: Option<&'a RawValue>,
@@ -168,7 +168,7 @@ impl<'a> Message<'a> {
 
 /// Adds the stored id, seq and time to an envelope, and optionally the channel.
 #[must_use]
-pub fn with_kept(said: &Json, kept: &Kept, channel: Option<&str>) -> Json {
+pub fn with_kept(said: &Json, kept: &MessageStamp, channel: Option<&str>) -> Json {
     let mut out = said.as_bytes().to_vec();
     out.pop();
     if let Some(channel) = channel {
@@ -266,7 +266,7 @@ mod tests {
 
     #[test]
     fn messages_that_are_kept_say_where_they_stand() {
-        let kept = Kept { id: MessageId::from_bytes([1; 16]), seq: 7, ts: 1_500 };
+        let kept = MessageStamp { id: MessageId::from_bytes([1; 16]), seq: 7, ts: 1_500 };
         let json = with_kept(&say(7, "a", None, &Json::null(), None), &kept, None);
         let mut out = Vec::new();
         Message::read(&json).unwrap().write_frame(&mut out, "c", true);

@@ -36,7 +36,7 @@ pub fn channel_id(app: AppId, channel: &str) -> ChannelId {
 
 /// Id, seq and time of a stored message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct MessageStamp {
     pub id: MessageId,
     /// Its number in the channel, from 1.
     pub seq: u64,
@@ -92,14 +92,14 @@ pub struct Position {
 /// The result of storing a publication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stored {
-    New(Kept),
+    New(MessageStamp),
     /// A duplicate of this earlier message with the same key.
-    Before(Kept),
+    Before(MessageStamp),
 }
 
 impl Stored {
     #[must_use]
-    pub const fn kept(self) -> Kept {
+    pub const fn kept(self) -> MessageStamp {
         match self {
             Self::New(kept) | Self::Before(kept) => kept,
         }
@@ -111,7 +111,7 @@ impl Stored {
 pub struct Batch {
     pub positions: HashMap<ChannelId, Position>,
     /// Messages already stored under the batch's idempotency keys.
-    pub known: HashMap<(ChannelId, Hash), Kept>,
+    pub known: HashMap<(ChannelId, Hash), MessageStamp>,
 }
 
 impl Batch {
@@ -124,7 +124,7 @@ impl Batch {
         let position = self.positions.entry(*channel).or_default();
         position.seq += 1;
         position.bytes += said.as_bytes().len() as u64;
-        let kept = Kept { id: *id, seq: position.seq, ts: now.unix_ms() };
+        let kept = MessageStamp { id: *id, seq: position.seq, ts: now.unix_ms() };
         if let Some(key) = key {
             self.known.insert((*channel, *key), kept);
         }
@@ -274,7 +274,7 @@ mod tests {
             key: key.map(|key| [key; 32]),
             said: Json::null(),
         };
-        let kept = |n: u8, seq| Kept { id: MessageId::from_bytes([n; 16]), seq, ts: i64::from(n) };
+        let kept = |n: u8, seq| MessageStamp { id: MessageId::from_bytes([n; 16]), seq, ts: i64::from(n) };
         assert_eq!(batch.take(&publication(1, Some(7))), Stored::New(kept(1, 1)));
         assert_eq!(batch.take(&publication(2, None)), Stored::New(kept(2, 2)));
         assert_eq!(batch.take(&publication(3, Some(7))), Stored::Before(kept(1, 1)));

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::realtime::log::{ChannelId, Kept, Publication, Stored};
+use muster_protocol::realtime::log::{ChannelId, MessageStamp, Publication, Stored};
 use muster_protocol::realtime::namespace::Retention;
 
 use super::StoreResult;
@@ -50,7 +50,7 @@ pub trait AppHistoryStore: Send + Sync + 'static {
         up_to: u64,
         count_max: usize,
         bytes_max: usize,
-    ) -> StoreResult<Vec<(Kept, Json)>>;
+    ) -> StoreResult<Vec<(MessageStamp, Json)>>;
     async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()>;
     /// Uses up one saved position of a subscription. If a peer's connections have left several, returns the lowest and
     /// keeps it for the other connections, so that none loses a message.

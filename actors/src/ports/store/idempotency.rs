@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use muster_protocol::base::error_code::Refusal;
-use muster_protocol::base::idempotency::{Begun, Hash, KeptAnswer};
+use muster_protocol::base::idempotency::{Hash, KeptAnswer, KeyDecision};
 use muster_protocol::base::subjects::Subjects;
 use muster_protocol::base::time::Timestamp;
 
@@ -26,7 +26,7 @@ pub trait IdempotencyStore: Send + Sync + 'static {
         &self,
         request: KeyedRequest,
         now: Timestamp,
-    ) -> StoreResult<Result<Begun, Refusal>>;
+    ) -> StoreResult<Result<KeyDecision, Refusal>>;
     /// Stores the response, unless another attempt has begun since.
     async fn end_request(
         &self,

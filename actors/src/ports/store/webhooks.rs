@@ -11,7 +11,7 @@ use super::{Page, PageRequest, StoreResult};
 
 /// The webhooks that a caller may read and delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Whose {
+pub enum WebhookScope {
     /// All webhooks; for the operator.
     Everybody,
     /// An agent's, or a user's own.
@@ -62,10 +62,10 @@ pub trait WebhookStore: Send + Sync + 'static {
     /// that created it. `NotFound`: that credential is no longer live, or its agent is stopped.
     async fn create_webhook(&self, webhook: Webhook, webhooks_max: usize) -> StoreResult<Webhook>;
     /// Webhooks, oldest first.
-    async fn webhooks(&self, whose: Whose, page: PageRequest) -> StoreResult<Page<Webhook>>;
-    async fn webhook(&self, whose: Whose, id: WebhookId) -> StoreResult<Webhook>;
+    async fn webhooks(&self, whose: WebhookScope, page: PageRequest) -> StoreResult<Page<Webhook>>;
+    async fn webhook(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<Webhook>;
     /// Deletes a webhook and its pending deliveries.
-    async fn delete_webhook(&self, whose: Whose, id: WebhookId) -> StoreResult<()>;
+    async fn delete_webhook(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<()>;
     /// Queues a delivery for one webhook, regardless of its subscriptions.
     async fn queue_delivery(&self, webhook: WebhookId, delivery: Delivery) -> StoreResult<()>;
     /// Claims the oldest due delivery of each unleased webhook, up to `limit` in total. No tenant gets more than

@@ -53,8 +53,8 @@ pub struct WorkGroup {
 
 #[async_trait]
 pub trait WorkStore: Send + Sync + 'static {
-    /// Like `create_task`, for [`Job::new_task`]. Returns the task's position if it waits for a worker. No job of its lane
-    /// waits below position `floor`.
+    /// Like `create_task`, for [`Job::new_task`]. Returns the task's position if it waits for a worker. No job of its
+    /// lane waits below position `floor`.
     async fn queue_task(&self, job: Box<Job>, floor: i64) -> StoreResult<Option<i64>>;
 
     /// Locks what a batch concerns, has `muster-protocol`'s assigner decide, and writes the result. Tasks end and payments

@@ -3,7 +3,7 @@
 use muster_actors::ports::store::{ChannelSpan, Store};
 use muster_protocol::base::ids::{AppId, MessageId};
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::log::{Kept, Publication, Stored};
+use muster_protocol::realtime::log::{MessageStamp, Publication, Stored};
 use muster_protocol::realtime::namespace::Retention;
 
 use super::{at, entropy};
@@ -25,9 +25,9 @@ fn publication(n: u8, channel: u8, key: Option<u8>) -> Publication {
     }
 }
 
-fn kept(n: u8, seq: u64) -> Kept {
+fn kept(n: u8, seq: u64) -> MessageStamp {
     let now = at(i64::from(n));
-    Kept { id: MessageId::new(now, entropy(n)), seq, ts: now.unix_ms() }
+    MessageStamp { id: MessageId::new(now, entropy(n)), seq, ts: now.unix_ms() }
 }
 
 pub async fn messages_are_numbered_and_the_last_are_kept(store: &dyn Store) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use muster_actors::ports::store::{Store, StoreError, Whose};
+use muster_actors::ports::store::{Store, StoreError, WebhookScope};
 use muster_protocol::agents::account::{Credential, CredentialKind, Owner};
 use muster_protocol::agents::agent::AgentStatus;
 use muster_protocol::base::ids::CredentialId;
@@ -98,11 +98,11 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
     ends.ends_at = passing.expires_at;
     assert_eq!(store.create_webhook(of(3, Some(passing.id)), 10).await, Ok(ends.clone()));
     let all = [kept.clone(), gone.clone(), ends.clone(), old.clone()];
-    for whose in [Whose::Of(owner), Whose::Under(user(1).id), Whose::Everybody] {
+    for whose in [WebhookScope::Of(owner), WebhookScope::Under(user(1).id), WebhookScope::Everybody] {
         assert_eq!(listed(store, whose).await, all, "{whose:?}");
     }
-    assert_eq!(listed(store, Whose::Of(Owner::User(user(1).id))).await, []);
-    assert_eq!(listed(store, Whose::Under(user(2).id)).await, []);
+    assert_eq!(listed(store, WebhookScope::Of(Owner::User(user(1).id))).await, []);
+    assert_eq!(listed(store, WebhookScope::Under(user(2).id)).await, []);
 
     // One delivery is on its way and others wait when the webhook's credential ends.
     for n in [1, 2] {
@@ -116,23 +116,26 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
     store.revoke_credential(owner, stolen.id, at(30), false).await.unwrap();
     assert_eq!(store.is_claimed(gone.id, id, lease, at(40)).await, Ok(false));
     assert_eq!(store.create_webhook(of(5, Some(stolen.id)), 10).await, Err(StoreError::NotFound));
-    assert_eq!(listed(store, Whose::Of(owner)).await, [kept.clone(), ends.clone(), old.clone()]);
+    assert_eq!(listed(store, WebhookScope::Of(owner)).await, [kept.clone(), ends.clone(), old.clone()]);
 
     // A rotated key hands its webhooks on to its successor.
     let next = credential(6, CredentialKind::AgentKey, owner);
     store.rotate_credential(first.id, next.clone(), hash(6)).await.unwrap();
     kept.made_by = Some(next.id);
-    assert_eq!(store.webhook(Whose::Under(user(1).id), kept.id).await, Ok(kept.clone()));
-    assert_eq!(store.webhook(Whose::Under(user(2).id), kept.id).await, Err(StoreError::NotFound));
+    assert_eq!(store.webhook(WebhookScope::Under(user(1).id), kept.id).await, Ok(kept.clone()));
+    assert_eq!(store.webhook(WebhookScope::Under(user(2).id), kept.id).await, Err(StoreError::NotFound));
 
     // What has run out is told nothing, and is forgotten with what it was made with.
     store.queue_delivery(ends.id, delivery(3, 1)).await.unwrap();
     assert_eq!(store.claim_deliveries(at(1_000), 8, at(2_000), 10, 10).await, Ok(Vec::new()));
     store.purge_credentials(at(1_001), 10).await.unwrap();
-    assert_eq!(listed(store, Whose::Of(owner)).await, [kept.clone(), old.clone()]);
-    assert_eq!(store.delete_webhook(Whose::Under(user(2).id), old.id).await, Err(StoreError::NotFound));
-    assert_eq!(store.delete_webhook(Whose::Under(user(1).id), old.id).await, Ok(()));
-    assert_eq!(store.delete_webhook(Whose::Everybody, kept.id).await, Ok(()));
+    assert_eq!(listed(store, WebhookScope::Of(owner)).await, [kept.clone(), old.clone()]);
+    assert_eq!(
+        store.delete_webhook(WebhookScope::Under(user(2).id), old.id).await,
+        Err(StoreError::NotFound)
+    );
+    assert_eq!(store.delete_webhook(WebhookScope::Under(user(1).id), old.id).await, Ok(()));
+    assert_eq!(store.delete_webhook(WebhookScope::Everybody, kept.id).await, Ok(()));
 }
 
 pub async fn an_agent_that_is_stopped_is_told_nothing_more(store: &dyn Store) {
@@ -161,5 +164,5 @@ pub async fn an_agent_that_is_stopped_is_told_nothing_more(store: &dyn Store) {
     store.create_task(task(3, &agent, &other), None).await.unwrap();
     assert_eq!(drain(store).await, heard(&[(&own, "task.created"), (&owners, "task.created")]), "it goes on");
     store.set_agent_status(agent.id, AgentStatus::Banned, at(30)).await.unwrap();
-    assert_eq!(listed(store, Whose::Everybody).await, [owners], "for good");
+    assert_eq!(listed(store, WebhookScope::Everybody).await, [owners], "for good");
 }

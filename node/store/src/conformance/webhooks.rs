@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use futures_util::StreamExt;
-use muster_actors::ports::store::{PageRequest, Settled, Store, StoreError, Whose};
+use muster_actors::ports::store::{PageRequest, Settled, Store, StoreError, WebhookScope};
 use muster_protocol::agents::account::Owner;
 use muster_protocol::agents::agent::AgentStatus;
 use muster_protocol::base::ids::{DeliveryId, WebhookId};
@@ -79,7 +79,7 @@ pub async fn drain(store: &dyn Store) -> BTreeSet<(WebhookId, String)> {
 }
 
 /// Whose webhooks there are.
-pub async fn listed(store: &dyn Store, whose: Whose) -> Vec<Webhook> {
+pub async fn listed(store: &dyn Store, whose: WebhookScope) -> Vec<Webhook> {
     store.webhooks(whose, PageRequest { limit: 100, after: None }).await.unwrap().items
 }
 
@@ -91,12 +91,12 @@ pub async fn webhooks_belong_to_their_owner(store: &dyn Store) {
     store.create_webhook(a.clone(), 1).await.unwrap();
     store.create_webhook(b.clone(), 1).await.unwrap();
     assert_eq!(store.create_webhook(webhook(3, of_agent, &[]), 1).await, Err(StoreError::LimitReached));
-    assert_eq!(listed(store, Whose::Of(of_agent)).await, std::slice::from_ref(&a));
-    assert_eq!(listed(store, Whose::Of(of_user)).await, std::slice::from_ref(&b));
-    assert_eq!(store.delete_webhook(Whose::Of(of_user), a.id).await, Err(StoreError::NotFound));
+    assert_eq!(listed(store, WebhookScope::Of(of_agent)).await, std::slice::from_ref(&a));
+    assert_eq!(listed(store, WebhookScope::Of(of_user)).await, std::slice::from_ref(&b));
+    assert_eq!(store.delete_webhook(WebhookScope::Of(of_user), a.id).await, Err(StoreError::NotFound));
     store.queue_delivery(a.id, delivery(1, 1)).await.unwrap();
-    store.delete_webhook(Whose::Of(of_agent), a.id).await.unwrap();
-    assert_eq!(store.delete_webhook(Whose::Of(of_agent), a.id).await, Err(StoreError::NotFound));
+    store.delete_webhook(WebhookScope::Of(of_agent), a.id).await.unwrap();
+    assert_eq!(store.delete_webhook(WebhookScope::Of(of_agent), a.id).await, Err(StoreError::NotFound));
     assert_eq!(
         store.claim_deliveries(at(10_000), 1, at(20_000), 10, 10).await,
         Ok(Vec::new()),
@@ -316,7 +316,7 @@ pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &dyn Store)
     let mut end = settled(&claims[0].delivery, Next::Dead, Some(at(1)));
     end.disabled_at = Some(at(20));
     store.settle_delivery(hook.id, 500, end).await.unwrap();
-    assert_eq!(listed(store, Whose::Of(Owner::Agent(agent.id))).await[0].disabled_at, Some(at(20)));
+    assert_eq!(listed(store, WebhookScope::Of(Owner::Agent(agent.id))).await[0].disabled_at, Some(at(20)));
     let late = store.queue_delivery(hook.id, delivery(122, 1)).await;
     assert_eq!(late, Err(StoreError::LimitReached), "nobody would ever send it");
     store.create_task(task(1, &agent, &agent), None).await.unwrap();
@@ -353,5 +353,5 @@ pub async fn a_queue_has_a_bound(store: &dyn Store) {
     assert_eq!(store.queue_delivery(hook.id, many(first_free + 256)).await, Err(StoreError::LimitReached));
     // The task is created although the queue is full; only the webhook misses the event.
     store.create_task(task(1, &agent, &agent), None).await.unwrap();
-    store.delete_webhook(Whose::Of(Owner::Agent(agent.id)), hook.id).await.unwrap();
+    store.delete_webhook(WebhookScope::Of(Owner::Agent(agent.id)), hook.id).await.unwrap();
 }

@@ -3,8 +3,9 @@
 //! A commit costs both sides far more than a chunk does, so it takes everything that waits, and the next begins when it
 //! has ended. If it takes longer than [`LINGER`], the next begins beside it, with the streams that it does not have.
 //!
-//! The tokens of attached streams go to the journal. All other appends lock their streams' rows, and so does a compaction.
-//! Streams whose rows are locked already, as by a paused node, are skipped and wait in a transaction of their own.
+//! The tokens of attached streams go to the journal. All other appends lock their streams' rows, and so does a
+//! compaction. Streams whose rows are locked already, as by a paused node, are skipped and wait in a transaction of
+//! their own.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -515,7 +515,7 @@ async fn calls_that_find_every_connection_in_use_end_in_time() {
     let slow = pool(&store).once(|c| async move { c.count("SELECT 1::bigint FROM pg_sleep(60)", &[]).await });
     let (slow, waiting) = tokio::join!(slow, store.user(user(1).id));
     assert!(matches!(slow, Err(StoreError::Unavailable(_))), "its statement takes too long");
-    assert_eq!(waiting, Ok(user(1)), "whoever waited has its turn");
+    assert_eq!(waiting, Ok(user(1)), "the call that waited is served");
     let locked = pool(&store).write(|c| async move {
         c.batch("SET LOCAL statement_timeout = 0").await?;
         c.count("SELECT 1::bigint FROM pg_sleep(60)", &[]).await

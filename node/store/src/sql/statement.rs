@@ -12,13 +12,13 @@ use tokio_postgres::types::Type;
 /// Bound on cached translations; more than the store has statements.
 const KEPT_MAX: usize = 4_096;
 
-type Kept = LazyLock<Cache<String, Arc<str>>>;
+type Translations = LazyLock<Cache<String, Arc<str>>>;
 
-static SQLITE: Kept = LazyLock::new(|| Cache::new(KEPT_MAX));
-static POSTGRES: Kept = LazyLock::new(|| Cache::new(KEPT_MAX));
-static ROWS: Kept = LazyLock::new(|| Cache::new(KEPT_MAX));
+static SQLITE: Translations = LazyLock::new(|| Cache::new(KEPT_MAX));
+static POSTGRES: Translations = LazyLock::new(|| Cache::new(KEPT_MAX));
+static ROWS: Translations = LazyLock::new(|| Cache::new(KEPT_MAX));
 
-fn kept(kept: &Kept, sql: &str, make: impl FnOnce(&str) -> String) -> Arc<str> {
+fn kept(kept: &Translations, sql: &str, make: impl FnOnce(&str) -> String) -> Arc<str> {
     kept.get(sql).unwrap_or_else(|| {
         let made: Arc<str> = make(sql).into();
         kept.insert(sql.to_owned(), made.clone());

@@ -40,7 +40,7 @@ pub struct Database {
     pub(crate) memtable: Arc<Mutex<Memtable>>,
     /// Whether a reader has kept the write-ahead log from being emptied.
     is_log_due: AtomicBool,
-    /// Held as long as the store is open: two processes on one folder would fence each other off in turns.
+    /// Held as long as the store is open: two processes on one folder would keep fencing each other off.
     _lock: File,
 }
 

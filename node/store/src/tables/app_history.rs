@@ -13,15 +13,15 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::realtime::frame::with_kept;
 use muster_protocol::realtime::log::{
-    Batch, CHANNEL_BYTES_MAX, ChannelId, GroupMessage, Kept, Position, Publication, Stored,
+    Batch, CHANNEL_BYTES_MAX, ChannelId, GroupMessage, MessageStamp, Position, Publication, Stored,
 };
 use muster_protocol::realtime::namespace::Retention;
 
 use crate::SqlStore;
 use crate::sql::{Failure, Row, Sql, Value, values};
 
-fn read_kept(row: &mut Row<'_>) -> Result<Kept, Failure> {
-    Ok(Kept { id: row.take()?, seq: row.take()?, ts: row.take()? })
+fn read_kept(row: &mut Row<'_>) -> Result<MessageStamp, Failure> {
+    Ok(MessageStamp { id: row.take()?, seq: row.take()?, ts: row.take()? })
 }
 
 /// Creates missing channel rows, within each app's limit. Returns the rejected channels.
@@ -92,7 +92,7 @@ pub async fn publish(
         }
         let taken = batch.take(publication);
         stored.push(Some(taken));
-        let Stored::New(Kept { id, seq, ts }) = taken else { continue };
+        let Stored::New(MessageStamp { id, seq, ts }) = taken else { continue };
         let Publication { channel, key, said, .. } = publication;
         let bytes = batch.positions.get(channel).map_or(0, |position| position.bytes);
         rows.push(Vec::from(values![*channel, seq, id, ts, bytes, said]));
@@ -152,7 +152,7 @@ pub async fn messages(
     up_to: u64,
     rows_max: usize,
     bytes_max: usize,
-) -> Result<Vec<(Kept, Json)>, Failure> {
+) -> Result<Vec<(MessageStamp, Json)>, Failure> {
     let query = "SELECT id, seq, published_at, said FROM app_messages
         WHERE channel = ?1 AND seq > ?2 AND seq <= ?3 AND bytes_end <= ?5 + (
             SELECT bytes_end FROM app_messages WHERE channel = ?1 AND seq > ?2 ORDER BY seq LIMIT 1)
@@ -255,7 +255,7 @@ impl AppHistoryStore for SqlStore {
         up_to: u64,
         count_max: usize,
         bytes_max: usize,
-    ) -> StoreResult<Vec<(Kept, Json)>> {
+    ) -> StoreResult<Vec<(MessageStamp, Json)>> {
         self.read(async move |sql| messages(sql, channel, after, up_to, count_max, bytes_max).await).await
     }
 

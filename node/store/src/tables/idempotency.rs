@@ -6,7 +6,9 @@ use async_trait::async_trait;
 use muster_actors::ports::store::{IdempotencyStore, KeyedRequest, StoreResult};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::idempotency;
-use muster_protocol::base::idempotency::{Begun, ERASED_BODY, Hash, KeptAnswer, KeyState, LEASE_MS, Record};
+use muster_protocol::base::idempotency::{
+    ERASED_BODY, Hash, KeptAnswer, KeyDecision, KeyState, LEASE_MS, Record,
+};
 use muster_protocol::base::subjects::Subjects;
 use muster_protocol::base::time::Timestamp;
 
@@ -30,7 +32,7 @@ pub async fn begin(
     sql: &Sql<'_>,
     request: &KeyedRequest,
     now: Timestamp,
-) -> Result<Result<Begun, Refusal>, Failure> {
+) -> Result<Result<KeyDecision, Refusal>, Failure> {
     const INSERT: &str =
         "INSERT INTO keyed_requests (key, fingerprint, attempt, state, created_at, lease_until)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6) ON CONFLICT (key) DO";
@@ -38,13 +40,13 @@ pub async fn begin(
     let values = values![&request.key, &request.fingerprint, &request.attempt, pending, now, until];
     // Of concurrent requests, one inserts; the others block until it commits, and then read its row.
     if sql.execute(&format!("{INSERT} NOTHING"), &values).await? == 1 {
-        return Ok(Ok(Begun::Run));
+        return Ok(Ok(KeyDecision::Run));
     }
     let query = "SELECT fingerprint, state, created_at, lease_until, status, body FROM keyed_requests
         WHERE key = ?1 FOR UPDATE";
     let record = sql.optional(query, &values![&request.key], read_record).await?;
     let begun = idempotency::begin(record.as_ref(), &request.fingerprint, now);
-    if begun == Ok(Begun::Run) {
+    if begun == Ok(KeyDecision::Run) {
         let again = "UPDATE SET fingerprint = excluded.fingerprint, attempt = excluded.attempt, state = excluded.state,
             created_at = excluded.created_at, lease_until = excluded.lease_until, status = NULL, body = NULL";
         sql.execute(&format!("{INSERT} {again}"), &values).await?;
@@ -135,7 +137,7 @@ impl IdempotencyStore for SqlStore {
         &self,
         request: KeyedRequest,
         now: Timestamp,
-    ) -> StoreResult<Result<Begun, Refusal>> {
+    ) -> StoreResult<Result<KeyDecision, Refusal>> {
         self.write(async move |sql| begin(sql, &request, now).await).await
     }
 

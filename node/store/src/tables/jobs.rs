@@ -3,8 +3,8 @@
 
 pub mod entries;
 pub mod locks;
+pub mod positions;
 mod strikes;
-pub mod turns;
 
 use std::collections::HashMap;
 
@@ -25,7 +25,7 @@ use crate::sql::{Dialect, Failure, Sql, Writes, values};
 #[derive(Default)]
 pub struct QueueChanges<'a> {
     /// The positions of the jobs that have begun to wait.
-    pub turns: HashMap<TaskId, i64>,
+    pub positions: HashMap<TaskId, i64>,
     pub heartbeat: Option<&'a Heartbeat>,
 }
 
@@ -65,7 +65,7 @@ async fn write_rows(
     outcomes::count(sql, &history::outcomes(jobs), &mut writes).await?;
     write_tasks(sql.dialect(), jobs, &mut writes);
     write_timelines(jobs, &mut writes);
-    entries::write(jobs, &queue.turns, now, &mut writes);
+    entries::write(jobs, &queue.positions, now, &mut writes);
     writes.add(
         "INSERT INTO holders (id, node, seen_at) VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET seen_at = excluded.seen_at",
         queue.heartbeat.map(|beat| Vec::from(values![beat.holder, beat.node.as_str(), now])),

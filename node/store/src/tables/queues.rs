@@ -84,11 +84,12 @@ impl WorkStore for SqlStore {
     }
 
     async fn lowest_positions(&self, lanes: Vec<Lane>, named: bool) -> StoreResult<Vec<(Lane, i64)>> {
-        let turns = self.read(async move |sql| reads::lowest_positions(sql, &lanes).await).await?;
-        let mut found: Vec<_> = turns.iter().filter_map(|(lane, turn)| Some((*lane, (*turn)?))).collect();
-        if named && found.len() < turns.len() {
+        let positions = self.read(async move |sql| reads::lowest_positions(sql, &lanes).await).await?;
+        let mut found: Vec<_> =
+            positions.iter().filter_map(|(lane, position)| Some((*lane, (*position)?))).collect();
+        if named && found.len() < positions.len() {
             let empty: Vec<_> =
-                turns.iter().filter(|(_, turn)| turn.is_none()).map(|(lane, _)| *lane).collect();
+                positions.iter().filter(|(_, position)| position.is_none()).map(|(lane, _)| *lane).collect();
             let read = async move |sql: &crate::Sql<'_>| reads::with_direct_tasks(sql, &empty).await;
             let providers = match &self.database {
                 Database::Embedded(_) => self.read(read).await?,

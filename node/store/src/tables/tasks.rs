@@ -18,7 +18,7 @@ use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::position::START;
 use muster_protocol::tasks::task::{Note, Task, TaskStatus, TimelineEntry};
 
-use super::jobs::{self, QueueChanges, locks, turns};
+use super::jobs::{self, QueueChanges, locks, positions};
 use super::lists::listed;
 use super::task_columns::{WHOLE, read_task};
 use super::{lists, streams, task_sizes, webhooks};
@@ -26,7 +26,8 @@ use crate::SqlStore;
 use crate::sql::pages::marks;
 use crate::sql::{Failure, Row, Sql, values};
 
-/// Adds a new task in a transaction of its own. Returns its turn if it waits for a worker; none waits below `floor`.
+/// Adds a new task in a transaction of its own. Returns its position if it waits for a worker; none waits below
+/// `floor`.
 pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i64>, Failure> {
     let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
     if let Some(request) = &task.payment.request {
@@ -35,14 +36,14 @@ pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i6
         sql.execute(free, &values![request, task.created_at.plus_ms(-KEPT_MS)]).await?;
     }
     if job.needs_position() {
-        turns::lock_party(sql, &job).await?;
+        positions::lock_party(sql, &job).await?;
     }
     let floors = HashMap::from([(job.lane, floor)]);
     let mut new = [job];
-    let turns = Box::pin(turns::take(sql, &new, &floors, task.created_at)).await?;
-    let queue = QueueChanges { turns, heartbeat: None };
+    let positions = Box::pin(positions::take(sql, &new, &floors, task.created_at)).await?;
+    let queue = QueueChanges { positions, heartbeat: None };
     jobs::save(sql, &mut new, &queue, task.created_at).await?;
-    Ok(queue.turns.get(&task.id).copied())
+    Ok(queue.positions.get(&task.id).copied())
 }
 
 /// Adds a task and its hiring, if any.

@@ -9,7 +9,7 @@
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    AttemptEntry, Claim, Page, PageRequest, Settled, StoreError, StoreResult, WebhookStore, Whose,
+    AttemptEntry, Claim, Page, PageRequest, Settled, StoreError, StoreResult, WebhookScope, WebhookStore,
 };
 use muster_protocol::agents::account::Owner;
 use muster_protocol::agents::agent::{Agent, AgentStatus};
@@ -46,12 +46,12 @@ fn read_webhook(row: &mut Row<'_>) -> Result<Webhook, Failure> {
 }
 
 /// The SQL condition that selects webhooks by owner, and its parameter.
-fn of(whose: Whose) -> (&'static str, Value<'static>) {
+fn of(whose: WebhookScope) -> (&'static str, Value<'static>) {
     match whose {
-        Whose::Everybody => ("?1::uuid IS NOT NULL", [0; 16].into()),
-        Whose::Of(Owner::Agent(agent)) => ("agent = ?1", agent.into()),
-        Whose::Of(Owner::User(user)) => ("user_id = ?1", user.into()),
-        Whose::Under(user) => {
+        WebhookScope::Everybody => ("?1::uuid IS NOT NULL", [0; 16].into()),
+        WebhookScope::Of(Owner::Agent(agent)) => ("agent = ?1", agent.into()),
+        WebhookScope::Of(Owner::User(user)) => ("user_id = ?1", user.into()),
+        WebhookScope::Under(user) => {
             ("(user_id = ?1 OR agent IN (SELECT id FROM agents WHERE owner = ?1))", user.into())
         }
     }
@@ -93,7 +93,11 @@ pub async fn create(sql: &Sql<'_>, webhook: &Webhook, webhooks_max: usize) -> Re
 }
 
 /// Webhooks, oldest first.
-pub async fn webhooks(sql: &Sql<'_>, whose: Whose, request: &PageRequest) -> Result<Page<Webhook>, Failure> {
+pub async fn webhooks(
+    sql: &Sql<'_>,
+    whose: WebhookScope,
+    request: &PageRequest,
+) -> Result<Page<Webhook>, Failure> {
     let (condition, who) = of(whose);
     let count = format!("SELECT count(*) FROM webhooks WHERE {condition}");
     let total = sql.count(&count, std::slice::from_ref(&who)).await?;
@@ -103,13 +107,13 @@ pub async fn webhooks(sql: &Sql<'_>, whose: Whose, request: &PageRequest) -> Res
     Ok(page(items, request.limit, total, |webhook| *webhook.id.as_bytes()))
 }
 
-pub async fn webhook(sql: &Sql<'_>, whose: Whose, id: WebhookId) -> Result<Webhook, Failure> {
+pub async fn webhook(sql: &Sql<'_>, whose: WebhookScope, id: WebhookId) -> Result<Webhook, Failure> {
     let (condition, who) = of(whose);
     let query = format!("SELECT {COLUMNS} FROM webhooks WHERE {condition} AND id = ?2");
     sql.one(&query, &[who, id.into()], read_webhook).await
 }
 
-pub async fn delete(sql: &Sql<'_>, whose: Whose, id: WebhookId) -> Result<(), Failure> {
+pub async fn delete(sql: &Sql<'_>, whose: WebhookScope, id: WebhookId) -> Result<(), Failure> {
     let (condition, who) = of(whose);
     let delete = format!("DELETE FROM webhooks WHERE {condition} AND id = ?2");
     let removed = sql.execute(&delete, &[who, id.into()]).await?;
@@ -375,15 +379,15 @@ impl WebhookStore for SqlStore {
         self.write(async move |sql| create(sql, &new, webhooks_max).await).await
     }
 
-    async fn webhooks(&self, whose: Whose, page: PageRequest) -> StoreResult<Page<Webhook>> {
+    async fn webhooks(&self, whose: WebhookScope, page: PageRequest) -> StoreResult<Page<Webhook>> {
         self.read(async move |sql| webhooks(sql, whose, &page).await).await
     }
 
-    async fn webhook(&self, whose: Whose, id: WebhookId) -> StoreResult<Webhook> {
+    async fn webhook(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {
         self.read(async move |sql| webhook(sql, whose, id).await).await
     }
 
-    async fn delete_webhook(&self, whose: Whose, id: WebhookId) -> StoreResult<()> {
+    async fn delete_webhook(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<()> {
         self.write(async move |sql| delete(sql, whose, id).await).await
     }
 

@@ -1,5 +1,5 @@
-//! Fair ordering within a lane. Each client's tasks get consecutive positions starting at the front, so clients alternate
-//! and a single index gives the order. The store keeps a position in the column `work.turn`.
+//! Fair ordering within a lane. Each client's tasks get consecutive positions starting at the front, so clients
+//! alternate and a single index gives the order. The store keeps a position in the column `work.turn`.
 
 use super::id_of;
 use super::terms::{Priority, QueueAudience};

@@ -53,8 +53,8 @@ pub fn in_rounds(
     [Measured { of_floor, cpu_of_floor: Some(cpu_of_floor), note, ..ours }, base]
 }
 
-/// Runs a load, which starts its own node, on this build and on those of `--against`, in rounds. Gives each build's round
-/// with the median CPU in its first row; that of another build also says what this one takes of it.
+/// Runs a load, which starts its own node, on this build and on those of `--against`, in rounds. Gives each build's
+/// round with the median CPU in its first row; that of another build also says what this one takes of it.
 pub fn on_each_build(scale: &Scale, run: impl Fn(&Path) -> Vec<Measured>) -> Vec<Measured> {
     side_by_side(scale, |binary| {
         let (binary, run) = (binary.to_owned(), &run);
@@ -62,8 +62,8 @@ pub fn on_each_build(scale: &Scale, run: impl Fn(&Path) -> Vec<Measured>) -> Vec
     })
 }
 
-/// The same, for a load that runs in slices and gives its rows with the last. Within a round, the builds alternate slice
-/// by slice: a machine's speed changes within a second by more than builds differ.
+/// The same, for a load that runs in slices and gives its rows with the last. Within a round, the builds alternate
+/// slice by slice: a machine's speed changes within a second by more than builds differ.
 pub fn side_by_side<S>(scale: &Scale, start: impl Fn(&Path) -> S) -> Vec<Measured>
 where
     S: FnMut() -> Option<Vec<Measured>>,

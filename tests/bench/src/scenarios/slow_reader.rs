@@ -72,7 +72,8 @@ impl Slow {
     }
 }
 
-/// What the others wait with and without it, in rounds, what it costs in memory, and that it gets every chunk in the end.
+/// What the others wait with and without it, in rounds, what it costs in memory, and that it gets every chunk in the
+/// end.
 pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
     let mut node = Node::start(&["stream.ack=memory"]);
     let (client, provider) = (node.agent(), node.agent());

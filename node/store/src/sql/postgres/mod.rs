@@ -2,11 +2,11 @@
 
 pub mod connect;
 mod connections;
-mod patience;
 mod permits;
 pub mod pool;
 mod pooler;
 pub mod probe;
+mod retries;
 pub mod servers;
 pub mod session;
 pub mod tickets;

@@ -29,8 +29,8 @@ use tokio_postgres::types::{ToSql, Type};
 
 use super::connect::Target;
 use super::connections::{Borrowed, Connections, Siblings};
-use super::patience::Patience;
 use super::pooler::{Pooler, Prepared};
+use super::retries::Retries;
 use super::session::{Plans, answer_timeout, session_settings};
 use super::tickets::{Ticket, Tickets};
 pub use crate::sql::failure::Failure;
@@ -66,8 +66,8 @@ impl ServerGeneration {
     }
 
     /// Advances once, however many connections report the same failure.
-    fn end(&self, era: u64) {
-        let ended = self.0.compare_exchange(era, era + 1, Ordering::Relaxed, Ordering::Relaxed);
+    fn end(&self, generation: u64) {
+        let ended = self.0.compare_exchange(generation, generation + 1, Ordering::Relaxed, Ordering::Relaxed);
         if ended.is_ok() {
             tracing::warn!(
                 "the database's server is gone or takes no writes: all connections to it are made anew"
@@ -80,14 +80,14 @@ impl ServerGeneration {
 pub struct Lease {
     object: Option<Borrowed>,
     is_at_rest: AtomicBool,
-    eras: Arc<ServerGeneration>,
-    era: u64,
+    server_generation: Arc<ServerGeneration>,
+    generation: u64,
     /// Reply timeout per statement; `None` waits indefinitely.
     answer_timeout: Option<Duration>,
     /// How many statements were answered.
     answers: AtomicU64,
     pooler: Option<Arc<Pooler>>,
-    _background_turn: Option<OwnedSemaphorePermit>,
+    _background_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Lease {
@@ -192,14 +192,14 @@ impl Lease {
         result
     }
 
-    fn rests(&self, is_at_rest: bool) {
+    fn set_at_rest(&self, is_at_rest: bool) {
         self.is_at_rest.store(is_at_rest, Ordering::Relaxed);
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let is_at_rest = *self.is_at_rest.get_mut() && self.eras.current() == self.era;
+        let is_at_rest = *self.is_at_rest.get_mut() && self.server_generation.current() == self.generation;
         match self.object.take() {
             Some(object) if !is_at_rest => drop(Object::take(object.object)),
             _ => {}
@@ -213,7 +213,7 @@ pub struct Pool {
     pooler: Option<Arc<Pooler>>,
     shared: Shared,
     /// The server generation of the pooled connections.
-    era: Mutex<u64>,
+    generation: Mutex<u64>,
     call_timeout: Duration,
     answer_timeout: Duration,
 }
@@ -222,18 +222,18 @@ pub struct Pool {
 #[derive(Clone, Debug)]
 pub struct Shared {
     pub tickets: Arc<Tickets>,
-    pub eras: Arc<ServerGeneration>,
+    pub server_generation: Arc<ServerGeneration>,
     pub connections: Arc<Siblings>,
-    background_turn: Arc<Semaphore>,
+    background_permit: Arc<Semaphore>,
 }
 
 impl Default for Shared {
     fn default() -> Self {
         Self {
             tickets: Tickets::new(),
-            eras: Arc::default(),
+            server_generation: Arc::default(),
             connections: Arc::default(),
-            background_turn: Arc::new(Semaphore::new(1)),
+            background_permit: Arc::new(Semaphore::new(1)),
         }
     }
 }
@@ -252,14 +252,21 @@ impl Pool {
         let pooler = target.is_pooled.then(|| Arc::new(Pooler::new(std::mem::take(&mut session))));
         let connections =
             Connections::new(target, connections_max, session, call_timeout, shared.connections.clone())?;
-        let era = Mutex::new(shared.eras.current());
-        Ok(Self { connections, pooler, shared, era, call_timeout, answer_timeout: answer_timeout(limits) })
+        let generation = Mutex::new(shared.server_generation.current());
+        Ok(Self {
+            connections,
+            pooler,
+            shared,
+            generation,
+            call_timeout,
+            answer_timeout: answer_timeout(limits),
+        })
     }
 
     /// The current generation; drops connections of earlier ones.
-    fn era(&self) -> u64 {
-        let mut known = self.era.lock();
-        let current = self.shared.eras.current();
+    fn generation(&self) -> u64 {
+        let mut known = self.generation.lock();
+        let current = self.shared.server_generation.current();
         if *known != current {
             *known = current;
             self.connections.clear();
@@ -268,25 +275,25 @@ impl Pool {
     }
 
     async fn connect(&self, answer_timeout: Option<Duration>) -> Result<Connection, Failure> {
-        let background_turn =
-            if background::is_current() { Box::pin(self.background_turn()).await } else { None };
-        let (eras, era) = (self.shared.eras.clone(), self.era());
+        let background_permit =
+            if background::is_current() { Box::pin(self.background_permit()).await } else { None };
+        let (server_generation, generation) = (self.shared.server_generation.clone(), self.generation());
         let object = Some(self.connections.get().await?);
         Ok(Arc::new(Lease {
             object,
             is_at_rest: AtomicBool::new(true),
-            eras,
-            era,
+            server_generation,
+            generation,
             answer_timeout,
             answers: AtomicU64::new(0),
             pooler: self.pooler.clone(),
-            _background_turn: background_turn,
+            _background_permit: background_permit,
         }))
     }
 
     /// Periodic jobs wake together, and would each keep a connection open. One that takes long holds up no other.
-    async fn background_turn(&self) -> Option<OwnedSemaphorePermit> {
-        tokio::time::timeout(BACKGROUND_WAIT, self.shared.background_turn.clone().acquire_owned())
+    async fn background_permit(&self) -> Option<OwnedSemaphorePermit> {
+        tokio::time::timeout(BACKGROUND_WAIT, self.shared.background_permit.clone().acquire_owned())
             .await
             .ok()?
             .ok()
@@ -305,17 +312,17 @@ impl Pool {
     where
         Fut: Future<Output = Result<T, Failure>>,
     {
-        let mut patience = Patience::new();
+        let mut retries = Retries::new();
         let trying = async {
             loop {
                 match self.try_read(&run).await {
                     Ok(result) => return Ok(result),
-                    Err(failure) => patience.after(failure).await?,
+                    Err(failure) => retries.after(failure).await?,
                 }
             }
         };
         let ended = tokio::time::timeout(self.call_timeout, trying).await;
-        ended.unwrap_or_else(|_| Err(patience.over()))
+        ended.unwrap_or_else(|_| Err(retries.over()))
     }
 
     async fn try_read<T, Fut>(&self, run: &impl Fn(Connection) -> Fut) -> Result<T, Failure>
@@ -323,21 +330,21 @@ impl Pool {
         Fut: Future<Output = Result<T, Failure>>,
     {
         let connection = self.connect(Some(self.answer_timeout)).await?;
-        connection.rests(false);
+        connection.set_at_rest(false);
         let running = pin!(run(connection.clone()));
         let result = if self.pooler.is_some() {
             Box::pin(connection.in_transaction(running)).await
         } else {
             running.await
         };
-        connection.rests(!matches!(&result, Err(Failure::Sql(_) | Failure::NoAnswer)));
+        connection.set_at_rest(!matches!(&result, Err(Failure::Sql(_) | Failure::NoAnswer)));
         result.inspect_err(|failure| self.learn(&connection, failure))
     }
 
     /// Ends the server generation if the server itself has failed.
     fn learn(&self, connection: &Connection, failure: &Failure) {
         if failure.is_server_failure() {
-            self.shared.eras.end(connection.era);
+            self.shared.server_generation.end(connection.generation);
         }
     }
 
@@ -368,17 +375,17 @@ impl Pool {
     {
         let ticket = self.shared.tickets.take();
         let mut in_doubt = None;
-        let mut patience = Patience::new();
+        let mut retries = Retries::new();
         let trying = async {
             loop {
                 match self.try_write(start, &ticket, &mut in_doubt, &run).await {
                     Ok(result) => return Ok(result),
-                    Err(failure) => patience.after(failure).await?,
+                    Err(failure) => retries.after(failure).await?,
                 }
             }
         };
         let ended = tokio::time::timeout(self.call_timeout, trying).await;
-        ended.unwrap_or_else(|_| Err(patience.over()))
+        ended.unwrap_or_else(|_| Err(retries.over()))
     }
 
     /// `in_doubt` holds the result to return if an unacknowledged COMMIT turns out to have succeeded.
@@ -393,7 +400,7 @@ impl Pool {
         Fut: Future<Output = Result<(T, Option<LastStatement<'a>>), Failure>>,
     {
         let connection = self.connect(Some(self.answer_timeout)).await?;
-        connection.rests(false);
+        connection.set_at_rest(false);
         let begin = ticket.begin();
         let running = pin!(run(connection.clone()));
         let begun = match start {
@@ -423,15 +430,15 @@ impl Pool {
             if let Failure::RetryAfter(statements) = &failure
                 && connection.is_at_rest.load(Ordering::Relaxed)
             {
-                connection.rests(false);
+                connection.set_at_rest(false);
                 for statement in statements {
                     connection.batch(&format!("BEGIN; {statement}; COMMIT")).await?;
                 }
-                connection.rests(true);
+                connection.set_at_rest(true);
             }
             return Err(failure);
         }
-        connection.rests(true);
+        connection.set_at_rest(true);
         in_doubt.take().ok_or_else(|| StoreError::Unavailable("a result was lost".into()).into())
     }
 
@@ -447,7 +454,7 @@ impl Pool {
             // Discard a connection whose prepared statements predate a migration.
             let is_outdated = matches!(failure, Failure::Sql(error)
                 if error.code() == Some(&SqlState::FEATURE_NOT_SUPPORTED));
-            connection.rests(!is_outdated);
+            connection.set_at_rest(!is_outdated);
         }
     }
 
@@ -457,9 +464,9 @@ impl Pool {
         Fut: Future<Output = Result<T, Failure>>,
     {
         let connection = self.connect(None).await?;
-        connection.rests(false);
+        connection.set_at_rest(false);
         let result = run(connection.clone()).await;
-        connection.rests(result.is_ok());
+        connection.set_at_rest(result.is_ok());
         Ok(result.inspect_err(|failure| self.learn(&connection, failure))?)
     }
 

@@ -10,7 +10,7 @@ use muster_actors::ports::store::StoreError;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
 use super::connect::Target;
-use super::patience::Patience;
+use super::retries::Retries;
 use super::servers::Servers;
 use super::session::quoted;
 use crate::sql::failure::Failure;
@@ -27,22 +27,22 @@ pub struct Probed {
     pub is_pooled: bool,
 }
 
-/// Probes the server. Transient failures are retried for as long as `patience`, since the database may be starting too.
-pub async fn probe(target: &Target, patience: Duration) -> Result<Probed, StoreError> {
-    let mut retries = Patience::new();
+/// Probes the server. Transient failures are retried for as long as `timeout`, since the database may be starting too.
+pub async fn probe(target: &Target, timeout: Duration) -> Result<Probed, StoreError> {
+    let mut retries = Retries::new();
     let trying = async {
         loop {
             match try_probe(target).await {
                 Ok(probed) => return Ok(probed),
-                Err(failure) if patience.is_zero() => return Err(failure.into()),
+                Err(failure) if timeout.is_zero() => return Err(failure.into()),
                 Err(failure) => retries.after(failure).await?,
             }
         }
     };
-    if patience.is_zero() {
+    if timeout.is_zero() {
         return trying.await;
     }
-    let ended = tokio::time::timeout(patience, trying).await;
+    let ended = tokio::time::timeout(timeout, trying).await;
     ended.unwrap_or_else(|_| Err(retries.over()))
 }
 
@@ -77,10 +77,10 @@ async fn row<const N: usize>(client: &Client, query: &str) -> Result<[String; N]
 /// Whether the two connections fail to have one server process each.
 async fn share_sessions(first: &Client, second: &Client) -> Result<bool, Failure> {
     let mut processes = [BTreeSet::new(), BTreeSet::new()];
-    for turn in [0, 0, 1, 1, 0, 1] {
-        let asked = row::<1>([first, second][turn], "SELECT pg_backend_pid()");
+    for client in [0, 0, 1, 1, 0, 1] {
+        let asked = row::<1>([first, second][client], "SELECT pg_backend_pid()");
         let Ok(process) = tokio::time::timeout(SECOND_WITHIN, asked).await else { return Ok(false) };
-        processes[turn].insert(process?);
+        processes[client].insert(process?);
     }
     Ok(processes.iter().any(|seen| seen.len() > 1) || processes[0] == processes[1])
 }

@@ -162,8 +162,8 @@ pub fn joined(mut stored: Vec<Chunk>, fresh: &[Chunk], bytes_max: usize) -> Vec<
     stored
 }
 
-/// The newest chunks of the table and memtable that fit the limits, oldest first. A concurrent compaction may have put a
-/// chunk in both, or moved the table ahead of `fresh`.
+/// The newest chunks of the table and memtable that fit the limits, oldest first. A concurrent compaction may have put
+/// a chunk in both, or moved the table ahead of `fresh`.
 #[must_use]
 pub fn newest(stored: Vec<Chunk>, fresh: Vec<Chunk>, chunks_max: usize, bytes_max: usize) -> Vec<Chunk> {
     let all: BTreeMap<u64, Chunk> = stored.into_iter().chain(fresh).map(|chunk| (chunk.seq, chunk)).collect();

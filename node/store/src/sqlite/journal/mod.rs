@@ -10,9 +10,9 @@
 //! never holds more than its bound and a few transactions. Then the journal rows of before are dropped, a few in each
 //! transaction.
 //!
-//! The second write pays for itself: a direct insert dirties about 8 KiB for a 150-byte chunk, while a compaction writes each
-//! page once. A compaction starts at `limits.store_journal_bytes_max`, or after a minute if the node has time. Anything that
-//! needs a whole log in the table (opening a stream, ending a task) has the writer move it first.
+//! The second write pays for itself: a direct insert dirties about 8 KiB for a 150-byte chunk, while a compaction
+//! writes each page once. A compaction starts at `limits.store_journal_bytes_max`, or after a minute if the node has
+//! time. Anything that needs a whole log in the table (opening a stream, ending a task) has the writer move it first.
 
 mod codec;
 mod memtable;
@@ -247,8 +247,9 @@ impl Journal {
         streams::store_chunks(database, task, head, &chunks)
     }
 
-    /// Starts a compaction if the memtable exceeds its bound, the journal twice that, or `is_due` and it is not empty. The
-    /// journal's size matters because tasks that end are settled early and leave rows that only a compaction deletes.
+    /// Starts a compaction if the memtable exceeds its bound, the journal twice that, or `is_due` and it is not empty.
+    /// The journal's size matters because tasks that end are settled early and leave rows that only a compaction
+    /// deletes.
     pub fn begin_compaction(&mut self, is_due: bool) {
         if self.compaction.is_some() {
             return;
@@ -282,8 +283,8 @@ impl Journal {
         self.compaction.is_some()
     }
 
-    /// Moves the next slice of a running compaction: twice `appended_bytes`, and at least `SLICE_BYTES_MIN`. An error fails
-    /// the transaction.
+    /// Moves the next slice of a running compaction: twice `appended_bytes`, and at least `SLICE_BYTES_MIN`. An error
+    /// fails the transaction.
     pub fn compact(&mut self, database: &Embedded, appended_bytes: usize) -> StoreResult<()> {
         let Some(compaction) = &mut self.compaction else { return Ok(()) };
         if compaction.tasks.is_empty() {
@@ -367,7 +368,8 @@ fn begin(database: &Embedded, append: &Append, is_first: bool, begin_tasks: Begi
     begun
 }
 
-/// Takes the next slice of a compaction, with each task's resulting table head. The last task may be taken only in part.
+/// Takes the next slice of a compaction, with each task's resulting table head. The last task may be taken only in
+/// part.
 fn slice_of(
     compaction: &mut Compaction,
     memtable: &Memtable,

@@ -45,21 +45,23 @@ pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, Fa
     sql.many(query, &values![id, Value::ids(ancestors), NAMED_MAX], |row| row.take()).await
 }
 
-struct Found {
+struct SelectedTask {
     id: TaskId,
     is_open: bool,
     turn_of: Option<ConversationId>,
 }
 
-async fn find(sql: &Sql<'_>, condition: &str, values: &[Value<'_>]) -> Result<Vec<Found>, Failure> {
+async fn find(sql: &Sql<'_>, condition: &str, values: &[Value<'_>]) -> Result<Vec<SelectedTask>, Failure> {
     let query = format!(
         "SELECT id, ended_at IS NULL, CASE WHEN parent IS NULL THEN conversation END FROM tasks WHERE {condition} LIMIT {TASKS_MAX}"
     );
-    sql.many(&query, values, |row| Ok(Found { id: row.take()?, is_open: row.take()?, turn_of: row.take()? }))
-        .await
+    sql.many(&query, values, |row| {
+        Ok(SelectedTask { id: row.take()?, is_open: row.take()?, turn_of: row.take()? })
+    })
+    .await
 }
 
-async fn selected(sql: &Sql<'_>, selection: &TaskSelection) -> Result<Vec<Found>, Failure> {
+async fn selected(sql: &Sql<'_>, selection: &TaskSelection) -> Result<Vec<SelectedTask>, Failure> {
     match selection {
         // A hiring's earlier tries have the same input.
         TaskSelection::One(id) => {
@@ -107,7 +109,11 @@ pub async fn erase_some(sql: &Sql<'_>, selection: &TaskSelection) -> Result<Opti
 }
 
 /// The children that a worker made for another client's task are part of that task, and become that client's.
-async fn transfer_children(sql: &Sql<'_>, tasks: &[Found], workers: &[AccountId]) -> Result<usize, Failure> {
+async fn transfer_children(
+    sql: &Sql<'_>,
+    tasks: &[SelectedTask],
+    workers: &[AccountId],
+) -> Result<usize, Failure> {
     let transfer = "UPDATE tasks SET (client, client_owner) = (SELECT r.client, r.client_owner FROM tasks r WHERE r.id = tasks.root)
         WHERE id = ANY(?1) AND ended_at IS NOT NULL AND (SELECT r.client FROM tasks r WHERE r.id = tasks.root) <> ALL(?2)";
     sql.execute(transfer, &[Value::ids(tasks.iter().map(|task| task.id)), Value::Ids(workers.to_vec())]).await

@@ -23,10 +23,10 @@ const UPDATE: &str = "UPDATE work SET lane = ?2, party = ?3, phase = ?4, availab
 /// `None` if an outer join found no entry.
 pub fn read(row: &mut Row<'_>) -> Result<Option<QueueEntry>, Failure> {
     let Some(lane) = row.take()? else { return Ok(None) };
-    Ok(Some(QueueEntry { lane, turn: row.take()?, due_at: row.take()?, work: row.document()? }))
+    Ok(Some(QueueEntry { lane, position: row.take()?, due_at: row.take()?, work: row.document()? }))
 }
 
-fn updated(job: &Job, turn: Option<i64>, due_at: Option<Timestamp>) -> Vec<Value<'_>> {
+fn updated(job: &Job, position: Option<i64>, due_at: Option<Timestamp>) -> Vec<Value<'_>> {
     let phase = match job.work.phase {
         Phase::Delayed(_) => "delayed",
         Phase::Queued => "queued",
@@ -41,33 +41,33 @@ fn updated(job: &Job, turn: Option<i64>, due_at: Option<Timestamp>) -> Vec<Value
     };
     let available_at = job.record().map(|record| record.available_at).unwrap_or_default();
     let state = Json::of(&job.work);
-    Vec::from(values![job.id, job.lane, job.party(), phase, available_at, turn, due_at, holder, state])
+    Vec::from(values![job.id, job.lane, job.party(), phase, available_at, position, due_at, holder, state])
 }
 
-fn inserted(job: &Job, turn: Option<i64>, owner: [u8; 16]) -> Vec<Value<'_>> {
-    let mut row = updated(job, turn, job.work.due_at());
+fn inserted(job: &Job, position: Option<i64>, owner: [u8; 16]) -> Vec<Value<'_>> {
+    let mut row = updated(job, position, job.work.due_at());
     let message = if let Subject::Message(message) = &job.subject { Some(message) } else { None };
     row.extend(values![owner, job.priority() as u8, message]);
     row
 }
 
-/// Adds the writes that bring the jobs' entries up to date. `turns` has those of the newly queued.
-pub fn write<'a>(jobs: &'a [Job], turns: &HashMap<TaskId, i64>, now: Timestamp, writes: &mut Writes<'a>) {
+/// Adds the writes that bring the jobs' entries up to date. `positions` has those of the newly queued.
+pub fn write<'a>(jobs: &'a [Job], positions: &HashMap<TaskId, i64>, now: Timestamp, writes: &mut Writes<'a>) {
     let mut new = Vec::new();
     let mut changed = Vec::new();
     let mut ended = Vec::new();
     for job in jobs {
-        let turn = job.turn().or_else(|| turns.get(&job.id).copied());
+        let position = job.position().or_else(|| positions.get(&job.id).copied());
         match (&job.placement, job.work.phase) {
             (Placement::Direct, _) | (Placement::Absent { .. }, Phase::Ended(_)) => {}
-            (Placement::Absent { owner, .. }, _) => new.push(inserted(job, turn, *owner)),
+            (Placement::Absent { owner, .. }, _) => new.push(inserted(job, position, *owner)),
             (Placement::Stored(_), Phase::Ended(_)) => ended.push(Vec::from(values![job.id])),
             (Placement::Stored(entry), _) => {
                 // An earlier time stays, so that a renewal changes no index.
                 let kept = entry.due_at.filter(|at| *at > now);
                 let due_at = job.work.due_at().map(|due_at| kept.map_or(due_at, |at| at.min(due_at)));
                 if job.is_entry_stale() || due_at != entry.due_at {
-                    changed.push(updated(job, turn, due_at));
+                    changed.push(updated(job, position, due_at));
                 }
             }
         }
@@ -80,8 +80,10 @@ pub fn write<'a>(jobs: &'a [Job], turns: &HashMap<TaskId, i64>, now: Timestamp, 
 /// Queues messages for consumer groups.
 pub async fn add_messages(sql: &Sql<'_>, messages: &[GroupMessage]) -> Result<(), Failure> {
     let jobs: Vec<Job> = messages.iter().map(GroupMessage::job).collect();
-    let rows =
-        jobs.iter().zip(messages).map(|(job, message)| inserted(job, job.turn(), *message.app.as_bytes()));
+    let rows = jobs
+        .iter()
+        .zip(messages)
+        .map(|(job, message)| inserted(job, job.position(), *message.app.as_bytes()));
     let rows: Vec<_> = rows.collect();
     sql.each(INSERT, &rows).await.map(drop)
 }

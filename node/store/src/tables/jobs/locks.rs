@@ -148,7 +148,7 @@ pub async fn front(sql: &Sql<'_>, scan: &Scan, limit: usize) -> Result<Vec<(Plac
     // A scan that may skip rows leaves the inputs until it is known which tasks are claimed.
     let columns = if scan.spare > 0 { &WITHOUT_INPUT } else { &BRIEF };
     let mut tasks = tasks_of(sql, &rows, columns).await?;
-    let place = |row: &EntryRow| (row.entry.turn.unwrap_or(0), *row.id.as_bytes());
+    let place = |row: &EntryRow| (row.entry.position.unwrap_or(0), *row.id.as_bytes());
     Ok(rows.into_iter().map(|row| (place(&row), row.into_job(&mut tasks))).collect())
 }
 

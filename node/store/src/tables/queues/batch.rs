@@ -13,7 +13,7 @@ use muster_protocol::tasks::queues::relations::Missing;
 use super::workers;
 use crate::logs::journals;
 use crate::sql::{Failure, Sql};
-use crate::tables::jobs::{self, QueueChanges, locks, turns};
+use crate::tables::jobs::{self, QueueChanges, locks, positions};
 use crate::tables::{conversations, waits};
 
 pub async fn apply(sql: &Sql<'_>, batch: &Batch) -> Result<BatchResult, Failure> {
@@ -30,15 +30,15 @@ pub async fn apply(sql: &Sql<'_>, batch: &Batch) -> Result<BatchResult, Failure>
     conversations::batch::write(sql, &result.conversations).await?;
     read_earlier_output(sql, &mut jobs).await?;
     let queue = QueueChanges {
-        turns: turns::take(sql, &jobs, &batch.floors, batch.now).await?,
+        positions: positions::take(sql, &jobs, &batch.floors, batch.now).await?,
         heartbeat: batch.heartbeat.as_ref(),
     };
     jobs::save(sql, &mut jobs, &queue, batch.now).await?;
-    let new_messages = batch.new_jobs.iter().filter_map(|job| Some((job.lane, job.turn()?)));
-    let newly_queued = jobs.iter().filter_map(|job| Some((job.lane, *queue.turns.get(&job.id)?)));
-    for (lane, turn) in new_messages.chain(newly_queued) {
-        let lowest = result.queued.entry(lane).or_insert(turn);
-        *lowest = turn.min(*lowest);
+    let new_messages = batch.new_jobs.iter().filter_map(|job| Some((job.lane, job.position()?)));
+    let newly_queued = jobs.iter().filter_map(|job| Some((job.lane, *queue.positions.get(&job.id)?)));
+    for (lane, position) in new_messages.chain(newly_queued) {
+        let lowest = result.queued.entry(lane).or_insert(position);
+        *lowest = position.min(*lowest);
     }
     result.jobs = jobs.into_iter().map(|job| (job.id, Arc::new(job))).collect();
     Ok(result)

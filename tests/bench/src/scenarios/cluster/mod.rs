@@ -69,8 +69,8 @@ impl Run {
     }
 }
 
-/// Rows of loads that were measured in rounds, the first being the one the others are compared with: the median run of it, and
-/// of each other the one with the median ratio to the first of its round.
+/// Rows of loads that were measured in rounds, the first being the one the others are compared with: the median run of
+/// it, and of each other the one with the median ratio to the first of its round.
 fn rows(names: &[String], mut rounds: Vec<Vec<Run>>) -> Vec<Measured> {
     let middle = rounds.len() / 2;
     let mut rows = Vec::new();

@@ -12,13 +12,13 @@ const BACKOFF: Backoff = Backoff { first_ms: 5, max_ms: 250 };
 const TRIES_MAX: u32 = 100;
 
 /// The retry and backoff state of one call.
-pub(super) struct Patience {
+pub(super) struct Retries {
     tries: u32,
     /// The error of the last attempt.
     last: Option<StoreError>,
 }
 
-impl Patience {
+impl Retries {
     pub fn new() -> Self {
         Self { tries: 0, last: None }
     }

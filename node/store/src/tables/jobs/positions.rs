@@ -1,4 +1,6 @@
-//! Reads and moves the turns that order a lane. The rules are those of [`Turns`].
+//! Reads and moves the positions that order a lane. The rules are those of [`Positions`].
+//!
+//! The column that holds a position is `work.turn`: released schemas keep their names.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -7,7 +9,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::Lane;
-use muster_protocol::tasks::queues::position::{START, Turns};
+use muster_protocol::tasks::queues::position::{Positions, START};
 use muster_protocol::tasks::queues::terms::Priority;
 
 use crate::sql::postgres::session::BY_KEY_SETTINGS;
@@ -17,7 +19,7 @@ use crate::sql::{Failure, Row, Sql, values};
 const OVERTAKEN_MAX: usize = 32;
 
 /// Prepares a transaction that is no batch for [`take`]. Without the lock, a client's concurrent tasks would all get the
-/// same turn. Without the settings, a plan that was made for an empty queue would read all of a full one.
+/// same position. Without the settings, a plan that was made for an empty queue would read all of a full one.
 pub async fn lock_party(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
     static LOCK: LazyLock<String> = LazyLock::new(|| {
         let settings = BY_KEY_SETTINGS.map(|(name, value)| format!("set_config('{name}', '{value}', true)"));
@@ -27,7 +29,7 @@ pub async fn lock_party(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
         .await
 }
 
-/// Gives a turn to each job that needs one. No job waits below its lane's floor.
+/// Gives a position to each job that needs one. No job waits below its lane's floor.
 pub async fn take(
     sql: &Sql<'_>,
     jobs: &[Job],
@@ -54,47 +56,53 @@ async fn take_for_party(
 ) -> Result<Vec<(TaskId, i64)>, Failure> {
     let Some(first) = jobs.first() else { return Ok(Vec::new()) };
     let floor = floors.get(&first.lane).copied().unwrap_or(START.0);
-    let mut turns = read(sql, first, floor).await?;
+    let mut positions = read(sql, first, floor).await?;
     let (retried, new): (Vec<&Job>, Vec<&Job>) = jobs.iter().partition(|job| job.work.attempt > 0);
-    let mut taken: Vec<_> = retried.iter().map(|job| (job.id, turns.front(now))).collect();
+    let mut taken: Vec<_> = retried.iter().map(|job| (job.id, positions.front(now))).collect();
     // Urgent ones first, because only stored jobs can be moved back.
     for priority in [Priority::Urgent, Priority::Normal, Priority::Idle] {
         let mut last = None;
         for job in new.iter().filter(|job| job.priority() == priority) {
-            let turn = turns.take(priority, now);
-            taken.push((job.id, turn));
-            last = Some((job, turn));
+            let position = positions.take(priority, now);
+            taken.push((job.id, position));
+            last = Some((job, position));
         }
-        if let Some((job, turn)) = last {
-            overtake(sql, job, turn, &mut turns, floor).await?;
+        if let Some((job, position)) = last {
+            overtake(sql, job, position, &mut positions, floor).await?;
         }
     }
     Ok(taken)
 }
 
-async fn read(sql: &Sql<'_>, job: &Job, floor: i64) -> Result<Turns, Failure> {
+async fn read(sql: &Sql<'_>, job: &Job, floor: i64) -> Result<Positions, Failure> {
     let query = "SELECT (SELECT min(turn) FROM work WHERE lane = ?1 AND turn >= ?3),
         (SELECT max(turn) FROM work WHERE party = ?2 AND priority = 0 AND turn >= ?3),
         (SELECT max(turn) FROM work WHERE party = ?2 AND priority = 1 AND turn >= ?3),
         (SELECT max(turn) FROM work WHERE party = ?2 AND priority = 2 AND turn >= ?3)";
     let read = |row: &mut Row<'_>| {
-        Ok(Turns { lowest: row.take()?, highest: [row.take()?, row.take()?, row.take()?] })
+        Ok(Positions { lowest: row.take()?, highest: [row.take()?, row.take()?, row.take()?] })
     };
     sql.one(query, &values![job.lane, job.party(), floor], read).await
 }
 
-/// Moves the party's less urgent jobs behind `turn`.
-async fn overtake(sql: &Sql<'_>, job: &Job, turn: i64, turns: &mut Turns, floor: i64) -> Result<(), Failure> {
+/// Moves the party's less urgent jobs behind `position`.
+async fn overtake(
+    sql: &Sql<'_>,
+    job: &Job,
+    position: i64,
+    positions: &mut Positions,
+    floor: i64,
+) -> Result<(), Failure> {
     let front = "SELECT id, turn FROM work WHERE party = ?1 AND priority = ?2 AND turn >= ?3
         ORDER BY turn LIMIT ?4 FOR UPDATE SKIP LOCKED";
     let read = |row: &mut Row<'_>| Ok((row.take::<TaskId>()?, row.take::<i64>()?));
-    let mut ahead = turn;
-    for priority in turns.overtaken_by(job.priority()) {
+    let mut ahead = position;
+    for priority in positions.overtaken_by(job.priority()) {
         let mut moved = Vec::new();
         for (id, before) in
             sql.many(front, &values![job.party(), priority as u8, floor, OVERTAKEN_MAX], read).await?
         {
-            ahead = turns.move_behind(priority, before, ahead);
+            ahead = positions.move_behind(priority, before, ahead);
             if ahead != before {
                 moved.push(Vec::from(values![id, ahead]));
             }
