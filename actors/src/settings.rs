@@ -12,7 +12,7 @@ pub enum Acknowledge {
     /// When the chunk would survive a power cut.
     #[default]
     Durable,
-    /// When it is in memory and on its way to the readers.
+    /// When the chunk is in memory and on its way to the readers.
     Memory,
 }
 
@@ -129,8 +129,8 @@ impl Default for StreamSettings {
 /// Who may see figures aggregated over all agents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Seeing {
-    /// Whoever has a credential.
+pub enum FigureAudience {
+    /// Any caller with a credential.
     #[default]
     Everybody,
     /// Users, and agents that have an owner.
@@ -138,8 +138,8 @@ pub enum Seeing {
     Operator,
 }
 
-impl Seeing {
-    /// Whether they are for a principal; `owner` is the user whose agent it is.
+impl FigureAudience {
+    /// Whether a principal may see the figures. `owner` is the user who owns the principal's agent.
     #[must_use]
     pub fn admits(self, principal: &Principal, owner: Option<UserId>) -> bool {
         match self {
@@ -155,13 +155,13 @@ impl Seeing {
 #[serde(default, deny_unknown_fields)]
 pub struct FigureSettings {
     /// Who sees totals over all agents (`analytics:global`): `everybody`, `users` (and their agents) or `operator`.
-    pub global: Seeing,
+    pub global: FigureAudience,
     /// Who sees total earnings; same values as `global`.
-    pub global_money: Seeing,
+    pub global_money: FigureAudience,
 }
 
 impl Default for FigureSettings {
     fn default() -> Self {
-        Self { global: Seeing::Everybody, global_money: Seeing::Operator }
+        Self { global: FigureAudience::Everybody, global_money: FigureAudience::Operator }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster_actors::metric_definitions::Metrics;
 use muster_actors::node::Actors;
 use muster_actors::node::parts::{Parts, ReportParts};
-use muster_actors::ports::cluster::{Alone, Cluster};
+use muster_actors::ports::cluster::{Cluster, SingleNode};
 use muster_actors::ports::environment::Environment;
 use muster_actors::ports::store::{FigureStore, Store};
 use muster_actors::runtime;
@@ -43,7 +43,7 @@ use crate::{clock_sync, jobs, longpoll};
 
 pub struct Node {
     pub address: SocketAddr,
-    /// Its address, as clients write it.
+    /// The node's address, as clients write it.
     pub url: String,
     /// The operator's token, when it was made just now: it is shown only once.
     pub new_operator_token: Option<Secret>,
@@ -72,7 +72,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     })?;
     let address = socket.local_addr()?;
     let (stop, connections) = (CancellationToken::new(), TaskTracker::new());
-    // A store may take long to be migrated: whoever looks after the process is told, and does not end it.
+    // A migration may take long, so answer probes meanwhile. Otherwise a supervisor would end the process.
     let door = StartupListener::new(
         Listener::new(socket)?,
         tls.clone(),
@@ -87,7 +87,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     let server_key = ServerKey::from_seed(store.server_seed(environment.random()).await?);
     let mut registry = registry();
     if config.cluster.is_clustered() {
-        // Before anything bears a time of this node.
+        // Correct the clock before this node writes any timestamp.
         let me = muster_cluster::identity(&config.cluster, &environment)?;
         clock_sync::correct(store.compare_clocks(&me.name, system_clock::own_time).await);
     }
@@ -119,7 +119,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         server_key,
         drills: config.drills.enabled,
     };
-    // Apart, for it is large, and needed once.
+    // Boxed, because this future is large and needed only once.
     let actors = Box::pin(Actors::start(parts)).await?;
     let traces = export_traces(&actors);
     let http_metrics = HttpMetrics::register(&mut registry);
@@ -219,7 +219,7 @@ async fn join(
         // Nobody else sees the name of a node that is alone, so none is asked for.
         let me = muster_cluster::identity(&config.cluster, environment)
             .unwrap_or_else(|_| NodeKey { name: "alone".into(), incarnation: 1 });
-        return Ok((Arc::new(Alone::new(me)), None));
+        return Ok((Arc::new(SingleNode::new(me)), None));
     }
     let metrics = ClusterMetrics::register(registry);
     let nodes =
@@ -263,7 +263,7 @@ async fn serve_metrics(app: Arc<App>, socket: TcpListener, stop: CancellationTok
 }
 
 impl Node {
-    /// Its address on this machine. Browsers refuse a wildcard address, so that becomes `localhost`.
+    /// The node's address on this machine. Browsers refuse a wildcard address, so that becomes `localhost`.
     #[must_use]
     pub fn local_url(&self) -> String {
         self.url.replace("//0.0.0.0:", "//localhost:").replace("//[::]:", "//localhost:")
@@ -370,7 +370,7 @@ async fn close_sockets(app: &App, over: Duration) {
     }
 }
 
-/// How long streams have to move to other nodes once everybody has left this one.
+/// How long streams have to move to other nodes once all clients have left this node.
 const STREAMS_MOVE_WITHIN: Duration = Duration::from_secs(3);
 /// Pause between two batches of closes, on average.
 const DRAIN_STEP: Duration = Duration::from_millis(20);

@@ -1,10 +1,10 @@
-//! What goes on in an installation: its workers, its last hour, and the features that it uses.
+//! An installation's activity: its workers, its last hour, and the features that it uses.
 
 use std::collections::BTreeMap;
 
 use muster_protocol::admin::live::{LiveRow, PoolRow};
 use muster_protocol::admin::{Filter, LiveList};
-use muster_protocol::agents::capability::folded;
+use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::reports::analytics::{Figures, Interval, everybody};
 
@@ -13,26 +13,26 @@ use super::survey::Request;
 use crate::ports::store::StoreResult;
 use crate::ports::store::figures::Query;
 
-/// Capabilities that one node reports.
+/// The most capabilities that one node reports.
 const POOLS_MAX: usize = 5_000;
 const MINUTES: i64 = 60;
 
 impl Admin {
-    /// The connected workers of all nodes, by folded capability.
+    /// The connected workers of all nodes, by normalized capability.
     pub async fn pools(&self, user: Option<UserId>) -> StoreResult<BTreeMap<String, PoolRow>> {
         let request =
             Request::List { list: LiveList::Pools, filter: Filter::all(user), below: None, count: POOLS_MAX };
         let rows = self.survey(request).await?.rows.into_iter();
         Ok(rows
             .filter_map(|(_, row)| {
-                if let LiveRow::Pool(pool) = row { Some((folded(&pool.capability), pool)) } else { None }
+                if let LiveRow::Pool(pool) = row { Some((normalized(&pool.capability), pool)) } else { None }
             })
             .collect())
     }
 
     /// The figures of each minute, the current one last.
     pub async fn last_hour(&self, user: Option<UserId>) -> StoreResult<Vec<Figures>> {
-        let _turn = self.turn(user).await;
+        let _lock = self.lock_queries(user).await;
         let agents = match user {
             Some(user) => {
                 self.core.store.owned_ids(user).await?.into_iter().map(AgentId::from_bytes).collect()

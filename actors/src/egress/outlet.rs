@@ -53,20 +53,20 @@ pub struct Outlet {
     state: AtomicU8,
     /// Whether the final event has been sent.
     is_over: AtomicBool,
-    held: Mutex<Option<Box<Held>>>,
+    held: Mutex<Option<Box<EarlyFrames>>>,
 }
 
 /// Held until the join reply is sent.
 #[derive(Default)]
-struct Held {
+struct EarlyFrames {
     frames: Vec<Bytes>,
     /// Wakes the join that replaces this one.
     answered: Option<oneshot::Sender<()>>,
-    /// The join this one replaced: its `phx_close` follows this one's reply.
+    /// The replaced join, whose `phx_close` follows the new join's reply.
     replaces: Option<Ref>,
 }
 
-impl Drop for Held {
+impl Drop for EarlyFrames {
     fn drop(&mut self) {
         if let Some(answered) = self.answered.take() {
             let _nobody_waits = answered.send(());
@@ -105,10 +105,9 @@ impl Outlet {
             push_ref: push_ref.clone(),
             state: AtomicU8::new(PENDING),
             is_over: AtomicBool::new(false),
-            held: Mutex::new(
-                replaces
-                    .map(|old| Box::new(Held { frames: Vec::new(), answered: None, replaces: Some(old) })),
-            ),
+            held: Mutex::new(replaces.map(|old| {
+                Box::new(EarlyFrames { frames: Vec::new(), answered: None, replaces: Some(old) })
+            })),
         }
     }
 
@@ -279,7 +278,7 @@ impl Outlet {
     ///
     /// # Errors
     /// `reader_stalled`: the peer read nothing for `stall_timeout`.
-    pub async fn push_in_turn(
+    pub async fn push_when_ready(
         &self,
         event: &str,
         payload: &Json,
@@ -377,7 +376,7 @@ impl Outlet {
         if self.version == Version::V1 { self.join_ref() } else { &self.push_ref }
     }
 
-    /// As sent by the client.
+    /// The `join_ref` as the client sent it.
     fn join_ref(&self) -> &Ref {
         static NULL: Ref = Ref::NULL;
         if self.has_join_ref { &self.push_ref } else { &NULL }

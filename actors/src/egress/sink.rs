@@ -288,7 +288,7 @@ impl Sink {
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
             Err(_) => {
-                // The loop sees the error on its next read; it only needs waking.
+                // The event loop sees the error on its next read, so waking the loop is enough.
                 inner.state = State::Dead;
                 inner.wake();
                 0
@@ -424,7 +424,7 @@ pub enum Work {
 pub enum Flushed {
     /// The queue is empty.
     Empty,
-    /// The socket would block, or a batch has the turn. Either wakes the loop again.
+    /// The socket would block, or a batch is writing to it. Either wakes the loop again.
     Blocked,
     /// The queue is empty and the close frame has gone out.
     Closed,

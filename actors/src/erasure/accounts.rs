@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use muster_protocol::agents::capability::folded;
+use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json::Json;
@@ -139,7 +139,7 @@ impl Erasure {
         {
             unless_gone(self.realtime.apps.delete(app.id).await)?;
         }
-        // Their history has only expired so far.
+        // Deleting an app only marks its channels' history as expired, so purge that history now.
         let now = self.core.environment.now();
         let mut pacer = Pacer::new(&self.core.environment);
         while pacer.run(store.purge_channels(now, ROWS_MAX)).await? > 0 {}
@@ -160,7 +160,7 @@ impl Erasure {
             .extend(figures.figures_by_capability(own).await?.into_iter().map(|(name, _)| name.into()));
         let mut unused = Vec::new();
         for capability in capabilities {
-            if !self.core.store.is_offered(folded(&capability)).await? {
+            if !self.core.store.is_offered(normalized(&capability)).await? {
                 unused.push(capability);
             }
         }

@@ -65,7 +65,7 @@ struct State {
     starts: BTreeMap<u64, Start>,
     /// Instances whose events are paused by backpressure.
     paused: BTreeSet<u64>,
-    /// This and `pending_bytes` are totals over `starts`.
+    /// `events` and `pending_bytes` are totals over `starts`.
     events: usize,
     pending_bytes: usize,
     /// Pending calls from code outside any instance.
@@ -82,7 +82,7 @@ struct Start {
     key: Key,
     owner: NodeKey,
     is_begun: bool,
-    /// Those in progress whose answer has not begun.
+    /// Events in progress whose answer has not begun.
     events: usize,
     streaming: BTreeSet<u64>,
     pending_bytes: usize,

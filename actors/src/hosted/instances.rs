@@ -84,7 +84,7 @@ impl Instances {
         self.slots.read().contains_key(key)
     }
 
-    /// Whether none of them belongs to another node by now.
+    /// Whether this node still owns all the instances that it runs.
     pub fn owns_all(&self) -> bool {
         self.slots.read().keys().all(|key| self.relay.owns(key))
     }
@@ -221,11 +221,11 @@ impl Awake {
                 });
             }
             Effect::Call(start, question, call) => {
-                let turn = self.call_order.turn();
+                let place = self.call_order.next_place();
                 let instances = self.instances.clone();
                 let slot = self.slot.clone();
                 runtime::spawn(async move {
-                    let answer = instances.calls.call_as_agent(&slot.key, *call, turn).await;
+                    let answer = instances.calls.call_as_agent(&slot.key, *call, place).await;
                     instances.push(&slot, Input::Answered(start, question, answer));
                 });
             }

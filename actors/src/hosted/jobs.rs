@@ -25,7 +25,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Concurrent claims and state reads. When a host or node joins, all instances could otherwise flood the store.
 const LOADS_MAX: usize = 64;
 const CLASSES_MAX: usize = 65_536;
-/// How long the owner of a class is taken to be the same.
+/// How long a class's cached owner is used before it is read again.
 const OWNER_FRESH_MS: u64 = 1_000;
 /// Page size when listing timers.
 const TIMERS_PER_ANSWER: usize = 200;
@@ -36,7 +36,7 @@ pub(super) fn store_unavailable(error: StoreError) -> Problem {
     Problem { why: "the store is away".into(), retry: true }
 }
 
-/// Retries a write until it succeeds. Returns `false` if it is fenced.
+/// Retries a write until it succeeds. Returns `false` if a newer epoch has fenced the write off.
 pub(super) async fn retry_until_stored<F: Future<Output = StoreResult<()>>>(write: impl Fn() -> F) -> bool {
     let mut is_logged = false;
     loop {
@@ -56,7 +56,7 @@ pub(super) struct Jobs {
     handovers: Arc<Handovers>,
     timers: Arc<Timers>,
     loads: Semaphore,
-    /// Whose quota each class counts against, and when that was read.
+    /// The owner whose quota each class counts against, and when that owner was read.
     quota_owners: Cache<SmolStr, (QuotaOwner, u64)>,
 }
 

@@ -16,7 +16,7 @@ use muster_protocol::hosted::frame::Class;
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::relay::Offer;
 use muster_protocol::limits::Tenant;
-use muster_protocol::realtime::bridge::{self, Heard, Reply};
+use muster_protocol::realtime::bridge::{self, Reply, ServerMessage};
 use muster_protocol::tasks::queues::suspects::Load;
 use muster_protocol::wire::phoenix::event as phoenix;
 use muster_protocol::wire::topic::{Mount, agent_topic, event, messages_topic};
@@ -53,7 +53,7 @@ pub(super) struct Marketplace {
 
 pub(super) struct Running {
     pub key: Key,
-    /// Set while it runs again after an interruption; see [`muster_protocol::tasks::queues::suspects`].
+    /// Set while the task runs again after an interruption; see [`muster_protocol::tasks::queues::suspects`].
     pub suspect_limit: Option<u32>,
 }
 
@@ -81,7 +81,7 @@ impl Marketplace {
         for offer in self.offers.all() {
             let Some(key) = offer.classes.iter().find_map(key_of) else { continue };
             let (chosen, _) = wanted.entry(offer.agent).or_insert_with(|| (key.clone(), offer));
-            // Where two versions of the code name two instances, all nodes choose the same.
+            // Where two versions of the code name two instances, all nodes choose the same instance.
             *chosen = key.min(chosen.clone());
         }
         wanted.retain(|_, (key, _)| owns(key) && !self.core.is_draining());
@@ -128,7 +128,7 @@ pub(super) struct StandIn {
     pub principal: Principal,
     pub key: Key,
     pub ended: CancellationToken,
-    /// There may be a new task.
+    /// Notified when there may be a new task.
     pub assigned: Notify,
     /// A task has ended here.
     pub freed: Notify,
@@ -260,7 +260,7 @@ impl Listener for StandIn {
         self.notices.lock().waiting.len() < WAITING_MAX
     }
 
-    fn hear(&self, heard: &Heard<'_>) {
+    fn hear(&self, heard: &ServerMessage<'_>) {
         #[derive(Deserialize)]
         struct Message {
             id: MessageId,

@@ -68,7 +68,7 @@ pub use self::streams::{Append, AppendDone, StreamHead, StreamStore, Urgency};
 pub use self::task_channel::{ChannelState, ChunkRange, CloseStream, NOBODY, StoredChunk, TaskChannelStore};
 pub use self::teams::TeamStore;
 pub use self::waits::WaitStore;
-pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookStore, Whose};
+pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookScope, WebhookStore};
 pub use self::work::{LaneCount, Orphan, WorkGroup, WorkStore};
 
 /// Why a transaction failed. Nothing was changed, unless the database became unreachable during the commit.
@@ -123,7 +123,7 @@ impl From<StoreError> for Refusal {
 }
 
 impl StoreError {
-    /// Converts it to a refusal, which for `LimitReached` names this limit.
+    /// Converts the error to a refusal, which for `LimitReached` names this limit.
     #[must_use]
     pub fn at(self, limit: Limit) -> Refusal {
         if self == Self::LimitReached { limit.refusal(ErrorCode::LimitReached) } else { self.into() }
@@ -167,7 +167,7 @@ pub struct TaskFilter {
     pub external_client: Option<String>,
     pub hiring: Option<HiringId>,
     pub parent: Option<TaskId>,
-    /// Matches its turns.
+    /// Matches the turns of this conversation.
     pub conversation: Option<ConversationId>,
 }
 
@@ -176,7 +176,7 @@ pub struct TaskFilter {
 pub struct CapabilitySearch {
     pub client: AgentId,
     pub audience: QueueAudience,
-    /// In its folded form.
+    /// Finds only this capability, given in its normalized form.
     pub only: Option<String>,
     pub limit: usize,
 }
@@ -196,10 +196,10 @@ pub struct HiringFilter {
 #[derive(Clone, Debug)]
 pub struct Finish {
     pub task: TaskId,
-    /// From the caller's claim on the task's stream.
+    /// The epoch of the caller's claim on the task's stream.
     pub epoch: u64,
     pub ending: Ending,
-    /// The agent that ended it, if one did.
+    /// The agent that ended the task, if an agent did.
     pub by: Option<AgentId>,
     /// The last seq the caller assigned. Every chunk must be stored before the task ends.
     pub last_seq: u64,
@@ -210,7 +210,7 @@ pub struct Finish {
 #[derive(Clone, Debug)]
 pub struct Reassign {
     pub task: TaskId,
-    /// From the caller's claim on the task's stream.
+    /// The epoch of the caller's claim on the task's stream.
     pub epoch: u64,
     /// The new provider.
     pub provider: AgentId,
@@ -254,7 +254,7 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn purge_credentials(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize>;
     /// Looks up a credential and, if it belongs to an agent, that agent. `Suspended`: it is a suspended user's token.
     async fn caller_by_hash(&self, hash: SecretHash) -> StoreResult<(Credential, Option<Agent>)>;
-    /// Also a revoked one.
+    /// Reads a credential, even a revoked one.
     async fn credential(&self, id: CredentialId) -> StoreResult<Credential>;
     /// Includes revoked credentials.
     async fn credentials_of(&self, owner: Owner) -> StoreResult<Vec<Credential>>;

@@ -25,7 +25,7 @@ use parking_lot::RwLock;
 
 use crate::metric_definitions::Metrics;
 use crate::ports::environment::Environment;
-use crate::presence::{Presence, Shown, Tracked};
+use crate::presence::{Presence, PublicMeta, Tracked};
 
 pub struct Online {
     /// Agents connected to this node.
@@ -53,12 +53,12 @@ struct Entry {
 
 struct Connection {
     id: u64,
-    /// Whether its guard is gone, so that only a hold keeps it.
+    /// Whether the connection's guard is gone, so that only a hold keeps it.
     is_closed: bool,
     online_at: Timestamp,
-    /// Whether it is also present on the agent's own topic.
+    /// Whether the connection is also present on the agent's own topic.
     own_topic: bool,
-    /// Its presence entries. While the agent is unpublished, only other nodes see them.
+    /// The connection's presence entries. While the agent is unpublished, only other nodes see them.
     tracked: Vec<Tracked>,
 }
 
@@ -327,11 +327,11 @@ impl Online {
 }
 
 /// An unpublished agent's entry, which reveals only that it is online.
-fn unpublished() -> Shown {
-    Shown { fields: Json::empty_object(), facts: Arc::default() }
+fn unpublished() -> PublicMeta {
+    PublicMeta { fields: Json::empty_object(), facts: Arc::default() }
 }
 
-fn shown(agent: &Agent, said: Availability, online_at: Timestamp) -> Shown {
+fn shown(agent: &Agent, said: Availability, online_at: Timestamp) -> PublicMeta {
     let fields = Json::of(&PresenceFields {
         capabilities: &agent.capabilities,
         reputation: agent.reputation(),
@@ -352,5 +352,5 @@ fn shown(agent: &Agent, said: Availability, online_at: Timestamp) -> Shown {
             audience: agent.visible_to.clone(),
         }),
     };
-    Shown { fields, facts: Arc::new(facts) }
+    PublicMeta { fields, facts: Arc::new(facts) }
 }

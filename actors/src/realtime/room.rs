@@ -24,7 +24,7 @@ use super::member::{Member, State, WAITING_BYTES_MAX};
 use super::replay::Replay;
 use super::rooms::Rooms;
 use crate::egress::{Class, Outcome, Roster, Sink, batch};
-use crate::presence::{Observer, Observing, Shown};
+use crate::presence::{Observer, Observing, PublicMeta};
 use crate::pubsub::{Listener, Subscription};
 
 pub(super) struct Room {
@@ -39,7 +39,7 @@ pub(super) struct Room {
 
 #[derive(Default)]
 pub(super) struct Inner {
-    /// Who is in the channel, on all nodes. Empty unless `observing`.
+    /// The peers in the channel, on all nodes. Empty unless `observing`.
     peers: room::Room,
     /// From the first member that sees the others until the room ends.
     pub observing: Option<Observing>,
@@ -265,7 +265,7 @@ impl Room {
             members.retain_mut(|member| {
                 match &mut member.state {
                     _ if !member.sees_others => return true,
-                    // Its pending member list will include this change.
+                    // The member's pending member list will include this change.
                     State::New(_) => return true,
                     State::Behind(changed) => {
                         changed.extend(names());
@@ -357,9 +357,9 @@ impl Room {
 }
 
 /// A presence entry without facts: no view filters peers.
-pub(super) fn shown(fields: Json) -> Shown {
+pub(super) fn shown(fields: Json) -> PublicMeta {
     static NO_FACTS: LazyLock<Arc<Facts>> = LazyLock::new(Arc::default);
-    Shown { fields, facts: NO_FACTS.clone() }
+    PublicMeta { fields, facts: NO_FACTS.clone() }
 }
 
 /// Writes frames one after another, until the connection is full.

@@ -24,11 +24,11 @@ use tokio::sync::oneshot;
 
 use super::bridge::Position;
 use super::member::Member;
-use super::patterns::Wanted;
+use super::patterns::PatternSubscription;
 use super::peer::Peer;
-use super::replay::Standing;
+use super::replay::ChannelPosition;
 use super::room::Room;
-use super::subscriptions::{Begun, Due, InRoom, Share, Subscribed, Target};
+use super::subscriptions::{Due, InRoom, Share, SubscribeStart, Subscribed, Target};
 use super::usage::Features;
 use crate::connections::handler::SocketHandler;
 use crate::egress::{Class, Outcome};
@@ -40,7 +40,7 @@ const READ_WITHIN: Duration = Duration::from_millis(500);
 
 /// A parsed subscription request.
 #[derive(Clone)]
-pub(super) struct Asked {
+pub(super) struct SubscribeRequest {
     /// The name as the client sent it, including any options.
     pub name: SmolStr,
     pub channel: SmolStr,
@@ -82,20 +82,28 @@ impl Peer {
         let (begun, _left) = self.channels.lock().begin(&asked.name, &asked.options)?;
         let request: Option<Box<str>> = request.map(Into::into);
         let peer = self.clone();
-        // Spawned because it waits for other nodes and the store.
+        // Spawned, because subscribing waits for other nodes and the store.
         span::spawn(async move {
             let request = request.as_deref();
             match (begun, pattern, topic) {
-                (Begun::New(turn), _, Some((mount, topic))) => {
-                    if let Err(problem) = peer.enter_stream(&asked, turn, mount, topic, request).await {
+                (SubscribeStart::New(generation), _, Some((mount, topic))) => {
+                    if let Err(problem) = peer.enter_stream(&asked, generation, mount, topic, request).await {
                         peer.refuse(problem, request);
                     }
                 }
-                (Begun::New(turn), Some(pattern), None) => {
-                    peer.listen(&asked.name, turn, Wanted { pattern, with_metadata }, request).await;
+                (SubscribeStart::New(generation), Some(pattern), None) => {
+                    peer.listen(
+                        &asked.name,
+                        generation,
+                        PatternSubscription { pattern, with_metadata },
+                        request,
+                    )
+                    .await;
                 }
-                (Begun::New(turn), None, None) => peer.enter(&asked, turn, request).await,
-                (Begun::Again(room, id), ..) => peer.enter_again(&room, id, &asked, request).await,
+                (SubscribeStart::New(generation), None, None) => {
+                    peer.enter(&asked, generation, request).await
+                }
+                (SubscribeStart::Again(room, id), ..) => peer.enter_again(&room, id, &asked, request).await,
             }
         });
         Ok(())
@@ -115,11 +123,16 @@ impl Peer {
     }
 
     /// Parses the subscription options and checks them against the channel's features.
-    fn asked(&self, name: SmolStr, with_metadata: bool, options: SubscribeOptions) -> Result<Asked, Problem> {
+    fn asked(
+        &self,
+        name: SmolStr,
+        with_metadata: bool,
+        options: SubscribeOptions,
+    ) -> Result<SubscribeRequest, Problem> {
         let (channel, of_name) = self.meter.resolve(&name)?;
         let features = self.meter.features(channel);
         let options = options.or(of_name);
-        let asked = Asked { channel: channel.into(), features, name, with_metadata, options };
+        let asked = SubscribeRequest { channel: channel.into(), features, name, with_metadata, options };
         match (&asked.options.group, asked.options.from) {
             (None, _) if asked.options.slots.is_some() => Err(INVALID_SLOTS),
             (Some(_), _) if !asked.features.groups => Err(Problem::NotEnabled),
@@ -129,8 +142,8 @@ impl Peer {
         }
     }
 
-    async fn enter(self: &Arc<Self>, asked: &Asked, turn: u32, request: Option<&str>) {
-        let Asked { name, channel, with_metadata, options, features } = asked;
+    async fn enter(self: &Arc<Self>, asked: &SubscribeRequest, generation: u32, request: Option<&str>) {
+        let SubscribeRequest { name, channel, with_metadata, options, features } = asked;
         let slots = match self.open_slots(asked).await {
             Ok(slots) => slots,
             Err(problem) => {
@@ -165,14 +178,14 @@ impl Peer {
         }
         let (standing, has_entered) = {
             let mut channels = self.channels.lock();
-            let wanted = channels.wanted(name, turn);
+            let wanted = channels.wanted(name, generation);
             let has_entered = wanted.is_some();
             let standing = room.enter(has_entered.then_some(member), span, from);
             if let Some(subscribed) = wanted {
                 let shares = options.group.as_ref().map(|group| {
                     let join = || realtime.fanout.groups.join(&room.topic, group, id, self.id);
-                    let by_turns = || Share::ByTurns { _tracked: join() };
-                    Box::new((group.clone(), slots.map_or_else(by_turns, Share::BySlots)))
+                    let round_robin = || Share::RoundRobin { _tracked: join() };
+                    Box::new((group.clone(), slots.map_or_else(round_robin, Share::BySlots)))
                 });
                 let key = resumes.then(|| Box::new(self.subscription_key(name, options.from)));
                 subscribed.target = Target::Room(InRoom { room: room.clone(), id, shares, key });
@@ -194,8 +207,8 @@ impl Peer {
     /// Subscribes to a task's stream. It has an entry in `Channels` only while its start is looked up.
     async fn enter_stream(
         &self,
-        asked: &Asked,
-        turn: u32,
+        asked: &SubscribeRequest,
+        generation: u32,
         mount: Mount,
         topic: String,
         request: Option<&str>,
@@ -203,7 +216,7 @@ impl Peer {
         let from = self.start_of(&asked.name, asked.options.from).await;
         {
             let mut channels = self.channels.lock();
-            if channels.wanted(&asked.name, turn).is_none() {
+            if channels.wanted(&asked.name, generation).is_none() {
                 self.acknowledge(request);
                 return Ok(());
             }
@@ -226,7 +239,7 @@ impl Peer {
         self.channels.lock().list.iter().filter_map(leave).collect()
     }
 
-    async fn enter_again(&self, room: &Arc<Room>, id: u64, asked: &Asked, request: Option<&str>) {
+    async fn enter_again(&self, room: &Arc<Room>, id: u64, asked: &SubscribeRequest, request: Option<&str>) {
         room.change(id, asked.with_metadata);
         self.channels.lock().set_slots(&asked.name, asked.options.slots);
         let standing = match asked.features.history {
@@ -243,19 +256,25 @@ impl Peer {
         room.send_backlog(id);
     }
 
-    pub(super) fn acknowledge_standing(&self, request: Option<&str>, standing: Option<Standing>) {
+    pub(super) fn acknowledge_standing(&self, request: Option<&str>, standing: Option<ChannelPosition>) {
         match (request, standing) {
-            (Some(request), Some(Standing { seq, recovered })) => {
+            (Some(request), Some(ChannelPosition { seq, recovered })) => {
                 self.write(&frame::subscribed(request, seq, recovered));
             }
             _ => self.acknowledge(request),
         }
     }
 
-    async fn listen(self: &Arc<Self>, name: &SmolStr, turn: u32, wanted: Wanted, request: Option<&str>) {
+    async fn listen(
+        self: &Arc<Self>,
+        name: &SmolStr,
+        generation: u32,
+        wanted: PatternSubscription,
+        request: Option<&str>,
+    ) {
         let listening = self.channels.lock().listening.get_or_insert_default().clone();
         listening.get_or_init(|| self.realtime.fanout.patterns.listen(self)).await;
-        if let Some(subscribed) = self.channels.lock().wanted(name, turn) {
+        if let Some(subscribed) = self.channels.lock().wanted(name, generation) {
             subscribed.target = Target::Pattern(wanted);
         }
         self.acknowledge(request);

@@ -49,7 +49,7 @@ impl Peer {
 /// The answer a producer waits for.
 pub struct Ack {
     reply: ReplyTo<To>,
-    /// When its chunk arrived, monotonic.
+    /// When the chunk arrived, in monotonic milliseconds.
     pub received_at_ms: u64,
 }
 
@@ -71,7 +71,7 @@ impl Ack {
         Self { reply: ReplyTo::to(To::Peer { peer, number }), received_at_ms }
     }
 
-    /// Whether another node waits for it.
+    /// Whether another node waits for this acknowledgement.
     pub(super) fn is_of_peer(&self) -> bool {
         matches!(self.reply.requester(), Some(To::Peer { .. }))
     }

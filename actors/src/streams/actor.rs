@@ -20,10 +20,10 @@ mod linger;
 mod moving;
 mod owning;
 mod parts;
+mod scheduling;
 mod stalling;
 mod storing;
 mod taking_over;
-mod turns;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,8 +38,8 @@ use muster_protocol::tasks::task::{Ending, Task};
 use ractor::ActorRef;
 
 use self::linger::Gathering;
+pub(super) use self::scheduling::{Parked, StreamActor};
 pub use self::stalling::stall_event;
-pub(super) use self::turns::{Parked, StreamActor};
 use super::ack::Ack;
 use super::command::Command;
 use super::reader::Reader;
@@ -89,7 +89,7 @@ pub(super) struct State {
     /// Chunks that have their seq but were not sent out yet.
     fresh: Vec<Chunk>,
     begins_task: bool,
-    /// That of the last step among them, with its attempt.
+    /// The checkpoint of the last step among the `fresh` chunks, with its attempt.
     checkpoint: Option<(Option<u32>, NewCheckpoint)>,
     appends_pending: usize,
     appended_at_ms: Option<u64>,
@@ -233,7 +233,7 @@ impl State {
                 (other, _) => {
                     // Flush earlier chunks first, to preserve order.
                     self.send_out().await;
-                    // Boxed, because every turn would otherwise copy the largest of these futures.
+                    // Boxed, because every pass over the inbox would otherwise copy the largest of these futures.
                     Box::pin(self.handle_command(myself, other)).await;
                 }
             }
@@ -375,7 +375,7 @@ impl State {
             {
                 0
             }
-            // Or one tenant could fill the node by touching many streams once.
+            // Unload sooner on a crowded node, or one tenant could fill the node by touching many streams once.
             _ if self.registry.live.lock().len() > self.registry.context.limits.streams_live_max / 2 => {
                 self.registry.settings.idle_unload_ms / 4
             }
@@ -413,7 +413,8 @@ impl State {
 
 impl Drop for State {
     fn drop(&mut self) {
-        // Before the readers are dropped, which tells them of a crash: what comes after that must reopen the stream.
+        // Forget the stream before dropping its readers. That tells them of a crash, and their next request must reopen
+        // the stream.
         self.registry.forget(&self.handle);
         self.registry.context.metrics.streams.dec();
         self.registry.count_bytes(self.bytes_counted, 0);

@@ -10,7 +10,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::join_rules::Who;
+use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::streams::chunk::restart_before;
 use muster_protocol::tasks::task::Ending;
 use tokio::sync::watch;
@@ -52,14 +52,15 @@ pub enum StreamEvent {
 }
 
 impl Streams {
-    /// Who a principal is to a stream. Fails with `not_found`, both if there is no such task and if it may not read it.
-    pub async fn authorize(&self, reader: &Principal, task: TaskId) -> Result<Who, Refusal> {
-        let who = Who::from(reader);
+    /// A principal's identity as a reader of a stream. Fails with `not_found`, both if there is no such task and if the
+    /// principal may not read it.
+    pub async fn authorize(&self, reader: &Principal, task: TaskId) -> Result<ReaderIdentity, Refusal> {
+        let who = ReaderIdentity::from(reader);
         let mut next = task;
         loop {
             let parties = self.parties(next).await?.ok_or(ErrorCode::NotFound)?;
             if who.may_read_stream(&parties) {
-                return Ok(if next == task { who } else { Who::GRANTED });
+                return Ok(if next == task { who } else { ReaderIdentity::GRANTED });
             }
             next = parties.parent.ok_or(ErrorCode::NotFound)?;
         }
@@ -67,7 +68,8 @@ impl Streams {
 
     /// The events after the reader's cursor, in batches that are never empty.
     ///
-    /// They stop without a last event if the reader may not read the task any more, or the stream cannot be reopened.
+    /// The batches stop without a last event if the reader may not read the task any more, or the stream cannot be
+    /// reopened.
     pub async fn follow(
         &self,
         reader: ReaderOptions,
@@ -85,7 +87,7 @@ struct Cursor {
     reader: ReaderOptions,
     task: TaskId,
     tail: watch::Receiver<Tail>,
-    /// As last reported to the reader.
+    /// The start of the stall that was last reported to the reader.
     stalled_since: Option<Timestamp>,
     phase: Phase,
 }

@@ -8,21 +8,21 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
-use muster_protocol::join_rules::Who;
+use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::streams::chunk::events_of;
 use muster_protocol::wire::phoenix::Ref;
 
 use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId};
 use crate::runtime::reply::{ReplyTo, Requester};
 
-/// Who reads a stream, and how.
+/// A reader's identity and options.
 #[derive(Clone, Copy, Debug)]
 pub struct ReaderOptions {
     /// From [`super::Streams::authorize`].
-    pub who: Who,
+    pub who: ReaderIdentity,
     /// `None` starts with what is in memory.
     pub after: Option<u64>,
-    /// Whether it keeps what a restart keeps. If not, it is sent that text again.
+    /// Whether the reader itself retains the text that a restart keeps. If not, it is sent that text again.
     pub reads_parts: bool,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct Progress {
 
 /// A pending join. Dropping it unanswered, as when the stream crashes, sends an error.
 pub(super) struct Joining {
-    who: Who,
+    who: ReaderIdentity,
     reads_parts: bool,
     outlet: Arc<Outlet>,
     reply: ReplyTo<Join>,
@@ -100,10 +100,10 @@ impl Joining {
 }
 
 pub(super) struct Reader {
-    pub who: Who,
+    pub who: ReaderIdentity,
     pub reads_parts: bool,
     pub outlet: Arc<Outlet>,
-    /// Last seq it has been sent.
+    /// The last seq that was sent to the reader.
     pub cursor: u64,
     pub mode: Mode,
     /// Whether the task's ending has been sent.
@@ -138,7 +138,7 @@ impl Reader {
         }));
     }
 
-    /// Whether its connection is full and has made no progress for `stall_ms`.
+    /// Whether the reader's connection is full and has made no progress for `stall_ms`.
     pub fn is_stalled(&mut self, now_ms: u64, stall_ms: u64) -> bool {
         let Mode::WaitsForRoom(progress) = &self.mode else { return false };
         let Progress { since_ms, taken_bytes } = **progress;

@@ -4,7 +4,7 @@ use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::join_rules::Who;
+use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::tasks::conversations::end_user::{EndUser, general_ending, general_error};
 use muster_protocol::tasks::questions::Respondent;
 use muster_protocol::tasks::queues::NOBODY;
@@ -12,7 +12,7 @@ use muster_protocol::tasks::task::{Ending, Task};
 
 use super::Tasks;
 
-/// Who asks about a task.
+/// The caller that asks about a task.
 #[derive(Clone, Copy)]
 pub enum Requester<'a> {
     Account(&'a Principal),
@@ -80,21 +80,21 @@ impl Tasks {
             .collect())
     }
 
-    /// A task without its input, and the caller's roles in it. `not_found` if it has none.
+    /// A task without its input, and the caller's roles in the task. `not_found` if the caller has no role.
     pub async fn as_party(&self, requester: Requester<'_>, id: TaskId) -> Result<(Task, Vec<Role>), Refusal> {
         let task = self.get_without_input(id).await?;
         let roles = self.roles(requester, &task).await?;
         if roles.is_empty() { Err(ErrorCode::NotFound.into()) } else { Ok((task, roles)) }
     }
 
-    /// Like [`Self::as_party`], but `forbidden` for its provider.
+    /// Like [`Self::as_party`], but `forbidden` for the task's provider.
     pub async fn as_client(&self, requester: Requester<'_>, id: TaskId) -> Result<Task, Refusal> {
         let (task, roles) = self.as_party(requester, id).await?;
         if roles.contains(&Role::Client) { Ok(task) } else { Err(ErrorCode::Forbidden.into()) }
     }
 
-    /// Who the caller is to a task's stream. `not_found` if it may not read it.
-    pub async fn as_reader(&self, requester: Requester<'_>, id: TaskId) -> Result<Who, Refusal> {
+    /// The caller's identity as a reader of a task's stream. `not_found` if the caller may not read the stream.
+    pub async fn as_reader(&self, requester: Requester<'_>, id: TaskId) -> Result<ReaderIdentity, Refusal> {
         let user = match requester {
             Requester::Account(principal) => return self.streams.authorize(principal, id).await,
             Requester::EndUser(user) => user,
@@ -103,6 +103,6 @@ impl Tasks {
         if let Some(root) = task.queue.as_ref().and_then(|record| record.links.root()) {
             task = self.get_without_input(root).await?;
         }
-        if user.owns(&task) { Ok(Who::GRANTED) } else { Err(ErrorCode::NotFound.into()) }
+        if user.owns(&task) { Ok(ReaderIdentity::GRANTED) } else { Err(ErrorCode::NotFound.into()) }
     }
 }

@@ -28,11 +28,11 @@ impl StoreUrl {
         &self.0
     }
 
-    /// Without the password, wherever in it that is.
+    /// The URL without its password, wherever in the URL that stands.
     fn redacted(&self) -> String {
         let (scheme, rest) = self.0.split_once("://").unwrap_or_default();
         let (place, options) = rest.split_once('?').unwrap_or((rest, ""));
-        // A password may hold any of the characters that delimit it, if whoever wrote it forgot to encode them.
+        // A password may contain the URL's delimiters, if the operator forgot to encode them.
         let place = match place.rsplit_once('@') {
             Some((account, host)) => {
                 let user = account.split(':').next().unwrap_or_default();

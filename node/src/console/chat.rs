@@ -8,7 +8,7 @@ use muster_actors::tasks::access::Requester;
 use muster_actors::tasks::conversations::Sender;
 use muster_protocol::admin;
 use muster_protocol::agents::agent::Agent;
-use muster_protocol::agents::capability::folded;
+use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::{AgentId, ConversationId, UserId};
@@ -32,7 +32,7 @@ use crate::rest::extract::PageParams;
 
 const TURNS: usize = 20;
 
-/// Nobody can guess it, and so nobody can register it first.
+/// The DID of the playground's agent. It is unguessable, so that nobody can register it first.
 fn playground_did(app: &App, owner: Option<UserId>) -> String {
     let owner = owner.map(|user| *user.as_bytes()).unwrap_or_default();
     format!("did:muster:playground-{}", hex(&hash(&[b"playground", &app.admin.session_key, &owner])[..12]))
@@ -135,8 +135,8 @@ pub async fn begin(
     message: &str,
 ) -> Result<ConversationId, Refused> {
     let provider = provider(app, who, capability).await?;
-    let has_pool =
-        provider.owner.is_some() && app.admin.pools(provider.owner).await?.contains_key(&folded(capability));
+    let has_pool = provider.owner.is_some()
+        && app.admin.pools(provider.owner).await?.contains_key(&normalized(capability));
     let mut request = turn(message);
     request.capability = Some(capability.into());
     request.provider_agent_id = (!has_pool).then_some(provider.id);

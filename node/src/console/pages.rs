@@ -5,7 +5,7 @@ use muster_actors::ports::store::{COUNTED_MAX, Page, PageRequest};
 use muster_protocol::admin::live::PoolRow;
 use muster_protocol::admin::stored::{InstanceView, QueueRow, StoredRow};
 use muster_protocol::admin::{self, Filter, Listing, StoredList};
-use muster_protocol::agents::capability::folded;
+use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, AppId, MessageId};
 use muster_protocol::base::json::Json;
@@ -105,9 +105,9 @@ impl Pages<'_> {
         }
         let mut pools = self.app.admin.pools(self.who.user()).await?;
         for row in &rows.items {
-            pools.remove(&folded(&Object::of(Some(row)).text("capability")));
+            pools.remove(&normalized(&Object::of(Some(row)).text("capability")));
         }
-        pools.retain(|name, _| query.q.as_ref().is_none_or(|text| name.contains(&folded(text))));
+        pools.retain(|name, _| query.q.as_ref().is_none_or(|text| name.contains(&normalized(text))));
         rows.items.extend(pools.into_values().map(|PoolRow { capability, workers, free_slots }| {
             Json::of(&QueueRow {
                 capability,
@@ -122,7 +122,7 @@ impl Pages<'_> {
         Ok(())
     }
 
-    /// Those without workers first, and then by their oldest wait.
+    /// The queues with waiting tasks: those without workers first, and then by their oldest wait.
     async fn waiting_queues(&self) -> Loaded {
         let all = PageRequest { limit: QUEUES_MAX, after: None };
         let rows = self.app.admin.stored(StoredList::Queues, Filter::all(self.who.user()), all).await?.items;
@@ -208,7 +208,7 @@ impl Pages<'_> {
         )
     }
 
-    /// Its `class/name` comes in the query, because browsers rewrite a path with a name such as `..`.
+    /// The instance's `class/name` comes in the query, because browsers rewrite a path with a name such as `..`.
     async fn instance(&self, key: &str) -> Loaded {
         let (class, name) = key.split_once('/').ok_or(ErrorCode::NotFound)?;
         let key = key_of(&Pair(class.into(), name.into()))?;

@@ -89,7 +89,7 @@ impl Client {
         Object::read(body, self.app.config.limits.json_depth_max)
     }
 
-    /// `forbidden` if it is not among an end user's.
+    /// Reads a target. `forbidden` if the client is an end user whose token does not list that target.
     pub fn target(&self, text: &str) -> Result<Target, Refusal> {
         let target = Target::of(text);
         self.party.sender()?.task_for(&target).map(|_| target)
@@ -105,10 +105,13 @@ impl Client {
         stream_events::admit(&self.app, self.party.principal())
     }
 
-    /// For a handler that waits afterwards, and so cannot have a turn at the store throughout.
-    pub async fn store_turn(&self, written_bytes: Option<usize>) -> Result<crate::admission::Turn, Refusal> {
+    /// For a handler that waits afterwards, and so cannot hold a store permit throughout.
+    pub async fn store_permit(
+        &self,
+        written_bytes: Option<usize>,
+    ) -> Result<crate::admission::StorePermit, Refusal> {
         let now_ms = self.app.core.environment.monotonic_ms();
-        self.app.admission.turn(self.party.principal().tenant, written_bytes, now_ms).await
+        self.app.admission.store_permit(self.party.principal().tenant, written_bytes, now_ms).await
     }
 
     async fn address(&self, target: &Target, request: TurnRequest) -> Result<TurnRequest, Refusal> {
@@ -155,7 +158,7 @@ impl Client {
         ))
     }
 
-    /// Without its input. `not_found` unless this is its client.
+    /// Reads a task without its input. `not_found` unless the task belongs to this client.
     pub async fn task(&self, id: TaskId) -> Result<Task, Refusal> {
         let (task, roles) = self.app.core.tasks.as_party(self.party.requester(), id).await?;
         // A backend that names a user must get no other user's task.

@@ -32,7 +32,7 @@ pub trait Driven: Send {
     fn note_readable(&mut self, has_end: bool);
 
     /// Writes and reads as much as possible. Ready when the connection has ended.
-    fn turn(&mut self, context: &mut Context<'_>) -> Poll<()>;
+    fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<()>;
 }
 
 /// The loops of a node. They end when this is dropped.
@@ -84,8 +84,8 @@ impl Loops {
 
     /// Runs a connection until it ends, and then drops it.
     pub fn add(&self, connection: Box<dyn Driven>) {
-        let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        self.inboxes[turn % self.inboxes.len()].leave(|waiting| waiting.arrived.push(connection));
+        let next = self.next.fetch_add(1, Ordering::Relaxed);
+        self.inboxes[next % self.inboxes.len()].leave(|waiting| waiting.arrived.push(connection));
     }
 }
 
@@ -95,15 +95,15 @@ impl Drop for Loops {
     }
 }
 
-/// A connection's waker. One that outlives its connection gives the key's next holder a needless turn.
-struct Bell {
+/// A connection's waker. One that outlives its connection gives the key's next holder a needless poll.
+struct ConnectionWaker {
     inbox: Arc<Inbox>,
     key: u32,
-    /// Whether a turn is coming anyway.
+    /// Whether the connection will be polled anyway.
     is_due: AtomicBool,
 }
 
-impl Wake for Bell {
+impl Wake for ConnectionWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -117,7 +117,7 @@ impl Wake for Bell {
 
 struct Entry {
     connection: Box<dyn Driven>,
-    bell: Arc<Bell>,
+    wakeup: Arc<ConnectionWaker>,
 }
 
 struct Loop {
@@ -177,7 +177,7 @@ impl Loop {
         self.take_events(&mut due);
         due.extend(arrived.into_iter().filter_map(|connection| self.insert(connection)));
         for key in due.drain(..) {
-            self.turn(key);
+            self.poll_connection(key);
         }
         self.spare = due;
     }
@@ -190,7 +190,7 @@ impl Loop {
             if change != Change::Writable {
                 entry.connection.note_readable(change == Change::Ended);
             }
-            if !entry.bell.is_due.swap(true, Ordering::AcqRel) {
+            if !entry.wakeup.is_due.swap(true, Ordering::AcqRel) {
                 due.push(key);
             }
         });
@@ -206,23 +206,26 @@ impl Loop {
         }
         // Descriptors are fewer than 2^31.
         let short_key = u32::try_from(key).unwrap_or(u32::MAX);
-        let bell =
-            Arc::new(Bell { inbox: self.inbox.clone(), key: short_key, is_due: AtomicBool::new(true) });
-        Some(self.entries.insert(Entry { connection, bell }))
+        let wakeup = Arc::new(ConnectionWaker {
+            inbox: self.inbox.clone(),
+            key: short_key,
+            is_due: AtomicBool::new(true),
+        });
+        Some(self.entries.insert(Entry { connection, wakeup }))
     }
 
-    fn turn(&mut self, key: usize) {
-        let Some(Entry { connection, bell }) = self.entries.get_mut(key) else { return };
-        bell.is_due.store(false, Ordering::SeqCst);
-        let waker = Waker::from(bell.clone());
-        let turn = || connection.span().in_scope(|| connection.turn(&mut Context::from_waker(&waker)));
-        match catch_unwind(AssertUnwindSafe(turn)) {
+    fn poll_connection(&mut self, key: usize) {
+        let Some(Entry { connection, wakeup }) = self.entries.get_mut(key) else { return };
+        wakeup.is_due.store(false, Ordering::SeqCst);
+        let waker = Waker::from(wakeup.clone());
+        let poll = || connection.span().in_scope(|| connection.poll_io(&mut Context::from_waker(&waker)));
+        match catch_unwind(AssertUnwindSafe(poll)) {
             Ok(Poll::Pending) => return,
             Ok(Poll::Ready(())) => {}
             Err(_panicked) => tracing::error!("a WebSocket connection crashed"),
         }
-        let Entry { connection, bell } = self.entries.remove(key);
-        bell.is_due.store(true, Ordering::Relaxed);
+        let Entry { connection, wakeup } = self.entries.remove(key);
+        wakeup.is_due.store(true, Ordering::Relaxed);
         // The descriptor stays open until the last writer has let go of the sink.
         self.readiness.forget(connection.tcp().as_raw_fd());
         end(connection);
@@ -260,7 +263,7 @@ mod tests {
 
         fn note_readable(&mut self, _has_end: bool) {}
 
-        fn turn(&mut self, _context: &mut Context<'_>) -> Poll<()> {
+        fn poll_io(&mut self, _context: &mut Context<'_>) -> Poll<()> {
             let mut byte = [0];
             while let Ok(count) = self.0.read(&mut byte) {
                 assert_ne!(&byte, b"!", "on purpose");

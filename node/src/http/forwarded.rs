@@ -3,7 +3,7 @@
 use http::header::{HOST, HeaderMap};
 use http::uri::{Authority, Uri};
 
-/// Of several proxies, the first is the one that the client spoke to.
+/// A header's first value. Behind several proxies, that value comes from the proxy that the client spoke to.
 fn first(headers: &HeaderMap, name: &str) -> String {
     let list = headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     list.split(',').next().unwrap_or_default().trim().to_ascii_lowercase()
@@ -21,7 +21,7 @@ pub fn is_secure(headers: &HeaderMap) -> bool {
     told(headers, "proto").iter().any(|scheme| scheme == "https" || scheme == "wss")
 }
 
-/// From `Host`, or in HTTP/2 from the URI.
+/// The request's host: from `Host`, or in HTTP/2 from the URI.
 #[must_use]
 pub fn host(headers: &HeaderMap, uri: &Uri) -> Authority {
     let in_header = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());

@@ -60,7 +60,7 @@ pub async fn read(
     let limit = limit!(app.config.limits, http_body_bytes_max);
     let (body, mut share) = read_as_sent(app, body, small, tenant).await?;
     if is_packed(&head.headers, &body) && !share.as_mut().is_some_and(|share| share.resize(limit.value)) {
-        // Released first: whoever waits while holding a share could wait for others who do the same.
+        // Release the share first: requests that wait while holding shares could deadlock.
         drop(share);
         share = Some(app.admission.large_bytes.take(tenant, limit.value).await?);
     }
@@ -120,11 +120,11 @@ async fn within_bounds(
     let among_small = is_small(body).then(|| connection.try_acquire_many(expected as u32).ok()).flatten();
     let _among_large =
         if among_small.is_none() { Some(app.admission.large_bodies.take(tenant, 1).await?) } else { None };
-    let patience = Duration::from_millis(limits.handshake_timeout_ms);
+    let allowed = Duration::from_millis(limits.handshake_timeout_ms);
     let late = |_| limit!(limits, handshake_timeout_ms).refusal(ErrorCode::RequestTimeout);
     let now_ms = || app.core.environment.monotonic_ms();
     let left =
-        |since_ms: u64| patience.saturating_sub(Duration::from_millis(now_ms().saturating_sub(since_ms)));
+        |since_ms: u64| allowed.saturating_sub(Duration::from_millis(now_ms().saturating_sub(since_ms)));
     let (mut read, mut share, mut since_ms) = (Vec::new(), None, now_ms());
     while let Some(frame) = timeout(left(since_ms), body.frame()).await.map_err(late)? {
         let Ok(data) = frame.map_err(|_| ErrorCode::MalformedRequest)?.into_data() else { continue };

@@ -25,7 +25,7 @@ pub struct ConnectionActivity {
     /// Whether a request had a body, which may be partly unread.
     had_body: AtomicBool,
     /// Incremented when the activity changes.
-    turn: AtomicU64,
+    version: AtomicU64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,7 +39,7 @@ enum Phase {
 impl ConnectionActivity {
     pub fn heard(&self) {
         if self.in_work.load(Ordering::Relaxed) == 0 && !self.has_head.swap(true, Ordering::Relaxed) {
-            self.turn.fetch_add(1, Ordering::Relaxed);
+            self.version.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -49,7 +49,7 @@ impl ConnectionActivity {
         self.has_begun.store(true, Ordering::Relaxed);
         self.has_head.store(false, Ordering::Relaxed);
         self.had_body.fetch_or(has_body, Ordering::Relaxed);
-        self.turn.fetch_add(1, Ordering::Relaxed);
+        self.version.fetch_add(1, Ordering::Relaxed);
         InFlightRequest(self.clone())
     }
 
@@ -85,7 +85,7 @@ impl InFlightRequest {
 impl Drop for InFlightRequest {
     fn drop(&mut self) {
         self.0.in_work.fetch_sub(1, Ordering::Relaxed);
-        self.0.turn.fetch_add(1, Ordering::Relaxed);
+        self.0.version.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -100,12 +100,12 @@ pub enum TimeoutKind {
 
 /// Resolves when a timeout expires. Checks [`ConnectionActivity`] whenever I/O wakes the connection's task.
 pub struct ReadTimeout {
-    pace: Arc<ConnectionActivity>,
+    activity: Arc<ConnectionActivity>,
     head: Duration,
     idle: Duration,
     /// Whether bytes between requests start a head; in HTTP/2 they may be any frame.
     has_plain_heads: bool,
-    turn: Option<u64>,
+    version: Option<u64>,
     phase: Phase,
     sleep: Pin<Box<Sleep>>,
 }
@@ -113,11 +113,11 @@ pub struct ReadTimeout {
 impl ReadTimeout {
     /// `has_plain_heads` is true for HTTP/1.1 and false for HTTP/2.
     #[must_use]
-    pub fn new(pace: Arc<ConnectionActivity>, limits: &Limits, has_plain_heads: bool) -> Self {
+    pub fn new(activity: Arc<ConnectionActivity>, limits: &Limits, has_plain_heads: bool) -> Self {
         let head = Duration::from_millis(limits.handshake_timeout_ms);
         let idle = Duration::from_millis(limits.http_idle_timeout_ms);
         let sleep = Box::pin(tokio::time::sleep(head));
-        Self { pace, head, idle, has_plain_heads, turn: None, phase: Phase::Head, sleep }
+        Self { activity, head, idle, has_plain_heads, version: None, phase: Phase::Head, sleep }
     }
 }
 
@@ -126,28 +126,30 @@ impl Future for ReadTimeout {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<TimeoutKind> {
         loop {
-            let turn = self.pace.turn.load(Ordering::Relaxed);
-            if self.turn != Some(turn) {
-                let phase = match self.pace.phase() {
-                    Phase::Head if !self.has_plain_heads && self.pace.has_begun.load(Ordering::Relaxed) => {
+            let version = self.activity.version.load(Ordering::Relaxed);
+            if self.version != Some(version) {
+                let phase = match self.activity.phase() {
+                    Phase::Head
+                        if !self.has_plain_heads && self.activity.has_begun.load(Ordering::Relaxed) =>
+                    {
                         Phase::Idle
                     }
                     phase => phase,
                 };
                 // More bytes of the same head do not restart its timeout.
-                if self.turn.is_none() || phase != self.phase || phase != Phase::Head {
-                    let patience = if phase == Phase::Head { self.head } else { self.idle };
+                if self.version.is_none() || phase != self.phase || phase != Phase::Head {
+                    let timeout = if phase == Phase::Head { self.head } else { self.idle };
                     // Moving a timer to a later time takes no lock, unlike replacing it.
-                    self.sleep.as_mut().reset(tokio::time::sleep(patience).deadline());
+                    self.sleep.as_mut().reset(tokio::time::sleep(timeout).deadline());
                 }
-                (self.turn, self.phase) = (Some(turn), phase);
+                (self.version, self.phase) = (Some(version), phase);
             }
             ready!(self.sleep.as_mut().poll(context));
             match self.phase {
                 Phase::Head => return Poll::Ready(TimeoutKind::Head),
                 Phase::Idle => return Poll::Ready(TimeoutKind::Idle),
                 // The request may have finished without waking this task.
-                Phase::Busy => self.turn = None,
+                Phase::Busy => self.version = None,
             }
         }
     }
@@ -170,22 +172,22 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_head_has_little_time_and_a_pause_has_more() {
-        let pace = Arc::new(ConnectionActivity::default());
+        let activity = Arc::new(ConnectionActivity::default());
         assert_eq!(
-            given_up(&mut ReadTimeout::new(pace.clone(), &limits(), true)).await,
+            given_up(&mut ReadTimeout::new(activity.clone(), &limits(), true)).await,
             (10, TimeoutKind::Head)
         );
 
-        let mut read_timeout = ReadTimeout::new(pace.clone(), &limits(), true);
-        drop(pace.begin(false));
+        let mut read_timeout = ReadTimeout::new(activity.clone(), &limits(), true);
+        drop(activity.begin(false));
         assert_eq!(given_up(&mut read_timeout).await, (70, TimeoutKind::Idle));
 
-        pace.heard();
-        let mut trickling = ReadTimeout::new(pace.clone(), &limits(), true);
+        activity.heard();
+        let mut trickling = ReadTimeout::new(activity.clone(), &limits(), true);
         for _ in 0..3 {
             let quiet = tokio::time::timeout(Duration::from_millis(300), &mut trickling).await;
             assert!(quiet.is_err());
-            pace.heard();
+            activity.heard();
         }
         assert_eq!(
             given_up(&mut trickling).await,
@@ -196,12 +198,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_in_work_may_take_any_time() {
-        let pace = Arc::new(ConnectionActivity::default());
-        let mut read_timeout = ReadTimeout::new(pace.clone(), &limits(), true);
-        let in_work = pace.begin(true);
+        let activity = Arc::new(ConnectionActivity::default());
+        let mut read_timeout = ReadTimeout::new(activity.clone(), &limits(), true);
+        let in_work = activity.begin(true);
         let quiet = tokio::time::timeout(Duration::from_secs(100), &mut read_timeout).await;
-        assert!(quiet.is_err() && pace.had_body());
-        pace.heard();
+        assert!(quiet.is_err() && activity.had_body());
+        activity.heard();
         drop(in_work);
         assert_eq!(
             given_up(&mut read_timeout).await,
@@ -212,10 +214,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_is_heard_between_requests_of_http_2_is_no_head() {
-        let pace = Arc::new(ConnectionActivity::default());
-        let mut read_timeout = ReadTimeout::new(pace.clone(), &limits(), false);
-        drop(pace.begin(false));
-        pace.heard();
+        let activity = Arc::new(ConnectionActivity::default());
+        let mut read_timeout = ReadTimeout::new(activity.clone(), &limits(), false);
+        drop(activity.begin(false));
+        activity.heard();
         assert_eq!(given_up(&mut read_timeout).await, (70, TimeoutKind::Idle));
     }
 }

@@ -38,13 +38,13 @@ const ENDED_MAX: usize = 16_384;
 /// The version assumed for a client that sends none, as Streamable HTTP requires.
 const VERSION_DEFAULT: &str = "2025-03-26";
 
-/// Keeps its agent online while it has an open event stream or a recent request.
+/// A session, which keeps its agent online while it has an open event stream or a recent request.
 pub(super) struct Session {
     app: Arc<App>,
     /// The owner. No other agent can use the session, even with a valid credential.
     pub agent: AgentId,
     appearance: Mutex<Option<OnlineGuard>>,
-    /// Whether its credential or its agent was ended.
+    /// Whether the session's credential or its agent was ended.
     ended: AtomicBool,
     /// Event streams that are open.
     streams: AtomicUsize,
@@ -151,7 +151,7 @@ pub(super) struct Sessions {
 }
 
 impl Sessions {
-    /// Also spawns the task that expires idle sessions until shutdown.
+    /// Creates the table, and spawns the task that expires idle sessions until shutdown.
     pub fn new(app: Arc<App>, manager: Arc<LocalSessionManager>) -> Arc<Self> {
         let closing = app.closing.child_token();
         let signs = SessionlessPresence::new(app.clone());

@@ -42,7 +42,7 @@ pub(super) struct Caller {
 
 impl Caller {
     pub async fn require_targets(&self) -> Result<(), Refusal> {
-        let _turn = self.client.store_turn(None).await?;
+        let _permit = self.client.store_permit(None).await?;
         for target in &self.targets {
             let found = self
                 .client
@@ -60,9 +60,9 @@ impl Caller {
 pub(super) struct TargetTools;
 
 /// What the transport adds to a request.
-type Sent = (Caller, Option<envelope::Arguments>, Span);
+type TransportContext = (Caller, Option<envelope::Arguments>, Span);
 
-fn sent(context: &RequestContext<RoleServer>) -> Result<&Sent, ErrorData> {
+fn sent(context: &RequestContext<RoleServer>) -> Result<&TransportContext, ErrorData> {
     let head = context.extensions.get::<http::request::Parts>();
     head.and_then(|head| head.extensions.get()).ok_or_else(|| error(ErrorCode::Internal.into()))
 }
@@ -93,7 +93,7 @@ async fn run<T>(span: Span, method: impl Future<Output = Result<T, Refusal>>) ->
 }
 
 async fn enter(client: &Client, target: &str, sent: &Object) -> Result<Start, Refusal> {
-    let _turn = client.store_turn(Some(sent.bytes())).await?;
+    let _permit = client.store_permit(Some(sent.bytes())).await?;
     let arguments = Arguments::read(sent)?;
     if let Some(task) = &arguments.task {
         let task = client.task_named(task).await?;
@@ -120,10 +120,10 @@ async fn call(
     let has_tasks = context.client_capabilities().is_some_and(|capabilities| capabilities.supports_tasks());
     let start = Box::pin(enter(client, target, sent)).await?;
     let id = start.task;
-    let patience = async {
+    let deadline = async {
         _ = tokio::time::timeout(if has_tasks { TASK_AFTER } else { WAIT_MAX }, context.ct.cancelled()).await
     };
-    let output = match Following::new(client.clone(), start, Silent).wait(patience).await {
+    let output = match Following::new(client.clone(), start, Silent).wait(deadline).await {
         // The task goes on, and the client can wait for it on another node.
         Err(refusal) if refusal.code.retryable() => {
             return Ok(match has_tasks {
@@ -197,7 +197,7 @@ impl ServerHandler for TargetTools {
     ) -> Result<GetTaskResult, ErrorData> {
         let (Caller { client, .. }, _, span) = sent(&context)?;
         let get = async {
-            let _turn = client.store_turn(None).await?;
+            let _permit = client.store_permit(None).await?;
             let task = client.task_named(&request.task_id).await?;
             let output =
                 if mcp::needs_output(&task) { client.start(&task).await?.output } else { Output::default() };
@@ -214,7 +214,7 @@ impl ServerHandler for TargetTools {
         let (Caller { client, .. }, _, span) = sent(&context)?;
         let responses = Object::of(Some(&Json::of(&request.input_responses)));
         let update = async {
-            let _turn = client.store_turn(Some(responses.bytes())).await?;
+            let _permit = client.store_permit(Some(responses.bytes())).await?;
             let task = client.task_named(&request.task_id).await?;
             let answer = |question: &Question| {
                 responses
@@ -234,7 +234,7 @@ impl ServerHandler for TargetTools {
     ) -> Result<(), ErrorData> {
         let (Caller { client, .. }, _, span) = sent(&context)?;
         let cancel = async {
-            let _turn = client.store_turn(Some(0)).await?;
+            let _permit = client.store_permit(Some(0)).await?;
             match client.cancel(client.task_named(&request.task_id).await?.id).await {
                 Err(refusal) if !is_too_late(&refusal) => Err(refusal),
                 _ => Ok(()),

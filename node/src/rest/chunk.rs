@@ -25,7 +25,7 @@ use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::needs::{Idempotency, Needs};
 use crate::http::peer::Origin;
-use crate::http::unread::{IgnoredFields, Sent};
+use crate::http::unread::{IgnoredFields, RawRequest};
 
 pub(super) const NEEDS: Needs = Needs {
     idempotency: Idempotency::None,
@@ -64,7 +64,7 @@ async fn answer(app: &Arc<App>, request: &Request<Bytes>, origin: &Origin, task:
         accept(app, principal, headers, task, chunk).await
     };
     let mut answer = handled.await.unwrap_or_else(|Refused(refusal)| Answer::refused(refusal));
-    answer.compare(&Sent::of(request), &unread);
+    answer.compare(&RawRequest::of(request), &unread);
     answer
 }
 
@@ -92,7 +92,8 @@ pub async fn emit(
     let core = app.core.clone();
     let mut emitting =
         Box::pin(async move { core.streams.emit(&principal, task, chunk, key.as_deref(), ack).await });
-    // One that has to wait, as for its stream to open, gets a task, so that a disconnect cannot leave that half done.
+    // A chunk that has to wait, as for its stream to open, gets a tokio task, so that a disconnect cannot leave the
+    // work half done.
     if inline::scope(|| emitting.as_mut().now_or_never()).is_none() {
         app.handlers.spawn(Span::current().instrument(emitting));
     }

@@ -37,7 +37,7 @@ use crate::http::needs::{self, BodyLimit, Form, Needs};
 use crate::http::open_body::Handover;
 use crate::http::peer::{HungUp, Origin, Peer};
 use crate::http::routes::{Route, Routes};
-use crate::http::unread::{IgnoredFields, Sent};
+use crate::http::unread::{IgnoredFields, RawRequest};
 use crate::mcp::Waited;
 use crate::metric_definitions::RequestLabels;
 use crate::rest::realtime::answer::{OwnForm, in_its_form};
@@ -74,7 +74,7 @@ impl Front {
     }
 
     async fn handle(&self, route: &Route, mut request: Request<Bytes>) -> Response<Body> {
-        let (sent, unread) = (Sent::of(&request), IgnoredFields::default());
+        let (sent, unread) = (RawRequest::of(&request), IgnoredFields::default());
         let is_get = request.method() == Method::GET;
         request.extensions_mut().insert(unread.clone());
         let Ok(mut response) = self.router.clone().oneshot(request.map(Body::from)).await;
@@ -102,7 +102,7 @@ pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer
     let mut response =
         Span::Request(id, trace).instrument(dispatch(&front, request, peer, &request_id)).await;
     if let Ok(value) = HeaderValue::try_from(request_id) {
-        // Hosted code may have set its own.
+        // Hosted code may have set this header itself.
         response.headers_mut().entry(REQUEST_ID).or_insert(value);
     }
     response
@@ -256,8 +256,8 @@ async fn in_a_task(
     let written_bytes = Some(request.body().len()).filter(|_| !request.method().is_safe());
     let now_ms = front.app.core.environment.monotonic_ms();
     let needs = &route.needs;
-    let turn = if needs.duration_of(request.uri()) == needs::Duration::Short {
-        Some(admission.turn(tenant, written_bytes, now_ms).await?)
+    let permit = if needs.duration_of(request.uri()) == needs::Duration::Short {
+        Some(admission.store_permit(tenant, written_bytes, now_ms).await?)
     } else {
         None
     };
@@ -276,11 +276,11 @@ async fn in_a_task(
             Ok(response) => in_envelope(app, response, &id, needs.form),
             Err(refusal) => Answer::refused(refusal).render(&id, app.core.environment.now()),
         };
-        (Box::pin(rest::idempotency::once(app, request, &id, run)).await, turn)
+        (Box::pin(rest::idempotency::once(app, request, &id, run)).await, permit)
     };
     let handled = front.app.handlers.spawn(Span::current().instrument(handling));
-    // The turn is kept until the answer is counted, which bounds the answers that wait for that.
-    let (response, _turn) = handled.await.map_err(|_panicked| ErrorCode::Internal)?;
+    // The permit is kept until the answer is counted, which bounds the answers that wait for that.
+    let (response, _permit) = handled.await.map_err(|_panicked| ErrorCode::Internal)?;
     Ok(admission.answer(tenant, response).await)
 }
 

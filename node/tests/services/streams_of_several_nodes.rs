@@ -63,7 +63,7 @@ impl Cluster for Port {
     }
 
     fn send(&self, to: &NodeKey, message: Message) -> bool {
-        // What is left of a node that was killed is not heard.
+        // Messages from a killed node's remaining tasks are dropped.
         if !self.bus.sees(&self.me, to) || !self.bus.nodes.lock().contains_key(&self.me) {
             return false;
         }
@@ -306,7 +306,7 @@ async fn a_reader_that_comes_while_a_stream_is_claimed_does_not_have_it_claimed_
     for n in 1..=20 {
         let (task, principal) = fleet.task(n).await;
         let core = fleet.core(&fleet.owner(task.id)).unwrap();
-        // Of two claims the one that counts at the node may come first in the store, and be fenced off by the other.
+        // With two claims, the claim that the node keeps may reach the store first, and be fenced off by the other.
         core.streams.read(task.id, Some(0), 1_000).await.unwrap();
         emit(&core, &principal, task.id, "first").await.unwrap();
         // Epochs are counted over all streams: one for each so far.
@@ -373,11 +373,11 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
     let other = if owner == "a" { "b" } else { "a" };
     let (core, there) = (fleet.core(&owner).unwrap(), fleet.core(other).unwrap());
     let mut tail = there.streams.tail(task.id).await.unwrap();
-    // Who reads here wants chunks.
+    // A reader on that node makes the node ask for chunks.
     assert_eq!(there.streams.read(task.id, Some(0), 1_000).await.unwrap().seq, 0);
     assert_eq!(emit(&core, &principal, task.id, "first").await, Ok(1));
-    let patience = Duration::from_secs(20);
-    tokio::time::timeout(patience, tail.wait_for(|tail| tail.seq == 1)).await.unwrap().unwrap();
+    let timeout = Duration::from_secs(20);
+    tokio::time::timeout(timeout, tail.wait_for(|tail| tail.seq == 1)).await.unwrap().unwrap();
     fleet.bus.holds_chunks.store(true, Ordering::Relaxed);
     for seq in 2..=5 {
         assert_eq!(emit(&core, &principal, task.id, &seq.to_string()).await, Ok(seq));
@@ -385,12 +385,12 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
     let ending = Ending::completed(Json::of("done"));
     core.streams.finish(task.id, ending.clone(), Some(task.provider), None).await.unwrap();
     let ended = tail.wait_for(|tail| tail.ended);
-    let tail_at_end = *tokio::time::timeout(patience, ended).await.unwrap().unwrap();
+    let tail_at_end = *tokio::time::timeout(timeout, ended).await.unwrap().unwrap();
     assert_eq!(tail_at_end.seq, 5);
     let reading = there.streams.read(task.id, Some(1), 100_000).await.unwrap();
     assert_eq!(reading.chunks.iter().map(|(seq, _)| *seq).collect::<Vec<_>>(), [2, 3, 4, 5]);
     assert_eq!(reading.ending, Some(ending));
-    // What comes late says nothing new.
+    // Chunks that arrive after the end change nothing.
     fleet.bus.holds_chunks.store(false, Ordering::Relaxed);
     for (to, event) in std::mem::take(&mut *fleet.bus.held.lock()) {
         fleet.bus.event(&to, event);
@@ -431,7 +431,7 @@ async fn a_node_where_nobody_needs_a_stream_does_not_take_it_from_one_that_is_cu
     let (task, principal) = fleet.task(1).await;
     let owner = fleet.owner(task.id);
     let others: Vec<&str> = ["a", "b", "c"].into_iter().filter(|name| *name != owner).collect();
-    // They had to do with it once, and then for longer than a second no more.
+    // The other nodes use the stream once, and then not for longer than a second.
     for (seq, name) in (1..).zip(&others) {
         assert_eq!(emit(&fleet.core(name).unwrap(), &principal, task.id, name).await, Ok(seq));
     }
@@ -450,7 +450,7 @@ async fn a_node_where_nobody_needs_a_stream_does_not_take_it_from_one_that_is_cu
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(fleet.store.stream_head(task.id, 0, 0).await.unwrap().epoch, epoch);
-    // Whoever needs it there gets it.
+    // A node that needs the stream again gets it again.
     assert_eq!(emit(&fleet.core(others[0]).unwrap(), &principal, task.id, "again").await, Ok(40));
 }
 

@@ -82,7 +82,7 @@ impl Scopes {
         self.0 & Self::bit(scope) != 0
     }
 
-    /// As a store column.
+    /// The scopes as the store's column holds them.
     #[must_use]
     pub const fn bits(self) -> u8 {
         self.0
@@ -117,7 +117,8 @@ pub struct Credential {
     pub owner: Owner,
     /// The key that created this session. The session ends with it.
     pub parent: Option<CredentialId>,
-    /// The key or token that issued it, if known. Revoking an agent's key also revokes what it issued.
+    /// The key or token that issued this credential, if known. Revoking an agent's key also revokes what that key
+    /// issued.
     pub made_by: Option<CredentialId>,
     pub label: Option<String>,
     pub scopes: Scopes,
@@ -127,13 +128,14 @@ pub struct Credential {
 }
 
 impl Credential {
-    /// The issuer to record for credentials created with this one: a session's key, otherwise itself.
+    /// The issuer to record for credentials created with this credential: a session's key, otherwise the credential
+    /// itself.
     #[must_use]
     pub fn maker(&self) -> CredentialId {
         self.parent.unwrap_or(self.id)
     }
 
-    /// Whether it can be used at `now`.
+    /// Whether the credential can be used at `now`.
     #[must_use]
     pub fn is_live(&self, now: Timestamp) -> bool {
         self.revoked_at.is_none() && self.expires_at.is_none_or(|end| now < end)
@@ -157,7 +159,7 @@ impl SecretHash {
         Self(Sha256::digest(secret.as_bytes()).into())
     }
 
-    /// For a store column.
+    /// The hash as the store's column holds it.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -218,7 +220,7 @@ impl Secret {
         (!text.is_empty() && text.len() <= SECRET_BYTES_MAX).then(|| Self(text.to_owned()))
     }
 
-    /// Whether it has the format of a secret that Muster generates.
+    /// Whether the secret has the format of a secret that Muster generates.
     #[must_use]
     pub fn has_muster_format(&self) -> bool {
         let made = ["ap_", "as_", "op_", "st_"].iter().find_map(|prefix| self.0.strip_prefix(prefix));
@@ -227,7 +229,7 @@ impl Secret {
         })
     }
 
-    /// Whether it is short enough to brute-force.
+    /// Whether the secret is short enough to brute-force.
     #[must_use]
     pub fn is_guessable(&self) -> bool {
         self.0.chars().count() < UNGUESSABLE_CHARS_MIN
@@ -291,7 +293,7 @@ pub const OPERATOR_CREDENTIAL: CredentialId = CredentialId::from_bytes([0; 16]);
 pub struct Principal {
     pub credential: CredentialId,
     pub kind: CredentialKind,
-    /// The agent it acts as: its own, or the one its user chose.
+    /// The agent that the principal acts as: its own, or the agent that its user chose.
     pub agent: Option<AgentId>,
     /// The user, when the credential is a user's.
     pub user: Option<UserId>,
@@ -302,12 +304,12 @@ pub struct Principal {
     pub as_of: u64,
     /// Where the caller connects from; none for callers within the node.
     pub address: Option<std::net::IpAddr>,
-    /// As of authentication.
+    /// The tenant at the time of authentication.
     pub tenant: Tenant,
 }
 
 impl Principal {
-    /// The agent it acts as, or `forbidden` if there is none.
+    /// The agent that the principal acts as, or `forbidden` if there is none.
     pub fn acting_agent(&self) -> Result<AgentId, Refusal> {
         self.agent.ok_or_else(|| {
             let message = "name the agent to act as: X-Agent-ID header, or agent_id when connecting";

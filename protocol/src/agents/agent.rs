@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::account::check_name;
 use super::audience::{Audience, Viewer, is_there};
-use super::capability::folded;
+use super::capability::normalized;
 use super::protocol_version::{Version, read_declared};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -40,7 +40,7 @@ text_forms! {
     pub enum AgentStatus {
         /// Published and able to work.
         Active = "active",
-        /// Its owner switched it off.
+        /// The agent's owner has switched it off.
         Inactive = "inactive",
         /// Not published yet.
         Draft = "draft",
@@ -57,7 +57,7 @@ impl AgentStatus {
         !matches!(self, Self::Suspended | Self::Banned)
     }
 
-    /// Whether it appears in discovery.
+    /// Whether an agent with this status appears in discovery.
     #[must_use]
     pub const fn is_discoverable(self) -> bool {
         matches!(self, Self::Active)
@@ -74,7 +74,7 @@ pub struct Agent {
     pub capabilities: Vec<String>,
     pub pricing_model: PricingModel,
     pub base_price: Amount,
-    /// Verifies its signatures.
+    /// Verifies the agent's signatures.
     pub public_key: Option<PublicKey>,
     /// Protocol versions it speaks.
     pub protocol_versions: Vec<String>,
@@ -86,10 +86,10 @@ pub struct Agent {
     pub takes_work_from: Audience,
     pub tasks_completed: u64,
     pub tasks_failed: u64,
-    /// When it was registered.
+    /// When the agent was registered.
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
-    /// When it was last online.
+    /// When the agent was last online.
     pub last_seen_at: Option<Timestamp>,
 }
 
@@ -267,10 +267,10 @@ pub fn require_capabilities<'a>(
     required: impl IntoIterator<Item = &'a str>,
 ) -> Result<(), Refusal> {
     let listed: std::collections::HashSet<String> =
-        capabilities.iter().map(|capability| folded(capability)).collect();
+        capabilities.iter().map(|capability| normalized(capability)).collect();
     let mut missing: Vec<&str> = Vec::new();
     for required in required {
-        if !listed.contains(&folded(required)) && !missing.contains(&required) {
+        if !listed.contains(&normalized(required)) && !missing.contains(&required) {
             missing.push(required);
         }
     }

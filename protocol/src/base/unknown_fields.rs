@@ -37,7 +37,7 @@ enum Step {
 }
 
 /// An object as it was sent.
-type Sent<'a> = BTreeMap<String, &'a RawValue>;
+type RawObject<'a> = BTreeMap<String, &'a RawValue>;
 
 /// A struct's field names, aliases included; `None` for other types.
 #[must_use]
@@ -161,7 +161,7 @@ fn look(shape: Shape, text: &str, path: &mut Vec<Step>, unread: &mut Vec<String>
     }
     let known = if text.starts_with('{') { (shape.fields_at)(path) } else { None };
     let Some(known) = known else { return Ok(()) };
-    let sent: Sent<'_> = serde_json::from_str(text).unwrap_or_default();
+    let sent: RawObject<'_> = serde_json::from_str(text).unwrap_or_default();
     // Fields that were sent under an alias.
     let mut taken: Vec<&str> = Vec::new();
     for (name, value) in &sent {
@@ -189,7 +189,7 @@ fn look(shape: Shape, text: &str, path: &mut Vec<Step>, unread: &mut Vec<String>
 /// The alias under which `field` was sent, if any.
 #[must_use]
 pub fn sent_name<T: DeserializeOwned>(text: &[u8], field: &str) -> Option<String> {
-    let sent: Sent<'_> = serde_json::from_slice(text).ok()?;
+    let sent: RawObject<'_> = serde_json::from_slice(text).ok()?;
     let known = fields::<T>()?;
     if !known.contains(&field) || sent.contains_key(field) {
         return None;
@@ -201,7 +201,7 @@ pub fn sent_name<T: DeserializeOwned>(text: &[u8], field: &str) -> Option<String
 fn other_name<'a>(
     shape: Shape,
     path: &[Step],
-    sent: &'a Sent<'_>,
+    sent: &'a RawObject<'_>,
     known: &[&str],
     field: &str,
 ) -> Option<&'a str> {
@@ -250,7 +250,7 @@ pub fn shortened(name: &str) -> String {
     }
 }
 
-/// If a field is missing and an unknown one was probably meant for it, names that one in the refusal.
+/// If a field is missing and an unknown one was probably meant for it, names the unknown field in the refusal.
 #[must_use]
 pub fn sent_instead(refusal: Refusal, unread: &[String]) -> Refusal {
     let is_missing = refusal.message.as_deref().is_some_and(|message| message.ends_with(" is missing"));

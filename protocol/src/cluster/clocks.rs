@@ -28,7 +28,7 @@ impl Clocks {
     pub fn off_by_ms(&self) -> Option<i64> {
         let mut all = self.all_ahead_ms.clone();
         all.sort_unstable();
-        // Take the lower median, so that all nodes choose the same.
+        // Take the lower median, so that all nodes choose the same offset.
         Some(all.get(all.len().saturating_sub(1) / 2)? - self.ahead_ms)
     }
 
@@ -64,7 +64,7 @@ mod tests {
             sorted.sort_unstable();
             assert_eq!([shown(0), shown(1), shown(2)], [sorted[1]; 3], "{clocks:?}");
         }
-        // Two go by the earlier, and one by its own.
+        // Two nodes go by the earlier clock, and a lone node by its own.
         assert_eq!(of(5_000, &[0]).correction(0), -5_000);
         assert_eq!(of(0, &[5_000]).correction(0), 0);
         assert_eq!(of(5_000, &[]).correction(0), 0);

@@ -18,7 +18,7 @@ const TOPICS_PER_PEER_MAX: usize = 4_194_304;
 
 #[derive(Debug, Default)]
 pub struct Interests {
-    mine: HashMap<SmolStr, Mine>,
+    mine: HashMap<SmolStr, LocalInterest>,
     peers: HashMap<NodeKey, Peer>,
     wanted_by: HashMap<SmolStr, Vec<NodeKey>>,
     tokens: u64,
@@ -26,11 +26,11 @@ pub struct Interests {
 }
 
 #[derive(Debug, Default)]
-struct Mine {
+struct LocalInterest {
     subscribers: usize,
     /// Peers that have not acknowledged the subscription.
     unconfirmed: HashSet<NodeKey>,
-    /// Tokens up to this one belong to an earlier subscription, which has been released.
+    /// Tokens up to this value belong to an earlier subscription, which has been released.
     stale_token: u64,
 }
 
@@ -40,7 +40,8 @@ struct Peer {
     /// Unacknowledged announcements, by token.
     told: BTreeMap<u64, Vec<SmolStr>>,
     suspect: bool,
-    /// Whether it has said so since it last fell behind. Older versions take the wildcard for a plain topic.
+    /// Whether the peer has said that it knows the wildcard, since it last fell behind. Older versions take the
+    /// wildcard for a plain topic.
     knows_wildcard: bool,
 }
 
@@ -56,7 +57,7 @@ impl Interests {
         }
         let mut send = self.count_join(topic);
         if self.defer(topic) {
-            self.mine.insert(topic.clone(), Mine { subscribers: 1, ..Mine::default() });
+            self.mine.insert(topic.clone(), LocalInterest { subscribers: 1, ..LocalInterest::default() });
             return (send, true);
         }
         let (announcements, confirmed) = self.announce(topic);
@@ -66,7 +67,8 @@ impl Interests {
 
     /// Adds a new topic, and asks the peers to acknowledge it.
     fn announce(&mut self, topic: &SmolStr) -> (ToSend, bool) {
-        let mut mine = Mine { subscribers: 1, unconfirmed: HashSet::new(), stale_token: self.tokens };
+        let mut mine =
+            LocalInterest { subscribers: 1, unconfirmed: HashSet::new(), stale_token: self.tokens };
         let mut send = Vec::with_capacity(self.peers.len());
         for (key, peer) in &mut self.peers {
             self.tokens += 1;

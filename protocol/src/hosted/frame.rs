@@ -2,8 +2,8 @@
 //!
 //! [`read`] parses a host's frames; [`event`] encodes an instance's events.
 
-mod asked;
 mod event_frame;
+mod host_request;
 mod reading;
 mod start;
 #[cfg(test)]
@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-pub use self::asked::{Asked, Call};
 pub use self::event_frame::event;
+pub use self::host_request::{Call, HostRequest};
 pub use self::reading::read;
 pub use self::start::{connections, pages};
 use super::event::{Body, Headers};
@@ -101,7 +101,7 @@ pub struct Head {
 
 /// An event's output, whole or partial.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Given {
+pub struct EventOutput {
     pub value: Option<Json>,
     /// Sent once per HTTP request.
     pub head: Option<Head>,
@@ -113,9 +113,9 @@ pub struct Given {
 pub struct Decision {
     /// Used to look up the connection.
     pub tags: Option<Vec<SmolStr>>,
-    /// Whether it may not change the state.
+    /// Whether the client may not change the state.
     pub readonly: Option<bool>,
-    /// Whether it receives SDK frames.
+    /// Whether the client receives SDK frames.
     pub protocol: Option<bool>,
     /// Per-connection state.
     pub state: Option<Json>,
@@ -144,19 +144,19 @@ pub enum InstanceFrame {
     /// Closes a client's connection.
     Close { client: u64, code: u16, reason: String },
     /// Partial output of an event.
-    Part { event: u64, given: Given },
+    Part { event: u64, given: EventOutput },
     /// An event has finished.
     Done {
         event: u64,
-        /// Its output or error.
-        result: Result<Given, String>,
+        /// The event's output or error.
+        result: Result<EventOutput, String>,
     },
     /// The instance is idle.
     Idle,
     /// The last frame of this start.
     Stopped,
     /// A request and its number.
-    Ask(u64, Asked),
+    Ask(u64, HostRequest),
 }
 
 /// A host's frame about a tunnel: a connection through its link, by which it is the client of an instance.
@@ -188,7 +188,7 @@ pub enum FromHost {
     /// About a tunnel, by the number that the host gave it.
     Tunnel(u64, TunnelFrame),
     /// A request from code outside any instance, and its number.
-    Ask(u64, Asked),
+    Ask(u64, HostRequest),
 }
 
 /// Why an instance is stopped.
@@ -229,25 +229,25 @@ pub enum ToHost<'a> {
     },
     /// The instance has room for more messages of this tunnel.
     TunnelReady { s: u64 },
-    /// The host confirms it with a close of its own.
+    /// The host confirms the tunnel's end with a close of its own.
     TunnelClose { s: u64, code: u16, reason: &'a str },
     /// The number of frames received by the server.
     Ack { got: u64 },
     Start {
-        /// Its number on this link.
+        /// The instance's number on this link.
         i: u64,
         class: &'a str,
         name: &'a str,
         /// Fencing token: of two concurrent starts, the store accepts writes only from the newer.
         epoch: u64,
-        /// Its state; none if nothing is stored.
+        /// The instance's state; none if nothing is stored.
         #[serde(skip_serializing_if = "Option::is_none")]
         state: Option<&'a Json>,
         /// The number of connections in the following frames.
         connections: usize,
         /// The number of pages in the following frames.
         pages: usize,
-        /// Whether it has timers.
+        /// Whether the instance has timers.
         timers: bool,
         /// Passed by the caller that woke the instance.
         #[serde(skip_serializing_if = "Option::is_none")]

@@ -26,7 +26,7 @@ impl Pages {
     }
 }
 
-/// What is written in one transaction.
+/// The changes that one transaction writes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Change {
     /// The state, if it has changed.
@@ -38,7 +38,7 @@ pub struct Change {
 /// The stored data that an instance starts with.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Claimed {
-    /// Higher than that of any start before.
+    /// The start's epoch, which is higher than that of any earlier start.
     pub epoch: u64,
     /// None if none was ever stored.
     pub state: Option<Json>,
@@ -95,13 +95,13 @@ pub type Answer = Result<Option<Json>, Problem>;
 /// The result of a [`Job`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// Of [`Job::Claim`].
+    /// The result of [`Job::Claim`].
     Claimed(Box<Claimed>),
-    /// Of [`Job::Read`]: epoch and state, if there is a row.
+    /// The result of [`Job::Read`]: epoch and state, if there is a row.
     Read(Option<(u64, Option<Json>)>),
-    /// Of [`Job::Save`] and [`Job::Tidy`].
+    /// The result of [`Job::Save`] and [`Job::Tidy`].
     Written,
-    /// Of [`Job::Command`].
+    /// The result of [`Job::Command`].
     Answered(Answer),
     /// Somebody else has claimed the instance since.
     Fenced,

@@ -17,7 +17,7 @@ use crate::base::json::replace_surrogates;
 pub struct HighSurrogate(u16);
 
 impl HighSurrogate {
-    /// As four hex digits.
+    /// The surrogate as four hex digits.
     #[must_use]
     pub fn digits(self) -> String {
         format!("{:04x}", self.0)
@@ -96,13 +96,13 @@ impl Piece {
         Self { text: replace_surrogates(text), halves: Halves { begins, ends } }
     }
 
-    /// Whether it has neither text nor a surrogate.
+    /// Whether the piece has neither text nor a surrogate.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.text.is_empty() && self.halves.are_none()
     }
 
-    /// Whether it starts with a low surrogate, which may pair with the end of the previous piece.
+    /// Whether the piece starts with a low surrogate, which may pair with the end of the previous piece.
     #[must_use]
     pub fn begins_with_half(&self) -> bool {
         self.halves.begins.is_some()
@@ -143,13 +143,13 @@ pub fn from_json<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Pi
             Ok(Piece::of(bytes))
         }
     }
-    struct Sent(Piece);
-    impl<'de> Deserialize<'de> for Sent {
+    struct RawPiece(Piece);
+    impl<'de> Deserialize<'de> for RawPiece {
         fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
             deserializer.deserialize_bytes(Text).map(Self)
         }
     }
-    Ok(Option::<Sent>::deserialize(deserializer)?.map(|sent| sent.0))
+    Ok(Option::<RawPiece>::deserialize(deserializer)?.map(|sent| sent.0))
 }
 
 #[cfg(test)]
@@ -157,13 +157,13 @@ mod tests {
     use super::*;
 
     #[derive(Deserialize)]
-    struct Said {
+    struct TextField {
         #[serde(default, deserialize_with = "from_json")]
         text: Option<Piece>,
     }
 
     fn piece(json: &str) -> Piece {
-        serde_json::from_str::<Said>(&format!("{{\"text\":{json}}}")).unwrap().text.unwrap()
+        serde_json::from_str::<TextField>(&format!("{{\"text\":{json}}}")).unwrap().text.unwrap()
     }
 
     /// The text of pieces one after another, and the half that is left.
@@ -191,8 +191,8 @@ mod tests {
             assert_eq!(joined(pieces), (text.to_owned(), left), "{pieces:?}");
         }
         assert!(piece(r#""""#).is_empty() && !piece(r#""\ud83d""#).is_empty());
-        assert!(serde_json::from_str::<Said>(r#"{"text":null}"#).unwrap().text.is_none());
-        assert!(serde_json::from_str::<Said>(r#"{"text":7}"#).is_err());
+        assert!(serde_json::from_str::<TextField>(r#"{"text":null}"#).unwrap().text.is_none());
+        assert!(serde_json::from_str::<TextField>(r#"{"text":7}"#).is_err());
     }
 
     #[test]

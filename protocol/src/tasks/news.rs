@@ -46,7 +46,7 @@ impl Change {
         }
     }
 
-    /// Whether a change delivered later makes this one obsolete.
+    /// Whether a change that is delivered later makes this change obsolete.
     #[must_use]
     pub fn is_superseded_by(self, later: Self) -> bool {
         self.place() <= later.place()
@@ -150,11 +150,11 @@ pub fn events(reader: Owner, task: &Task, change: Change, ended_by: Option<Agent
 pub fn notice_of(name: &str, payload: &Json) -> Option<Notice> {
     #[derive(Deserialize)]
     struct Payload {
-        task: Option<Shown>,
+        task: Option<TaskFields>,
         hiring: Option<Hired>,
     }
     #[derive(Deserialize)]
-    struct Shown {
+    struct TaskFields {
         id: TaskId,
         status: TaskStatus,
         created_at: Timestamp,
@@ -196,7 +196,7 @@ pub fn notice_of(name: &str, payload: &Json) -> Option<Notice> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NoticeCursor {
     until: Timestamp,
-    /// With their delivery times, oldest first.
+    /// The notices with their delivery times, oldest first.
     notices: VecDeque<(Timestamp, Notice)>,
 }
 

@@ -21,12 +21,12 @@ pub struct MessagesChannel {
     _subscription: Subscription,
     /// Set with the write scope, since delivery takes messages from the queue.
     _membership: Option<Membership>,
-    /// Set without it: the join only observes messages.
+    /// Set without the write scope: the join only observes messages.
     _listening: Option<Listening>,
 }
 
 #[derive(Deserialize)]
-struct Named {
+struct MessageRef {
     message_id: MessageId,
     reason: Option<String>,
 }
@@ -61,7 +61,7 @@ impl MessagesChannel {
             event::REJECT => Verdict::Rejected(None),
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
-        let Named { message_id, reason } = read_object(payload.json()?.as_str())?;
+        let MessageRef { message_id, reason } = read_object(payload.json()?.as_str())?;
         let verdict = match verdict {
             Verdict::Acknowledged => Verdict::Acknowledged,
             Verdict::Rejected(_) => Verdict::rejected(reason, &socket.core.limits)?,

@@ -8,7 +8,7 @@ use muster_protocol::wire::websocket::CloseCode;
 use ractor::{Actor, ActorCell, ActorRef, ActorRuntime, SupervisionEvent};
 
 use super::Socket;
-use super::join::{JoinActor, JoinMessage, Turn};
+use super::join::{Handling, JoinActor, JoinMessage};
 use crate::runtime::inbox::Wake;
 use crate::runtime::span::Span;
 use crate::runtime::supervisor::ActorResult;
@@ -77,9 +77,9 @@ struct AwakeJoin;
 struct Waiting {
     socket: Arc<Socket>,
     join: Arc<JoinActor>,
-    turn: Option<Turn>,
+    handling: Option<Handling>,
     done: bool,
-    /// That of the socket.
+    /// The socket's span.
     span: Span,
 }
 
@@ -103,9 +103,9 @@ impl Actor for AwakeJoin {
 
     /// Here and not in `pre_start`, because a crash here is supervised.
     async fn post_start(&self, myself: ActorRef<Wake>, waiting: &mut Waiting) -> ActorResult {
-        while let Some(turn) = waiting.turn.take() {
-            let channel = waiting.span.instrument(turn).await;
-            waiting.turn = waiting.join.next_turn(&waiting.socket, channel);
+        while let Some(handling) = waiting.handling.take() {
+            let channel = waiting.span.instrument(handling).await;
+            waiting.handling = waiting.join.handle_next(&waiting.socket, channel);
         }
         waiting.done = true;
         myself.stop(None);
@@ -115,11 +115,11 @@ impl Actor for AwakeJoin {
 
 impl Socket {
     /// Spawns an actor to continue a join's pending handler.
-    pub(super) fn stay_awake(self: &Arc<Self>, join: &Arc<JoinActor>, turn: Turn) {
+    pub(super) fn stay_awake(self: &Arc<Self>, join: &Arc<JoinActor>, handling: Handling) {
         let waiting = Waiting {
             socket: self.clone(),
             join: join.clone(),
-            turn: Some(turn),
+            handling: Some(handling),
             done: false,
             span: Span::current(),
         };
@@ -147,7 +147,7 @@ impl Socket {
         } else if is_joined {
             join.outlet.fail(ErrorCode::ChannelCrash.reason());
         } else {
-            // It was replaced or is being left; the reply to that reports its end.
+            // The join was replaced or is being left, and the reply to that request reports its end.
             join.outlet.silence();
         }
         for message in waiting {

@@ -36,11 +36,11 @@ pub(super) enum JoinMessage {
         payload: OwnedPayload,
         /// What the reply must echo.
         reference: Ref,
-        /// The join of the same topic that this one replaces, and a signal that it has been answered.
+        /// The join of the same topic that is replaced, and a signal that the replaced join has been answered.
         before: Option<(Arc<JoinActor>, oneshot::Receiver<()>)>,
         /// Keeps the agent online from the end of the replaced join until this one is answered.
         online: Option<OnlineHold>,
-        fare: JoinCost,
+        cost: JoinCost,
         /// Counts towards the socket's in-flight limit.
         permit: InFlight,
     },
@@ -54,7 +54,7 @@ pub(super) enum JoinMessage {
 }
 
 /// The handling of one message. Resolves to the channel if it is still joined.
-pub(super) type Turn = Pin<Box<dyn Future<Output = Option<Channel>> + Send>>;
+pub(super) type Handling = Pin<Box<dyn Future<Output = Option<Channel>> + Send>>;
 
 pub(super) struct JoinActor {
     pub outlet: Arc<Outlet>,
@@ -101,16 +101,16 @@ impl JoinActor {
                 }
             }
         };
-        let mut turn = self.turn(socket, channel, message);
+        let mut handling = self.handle(socket, channel, message);
         loop {
             let mut context = Context::from_waker(Waker::noop());
-            match catch_unwind(AssertUnwindSafe(|| turn.as_mut().poll(&mut context))) {
-                Ok(Poll::Ready(channel)) => match self.next_turn(socket, channel) {
-                    Some(next) => turn = next,
+            match catch_unwind(AssertUnwindSafe(|| handling.as_mut().poll(&mut context))) {
+                Ok(Poll::Ready(channel)) => match self.handle_next(socket, channel) {
+                    Some(next) => handling = next,
                     None => return true,
                 },
                 Ok(Poll::Pending) => {
-                    socket.stay_awake(self, turn);
+                    socket.stay_awake(self, handling);
                     return true;
                 }
                 Err(_panicked) => {
@@ -124,11 +124,11 @@ impl JoinActor {
     }
 
     /// Returns the handler for the next queued message; without one, the join sleeps or ends.
-    pub fn next_turn(self: &Arc<Self>, socket: &Arc<Socket>, channel: Option<Channel>) -> Option<Turn> {
+    pub fn handle_next(self: &Arc<Self>, socket: &Arc<Socket>, channel: Option<Channel>) -> Option<Handling> {
         let mut inner = self.inner.lock();
         if let Some(message) = inner.queue.as_mut().and_then(|queue| queue.pop_front()) {
             drop(inner);
-            return Some(self.turn(socket, channel, message));
+            return Some(self.handle(socket, channel, message));
         }
         inner.queue = None;
         if inner.ending {
@@ -163,10 +163,15 @@ impl JoinActor {
         queue
     }
 
-    fn turn(self: &Arc<Self>, socket: &Arc<Socket>, channel: Option<Channel>, message: JoinMessage) -> Turn {
+    fn handle(
+        self: &Arc<Self>,
+        socket: &Arc<Socket>,
+        channel: Option<Channel>,
+        message: JoinMessage,
+    ) -> Handling {
         let (this, socket) = (self.clone(), socket.clone());
         match message {
-            JoinMessage::Join { topic, payload, reference, before, online, fare, permit } => {
+            JoinMessage::Join { topic, payload, reference, before, online, cost, permit } => {
                 Box::pin(async move {
                     let _until_answered = (permit, online);
                     if let Some((old, answered)) = before {
@@ -174,7 +179,7 @@ impl JoinActor {
                         let _answered = answered.await;
                         super::end_join(&old);
                     }
-                    this.join(&socket, topic, &payload, &reference, &fare).await
+                    this.join(&socket, topic, &payload, &reference, &cost).await
                 })
             }
             JoinMessage::Push { event, payload, reference, permit } => Box::pin(async move {
@@ -202,13 +207,13 @@ impl JoinActor {
         topic: Topic,
         payload: &OwnedPayload,
         reference: &Ref,
-        fare: &JoinCost,
+        cost: &JoinCost,
     ) -> Option<Channel> {
-        let joined = match socket.pay(fare).await {
+        let joined = match socket.pay(cost).await {
             Ok(()) => {
                 let joined =
                     Channel::join(Push { socket, outlet: &self.outlet, payload, reference }, topic).await;
-                socket.settle(fare, self.outlet.topic(), joined.is_ok());
+                socket.settle(cost, self.outlet.topic(), joined.is_ok());
                 joined
             }
             Err(refusal) => Err(refusal),

@@ -34,7 +34,7 @@ use smol_str::SmolStr;
 use self::actor::Awake;
 use self::join::{JoinActor, JoinMessage};
 use self::join_cost::AskedFor;
-use self::throttle::Turn;
+use self::throttle::Throttle;
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::outlet::{JoinOwner, JoinRefs, reply_frame};
@@ -57,7 +57,7 @@ pub struct Socket {
     /// The memory reserved for the large message that is being received.
     next_share: Mutex<Option<Box<Share<Tenant>>>>,
     life: Arc<PeerLiveness>,
-    turn: Turn,
+    throttle: Throttle,
     awake: Mutex<Awake>,
     registered: OnceLock<Registered>,
     myself: std::sync::Weak<Self>,
@@ -119,7 +119,7 @@ impl Socket {
             in_flight: AtomicUsize::new(0),
             next_share: Mutex::default(),
             life: Arc::new(PeerLiveness::new(now_ms)),
-            turn: Turn::default(),
+            throttle: Throttle::default(),
             awake: Mutex::default(),
             registered: OnceLock::new(),
             myself: myself.clone(),
@@ -266,8 +266,8 @@ impl Socket {
 
     fn join(&self, message: &Inbound<'_>, topic: Topic) {
         let name = SmolStr::from(message.topic.as_deref().unwrap_or_default());
-        let fare = match self.take_message().and_then(|()| self.fare(&name, topic)) {
-            Ok(fare) => fare,
+        let cost = match self.take_message().and_then(|()| self.join_cost(&name, topic)) {
+            Ok(cost) => cost,
             Err(refusal) => {
                 self.refuse(message, &refusal);
                 return;
@@ -298,7 +298,7 @@ impl Socket {
             if matches!(topic, Topic::Agent(_) | Topic::Discovery) {
                 online = self.principal.agent.and_then(|agent| self.core.online.hold(agent));
             }
-            // Every join gets a reply: the new one waits for the old one's.
+            // Every join gets a reply, so the new join waits until the old join has been answered.
             match old.outlet.when_answered() {
                 Some(answered) => before = Some((old, answered)),
                 None => end_join(&old),
@@ -306,7 +306,7 @@ impl Socket {
         }
         let payload = OwnedPayload::from(message.payload);
         let reference = message.reference.clone();
-        join.tell(&socket, JoinMessage::Join { topic, payload, reference, before, online, fare, permit });
+        join.tell(&socket, JoinMessage::Join { topic, payload, reference, before, online, cost, permit });
     }
 
     fn take_message(&self) -> Result<(), Refusal> {

@@ -21,7 +21,7 @@ pub type ExpiryCursor = (Timestamp, TaskId);
 /// How many records of one kind a refusal names.
 pub const NAMED_MAX: usize = 20;
 
-/// Who is erased.
+/// The account that an erasure removes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Subject {
     User(UserId),
@@ -68,9 +68,9 @@ pub struct DeletedTask {
 pub enum TaskBatch {
     /// Empty if this step only prepared the next.
     Deleted(Vec<DeletedTask>),
-    /// These have to end first.
+    /// These tasks have to end first.
     Open(Vec<TaskId>),
-    /// This has to be deleted first.
+    /// This conversation has to be deleted first.
     InConversation(ConversationId),
 }
 
@@ -91,14 +91,14 @@ pub trait ErasureStore: Send + Sync + 'static {
         after: ExpiryCursor,
         limit: usize,
     ) -> StoreResult<Option<ExpiredTasks>>;
-    /// The open ones among a task, its ancestors and its descendants.
+    /// The open tasks among a task, its ancestors and its descendants.
     async fn open_relatives(&self, task: TaskId) -> StoreResult<Vec<TaskId>>;
     /// `None` once none is left.
     async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskBatch>>;
     /// Notes what the responses that older nodes have stored are about, so that erasure finds them.
     async fn index_responses(&self) -> StoreResult<()>;
 
-    /// Records an erasure, bans its agents and revokes its credentials, which it returns.
+    /// Records an erasure, bans its agents and revokes its credentials. Returns the revoked credentials.
     async fn begin_erasure(
         &self,
         subject: Subject,
@@ -117,8 +117,8 @@ pub trait ErasureStore: Send + Sync + 'static {
     /// Removes users' text from an account's entries in the ledger.
     async fn erase_references(&self, account: AccountId) -> StoreResult<()>;
     /// Whether any agent lists a capability.
-    async fn is_offered(&self, folded_capability: String) -> StoreResult<bool>;
-    /// Nothing may refer to them any more.
+    async fn is_offered(&self, normalized_capability: String) -> StoreResult<bool>;
+    /// Deletes accounts. No row may refer to them any more.
     async fn delete_accounts(&self, accounts: Vec<AccountId>) -> StoreResult<Result<(), Unsettled>>;
 
     /// Empties the embedded store's journals, which may hold copies of deleted rows.

@@ -5,7 +5,7 @@
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, MessageId, UserId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::messages::mailbox::{Attempt, Counted};
+use muster_protocol::messages::mailbox::{Attempt, CountedPush};
 use muster_protocol::messages::message::{Message, MessageStatus, Verdict};
 use muster_protocol::signing::statement::Digest;
 
@@ -13,7 +13,7 @@ use super::{Page, PageRequest, StoreResult};
 
 #[derive(Clone, Debug)]
 pub struct NewMessage {
-    /// In the queued state.
+    /// The message, in the queued state.
     pub message: Message,
     /// For `exactly_once`: the idempotency key, and the digest that a repeat must match.
     pub once: Option<(String, Digest)>,
@@ -41,18 +41,18 @@ pub fn queued_bytes(message: &Message) -> usize {
 pub struct Mail {
     /// Increases with each message to the same recipient.
     pub seq: u64,
-    /// Its counters already include this delivery attempt.
+    /// The message's counters already include this delivery attempt.
     pub message: Message,
-    /// Whether it waits for an acknowledgement.
+    /// Whether the message waits for an acknowledgement.
     pub is_open: bool,
 }
 
 impl Mail {
     /// The delivery state that the recipient's mailbox tracks.
     #[must_use]
-    pub const fn counted(&self) -> Counted {
+    pub const fn counted(&self) -> CountedPush {
         let (id, retries) = (self.message.id, self.message.retries);
-        Counted { seq: self.seq, id, retries, is_open: self.is_open }
+        CountedPush { seq: self.seq, id, retries, is_open: self.is_open }
     }
 }
 
@@ -60,7 +60,7 @@ impl Mail {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Waiting {
     pub messages: usize,
-    /// Bytes of their payloads.
+    /// Bytes of the waiting messages' payloads.
     pub bytes: usize,
     /// `(messages, bytes)` of each sender with a large share of the queue.
     pub heavy: Vec<(AgentId, (usize, usize))>,

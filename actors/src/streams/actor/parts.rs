@@ -1,7 +1,8 @@
 //! On the owner: appends the parts that the server has written, such as questions and answers.
 //!
-//! A batch stores them with the task's change, and counts them in its record. The owner appends them as soon as it has
-//! that record, so they precede the chunks of every later claim, and no reader finds a record without its parts.
+//! A batch stores these parts with the task's change, and counts them in the task's record. The owner appends them as
+//! soon as it has that record, so they precede the chunks of every later claim, and no reader finds a record without
+//! its parts.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limit;
@@ -20,7 +21,8 @@ impl State {
             && !self.is_leaving()
     }
 
-    /// Whether a chunk cannot be appended before [`Self::prepare`]. A restart must know what it keeps, and a turn its size.
+    /// Whether a chunk cannot be appended before [`Self::prepare`]. A restart must know which text it keeps, and a turn
+    /// must know its size.
     pub(super) fn is_unprepared_for(&self, chunk: &NewChunk) -> bool {
         let needs_summary = || {
             self.task.turn_of().is_some()

@@ -74,10 +74,10 @@ impl Dispatcher {
             Command::StopWaiting(worker) => workers.stop_waiting(worker),
             Command::Unregister(worker) => workers.unregister(worker, self.state.grace_until()),
             Command::Refused(worker, why) => workers.note_refusal(worker, &why),
-            Command::Hint(lane, turn) => workers.planner.hint(lane, turn),
+            Command::Hint(lane, position) => workers.planner.hint(lane, position),
             Command::Polled(lanes) => {
-                for (lane, turn) in lanes {
-                    workers.planner.polled(lane, turn, self.state.monotonic_ms());
+                for (lane, position) in lanes {
+                    workers.planner.polled(lane, position, self.state.monotonic_ms());
                 }
             }
             Command::Changed(tasks) => {
@@ -156,8 +156,8 @@ impl Dispatcher {
 
     /// Replies to a committed batch. Returns the jobs whose notifications are still to be published.
     ///
-    /// Streams know of a claim before its worker does, clients of a task before they hear of its claim, and a worker has
-    /// its answers before its next task.
+    /// Announces a committed batch. The order matters: a stream learns of a claim before the worker does, a client
+    /// learns of a task before its claim, and a worker gets its answers before its next task.
     fn committed(&self, batch: &Batch, replies: Replies, mut result: BatchResult) -> Vec<Arc<Job>> {
         let grace_until = self.state.grace_until();
         let worker_events = self.state.workers.lock().record_claims(batch, &result, grace_until);
@@ -210,7 +210,8 @@ impl Worker for Dispatcher {
             self.state.note_store(result.is_ok());
             match result {
                 Ok(result) => {
-                    // A batch's notifications overlap the next transaction, but finish before that one's begin.
+                    // A batch's notifications overlap the next transaction, but finish before the next batch's
+                    // notifications begin.
                     notifying.join_next().await;
                     let jobs = self.committed(&batch, replies, result);
                     let notifier = self.notifier.clone();

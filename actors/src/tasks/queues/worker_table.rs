@@ -24,11 +24,11 @@ use crate::runtime::reply::Reply;
 pub(super) struct Demand {
     pub slots: usize,
     pub filter: Arc<WorkFilter>,
-    /// Lanes that follow from its agent's record.
+    /// Lanes that follow from the worker's agent's record.
     pub lanes: Vec<Lane>,
-    /// Those of `lanes`, by name.
+    /// The names of the capabilities that `lanes` stand for.
     pub capabilities: Arc<[String]>,
-    /// The lane of tasks that name its agent, or its group's lane.
+    /// The lane of the tasks that name the worker's agent, or the lane of the worker's group.
     pub own_lane: Option<Lane>,
     pub lease_ms: Option<i64>,
 }
@@ -278,7 +278,7 @@ impl WorkerTable {
     pub fn add_free_workers(&mut self, batch: &mut Batch) {
         batch.scans = self.planner.plan();
         let mut new_tasks: HashMap<Lane, usize> = HashMap::new();
-        for job in batch.additions().filter(|job| job.needs_turn()) {
+        for job in batch.additions().filter(|job| job.needs_position()) {
             *new_tasks.entry(job.lane).or_default() += 1;
         }
         for (lane, count) in new_tasks {

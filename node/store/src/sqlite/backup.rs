@@ -233,7 +233,7 @@ fn take_out(backup: &Connection, figures: &Partial) -> StoreResult<()> {
     backup.execute_batch("DROP TABLE backup_figures").map_err(sql_error)
 }
 
-/// Checkpoints the old database into a single file, so that it can be replaced atomically.
+/// Makes the old database a single file with a WAL checkpoint, so that it can be replaced atomically.
 fn settle(path: &Path) -> StoreResult<()> {
     if is_full(path) {
         // Corruption is only logged: it may be the reason for the restore.
@@ -314,7 +314,7 @@ mod tests {
                 let chunks = copy.read_chunks(*id, 0, u64::MAX >> 1, usize::MAX).await.unwrap();
                 assert!(chunks.len() as u64 >= before, "{} of {before}", chunks.len());
                 assert!(chunks.iter().zip(1..).all(|(found, seq)| *found == chunk(seq)));
-                // It goes on where it was.
+                // The stream continues in the copy at the seq that it had reached.
                 let head = copy.claim_stream(*id, 0, 0).await.unwrap();
                 let next = append_of(*id, head.epoch, vec![chunk(head.last_seq + 1)]);
                 append(&copy, next).await.unwrap();

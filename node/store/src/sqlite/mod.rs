@@ -40,7 +40,7 @@ pub struct Database {
     pub(crate) memtable: Arc<Mutex<Memtable>>,
     /// Whether a reader has kept the write-ahead log from being emptied.
     is_log_due: AtomicBool,
-    /// Held as long as the store is open: two processes on one folder would fence each other off in turns.
+    /// Held as long as the store is open: two processes on one folder would keep fencing each other off.
     _lock: File,
 }
 
@@ -71,9 +71,9 @@ impl Database {
         connection.pragma_update(None, "journal_mode", "WAL").map_err(sql_error)?;
         // Sync every commit before acknowledging it, to survive a machine failure as well as a process crash.
         connection.pragma_update(None, "synchronous", "FULL").map_err(sql_error)?;
-        // Concurrent streams dirty the same pages repeatedly, so rarer checkpoints copy fewer pages.
+        // Concurrent streams dirty the same pages repeatedly, so rarer WAL checkpoints copy fewer pages.
         connection.pragma_update(None, "wal_autocheckpoint", WAL_PAGES).map_err(sql_error)?;
-        // Or the log's file would keep the size of the largest transaction, such as a migration.
+        // Without a limit, the log's file would keep the size of the largest transaction, such as a migration.
         connection.pragma_update(None, "journal_size_limit", 8 * WAL_PAGES * 4_096).map_err(sql_error)?;
         connection.pragma_update(None, "foreign_keys", true).map_err(sql_error)?;
         configure(&connection)?;
@@ -157,7 +157,7 @@ impl Database {
 
 /// The analytics database. It uses `synchronous=NORMAL`, so commits do not fsync.
 pub struct FiguresDatabase {
-    /// None once it is closed.
+    /// None once the database is closed.
     writer: Arc<Mutex<Option<Embedded>>>,
     readers: Arc<Readers>,
 }
@@ -213,7 +213,7 @@ impl FiguresDatabase {
 
     pub(crate) async fn close(&self) {
         let writer = self.writer.clone();
-        // Closing blocks on any running write, and then on the checkpoint.
+        // Closing blocks on any running write, and then on the WAL checkpoint.
         let closed = tokio::task::spawn_blocking(move || drop(writer.lock().take())).await;
         if closed.is_err() {
             tracing::warn!("the analytics store did not close cleanly");
@@ -225,7 +225,7 @@ impl FiguresDatabase {
 /// Settings of every connection.
 pub(crate) fn configure(connection: &Connection) -> StoreResult<()> {
     connection.set_prepared_statement_cache_capacity(256);
-    // Or SQLite plans with the values of parameters, and compiles such a statement again for every call.
+    // Without this, SQLite plans with the values of parameters, and compiles such a statement again for every call.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map_err(sql_error)?;
     connection.busy_timeout(BUSY_TIMEOUT).map_err(sql_error)?;
     // On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore this.

@@ -20,8 +20,8 @@ use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::Lane;
 use muster_protocol::tasks::queues::batch::{Batch, BatchResult};
 use muster_protocol::tasks::queues::matching::Candidate;
+use muster_protocol::tasks::queues::position::START;
 use muster_protocol::tasks::queues::terms::QueueAudience;
-use muster_protocol::tasks::queues::turn::START;
 use muster_protocol::tasks::task::Task;
 use smol_str::SmolStr;
 
@@ -84,12 +84,13 @@ impl WorkStore for SqlStore {
         Ok(orphans)
     }
 
-    async fn lowest_turns(&self, lanes: Vec<Lane>, named: bool) -> StoreResult<Vec<(Lane, i64)>> {
-        let turns = self.read(transaction!(|sql| reads::lowest_turns(sql, &lanes).await)).await?;
-        let mut found: Vec<_> = turns.iter().filter_map(|(lane, turn)| Some((*lane, (*turn)?))).collect();
-        if named && found.len() < turns.len() {
+    async fn lowest_positions(&self, lanes: Vec<Lane>, named: bool) -> StoreResult<Vec<(Lane, i64)>> {
+        let positions = self.read(transaction!(|sql| reads::lowest_positions(sql, &lanes).await)).await?;
+        let mut found: Vec<_> =
+            positions.iter().filter_map(|(lane, position)| Some((*lane, (*position)?))).collect();
+        if named && found.len() < positions.len() {
             let empty: Vec<_> =
-                turns.iter().filter(|(_, turn)| turn.is_none()).map(|(lane, _)| *lane).collect();
+                positions.iter().filter(|(_, position)| position.is_none()).map(|(lane, _)| *lane).collect();
             let read = transaction!(|sql| reads::with_direct_tasks(sql, &empty).await);
             let providers = match &self.database {
                 Database::Embedded(_) => self.read(read).await?,

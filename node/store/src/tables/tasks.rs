@@ -15,10 +15,10 @@ use muster_protocol::tasks::escrow::RequestHash;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
 use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::queues::turn::START;
+use muster_protocol::tasks::queues::position::START;
 use muster_protocol::tasks::task::{Note, Task, TaskStatus, TimelineEntry};
 
-use super::jobs::{self, QueueChanges, locks, turns};
+use super::jobs::{self, QueueChanges, locks, positions};
 use super::lists::listed;
 use super::task_columns::{WHOLE, read_task};
 use super::{lists, streams, task_sizes, webhooks};
@@ -26,7 +26,8 @@ use crate::SqlStore;
 use crate::sql::pages::marks;
 use crate::sql::{Failure, Row, Sql, transaction, values};
 
-/// Adds a new task in a transaction of its own. Returns its turn if it waits for a worker; none waits below `floor`.
+/// Adds a new task in a transaction of its own. Returns its position if it waits for a worker; none waits below
+/// `floor`.
 pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i64>, Failure> {
     let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
     if let Some(request) = &task.payment.request {
@@ -34,15 +35,15 @@ pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i6
         let free = "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at < ?2";
         sql.execute(free, &values![request, task.created_at.plus_ms(-KEPT_MS)]).await?;
     }
-    if job.needs_turn() {
-        turns::lock_party(sql, &job).await?;
+    if job.needs_position() {
+        positions::lock_party(sql, &job).await?;
     }
     let floors = HashMap::from([(job.lane, floor)]);
     let mut new = [job];
-    let turns = Box::pin(turns::take(sql, &new, &floors, task.created_at)).await?;
-    let queue = QueueChanges { turns, heartbeat: None };
+    let positions = Box::pin(positions::take(sql, &new, &floors, task.created_at)).await?;
+    let queue = QueueChanges { positions, heartbeat: None };
     jobs::save(sql, &mut new, &queue, task.created_at).await?;
-    Ok(queue.turns.get(&task.id).copied())
+    Ok(queue.positions.get(&task.id).copied())
 }
 
 /// Adds a task and its hiring, if any.
@@ -86,7 +87,7 @@ async fn save(sql: &Sql<'_>, mut job: Job, now: Timestamp) -> Result<Task, Failu
 pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure> {
     let head = streams::lock(sql, finish.task).await?;
     let task = locks::direct(sql, finish.task).await?;
-    // It has just joined its queue, and only a batch can end its children and its questions.
+    // The task has just joined its queue, and only a batch can end its children and its questions.
     if task.queue.as_ref().is_some_and(|record| record.links.has_children || record.waits.parts > 0) {
         return Err(StoreError::Conflict.into());
     }
@@ -107,7 +108,7 @@ pub async fn reassign_task(sql: &Sql<'_>, reassign: &Reassign) -> Result<Task, F
     if head.is_none_or(|head| head.epoch != reassign.epoch) {
         return Err(StoreError::Fenced.into());
     }
-    // Its provider's pool has queued it meanwhile.
+    // The provider's pool has queued the task meanwhile.
     if job.record().is_some() {
         return Err(StoreError::WrongStatus(TaskStatus::Pending).into());
     }

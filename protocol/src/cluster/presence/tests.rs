@@ -49,7 +49,7 @@ struct Pair {
 }
 
 impl Pair {
-    /// Of which the first has these entries before the second is up.
+    /// Two nodes. The first has these entries before the second is up.
     fn new(bounds: Bounds, entries: u64) -> Self {
         let names = [key_of("a", 1), key_of("b", 1)];
         let nodes = [Replicas::new(&names[0], bounds), Replicas::new(&names[1], bounds)];
@@ -172,7 +172,7 @@ fn what_was_missed_comes_from_the_history_and_all_entries_where_it_does_not_reac
     }
 }
 
-/// A peer gets a state that is not older than its question, whoever asked before.
+/// A peer gets a state that is not older than its question, even if another peer asked before.
 #[test]
 fn all_entries_are_those_of_now() {
     let bounds = Bounds { history_bytes_max: 3_000, ..BOUNDS };
@@ -370,7 +370,7 @@ fn serde_bytes(bytes: &[u8]) -> impl Serialize + '_ {
     Bytes(bytes)
 }
 
-/// What is the same on several topics travels once, and is kept once.
+/// Content that is equal on several topics travels once, and is kept once.
 #[test]
 fn equal_content_is_shared() {
     let mut pair = Pair::new(BOUNDS, 0);
@@ -423,7 +423,7 @@ fn messages_travel_as_they_are() {
     }
 }
 
-/// A writer's life: what it did, one change each.
+/// A writer's history, one change for each item.
 #[derive(Clone, Debug)]
 struct Life(Vec<(u8, bool)>);
 
@@ -453,7 +453,7 @@ fn merged(mut left: Vec<State>, right: &[State]) -> Vec<State> {
         let before = state.clone();
         let mut told = state.clone();
         let changes = state.merge(other.clone());
-        // What is told of a merge leads from one state to the other.
+        // The changes that a merge reports lead from the old state to the new.
         for Change { id, meta } in changes {
             match meta {
                 Some(meta) => told.put(id, meta),
@@ -471,7 +471,7 @@ fn merged(mut left: Vec<State>, right: &[State]) -> Vec<State> {
 }
 
 proptest! {
-    /// Of three nodes' views of three writers, in any order and grouping, comes the same.
+    /// Merging three nodes' views of three writers gives the same result in any order and grouping.
     #[test]
     fn merging_is_commutative_associative_and_idempotent(
         lives in proptest::collection::vec(life(), 9),

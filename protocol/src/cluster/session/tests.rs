@@ -158,7 +158,7 @@ fn a_peer_cannot_acknowledge_what_was_not_sent() {
 struct Side {
     session: Session,
     next_epoch: u64,
-    /// What was pushed, by generation.
+    /// The pushed messages, by generation.
     sent: Vec<Vec<u32>>,
     /// What came, by generation.
     got: Vec<Vec<u32>>,
@@ -169,7 +169,7 @@ impl Side {
         Self { session: Session::new(1, BOUNDS), next_epoch: 2, sent: vec![vec![]], got: vec![vec![]] }
     }
 
-    fn turn_over(&mut self) {
+    fn begin_epoch(&mut self) {
         self.sent.push(vec![]);
         self.got.push(vec![]);
     }
@@ -180,7 +180,7 @@ impl Side {
         match self.session.push(message.into(), self.next_epoch) {
             Ok(()) => self.sent.last_mut().unwrap().push(n),
             Err(Refused::TooLarge) => panic!("within bounds"),
-            Err(Refused::Reset) => self.turn_over(),
+            Err(Refused::Reset) => self.begin_epoch(),
         }
         self.next_epoch += 1;
     }
@@ -188,7 +188,7 @@ impl Side {
     fn receive(&mut self, frame: Frame) {
         let received = self.session.receive(frame);
         if received.reset {
-            self.turn_over();
+            self.begin_epoch();
         }
         let items = received.items.map(|item| u32::from_be_bytes(item[..4].try_into().unwrap()));
         self.got.last_mut().unwrap().extend(items);
@@ -197,7 +197,7 @@ impl Side {
     fn forget(&mut self) {
         self.session = Session::new(self.next_epoch, BOUNDS);
         self.next_epoch += 1;
-        self.turn_over();
+        self.begin_epoch();
     }
 }
 
@@ -232,7 +232,7 @@ struct World {
     sides: [Side; 2],
     /// Frames under way to each side, over the carrier that may lose, repeat and reorder.
     lossy: [Vec<Frame>; 2],
-    /// And over the one that does not, by connection.
+    /// The frames on the reliable transport, by connection.
     reliable: [VecDeque<Frame>; 2],
     carriers: [Carrier; 2],
     next_carrier: u64,

@@ -16,8 +16,8 @@ fn id(n: u64) -> MessageId {
     MessageId::new(Timestamp::from_unix_ms(1), entropy)
 }
 
-fn counted(seq: u64, retries: u32) -> Counted {
-    Counted { seq, id: id(seq), retries, is_open: true }
+fn counted(seq: u64, retries: u32) -> CountedPush {
+    CountedPush { seq, id: id(seq), retries, is_open: true }
 }
 
 /// A mailbox that has fetched these.
@@ -62,8 +62,8 @@ fn a_message_is_pushed_six_times_and_then_given_up() {
     assert_eq!(mailbox.step(now_ms, true), Step::Fetch { known: vec![], room: 4 });
 }
 
-/// Who says nothing at all may be gone. Its messages are pushed as often as ever and not given up; when its
-/// connection has ended they are as if they had not been pushed.
+/// A silent recipient may be gone. Its messages are pushed as often as ever, but not given up. Once its connection has
+/// ended, they count as never pushed.
 #[test]
 fn silence_is_no_want_of_an_acknowledgement() {
     let mut mailbox = with(1..=2);
@@ -94,7 +94,7 @@ fn silence_is_no_want_of_an_acknowledgement() {
     assert_eq!(mailbox.step(now_ms, true), Step::Fetch { known: vec![], room: 4 }, "they are found again");
 }
 
-/// Whoever shows life and acknowledges nothing is given up on.
+/// Messages are given up only for a recipient that shows signs of life and acknowledges nothing.
 #[test]
 fn a_sign_of_life_after_the_last_push_is_enough() {
     let mut mailbox = Mailbox::new(TERMS);
@@ -139,7 +139,7 @@ fn nobody_there_consumes_no_retry() {
     assert_eq!(mailbox.step(1_000_000, true), Step::Retry(vec![Attempt { seq: 1, retries: 0 }]));
 }
 
-/// What is settled while the store is asked is not pushed, however the answer reads.
+/// A message that is settled while the store is asked is not pushed, whatever the store answers.
 #[test]
 fn an_acknowledgement_under_way_wins() {
     let mut mailbox = Mailbox::new(TERMS);
@@ -158,7 +158,7 @@ fn an_acknowledgement_under_way_wins() {
 fn what_is_pushed_at_most_once_takes_no_place() {
     let mut mailbox = Mailbox::new(TERMS);
     mailbox.step(0, true);
-    let once = Counted { is_open: false, ..counted(1, 0) };
+    let once = CountedPush { is_open: false, ..counted(1, 0) };
     assert_eq!(mailbox.fetched(&[once, counted(2, 0)], false, 0, || NO_JITTER), [0, 1]);
     assert_eq!(mailbox.behind(0, 10), [2]);
 }
@@ -264,20 +264,20 @@ impl Stored {
 }
 
 impl Store {
-    fn fetch(&mut self, known: &[u64], room: usize) -> (Vec<Counted>, bool) {
+    fn fetch(&mut self, known: &[u64], room: usize) -> (Vec<CountedPush>, bool) {
         let open = self.messages.iter_mut().filter(|(seq, one)| one.is_open() && !known.contains(seq));
         let found: Vec<_> = open
             .take(room)
             .map(|(seq, one)| {
                 one.state = State::Delivered;
-                Counted { seq: *seq, id: id(*seq), retries: one.retries, is_open: !one.is_once }
+                CountedPush { seq: *seq, id: id(*seq), retries: one.retries, is_open: !one.is_once }
             })
             .collect();
         let full = found.len() >= room;
         (found, full)
     }
 
-    fn retry(&mut self, asked: &[Attempt]) -> Vec<Counted> {
+    fn retry(&mut self, asked: &[Attempt]) -> Vec<CountedPush> {
         let mut found = Vec::new();
         for attempt in asked {
             let one = self.messages.get_mut(&attempt.seq).unwrap();
@@ -330,7 +330,7 @@ struct Node {
 struct UnderWay {
     node: usize,
     step: Step,
-    found: Vec<Counted>,
+    found: Vec<CountedPush>,
     full: bool,
 }
 
@@ -484,8 +484,8 @@ impl World {
     }
 }
 
-/// Two nodes, senders, lost pushes, hints and acknowledgements, connections and nodes that come and go. What is
-/// acknowledged is never pushed again, nothing is lost, and first pushes to a connection are in the order of the queue.
+/// Two nodes, senders, lost pushes, hints and acknowledgements, connections and nodes that come and go. An acknowledged
+/// message is never pushed again, nothing is lost, and first pushes to a connection are in the order of the queue.
 #[test]
 fn two_nodes_over_one_store() {
     for seed in 0..300 {

@@ -34,7 +34,7 @@ fn public(n: u8) -> PublicKey {
 }
 
 thread_local! {
-    /// What was signed before, by whom and what: the model signs the same again and again.
+    /// A cache of signatures by signer and text, because the model signs the same texts again and again.
     static SIGNED: RefCell<BTreeMap<(u8, String), String>> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -87,7 +87,7 @@ fn decide(negotiation: &Negotiation, command: &Command, now: Timestamp) -> Step 
     negotiation.decide(command, &Settings::default(), &server(), now)
 }
 
-/// What is left when a command was taken.
+/// The negotiation after a command that must be accepted.
 fn taken(negotiation: &Negotiation, command: &Command) -> Negotiation {
     let step = decide(negotiation, command, at(1));
     assert_eq!(step.answer, Ok(()), "{command:?}");
@@ -139,7 +139,7 @@ fn accept(negotiation: &Negotiation, n: u8, value: &str) -> Command {
 
 fn agreement_of(step: &Step) -> Agreement {
     match &step.change.as_ref().unwrap().happened {
-        Happened::Accepted(agreement) => (**agreement).clone(),
+        NegotiationEvent::Accepted(agreement) => (**agreement).clone(),
         other => panic!("{other:?}"),
     }
 }
@@ -297,7 +297,7 @@ fn the_eleventh_offer_ends_it() {
     let step = decide(&negotiation, &offer(&negotiation, 2, "50"), at(1));
     assert_eq!(step.answer.unwrap_err().code, ErrorCode::RoundLimitReached);
     let change = step.change.unwrap();
-    assert!(matches!(change.happened, Happened::Expired));
+    assert!(matches!(change.happened, NegotiationEvent::Expired));
     assert_eq!((change.after.status, change.after.offers.len()), (Status::Expired, 10));
     assert_eq!(code(&change.after, &offer(&negotiation, 2, "50")), ErrorCode::SessionExpired);
     // Until then the tenth can still be accepted.
@@ -361,7 +361,7 @@ fn an_acceptance_names_the_mean_and_is_the_other_sides() {
     assert!(decide(&odd, &unnamed, at(1)).answer.is_ok());
 }
 
-/// Who has made no offer accepts the other side's as it is.
+/// A side that has made no offer accepts the other side's offer unchanged.
 #[test]
 fn the_only_offer_there_is_can_be_accepted() {
     let first = open();
@@ -379,7 +379,7 @@ fn the_only_offer_there_is_can_be_accepted() {
     assert_eq!(code(&unsigned, &accept(&unsigned, 2, "80")), ErrorCode::OffersIncomplete);
 }
 
-/// Who names no price has set no bound.
+/// A provider without a base price has set no bound.
 #[test]
 fn no_base_price_is_no_bound() {
     let free = open_with(Opening { base_price: Amount::ZERO, ..opening() }).unwrap();
@@ -388,7 +388,7 @@ fn no_base_price_is_no_bound() {
     assert!(read(agreement_of(&step).document.as_str()).unwrap().verify(None).is_ok());
 }
 
-/// Who is refused for a signature sees what it should have signed, of what it has asked for itself.
+/// The refusal of a signature shows what the signer should have signed for its own request.
 #[test]
 fn a_wrong_signature_is_told_what_was_expected() {
     let first = open();
@@ -511,7 +511,7 @@ fn no_field_of_an_agreement_can_be_changed() {
     assert!(forged.verify(Some(&server().public())).is_err(), "which is why its key is compared");
 }
 
-/// A signed message under way: whoever has seen it can bring it again, at any time.
+/// A signed message under way. Anybody who has seen it can deliver it again, at any time.
 #[derive(Clone, Debug)]
 struct Letter {
     name: String,
@@ -577,8 +577,8 @@ impl World {
         letters
     }
 
-    /// Brings a letter; `None` when it changes nothing. What is stored when the server crashes before is nothing, which
-    /// is as if it had not been brought; when it crashes behind, its author does not learn of it.
+    /// Delivers a letter; `None` when it changes nothing. A crash before the commit stores nothing, as if the letter
+    /// had not come. After a crash behind the commit, the author does not learn of the change.
     fn bring(&self, command: &Command, author: Option<usize>) -> Option<Self> {
         let step = self.stored.decide(command, &MODEL, &server(), self.now());
         let change = step.change?;
@@ -586,7 +586,7 @@ impl World {
         assert_eq!(before.status, Status::Open, "what is over stays as it is: {command:?}");
         assert_eq!(change.after.version, before.version + 1);
         let mut after = self.clone();
-        if let Happened::Accepted(agreement) = &change.happened {
+        if let NegotiationEvent::Accepted(agreement) = &change.happened {
             after.agreements += 1;
             let document = read(agreement.document.as_str()).unwrap();
             document.verify(Some(&server().public())).unwrap();
@@ -602,8 +602,8 @@ impl World {
         Some(after)
     }
 
-    /// No statement that was taken is refused later: as long as it is open and both have signed, the side whose turn it
-    /// is can accept, and each side can offer as long as there are rounds.
+    /// No statement that was taken is refused later: while the negotiation is open and both have signed, the side that
+    /// answers can accept, and each side can offer as long as there are rounds.
     fn check(&self) {
         let stored = &self.stored;
         for taken in &stored.offers {
@@ -614,14 +614,14 @@ impl World {
         if stored.status_at(self.now()) != Status::Open {
             return;
         }
-        let turn = if stored.offers.last().unwrap().agent_id == agent(1) { 2 } else { 1 };
-        if let Some(value) = acceptable(stored, turn) {
-            let step = stored.decide(&accept(stored, turn, &value), &MODEL, &server(), self.now());
+        let next = if stored.offers.last().unwrap().agent_id == agent(1) { 2 } else { 1 };
+        if let Some(value) = acceptable(stored, next) {
+            let step = stored.decide(&accept(stored, next, &value), &MODEL, &server(), self.now());
             let document: Document = agreement_of(&step).document.parse().unwrap();
             assert!(document.verify(Some(&server().public())).is_ok());
         }
         if stored.offers.len() < MODEL.rounds_max {
-            assert!(stored.decide(&offer(stored, turn, "61"), &MODEL, &server(), self.now()).answer.is_ok());
+            assert!(stored.decide(&offer(stored, next, "61"), &MODEL, &server(), self.now()).answer.is_ok());
         }
     }
 

@@ -17,7 +17,7 @@ use crate::tasks::lifecycle::machine::{INPUT_EXPIRED, claim_lost};
 use crate::tasks::lifecycle::waits::Links;
 use crate::tasks::questions::Question;
 use crate::tasks::queues::terms::{DAY_MS, Priority, QueueAudience, QueueRecord};
-use crate::tasks::queues::{Lane, NOBODY, turn};
+use crate::tasks::queues::{Lane, NOBODY, position};
 use crate::tasks::task::{Task, TaskAction, TaskStatus, TaskView};
 
 const WORKERS_MAX: usize = 32;
@@ -35,8 +35,8 @@ pub enum Subject {
 #[derive(Clone, Debug)]
 pub struct QueueEntry {
     pub lane: Lane,
-    /// Only while it waits for a worker.
-    pub turn: Option<i64>,
+    /// The job's position in its lane, set only while the job waits for a worker.
+    pub position: Option<i64>,
     pub due_at: Option<Timestamp>,
     pub work: Work,
 }
@@ -46,10 +46,10 @@ pub struct QueueEntry {
 pub enum Placement {
     /// A direct task, which is in no queue.
     Direct,
-    /// No entry: the job is new to its queue, or has ended. A message brings its turn.
+    /// No entry: the job is new to its queue, or has ended. A message brings its position.
     Absent {
         owner: [u8; 16],
-        turn: Option<i64>,
+        position: Option<i64>,
     },
     Stored(Box<QueueEntry>),
 }
@@ -74,7 +74,8 @@ pub struct Job {
     /// Whether the way its claim is held has changed.
     pub has_moved: bool,
     pub settlement: Option<Entry>,
-    /// Where the task's stream ends, if it has one and that was read. A new task with one is stored with its stream.
+    /// The last seq of the task's stream, if the task has a stream and it was read. A new task with a seq here is
+    /// stored with its stream.
     pub last_seq: Option<u64>,
     pub checkpoint: Option<Checkpoint>,
 }
@@ -117,7 +118,7 @@ impl Job {
     #[must_use]
     pub fn new_message(id: TaskId, app: AppId, lane: Lane, message: Json, now: Timestamp) -> Self {
         let rules = Rules { deadline_at: Some(now.plus_ms(MESSAGE_KEPT_MS)), ..Rules::default() };
-        let placement = Placement::Absent { owner: *app.as_bytes(), turn: Some(turn::first(now)) };
+        let placement = Placement::Absent { owner: *app.as_bytes(), position: Some(position::first(now)) };
         Self::new(id, lane, Work::new(rules, Phase::Queued), Subject::Message(message), placement)
     }
 
@@ -152,7 +153,8 @@ impl Job {
             }
             None => Work { waits: record.waits.clone(), ..Work::new(record.terms.rules, first_phase) },
         };
-        // Its entry is deleted, or it was ended as a direct task while a pool claimed it.
+        // The task has ended but its state has not: its entry is deleted, or it was ended as a direct task while a pool
+        // claimed it.
         if task.status.is_final() && !work.status().is_final() {
             work.phase = Phase::Ended(task.status);
             work.attempt = record.attempt;
@@ -160,14 +162,14 @@ impl Job {
         }
         let placement = match entry {
             Some(entry) => Placement::Stored(Box::new(entry)),
-            None => Placement::Absent { owner: turn::owner_of(&task), turn: None },
+            None => Placement::Absent { owner: position::owner_of(&task), position: None },
         };
         let lane = record.terms.audience.lane(&task.capability);
         let input_bytes = task.input_bytes();
         Self { input_bytes, ..Self::new(task.id, lane, work, Subject::Task(Box::new(task)), placement) }
     }
 
-    /// A task as its stream and its channel change it: by its status alone.
+    /// The job of a direct task, whose state follows from its status alone.
     #[must_use]
     pub fn direct(task: Task) -> Self {
         let mut work = Work::new(Rules { is_named: true, ..Rules::default() }, Phase::Queued);
@@ -194,7 +196,7 @@ impl Job {
         let Subject::Task(task) = &mut self.subject else { return };
         let record = task.queue.insert(QueueRecord::named(task.provider, task.created_at, None));
         record.attempt = self.work.attempt;
-        self.placement = Placement::Absent { owner: turn::owner_of(task), turn: None };
+        self.placement = Placement::Absent { owner: position::owner_of(task), position: None };
         self.is_changed = true;
     }
 
@@ -246,7 +248,7 @@ impl Job {
         Some(Event::Call(*worker, *attempt, Act::Wait(wait)))
     }
 
-    /// Whether its entry in the queue no longer says what its state is.
+    /// Whether the job's entry in the queue no longer matches the job's state.
     #[must_use]
     pub fn is_entry_stale(&self) -> bool {
         match &self.placement {
@@ -256,28 +258,28 @@ impl Job {
         }
     }
 
-    /// The turn that it keeps, if it waits for a worker.
+    /// The position that the job keeps in its lane, if it waits for a worker.
     #[must_use]
-    pub fn turn(&self) -> Option<i64> {
-        let turn = match &self.placement {
+    pub fn position(&self) -> Option<i64> {
+        let position = match &self.placement {
             Placement::Direct => None,
-            Placement::Absent { turn, .. } => *turn,
-            Placement::Stored(entry) => entry.turn.filter(|_| entry.lane == self.lane),
+            Placement::Absent { position, .. } => *position,
+            Placement::Stored(entry) => entry.position.filter(|_| entry.lane == self.lane),
         };
-        turn.filter(|_| self.work.phase == Phase::Queued)
+        position.filter(|_| self.work.phase == Phase::Queued)
     }
 
-    /// Whether it has begun to wait for a worker, and has no turn yet.
+    /// Whether the job has begun to wait for a worker, and has no position yet.
     #[must_use]
-    pub fn needs_turn(&self) -> bool {
-        self.work.phase == Phase::Queued && !self.is_direct() && self.turn().is_none()
+    pub fn needs_position(&self) -> bool {
+        self.work.phase == Phase::Queued && !self.is_direct() && self.position().is_none()
     }
 
-    /// With whose other jobs it takes turns.
+    /// The job's unit of fairness: within a lane, parties alternate.
     #[must_use]
     pub fn party(&self) -> [u8; 16] {
         let queued = self.task().zip(self.record());
-        queued.map_or(self.lane, |(task, record)| turn::party_of(task, record.terms.audience))
+        queued.map_or(self.lane, |(task, record)| position::party_of(task, record.terms.audience))
     }
 
     #[must_use]
@@ -285,7 +287,7 @@ impl Job {
         self.record().map_or(Priority::Normal, |record| record.terms.priority)
     }
 
-    /// Whether one of its effects is its end.
+    /// Whether the job's effects include its end.
     #[must_use]
     pub fn has_just_ended(&self) -> bool {
         self.effects.iter().any(|effect| matches!(effect, Effect::Ended(..)))
@@ -334,7 +336,7 @@ impl Job {
                 }
                 Event::Refused(agent, _) if *agent != task.provider => return Err(ErrorCode::NotFound.into()),
                 Event::AddChild { by, .. } if *by != task.provider => return Err(claim_lost(record.attempt)),
-                // Its next provider would become a party to them.
+                // The task's next provider would become a party to the children.
                 Event::Reassign { .. } if record.links.has_children => {
                     return Err(Refusal::saying(
                         ErrorCode::TaskNotActive,

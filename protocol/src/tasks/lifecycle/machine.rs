@@ -7,7 +7,7 @@ pub use self::waiting::INPUT_EXPIRED;
 use serde::Serialize;
 
 use super::event::{Act, Effect, Event, Reason, Report, Socket, Worker};
-use super::state::{Claim, Hold, Phase, Try, Work};
+use super::state::{Claim, FailedAttempt, Hold, Phase, Work};
 use crate::base::backoff::Backoff;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
@@ -55,7 +55,7 @@ struct DeadLetter<'a> {
 
 #[derive(Serialize)]
 struct Details<'a> {
-    tries: &'a [Try],
+    tries: &'a [FailedAttempt],
     #[serde(skip_serializing_if = "Option::is_none")]
     last_error: Option<&'a Json>,
 }
@@ -72,7 +72,7 @@ struct Step<'a> {
 impl Step<'_> {
     fn apply_timeouts(&mut self) {
         let now = self.now;
-        // Lost while it waited, even if the question has expired since.
+        // A claim can be lost while it waits, even if the question has expired since.
         if self.claim_waits() {
             self.apply_lease_timeout();
         }
@@ -319,7 +319,8 @@ impl Step<'_> {
             Act::Release { delay_ms, message } => {
                 self.work.claim = None;
                 self.exclude(claim, now.plus_ms(delay_ms.unwrap_or(EXCLUDED_MS)));
-                // Whatever blocks one process of a named provider blocks its others too.
+                // Delay the task, because whatever blocks one process of a named provider blocks its other processes
+                // too.
                 let at = now.plus_ms(delay_ms.filter(|_| is_named).unwrap_or(0));
                 self.requeue(claim, Reason::Released, at, message.clone());
             }
@@ -388,7 +389,7 @@ impl Step<'_> {
         // A client that allows one try says that the work must not run twice, whoever is to blame.
         let may_be_excused = reason == Reason::Lease && self.work.rules.tries_max > 1;
         let lost_with = if may_be_excused { claim.load.others(self.work.suspect_limit()) } else { 0 };
-        self.work.tries.push(Try {
+        self.work.tries.push(FailedAttempt {
             attempt: self.work.attempt,
             agent_id: claim.agent,
             last_heard_at: claim.heard_at,
@@ -433,7 +434,7 @@ impl Step<'_> {
 
     fn give_up(&mut self, kind: &str, why: &str, by: Option<AgentId>) {
         let message = match self.work.tries.last() {
-            Some(Try { attempt, agent_id, last_heard_at, message, .. }) => {
+            Some(FailedAttempt { attempt, agent_id, last_heard_at, message, .. }) => {
                 format!(
                     "{why}; in attempt {attempt} agent {agent_id}, last heard at {last_heard_at}, {message}"
                 )

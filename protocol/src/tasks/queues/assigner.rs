@@ -10,9 +10,9 @@ use super::Lane;
 use super::batch::{Batch, BatchResult};
 use super::matching::{Candidate, WorkFilter};
 use super::planner::{Scan, Scanned};
+use super::position::Place;
 use super::relations::{Missing, Relations};
 use super::suspects::Load;
-use super::turn::Place;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
 use crate::limits::Limit;
@@ -24,7 +24,7 @@ use crate::tasks::task::{Task, TaskAction, TaskStatus};
 /// Bytes of input that one lane's tasks are claimed with in a batch. The embedded store rewrites each task's row.
 const ASSIGNED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// A socket, or an agent without one: its processes cannot be told apart.
+/// Identifies a worker: a socket, or an agent without a socket, whose processes cannot be told apart.
 type WorkerKey = (AgentId, Option<u64>);
 
 fn key(worker: Worker) -> WorkerKey {
@@ -59,7 +59,7 @@ pub struct Assigner<'a> {
     candidates: HashMap<AgentId, Candidate>,
     claims: HashMap<AgentId, usize>,
     free: HashMap<u64, usize>,
-    /// What each worker holds. That of an agent without a socket is read only when it meets a suspect.
+    /// Each worker's load. The load of an agent without a socket is read only when the agent meets a suspect.
     loads: HashMap<WorkerKey, Load>,
     /// By lane: the workers for which no stored job is left.
     idle: HashMap<Lane, Rotation>,
@@ -68,7 +68,7 @@ pub struct Assigner<'a> {
 }
 
 impl<'a> Assigner<'a> {
-    /// `claims` counts those of the claimants that the batch does not count itself.
+    /// `claims` has the number of claims of each claimant whose claims the batch does not count itself.
     #[must_use]
     pub fn new(
         batch: &'a Batch,
@@ -91,15 +91,15 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// Adds stored jobs, except those that it has already.
+    /// Adds stored jobs, except those that the assigner has already.
     pub fn add_jobs(&mut self, jobs: Vec<Job>) {
         for job in jobs {
             self.jobs.entry(job.id).or_insert(job);
         }
     }
 
-    /// Applies the batch's events to their jobs, and places its turns. If it returns what it is missing, call it again
-    /// with that.
+    /// Applies the batch's events to their jobs, and places the batch's turns. If this returns missing records, load
+    /// them and call it again.
     pub fn apply_events(&mut self, jobs: Vec<Job>) -> Option<Missing> {
         self.add_jobs(jobs);
         let batch = self.batch;
@@ -201,7 +201,7 @@ impl<'a> Assigner<'a> {
         self.free.entry(id).and_modify(|free| *free -= 1);
         rotation.assigned_bytes += job.input_bytes;
         if rotation.is_full() {
-            // They keep their free slots for the next batch.
+            // The batch is full, so the workers keep their free slots for the next batch.
             rotation.workers.clear();
         } else if self.free_slots(id) > 0 {
             rotation.workers.push_back(id);
@@ -292,7 +292,7 @@ impl<'a> Assigner<'a> {
         let mut new: Vec<Job> = turns.map(|(_, job)| job).collect();
         new.extend(self.batch.new_jobs.iter().filter(|job| self.is_admitted(job)).cloned());
         // A job that this batch has requeued goes first, and no scan has seen it yet.
-        for job in self.jobs.values().filter(|job| job.needs_turn()) {
+        for job in self.jobs.values().filter(|job| job.needs_position()) {
             idle.remove(&job.lane);
         }
         for mut job in in_fair_order(new) {
@@ -336,7 +336,7 @@ impl<'a> Assigner<'a> {
         self.new_leases().into_iter().filter(is_stale).map(|(agent, _)| agent).collect()
     }
 
-    /// Notes on each lease what its agent holds now. When the lease runs out, no node knows that.
+    /// Notes on each lease the current load of its agent, because no node knows that load when the lease runs out.
     fn note_leased_loads(&mut self) {
         for agent in self.new_leases().into_keys() {
             let Some(claims) = self.claims.get(&agent) else { continue };
@@ -364,13 +364,13 @@ impl<'a> Assigner<'a> {
 fn in_fair_order(mut jobs: Vec<Job>) -> Vec<Job> {
     jobs.sort_by_cached_key(Job::priority);
     let mut counts: HashMap<[u8; 16], usize> = HashMap::new();
-    let mut by_turn = BTreeMap::new();
+    let mut by_position = BTreeMap::new();
     for job in jobs {
         let count = counts.entry(job.party()).or_default();
         *count += 1;
-        by_turn.insert((*count, job.id), job);
+        by_position.insert((*count, job.id), job);
     }
-    by_turn.into_values().collect()
+    by_position.into_values().collect()
 }
 
 /// Of all events of a queue, a direct task accepts only those of its provider that need a queue entry.

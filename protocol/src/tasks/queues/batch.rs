@@ -27,7 +27,7 @@ pub struct FreeWorker {
     pub lease_ms: Option<i64>,
     pub filter: Arc<WorkFilter>,
     pub free: usize,
-    /// What its socket holds. For a worker without one, the store is asked.
+    /// The load of the worker's socket. For a worker without a socket, the store is asked.
     pub load: Load,
 }
 
@@ -54,7 +54,7 @@ pub struct Batch {
     pub new_turns: Vec<NewTurn>,
     /// For the lanes of new tasks: workers for which nothing older waits, longest idle first.
     pub idle: HashMap<Lane, Vec<u64>>,
-    /// For the lanes of new tasks: a turn below which no job waits.
+    /// For the lanes of new tasks: a position below which no job waits.
     pub floors: HashMap<Lane, i64>,
     /// The workers that `scans` and `idle` name.
     pub workers: HashMap<u64, FreeWorker>,
@@ -76,7 +76,7 @@ impl Batch {
             && self.new_turns.is_empty())
     }
 
-    /// Its new jobs, turns included.
+    /// The batch's new jobs, turns included.
     pub fn additions(&self) -> impl Iterator<Item = &Job> {
         self.new_jobs.iter().chain(self.new_turns.iter().map(|turn| &turn.job))
     }
@@ -110,6 +110,6 @@ pub struct BatchResult {
     pub assigned: Vec<(u64, TaskId)>,
     /// The current state of every queued job that was named or changed.
     pub jobs: HashMap<TaskId, Arc<Job>>,
-    /// The lowest turn of newly queued jobs, by lane.
+    /// The lowest position of newly queued jobs, by lane.
     pub queued: HashMap<Lane, i64>,
 }

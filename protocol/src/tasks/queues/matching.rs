@@ -20,18 +20,18 @@ const BARRED: Backoff = Backoff { first_ms: 60_000, max_ms: 3_600_000 };
 #[derive(Clone, Debug)]
 pub struct Candidate {
     pub agent: Agent,
-    /// Only teams whose channel it has joined, because teams add members without their consent.
+    /// Only teams whose channel the agent has joined, because teams add members without their consent.
     pub teams: Vec<TeamId>,
-    /// Whom it blocks or is blocked by.
+    /// The agents that the worker's agent blocks or is blocked by.
     pub blocked: HashSet<AgentId>,
-    /// Whether it is temporarily barred from `anybody` tasks after losing or releasing too many.
+    /// Whether the agent is temporarily barred from `anybody` tasks after losing or releasing too many.
     pub is_barred: bool,
 }
 
 /// A worker's filter on the tasks it is eligible for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkFilter {
-    /// Only these of its agent's capabilities.
+    /// Limits the worker to these of its agent's capabilities.
     pub capabilities: Option<Vec<String>>,
     /// Does not apply to tasks that name this provider.
     pub min_price: Option<Amount>,
@@ -61,7 +61,7 @@ impl Candidate {
             .collect()
     }
 
-    /// Whether it may keep a claimed task of this capability. An inactive agent may, but cannot claim new ones.
+    /// Whether the agent may keep a claimed task of this capability. An inactive agent may, but cannot claim new ones.
     #[must_use]
     pub fn may_keep(&self, capability: &str) -> bool {
         self.agent.status.may_connect() && has(&self.agent.capabilities, capability)

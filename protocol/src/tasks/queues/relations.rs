@@ -44,11 +44,11 @@ pub struct ConversationChanges {
 /// The store fills in the public fields.
 #[derive(Default)]
 pub struct Relations {
-    /// Those that the transaction has locked.
+    /// The conversations that the transaction has locked.
     pub conversations: BTreeMap<ConversationId, Conversation>,
     /// The stored turns that new ones name, as their previous one or by their key.
     pub known_turns: Vec<TurnEntry>,
-    /// How many conversations the owners of new ones have, by the id of the owner and that of its agent.
+    /// How many conversations the owners of new conversations have, by the owner's id and by its agent's id.
     pub counts: HashMap<[u8; 16], usize>,
     pub steered_turn: Option<SteeredTurn>,
     new_turns: Vec<TurnEntry>,
@@ -64,7 +64,7 @@ fn check_below(count: usize, limit: Limit) -> Result<(), Refusal> {
 }
 
 impl Relations {
-    /// Asks once for those of these jobs that are not loaded.
+    /// Asks once for the jobs among `ids` that are not loaded.
     fn request(&mut self, jobs: &Jobs, mut ids: Vec<TaskId>) -> Option<Missing> {
         ids.retain(|id| !jobs.contains_key(id) && self.requested.insert(*id));
         (!ids.is_empty()).then_some(Missing::Jobs(ids))
@@ -97,7 +97,7 @@ impl Relations {
             Event::AddChild { .. } => check_below(job.work.children.len(), limit!(limits, open_children_max)),
             Event::Message(..) => {
                 check_below(job.work.steering.len(), limit!(limits, notes_per_task_max))?;
-                // It may become a turn, which cannot be refused then.
+                // A steering message may later become a turn, and that turn cannot be refused any more.
                 let conversation = task.turn_of().and_then(|id| self.conversations.get(&id));
                 conversation.map_or(Ok(()), |conversation| conversation.check_length(limits))
             }

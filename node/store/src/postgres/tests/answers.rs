@@ -62,7 +62,7 @@ async fn a_call_that_waits_several_times_costs_no_other_connection() {
     store.close().await;
 }
 
-/// A way to a server. What is open on it falls silent when that is told; what is opened afterwards leads on.
+/// A proxy to a server. On a signal its open connections fall silent; later connections still reach the server.
 /// Counts the silent connections on which the client has asked something.
 async fn way_to(server: &Server, asked_in_vain: Arc<AtomicUsize>) -> (u16, watch::Sender<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

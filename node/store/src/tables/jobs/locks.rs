@@ -12,7 +12,7 @@ use muster_protocol::tasks::lifecycle::job::{Job, QueueEntry, Subject};
 use muster_protocol::tasks::queues::Lane;
 use muster_protocol::tasks::queues::batch::Batch;
 use muster_protocol::tasks::queues::planner::Scan;
-use muster_protocol::tasks::queues::turn::Place;
+use muster_protocol::tasks::queues::position::Place;
 use muster_protocol::tasks::task::Task;
 
 use super::entries;
@@ -59,7 +59,7 @@ impl EntryRow {
         sql.many(&query, values, read).await
     }
 
-    /// `None` if it is a task's entry, and that is not among `tasks`.
+    /// `None` if this is the entry of a task that is not among `tasks`.
     fn into_job(self, tasks: &mut HashMap<TaskId, TaskRow>) -> Option<Job> {
         match self.message {
             Some(message) => Some(Job::of_message(self.id, message, self.entry)),
@@ -148,7 +148,7 @@ pub async fn front(sql: &Sql<'_>, scan: &Scan, limit: usize) -> Result<Vec<(Plac
     // A scan that may skip rows leaves the inputs until it is known which tasks are claimed.
     let columns = if scan.spare > 0 { &WITHOUT_INPUT } else { &BRIEF };
     let mut tasks = tasks_of(sql, &rows, columns).await?;
-    let place = |row: &EntryRow| (row.entry.turn.unwrap_or(0), *row.id.as_bytes());
+    let place = |row: &EntryRow| (row.entry.position.unwrap_or(0), *row.id.as_bytes());
     Ok(rows.into_iter().map(|row| (place(&row), row.into_job(&mut tasks))).collect())
 }
 
@@ -207,7 +207,7 @@ pub async fn direct(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
         .await
 }
 
-/// Those of these tasks that are pending, without their inputs.
+/// Locks the pending tasks among `ids`, and reads them without their inputs.
 pub async fn pending(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Failure> {
     let lock = format!(
         "SELECT {}, {INPUT_BYTES} FROM tasks WHERE id = ANY(?1) AND status = 'pending' ORDER BY id FOR NO KEY UPDATE",

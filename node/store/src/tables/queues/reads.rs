@@ -31,7 +31,7 @@ fn wanted(sql: &Sql<'_>) -> &'static str {
 }
 
 /// `None` for a lane in which nothing waits.
-pub async fn lowest_turns(sql: &Sql<'_>, lanes: &[Lane]) -> Result<Vec<(Lane, Option<i64>)>, Failure> {
+pub async fn lowest_positions(sql: &Sql<'_>, lanes: &[Lane]) -> Result<Vec<(Lane, Option<i64>)>, Failure> {
     let list = format!(
         "SELECT wanted.value, (SELECT min(turn) FROM work WHERE lane = wanted.value AND turn IS NOT NULL) FROM {}",
         wanted(sql)
@@ -39,7 +39,7 @@ pub async fn lowest_turns(sql: &Sql<'_>, lanes: &[Lane]) -> Result<Vec<(Lane, Op
     sql.many(&list, &[Value::Ids(lanes.to_vec())], |row| Ok((row.take()?, row.take()?))).await
 }
 
-/// Those of these providers whose pools have direct tasks to claim.
+/// The `providers` whose pools have direct tasks to claim.
 pub async fn with_direct_tasks(sql: &Sql<'_>, providers: &[Lane]) -> Result<Vec<Lane>, Failure> {
     let list = format!(
         "SELECT wanted.value FROM {} WHERE (SELECT id FROM {} LIMIT 1) IS NOT NULL",

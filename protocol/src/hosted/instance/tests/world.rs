@@ -131,7 +131,7 @@ impl World {
         self.pages.get_mut(&client).unwrap()
     }
 
-    /// The host turns away whoever is no friend.
+    /// Connects a client. The host turns away any client that is no friend.
     pub fn connect(&mut self, client: u64, id: &str) {
         let mut edge = Edge::new(client, Profile { id: id.into(), protocol: true, ..Profile::default() });
         edge.push(Event::Connect(Vec::new()));
@@ -247,7 +247,7 @@ impl World {
         }
     }
 
-    /// What it had given the store is stored, and nobody hears of that.
+    /// The owner dies. Its pending store job still commits, but nobody learns the result.
     pub fn owner_dies(&mut self) {
         if let Some(job) = self.job.take() {
             self.run(job);
