@@ -49,9 +49,9 @@ function chunksOf(task, firstSeq, plain) {
   });
 }
 
-/** All chunks in PostgreSQL. One that was folded is listed twice while its journal exists. `query` gives rows of texts. */
+/** All chunks in PostgreSQL. One that was compacted is listed twice while its journal exists. `query` gives rows of texts. */
 export async function storedCopies(query) {
-  // Journals first, so that a fold meanwhile hides nothing.
+  // Journals first, so that a compaction meanwhile hides nothing.
   const records =
     await query(`SELECT task, encode(record, 'hex') FROM stream_journal_rows, unnest(tasks, records) x (task, record)
     WHERE length(record) > 1 ORDER BY journal, number`);

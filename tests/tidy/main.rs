@@ -114,26 +114,22 @@ fn nothing_is_left_over() {
     none("leftovers", &problems);
 }
 
-fn dependencies(package: &str) -> BTreeSet<String> {
+/// The lines of `cargo tree`, one for each crate.
+fn cargo_tree(arguments: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
-        .args([
-            "tree",
-            "--offline",
-            "--package",
-            package,
-            "--edges",
-            "normal",
-            "--prefix",
-            "none",
-            "--format",
-            "{p}",
-        ])
+        .args(["tree", "--offline", "--prefix", "none"])
+        .args(arguments)
         .current_dir(root())
         .output()
         .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let text = String::from_utf8(output.stdout).unwrap();
-    text.lines().filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
+    text.lines().map(|line| line.trim_end_matches("(*)").trim().to_owned()).collect()
+}
+
+fn dependencies(package: &str) -> BTreeSet<String> {
+    let crates = cargo_tree(&["--package", package, "--edges", "normal"]);
+    crates.iter().filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
 }
 
 #[test]
@@ -161,6 +157,16 @@ fn layers_know_only_what_is_below_them() {
         );
     }
     none("layers", &problems);
+}
+
+/// Otherwise the tests would build again what the README's first command has built.
+#[test]
+fn tests_add_no_feature_to_what_the_node_is_built_from() {
+    let tree = |selection: &[&str]| cargo_tree(&[selection, &["--format", "{p} {f}"]].concat());
+    let with_tests = tree(&["--workspace"]);
+    let node = tree(&["--package", "muster", "--edges", "no-dev"]);
+    let changed: Vec<String> = node.difference(&with_tests).cloned().collect();
+    none("crates that have more features in tests; add those to node/Cargo.toml", &changed);
 }
 
 /// Replacing one of these libraries must not touch the rest of the node.
