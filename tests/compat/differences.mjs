@@ -41,16 +41,16 @@ export function differences(then, now, at = "") {
 const UUID = /[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}/g;
 const TIMESTAMP = /\d{4}-\d\d-\d\dT[\d:.]+Z/g;
 
-/** A value with placeholders for its conversation's name, its times and its ids. Ids that were equal stay equal. */
-export function withPlaceholders(value, conversation) {
+/** A value with fixed tokens for its conversation's name, its times and its ids. Ids that were equal stay equal. */
+export function withFixedTokens(value, conversation) {
   const ids = [];
-  function placeholderOf(id) {
+  function tokenOf(id) {
     if (!ids.includes(id)) ids.push(id);
     return `<id ${ids.indexOf(id) + 1}>`;
   }
   const text = JSON.stringify(value)
     .replaceAll(conversation, "<conversation>")
-    .replaceAll(UUID, placeholderOf)
+    .replaceAll(UUID, tokenOf)
     .replaceAll(TIMESTAMP, "<time>")
     // OpenAI's time is in seconds.
     .replaceAll(/"created":\d+/g, '"created":"<seconds>"');

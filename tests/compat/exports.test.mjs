@@ -8,10 +8,14 @@ import { scratch } from "../harness/cli.mjs";
 import { exportsOf } from "./exports/index.mjs";
 import { librariesOf } from "./libraries.mjs";
 
+const PYTHON = "sdk/python/src/muster_agents";
+const RUST = "sdk/rust/src";
+
+/** A made-up checkout. */
 const SOURCES = {
-  "sdk/python/src/muster_agents/__init__.py": `from ._task import Task, helper
+  [`${PYTHON}/__init__.py`]: `from ._task import Task, helper
 __all__ = ["Task"]`,
-  "sdk/python/src/muster_agents/_task.py": `class Attempt: ...
+  [`${PYTHON}/_task.py`]: `class Attempt: ...
 class Fields:
     def __init__(self, attempt: Attempt):
         self.id, self._secret = 1, 2
@@ -19,7 +23,7 @@ class Task(Fields):
     async def ask(self, prompt, /, *, timeout=None): ...
     def _park(self): ...
 def helper(): ...`,
-  "sdk/python/src/muster_agents/adapter.py": `import json
+  [`${PYTHON}/adapter.py`]: `import json
 def run(task): ...
 def _convert(): ...`,
 
@@ -36,7 +40,7 @@ def _convert(): ...`,
 }
 export declare function helper(): void;`,
 
-  "sdk/rust/src/lib.rs": `mod hosted;
+  [`${RUST}/lib.rs`]: `mod hosted;
 #[doc(hidden)]
 pub mod settings;
 pub mod worker;
@@ -45,15 +49,15 @@ pub use crate::hosted::{
     retry::retry,
     task::{Kind as Source, Task},
 };`,
-  "sdk/rust/src/settings.rs": "pub fn url() {}",
-  "sdk/rust/src/hosted/mod.rs": "pub(crate) mod retry;\npub(crate) mod task;",
-  "sdk/rust/src/hosted/retry.rs": `use super::task::Task;
+  [`${RUST}/settings.rs`]: "pub fn url() {}",
+  [`${RUST}/hosted/mod.rs`]: "pub(crate) mod retry;\npub(crate) mod task;",
+  [`${RUST}/hosted/retry.rs`]: `use super::task::Task;
 pub async fn retry() {}
 impl Task {
     pub async fn again(&self) {}
     pub(crate) fn secret(&self) {}
 }`,
-  "sdk/rust/src/hosted/task.rs": `pub struct Task {
+  [`${RUST}/hosted/task.rs`]: `pub struct Task {
     pub id: String,
     link: Link,
 }
@@ -61,7 +65,7 @@ pub enum Kind {
     Server,
 }
 pub struct Link;`,
-  "sdk/rust/src/worker.rs": `pub struct Task(Attempt);
+  [`${RUST}/worker.rs`]: `pub struct Task(Attempt);
 impl Task {
     pub fn step(&self) {}
 }`,

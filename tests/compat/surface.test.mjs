@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { differences, withPlaceholders } from "./differences.mjs";
+import { differences, withFixedTokens } from "./differences.mjs";
 import { lost } from "./surface.mjs";
 
 const text = { type: "string" };
@@ -150,10 +150,10 @@ test("the end of a period may move, and whom a question is to may not", () => {
   assert.deepEqual(differences({ to: "owner" }, { to: "client" }, "/tasks"), ['/tasks.to: "owner" is now "client"']);
 });
 
-test("placeholders hide ids and times, but not which ids are equal", () => {
+test("fixed tokens hide ids and times, but not which ids are equal", () => {
   const [task, other] = [crypto.randomUUID(), crypto.randomUUID()];
   const events = [{ id: task, thread: "chat-1", at: new Date(), created: 17 }, `${other}-2`, `call-${task}`];
-  assert.deepEqual(withPlaceholders(events, "chat-1"), [
+  assert.deepEqual(withFixedTokens(events, "chat-1"), [
     { id: "<id 1>", thread: "<conversation>", at: "<time>", created: "<seconds>" },
     "<id 2>-2",
     "call-<id 1>",

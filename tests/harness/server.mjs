@@ -110,7 +110,8 @@ export class Server {
     const flags = set.flatMap((setting) => ["--set", setting]);
     const listen = ["--listen", `127.0.0.1:${this.port}`, "--data-dir", this.dataDir];
     this.process = spawn(binary(), ["serve", ...listen, ...flags, ...args], {
-      env: { PATH: process.env.PATH, MUSTER_ADMIN_TOKEN: this.adminToken, ...env },
+      // No test needs the machine's certificates, and reading them is a tenth of an unoptimised node's start.
+      env: { PATH: process.env.PATH, SSL_CERT_FILE: os.devNull, MUSTER_ADMIN_TOKEN: this.adminToken, ...env },
       stdio: ["ignore", "pipe", "pipe"],
     });
     this.exited = new Promise((resolve) => this.process.on("exit", (code, signal) => resolve({ code, signal })));

@@ -633,7 +633,7 @@ onWebhooksNode("webhooks", SETTINGS, (world) => {
 });
 
 onWebhooksNode("webhooks without allow_private", [], (world) => {
-  // node/src/client/webhook/tests.rs has the other private ranges, and public addresses.
+  // node/src/outbound/webhook/tests.rs has the other private ranges, and public addresses.
   test("loopback targets are refused, by address and by name", async () => {
     const agent = await world.server.agent();
     const receiver = await world.receiver();

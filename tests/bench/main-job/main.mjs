@@ -1,10 +1,10 @@
-// The main job: submit a task, a pooled worker streams its answer, the caller reads it. Muster takes turns with what
+// The main job: submit a task, a pooled worker streams its answer, the caller reads it. Muster alternates with what
 // people build instead, on each store.
 //
 //   node main.mjs [embedded] [postgres]     BENCH_ROUNDS: 5 by default
 
 import { compareConversations } from "./conversations.mjs";
-import { chats, firstToken, quantile, taskRate, warmUp } from "./scenarios.mjs";
+import { quantile, wholeJob } from "./scenarios.mjs";
 import { System } from "./systems.mjs";
 
 const ROUNDS = Number(process.env.BENCH_ROUNDS ?? 5);
@@ -33,24 +33,13 @@ const FIGURES = {
   tokenCpuUs: "200 chats: servers' CPU a token, µs",
 };
 
-async function measure(start) {
-  const system = new System();
-  try {
-    await start(system);
-    await warmUp(system);
-    return { ...(await firstToken(system)), ...(await taskRate(system)), ...(await chats(system)) };
-  } finally {
-    await system.close();
-  }
-}
-
 async function compare(name) {
   const comparison = COMPARISONS[name];
   const ours = [];
   const theirs = [];
   for (let round = 0; round < ROUNDS; round += 1) {
-    ours.push(await measure((system) => system.startMuster(comparison)));
-    theirs.push(await measure((system) => system.startStack(comparison)));
+    ours.push(await System.measure((system) => system.startMuster(comparison), wholeJob));
+    theirs.push(await System.measure((system) => system.startStack(comparison), wholeJob));
   }
   console.log(`\n| | Muster, ${name} | ${comparison.other} stack | Ratio | Goal |\n| --- | --- | --- | --- | --- |`);
   for (const [figure, label] of Object.entries(FIGURES)) {

@@ -92,6 +92,10 @@ export async function chats(system) {
   return { lagMs: quantile(lagsMs, 0.5), slowLagMs: quantile(lagsMs, 0.99), tokenCpuUs };
 }
 
+export async function wholeJob(system) {
+  return { ...(await firstToken(system)), ...(await taskRate(system)), ...(await chats(system)) };
+}
+
 /** Each figure's median over the rounds that have it. */
 export function medians(rounds, digits) {
   const median = (name) =>

@@ -10,6 +10,7 @@ import { forget, runFolder } from "../../chaos/folders.mjs";
 import { Loopback } from "../../chaos/network.mjs";
 import { listens, Postgres } from "../../chaos/services.mjs";
 import { freePort, Server } from "../../harness/server.mjs";
+import { warmUp } from "./scenarios.mjs";
 
 const MS_PER_TICK = 10;
 const RATES = ["chunks_per_agent", "requests_per_credential", "messages_per_socket"];
@@ -32,6 +33,18 @@ export class System {
   #closers = [];
   /** Gives the workers room for so many tasks at once, where they have less. */
   makeRoom = async () => undefined;
+
+  /** Starts a system with `start`, warms it up, and gives the figures of `scenario`. */
+  static async measure(start, scenario) {
+    const system = new System();
+    try {
+      await start(system);
+      await warmUp(system);
+      return await scenario(system);
+    } finally {
+      await system.close();
+    }
+  }
 
   cpuMs() {
     return this.#serverPids.reduce((sum, pid) => sum + cpuMs(pid), 0);

@@ -1,8 +1,8 @@
-// What a token costs while 200 chats get 50 a second each: on both stores and on the BullMQ stack, in turns. With
+// What a token costs while 200 chats get 50 a second each: on both stores and on the BullMQ stack, alternately. With
 // TEST_CITUS_URL, also where a distributed store writes.
 
 import { setTimeout as sleep } from "node:timers/promises";
-import { chat, chats, medians, together, warmUp } from "./scenarios.mjs";
+import { chat, chats, medians, together } from "./scenarios.mjs";
 import { System, cpuMs } from "./systems.mjs";
 
 const ROUNDS = Number(process.env.BENCH_ROUNDS ?? 5);
@@ -14,17 +14,6 @@ const STARTS = {
   postgres: (system) => system.startMuster({ onPostgres: true }),
   "BullMQ stack": (system) => system.startStack({ onPostgres: false }),
 };
-
-async function on(start, measure) {
-  const system = new System();
-  try {
-    await start(system);
-    await warmUp(system);
-    return await measure(system);
-  } finally {
-    await system.close();
-  }
-}
 
 /** Includes the tasks' own rows, and the deletion of the journals. */
 async function withDatabase(system) {
@@ -62,8 +51,8 @@ async function walOfCitus(system) {
 const rounds = { embedded: [], postgres: [], "BullMQ stack": [] };
 for (let round = 0; round < ROUNDS; round += 1) {
   for (const [name, start] of Object.entries(STARTS))
-    rounds[name].push(await on(start, name === "postgres" ? withDatabase : chats));
+    rounds[name].push(await System.measure(start, name === "postgres" ? withDatabase : chats));
 }
 console.table(Object.fromEntries(Object.entries(rounds).map(([name, all]) => [name, medians(all, 1)])));
-if (process.env.TEST_CITUS_URL) await on((system) => system.startMuster({ onCitus: true }), walOfCitus);
+if (process.env.TEST_CITUS_URL) await System.measure((system) => system.startMuster({ onCitus: true }), walOfCitus);
 process.exit();

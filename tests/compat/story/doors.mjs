@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { STEP } from "../../harness/conversations.mjs";
 import { until } from "../../harness/server.mjs";
-import { differences, withPlaceholders } from "../differences.mjs";
+import { differences, withFixedTokens } from "../differences.mjs";
 import { ask, openAtDoor } from "./ask.mjs";
 import { CALL, DISCOVERY, DOORS, QUESTION, TARGET } from "./door-requests.mjs";
 import { Parties } from "./parties.mjs";
@@ -78,7 +78,7 @@ async function resume(parties, door, run) {
 }
 
 /** What a run's client saw, without what differs from run to run. */
-const transcriptOf = ({ name, answers }) => withPlaceholders(answers, name);
+const transcriptOf = ({ name, answers }) => withFixedTokens(answers, name);
 
 /** The runs that end. A conversation's name begins with `prefix`. */
 async function runScripts(parties, door, prefix) {
