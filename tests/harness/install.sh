@@ -1,5 +1,5 @@
 # Installs what the chosen parts of scripts/test need. Only the system's packages need root; the rest goes into the
-# build folder and into node_modules.
+# build folder, node_modules and Cargo's own folder.
 
 nextest_version=0.9.132
 deny_version=0.19.0
@@ -106,7 +106,7 @@ without_services() (
 install_tool() {
   if command -v "$1" >/dev/null; then return; fi
   local home=$target/tools/$1
-  mkdir -p "$target/tools/bin"
+  mkdir -p "$target/tools"
   rm -rf "$home"
   if command -v micromamba >/dev/null; then
     micromamba create -q -y -p "$home" -c conda-forge "$1=$2"
@@ -114,7 +114,11 @@ install_tool() {
     mkdir "$home"
     curl --fail --silent --show-error --location "$3" | tar -xz -C "$home"
   fi
-  ln -sf "$(find "$home" -type f -name "$1" -perm -u+x | head -n 1)" "$target/tools/bin/$1"
+  # Cargo's subcommands go where Cargo finds them outside this script too.
+  local folder=$target/tools/bin
+  [[ $1 != cargo-* ]] || folder=${CARGO_HOME:-$HOME/.cargo}/bin
+  install -D "$(find "$home" -type f -name "$1" -perm -u+x | head -n 1)" "$folder/$1"
+  rm -rf "$home"
 }
 
 # It gives each test a process of its own, which ractor's global registries need.
