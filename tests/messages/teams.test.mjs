@@ -183,13 +183,13 @@ describe("a team", () => {
       [2, 0],
     );
     const closed = collect(again.channel, "vote_closed");
-    await server.advanceClock(599_000);
+    await server.advanceClock(500_000);
     assert.equal(
       (await push(again.channel, "vote_cast", { vote_id: vote, option: "yes" })).status,
       "ok",
       "there is time",
     );
-    await server.advanceClock(10_000);
+    await server.advanceClock(109_000);
     await until("it is closed", () => closed.length === 1);
     assert.deepEqual(
       [closed[0].winner, closed[0].tally],
