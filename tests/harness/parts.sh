@@ -17,7 +17,9 @@ files_of() {
     scale) lines tests/{console/scale,hosted/scale,access/tenants,cluster/joins,bench/peer}.test.mjs ;;
     faults) lines tests/chaos/*.test.mjs tests/{hosted/partition,cluster/rolling-restart,libraries/outages}.test.mjs ;;
     clients)
-      lines sdk/tests/*.test.mjs tests/*/*.test.mjs | grep -vxFf <(for part in "${heavy_parts[@]}"; do files_of "$part"; done)
+      # Copying a store needs both stores, so that file runs only with PostgreSQL.
+      lines sdk/tests/*.test.mjs tests/*/*.test.mjs | grep -vxF tests/compat/copy.test.mjs |
+        grep -vxFf <(for part in "${heavy_parts[@]}"; do files_of "$part"; done)
       second_store_files
       ;;
   esac

@@ -19,14 +19,14 @@ const { values, positionals } = parseArgs({
 });
 
 const CORES = Number(process.env.TEST_CORES ?? os.availableParallelism());
-const FILES_AT_ONCE_MAX = values.serial ? 1 : Math.min(6 * CORES, 16);
+const FILES_AT_ONCE_MAX = values.serial ? 1 : Math.min(4 * CORES, 16);
 const ON_POSTGRES = /^(postgres|pooled):/;
 /** For the doors' clients and Cloudflare's packages; scripts/test installs it. */
 const NODE_22 = path.join(path.dirname(binary()), "../node-22/bin/node");
 /** Node cannot read the CPU time of a child, and a shell can. */
 const TIMED = '"$@" 2>&1; status=$?; times >&2; exit $status';
 /** What is expected of a file that times.txt does not list. */
-const SHORT_FILE = { seconds: 5, cpu: 2 };
+const SHORT_FILE = { seconds: 5, cpu: 3 };
 
 const outcomesFolder = mkdtempSync(path.join(os.tmpdir(), "muster-outcomes-"));
 const outcomesFile = (name) => path.join(outcomesFolder, encodeURIComponent(name));
