@@ -10,6 +10,9 @@ import { until } from "./server.mjs";
 const here = path.dirname(fileURLToPath(import.meta.url));
 export const library = path.join(here, "../../sdk/typescript/dist/cli.js");
 
+/** A host bundles its code first, which takes seconds of CPU, often beside the load of its own test. */
+const START_MS = 120_000;
+
 /** A process with the agents of a file in tests/hosted/programs, or any `command` that prints "hosting …" when it is ready. */
 export class Hosting {
   static async start(server, agent, { file = "agents.mjs", args = [], env = {}, command, cwd } = {}) {
@@ -27,10 +30,11 @@ export class Hosting {
       stream.on("data", (data) => (hosting.logs += data));
     let gone = false;
     hosting.exited.then(() => (gone = true));
-    await until("it hosts", () => {
+    const isHosting = () => {
       if (gone) throw new Error(`the host ended: ${hosting.logs}`);
       return hosting.logs.includes("hosting ");
-    }).catch(async (error) => {
+    };
+    await until("it hosts", isHosting, START_MS).catch(async (error) => {
       await hosting.kill();
       throw error;
     });
