@@ -138,9 +138,10 @@ describe("a managed PostgreSQL", () => {
   test("sessions that the server ends for idleness fail no request and no background job", async (t) => {
     const db = await database();
     const server = await serve(t, db.url);
-    await postgres.query(`ALTER ROLE ${db.name} SET idle_session_timeout = 20`);
+    // Long enough for a busy node to use a new connection. Requests then come at about the moment that it ends.
+    await postgres.query(`ALTER ROLE ${db.name} SET idle_session_timeout = 250`);
     await postgres.query(`SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '${db.name}'`);
-    for (let ms = 15; ms < 25; ms += 0.1) await sleep(ms).then(() => server.user());
+    for (let ms = 245; ms < 255; ms += 0.2) await sleep(ms).then(() => server.user());
     assert.doesNotMatch(server.logs, /57P05/);
   });
 
