@@ -13,8 +13,15 @@ use muster_tests::root;
 
 /// Lines of a file without its tests.
 const FILE_LINES_MAX: usize = 500;
-const CRATES: [&str; 6] =
-    ["protocol/src", "actors/src", "node/platform/src", "node/store/src", "node/cluster/src", "node/src"];
+const CRATES: [&str; 6] = [
+    "protocol/src",
+    "actors/src",
+    "node/platform/src",
+    "node/store/src",
+    "node/cluster/src",
+    "node/http/src",
+    "node/src",
+];
 
 fn files(folders: &[&str], endings: &[&str]) -> Vec<(String, String)> {
     let root = root();

@@ -27,6 +27,7 @@ use serde_json::{Value, json};
 use self::session::Session;
 use crate::app::App;
 use crate::http::answer::Refused;
+use crate::http::endpoint::boxed;
 use crate::http::handshake;
 use crate::http::needs::{Duration, Needs};
 use crate::http::peer::Origin;
@@ -52,16 +53,16 @@ pub fn routes(routes: Routes) -> Routes {
         ("/console/try.js", asset("text/javascript; charset=utf-8", TRY_SCRIPT)),
         ("/console/tail.js", asset("text/javascript; charset=utf-8", TAIL_SCRIPT)),
         ("/console/console.css", asset("text/css; charset=utf-8", STYLE)),
-        ("/console/tasks/{id}/stream", get(stream)),
-        ("/console", get(page)),
-        ("/console/{*page}", get(page).post(forms::submit)),
+        ("/console/tasks/{id}/stream", get(boxed(stream))),
+        ("/console", get(boxed(page))),
+        ("/console/{*page}", get(boxed(page)).post(boxed(forms::submit))),
     ];
     let needs = Needs { duration: Duration::Short, ..Needs::PLAIN };
     let routes = routes.area("console", Needs::SOCKET).raw(live::PATH, async |app, request, peer| {
         live::connect(app, request, peer).await.unwrap_or_else(|refusal| handshake::refused(&refusal))
     });
     // Metrics name each page by its path.
-    let routes = routes.area("/", Needs::PLAIN).route("/", any(root));
+    let routes = routes.area("/", Needs::PLAIN).route("/", any(boxed(root)));
     pages.into_iter().fold(routes, |routes, (path, page)| routes.area(path, needs).route(path, page))
 }
 

@@ -20,6 +20,7 @@ use http::StatusCode;
 use http::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use muster_protocol::base::error_code::Refusal;
 
+use crate::http::endpoint::boxed;
 use crate::http::needs::{Credential, Duration, Needs};
 use crate::http::routes::Routes;
 use crate::rest::realtime::answer::OwnForm;
@@ -31,22 +32,22 @@ pub fn routes(routes: Routes) -> Routes {
     let of_openai = Needs { refused: Some(openai::refused), ..DOOR };
     routes
         .area("ai-sdk", DOOR)
-        .route("/ai-sdk/{target}", post(ai_sdk::send))
-        .route("/ai-sdk/{target}/{name}/stream", get(ai_sdk::resume))
-        .route("/ai-sdk/{target}/{name}/messages", get(ai_sdk::messages))
-        .route("/ai-sdk/{target}/{name}/stop", post(ai_sdk::stop))
+        .route("/ai-sdk/{target}", post(boxed(ai_sdk::send)))
+        .route("/ai-sdk/{target}/{name}/stream", get(boxed(ai_sdk::resume)))
+        .route("/ai-sdk/{target}/{name}/messages", get(boxed(ai_sdk::messages)))
+        .route("/ai-sdk/{target}/{name}/stop", post(boxed(ai_sdk::stop)))
         .area("ag-ui", DOOR)
-        .route("/ag-ui/{target}", post(ag_ui::run))
+        .route("/ag-ui/{target}", post(boxed(ag_ui::run)))
         .area("a2a", DOOR)
-        .route("/a2a/{target}/.well-known/agent-card.json", get(a2a_card::show))
-        .route("/a2a/.well-known/agent-card.json", get(a2a_card::without_target))
+        .route("/a2a/{target}/.well-known/agent-card.json", get(boxed(a2a_card::show)))
+        .route("/a2a/.well-known/agent-card.json", get(boxed(a2a_card::without_target)))
         .area("a2a", Needs { refused: Some(a2a::refused), ..DOOR })
-        .route("/a2a/{target}", post(a2a::call))
+        .route("/a2a/{target}", post(boxed(a2a::call)))
         .area("openai", Needs { duration: Duration::Long, ..of_openai })
-        .route("/openai/v1/chat/completions", post(openai::complete))
+        .route("/openai/v1/chat/completions", post(boxed(openai::complete)))
         .area("openai", of_openai)
-        .route("/openai/v1/models", get(openai::models))
-        .route("/openai/v1/models/{*target}", get(openai::model))
+        .route("/openai/v1/models", get(boxed(openai::models)))
+        .route("/openai/v1/models/{*target}", get(boxed(openai::model)))
         .unknown_below("/openai")
 }
 

@@ -16,12 +16,12 @@ use memchr::memmem;
 use muster_actors::connections::{Connection, Description, Registered};
 use muster_actors::ports::environment::Environment;
 use muster_actors::runtime::span::Span;
+use muster_http::write_timeout::ConnectionAbort;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::wire::event_stream;
 use muster_protocol::wire::websocket::CloseCode;
 use tokio_util::sync::CancellationToken;
 
-use super::write_timeout::ConnectionAbort;
 use crate::app::App;
 
 /// What a quiet response sends, and how often, so that proxies and clients keep it open.

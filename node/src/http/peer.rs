@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
+use muster_http::write_timeout::ConnectionAbort;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::incoming::SmallBodies;
 use super::places::Slot;
-use super::write_timeout::ConnectionAbort;
 use crate::app::App;
 
 /// A connection slot. An upgraded connection keeps it.

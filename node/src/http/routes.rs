@@ -4,19 +4,19 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use axum::Router;
 use axum::body::Body;
-use axum::routing::MethodRouter;
+use axum::routing::{MethodRouter, on};
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use hyper::body::Incoming;
-use utoipa::openapi::PathItem;
-use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
+use utoipa::openapi::OpenApi;
 
+use super::endpoint::Endpoint;
 use super::needs::Needs;
 use super::peer::Peer;
 use crate::app::App;
 
-type Endpoint = UtoipaMethodRouter<Arc<App>>;
 type RawHandler =
     dyn Fn(Arc<App>, Request<Incoming>, Peer) -> BoxFuture<'static, Response<Body>> + Send + Sync;
 
@@ -30,16 +30,24 @@ pub struct Route {
 
 #[must_use]
 pub struct Routes {
-    pub router: OpenApiRouter<Arc<App>>,
+    pub router: Router<Arc<App>>,
     /// All methods of a path have the same needs.
     pub by_path: BTreeMap<String, Route>,
+    /// The endpoints, with their areas.
+    documented: Vec<(&'static str, Endpoint)>,
     area: &'static str,
     needs: Needs,
 }
 
 impl Default for Routes {
     fn default() -> Self {
-        Self { router: OpenApiRouter::new(), by_path: BTreeMap::new(), area: "none", needs: Needs::PLAIN }
+        Self {
+            router: Router::new(),
+            by_path: BTreeMap::new(),
+            documented: Vec::new(),
+            area: "none",
+            needs: Needs::PLAIN,
+        }
     }
 }
 
@@ -49,22 +57,37 @@ impl Routes {
         Self { area, needs, ..self }
     }
 
-    /// Adds handlers with `#[utoipa::path]`, which the OpenAPI document lists under their area.
-    pub fn endpoint(self, endpoint: Endpoint) -> Self {
+    /// Adds handlers that the OpenAPI document lists under their area.
+    pub fn endpoint(self, endpoints: Vec<Endpoint>) -> Self {
         let needs = self.needs;
-        self.endpoint_with(endpoint, needs)
+        self.endpoint_with(endpoints, needs)
     }
 
-    pub fn endpoint_with(mut self, mut endpoint: Endpoint, needs: Needs) -> Self {
-        for (path, PathItem { get, put, post, delete, patch, .. }) in &mut endpoint.1.paths {
-            for operation in [get, put, post, delete, patch].into_iter().flatten() {
-                operation.tags = Some(vec![self.area.to_owned()]);
-                operation.operation_id =
-                    operation.operation_id.take().map(|id| format!("{}_{id}", self.area));
+    pub fn endpoint_with(mut self, endpoints: Vec<Endpoint>, needs: Needs) -> Self {
+        for endpoint in endpoints {
+            let path = &endpoint.path;
+            for method in endpoint.method_filters() {
+                self.router = self.router.route(path, on(method, endpoint.handler.clone()));
             }
             self.by_path.insert(path.clone(), Route { name: path.clone().into(), needs, raw: None });
+            self.documented.push((self.area, endpoint));
         }
-        Self { router: self.router.routes(endpoint), ..self }
+        self
+    }
+
+    /// The paths and schemas of the endpoints.
+    #[must_use]
+    pub fn document(&self) -> OpenApi {
+        let (mut document, mut schemas) = (OpenApi::default(), Vec::new());
+        for (area, endpoint) in &self.documented {
+            let mut operation = (endpoint.operation)();
+            operation.tags = Some(vec![(*area).to_owned()]);
+            operation.operation_id = operation.operation_id.map(|id| format!("{area}_{id}"));
+            document.paths.add_path_operation(&endpoint.path, endpoint.methods.clone(), operation);
+            (endpoint.add_schemas)(&mut schemas);
+        }
+        document.components.get_or_insert_default().schemas.extend(schemas);
+        document
     }
 
     /// Adds a handler that the OpenAPI document leaves out. Metrics name it after its area.

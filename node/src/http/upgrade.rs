@@ -16,6 +16,8 @@ use muster_actors::connections::handler::SocketHandler;
 use muster_actors::egress::Sink;
 use muster_actors::phoenix::socket::{Socket, SocketParts};
 use muster_actors::runtime::span;
+use muster_http::tcp::Stream;
+use muster_http::write_timeout::WriteTimeoutStream;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::phoenix::Version;
@@ -26,10 +28,8 @@ use tokio_rustls::server::TlsStream;
 
 use super::handshake::{self, not_let_in, refused};
 use super::peer::Peer;
-use super::tcp::Stream;
 use super::websocket::Connection;
 use super::websocket::io::Io;
-use super::write_timeout::WriteTimeoutStream;
 use crate::addresses::client_address;
 use crate::app::App;
 

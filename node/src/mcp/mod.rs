@@ -52,6 +52,7 @@ use crate::admission::{AnswerShare, SMALL_BYTES};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::credentials::presented_secret;
+use crate::http::endpoint::boxed;
 use crate::http::event_stream;
 use crate::http::event_stream::KeepAlive;
 use crate::http::needs::{self, Needs, Output};
@@ -89,9 +90,9 @@ pub fn routes(routes: Routes, app: &Arc<App>) -> Routes {
     let mcp = Arc::new(Mcp::new(app.clone()));
     let serve = |endpoint| {
         let mcp = mcp.clone();
-        any(move |head: Parts, body: Bytes| async move {
+        any(boxed(move |head: Parts, body: Bytes| async move {
             mcp.serve(Request::from_parts(head, body), endpoint).await
-        })
+        }))
     };
     // Tool calls take their own store permits.
     targets::routes(routes, &mcp)

@@ -24,6 +24,7 @@ use crate::doors::DOOR;
 use crate::doors::client::Client;
 use crate::doors::following::KEEP_ALIVE;
 use crate::http::answer::Refused;
+use crate::http::endpoint::boxed;
 use crate::http::event_stream;
 use crate::http::needs::{Duration, Needs};
 use crate::http::routes::Routes;
@@ -55,7 +56,7 @@ pub(super) fn routes(routes: Routes, mcp: &Arc<Mcp>) -> Routes {
     };
     routes
         .area("mcp-tools", Needs { refused: Some(envelope::refused), duration: Duration::Long, ..DOOR })
-        .route("/mcp/tools/{targets}", post(handler))
+        .route("/mcp/tools/{targets}", post(boxed(handler)))
 }
 
 async fn serve(service: &Service, caller: Caller, mut request: Request<Bytes>) -> Result<Response, Refusal> {

@@ -34,7 +34,8 @@ fn in_body(body: &[u8]) -> Option<HeaderValue> {
         idempotency_key: Option<String>,
     }
     // Most bodies have no key, so scan before parsing.
-    let may_be_there = body.windows(10).any(|part| part.eq_ignore_ascii_case(b"idempotenc"));
+    let may_be_there = memchr::memchr2_iter(b'i', b'I', body)
+        .any(|at| body.get(at..at + 10).is_some_and(|part| part.eq_ignore_ascii_case(b"idempotenc")));
     let keyed: Keyed = may_be_there.then(|| serde_json::from_slice(body).ok())??;
     HeaderValue::from_bytes(keyed.idempotency_key?.as_bytes()).ok()
 }

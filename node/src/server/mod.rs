@@ -2,7 +2,6 @@
 
 mod doors;
 mod end_users;
-pub mod http2;
 pub mod listener;
 pub(crate) mod paths;
 mod refused_output;

@@ -10,11 +10,13 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::DefaultBodyLimit;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use http::header::{ALLOW, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN};
 use http::{Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use muster_actors::runtime::shares::Share;
 use muster_actors::runtime::span::{RequestId, Span};
+use muster_http::connection::Answering;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::text::hex;
@@ -60,7 +62,7 @@ impl Front {
     pub fn new(app: Arc<App>) -> Result<Arc<Self>, matchit::InsertError> {
         let Routes { router, by_path, .. } = doors::routes(&app);
         // Bodies were read within their route's limit.
-        let router = Router::from(router).with_state(app.clone()).layer(DefaultBodyLimit::disable());
+        let router = router.with_state(app.clone()).layer(DefaultBodyLimit::disable());
         let mut routes = matchit::Router::new();
         by_path.into_iter().try_for_each(|(path, route)| routes.insert(path, route))?;
         // The table lasts as long as the process, so handlers and metrics can borrow from it.
@@ -90,7 +92,11 @@ impl Front {
     }
 }
 
-pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer) -> Response<Body> {
+pub fn serve(front: Arc<Front>, request: Request<Incoming>, peer: Peer) -> Answering {
+    Box::pin(with_request_id(front, request, peer).map(Ok))
+}
+
+async fn with_request_id(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer) -> Response<Body> {
     paths::tidy(request.uri_mut());
     if let Some(uri) = realtime::caller::with_whole_names(request.uri()) {
         *request.uri_mut() = uri;

@@ -7,13 +7,13 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::http::places::Places;
-use axum::body::Body;
-use http::{Request, Response};
+use http::Request;
 use hyper::body::Incoming;
 use muster_actors::ports::environment::Environment;
 use muster_actors::runtime;
-use muster_platform::net::Duplex;
+use muster_http::connection::{Answering, Connection, Handler, Unanswered};
+use muster_http::tcp::Listener;
+use muster_http::write_timeout::ConnectionAbort;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::text::hex;
 use muster_protocol::limits::Limits;
@@ -24,15 +24,13 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::listener::over_http1;
 use super::router;
 use super::router::Front;
 use super::tls::over_http1_alone;
 use crate::http::answer::{Answer, Refused};
 use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer, Place};
-use crate::http::tcp::{Listener, Stream};
-use crate::http::write_timeout::ConnectionAbort;
+use crate::http::places::Places;
 use crate::rest::operations;
 
 /// Accepts connections until the node is ready.
@@ -53,19 +51,13 @@ struct StartupState {
 }
 
 /// Connection details that the router needs once the node is ready.
-#[derive(Clone)]
 struct Caller {
+    startup: StartupState,
     address: IpAddr,
     place: Place,
-    cut: Arc<ConnectionAbort>,
     /// Set once the app, which holds the metrics, exists.
-    open: Arc<OnceLock<Arc<OpenConnection>>>,
+    open: OnceLock<Arc<OpenConnection>>,
 }
-
-/// Startup failed or took too long. The connection closes without a response, as if nothing were listening.
-#[derive(Debug, thiserror::Error)]
-#[error("the node is starting")]
-struct TooEarly;
 
 impl StartupListener {
     /// Starts accepting connections.
@@ -103,51 +95,44 @@ async fn accept(socket: Listener, startup: StartupState, connections: TaskTracke
             accepted = socket.accept() => accepted,
         };
         let Some(place) = places.take(None) else { continue };
-        let caller = Caller {
+        let handler = Arc::new(Caller {
+            startup: startup.clone(),
             address: address.ip(),
             place: Arc::new(place),
-            cut: Arc::new(ConnectionAbort::new(Counter::default())),
-            open: Arc::default(),
-        };
-        connections.spawn(connection(startup.clone(), stream, caller));
+            open: OnceLock::new(),
+        });
+        let cut = Arc::new(ConnectionAbort::new(Counter::default()));
+        let connection = Connection { handler, cut, stop: startup.stop.clone() };
+        connections.spawn(connection.serve(stream, startup.tls.clone()));
     }
 }
 
-async fn connection(startup: StartupState, stream: Stream, caller: Caller) {
-    let Some(acceptor) = startup.tls.clone() else { return http(startup, stream, caller).await };
-    let timeout = Duration::from_millis(startup.limits.handshake_timeout_ms);
-    if let Ok(Ok(stream)) = tokio::time::timeout(timeout, acceptor.accept(stream)).await {
-        http(startup, stream, caller).await;
+impl Handler for Caller {
+    fn limits(&self) -> &Limits {
+        &self.startup.limits
     }
-}
 
-async fn http(startup: StartupState, stream: impl Duplex + 'static, caller: Caller) {
-    let (limits, cut, stop) = (startup.limits.clone(), caller.cut.clone(), startup.stop.clone());
-    let answer = move |request| {
-        let (startup, caller) = (startup.clone(), caller.clone());
-        async move { startup.answer(request, caller).await }
-    };
-    over_http1(stream, &limits, cut, stop, answer).await;
-}
-
-impl StartupState {
-    async fn answer(&self, request: Request<Incoming>, caller: Caller) -> Result<Response<Body>, TooEarly> {
-        let mut front = self.front.clone();
-        let is_open = front.borrow().is_some();
-        if !is_open && let Some(answer) = of_probe(request.uri().path()) {
-            let id = hex(&self.environment.random::<12>());
-            return Ok(answer.render(&id, self.environment.now()));
-        }
-        let timeout = Duration::from_millis(self.limits.store_call_timeout_ms);
-        let opened = match tokio::time::timeout(timeout, front.wait_for(Option::is_some)).await {
-            Ok(Ok(front)) => front.clone(),
-            _ => None,
-        };
-        let front = opened.ok_or(TooEarly)?;
-        let open = caller.open.get_or_init(|| Arc::new(OpenConnection::new(front.app.clone(), None))).clone();
-        let Caller { address, place, cut, .. } = caller;
-        let peer = Peer { address, place, open, cut, small_bodies: SmallBodies::default() };
-        Ok(Box::pin(router::serve(front, request, peer)).await)
+    fn answer(self: Arc<Self>, request: Request<Incoming>, cut: Arc<ConnectionAbort>) -> Answering {
+        Box::pin(async move {
+            let StartupState { front, limits, environment, .. } = &self.startup;
+            let mut front = front.clone();
+            let is_open = front.borrow().is_some();
+            if !is_open && let Some(answer) = of_probe(request.uri().path()) {
+                return Ok(answer.render(&hex(&environment.random::<12>()), environment.now()));
+            }
+            let timeout = Duration::from_millis(limits.store_call_timeout_ms);
+            let opened = match tokio::time::timeout(timeout, front.wait_for(Option::is_some)).await {
+                Ok(Ok(front)) => front.clone(),
+                _ => None,
+            };
+            // Startup failed, or took too long.
+            let front = opened.ok_or(Unanswered)?;
+            let open =
+                self.open.get_or_init(|| Arc::new(OpenConnection::new(front.app.clone(), None))).clone();
+            let (address, place) = (self.address, self.place.clone());
+            let peer = Peer { address, place, open, cut, small_bodies: SmallBodies::default() };
+            router::serve(front, request, peer).await
+        })
     }
 }
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use muster_http::connection::HTTP2;
 use muster_platform::error::ConfigError;
 use muster_platform::tls::{certificates, provider};
 use rustls::ServerConfig;
@@ -11,9 +12,6 @@ use rustls::pki_types::pem::PemObject;
 use tokio_rustls::TlsAcceptor;
 
 use crate::config::HttpConfig;
-
-/// The ALPN id of HTTP/2. WebSockets are offered only over HTTP/1.1, so clients open a separate connection for them.
-pub const HTTP2: &[u8] = b"h2";
 
 /// A copy of the acceptor that does not offer HTTP/2.
 #[must_use]

@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::{ObjectBuilder, Required, Type};
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::routes;
 
 use super::administrator::Administrator;
 use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::endpoint::endpoints;
 use crate::http::routes::Routes;
 use crate::rest::extract::{PageParams, Params, State};
 use crate::rest::views::{Envelope, Refusals};
@@ -74,7 +74,7 @@ fn parameters(listing: &Listing) -> Vec<Parameter> {
     filters.into_iter().flatten().chain(PageParams::into_params(|| None)).collect()
 }
 
-macro_rules! endpoints {
+macro_rules! lists {
     ($($(#[doc = $doc:tt])+ $name:ident: $path:tt, $listing:ident, $row:ident;)+) => {
         $(mod $name {
             use super::*;
@@ -96,12 +96,12 @@ macro_rules! endpoints {
         })+
 
         pub fn routes(routes: Routes) -> Routes {
-            routes.endpoint(routes!(overview)).endpoint(routes!(search))$(.endpoint(routes!($name::$name)))+
+            routes.endpoint(endpoints!(self::overview, self::search, $($name::$name),+))
         }
     };
 }
 
-endpoints! {
+lists! {
     /// Lists agents with their presence and load, newest first. A user's token lists their own.
     agents: "/api/v1/admin/agents", AGENTS, AgentRow;
     /// Lists tasks, newest first. A user's token lists those of their agents.

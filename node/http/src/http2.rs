@@ -22,8 +22,7 @@ use muster_actors::runtime;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
 
-use crate::http::upgrade::empty;
-use crate::http::write_timeout::ConnectionAbort;
+use crate::write_timeout::ConnectionAbort;
 
 /// Response bytes passed to the connection at a time, ahead of what the peer has read.
 const PORTION_BYTES: usize = 16 * 1024;
@@ -51,8 +50,8 @@ pub fn builder(limits: &Limits, tasks: Tasks) -> http2::Builder<Tasks> {
     builder
 }
 
-/// Rewrites a request to its HTTP/1.1 form, with the host in the header. The error is the response to send.
-pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B>, Box<Response<Body>>> {
+/// Rewrites a request to its HTTP/1.1 form, with the host in the header. The error is the status to answer with.
+pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B>, StatusCode> {
     // HTTP/2 clients send each cookie as a header of its own.
     let cookies: Vec<_> = request.headers().get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
     if cookies.len() > 1
@@ -61,10 +60,10 @@ pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B
         request.headers_mut().insert(COOKIE, joined);
     }
     if request.headers().len() > limits.http_headers_max {
-        return Err(Box::new(empty(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE)));
+        return Err(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
     }
     let Some(target) = request.uri().path_and_query().cloned() else {
-        return Err(Box::new(empty(StatusCode::BAD_REQUEST)));
+        return Err(StatusCode::BAD_REQUEST);
     };
     let authority = request.uri().authority().and_then(|name| HeaderValue::from_str(name.as_str()).ok());
     if let Some(authority) = authority {
@@ -72,6 +71,12 @@ pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B
     }
     *request.uri_mut() = Uri::from(target);
     Ok(request)
+}
+
+pub fn refused(status: StatusCode) -> Response<Body> {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = status;
+    response
 }
 
 /// Strips the body from a HEAD response, which the connection would otherwise send, and keeps its length.

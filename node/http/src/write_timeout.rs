@@ -34,6 +34,12 @@ impl ConnectionAbort {
         Self { token: CancellationToken::new(), stalled, is_counted: AtomicBool::new(false) }
     }
 
+    /// Aborts one request of an HTTP/2 connection, and counts its stall as the connection would.
+    #[must_use]
+    pub fn for_one_request(&self) -> Self {
+        Self::new(self.stalled.clone())
+    }
+
     /// Aborts the connection after a write timeout, and counts the stall once.
     pub fn stalled(&self) {
         if !self.is_counted.swap(true, Ordering::Relaxed) {

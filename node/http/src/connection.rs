@@ -1,0 +1,173 @@
+//! Serves HTTP/1.1, or HTTP/2 where TLS negotiated it, within the bounds of `limits`.
+//!
+//! A half-closed connection counts as a disconnect (RFC 9112 leaves this to the server). Otherwise every event stream
+//! whose reader has left would stay open.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use futures_util::future::BoxFuture;
+use http::{Method, Request, Response};
+use hyper::body::{Body as _, Incoming};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use muster_platform::net::Duplex;
+use muster_protocol::limits::Limits;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+
+use crate::http2;
+use crate::read_timeout::{ConnectionActivity, ReadTimeout, TimeoutKind};
+use crate::tcp::Stream;
+use crate::write_timeout::{ConnectionAbort, WriteTimeoutStream};
+
+/// The ALPN id of HTTP/2. WebSockets are offered only over HTTP/1.1, so clients open a separate connection for them.
+pub const HTTP2: &[u8] = b"h2";
+
+/// Answers the requests of one connection.
+pub trait Handler: Send + Sync {
+    fn limits(&self) -> &Limits;
+
+    /// `cut` aborts the connection, or in HTTP/2 only this request.
+    fn answer(self: Arc<Self>, request: Request<Incoming>, cut: Arc<ConnectionAbort>) -> Answering;
+
+    fn note_failed_handshake(&self) {}
+}
+
+pub type Answering = BoxFuture<'static, Result<Response<Body>, Unanswered>>;
+
+/// Closes the connection without a response, as if nothing were listening.
+#[derive(Debug, thiserror::Error)]
+#[error("the request was not answered")]
+pub struct Unanswered;
+
+pub struct Connection {
+    pub handler: Arc<dyn Handler>,
+    pub cut: Arc<ConnectionAbort>,
+    /// Lets the connection finish its requests, and then closes it.
+    pub stop: CancellationToken,
+}
+
+impl Connection {
+    /// Resolves when the connection has closed, was aborted, or was upgraded.
+    #[must_use]
+    pub fn serve(self, stream: Stream, tls: Option<TlsAcceptor>) -> BoxFuture<'static, ()> {
+        match tls {
+            None => self.http1(stream),
+            Some(acceptor) => Box::pin(self.over_tls(stream, acceptor)),
+        }
+    }
+
+    async fn over_tls(self, stream: Stream, acceptor: TlsAcceptor) {
+        let timeout = Duration::from_millis(self.handler.limits().handshake_timeout_ms);
+        let Ok(Ok(stream)) = Box::pin(tokio::time::timeout(timeout, acceptor.accept(stream))).await else {
+            return self.handler.note_failed_handshake();
+        };
+        if stream.get_ref().1.alpn_protocol() == Some(HTTP2) {
+            self.http2(stream).await;
+        } else {
+            self.http1(stream).await;
+        }
+    }
+
+    /// Also returns the activity tracker that the stream shares with its requests.
+    fn with_write_timeout<S>(&self, stream: S) -> (TokioIo<WriteTimeoutStream<S>>, Arc<ConnectionActivity>) {
+        let timeout = Duration::from_millis(self.handler.limits().reader_stall_timeout_ms);
+        let activity = Arc::<ConnectionActivity>::default();
+        (TokioIo::new(WriteTimeoutStream::new(stream, timeout, self.cut.clone(), activity.clone())), activity)
+    }
+
+    fn http1(self, stream: impl Duplex + 'static) -> BoxFuture<'static, ()> {
+        let (stream, activity) = self.with_write_timeout(stream);
+        let Self { handler, cut, stop } = self;
+        let limits = handler.limits();
+        let read_timeout = ReadTimeout::new(activity.clone(), limits, true);
+        let mut builder = http1::Builder::new();
+        // hyper's header timeout would include the idle time between requests.
+        builder
+            .header_read_timeout(None)
+            .max_headers(limits.http_headers_max)
+            .max_buf_size(limits.http_head_bytes_max);
+        let connection_cut = cut.clone();
+        let service = service_fn(move |request: Request<Incoming>| {
+            let in_work = activity.begin(!request.body().is_end_stream());
+            let answered = handler.clone().answer(request, connection_cut.clone());
+            async move { answered.await.map(|response| response.map(|body| in_work.until_sent(body))) }
+        });
+        let connection = builder.serve_connection(stream, service).with_upgrades();
+        Box::pin(drive(
+            Box::pin(connection),
+            |connection| connection.graceful_shutdown(),
+            cut,
+            stop,
+            read_timeout,
+        ))
+    }
+
+    fn http2(self, stream: impl Duplex + 'static) -> BoxFuture<'static, ()> {
+        let (stream, activity) = self.with_write_timeout(stream);
+        let Self { handler, cut, stop } = self;
+        let limits = handler.limits();
+        let read_timeout = ReadTimeout::new(activity.clone(), limits, false);
+        let tasks = http2::Tasks::new(limits);
+        let builder = http2::builder(limits, tasks.clone());
+        let connection_cut = cut.clone();
+        let service = service_fn(move |request: Request<Incoming>| {
+            let handler = handler.clone();
+            let in_work = activity.begin(!request.body().is_end_stream());
+            let is_head = request.method() == Method::HEAD;
+            let cut = Arc::new(connection_cut.for_one_request());
+            let answering = tasks.announce(cut.clone());
+            async move {
+                let response = match http2::received(request, handler.limits()) {
+                    Ok(request) => handler.answer(request, cut).await?,
+                    Err(status) => http2::refused(status),
+                };
+                let response = if is_head { http2::head_alone(response) } else { response };
+                Ok::<_, Unanswered>(response.map(|body| in_work.until_sent(answering.portions(body))))
+            }
+        });
+        let connection = builder.serve_connection(stream, service);
+        Box::pin(drive(
+            Box::pin(connection),
+            |connection| connection.graceful_shutdown(),
+            cut,
+            stop,
+            read_timeout,
+        ))
+    }
+}
+
+/// Timeout for the graceful shutdown of an idle connection.
+const CLOSING: Duration = Duration::from_secs(10);
+
+/// Runs a connection until it closes, times out or is aborted. Connection errors are ignored: they come from the peer,
+/// and failed requests have already been answered.
+async fn drive<C: Future>(
+    mut connection: Pin<Box<C>>,
+    close: impl Fn(Pin<&mut C>),
+    cut: Arc<ConnectionAbort>,
+    stop: CancellationToken,
+    read_timeout: ReadTimeout,
+) {
+    let is_idle = tokio::select! {
+        // Poll I/O first, because the read timeout depends on its activity.
+        biased;
+        _ended = connection.as_mut() => return,
+        () = cut.done() => return,
+        still = read_timeout => match still {
+            TimeoutKind::Head => return,
+            TimeoutKind::Idle => true,
+        },
+        () = stop.cancelled() => false,
+    };
+    close(connection.as_mut());
+    tokio::select! {
+        _ended = connection => {}
+        () = cut.done() => {}
+        () = tokio::time::sleep(CLOSING), if is_idle => {}
+    }
+}

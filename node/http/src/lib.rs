@@ -1,0 +1,15 @@
+//! HTTP/1.1 and HTTP/2 on one connection, with its timeouts. A [`connection::Handler`] answers the requests.
+//!
+//! This is a crate of its own so that hyper's generic code is compiled here: once, and optimised for speed. The crate
+//! with the routes is optimised for size.
+//!
+//! # Layout
+//! * [`tcp`]: the listener and its streams
+//! * [`read_timeout`], [`write_timeout`]: what ends a connection whose peer is silent, or does not read
+//! * [`connection`]: serves a stream; `http2` has what only that version needs
+
+pub mod connection;
+mod http2;
+pub mod read_timeout;
+pub mod tcp;
+pub mod write_timeout;

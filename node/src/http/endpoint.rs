@@ -1,0 +1,82 @@
+//! A handler together with its part of the OpenAPI document.
+//!
+//! axum compiles several types for each handler, and for each of them the compiler proves anew that the handler's
+//! future is `Send`. That was half the time of compiling this crate, so handlers reach axum as a [`BoxedHandler`].
+
+use std::sync::Arc;
+
+use axum::extract::Request;
+use axum::handler::Handler;
+use axum::response::Response;
+use axum::routing::MethodFilter;
+use futures_util::future::BoxFuture;
+use utoipa::__dev::SchemaReferences;
+use utoipa::openapi::path::Operation;
+use utoipa::openapi::{HttpMethod, RefOr, Schema};
+
+use crate::app::App;
+
+type Handling = BoxFuture<'static, Response>;
+
+#[derive(Clone)]
+pub struct BoxedHandler(Arc<dyn Fn(Request, Arc<App>) -> Handling + Send + Sync>);
+
+/// Hides a handler's type from axum.
+pub fn boxed<T, H: Handler<T, Arc<App>, Future = Handling>>(handler: H) -> BoxedHandler {
+    BoxedHandler(Arc::new(move |request, app| handler.clone().call(request, app)))
+}
+
+impl Handler<(), Arc<App>> for BoxedHandler {
+    type Future = Handling;
+
+    fn call(self, request: Request, app: Arc<App>) -> Handling {
+        (self.0)(request, app)
+    }
+}
+
+pub struct Endpoint {
+    pub handler: BoxedHandler,
+    pub path: String,
+    pub methods: Vec<HttpMethod>,
+    /// Functions, so that a node which is never asked for its document does not build it.
+    pub operation: fn() -> Operation,
+    pub add_schemas: fn(&mut Vec<(String, RefOr<Schema>)>),
+}
+
+impl Endpoint {
+    /// `P` is the type that `#[utoipa::path]` generates beside a handler.
+    #[must_use]
+    pub fn new<P: utoipa::Path + SchemaReferences>(handler: BoxedHandler) -> Self {
+        Self {
+            handler,
+            path: P::path(),
+            methods: P::methods(),
+            operation: P::operation,
+            add_schemas: P::schemas,
+        }
+    }
+
+    pub fn method_filters(&self) -> impl Iterator<Item = MethodFilter> {
+        self.methods.iter().map(|method| match method {
+            HttpMethod::Get => MethodFilter::GET,
+            HttpMethod::Post => MethodFilter::POST,
+            HttpMethod::Put => MethodFilter::PUT,
+            HttpMethod::Delete => MethodFilter::DELETE,
+            HttpMethod::Options => MethodFilter::OPTIONS,
+            HttpMethod::Head => MethodFilter::HEAD,
+            HttpMethod::Patch => MethodFilter::PATCH,
+            HttpMethod::Trace => MethodFilter::TRACE,
+        })
+    }
+}
+
+/// The endpoints of handlers that have `#[utoipa::path]`, each named as `module::handler`.
+macro_rules! endpoints {
+    ($($module:ident::$handler:ident),+ $(,)?) => {
+        vec![$($crate::http::endpoint::Endpoint::new::<pastey::paste!($module::[<__path_ $handler>])>(
+            $crate::http::endpoint::boxed($module::$handler),
+        )),+]
+    };
+}
+
+pub(crate) use endpoints;
