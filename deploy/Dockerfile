@@ -9,6 +9,7 @@
 FROM rust:1.95.0-bookworm AS build
 WORKDIR /src
 COPY Cargo.toml Cargo.lock rust-toolchain.toml ./
+COPY .cargo .cargo
 COPY protocol protocol
 COPY actors actors
 COPY sdk/rust sdk/rust

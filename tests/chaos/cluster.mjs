@@ -6,7 +6,7 @@ import { mkdirSync } from "node:fs";
 import path from "node:path";
 import { promisify } from "node:util";
 import { send } from "../harness/http.mjs";
-import { binary, freePort, Server, sleep, until } from "../harness/server.mjs";
+import { binary, freePort, NO_CERTIFICATES, Server, sleep, until } from "../harness/server.mjs";
 import { Child, tail } from "./child.mjs";
 import { bestNetwork, Loopback, sweep } from "./network.mjs";
 import { Citus } from "./citus.mjs";
@@ -78,7 +78,14 @@ export class Node extends Server {
       this.dataDir,
       ...set.flatMap((setting) => ["--set", setting]),
     ];
-    this.child = new Child({ name: this.name, command, args, env, log: this.log, wrap: host.wrap });
+    this.child = new Child({
+      name: this.name,
+      command,
+      args,
+      env: { ...NO_CERTIFICATES, ...env },
+      log: this.log,
+      wrap: host.wrap,
+    });
     this.launches++;
     this.restartedAt = Date.now();
     this.paused = false;

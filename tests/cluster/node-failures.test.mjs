@@ -4,7 +4,7 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { FIXED_OWNERS, metas, onCluster, sync } from "../harness/cluster.mjs";
-import { promised } from "../harness/hosted-load.mjs";
+import { promised } from "../harness/exact-times.mjs";
 import { assertStored, Producer, tryRest } from "../harness/producers.mjs";
 import { sleep, until } from "../harness/server.mjs";
 import { complete, log, range } from "../harness/streams.mjs";

@@ -8,7 +8,7 @@ import { Bare } from "../harness/bare.mjs";
 import { muster, scratch } from "../harness/cli.mjs";
 import { FIXED_OWNERS, allHave, metas, onCluster, sync } from "../harness/cluster.mjs";
 import { listen } from "../harness/events.mjs";
-import { promised } from "../harness/hosted-load.mjs";
+import { promised } from "../harness/exact-times.mjs";
 import { connectByPolling, Poller } from "../harness/longpoll.mjs";
 import * as mcp from "../harness/mcp.mjs";
 import { join, resuming, VERSIONS } from "../harness/phoenix.mjs";

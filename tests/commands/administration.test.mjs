@@ -8,7 +8,7 @@ import { after, before, test } from "node:test";
 import { handshakeStatus, query } from "../harness/bare.mjs";
 import { trackServers, trackSockets } from "../harness/cleanup.mjs";
 import { muster, scratch } from "../harness/cli.mjs";
-import { promised } from "../harness/hosted-load.mjs";
+import { promised } from "../harness/exact-times.mjs";
 import { AGENT, HIRER } from "../harness/mounts.mjs";
 import { freePort } from "../harness/server.mjs";
 import { HOUR_MS } from "../harness/time.mjs";

@@ -5,12 +5,13 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { readdirSync } from "node:fs";
 import path from "node:path";
-import { describe, test } from "node:test";
+import { test } from "node:test";
 import { fileURLToPath } from "node:url";
 import { WEBHOOKS_HERE, plantUser } from "../harness/canaries.mjs";
 import { filesIn, muster, scratch } from "../harness/cli.mjs";
 import { Server, binary, freshDatabase, until } from "../harness/server.mjs";
 import { dump, pgDump } from "../harness/stored.mjs";
+import { describeUnless } from "../harness/skips.mjs";
 import { todaysLibraries } from "./libraries.mjs";
 import { compare, restored, startOn, unpack } from "./store.mjs";
 import { finish } from "./story/index.mjs";
@@ -31,7 +32,7 @@ async function copy(from, to) {
   assert.deepEqual(await contentOf(from), before, "the source is untouched");
 }
 
-describe("a copy", { skip: !process.env.TEST_MUSTER_STORE_URL }, () => {
+describeUnless(!process.env.TEST_MUSTER_STORE_URL && "needs PostgreSQL", "a copy", () => {
   for (const archive of readdirSync(releases)) {
     for (const kind of ["sqlite", "postgres"]) {
       test(`of ${archive} from ${kind} gives the recorded answers, and its work goes on`, async (t) => {

@@ -3,13 +3,8 @@
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import WebSocket from "ws";
-import { IS_EXACT } from "./exact-times.mjs";
-import { PATIENCE_MS } from "./server.mjs";
 
 export const range = (count) => Array.from({ length: count }, (_, n) => n);
-
-/** A promised time. Only scripts/bench has the idle machine to hold Muster to it; elsewhere the thing only has to happen. */
-export const promised = (ms) => (IS_EXACT ? ms : Math.max(5 * ms, PATIENCE_MS));
 
 export const residentKiB = (pid) => Number(/RssAnon:\s+(\d+)/.exec(readFileSync(`/proc/${pid}/status`, "utf8"))[1]);
 

@@ -76,6 +76,9 @@ export async function freePort() {
   }
 }
 
+/** No test needs the machine's certificates, and reading them is a fifth of an unoptimised node's start. */
+export const NO_CERTIFICATES = { SSL_CERT_FILE: os.devNull };
+
 let databases = 0;
 
 /** A fresh database in the PostgreSQL server at TEST_MUSTER_STORE_URL; undefined without one. */
@@ -110,8 +113,7 @@ export class Server {
     const flags = set.flatMap((setting) => ["--set", setting]);
     const listen = ["--listen", `127.0.0.1:${this.port}`, "--data-dir", this.dataDir];
     this.process = spawn(binary(), ["serve", ...listen, ...flags, ...args], {
-      // No test needs the machine's certificates, and reading them is a tenth of an unoptimised node's start.
-      env: { PATH: process.env.PATH, SSL_CERT_FILE: os.devNull, MUSTER_ADMIN_TOKEN: this.adminToken, ...env },
+      env: { PATH: process.env.PATH, ...NO_CERTIFICATES, MUSTER_ADMIN_TOKEN: this.adminToken, ...env },
       stdio: ["ignore", "pipe", "pipe"],
     });
     this.exited = new Promise((resolve) => this.process.on("exit", (code, signal) => resolve({ code, signal })));

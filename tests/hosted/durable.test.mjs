@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { getAgentByName, host } from "muster-agents";
+import { assertOnTime } from "../harness/exact-times.mjs";
 import { becomes, SMALL, World } from "../harness/hosted-world.mjs";
 import { until } from "../harness/server.mjs";
 import { HOUR_MS } from "../harness/time.mjs";
@@ -53,7 +54,9 @@ describe("timers, calls and databases of hosted agents", { concurrency: 2 }, () 
     await runs("cron");
     assert.deepEqual([...new Set(await payloads(clock))], ["cron"], "nothing runs early");
     await own.server.advanceClock(HOUR_MS);
+    const due = Date.now();
     for (const kind of ["interval", "delayed", "scheduled"]) await runs(kind);
+    assertOnTime(Date.now() - due, 2_000);
     assert.deepEqual((await clock.getSchedules()).map(({ type }) => type).sort(), ["cron", "interval"]);
   });
 

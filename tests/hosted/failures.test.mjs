@@ -2,7 +2,8 @@
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
-import { promised, range, rawClient, residentKiB, streamed } from "../harness/hosted-load.mjs";
+import { promised } from "../harness/exact-times.mjs";
+import { range, rawClient, residentKiB, streamed } from "../harness/hosted-load.mjs";
 import { becomes, exchange, World } from "../harness/hosted-world.mjs";
 import { messages } from "../harness/hosting.mjs";
 import { Proxy } from "../harness/proxy.mjs";

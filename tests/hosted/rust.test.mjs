@@ -11,7 +11,7 @@ import { describe, test } from "node:test";
 import { promisify } from "node:util";
 import WebSocket from "ws";
 import { certificate } from "../harness/cli.mjs";
-import { promised } from "../harness/hosted-load.mjs";
+import { promised } from "../harness/exact-times.mjs";
 import { hostedBasics } from "./lib/hosted-basics.mjs";
 import { becomes, exchange, SMALL, World } from "../harness/hosted-world.mjs";
 import { frames, Hosting, messages } from "../harness/hosting.mjs";

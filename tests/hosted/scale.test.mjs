@@ -2,7 +2,8 @@
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
-import { inBatches, promised, range, rawClient, residentKiB } from "../harness/hosted-load.mjs";
+import { promised } from "../harness/exact-times.mjs";
+import { inBatches, range, rawClient, residentKiB } from "../harness/hosted-load.mjs";
 import { World } from "../harness/hosted-world.mjs";
 import { sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";

@@ -8,7 +8,7 @@ import { after, before, test } from "node:test";
 import { handshake, Line, query } from "../harness/bare.mjs";
 import { trackServers, trackSockets } from "../harness/cleanup.mjs";
 import { certificate, muster, scratch } from "../harness/cli.mjs";
-import { promised } from "../harness/hosted-load.mjs";
+import { promised } from "../harness/exact-times.mjs";
 import { AGENT, HIRER, MAIN } from "../harness/mounts.mjs";
 import { collect, connect, join, push, VERSIONS } from "../harness/phoenix.mjs";
 import { cast, freePort, PATIENCE_MS, until } from "../harness/server.mjs";

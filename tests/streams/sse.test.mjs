@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
-import { promised } from "../harness/hosted-load.mjs";
+import { promised } from "../harness/exact-times.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { onNodeWith } from "../harness/node.mjs";
 import { Proxy } from "../harness/proxy.mjs";

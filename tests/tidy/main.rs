@@ -13,7 +13,7 @@ use muster_tests::root;
 
 /// Lines of a file without its tests.
 const FILE_LINES_MAX: usize = 500;
-const CRATES: [&str; 6] = [
+const CRATES: [&str; 7] = [
     "protocol/src",
     "actors/src",
     "node/platform/src",

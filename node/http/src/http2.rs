@@ -264,6 +264,6 @@ mod tests {
         assert_eq!(request.headers()[HOST], "muster.example");
         let many = Request::get("/").header("a", "b").header("c", "d").body(()).unwrap();
         let refused = received(many, &Limits { http_headers_max: 1, ..Limits::default() }).unwrap_err();
-        assert_eq!(refused.status(), StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
+        assert_eq!(refused, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
     }
 }

@@ -49,7 +49,7 @@ async fn set_up(node: &Node, config: &Config, token: Secret) -> Result<(), RunEr
         std::fs::write(folder.join(URL_FILE), &url)?;
         std::fs::write(folder.join(".gitignore"), "*\n")?;
     }
-    let roots = roots(config.http.tls_certificate.as_deref())?;
+    let roots = roots(&url, config.http.tls_certificate.as_deref())?;
     init::set_up(&HttpClient::new(&url, Some(token.reveal().to_owned()), roots)).await?;
     print(&format!("Muster is serving at {url}, with its store in {}.\n{}", folder.display(), init::DONE));
     print(&format!("Console: {}", node.console_link(token)));

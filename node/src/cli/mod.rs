@@ -247,11 +247,11 @@ impl Server {
             && token.is_none()
             && self.url.as_ref().is_none_or(|given| *given == url)
         {
-            return Ok(HttpClient::new(&url, bare_token(dev_token), roots(self.ca.as_deref())?));
+            return Ok(HttpClient::new(&url, bare_token(dev_token), roots(&url, self.ca.as_deref())?));
         }
         let url = config::given(&self.url.clone().unwrap_or_else(config::local_url))
             .ok_or("--url, or MUSTER_URL, is empty: give the address of a node")?;
-        Ok(HttpClient::new(&url, token.and_then(bare_token), roots(self.ca.as_deref())?))
+        Ok(HttpClient::new(&url, token.and_then(bare_token), roots(&url, self.ca.as_deref())?))
     }
 }
 
@@ -260,8 +260,11 @@ fn bare_token(pasted: String) -> Option<String> {
     Secret::presented(&pasted).map(|token| token.reveal().to_owned())
 }
 
-fn roots(file: Option<&Path>) -> Result<RootCertStore, RunError> {
-    let Some(file) = file else { return Ok(tls::system_roots()) };
+/// The certificates to trust at `url`: those in `file`, or else the machine's, which take a while to read.
+fn roots(url: &str, file: Option<&Path>) -> Result<RootCertStore, RunError> {
+    let Some(file) = file else {
+        return Ok(if url.starts_with("http://") { RootCertStore::empty() } else { tls::system_roots() });
+    };
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(tls::certificates(file)?);
     Ok(roots)

@@ -82,6 +82,9 @@ pub async fn until(node: &Node, gauge: &str, wanted: u64) {
 /// Heartbeats that an innocent client has answered while an attack still holds what it took.
 const BEATS_AFTER: usize = 40;
 
+/// How long nine of ten of those heartbeats may take.
+const INNOCENT_P90: Duration = Duration::from_secs(2);
+
 /// Descriptors that may be there after a siege which were not before.
 const DESCRIPTORS_KEPT: i64 = 4;
 
@@ -108,18 +111,28 @@ impl<T: Send + 'static> Sampler<T> {
 pub fn while_beating<T>(node: &Node, key: &str, run: impl FnOnce() -> T) -> T {
     let mut socket = Raw::open(&node.address, key);
     let beating = Sampler::start(move |stop| {
+        let mut times = Vec::new();
         let mut beat = || {
+            let begun = Instant::now();
             socket.send(&text(r#"[null,"1","phoenix","heartbeat",{}]"#));
             assert_eq!(socket.message()[4]["status"], "ok");
+            times.push(begun.elapsed());
             std::thread::sleep(Duration::from_millis(5));
         };
         while !stop.load(Ordering::Relaxed) {
             beat();
         }
         (0..BEATS_AFTER).for_each(|_| beat());
+        times
     });
     let done = run();
-    beating.end();
+    let mut times = beating.end();
+    times.sort_unstable();
+    // Only scripts/bench has the idle machine for a bound on time.
+    if std::env::var_os("TEST_EXACT_TIMES").is_some() {
+        let p90 = times[times.len() * 9 / 10];
+        assert!(p90 <= INNOCENT_P90, "an innocent client's p90 is {p90:?}");
+    }
     done
 }
 

@@ -13,6 +13,7 @@ import { useAgent } from "agents/react";
 import { transform } from "esbuild";
 import WebSocket from "ws";
 import { plainExample, reactExample } from "../programs/published-clients.mjs";
+import { assertOnTime } from "../../harness/exact-times.mjs";
 import { becomes, World } from "../../harness/hosted-world.mjs";
 import { frames, messages } from "../../harness/hosting.mjs";
 import { mount, mountAgent } from "./react.mjs";
@@ -159,8 +160,12 @@ export function hostedBasics(title, start) {
       assert.deepEqual([echoed.status, echoed.headers.get("x-method")], [201, "PUT"]);
       assert.ok(body.equals(Buffer.from(await echoed.arrayBuffer())));
 
+      const asked = Date.now();
       const parts = [];
-      for await (const part of (await agentFetch({ ...echo, path: "parts" })).body) parts.push(part);
+      for await (const part of (await agentFetch({ ...echo, path: "parts" })).body) {
+        if (parts.length === 0) assertOnTime(Date.now() - asked, 200);
+        parts.push(part);
+      }
       assert.ok(parts.length > 1, "it came in one piece");
       assert.equal(Buffer.concat(parts).toString(), "part 0 ü\npart 1 ü\npart 2 ü\npart 3 ü\n");
 

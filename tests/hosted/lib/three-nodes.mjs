@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { before } from "node:test";
 import { ownerOfAgent } from "../../chaos/load/owner.mjs";
 import { onCluster } from "../../harness/cluster.mjs";
-import { promised } from "../../harness/hosted-load.mjs";
+import { promised } from "../../harness/exact-times.mjs";
 import { client, Hosting } from "../../harness/hosting.mjs";
 import { until } from "../../harness/server.mjs";
 

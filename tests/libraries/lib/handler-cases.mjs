@@ -1,7 +1,7 @@
 // What a task's members do, in every library and in hosted agents. A worker with one slot parks at every wait.
 
 import assert from "node:assert/strict";
-import { promised } from "../../harness/hosted-load.mjs";
+import { promised } from "../../harness/exact-times.mjs";
 import { until } from "../../harness/server.mjs";
 import { answer, collect, failureOf, partsOf, questionOf, textOf } from "./project.mjs";
 

@@ -2,11 +2,10 @@
 
 import { describe, test } from "node:test";
 import { HANDLER_CASES } from "./handler-cases.mjs";
-import { KILL_CASES } from "./kill-cases.mjs";
 import { PROCESS_CASES } from "./process-cases.mjs";
 import { onNode } from "./project.mjs";
 
-export function runTable(language, cases = { ...KILL_CASES, ...HANDLER_CASES, ...PROCESS_CASES }) {
+export function runTable(language, cases = { ...HANDLER_CASES, ...PROCESS_CASES }) {
   describe(`the library: ${language}`, { concurrency: 3 }, () => {
     const open = onNode();
     for (const [name, check] of Object.entries(cases))

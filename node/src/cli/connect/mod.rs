@@ -99,7 +99,8 @@ pub(super) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
         arguments;
     let headers =
         headers.iter().filter(|text| !text.is_empty()).map(|text| header(text)).collect::<Result<_, _>>()?;
-    let server = Server::new(server, headers, Connector::new(roots(ca.as_deref())?).waiting());
+    let connector = Connector::new(roots(&server.to_string(), ca.as_deref())?).waiting();
+    let server = Server::new(server, headers, connector);
     let relay = Arc::new(Relay { server, protocol, model, steps: steps.get() });
     let mut worker = Worker::new(&url.unwrap_or_else(settings::url), &settings::key("MUSTER_KEY")?)?;
     let own: Vec<String> = serde_json::from_value(worker.agent().await?["capabilities"].take())?;

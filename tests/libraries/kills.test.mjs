@@ -1,0 +1,6 @@
+// Workers of each library that are killed at every one of their requests.
+
+import { KILL_CASES } from "./lib/kill-cases.mjs";
+import { runTable } from "./lib/table.mjs";
+
+for (const language of ["python", "typescript", "rust"]) runTable(language, KILL_CASES);
