@@ -1,7 +1,6 @@
 //! HTTP/1.1 and HTTP/2 on one connection, with its timeouts. A [`connection::Handler`] answers the requests.
 //!
-//! This is a crate of its own so that hyper's generic code is compiled here: once, and optimised for speed. The crate
-//! with the routes is optimised for size.
+//! The handler is a trait object, so hyper's generic code is compiled here, and not again when a route changes.
 //!
 //! # Layout
 //! * [`tcp`]: the listener and its streams
