@@ -1,6 +1,6 @@
 # Which files of JavaScript tests belong to which part of scripts/test. A file that no heavy part names is in `clients`.
 
-heavy_parts=(postgres cluster operations packages deploy browsers scale faults)
+heavy_parts=(postgres cluster operations examples packages deploy browsers scale faults)
 
 # files_of PART: one line for each run, in the form that run.mjs takes.
 files_of() {
@@ -22,6 +22,10 @@ files_of() {
       lines tests/{cluster/node-failures,cluster/clocks,rest/idempotency-failures,tasks/missed-events}.test.mjs
       ;;
     operations) lines tests/{operations,console,store}/*.test.mjs | not_in postgres cluster browsers scale ;;
+    examples)
+      lines tests/manual/*.test.mjs | not_in packages
+      lines tests/{libraries/examples,projects/site,commands/demo}.test.mjs
+      ;;
     packages)
       lines tests/deploy/{packages,image}.test.mjs tests/{libraries/packages,hosted/package}.test.mjs
       lines tests/manual/{connect,examples}.test.mjs tests/rest/generated-clients.test.mjs
@@ -31,7 +35,8 @@ files_of() {
     scale)
       lines tests/{console/scale,hosted/scale,access/tenants,cluster/joins,bench/peer}.test.mjs
       lines tests/{rest/large-documents,phoenix/longpoll-load,access/shared-address}.test.mjs
-      lines tests/streams/{slow-readers,fan-out}.test.mjs
+      lines tests/streams/{slow-readers,fan-out}.test.mjs tests/realtime/{large-rooms,untracked-subscribers}.test.mjs
+      lines tests/{access/access,doors/random,hosted/limits,phoenix/socket-limits}.test.mjs
       ;;
     faults)
       lines tests/chaos/*.test.mjs tests/hosted/{partition,failures}.test.mjs tests/cluster/rolling-restart.test.mjs
