@@ -78,14 +78,7 @@ export class Node extends Server {
       this.dataDir,
       ...set.flatMap((setting) => ["--set", setting]),
     ];
-    this.child = new Child({
-      name: this.name,
-      command,
-      args,
-      env: { ...NO_CERTIFICATES, ...env },
-      log: this.log,
-      wrap: host.wrap,
-    });
+    this.child = new Child({ name: this.name, command, args, env, log: this.log, wrap: host.wrap });
     this.launches++;
     this.restartedAt = Date.now();
     this.paused = false;
@@ -251,6 +244,8 @@ export class Cluster {
     const clusterSecret = secret();
     for (const place of places) {
       const env = { MUSTER_ADMIN_TOKEN: this.adminToken, NO_COLOR: "1" };
+      // The nodes of scripts/dev-cluster may call public servers.
+      if (process.env.NODE_TEST_CONTEXT) Object.assign(env, NO_CERTIFICATES);
       const settings = [
         ...SETTINGS,
         "http.allow_plaintext=true",

@@ -10,17 +10,15 @@ install_missing() {
   if wants rust faults; then install_nextest; fi
   if wants lint; then install_linters; fi
   if wants lint || wants_javascript; then install_npm sdk/typescript tests; fi
-  if wants_clients || wants browsers; then
+  if wants clients cluster examples browsers scale faults; then
     install_npm tests/doors tests/projects
     install_node_22
   fi
   if wants lint browsers; then install_npm examples/use-chat; fi
   if wants_clients || wants lint packages browsers; then install_python library requirements-library.txt; fi
   if wants_clients || wants packages; then install_python current requirements.txt; fi
-  if wants_clients; then
-    install_python mcp-1 requirements-mcp-1.txt
-    install_python realtime requirements-realtime.txt
-  fi
+  if wants clients; then install_python mcp-1 requirements-mcp-1.txt; fi
+  if wants clients cluster examples; then install_python realtime requirements-realtime.txt; fi
   if wants deploy; then install_deploy_tools; fi
 }
 
@@ -52,8 +50,8 @@ missing_packages() {
   fi
   if wants_javascript; then package_of+=([haproxy]=haproxy); fi
   if wants clients postgres; then package_of+=([faketime]=faketime); fi
-  if wants postgres deploy; then package_of+=([pgbouncer]=pgbouncer); fi
-  if wants_clients || wants packages browsers; then package_of+=([chromium]=chromium); fi
+  if wants postgres; then package_of+=([pgbouncer]=pgbouncer); fi
+  if wants clients examples packages browsers scale; then package_of+=([chromium]=chromium); fi
   if wants faults packages; then package_of+=([iptables]=iptables [ip]=iproute2); fi
   if wants deploy; then package_of+=([nginx]=nginx); fi
   if wants packages; then

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { onCluster } from "../harness/cluster.mjs";
 import { mailbox } from "./lib/mailbox.mjs";
-import { leniently, sleep, until } from "../harness/server.mjs";
+import { sleep, until } from "../harness/server.mjs";
 
 const world = onCluster({ count: 2 });
 
@@ -26,9 +26,9 @@ describe("messages on several nodes", () => {
     const [sender, box] = [await joinedMailbox(world.one, from), await joinedMailbox(world.two, to)];
     const sent = [];
     for (let n = 0; n < 20; n += 1) sent.push(await send(world.one, from, to, { payload: { n } }));
-    await until("all", () => box.seen.length === 20, leniently(2_000));
+    await until("all", () => box.ids().length === 20);
     assert.deepEqual(
-      box.seen.map(({ id }) => id),
+      box.ids(),
       sent.map(({ id }) => id),
     );
     for (const { id } of sent) await box.ack(id);
@@ -56,16 +56,16 @@ describe("messages on several nodes", () => {
         }),
       );
     const first = await joinedMailbox(world.one, to);
-    await until("all at the first node", () => first.seen.length === 30);
+    await until("all at the first node", () => first.ids().length === 30);
     const acknowledged = new Set(sent.slice(0, 15).map(({ id }) => id));
     for (const id of acknowledged) assert.equal((await first.ack(id)).status, "ok");
     // Both at once, as when a client is back before its old connection is missed.
     const second = await joinedMailbox(world.two, to);
-    await until("the rest at the second node", () => second.seen.length >= 15);
+    await until("the rest at the second node", () => second.ids().length >= 15);
     const count = first.seen.length;
     await first.socket.disconnect();
     assert.deepEqual(
-      second.seen.slice(0, 15).map(({ id }) => id),
+      second.ids(),
       sent.slice(15).map(({ id }) => id),
     );
     for (const { id } of sent.slice(15)) assert.equal((await second.ack(id)).status, "ok");
@@ -122,14 +122,14 @@ describe("messages on several nodes", () => {
     const box = await joinedMailbox(world.one, to);
     const sent = [];
     for (let n = 0; n < 10; n += 1) sent.push(await send(world.two, from, to, { payload: { n } }));
-    await until("all", () => box.seen.length >= 10);
+    await until("all", () => box.ids().length === 10);
     await box.ack(sent[0].id);
     await world.one.kill();
     box.socket.disconnect();
     const back = await joinedMailbox(world.two, to);
-    await until("the rest", () => new Set(back.seen.map(({ id }) => id)).size === 9);
+    await until("the rest", () => back.ids().length === 9);
     assert.deepEqual(
-      back.seen.slice(0, 9).map(({ id }) => id),
+      back.ids(),
       sent.slice(1).map(({ id }) => id),
     );
     for (const { id } of sent.slice(1)) await back.ack(id);

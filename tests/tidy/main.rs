@@ -152,6 +152,7 @@ fn layers_know_only_what_is_below_them() {
         ),
         ("muster-store", vec!["hyper", "axum", "redis", "fastwebsockets", "rmcp", "muster-cluster"]),
         ("muster-cluster", vec!["hyper", "axum", "rusqlite", "tokio-postgres", "rmcp", "muster-store"]),
+        ("muster-http", vec!["rmcp", "muster-store", "muster-cluster"]),
     ];
     let mut problems = Vec::new();
     for (package, forbidden) in below {

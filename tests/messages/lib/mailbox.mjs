@@ -29,6 +29,8 @@ export async function mailbox(
   box.send = (to, message) =>
     push(channel, "send_message", { to_agent_id: to.id, type: "note", payload: {}, ...message });
   box.numbers = () => box.seen.map(({ payload }) => payload.n);
+  // In the order of their first pushes. A message is pushed again if its acknowledgement takes a second.
+  box.ids = () => [...new Set(box.seen.map(({ id }) => id))];
   box.of = (id) => box.seen.filter((message) => message.id === id);
   box.joined = await join(channel);
   return box;
