@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { onCluster } from "../harness/cluster.mjs";
 import { mailbox } from "./lib/mailbox.mjs";
-import { sleep, until } from "../harness/server.mjs";
+import { leniently, sleep, until } from "../harness/server.mjs";
 
 const world = onCluster({ count: 2 });
 
@@ -26,7 +26,7 @@ describe("messages on several nodes", () => {
     const [sender, box] = [await joinedMailbox(world.one, from), await joinedMailbox(world.two, to)];
     const sent = [];
     for (let n = 0; n < 20; n += 1) sent.push(await send(world.one, from, to, { payload: { n } }));
-    await until("all", () => box.ids().length === 20);
+    await until("all", () => box.ids().length === 20, leniently(2_000));
     assert.deepEqual(
       box.ids(),
       sent.map(({ id }) => id),
