@@ -19,10 +19,10 @@ use muster_protocol::limits::Limits;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-use crate::http2;
 use crate::read_timeout::{ConnectionActivity, ReadTimeout, TimeoutKind};
 use crate::tcp::Stream;
 use crate::write_timeout::{ConnectionAbort, WriteTimeoutStream};
+use crate::{empty, http2};
 
 /// The ALPN id of HTTP/2. WebSockets are offered only over HTTP/1.1, so clients open a separate connection for them.
 pub const HTTP2: &[u8] = b"h2";
@@ -32,12 +32,12 @@ pub trait Handler: Send + Sync {
     fn limits(&self) -> &Limits;
 
     /// `cut` aborts the connection, or in HTTP/2 only this request.
-    fn answer(self: Arc<Self>, request: Request<Incoming>, cut: Arc<ConnectionAbort>) -> Answering;
+    fn answer(self: Arc<Self>, request: Request<Incoming>, cut: Arc<ConnectionAbort>) -> ResponseFuture;
 
     fn note_failed_handshake(&self) {}
 }
 
-pub type Answering = BoxFuture<'static, Result<Response<Body>, Unanswered>>;
+pub type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Unanswered>>;
 
 /// Closes the connection without a response, as if nothing were listening.
 #[derive(Debug, thiserror::Error)]
@@ -98,13 +98,7 @@ impl Connection {
             async move { answered.await.map(|response| response.map(|body| in_work.until_sent(body))) }
         });
         let connection = builder.serve_connection(stream, service).with_upgrades();
-        Box::pin(drive(
-            Box::pin(connection),
-            |connection| connection.graceful_shutdown(),
-            cut,
-            stop,
-            read_timeout,
-        ))
+        drive(connection, |connection| connection.graceful_shutdown(), cut, stop, read_timeout)
     }
 
     fn http2(self, stream: impl Duplex + 'static) -> BoxFuture<'static, ()> {
@@ -124,20 +118,14 @@ impl Connection {
             async move {
                 let response = match http2::received(request, handler.limits()) {
                     Ok(request) => handler.answer(request, cut).await?,
-                    Err(status) => http2::refused(status),
+                    Err(status) => empty(status),
                 };
                 let response = if is_head { http2::head_alone(response) } else { response };
                 Ok::<_, Unanswered>(response.map(|body| in_work.until_sent(answering.portions(body))))
             }
         });
         let connection = builder.serve_connection(stream, service);
-        Box::pin(drive(
-            Box::pin(connection),
-            |connection| connection.graceful_shutdown(),
-            cut,
-            stop,
-            read_timeout,
-        ))
+        drive(connection, |connection| connection.graceful_shutdown(), cut, stop, read_timeout)
     }
 }
 
@@ -146,28 +134,31 @@ const CLOSING: Duration = Duration::from_secs(10);
 
 /// Runs a connection until it closes, times out or is aborted. Connection errors are ignored: they come from the peer,
 /// and failed requests have already been answered.
-async fn drive<C: Future>(
-    mut connection: Pin<Box<C>>,
-    close: impl Fn(Pin<&mut C>),
+fn drive<C: Future<Output: Send> + Send + 'static>(
+    connection: C,
+    close: fn(Pin<&mut C>),
     cut: Arc<ConnectionAbort>,
     stop: CancellationToken,
     read_timeout: ReadTimeout,
-) {
-    let is_idle = tokio::select! {
-        // Poll I/O first, because the read timeout depends on its activity.
-        biased;
-        _ended = connection.as_mut() => return,
-        () = cut.done() => return,
-        still = read_timeout => match still {
-            TimeoutKind::Head => return,
-            TimeoutKind::Idle => true,
-        },
-        () = stop.cancelled() => false,
-    };
-    close(connection.as_mut());
-    tokio::select! {
-        _ended = connection => {}
-        () = cut.done() => {}
-        () = tokio::time::sleep(CLOSING), if is_idle => {}
-    }
+) -> BoxFuture<'static, ()> {
+    let mut connection = Box::pin(connection);
+    Box::pin(async move {
+        let is_idle = tokio::select! {
+            // Poll I/O first, because the read timeout depends on its activity.
+            biased;
+            _ended = connection.as_mut() => return,
+            () = cut.done() => return,
+            still = read_timeout => match still {
+                TimeoutKind::Head => return,
+                TimeoutKind::Idle => true,
+            },
+            () = stop.cancelled() => false,
+        };
+        close(connection.as_mut());
+        tokio::select! {
+            _ended = connection => {}
+            () = cut.done() => {}
+            () = tokio::time::sleep(CLOSING), if is_idle => {}
+        }
+    })
 }

@@ -73,12 +73,6 @@ pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B
     Ok(request)
 }
 
-pub fn refused(status: StatusCode) -> Response<Body> {
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = status;
-    response
-}
-
 /// Strips the body from a HEAD response, which the connection would otherwise send, and keeps its length.
 #[must_use]
 pub fn head_alone(response: Response<Body>) -> Response<Body> {

@@ -12,3 +12,14 @@ mod http2;
 pub mod read_timeout;
 pub mod tcp;
 pub mod write_timeout;
+
+use axum::body::Body;
+use http::{Response, StatusCode};
+
+/// A response that has only a status.
+#[must_use]
+pub fn empty(status: StatusCode) -> Response<Body> {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = status;
+    response
+}

@@ -9,15 +9,13 @@ use http::header::{
 use http::{Method, Request, Response, StatusCode};
 use muster_protocol::wire::phoenix::handshake::OriginPolicy;
 
-use super::upgrade;
-
 pub fn is_preflight<B>(request: &Request<B>) -> bool {
     request.method() == Method::OPTIONS && request.headers().contains_key("access-control-request-method")
 }
 
 /// Answers a preflight request, allowing `methods` and all requested headers.
 pub fn preflight(asked: &HeaderMap, status: StatusCode, methods: HeaderValue) -> Response<Body> {
-    let mut response = upgrade::empty(status);
+    let mut response = muster_http::empty(status);
     let headers = response.headers_mut();
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
     if let Some(wanted) = asked.get(ACCESS_CONTROL_REQUEST_HEADERS) {

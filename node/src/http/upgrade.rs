@@ -146,12 +146,6 @@ pub(crate) fn not_an_upgrade<B>(request: &Request<B>) -> Option<String> {
 /// A WebSocket key is 16 bytes in base64.
 const WEBSOCKET_KEY_BYTES: usize = 24;
 
-pub(crate) fn empty(status: StatusCode) -> Response<Body> {
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = status;
-    response
-}
-
 pub(crate) fn text(status: StatusCode, text: String) -> Response<Body> {
     let mut response = Response::new(Body::from(text));
     *response.status_mut() = status;

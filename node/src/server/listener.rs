@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use http::Request;
 use hyper::body::Incoming;
-use muster_http::connection::{Answering, Connection, Handler};
+use muster_http::connection::{Connection, Handler, ResponseFuture};
 use muster_http::tcp::Listener;
 use muster_http::write_timeout::ConnectionAbort;
 use muster_protocol::limits::Limits;
@@ -81,7 +81,7 @@ impl Handler for Accepted {
         &self.front.app.config.limits
     }
 
-    fn answer(self: Arc<Self>, request: Request<Incoming>, cut: Arc<ConnectionAbort>) -> Answering {
+    fn answer(self: Arc<Self>, request: Request<Incoming>, cut: Arc<ConnectionAbort>) -> ResponseFuture {
         router::serve(self.front.clone(), request, Peer { cut, ..self.peer.clone() })
     }
 

@@ -16,7 +16,7 @@ use http::{Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use muster_actors::runtime::shares::Share;
 use muster_actors::runtime::span::{RequestId, Span};
-use muster_http::connection::Answering;
+use muster_http::connection::ResponseFuture;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::text::hex;
@@ -92,7 +92,7 @@ impl Front {
     }
 }
 
-pub fn serve(front: Arc<Front>, request: Request<Incoming>, peer: Peer) -> Answering {
+pub fn serve(front: Arc<Front>, request: Request<Incoming>, peer: Peer) -> ResponseFuture {
     Box::pin(with_request_id(front, request, peer).map(Ok))
 }
 

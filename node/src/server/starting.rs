@@ -11,7 +11,7 @@ use http::Request;
 use hyper::body::Incoming;
 use muster_actors::ports::environment::Environment;
 use muster_actors::runtime;
-use muster_http::connection::{Answering, Connection, Handler, Unanswered};
+use muster_http::connection::{Connection, Handler, ResponseFuture, Unanswered};
 use muster_http::tcp::Listener;
 use muster_http::write_timeout::ConnectionAbort;
 use muster_protocol::base::error_code::ErrorCode;
@@ -112,7 +112,7 @@ impl Handler for Caller {
         &self.startup.limits
     }
 
-    fn answer(self: Arc<Self>, request: Request<Incoming>, cut: Arc<ConnectionAbort>) -> Answering {
+    fn answer(self: Arc<Self>, request: Request<Incoming>, cut: Arc<ConnectionAbort>) -> ResponseFuture {
         Box::pin(async move {
             let StartupState { front, limits, environment, .. } = &self.startup;
             let mut front = front.clone();
