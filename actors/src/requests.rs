@@ -10,6 +10,7 @@ use muster_protocol::limits::Limits;
 use muster_protocol::tasks::conversations::conversation::{Conversation, ConversationOwner};
 use muster_protocol::tasks::conversations::request::Stop;
 use muster_protocol::tasks::conversations::view::ConversationView;
+use muster_protocol::tasks::conversations::window::Window;
 use muster_protocol::tasks::queues::request::ClaimRef;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -93,7 +94,7 @@ impl AgentRequest {
                 let params: HistoryParams = read(payload)?;
                 let page = core
                     .conversations
-                    .history_of_task(requester, params.task_id, params.page(&core.limits))
+                    .history_of_task(requester, params.task_id, Window::default(), params.page(&core.limits))
                     .await?;
                 Json::of(&HistoryPage::from(page))
             }

@@ -70,6 +70,7 @@ export async function plantTurn(fleet, who, word) {
   const first = await chat.send(word("firstturn"));
   const firstClaim = await worker.next();
   await write(worker, firstClaim, word("folded"));
+  await fleet.ok(worker.agent, `PUT /${first.id}/state`, { name: word("statename"), state: word("keptstate") });
   await act(worker, "complete", firstClaim);
   await chat.turns();
   await chat.ok("PATCH", { title: word("title"), metadata: { topic: word("topic") } });
@@ -251,6 +252,7 @@ export async function plantUser(node, open) {
     more: { did: `did:test:${word("did")}`, metadata: { about: word("about") } },
   });
   const fleet = Object.assign(new Fleet(), { node, open, capability: word("capability"), owner, client });
+  await requests.ok(client, "PUT /agents/me", { input_schemas: { code: { description: word("schema") } } });
   const partner = await signingAgent(node, { owner: await node.user() });
   await credit(node, partner, "10");
   // Nobody listens there, so deliveries wait.

@@ -8,7 +8,7 @@ files_of() {
     clients)
       # Copying a store needs both stores, so that file runs only with PostgreSQL.
       lines sdk/tests/*.test.mjs tests/*/*.test.mjs | not_in "${heavy_parts[@]}" | grep -vxF tests/compat/copy.test.mjs
-      lines postgres:tests/{tasks/waits,queues/claims,streams/replay,conversations/conversations}.test.mjs
+      lines postgres:tests/{tasks/waits,queues/claims,streams/replay,conversations/conversations,conversations/states}.test.mjs
       ;;
     postgres)
       lines postgres:tests/{tasks/tasks,tasks/report,tasks/steps,libraries/steps-typescript,queues/matching}.test.mjs

@@ -11,6 +11,7 @@ pub mod figures;
 mod handoffs;
 mod hosted;
 mod idempotency;
+mod input_schemas;
 mod interventions;
 mod ledger;
 mod messages;
@@ -50,11 +51,14 @@ use muster_protocol::tasks::task::{Ending, Note, Task, TaskStatus, TimelineEntry
 pub use self::admin::{AdminQuery, AdminStore};
 pub use self::app_history::{AppHistoryStore, ChannelSpan, SavedPosition, SubscriptionKey};
 pub use self::apps::{AppStore, AppUsage};
-pub use self::conversations::{ConversationStore, ErasedTasks, HistoryRequest, StoredTurn, TurnRemoval};
+pub use self::conversations::{
+    ConversationStore, ErasedTasks, HistoryRequest, StateKey, StoredTurn, TurnRemoval,
+};
 pub use self::figures::FigureStore;
 pub use self::handoffs::HandoffStore;
 pub use self::hosted::{AgentClass, ClassOwner, DueTimer, HostedStore, NewTimer};
 pub use self::idempotency::{IdempotencyStore, KeyedRequest};
+pub use self::input_schemas::InputSchemaStore;
 pub use self::interventions::InterventionStore;
 pub use self::ledger::LedgerStore;
 pub use self::messages::{
@@ -413,6 +417,7 @@ pub trait Store:
     + WaitStore
     + StepStore
     + ConversationStore
+    + InputSchemaStore
     + erasure::ErasureStore
     + usage::UsageStore
 {

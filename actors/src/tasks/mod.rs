@@ -10,6 +10,7 @@ mod end_user_shares;
 pub mod handoffs;
 pub mod news;
 mod notes;
+mod parked;
 mod queries;
 mod queued;
 pub mod queues;

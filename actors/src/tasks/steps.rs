@@ -73,7 +73,7 @@ impl Tasks {
     }
 
     /// A result may hold the worker's secrets, so the task's client sees it only if both have one owner.
-    async fn may_see_results(&self, task: &Task, inspector: Inspector) -> StoreResult<bool> {
+    pub(super) async fn may_see_results(&self, task: &Task, inspector: Inspector) -> StoreResult<bool> {
         let worker = last_worker(task).unwrap_or(NOBODY);
         let is_of_owner = match inspector {
             Inspector::Agent(agent) => {
@@ -105,7 +105,7 @@ impl Tasks {
         Ok(lines)
     }
 
-    /// A page of whole records, for the task's present worker alone.
+    /// A page of whole records, for the task's present worker, and for whoever may replay it.
     pub async fn records(
         &self,
         task: &Task,
@@ -113,7 +113,7 @@ impl Tasks {
         from: u32,
         only_waiting: bool,
     ) -> Result<RecordPage, Refusal> {
-        if agent != task.provider {
+        if agent != task.provider && !self.may_replay(task, agent).await? {
             return Err(ErrorCode::Forbidden.into());
         }
         self.context.require_records().await?;

@@ -22,7 +22,7 @@ use muster_protocol::tasks::task::error_reason;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::content;
+use super::{content, inputs};
 use crate::app::App;
 use crate::http::answer::{Refused, write_cursor};
 use crate::rest::admin::administrator::Administrator;
@@ -74,7 +74,17 @@ pub async fn page(
 
 pub async fn playground(app: &App, who: &Administrator, capability: Option<&str>) -> Result<Value, Refused> {
     let pools: Vec<_> = app.admin.pools(who.user()).await?.into_values().collect();
-    Ok(json!({ "view": "playground", "title": "Playground", "pools": pools, "capability": capability }))
+    let inputs: Vec<_> = app
+        .core
+        .conversations
+        .input_schemas_of_user(who.user())
+        .await?
+        .iter()
+        .map(inputs::describe)
+        .collect();
+    Ok(
+        json!({ "view": "playground", "title": "Playground", "pools": pools, "capability": capability, "inputs": inputs }),
+    )
 }
 
 #[derive(Deserialize)]

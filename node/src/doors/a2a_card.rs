@@ -1,4 +1,4 @@
-//! A target's agent card, which needs no credential.
+//! A target's agent card, which needs no credential. With one, it also has the schema of a private target's input.
 
 use axum::response::Response;
 use http::Uri;
@@ -6,6 +6,7 @@ use http::header::{CACHE_CONTROL, ETAG, HeaderMap, HeaderValue, IF_NONE_MATCH, L
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::audience::Viewer;
+use muster_protocol::agents::input_schemas::InputSchema;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
@@ -20,9 +21,11 @@ use crate::http::answer::Refused;
 use crate::http::forwarded;
 use crate::http::peer::Origin;
 use crate::rest::extract::{Id, State};
+use crate::rest::party::Party;
 
 pub async fn show(
     app: State,
+    party: Result<Party, Refused>,
     origin: Origin,
     uri: Uri,
     headers: HeaderMap,
@@ -31,6 +34,11 @@ pub async fn show(
     let agent = match Target::of(&target) {
         Target::Agent(id) => public_agent(&app, id).await?,
         Target::Capability(_) => None,
+    };
+    let schemas = match (&agent, party) {
+        (Some(agent), _) => app.core.conversations.input_schemas_of_agent(agent.id).await?,
+        (None, Ok(party)) => Box::pin(schema_for(&app, &party, &target)).await?.into_iter().collect(),
+        (None, Err(_)) => Vec::new(),
     };
     let trusted = if origin.is_proxied { &headers } else { &HeaderMap::new() };
     let scheme = if app.config.http.tls_certificate.is_some() || forwarded::is_secure(trusted) {
@@ -41,7 +49,7 @@ pub async fn show(
     let host = forwarded::original_host(trusted).unwrap_or_else(|| forwarded::host(&headers, &uri));
     let url =
         format!("{scheme}://{host}{}{}/", forwarded::prefix(trusted), uri.path().trim_end_matches(CARD_PATH));
-    let card = Json::of(&card(&target, &url, agent.as_ref()));
+    let card = Json::of(&card(&target, &url, agent.as_ref(), &schemas));
     let tag = format!("\"{:x}\"", fingerprint(&card));
     let is_known = headers
         .get(IF_NONE_MATCH)
@@ -55,6 +63,15 @@ pub async fn show(
         caching.into_iter().filter_map(|(name, value)| Some((name, HeaderValue::try_from(value).ok()?))),
     );
     Ok(response)
+}
+
+/// Nothing for a target that the party may not address.
+async fn schema_for(app: &App, party: &Party, target: &str) -> Result<Option<InputSchema>, Refusal> {
+    let Ok(sender) = party.sender() else { return Ok(None) };
+    match app.core.conversations.input_schema(sender, &Target::of(target)).await {
+        Err(refusal) if refusal.code.retryable() => Err(refusal),
+        found => Ok(found.ok().flatten().map(|schema| InputSchema { capability: target.to_owned(), schema })),
+    }
 }
 
 async fn public_agent(app: &App, id: AgentId) -> StoreResult<Option<Agent>> {

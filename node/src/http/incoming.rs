@@ -16,11 +16,12 @@ use muster_actors::runtime::shares::Share;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::doors::trimming::Trimmer;
 use muster_protocol::limit;
-use muster_protocol::limits::Tenant;
+use muster_protocol::limits::{Limit, Tenant};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::body::{is_packed, plain};
+use super::needs::BodyLimit;
 use crate::admission::SMALL_BYTES;
 use crate::app::App;
 
@@ -64,10 +65,13 @@ pub async fn read(
     body: Incoming,
     small: &SmallBodies,
     tenant: Tenant,
-    has_history: bool,
+    kind: BodyLimit,
 ) -> Result<Read, Refusal> {
-    let limit = limit!(app.config.limits, http_body_bytes_max);
-    let mut collected = Collected::new(limit.value, has_history && !matches!(tenant, Tenant::Anonymous(_)));
+    let kind = if matches!(tenant, Tenant::Anonymous(_)) { BodyLimit::Whole } else { kind };
+    let (usual, of_state) =
+        (limit!(app.config.limits, http_body_bytes_max), limit!(app.config.limits, turn_state_bytes_max));
+    let limit = if kind == BodyLimit::State && of_state.value > usual.value { of_state } else { usual };
+    let mut collected = Collected::new(limit, kind == BodyLimit::WithHistory);
     let (body, mut share) = collect(app, body, small, tenant, &mut collected).await?;
     if collected.has_lost_history {
         head.extensions.insert(Trimmed);
@@ -92,7 +96,14 @@ pub async fn read_as_sent(
     small: &SmallBodies,
     tenant: Tenant,
 ) -> Result<Read, Refusal> {
-    collect(app, body, small, tenant, &mut Collected::new(app.config.limits.http_body_bytes_max, false)).await
+    collect(
+        app,
+        body,
+        small,
+        tenant,
+        &mut Collected::new(limit!(app.config.limits, http_body_bytes_max), false),
+    )
+    .await
 }
 
 /// The bytes of a body that are kept.
@@ -102,31 +113,24 @@ struct Collected {
     trimmer: Option<Trimmer>,
     received: usize,
     has_lost_history: bool,
-    kept_max: usize,
+    limit: Limit,
     received_max: usize,
 }
 
 impl Collected {
-    const fn new(kept_max: usize, may_trim: bool) -> Self {
-        let received_max = if may_trim { kept_max.saturating_mul(LIMITS_PER_HISTORY) } else { kept_max };
-        Self {
-            bytes: Vec::new(),
-            trimmer: None,
-            received: 0,
-            has_lost_history: false,
-            kept_max,
-            received_max,
-        }
+    const fn new(limit: Limit, may_trim: bool) -> Self {
+        let received_max = limit.value.saturating_mul(if may_trim { LIMITS_PER_HISTORY } else { 1 });
+        Self { bytes: Vec::new(), trimmer: None, received: 0, has_lost_history: false, limit, received_max }
     }
 
     /// Returns whether the data fits.
     fn add(&mut self, data: &[u8]) -> bool {
         self.received += data.len();
-        if self.received <= self.kept_max {
+        if self.received <= self.limit.value {
             self.bytes.extend_from_slice(data);
             return true;
         }
-        let trimmer = self.trimmer.get_or_insert_with(|| Trimmer::new(self.kept_max));
+        let trimmer = self.trimmer.get_or_insert_with(|| Trimmer::new(self.limit.value));
         self.received <= self.received_max
             && trimmer.push(&std::mem::take(&mut self.bytes))
             && trimmer.push(data)
@@ -178,12 +182,13 @@ async fn within_bounds(
     read: &mut Collected,
 ) -> Result<Read, Refusal> {
     let limits = &app.config.limits;
-    let too_large = || limit!(limits, http_body_bytes_max).refusal(ErrorCode::PayloadTooLarge);
+    let limit = read.limit;
+    let too_large = || limit.refusal(ErrorCode::PayloadTooLarge);
     // Reject an excessive declared length before reading anything.
     if body.size_hint().lower() > read.received_max as u64 {
         return Err(too_large());
     }
-    let expected = body.size_hint().upper().map_or(read.kept_max, |bytes| read.kept_max.min(bytes as usize));
+    let expected = body.size_hint().upper().map_or(limit.value, |bytes| limit.value.min(bytes as usize));
     let among_small = is_small(body).then(|| connection.try_acquire_many(expected as u32).ok()).flatten();
     let _among_large =
         if among_small.is_none() { Some(app.admission.large_bodies.take(tenant, 1).await?) } else { None };
@@ -207,7 +212,7 @@ async fn within_bounds(
         } else if bytes / BYTES_PER_TIMEOUT > read.received / BYTES_PER_TIMEOUT {
             since_ms = now_ms();
         }
-        if read.received == 0 && bytes <= read.kept_max && body.is_end_stream() {
+        if read.received == 0 && bytes <= limit.value && body.is_end_stream() {
             return Ok((data, share));
         }
         if !read.add(&data) {

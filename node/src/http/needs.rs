@@ -54,6 +54,8 @@ pub enum BodyLimit {
     Whole,
     /// Like `Whole`, but the oldest of a chat's `messages` are dropped until the rest fits.
     WithHistory,
+    /// Like `Whole`, but up to `limits.turn_state_bytes_max` if that is more.
+    State,
     /// The handler reads the body as it arrives, and bounds each line.
     PerLine,
 }

@@ -1,5 +1,6 @@
 //! One tool for each target, and the methods of the Tasks extension.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,6 +56,19 @@ impl Caller {
         }
         Ok(())
     }
+
+    async fn schemas(&self) -> Result<BTreeMap<&str, Json>, Refusal> {
+        let _permit = self.client.store_permit(None).await?;
+        let mut schemas = BTreeMap::new();
+        for target in &self.targets {
+            schemas.extend(schema_of(&self.client, target).await?.map(|schema| (target.as_str(), schema)));
+        }
+        Ok(schemas)
+    }
+}
+
+async fn schema_of(client: &Client, target: &str) -> Result<Option<Json>, Refusal> {
+    Box::pin(client.app.core.conversations.input_schema(client.party.sender()?, &Target::of(target))).await
 }
 
 pub(super) struct TargetTools;
@@ -104,11 +118,15 @@ async fn enter(client: &Client, target: &str, sent: &Object) -> Result<Start, Re
         };
         return client.answer_open(task.id, None, answer).await;
     }
+    let turn = match schema_of(client, target).await? {
+        Some(schema) => mcp::typed_turn(sent, &schema),
+        None => arguments.turn(),
+    };
     let Some(name) = &arguments.conversation else {
-        return client.send_alone(&Target::of(target), arguments.turn()).await;
+        return client.send_alone(&Target::of(target), turn).await;
     };
     client.conversation(name, "conversation")?;
-    Ok(client.send(&Target::of(target), name, arguments.turn()).await?.0)
+    Ok(client.send(&Target::of(target), name, turn).await?.0)
 }
 
 async fn call(
@@ -162,7 +180,12 @@ impl ServerHandler for TargetTools {
         let (caller, ..) = sent(&context)?;
         // A stateless client sends no `initialize`.
         caller.require_targets().await.map_err(error)?;
-        let tools = mcp::tools(&caller.targets).iter().map(typed).collect::<Result<_, _>>().map_err(error)?;
+        let schemas = caller.schemas().await.map_err(error)?;
+        let tools = mcp::tools(&caller.targets, &schemas)
+            .iter()
+            .map(typed)
+            .collect::<Result<_, _>>()
+            .map_err(error)?;
         Ok(ListToolsResult::with_all_items(tools)
             .with_ttl_ms(TOOLS_TTL_MS)
             .with_cache_scope(CacheScope::Private))

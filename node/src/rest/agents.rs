@@ -11,6 +11,7 @@ use muster_protocol::agents::agent::{
 };
 use muster_protocol::agents::audience::{Audience, Viewer};
 use muster_protocol::agents::capability::has;
+use muster_protocol::agents::input_schemas::{SchemaChanges, read_changes};
 use muster_protocol::agents::protocol_version::Version;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -275,6 +276,9 @@ pub struct AgentChanges {
     capabilities: Option<Vec<String>>,
     /// Capabilities to add. Processes that share an agent can each add their own at the same time.
     add_capabilities: Option<Vec<String>>,
+    /// By capability: the JSON Schema of its input, or `null` to remove that. Doors and the console show it.
+    #[schema(value_type = Option<Object>)]
+    input_schemas: Option<SchemaChanges>,
     /// How it prices its work.
     pricing_model: Option<PricingModel>,
     /// Base price.
@@ -302,6 +306,7 @@ impl AgentChanges {
             name: self.name.or(inner.name),
             capabilities: self.capabilities.or(inner.capabilities),
             add_capabilities: self.add_capabilities.or(inner.add_capabilities),
+            input_schemas: self.input_schemas.or(inner.input_schemas),
             pricing_model: self.pricing_model.or(inner.pricing_model),
             base_price: self.base_price.or(inner.base_price),
             metadata: self.metadata.or(inner.metadata),
@@ -371,6 +376,10 @@ pub async fn update(
     if changes.status.is_some_and(|status| !status.may_connect()) {
         return Err(Refusal::field(ErrorCode::Forbidden, "status", "only the operator stops an agent").into());
     }
+    let schemas = match &changes.input_schemas {
+        Some(schemas) => Some(read_changes(schemas, &changes.capabilities_of(&read, limits)?, limits)?),
+        None => None,
+    };
     let agent = app
         .core
         .changes
@@ -395,6 +404,9 @@ pub async fn update(
             })
         })
         .await?;
+    if let Some(schemas) = schemas {
+        app.core.conversations.set_input_schemas(&agent, schemas).await?;
+    }
     Answer::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
 }
 

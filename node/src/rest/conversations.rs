@@ -12,6 +12,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::tasks::conversations::conversation::Conversation;
 use muster_protocol::tasks::conversations::request::{ConversationPatch, Stop, TurnRequest};
 use muster_protocol::tasks::conversations::view::{ConversationView, TurnView};
+use muster_protocol::tasks::conversations::window::Window;
 use muster_protocol::wire::event_stream::{Place, write_event, write_retry};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -176,18 +177,36 @@ pub async fn turns(
     )
 }
 
+/// Which turns of a task's history.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct WindowParams {
+    /// Only the turns after this one.
+    #[param(value_type = Option<TaskId>)]
+    after: Option<TaskId>,
+    /// Only so many turns before the task. Without `after`, the oldest gets the first turn's system messages as its `context`.
+    last: Option<u32>,
+    /// Maximum number of items; 50 when absent. A page of large turns ends earlier.
+    limit: Option<usize>,
+    /// The `cursor` of the previous page, which leads to older turns.
+    cursor: Option<String>,
+}
+
 /// Reads the turns up to a task, oldest first, as one of its parties. A task that is no turn is its own history. While
 /// the task is open, its own parts end at its last `step` or `answer`: a new attempt continues from there.
-#[utoipa::path(get, path = "/api/v1/tasks/{id}/history", params(("id" = TaskId, Path, description = "The task."), PageParams),
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/history", params(("id" = TaskId, Path, description = "The task."), WindowParams),
     responses((status = 200, body = Envelope<Vec<TurnView>>), Refusals))]
 pub async fn history(
     app: State,
     party: Party,
     Id(id): Id<TaskId>,
-    Params(page): Params<PageParams>,
+    Params(WindowParams { after, last, limit, cursor }): Params<WindowParams>,
 ) -> Handled {
-    let page = history_page(&app, &page)?;
-    Answer::page(&app.core.conversations.history_of_task(party.requester(), id, page).await?, Json::of)
+    let (window, page) = (Window { after, last }, history_page(&app, &PageParams { limit, cursor })?);
+    Answer::page(
+        &app.core.conversations.history_of_task(party.requester(), id, window, page).await?,
+        Json::of,
+    )
 }
 
 /// A conversation was stopped.

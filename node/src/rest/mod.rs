@@ -39,6 +39,7 @@ pub mod query;
 pub mod queues;
 pub mod realtime;
 pub mod request_key;
+mod states;
 pub mod steps;
 pub mod stream_events;
 pub mod stream_tickets;
@@ -51,7 +52,7 @@ pub mod webhooks;
 use self::admin::{actions, instances, report};
 use self::realtime::{history, interventions, rest as v1, tokens};
 use crate::http::endpoint::endpoints;
-use crate::http::needs::{Credential, Duration, Form, Idempotency, Needs, Output};
+use crate::http::needs::{BodyLimit, Credential, Duration, Form, Idempotency, Needs, Output};
 use crate::http::routes::Routes;
 
 const API: Needs = Needs::API;
@@ -64,6 +65,7 @@ const NEW_TASK: Needs = Needs { idempotency: Idempotency::StoredOrRunAgain(tasks
 /// An answer holds at most ten tasks.
 const CLAIM: Needs = Needs { idempotency: Idempotency::StoredAtAnySize, ..API };
 const TASK_OUTPUT: Needs = Needs { output: Some(Output::OfTask), ..API };
+const STATE: Needs = Needs { body: BodyLimit::State, idempotency: Idempotency::None, ..API };
 const OTHER_OUTPUT: Needs = Needs { output: Some(Output::OfAnyClaim), ..API };
 const WAITS_FOR_AGENT: Needs = Needs { duration: Duration::ShortWithoutPermit, ..API };
 const PROBE: Needs = Needs { is_probe: true, ..Needs::PLAIN };
@@ -155,7 +157,10 @@ fn work(routes: Routes) -> Routes {
         .endpoint(endpoints!(steps::show_step))
         .endpoint(endpoints!(steps::logs))
         .endpoint(endpoints!(steps::records))
+        .endpoint(endpoints!(steps::list_parked))
+        .endpoint(endpoints!(steps::replay))
         .endpoint(endpoints!(steps::create_children))
+        .endpoint_with(endpoints!(states::read_state, states::keep_state), STATE)
         .endpoint_with(endpoints!(tasks::list_messages, tasks::add_message), ALSO_END_USER)
         .area("conversations", ALSO_END_USER)
         .endpoint(endpoints!(conversations::list))

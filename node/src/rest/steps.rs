@@ -8,11 +8,13 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::step_records::log::LogLine;
 use muster_protocol::step_records::record::RecordPage;
+use muster_protocol::tasks::lifecycle::job::Assignment;
+use muster_protocol::tasks::queues::NOBODY;
 use muster_protocol::tasks::steps::children::{ChildrenRequest, CreatedChild};
 use muster_protocol::tasks::steps::view::{StepDetail, StepView};
 use muster_protocol::tasks::task::Task;
-use serde::Deserialize;
-use utoipa::IntoParams;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{Body, Id, PageParams, Pair, Params, State};
 use super::views::{Envelope, Refusals};
@@ -20,15 +22,19 @@ use crate::app::App;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
 
-/// The task, for its parties and for the side of the worker that has parked it.
-async fn visible(app: &App, caller: &Caller, id: TaskId) -> Result<Task, Refused> {
+/// A task is for its parties, and for the side of the worker that has parked it.
+async fn check_visible(app: &App, caller: &Caller, task: &Task) -> Result<(), Refused> {
     let tasks = &app.core.tasks;
-    let task = tasks.get_without_input(id).await?;
-    let is_party = !tasks.roles(Requester::Account(&caller.principal), &task).await?.is_empty();
-    if is_party || tasks.speaks_for_last_worker(Inspector::of(&caller.principal), &task).await? {
-        return Ok(task);
+    let is_party = !tasks.roles(Requester::Account(&caller.principal), task).await?.is_empty();
+    if is_party || tasks.speaks_for_last_worker(Inspector::of(&caller.principal), task).await? {
+        return Ok(());
     }
     Err(ErrorCode::NotFound.into())
+}
+
+async fn visible(app: &App, caller: &Caller, id: TaskId) -> Result<Task, Refused> {
+    let task = app.core.tasks.get_without_input(id).await?;
+    check_visible(app, caller, &task).await.map(|()| task)
 }
 
 /// One page of a task's steps.
@@ -91,7 +97,7 @@ pub struct RecordParams {
     waiting: Option<bool>,
 }
 
-/// A page of whole step records, for the worker that holds the task.
+/// A page of whole step records, for the worker that holds the task or may replay it.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/records", params(("id" = TaskId, Path, description = "The task."), RecordParams),
     responses((status = 200, body = Envelope<RecordPage>), Refusals))]
 pub async fn records(
@@ -100,9 +106,43 @@ pub async fn records(
     Id(id): Id<TaskId>,
     Params(params): Params<RecordParams>,
 ) -> Handled {
-    let task = visible(&app, &caller, id).await?;
+    let (task, agent) =
+        (app.core.tasks.get_without_input(id).await?, caller.principal.agent.unwrap_or(NOBODY));
+    if !app.core.tasks.may_replay(&task, agent).await? {
+        check_visible(&app, &caller, &task).await?;
+    }
     let (from, only_waiting) = (params.from.unwrap_or(0), params.waiting == Some(true));
     Answer::ok(&app.core.tasks.records(&task, caller.acting()?.id, from, only_waiting).await?)
+}
+
+/// A task that waits to be continued.
+#[derive(Serialize, ToSchema)]
+pub struct ParkedTask {
+    pub id: TaskId,
+    pub capability: String,
+    /// The version that a worker needs to continue it.
+    pub version: Option<u32>,
+}
+
+/// Lists the tasks that wait to be continued and that the caller may replay, newest first. A page may be short or empty
+/// and still have a cursor.
+#[utoipa::path(get, path = "/api/v1/queues/parked", params(PageParams),
+    responses((status = 200, body = Envelope<Vec<ParkedTask>>), Refusals))]
+pub async fn list_parked(app: State, caller: Caller, Params(params): Params<PageParams>) -> Handled {
+    let page = app.core.tasks.parked(caller.acting()?, params.request(&app)?).await?;
+    Answer::page(&page, |task| ParkedTask {
+        id: task.id,
+        capability: task.capability.clone(),
+        version: task.view().version,
+    })
+}
+
+/// What the next claim of a waiting task would bring, without claiming it. It is for the task's last worker and the other
+/// agents of that worker's owner, who may also read its `records`, `history` and `state`.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/replay", params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<Assignment<'static>>), Refusals))]
+pub async fn replay(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
+    Answer::ok(&app.core.tasks.replay(id, caller.acting()?.id).await?)
 }
 
 /// Creates up to 100 children of a task that the caller works on. Each is created or refused on its own, so give each a `key`.

@@ -321,8 +321,7 @@ async fn prepare(
         head.extensions.insert(Handover::new(body));
         (Bytes::new(), None)
     } else {
-        incoming::read(app, &mut head, body, &peer.small_bodies, tenant, needs.body == BodyLimit::WithHistory)
-            .await?
+        incoming::read(app, &mut head, body, &peer.small_bodies, tenant, needs.body).await?
     };
     // After the body, so that slow senders hold none.
     let request = app.admission.requests.take(tenant, 1).await?;

@@ -13,6 +13,7 @@ use crate::logs::reading::Log;
 use crate::logs::segments::{self, Segment};
 use crate::logs::{pending, rows};
 use crate::sql::{Failure, Row, Sql};
+use crate::tables::conversations::states;
 
 type Found = BTreeSet<Damage>;
 
@@ -41,13 +42,14 @@ const DOCUMENTS: [Document; 18] = [
 ];
 
 /// The tables and columns of JSON that belongs to no task.
-const OTHER_DOCUMENTS: [(&str, &str); 11] = [
+const OTHER_DOCUMENTS: [(&str, &str); 12] = [
     ("agents", "capabilities"),
     ("agents", "metadata"),
     ("app_keys", "body"),
     ("apps", "body"),
     ("hosted_instances", "state"),
     ("hosted_timers", "body"),
+    ("input_schemas", "document"),
     ("interventions", "body"),
     ("messages", "payload"),
     ("negotiations", "offers"),
@@ -80,7 +82,23 @@ pub async fn verify(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
         sql.scan(&format!("SELECT {task}, {column} FROM {table} WHERE {column} IS NOT NULL"), &mut visit)
             .await?;
     }
+    Box::pin(turn_states(sql, found)).await?;
     Box::pin(other_documents(sql, found)).await
+}
+
+async fn turn_states(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
+    if !has_column(sql, "turn_states", "delta").await? {
+        return Ok(());
+    }
+    let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
+        let (state, has_base): (_, bool) = (states::read(row)?, row.take()?);
+        if state.delta.is_empty() || state.base.is_some() && !has_base {
+            found.insert(Damage::of("turn_states", state.task));
+        }
+        Ok(())
+    };
+    let has_base = "EXISTS (SELECT 1 FROM turn_states b WHERE b.task = s.base AND b.name = s.name)";
+    sql.scan(&format!("SELECT {}, {has_base} FROM turn_states s", states::COLUMNS), &mut visit).await
 }
 
 async fn other_documents(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {

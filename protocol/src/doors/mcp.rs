@@ -1,9 +1,12 @@
 //! A target as an MCP tool, and its tasks and questions in the form of MCP's Tasks extension.
 
-use std::collections::{HashMap, HashSet};
+mod typed;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use serde::Serialize;
 
+use self::typed::TypedInput;
 use super::follower::{INTERRUPTED, Output, failure};
 use super::history::{Message, base64_in, data_part, text_or_data};
 use super::object::{Object, as_text, object};
@@ -66,23 +69,31 @@ pub fn target_of<'a>(targets: &'a [String], name: &str) -> Option<&'a str> {
     listed.or_else(|| targets.iter().map(String::as_str).find(|target| spelt(target, "-.") == name))
 }
 
+/// `schemas` has the inputs' schemas by target.
 #[must_use]
-pub fn tools(targets: &[String]) -> Vec<Object> {
-    named(targets).iter().map(|(name, target)| tool(name, target)).collect()
+pub fn tools(targets: &[String], schemas: &BTreeMap<&str, Json>) -> Vec<Object> {
+    let typed = |target| schemas.get(target).map(TypedInput::of);
+    named(targets).iter().map(|(name, target)| tool(name, target, typed(*target))).collect()
 }
 
-fn tool(name: &str, target: &str) -> Object {
+fn tool(name: &str, target: &str, typed: Option<TypedInput>) -> Object {
     let string = |description: &str| object! { "type": "string", "description": description };
+    let text = match typed {
+        Some(_) => "Only with task_id: the answer to its question.",
+        None => "What to ask or tell it. With task_id: the answer to its question.",
+    };
     let properties = object! {
-        "text": string("What to ask or tell it. With task_id: the answer to its question."),
+        "text": string(text),
         "conversation": string("A name of your choice, of letters, digits and - _ . Calls with the same name share their history."),
         "task_id": string("Only if an earlier result has asked for it: waits for that task again."),
     };
-    object! {
-        "name": name,
-        "description": format!("Gives work to the agent \"{target}\" and returns its answer."),
-        "inputSchema": object! { "type": "object", "properties": properties, "additionalProperties": true },
-    }
+    let mut description = format!("Gives work to the agent \"{target}\" and returns its answer.");
+    description.extend(typed.as_ref().and_then(TypedInput::description).map(|more| format!(" {more}")));
+    let schema = match typed {
+        Some(typed) => typed.schema_with(properties),
+        None => object! { "type": "object", "properties": properties, "additionalProperties": true },
+    };
+    object! { "name": name, "description": description, "inputSchema": schema }
 }
 
 pub struct Arguments {
@@ -112,6 +123,13 @@ impl Arguments {
         let parts = self.text.clone().map(Part::of_text).into_iter().chain(others).collect();
         Message { parts, ..Message::default() }.turn(None, &[])
     }
+}
+
+/// The turn for a call of a tool whose input has this schema.
+#[must_use]
+pub fn typed_turn(sent: &Object, schema: &Json) -> TurnRequest {
+    let parts = vec![data_part("input", &TypedInput::of(schema).input_in(sent))];
+    Message { parts, ..Message::default() }.turn(None, &[])
 }
 
 fn text_result(text: &str, is_error: bool, files: impl IntoIterator<Item = Object>) -> Object {

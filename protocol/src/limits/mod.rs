@@ -166,6 +166,8 @@ pub struct Limits {
     pub did_bytes_max: usize,
     /// Bytes of an agent's metadata, as JSON.
     pub agent_metadata_bytes_max: usize,
+    /// Bytes of the schema of a capability's input, as JSON.
+    pub input_schema_bytes_max: usize,
     /// Agents in one answer of `discover`.
     pub discover_results_max: usize,
     /// Live credentials of one agent or user.
@@ -231,6 +233,8 @@ pub struct Limits {
     pub conversations_per_agent_max: usize,
     /// Bytes of the text and parts that the workers of one turn write.
     pub turn_output_bytes_max: usize,
+    /// Bytes of a state that a turn keeps, as JSON. It also bounds the body of that request.
+    pub turn_state_bytes_max: usize,
     /// Bytes at which a page of history ends early. It holds at least one turn.
     pub history_page_bytes_max: usize,
     /// Bytes of a negotiation's terms, as JSON.

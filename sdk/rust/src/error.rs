@@ -189,6 +189,9 @@ impl Error {
         if let Some(step) = step {
             details["step"] = step.into();
         }
+        if self.code() == Some("invalid_input") {
+            details["field"] = self.details()["field"].clone();
+        }
         json!({ "type": self.code().unwrap_or(kind), "message": message, "details": details })
     }
 

@@ -43,6 +43,7 @@ mod pool;
 mod proxy;
 mod signals;
 mod socket;
+mod task_type;
 #[cfg(feature = "opentelemetry")]
 mod trace;
 pub mod worker;
@@ -80,6 +81,7 @@ pub use crate::hosted::retry::retry;
 pub use crate::hosted::state::Source;
 pub use crate::hosted::task::{Chunk, Task, TaskStream};
 pub use crate::hosted::timer::{Schedule, Timer, When};
+pub use crate::task_type::TaskType;
 pub use crate::worker::Worker;
 
 /// Takes the lines that a host or a worker logs.

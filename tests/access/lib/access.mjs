@@ -506,6 +506,14 @@ export const REQUESTS = {
   },
   "GET /tasks/{id}/logs": onTask(),
   "GET /tasks/{id}/records": made("claimed"),
+  "GET /queues/parked": nothing,
+  "GET /tasks/{id}/replay": async (cast) => {
+    const task = await cast.claimed();
+    await cast.ok(`POST /tasks/${task.id}/release`, cast.provider, { questions: [{ id: "q", kind: "input" }] });
+    return { in: task };
+  },
+  "GET /tasks/{id}/state": made("claimed"),
+  "PUT /tasks/{id}/state": made("claimed", { state: {} }),
   "POST /tasks/{id}/children": async (cast) => ({
     in: await cast.claimed(),
     body: { children: [{ task: { provider_agent_id: cast.bystander.id, capability: "code" } }] },

@@ -388,6 +388,25 @@ export const HANDLER_CASES = {
     ]);
   },
 
+  async "a turn gets what the last completed one has kept, and a part of the history"(project) {
+    await project.worker();
+    const send = (text, options, more) =>
+      project.client.submit("script", text, { conversation: "c", options, ...more });
+    const first = await send("a", [["state"], ["keep", 1], ["place"]], { metadata: { org: "acme" } });
+    assert.deepEqual(await first.result(), [0, [project.language === "hosted" ? null : "c", "acme"]]);
+    const failed = await send("b", [
+      ["keep", 2],
+      ["step", "s", [["keep", 3]]],
+    ]);
+    assert.match((await failureOf(failed)).message, /keep\(\) outside steps/);
+    const parked = await send("c", [["keep", 4], APPROVE, ["state"], ["recent", first.id], ["recent", 1]]);
+    await project.parked(parked);
+    await answer(parked, true);
+    assert.deepEqual(await parked.result(), [true, 1, ["b", "c"], ["b", "c"]]);
+    assert.equal(await (await send("d", [["state"]])).result(), 4);
+    assert.deepEqual(await (await project.submit([["keep", 5], ["state"], ["place"]])).result(), [0, [null, null]]);
+  },
+
   async "turns that name their agent wait and keep their order too"(project) {
     await project.worker({ slots: 1 });
     const [{ id }] = await project.client.discover("script");

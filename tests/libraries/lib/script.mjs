@@ -56,6 +56,12 @@ const INSTRUCTIONS = {
       aiSdk: history.aiSdk(),
     };
   },
+  state: (task) => task.state().then((state) => state.n ?? 0),
+  keep: (task, n) => task.keep({ n }),
+  /** The texts of the history after a turn's id, or of so many last turns. */
+  recent: async (task, bound) =>
+    (await task.history(typeof bound === "string" ? { after: bound } : { last: bound })).map(({ text }) => text),
+  place: (task) => [task.conversation, task.metadata.org],
   fields: (task) => [task.text, task.attempt, task.user, task.claims.plan],
   all: (task, ...branches) => Promise.all(branches.map((branch) => run(task, branch))),
   /** One script in the first attempt, and the other in later ones. */

@@ -85,6 +85,17 @@ async def execute(task, instruction):
             history = await task.history()
             lists = {"openai": history.openai(), "anthropic": history.anthropic(), "aiSdk": history.ai_sdk()}
             return {"texts": [message["text"] for message in history], **lists}
+        case ["state"]:
+            return (await task.state()).get("n", 0)
+        case "keep", n:
+            task.keep({"n": n})
+        case "recent", bound:
+            history = await (
+                task.history(after=bound) if isinstance(bound, str) else task.history(last=bound)
+            )
+            return [message["text"] for message in history]
+        case ["place"]:
+            return [task.conversation, task.metadata.get("org")]
         case ["fields"]:
             return [task.text, task.attempt, task.user, task.claims.get("plan")]
         case "all", *branches:

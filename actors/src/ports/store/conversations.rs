@@ -8,7 +8,9 @@ use muster_protocol::tasks::conversations::conversation::{
     Conversation, ConversationOwner, TurnEntry, TurnName,
 };
 use muster_protocol::tasks::conversations::request::ConversationPatch;
+use muster_protocol::tasks::conversations::state::{Keeper, StoredState};
 use muster_protocol::tasks::conversations::view::Folded;
+use muster_protocol::tasks::conversations::window::Window;
 use muster_protocol::tasks::task::Task;
 
 use super::{Page, PageRequest, StoreResult};
@@ -18,6 +20,7 @@ pub struct HistoryRequest {
     pub conversation: ConversationId,
     /// The turn whose path is read.
     pub task: TaskId,
+    pub window: Window,
     pub page: PageRequest,
     /// The page ends before the turn that would take it over this, unless that is its first.
     pub bytes_max: usize,
@@ -30,6 +33,14 @@ pub struct StoredTurn {
     pub siblings: Vec<TaskId>,
     /// The turn's folded output, which is stored some time after the turn has ended.
     pub folded: Option<Folded>,
+}
+
+/// One of a turn's states, as one of its workers names it.
+#[derive(Clone, Debug)]
+pub struct StateKey {
+    pub task: TaskId,
+    pub name: String,
+    pub keeper: Keeper,
 }
 
 /// One step in erasing a conversation's turns and their descendants.
@@ -65,8 +76,19 @@ pub trait ConversationStore: Send + Sync + 'static {
         patch: ConversationPatch,
         now: Timestamp,
     ) -> StoreResult<Result<Conversation, Refusal>>;
-    /// Newest first. `NotFound`: the task is no turn of the conversation, or the cursor is not on its path.
+    /// Newest first. `NotFound`: the task is no turn of the conversation, or the cursor or the window's turn is not on its path.
     async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>>;
+    /// The turn at which this turn's path begins.
+    async fn first_turn(&self, task: TaskId) -> StoreResult<TaskId>;
+    /// The state of the nearest completed turn before this one that has any, and before it those that it builds on.
+    async fn state_chain_before(&self, key: StateKey) -> StoreResult<Vec<StoredState>>;
+    /// Refused unless the keeper works on the turn, in this attempt.
+    async fn keep_state(
+        &self,
+        key: StateKey,
+        attempt: Option<u32>,
+        state: StoredState,
+    ) -> StoreResult<Result<(), Refusal>>;
     /// The turn with the first of these names that any has.
     async fn find_turn(&self, id: ConversationId, names: Vec<TurnName>) -> StoreResult<Option<TurnEntry>>;
     /// The changed turns, in the order of their last changes.

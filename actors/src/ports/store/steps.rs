@@ -1,12 +1,13 @@
 //! Reads of step records and of handlers' logs. Appends and batches write them.
 
 use async_trait::async_trait;
-use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::step_records::log::LogLine;
 use muster_protocol::step_records::record::{RecordPage, StepRecord};
 use muster_protocol::tasks::steps::view::EndedWait;
+use muster_protocol::tasks::task::Task;
 
-use super::StoreResult;
+use super::{Page, PageRequest, StoreResult};
 
 /// Which of a task's steps to list. The handler's own record is never among them.
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +41,13 @@ pub trait StepStore: Send + Sync + 'static {
     async fn is_kept_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool>;
     /// A task's log with each line's writer, oldest first; with a key, only the lines of that record.
     async fn log_lines(&self, task: TaskId, key: Option<String>) -> StoreResult<Vec<(AgentId, LogLine)>>;
-    /// Whether a node runs that knows no step records.
+    /// Tasks that wait after an attempt, and that this agent has held or its owner's agents have submitted; newest first.
+    async fn parked_tasks(
+        &self,
+        agent: AgentId,
+        owner: Option<UserId>,
+        page: PageRequest,
+    ) -> StoreResult<Page<Task>>;
+    /// Whether a node runs that knows no step records, or no states of turns.
     async fn has_nodes_without_records(&self) -> StoreResult<bool>;
 }

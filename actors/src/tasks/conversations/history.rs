@@ -1,5 +1,6 @@
 //! Reads turns with their folded output. The first read after a turn's end stores its fold.
 
+use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
@@ -8,8 +9,10 @@ use muster_protocol::doors::history::{Turn, numbered};
 use muster_protocol::limits::Limits;
 use muster_protocol::streams::fold::Fold;
 use muster_protocol::tasks::conversations::conversation::no_such_turn;
+use muster_protocol::tasks::conversations::request::TurnInput;
 use muster_protocol::tasks::conversations::steering;
 use muster_protocol::tasks::conversations::view::{Folded, TurnView};
+use muster_protocol::tasks::conversations::window::{Window, system_messages};
 use muster_protocol::tasks::task::{Ending, Task};
 use serde::{Deserialize, Serialize};
 
@@ -66,26 +69,46 @@ impl Conversations {
         let head = self.get(id).await?.head.map(|head| head.task);
         // A cursor stays valid when the head moves to another branch.
         let task = task.or(page.after.map(TaskId::from_bytes)).or(head).ok_or(ErrorCode::NotFound)?;
-        self.views(requester, self.path(id, task, page).await?, None).await
+        self.views(requester, self.path(id, task, Window::default(), page).await?, None).await
     }
 
-    /// The history of any task, for its parties. While the task is open, its own parts are those that a new attempt
-    /// keeps.
+    /// The history of any task, for its parties and for whoever may replay it. While the task is open, its own parts are
+    /// those that a new attempt keeps.
     pub async fn history_of_task(
         &self,
         requester: Requester<'_>,
         id: TaskId,
+        window: Window,
         page: PageRequest,
     ) -> Result<Page<TurnView>, Refusal> {
-        let (task, _) = self.tasks.as_party(requester, id).await?;
+        let task = self.tasks.get_without_input(id).await?;
+        if self.tasks.roles(requester, &task).await?.is_empty() && !self.may_replay(requester, &task).await? {
+            return Err(ErrorCode::NotFound.into());
+        }
         let stored = match task.turn_of() {
-            Some(conversation) => self.path(conversation, id, page).await?,
+            Some(conversation) => self.path(conversation, id, window, page).await?,
+            None if window.after.is_some() => return Err(Window::not_on_path()),
             None => {
                 let alone = StoredTurn { task: self.tasks.get(id).await?, siblings: vec![id], folded: None };
                 Page { items: vec![alone], total: 1, next: None }
             }
         };
-        self.views(requester, stored, Some(id)).await
+        let mut page = self.views(requester, stored, Some(id)).await?;
+        let is_last_page = page.next.is_none();
+        if let Some(oldest) = page.items.first_mut().filter(|oldest| oldest.previous_task_id.is_some())
+            && is_last_page
+            && window.repeats_system_messages()
+        {
+            let first = self.tasks.get(self.store().first_turn(oldest.id).await?).await?;
+            let context = TurnInput::of_task(&requester.shown_task(first)).context;
+            oldest.context = context.as_ref().and_then(system_messages);
+        }
+        Ok(page)
+    }
+
+    async fn may_replay(&self, requester: Requester<'_>, task: &Task) -> StoreResult<bool> {
+        let Requester::Account(Principal { agent: Some(agent), .. }) = requester else { return Ok(false) };
+        self.tasks.may_replay(task, *agent).await
     }
 
     /// All parts of a task so far, unless they are too many to fold, or some are lost.
@@ -125,7 +148,9 @@ impl Conversations {
         let previous = task.queue.as_ref().and_then(|record| record.links.previous);
         let Some((conversation, previous)) = task.turn_of().zip(previous) else { return Ok(Vec::new()) };
         let page = PageRequest { limit: SNAPSHOT_TURNS_MAX, after: None };
-        let views = self.views(requester, self.path(conversation, previous, page).await?, None).await?;
+        let views = self
+            .views(requester, self.path(conversation, previous, Window::default(), page).await?, None)
+            .await?;
         Ok(views.items.into_iter().map(Turn::from).collect())
     }
 
@@ -133,17 +158,19 @@ impl Conversations {
         &self,
         conversation: ConversationId,
         task: TaskId,
+        window: Window,
         page: PageRequest,
     ) -> Result<Page<StoredTurn>, Refusal> {
         let bytes_max = self.tasks.context.limits.history_page_bytes_max;
         match self
             .store()
-            .history(HistoryRequest { conversation, task, page, bytes_max, with_parts: true })
+            .history(HistoryRequest { conversation, task, window, page, bytes_max, with_parts: true })
             .await
         {
             Err(StoreError::NotFound) if page.after.is_some() => {
                 Err(Refusal::field(ErrorCode::InvalidPayload, "cursor", "must be a cursor of this history"))
             }
+            Err(StoreError::NotFound) if window.after.is_some() => Err(Window::not_on_path()),
             Err(StoreError::NotFound) => Err(no_such_turn("task_id")),
             found => Ok(found?),
         }
@@ -158,6 +185,7 @@ impl Conversations {
         let request = HistoryRequest {
             conversation,
             task,
+            window: Window::default(),
             page: PageRequest { limit: 1, after: None },
             bytes_max: 0,
             with_parts,

@@ -2,13 +2,16 @@
 //!
 //! # Layout
 //! * `sending`: adds a turn; `history`: reads turns with their folded output
-//! * `targets`, `placing`: whom a door addresses, and where its message goes
+//! * `states`: what turns keep for later ones
+//! * `targets`, `schemas`, `placing`: whom a door addresses, what input that takes, and where its message goes
 //! * [`events`]: follows a conversation's changes
 
 pub mod events;
 mod history;
 mod placing;
+mod schemas;
 mod sending;
+mod states;
 mod targets;
 
 use std::sync::Arc;

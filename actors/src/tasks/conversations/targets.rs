@@ -24,7 +24,7 @@ impl Sender<'_> {
     }
 
     /// The search for the sender's targets; `None` if nobody could take the sender's queued tasks.
-    fn search(self) -> Option<CapabilitySearch> {
+    pub(super) fn search(self) -> Option<CapabilitySearch> {
         let terms = match self {
             Self::Agent(_) => TaskRequest::default(),
             Self::EndUser(user) => user.task(&TurnRequest::default()).ok()?,

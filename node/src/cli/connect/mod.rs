@@ -67,6 +67,9 @@ pub(super) struct ConnectArguments {
     /// With `ai-sdk`: post again after the results of tools, up to so many requests in all.
     #[arg(long, default_value = "1")]
     steps: NonZero<u16>,
+    /// Send only so many earlier turns, and the conversation's system messages. By default all.
+    #[arg(long, value_name = "TURNS")]
+    history: Option<u32>,
     /// Fail an attempt when the server has sent nothing for so long.
     #[arg(long, value_name = "SECONDS", default_value = "900")]
     idle_timeout: NonZero<u32>,
@@ -100,6 +103,7 @@ struct Relay {
     protocol: Protocol,
     model: Option<String>,
     steps: u16,
+    history: Option<u32>,
     idle_timeout: Duration,
     end_user_fields: Option<Vec<String>>,
 }
@@ -114,6 +118,7 @@ pub(super) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
         header: headers,
         model,
         steps,
+        history,
         idle_timeout,
         end_user_fields,
         url,
@@ -128,6 +133,7 @@ pub(super) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
         protocol,
         model,
         steps: steps.get(),
+        history,
         idle_timeout: Duration::from_secs(idle_timeout.get().into()),
         end_user_fields: end_user_fields
             .map(|names| names.iter().map(|name| name.trim().to_owned()).collect()),

@@ -97,6 +97,7 @@ const STORE: &[Step] = &[
     step!("44_steps"),
     step!("45_chunk_checksums"),
     step!("46_conversation_versions"),
+    step!("47_turn_states"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

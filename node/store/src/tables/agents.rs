@@ -209,6 +209,7 @@ pub async fn update_agent(sql: &Sql<'_>, read: &Agent, new: &Agent) -> Result<()
     if read.capabilities != new.capabilities {
         sql.execute("DELETE FROM agent_capabilities WHERE agent = ?1", &values![read.id]).await?;
         insert_capabilities(sql, new).await?;
+        super::input_schemas::delete_unused(sql, read.id).await?;
     }
     if let Some(former) = read.public_key.filter(|former| Some(*former) != new.public_key) {
         let keep = "INSERT INTO former_public_keys (agent, replaced_at, public_key) VALUES (?1, ?2, ?3)
@@ -317,8 +318,9 @@ pub async fn find_agents(
     sql.many(&discovery_query(query.capability.is_some(), query.sort_by), &values, read_agent).await
 }
 
-pub async fn served_capabilities(sql: &Sql<'_>, search: &CapabilitySearch) -> Result<Vec<String>, Failure> {
-    let (in_audience, whose) = match search.audience {
+/// The condition for the agents of a search's audience, and its `?3`.
+pub(super) fn audience(search: &CapabilitySearch) -> (&'static str, Value<'static>) {
+    match search.audience {
         QueueAudience::Owner(user) => ("owner = ?3", Value::from(user)),
         QueueAudience::Team(team) => {
             ("agents.id IN (SELECT agent FROM team_members WHERE team = ?3)", Value::from(team))
@@ -328,7 +330,11 @@ pub async fn served_capabilities(sql: &Sql<'_>, search: &CapabilitySearch) -> Re
             "(visible_to = 'everybody' OR owner = (SELECT owner FROM agents WHERE id = ?3))",
             Value::from(search.client),
         ),
-    };
+    }
+}
+
+pub async fn served_capabilities(sql: &Sql<'_>, search: &CapabilitySearch) -> Result<Vec<String>, Failure> {
+    let (in_audience, whose) = audience(search);
     let served = format!(
         "FROM agents JOIN agent_capabilities ON agents.id = agent WHERE status = 'active' AND agents.id <> ?1 AND {in_audience}"
     );

@@ -5,6 +5,7 @@ pub mod batch;
 mod erasure;
 pub mod history;
 mod removal;
+pub mod states;
 mod versions;
 
 use std::collections::BTreeMap;
@@ -12,8 +13,8 @@ use std::sync::LazyLock;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    ConversationStore, ErasedTasks, HistoryRequest, Page, PageRequest, StoreError, StoreResult, StoredTurn,
-    TurnRemoval,
+    ConversationStore, ErasedTasks, HistoryRequest, Page, PageRequest, StateKey, StoreError, StoreResult,
+    StoredTurn, TurnRemoval,
 };
 use muster_actors::tasks::queues::damage::SUBSTITUTE;
 use muster_protocol::base::error_code::Refusal;
@@ -24,6 +25,7 @@ use muster_protocol::tasks::conversations::conversation::{
     Conversation, ConversationOwner, Position, TurnEntry, TurnName,
 };
 use muster_protocol::tasks::conversations::request::ConversationPatch;
+use muster_protocol::tasks::conversations::state::StoredState;
 use muster_protocol::tasks::conversations::view::Folded;
 
 use super::row_counts;
@@ -195,6 +197,23 @@ impl ConversationStore for SqlStore {
 
     async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>> {
         self.read(transaction!(|sql| history::path(sql, &request).await)).await
+    }
+
+    async fn first_turn(&self, task: TaskId) -> StoreResult<TaskId> {
+        self.read(transaction!(|sql| history::first_turn(sql, task).await)).await
+    }
+
+    async fn state_chain_before(&self, key: StateKey) -> StoreResult<Vec<StoredState>> {
+        self.read(transaction!(|sql| states::chain_before(sql, &key).await)).await
+    }
+
+    async fn keep_state(
+        &self,
+        key: StateKey,
+        attempt: Option<u32>,
+        state: StoredState,
+    ) -> StoreResult<Result<(), Refusal>> {
+        self.write(transaction!(|sql| states::keep(sql, &key, attempt, &state).await)).await
     }
 
     async fn find_turn(&self, id: ConversationId, names: Vec<TurnName>) -> StoreResult<Option<TurnEntry>> {

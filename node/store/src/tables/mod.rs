@@ -15,6 +15,7 @@ pub(crate) mod figures;
 pub(crate) mod handoffs;
 pub(crate) mod hosted;
 pub(crate) mod idempotency;
+mod input_schemas;
 pub(crate) mod interventions;
 mod jobs;
 pub(crate) mod ledger;

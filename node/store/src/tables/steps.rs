@@ -5,20 +5,23 @@ mod outcomes;
 pub mod retry;
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{StepList, StepSelection, StepStore, StoreResult};
+use muster_actors::ports::store::{Page, PageRequest, StepList, StepSelection, StepStore, StoreResult};
 use muster_actors::tasks::queues::damage::SUBSTITUTE;
-use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::step_records::log::LogLine;
 use muster_protocol::step_records::record::{RecordPage, StepKind, StepRecord, StepStatus};
+use muster_protocol::tasks::task::Task;
 
+use super::task_columns::{WITHOUT_INPUT, read_task};
 use crate::SqlStore;
 use crate::append::steps::{DOCUMENTS, OUTLINE, hash_of};
 use crate::damage::Damage;
 use crate::postgres::clocks::any_writer_before;
+use crate::sql::pages::{self, before, page_rows};
 use crate::sql::{Dialect, Failure, Row, Sql, transaction, values};
 
-/// PostgreSQL's format since step records exist.
-const FORMAT: usize = 40;
+/// PostgreSQL's format since step records and the states of turns exist. No release has only the first.
+const FORMAT: usize = 43;
 const PAGE_RECORDS_MAX: usize = 1_000;
 /// A page ends with the record that passes this size.
 const PAGE_BYTES: usize = 2 * 1024 * 1024;
@@ -134,8 +137,35 @@ async fn log_lines(
     sql.many(list, &values![task, key.map(hash_of)], read).await
 }
 
+async fn parked(
+    sql: &Sql<'_>,
+    agent: AgentId,
+    owner: Option<UserId>,
+    request: &PageRequest,
+) -> Result<Page<Task>, Failure> {
+    let list = format!(
+        "SELECT {} FROM tasks WHERE id = ANY(ARRAY(SELECT w.id FROM work w WHERE w.id < ?3 AND w.phase <> 'claimed'
+            AND (SELECT strpos(queue, '\"workers\"') > 0 AND (client_owner = ?2 OR strpos(queue, ?1) > 0) FROM tasks t WHERE t.id = w.id)
+            ORDER BY w.id DESC LIMIT ?4)) ORDER BY id DESC",
+        *WITHOUT_INPUT
+    );
+    let asked = values![agent.to_string(), owner, before(request), page_rows(request)];
+    let tasks = sql.many(&list, &asked, read_task).await?;
+    let total = tasks.len().min(request.limit) as u64;
+    Ok(pages::page(tasks, request.limit, total, |task| *task.id.as_bytes()))
+}
+
 #[async_trait]
 impl StepStore for SqlStore {
+    async fn parked_tasks(
+        &self,
+        agent: AgentId,
+        owner: Option<UserId>,
+        page: PageRequest,
+    ) -> StoreResult<Page<Task>> {
+        self.read(transaction!(|sql| parked(sql, agent, owner, &page).await)).await
+    }
+
     async fn step_records(&self, task: TaskId, from: u32, only_waiting: bool) -> StoreResult<RecordPage> {
         self.read(transaction!(|sql| page(sql, task, from, only_waiting).await)).await
     }

@@ -46,7 +46,8 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
             // Drop what the worker has saved, or a client could read it by reassigning the task to an agent of its own.
             (Effect::Reassigned { .. }, subject) => {
                 let keeps_steps = matches!(subject, Subject::Task(task) if task.queue.as_ref().is_some_and(|record| record.recorded.is_some()));
-                for table in ["worker_checkpoints"].into_iter().chain((!keeps_steps).then_some("steps")) {
+                let saved = ["worker_checkpoints", "turn_states"];
+                for table in saved.into_iter().chain((!keeps_steps).then_some("steps")) {
                     sql.execute(&format!("DELETE FROM {table} WHERE task = ?1"), &values![job.id]).await?;
                 }
             }

@@ -4,13 +4,42 @@ use serde_json::json;
 
 use super::VERSION;
 use crate::agents::agent::Agent;
+use crate::agents::capability::is_same;
+use crate::agents::input_schemas::InputSchema;
 use crate::doors::object::{Object, object};
 
-/// The door's card. Unless everybody may see the agent, the card only repeats the target, and so reveals nothing.
+/// A2A's skills have no field for a schema, so the card declares them in an extension.
+const SCHEMAS_EXTENSION: &str = "urn:muster:input-schemas:1";
+
+/// A model that reads the card sees only the description, so that repeats the schema.
+fn skill(name: &str, schemas: &[InputSchema]) -> Object {
+    let skill = object! { "id": name, "name": name, "description": format!("Takes tasks for {name}."), "tags": [name] };
+    let Some(InputSchema { schema, .. }) = schemas.iter().find(|found| is_same(&found.capability, name))
+    else {
+        return skill;
+    };
+    let description = format!(
+        "Takes tasks for {name}. Send JSON, as a data part or as text, that fits {}",
+        schema.as_str()
+    );
+    skill.with("description", &description).with("inputModes", &["application/json", "text/plain"])
+}
+
+fn extensions(schemas: &[InputSchema]) -> Option<[Object; 1]> {
+    let by_skill =
+        schemas.iter().fold(Object::default(), |all, found| all.with(&found.capability, &found.schema));
+    let description = "The JSON Schema of each skill's input, by the skill's id.";
+    Some([
+        object! { "uri": SCHEMAS_EXTENSION, "description": description, "params": by_skill.unless_empty()? },
+    ])
+}
+
+/// The door's card. Unless everybody may see the agent, the card only repeats the target, and so reveals nothing but the
+/// `schemas` that its reader may see.
 #[must_use]
-pub fn card(target: &str, url: &str, public: Option<&Agent>) -> Object {
+pub fn card(target: &str, url: &str, public: Option<&Agent>, schemas: &[InputSchema]) -> Object {
     let name = public.map_or(target, |agent| &agent.name);
-    let skill = |name: &str| object! { "id": name, "name": name, "description": format!("Takes tasks for {name}."), "tags": [name] };
+    let skill = |name: &str| skill(name, schemas);
     let mut skills: Vec<Object> =
         public.iter().flat_map(|agent| &agent.capabilities).map(|name| skill(name)).collect();
     skills.extend(skills.is_empty().then(|| skill(target)));
@@ -18,7 +47,7 @@ pub fn card(target: &str, url: &str, public: Option<&Agent>) -> Object {
         "name": name,
         "description": format!("{name}, served by Muster."),
         "version": "1",
-        "capabilities": json!({ "streaming": true, "pushNotifications": false }),
+        "capabilities": object! { "streaming": true, "pushNotifications": false, "extensions": extensions(schemas) },
         "supportedInterfaces": [object! { "url": url, "protocolBinding": "JSONRPC", "protocolVersion": VERSION }],
         "securitySchemes": json!({ "bearer": { "httpAuthSecurityScheme": { "scheme": "Bearer" } } }),
         "securityRequirements": json!([{ "schemes": { "bearer": { "list": [] } } }]),

@@ -1,8 +1,10 @@
 //! Targets as tools, and tasks in the form of the Tasks extension.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value, json};
 
-use super::{Arguments, elicited, needs_output, target_of, task, tool_name, tools};
+use super::{Arguments, elicited, needs_output, target_of, task, tool_name, tools, typed_turn};
 use crate::base::json::Json;
 use crate::doors::fixture::*;
 use crate::doors::follower::Output;
@@ -37,7 +39,7 @@ fn each_target_has_one_tool_of_its_own_in_any_order() {
     let colliding = ["code.review", "code_review", "code review", "翻译", "总结"].map(str::to_owned);
     let mut targets = [&colliding[..], &[format!("{long}a"), format!("{long}b")][..]].concat();
     let names = |targets: &[String]| -> Vec<String> {
-        tools(targets).iter().map(|tool| tool.required("name").unwrap()).collect()
+        tools(targets, &BTreeMap::new()).iter().map(|tool| tool.required("name").unwrap()).collect()
     };
     let mut listed = names(&targets);
     assert_eq!((listed.len(), listed[1].as_str()), (targets.len(), "code_review"));
@@ -192,4 +194,38 @@ fn an_elicitations_result_becomes_the_answer() {
         assert_eq!(answer_fields(&answer), json!({ "question": question["id"], field: expected }));
     }
     assert_eq!(invalid_field(elicited(&parsed(approval()), &parsed(json!({})), is_form)), "action");
+}
+
+/// The tool's schema for this input's, and what a worker gets of these arguments.
+fn typed(schema: &Value, sent: Value) -> (Value, Value) {
+    let schema = Json::of(schema);
+    let tool = value(&tools(&["t".into()], &BTreeMap::from([("t", schema.clone())]))[0]);
+    let input = worker_input(&typed_turn(&parsed(sent), &schema));
+    (tool["inputSchema"].clone(), input["message"]["parts"][0]["data"].clone())
+}
+
+#[test]
+fn a_typed_inputs_fields_are_the_tools_arguments() {
+    let fields = json!({ "order": { "type": "integer" }, "text": { "type": "string", "minLength": 1 } });
+    let schema = json!({ "type": "object", "properties": fields, "required": ["order"] });
+    let (listed, input) =
+        typed(&schema, json!({ "order": 7, "text": "x", "conversation": "c", "note": null }));
+    assert_eq!((&listed["required"], &listed["properties"]["text"]), (&json!(["order"]), &fields["text"]));
+    assert_eq!(listed["properties"]["task_id"]["type"], "string");
+    assert_eq!(input, json!({ "order": 7, "text": "x", "note": null }));
+
+    let schema = json!({ "type": "object", "properties": { "order": { "type": "integer" } } });
+    assert_eq!(typed(&schema, json!({ "order": 7, "text": "" })).1, json!({ "order": 7 }));
+}
+
+#[test]
+fn an_input_that_is_no_object_or_has_the_doors_names_is_one_argument() {
+    let with = |name: &str| json!({ "type": "object", "properties": { name: { "type": "integer" } } });
+    for schema in [with("task_id"), with("conversation"), with("text"), json!({ "type": "array" })] {
+        let (listed, input) = typed(&schema, json!({ "input": { "task_id": 7 } }));
+        assert_eq!((&listed["properties"]["input"], input), (&schema, json!({ "task_id": 7 })));
+    }
+    let (listed, _) = typed(&json!({ "$defs": { "Tree": with("n") }, "$ref": "#/$defs/Tree" }), json!({}));
+    assert_eq!(listed["properties"]["input"], json!({ "$ref": "#/$defs/Tree" }));
+    assert_eq!(listed["$defs"]["Tree"], with("n"));
 }

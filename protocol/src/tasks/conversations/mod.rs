@@ -3,6 +3,7 @@
 //! # Layout
 //! * [`conversation`]: the record, and where a new turn goes
 //! * [`request`]: what clients send; [`view`]: what they get
+//! * [`state`]: what a turn keeps for later ones; [`window`]: which part of a history is read
 //! * [`steering`]: the turn that untaken messages become
 //! * [`end_user`]: who may converse with a token
 
@@ -12,5 +13,7 @@ pub mod end_user;
 mod fixture;
 pub mod request;
 pub mod share;
+pub mod state;
 pub mod steering;
 pub mod view;
+pub mod window;

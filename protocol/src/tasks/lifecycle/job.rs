@@ -85,6 +85,8 @@ pub struct Job {
     pub checkpoint: Option<Checkpoint>,
     /// The records that a new task copies from the task that it retries.
     pub inheritance: Option<Arc<Inheritance>>,
+    /// The name of a turn's conversation, if a batch has locked that.
+    pub conversation_name: Option<String>,
 }
 
 /// A claim, as its worker gets it.
@@ -103,6 +105,9 @@ pub struct Assignment<'a> {
     /// The first page of the task's step records, if it has any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub records: Option<RecordPage>,
+    /// The name of a turn's conversation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub conversation: Option<&'a str>,
 }
 
 impl Job {
@@ -122,6 +127,7 @@ impl Job {
             last_seq: None,
             checkpoint: None,
             inheritance: None,
+            conversation_name: None,
         }
     }
 
@@ -334,6 +340,7 @@ impl Job {
             last_seq: self.last_seq.filter(|_| self.work.attempt > 1).unwrap_or(0),
             checkpoint: self.checkpoint.as_ref(),
             records: None,
+            conversation: self.conversation_name.as_deref(),
         })
     }
 

@@ -373,6 +373,10 @@ impl<'a> Assigner<'a> {
     #[must_use]
     pub fn finish(mut self) -> (Vec<Job>, BatchResult) {
         self.note_leased_loads();
+        for job in self.jobs.values_mut() {
+            let conversation = job.turn_of().and_then(|id| self.relations.conversations.get(&id));
+            job.conversation_name = conversation.map(|conversation| conversation.name.clone());
+        }
         self.result.conversations = self.relations.finish(&self.jobs, self.batch.now);
         (self.jobs.into_values().collect(), self.result)
     }

@@ -4,7 +4,7 @@ use super::schemas::*;
 use super::{EventEntry, asked, pushed};
 use crate::wire::topic::event;
 
-const ASSIGNMENT: &str = r#"{"type":"object","required":["task","attempt","lease_expires_at","last_seq","checkpoint"],"properties":{"task":{"type":"object"},"attempt":{"type":"integer"},"lease_expires_at":{"type":["string","null"],"format":"date-time"},"last_seq":{"type":"integer"},"checkpoint":{"type":["object","null"]},"records":{"type":"object","required":["records","next"]}}}"#;
+const ASSIGNMENT: &str = r#"{"type":"object","required":["task","attempt","lease_expires_at","last_seq","checkpoint"],"properties":{"task":{"type":"object"},"attempt":{"type":"integer"},"lease_expires_at":{"type":["string","null"],"format":"date-time"},"last_seq":{"type":"integer"},"checkpoint":{"type":["object","null"]},"records":{"type":"object","required":["records","next"]},"conversation":{"type":"string"}}}"#;
 
 pub(super) const WORK_READY: EventEntry = asked(
     event::WORK_READY,

@@ -5,8 +5,8 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -63,6 +63,7 @@ class Attempt:
         self.loop = asyncio.get_running_loop()
         self.task: Object = claim["task"]
         self.number: int = claim["attempt"]
+        self.conversation: str | None = claim.get("conversation")
         self.claim = {"task_id": self.task["id"], "attempt": self.number}
         self.has_earlier_output = claim["last_seq"] > 0
         self.replay = Replay([], None, self.number, now_ms)
@@ -72,6 +73,8 @@ class Attempt:
         # By a question's name, the number that its newest id ends with.
         self.last_suffixes: dict[str, int] = {}
         self.message_ids: set[str | None] = set()
+        # What the turn keeps for later ones, by name.
+        self.states: dict[str, Any] = {}
         # For the supervisor, and for writers and listeners. Operations are woken one by one.
         self.changed = Notifier()
         self.sent_at = time.monotonic()
@@ -289,8 +292,14 @@ class Attempt:
         if self._is_lost:
             return
         self.sent_at = time.monotonic()
-        try:
+        with self.ending_if_lost():
             await self.transport.send(action, {**self.claim, **fields})
+
+    @contextmanager
+    def ending_if_lost(self) -> Iterator[None]:
+        """Around a request that needs the claim."""
+        try:
+            yield
         except MusterError as error:
             if error.code not in _CLAIM_ENDED:
                 raise

@@ -11,6 +11,7 @@ from ._errors import Fatal, MusterError, Retry, RetryLater, TimedOut, describe
 from ._logging import capture_logging
 from ._records import state_of
 from ._scope import Wait
+from ._states import send_states
 from ._values import now_ms
 from ._waits import make_time
 
@@ -171,7 +172,9 @@ async def _complete(attempt: Attempt, output: Any) -> None:
     if attempt.has_earlier_output and not attempt.replay.outbox.sent_chunks:
         # Only a chunk discards an earlier attempt's unfinished output.
         await attempt.send("stream_chunk", part={"type": "step"}, idempotency_key="end")
-    await attempt.send("complete", output=checked_json("the handler's result", output))
+    output = checked_json("the handler's result", output)
+    await send_states(attempt)
+    await attempt.send("complete", output=output)
 
 
 def _report(attempt: Attempt, error: BaseException) -> None:

@@ -32,8 +32,14 @@ class SyncTask(TaskFields):
     def part(self, part: Object) -> None:
         block_on(self._loop, self._task.part(part))
 
-    def history(self) -> History:
-        return block_on(self._loop, self._task.history())
+    def history(self, *, after: str | None = None, last: int | None = None) -> History:
+        return block_on(self._loop, self._task.history(after=after, last=last))
+
+    def state(self, name: str = "") -> Any:
+        return block_on(self._loop, self._task.state(name))
+
+    def keep(self, state: Any, name: str = "") -> None:
+        self._task.keep(state, name)
 
     def step(self, name: str | Step, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Runs the function in the handler's own thread, to which a database connection may be bound.

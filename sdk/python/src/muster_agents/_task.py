@@ -5,7 +5,7 @@ import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 
-from . import _calls, _questions, _races, _waits
+from . import _calls, _questions, _races, _states, _waits
 from ._annotations import declared_by
 from ._api import path_of
 from ._attempt import Attempt
@@ -42,6 +42,10 @@ class TaskFields:
         self.user: str | None = attempt.task["external_client"]
         self.claims: Object = attempt.task.get("claims") or {}
         """What the end user's token says. Unlike `input`, the user cannot forge it."""
+        self.metadata: Any = {} if attempt.task.get("metadata") is None else attempt.task["metadata"]
+        """What the client has attached to the task."""
+        self.conversation: str | None = attempt.conversation
+        """The name of the conversation that this task is a turn of."""
 
     @property
     def cancelled(self) -> bool:
@@ -68,10 +72,19 @@ class Task(TaskFields):
             part["arguments"] = as_text(part["arguments"])
         await self._attempt.write(part)
 
-    async def history(self) -> History:
-        """The earlier turns and this turn's message."""
-        *earlier, own = await self._attempt.api.turns(f"{path_of('tasks', self.id)}/history")
+    async def history(self, *, after: str | None = None, last: int | None = None) -> History:
+        """The earlier turns and this turn's message; or only those after the turn with this id, or the last few."""
+        path = f"{path_of('tasks', self.id)}/history"
+        *earlier, own = await self._attempt.api.turns(path, after=after, last=last)
         return History.of([*earlier, {**own, "parts": []}])
+
+    async def state(self, name: str = "") -> Any:
+        """What the nearest completed turn before this one has kept, or else `{}`."""
+        return await _states.read_state(self._attempt, name)
+
+    def keep(self, state: Any, name: str = "") -> None:
+        """Gives JSON to later turns. It is stored when this turn completes, and only then."""
+        _states.keep_state(self._attempt, state, name)
 
     @overload
     async def step(

@@ -17,6 +17,7 @@ pub(crate) mod history;
 pub(crate) mod submission;
 mod task;
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -67,7 +68,7 @@ impl Client {
     /// A task that was submitted earlier.
     #[must_use]
     pub fn task(&self, id: &str) -> TaskHandle {
-        TaskHandle { id: id.to_owned(), existed: false, api: self.api.clone() }
+        TaskHandle { id: id.to_owned(), existed: false, api: self.api.clone(), output: PhantomData }
     }
 
     /// A conversation, which its first turn creates.

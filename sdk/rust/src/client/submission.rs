@@ -1,5 +1,6 @@
 //! A task or a turn that is about to be submitted.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -12,17 +13,31 @@ use crate::error::Result;
 
 /// Submits its task when it is awaited.
 #[must_use = "nothing is submitted until this is awaited"]
-pub struct Submission {
+pub struct Submission<Output = Value> {
     api: Arc<Api>,
     pub(crate) input: Result<Value>,
     fields: Value,
     conversation: Option<String>,
+    /// Whether the input is a value of the handler's type, even if it looks like a text or a message.
+    is_typed: bool,
+    output: PhantomData<fn() -> Output>,
 }
 
 impl Submission {
     pub(crate) fn new(api: Arc<Api>, input: impl Serialize) -> Self {
         let input = serde_json::to_value(input).map_err(Into::into);
-        Self { api, input, fields: json!({}), conversation: None }
+        Self { api, input, fields: json!({}), conversation: None, is_typed: false, output: PhantomData }
+    }
+}
+
+impl<Output> Submission<Output> {
+    pub(crate) fn typed<Other>(self) -> Submission<Other> {
+        Self { is_typed: true, ..self }.with_output()
+    }
+
+    fn with_output<Other>(self) -> Submission<Other> {
+        let Self { api, input, fields, conversation, is_typed, .. } = self;
+        Submission { api, input, fields, conversation, is_typed, output: PhantomData }
     }
 
     /// A capability or an agent's id.
@@ -47,7 +62,9 @@ impl Submission {
         self.fields[name] = value.into();
         self
     }
+}
 
+impl Submission {
     /// Returns the task or turn as the API shows it.
     async fn create(self) -> Result<Value> {
         let api = self.api.clone();
@@ -64,7 +81,10 @@ impl Submission {
         #[cfg(feature = "opentelemetry")]
         crate::trace::inject(&mut body);
         let mut input = match self.input? {
-            Value::String(text) => json!({ "text": text }),
+            data if self.is_typed && self.conversation.is_some() => {
+                json!({ "parts": [{ "type": "data", "name": "input", "data": data }] })
+            }
+            Value::String(text) if !self.is_typed => json!({ "text": text }),
             other => other,
         };
         if self.conversation.is_some() {
@@ -83,8 +103,8 @@ impl Submission {
     }
 }
 
-impl IntoFuture for Submission {
-    type Output = Result<TaskHandle>;
+impl<Output: 'static> IntoFuture for Submission<Output> {
+    type Output = Result<TaskHandle<Output>>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
@@ -92,9 +112,9 @@ impl IntoFuture for Submission {
         // Muster knows a random key only from an earlier try of this very submission.
         let has_own_key = !self.fields["key"].is_null();
         Box::pin(async move {
-            let task = self.create().await?;
+            let task = self.with_output().create().await?;
             let existed = has_own_key && task["existed"] == true;
-            Ok(TaskHandle { id: text(&task["id"]).to_owned(), existed, api })
+            Ok(TaskHandle { id: text(&task["id"]).to_owned(), existed, api, output: PhantomData })
         })
     }
 }

@@ -1,9 +1,11 @@
 //! A task and its stream, as its caller sees them.
 
 use std::collections::VecDeque;
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::api::{Api, EventStream, task_path};
@@ -11,21 +13,28 @@ use super::history::is_answer_text;
 use super::{items, random_key, text};
 use crate::error::{Error, Result};
 use crate::sse::Event;
+use crate::task_type::decode_output;
 
 /// A reader that resumes here gets only the stream's end.
 const AFTER_ALL_CHUNKS: u64 = (1 << 53) - 1;
 
 /// A submitted task.
-#[derive(Clone)]
-pub struct TaskHandle {
+pub struct TaskHandle<Output = Value> {
     /// Its id.
     pub id: String,
     /// Whether its submission had a `key` that Muster knew, and so made no new task.
     pub existed: bool,
     pub(super) api: Arc<Api>,
+    pub(super) output: PhantomData<fn() -> Output>,
 }
 
-impl TaskHandle {
+impl<Output> Clone for TaskHandle<Output> {
+    fn clone(&self) -> Self {
+        Self { id: self.id.clone(), api: self.api.clone(), ..*self }
+    }
+}
+
+impl<Output: DeserializeOwned> TaskHandle<Output> {
     /// The parts as they come, from the first.
     #[must_use]
     pub fn parts(&self) -> Parts {
@@ -39,12 +48,12 @@ impl TaskHandle {
     }
 
     /// Waits for what the handler returns. If the task fails, the error's code is the failure's type.
-    pub async fn result(&self) -> Result<Value> {
+    pub async fn result(&self) -> Result<Output> {
         let mut events = EventStream::new(self.api.clone(), &self.id, AFTER_ALL_CHUNKS);
         loop {
-            let Event { name, data, .. } = events.next().await?;
+            let Event { name, mut data, .. } = events.next().await?;
             match name.as_str() {
-                "stream.done" => return Ok(data["result"].clone()),
+                "stream.done" => return decode_output(data["result"].take()),
                 "stream.error" => return Err(Error::of_task(&data["error"])),
                 _ => {}
             }
@@ -86,7 +95,7 @@ impl TaskHandle {
     pub async fn retry_from(&self, step: impl Into<Value>) -> Result<Self> {
         let body = json!({ "from": step.into(), "idempotency_key": random_key() });
         let task = self.api.post(&task_path(&self.id, "/retry"), &body).await?;
-        Ok(Self { id: text(&task["id"]).to_owned(), existed: false, api: self.api.clone() })
+        Ok(Self { id: text(&task["id"]).to_owned(), existed: false, ..self.clone() })
     }
 
     /// Its steps, questions, calls and sleeps so far, without their results.

@@ -25,6 +25,7 @@ tokio::task_local! {
 pub struct Attempt {
     pub api: Arc<Api>,
     pub task: Value,
+    pub conversation: Option<String>,
     pub number: u64,
     pub has_earlier_output: bool,
     pub state: Mutex<State>,
@@ -45,6 +46,7 @@ impl Attempt {
         Self {
             api: channel.api.clone(),
             task: claim["task"].take(),
+            conversation: claim["conversation"].as_str().map(str::to_owned),
             number,
             has_earlier_output: claim["last_seq"] != 0,
             state: Mutex::new(State::new(number)),
@@ -189,12 +191,17 @@ impl Attempt {
     }
 
     pub async fn send_encoded(&self, action: &str, payload: String) -> Result {
-        match self.channel.act(self.id(), action, payload).await {
+        self.ending_if_lost(self.channel.act(self.id(), action, payload).await)
+    }
+
+    /// For the answer to a request that needs the claim.
+    pub fn ending_if_lost<T: Default>(&self, answer: Result<T>) -> Result<T> {
+        match answer {
             Err(error) if matches!(error.code(), Some("claim_lost" | "task_not_active")) => {
                 self.lost.cancel();
-                Ok(())
+                Ok(T::default())
             }
-            sent => sent,
+            answer => answer,
         }
     }
 }

@@ -1,8 +1,10 @@
 //! Runs one child.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::attempt::Attempt;
@@ -15,17 +17,19 @@ use crate::client::api::task_path;
 use crate::client::history::text_of;
 use crate::client::{Submission, text};
 use crate::error::{Error, Result};
+use crate::task_type::decode_output;
 
 /// A child task. Awaiting it gives its output, or else the text that it wrote, or its error.
 #[must_use = "no child is created until this is awaited"]
-pub struct Call {
+pub struct Call<Output = Value> {
     pub(super) attempt: Arc<Attempt>,
     pub(super) target: String,
     pub(super) id: Option<String>,
     pub(super) submission: Submission,
+    pub(super) output: PhantomData<fn() -> Output>,
 }
 
-impl Call {
+impl<Output> Call<Output> {
     /// Names the call for replays, which otherwise recognise it by its target and input.
     pub fn id(self, id: &str) -> Self {
         Self { id: Some(id.to_owned()), ..self }
@@ -36,8 +40,19 @@ impl Call {
         Self { submission: self.submission.field(name, value), ..self }
     }
 
+    fn with_output<Other>(self) -> Call<Other> {
+        let Self { attempt, target, id, submission, .. } = self;
+        Call { attempt, target, id, submission, output: PhantomData }
+    }
+}
+
+impl Call {
+    pub(crate) fn typed<Output>(self) -> Call<Output> {
+        Self { submission: self.submission.typed(), ..self }.with_output()
+    }
+
     async fn run(self) -> Result<Value> {
-        let Self { attempt, target, id, submission } = self;
+        let Self { attempt, target, id, submission, .. } = self;
         let input = submission.input.clone()?;
         let asked = digest(json!([target, input]));
         let name = id.clone().unwrap_or_else(|| format!("{target}:{}", digest(input)));
@@ -61,12 +76,13 @@ impl Call {
     }
 }
 
-impl IntoFuture for Call {
-    type Output = Result<Value>;
+impl<Output: DeserializeOwned + 'static> IntoFuture for Call<Output> {
+    type Output = Result<Output>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
+        let running: BoxFuture<'static, _> = Box::pin(self.with_output().run());
+        Box::pin(async move { decode_output(running.await?) })
     }
 }
 

@@ -42,6 +42,7 @@ mod state;
 mod steps;
 mod supervisor;
 mod task;
+mod turn_states;
 pub(crate) mod waits;
 
 use std::io::Write;
@@ -52,6 +53,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all, try_join_all};
 use http::Method;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{oneshot, watch};
@@ -78,6 +80,7 @@ use crate::error::{Error, Result};
 use crate::key::KeyFn;
 use crate::settings;
 use crate::signals::Signals;
+use crate::task_type::{TaskType, decode_input};
 
 const KEY_NAME: &str = "MUSTER_KEY";
 /// The server's limit for one connection.
@@ -158,6 +161,24 @@ impl Worker {
         });
         self.handlers.push((capability.to_owned(), options, handler));
         self
+    }
+
+    /// Like [`Self::task_with`], for a handler that gets its input as a type. Another input fails the task without a retry.
+    pub fn typed_task<Input, Output, F>(
+        self,
+        task_type: TaskType<Input, Output>,
+        options: HandlerOptions,
+        handler: impl Fn(Task, Input) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        Input: DeserializeOwned,
+        Output: Serialize,
+        F: Future<Output = Result<Output>> + Send + 'static,
+    {
+        self.task_with(task_type.capability, options, move |task| {
+            let running = decode_input(task.input()).map(|input| handler(task, input));
+            async move { running?.await }
+        })
     }
 
     /// How long running tasks may take once the worker is stopped, before they are released; 25 s by default.
@@ -242,7 +263,10 @@ impl Worker {
         if self.handlers.is_empty() || self.handlers.iter().any(|(_, options, _)| options.slots == 0) {
             return Err(Error::coded("no_handler", "A worker needs handlers, each with at least one slot."));
         }
-        let changes = json!({ "add_capabilities": self.capabilities() });
+        let mut changes = json!({ "add_capabilities": self.capabilities() });
+        for (capability, options, _) in &self.handlers {
+            changes["input_schemas"][capability] = options.input_schema.clone();
+        }
         let agent =
             self.api.request(Method::PUT, "/api/v1/agents/me", &changes).await.map_err(with_advice)?;
         Ok(text(&agent["id"]).to_owned())

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use serde_json::Value;
+
 /// For [`Worker::task_with`](super::Worker::task_with).
 #[derive(Clone, Debug)]
 #[must_use]
@@ -10,13 +12,21 @@ pub struct HandlerOptions {
     pub(super) version: Option<u32>,
     pub(super) continues: Vec<u32>,
     pub(super) timeout: Option<Duration>,
+    pub(super) input_schema: Value,
     pub(super) is_raw: bool,
 }
 
 impl HandlerOptions {
     /// The handler runs up to so many tasks at once.
     pub fn slots(slots: usize) -> Self {
-        Self { slots, version: None, continues: Vec::new(), timeout: None, is_raw: false }
+        Self {
+            slots,
+            version: None,
+            continues: Vec::new(),
+            timeout: None,
+            input_schema: Value::Null,
+            is_raw: false,
+        }
     }
 
     /// A task takes this version with its first step, and from then on goes only to workers that have or continue it.
@@ -32,6 +42,11 @@ impl HandlerOptions {
     /// For each attempt. One that takes longer is dropped, fails with the code `TimedOut`, and uses a try.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
+    }
+
+    /// The JSON Schema of the input, such as `schemars::schema_for!(Order)`, for the doors and the console to show.
+    pub fn input_schema(self, schema: impl Into<Value>) -> Self {
+        Self { input_schema: schema.into(), ..self }
     }
 
     /// The handler takes a [`RawClaim`](super::RawClaim), so it cannot continue a task that has step records.

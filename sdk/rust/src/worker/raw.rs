@@ -40,7 +40,13 @@ impl RawClaim {
 
     /// The last is the task's own, with the parts that earlier attempts have finished.
     pub async fn turns<T: DeserializeOwned>(&self) -> Result<Vec<T>> {
-        self.0.api.turns(&task_path(self.0.id(), "/history")).await
+        self.last_turns(None).await
+    }
+
+    /// The same with at most so many earlier turns.
+    pub async fn last_turns<T: DeserializeOwned>(&self, last: Option<u32>) -> Result<Vec<T>> {
+        let query = last.map(|last| format!("?last={last}")).unwrap_or_default();
+        self.0.api.turns(&task_path(self.0.id(), &format!("/history{query}"))).await
     }
 
     /// The idempotency key for the next chunk.

@@ -25,6 +25,8 @@ pub struct State {
     /// By a question's name, the number that its newest id ends with.
     pub last_suffixes: HashMap<String, u32>,
     pub message_ids: HashSet<String>,
+    /// What the turn keeps for later ones, by name.
+    pub kept: HashMap<String, Value>,
     /// Why the task has to fail, whatever its handler makes of it.
     pub fault: Option<Error>,
     /// Grows whenever an operation begins, waits, goes on or ends.
@@ -48,6 +50,7 @@ impl State {
             question_ids: HashSet::new(),
             last_suffixes: HashMap::new(),
             message_ids: HashSet::new(),
+            kept: HashMap::new(),
             fault: None,
             progress: 0,
             anchored_polls: ANCHORED_POLLS,

@@ -13,6 +13,7 @@ use super::consumer::Consumer;
 use super::records::ROOT;
 use super::scope::Wait;
 use super::state::State;
+use super::turn_states;
 use super::waits::{make_time, now_ms};
 use crate::error::{Error, Result};
 
@@ -193,6 +194,7 @@ impl Supervisor<'_> {
                 .send("stream_chunk", json!({ "part": { "type": "step" }, "idempotency_key": "end" }))
                 .await?;
         }
+        turn_states::send(attempt).await?;
         attempt.send("complete", json!({ "output": output })).await
     }
 

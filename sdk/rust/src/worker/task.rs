@@ -1,5 +1,6 @@
 //! The task that a handler gets.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,10 +14,12 @@ use super::map::Map;
 use super::question::Question;
 use super::race::Race;
 use super::steps::{self, Step};
+use super::turn_states;
 use super::waits::{self, Messages};
-use crate::client::api::task_path;
+use crate::client::api::{escaped, task_path};
 use crate::client::{History, Submission, text};
 use crate::error::{Error, Result};
+use crate::task_type::decode;
 
 /// After a wait or a lost worker the handler runs again from its top, so code outside [`Task::step`] may run twice.
 ///
@@ -67,6 +70,18 @@ impl Task {
         &self.0.task["claims"]
     }
 
+    /// What the client has attached to the task.
+    #[must_use]
+    pub fn metadata(&self) -> &Value {
+        &self.0.task["metadata"]
+    }
+
+    /// The name of the conversation that this task is a turn of.
+    #[must_use]
+    pub fn conversation(&self) -> Option<&str> {
+        self.0.conversation.as_deref()
+    }
+
     /// Whether this run of the handler is over. For blocking work, which nothing can interrupt.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
@@ -91,11 +106,47 @@ impl Task {
 
     /// The earlier turns and this turn's message.
     pub async fn history(&self) -> Result<History> {
-        let mut turns: Vec<Value> = self.0.api.turns(&task_path(self.id(), "/history")).await?;
+        self.history_after(None).await
+    }
+
+    /// Like [`Self::history`], but only with the turns after the one with this id.
+    pub async fn history_after(&self, turn: Option<&str>) -> Result<History> {
+        self.read_history(&turn.map(|turn| format!("?after={}", escaped(turn))).unwrap_or_default()).await
+    }
+
+    /// Like [`Self::history`], but only with so many earlier turns, and the conversation's system messages.
+    pub async fn history_last(&self, turns: u32) -> Result<History> {
+        self.read_history(&format!("?last={turns}")).await
+    }
+
+    async fn read_history(&self, query: &str) -> Result<History> {
+        let mut turns: Vec<Value> =
+            self.0.api.turns(&task_path(self.id(), &format!("/history{query}"))).await?;
         if let Some(own) = turns.last_mut() {
             own["parts"] = Value::Null;
         }
         Ok(History::of(&turns))
+    }
+
+    /// What the nearest completed turn before this one has kept.
+    pub async fn state<T: DeserializeOwned>(&self) -> Result<Option<T>> {
+        self.state_named("").await
+    }
+
+    /// Like [`Self::state`], for one of several.
+    pub async fn state_named<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
+        decode("invalid_state", "the kept state", &turn_states::read(&self.0, name).await?)
+    }
+
+    /// Gives a state to later turns. It is stored when this turn completes, and only then.
+    pub fn keep(&self, state: impl Serialize) -> Result {
+        self.keep_named("", state)
+    }
+
+    /// Like [`Self::keep`], for one of several.
+    pub fn keep_named(&self, name: &str, state: impl Serialize) -> Result {
+        let not_json = |error| Error::fatal(format!("a state must be JSON: {error}"));
+        turn_states::keep(&self.0, name, serde_json::to_value(state).map_err(not_json)?)
     }
 
     /// Runs a function once; a replay gets its result. A task that the function spawns is not part of the step.
@@ -135,7 +186,7 @@ impl Task {
     /// Runs a child task.
     pub fn call(&self, target: &str, input: impl Serialize) -> Call {
         let submission = Submission::new(self.0.api.clone(), input).target(target);
-        Call { attempt: self.0.clone(), target: target.to_owned(), id: None, submission }
+        Call { attempt: self.0.clone(), target: target.to_owned(), id: None, submission, output: PhantomData }
     }
 
     /// Runs a child for each input, and gives their results or errors as they end.

@@ -40,6 +40,7 @@ export interface TaskView {
   claims?: Fields;
   external_client?: string | null;
   parent_task_id?: string;
+  conversation_id?: string;
   deadline_at?: string;
   questions?: Question[];
 }

@@ -42,6 +42,7 @@ export interface Claim {
   last_seq: number;
   checkpoint?: { state: Checkpoint | null } | null | undefined;
   records?: RecordPage | undefined;
+  conversation?: string | undefined;
 }
 
 export function sendByRest(api: Api, action: Action, payload: Fields): Promise<unknown> {
@@ -70,6 +71,7 @@ export const warn = (text: string): void => currentPlace.exit(() => console.warn
 export class Attempt {
   readonly task: TaskView;
   readonly claim: { task_id: string; attempt: number | undefined };
+  readonly conversation: string | null;
   readonly hasEarlierOutput: boolean;
   readonly outcomes: Outcomes;
   readonly children = new Children(this);
@@ -77,6 +79,8 @@ export class Attempt {
   /** By a question's name, the number that its newest id ends with. */
   readonly lastSuffixes = new Map<string, number>();
   readonly messageIds = new Set<string | undefined>();
+  /** What the turn keeps for later ones, by name. */
+  readonly states = new Map<string, unknown>();
   /** For the supervisor, and for writers and listeners. Operations are woken one by one. */
   readonly changed = new Notifier();
   readonly #controller = new AbortController();
@@ -106,6 +110,7 @@ export class Attempt {
   ) {
     this.task = claim.task;
     this.claim = { task_id: claim.task.id, attempt: claim.attempt };
+    this.conversation = claim.conversation ?? null;
     this.hasEarlierOutput = claim.last_seq > 0;
     this.outcomes = new Outcomes(this);
     this.replay = new Replay({}, claim.attempt ?? 1, now);
@@ -314,11 +319,17 @@ export class Attempt {
   async send(action: Action, fields: Fields = {}): Promise<void> {
     if (this.#isLost) return;
     this.sentAt = performance.now();
+    await this.endingIfLost(this.transport.send(action, { ...this.claim, ...fields }));
+  }
+
+  /** The answer to a request that needs the claim, or nothing if that is lost. */
+  async endingIfLost<T>(request: Promise<T>): Promise<T | undefined> {
     try {
-      await this.transport.send(action, { ...this.claim, ...fields });
+      return await request;
     } catch (error) {
       if (!(error instanceof MusterError && ["claim_lost", "task_not_active"].includes(error.code))) throw error;
       this.interrupt({ isLost: true });
+      return undefined;
     }
   }
 

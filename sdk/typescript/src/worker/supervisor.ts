@@ -6,6 +6,7 @@ import { now } from "./clock.js";
 import { captureConsole } from "./console.js";
 import { describe, isFatal, Retry, RetryLater, TimedOut } from "./errors.js";
 import type { Wait } from "./scope.js";
+import { sendStates } from "./states.js";
 import { makeTime } from "./waits.js";
 
 /** How long a waiting task keeps its slot, since a quick answer spares it a replay. */
@@ -147,6 +148,7 @@ async function complete(attempt: Attempt, output: unknown): Promise<void> {
     // Only a chunk discards an earlier attempt's unfinished output.
     await attempt.send("stream_chunk", { part: { type: "step" }, idempotency_key: "end" });
   }
+  await sendStates(attempt);
   await attempt.send("complete", { output });
 }
 

@@ -9,6 +9,7 @@ import { checkedJson } from "./encoding.js";
 import { awaitedLater, Fatal } from "./errors.js";
 import { ask } from "./questions.js";
 import { race } from "./races.js";
+import { keepState, readState } from "./states.js";
 import { currentStep, idempotencyKey, type Schema, step, type StepOptions } from "./steps.js";
 import { messages, sleep } from "./waits.js";
 
@@ -49,14 +50,22 @@ export interface WorkerTask<Input = Json> {
   user: string | null;
   /** What the end user's token says. Unlike `input`, the user cannot forge it. */
   claims: Fields;
+  /** What the client has attached to the task. */
+  metadata: Json;
+  /** The name of the conversation that this task is a turn of. */
+  conversation: string | null;
   /** Aborted when the task is cancelled, parked or taken over. */
   signal: AbortSignal;
   /** Adds text to the answer. It waits only if much is unsent. */
   write: (text: string | null | undefined) => Promise<void>;
   /** Adds a part such as `{type: "reasoning", text}`. */
   part: (part: Part) => Promise<void>;
-  /** The earlier turns and this turn's message. */
-  history: () => Promise<History>;
+  /** The earlier turns and this turn's message; or only those after the turn with this id, or the last few. */
+  history: (options?: { after?: string | undefined; last?: number | undefined }) => Promise<History>;
+  /** What the nearest completed turn before this one has kept, or else `{}`. */
+  state: <State = Fields>(name?: string) => Promise<Partial<State>>;
+  /** Gives JSON to later turns. It is stored when this turn completes, and only then. */
+  keep: (state: unknown, name?: string) => void;
   /** Runs a function once; a replay gets its result. With a `schema`, both get what that makes of the result. */
   step: {
     <Output, Args extends unknown[]>(
@@ -115,7 +124,7 @@ function checkedPart(given: unknown): Part {
 
 /** @internal */
 export function taskOf(attempt: Attempt): WorkerTask<unknown> {
-  const { id, input, external_client, claims } = attempt.task;
+  const { id, input, external_client, claims, metadata } = attempt.task;
   const fields = isFields(input) ? input : { text: input };
   return {
     id,
@@ -125,14 +134,19 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
     attempt: attempt.claim.attempt ?? 1,
     user: external_client ?? null,
     claims: claims ?? {},
+    metadata: metadata ?? {},
+    conversation: attempt.conversation,
     signal: attempt.signal,
     write: (text) =>
       (text ?? "") === "" ? Promise.resolve() : attempt.write({ type: "text", text: checkedText(text) }),
     part: (part) => attempt.write(checkedPart(part)),
-    history: async () => {
-      const turns = await attempt.api.turns(`${pathOf("tasks", id)}/history`);
+    history: async ({ after, last } = {}) => {
+      const query = new URLSearchParams({ ...(after && { after }), ...(last !== undefined && { last: String(last) }) });
+      const turns = await attempt.api.turns(`${pathOf("tasks", id)}/history${query.size > 0 ? "?" : ""}${query}`);
       return historyOf(turns.map((turn) => (turn.id === id ? { ...turn, parts: [] } : turn)));
     },
+    state: (name = "") => readState(attempt, name),
+    keep: (state, name = "") => keepState(attempt, state, name),
     step: (name: string | StepOptions, work: (...args: unknown[]) => unknown, ...args: unknown[]) => {
       const options = (isFields(name) ? name : { name }) as StepOptions;
       if (typeof work !== "function")

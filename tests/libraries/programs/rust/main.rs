@@ -111,6 +111,10 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
             all.into()
         }
         "history" => shown(&task.history().await?),
+        "state" => task.state::<Value>().await?.map_or(0.into(), |state| state["n"].clone()),
+        "keep" => task.keep(json!({ "n": a }))?.into(),
+        "recent" => shown(&recent(task, a).await?)["texts"].take(),
+        "place" => json!([task.conversation(), task.metadata()["org"]]),
         "fields" => json!([task.text(), task.attempt(), task.user(), task.claims()["plan"]]),
         "all" => try_join_all(list(instruction)[1..].iter().map(|branch| run(task, branch))).await?.into(),
         "first" => run(task, if task.attempt() == 1 { a } else { b }).await?,
@@ -213,6 +217,13 @@ async fn request(muster: &Client, task: &mut TaskHandle, instruction: &Value) ->
         }
         other => panic!("{other}"),
     })
+}
+
+async fn recent(task: &Task, bound: &Value) -> Result<History> {
+    match bound.as_u64() {
+        Some(last) => task.history_last(last as u32).await,
+        None => task.history_after(bound.as_str()).await,
+    }
 }
 
 async fn read_key() -> Result<String> {

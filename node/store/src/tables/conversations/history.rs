@@ -87,22 +87,45 @@ async fn depth(sql: &Sql<'_>, conversation: ConversationId, task: TaskId) -> Res
     Ok(entry.filter(|entry| entry.conversation == conversation).ok_or(StoreError::NotFound)?.position.depth)
 }
 
-pub(super) async fn path(sql: &Sql<'_>, request: &HistoryRequest) -> Result<Page<StoredTurn>, Failure> {
-    let total = depth(sql, request.conversation, request.task).await?;
-    let newest = request.page.after.map_or(request.task, TaskId::from_bytes);
-    if newest != request.task {
-        // The cursor must lie on the task's path, or it would lead a worker into other branches.
-        let distance = total.saturating_sub(depth(sql, request.conversation, newest).await?);
-        let on_path = format!("{PATH} SELECT 1 FROM path WHERE id = ?3");
-        sql.one(&on_path, &values![request.task, distance, newest], |_| Ok(())).await?;
+/// How far `earlier` lies before the request's turn, which has the depth `total`. `NotFound` unless it is on that turn's
+/// path, or a cursor would lead a worker into other branches.
+async fn distance(
+    sql: &Sql<'_>,
+    request: &HistoryRequest,
+    total: u32,
+    earlier: TaskId,
+) -> Result<u32, Failure> {
+    if earlier == request.task {
+        return Ok(0);
     }
+    let distance = total.saturating_sub(depth(sql, request.conversation, earlier).await?);
+    let on_path = format!("{PATH} SELECT 1 FROM path WHERE id = ?3");
+    sql.one(&on_path, &values![request.task, distance, earlier], |_| Ok(())).await?;
+    Ok(distance)
+}
+
+pub(super) async fn first_turn(sql: &Sql<'_>, task: TaskId) -> Result<TaskId, Failure> {
+    let query = format!("{PATH} SELECT id FROM path WHERE id IS NOT NULL ORDER BY distance DESC LIMIT 1");
+    sql.one(&query, &values![task, u32::MAX], |row| row.take()).await
+}
+
+pub(super) async fn path(sql: &Sql<'_>, request: &HistoryRequest) -> Result<Page<StoredTurn>, Failure> {
+    let depth = depth(sql, request.conversation, request.task).await?;
+    let mut total = request.window.last.map_or(depth, |last| depth.min(last.saturating_add(1)));
+    if let Some(after) = request.window.after {
+        total = total.min(distance(sql, request, depth, after).await?);
+    }
+    let newest = request.page.after.map_or(request.task, TaskId::from_bytes);
+    let skipped = distance(sql, request, depth, newest).await?;
+    let older = total.checked_sub(skipped + 1).ok_or(StoreError::NotFound)? as usize;
     let sizes = format!(
         "{PATH} SELECT id, (SELECT octet_length(input) + coalesce(octet_length(output), 0) FROM tasks WHERE tasks.id = path.id)
             + coalesce((SELECT octet_length(parts) FROM turn_parts WHERE task = path.id), 0)
         FROM path WHERE id IS NOT NULL ORDER BY distance"
     );
-    let sizes: Vec<(TaskId, usize)> =
-        sql.many(&sizes, &values![newest, request.page.limit], |row| Ok((row.take()?, row.take()?))).await?;
+    let sizes: Vec<(TaskId, usize)> = sql
+        .many(&sizes, &values![newest, request.page.limit.min(older)], |row| Ok((row.take()?, row.take()?)))
+        .await?;
     let mut ids = Vec::new();
     let mut bytes = 0;
     for (id, size) in sizes.iter().take(request.page.limit) {

@@ -26,10 +26,15 @@ pub async fn remove_turn(
     if conversation.turn_count == 1 || conversation.is_deleted {
         return erasure::mark(sql, id, None).await.map(|_| TurnRemoval::WasLast);
     }
-    let shorten = "WITH RECURSIVE later (id) AS (SELECT ?1::uuid
-            UNION ALL SELECT task FROM later JOIN turns ON coalesce(previous, conversation) = later.id)
-        UPDATE turns SET depth = depth - 1 WHERE task = ANY(ARRAY(SELECT id FROM later))";
-    sql.execute(shorten, &values![task]).await?;
+    // The states of later turns go too, since they may repeat what this turn has said.
+    for change in ["UPDATE turns SET depth = depth - 1", "DELETE FROM turn_states"] {
+        let of_later_turns = format!(
+            "WITH RECURSIVE later (id) AS (SELECT ?1::uuid
+                UNION ALL SELECT task FROM later JOIN turns ON coalesce(previous, conversation) = later.id)
+            {change} WHERE task = ANY(ARRAY(SELECT id FROM later))"
+        );
+        sql.execute(&of_later_turns, &values![task]).await?;
+    }
     let relink = "UPDATE turns SET previous = ?2 WHERE coalesce(previous, conversation) = ?1 RETURNING task";
     for next in sql.many(relink, &values![task, turn.previous], |row| row.take()).await? {
         change_links(sql, next, |links| links.previous = turn.previous).await?;

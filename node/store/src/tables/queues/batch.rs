@@ -106,7 +106,7 @@ async fn run_scan<'a>(sql: &Sql<'_>, assigner: &mut Assigner<'a>, scan: &'a Scan
     Ok(())
 }
 
-/// Reads where earlier attempts left the tasks that were just claimed again.
+/// Reads where earlier attempts left the tasks that were just claimed again. The states that they have kept do not count.
 async fn read_earlier_output(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
     for job in jobs {
         if job.work.attempt > 1
@@ -117,6 +117,9 @@ async fn read_earlier_output(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Fail
             let (last_seq, checkpoint) = try_join(last_seq, waits::checkpoint(sql, job.id)).await?;
             job.last_seq = Some(last_seq);
             job.checkpoint = checkpoint;
+            if job.turn_of().is_some() {
+                conversations::states::delete(sql, job.id).await?;
+            }
         }
     }
     Ok(())

@@ -41,6 +41,7 @@ fn task_bytes() -> String {
         ("state", "worker_checkpoints"),
         ("message", "task_logs"),
         ("parts", "turn_parts"),
+        ("delta", "turn_states"),
         ("context", "handoffs"),
     ];
     let conversation = total(
@@ -57,8 +58,9 @@ fn task_bytes() -> String {
 
 fn agent_bytes() -> String {
     format!(
-        "{RECORD_BYTES} + {} + {} + {} + coalesce((SELECT sum(octet_length(body) + entry_bytes + entries * {ROW_BYTES}) FROM teams WHERE teams.owner = agents.id), 0)",
+        "{RECORD_BYTES} + {} + {} + {} + {} + coalesce((SELECT sum(octet_length(body) + entry_bytes + entries * {ROW_BYTES}) FROM teams WHERE teams.owner = agents.id), 0)",
         lengths("metadata"),
+        total("document", "input_schemas WHERE agent = agents.id"),
         total("public_key", "former_public_keys WHERE agent = agents.id"),
         total("document", "payment_channels WHERE agent_a = agents.id"),
     )

@@ -1,0 +1,118 @@
+//! Describes a typed input for the playground: its fields, and an example to edit.
+
+use muster_protocol::agents::input_schemas::InputSchema;
+use serde_json::{Map, Value, json};
+
+/// A schema may refer to itself.
+const DEPTH_MAX: usize = 4;
+/// Each field may refer to an object with as many fields, so an example could grow with their power.
+const VALUES_MAX: usize = 200;
+
+pub fn describe(InputSchema { capability, schema }: &InputSchema) -> Value {
+    let root: Value = schema.parse().unwrap_or_default();
+    let input = resolved(&root, &root);
+    let field = |(name, field): (&String, &Value)| {
+        let described = resolved(field, &root);
+        json!({
+            "name": name, "type": type_of(described), "is_required": required(input).any(|known| known == name),
+            "description": field.get("description").or(described.get("description")),
+        })
+    };
+    let fields: Vec<Value> = input["properties"].as_object().into_iter().flatten().map(field).collect();
+    json!({
+        "capability": capability, "description": input["description"], "fields": fields,
+        "example": example(&root, &root, DEPTH_MAX, &mut { VALUES_MAX }).to_string(), "schema": format!("{root:#}"),
+    })
+}
+
+/// What a reference stands for, or the first of several alternatives that is not `null`.
+fn resolved<'a>(schema: &'a Value, root: &'a Value) -> &'a Value {
+    let alternatives =
+        ["anyOf", "oneOf", "allOf"].into_iter().filter_map(|name| schema[name].as_array()).flatten();
+    let chosen = alternatives.into_iter().find(|alternative| alternative["type"] != "null").unwrap_or(schema);
+    let path = chosen["$ref"].as_str().and_then(|reference| reference.strip_prefix('#'));
+    path.and_then(|path| root.pointer(path)).unwrap_or(chosen)
+}
+
+fn required(schema: &Value) -> impl Iterator<Item = &str> {
+    schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str)
+}
+
+fn type_name(schema: &Value) -> &str {
+    schema["type"].as_str().or(schema["type"][0].as_str()).unwrap_or("any")
+}
+
+fn type_of(schema: &Value) -> String {
+    match schema["enum"].as_array() {
+        Some(values) => values.iter().map(Value::to_string).collect::<Vec<_>>().join(", "),
+        None => type_name(schema).to_owned(),
+    }
+}
+
+fn example(given: &Value, root: &Value, depth: usize, values_left: &mut usize) -> Value {
+    let schema = resolved(given, root);
+    let named = [given["examples"].get(0), given.get("default"), schema.get("const"), schema["enum"].get(0)];
+    if let Some(value) = named.into_iter().flatten().next() {
+        return value.clone();
+    }
+    match type_name(schema) {
+        "object" => {
+            let mut fields = Map::new();
+            for name in required(schema) {
+                if depth > 0 && *values_left > 0 {
+                    *values_left -= 1;
+                    fields.insert(
+                        name.into(),
+                        example(&schema["properties"][name], root, depth - 1, values_left),
+                    );
+                }
+            }
+            fields.into()
+        }
+        "array" => json!([]),
+        "string" => json!(""),
+        "integer" | "number" => json!(0),
+        "boolean" => json!(false),
+        _ => Value::Null,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_protocol::base::json::Json;
+
+    use super::*;
+
+    fn described(schema: &Value) -> Value {
+        describe(&InputSchema { capability: "refund".into(), schema: Json::of(schema) })
+    }
+
+    #[test]
+    fn an_example_has_the_required_fields() {
+        let shown = described(&json!({
+            "$defs": { "Reason": { "enum": ["late", "broken"], "description": "Why." } },
+            "type": "object", "required": ["order", "reason"],
+            "properties": {
+                "note": { "anyOf": [{ "type": "null" }, { "type": "string" }] },
+                "order": { "type": "integer" }, "reason": { "$ref": "#/$defs/Reason" },
+            },
+        }));
+        assert_eq!(shown["example"], r#"{"order":0,"reason":"late"}"#);
+        assert_eq!(
+            shown["fields"][0],
+            json!({ "name": "note", "type": "string", "is_required": false, "description": null })
+        );
+        assert_eq!(
+            [&shown["fields"][2]["type"], &shown["fields"][2]["description"]],
+            [r#""late", "broken""#, "Why."]
+        );
+    }
+
+    #[test]
+    fn a_schema_that_refers_to_itself_has_a_short_example() {
+        let names: Vec<String> = (0..100).map(|number| number.to_string()).collect();
+        let fields: Map<_, _> = names.iter().map(|name| (name.clone(), json!({ "$ref": "#" }))).collect();
+        let shown = described(&json!({ "type": "object", "properties": fields, "required": names }));
+        assert!(shown["example"].as_str().unwrap().len() < 4_000);
+    }
+}

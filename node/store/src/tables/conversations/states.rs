@@ -1,0 +1,74 @@
+//! What turns keep for later ones. A row counts only once its turn has completed, and a new claim deletes the turn's rows.
+
+use muster_actors::ports::store::StateKey;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::tasks::conversations::state::{NAMES_MAX, StoredState, check_worker};
+
+use crate::damage::Damage;
+use crate::sql::{Failure, Row, Sql, values};
+use crate::tables::task_sizes;
+
+pub const COLUMNS: &str = "task, number, base, checksum, delta";
+
+/// Whether the turn `path.id` has completed with a state of the name `?2`, for the agent `?3` or the owner `?4`.
+const HAS_STATE: &str =
+    "coalesce((SELECT (SELECT status FROM tasks WHERE tasks.id = s.task) FROM turn_states s
+    WHERE s.task = path.id AND name = ?2 AND (agent = ?3 OR owner = ?4)), '') = 'completed'";
+
+/// Reads [`COLUMNS`]. A damaged delta is left empty.
+pub fn read(row: &mut Row<'_>) -> Result<StoredState, Failure> {
+    let (task, number, base) = (row.take()?, row.take()?, row.take()?);
+    let (checksum, delta): (u32, _) = (row.take()?, row.cell()?.bytes());
+    let is_intact = crc32fast::hash(delta) == checksum;
+    Ok(StoredState { task, number, base, delta: if is_intact { delta.to_vec() } else { Vec::new() } })
+}
+
+pub(super) async fn chain_before(sql: &Sql<'_>, key: &StateKey) -> Result<Vec<StoredState>, Failure> {
+    let StateKey { task, name, keeper } = key;
+    let list = format!(
+        "WITH RECURSIVE path (id) AS (SELECT previous FROM turns WHERE task = ?1
+            UNION ALL SELECT (SELECT previous FROM turns WHERE task = path.id) FROM path WHERE id IS NOT NULL AND NOT {HAS_STATE}),
+        chain (id) AS (SELECT id FROM path WHERE {HAS_STATE}
+            UNION SELECT (SELECT base FROM turn_states WHERE task = chain.id AND name = ?2) FROM chain)
+        SELECT {COLUMNS} FROM turn_states WHERE task = ANY(ARRAY(SELECT id FROM chain)) AND name = ?2 ORDER BY number"
+    );
+    let chain = sql.many(&list, &values![*task, name, keeper.agent, keeper.owner], read).await?;
+    for (place, stored) in chain.iter().enumerate() {
+        if stored.delta.is_empty() || place == 0 && stored.base.is_some() {
+            Damage::of("turn_states", stored.task).report();
+        }
+    }
+    Ok(chain)
+}
+
+pub(super) async fn keep(
+    sql: &Sql<'_>,
+    key: &StateKey,
+    attempt: Option<u32>,
+    state: &StoredState,
+) -> Result<Result<(), Refusal>, Failure> {
+    let StateKey { task, name, keeper } = key;
+    sql.lock("SELECT 1 FROM tasks WHERE id = ?1 FOR NO KEY UPDATE", &values![*task]).await?;
+    if let Err(refusal) = check_worker(&task_sizes::without_input(sql, *task).await?, keeper.agent, attempt) {
+        return Ok(Err(refusal));
+    }
+    let others = "SELECT count(*) FROM turn_states WHERE task = ?1 AND name <> ?2";
+    if sql.count(others, &values![*task, name]).await? >= NAMES_MAX {
+        let message = format!("a turn may keep at most {NAMES_MAX} states");
+        return Ok(Err(Refusal::field(ErrorCode::InvalidPayload, "name", message)));
+    }
+    let insert = format!(
+        "INSERT INTO turn_states (name, agent, owner, {COLUMNS}) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)
+        ON CONFLICT (task, name) DO UPDATE SET agent = ?2, owner = ?3, number = ?5, base = ?6, checksum = ?7, delta = ?8"
+    );
+    let StoredState { number, base, delta, .. } = state;
+    let checksum = crc32fast::hash(delta);
+    sql.execute(&insert, &values![name, keeper.agent, keeper.owner, *task, *number, *base, checksum, delta])
+        .await?;
+    Ok(Ok(()))
+}
+
+pub async fn delete(sql: &Sql<'_>, task: TaskId) -> Result<(), Failure> {
+    sql.execute("DELETE FROM turn_states WHERE task = ?1", &values![task]).await.map(drop)
+}

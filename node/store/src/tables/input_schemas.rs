@@ -1,0 +1,73 @@
+//! The schemas of the inputs of agents' capabilities.
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{CapabilitySearch, InputSchemaStore, StoreResult};
+use muster_protocol::agents::input_schemas::{InputSchema, SchemaChanges};
+use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::time::Timestamp;
+
+use super::agents;
+use crate::SqlStore;
+use crate::damage::Damage;
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+
+async fn set(sql: &Sql<'_>, agent: AgentId, changes: &SchemaChanges, now: Timestamp) -> Result<(), Failure> {
+    agents::lock(sql, agent).await?;
+    for (capability, schema) in changes {
+        sql.execute(
+            "DELETE FROM input_schemas WHERE agent = ?1 AND folded = ?2",
+            &values![agent, capability],
+        )
+        .await?;
+        if let Some(schema) = schema {
+            let insert =
+                "INSERT INTO input_schemas (agent, folded, updated_at, document) VALUES (?1, ?2, ?3, ?4)";
+            sql.execute(insert, &values![agent, capability, now, schema]).await?;
+        }
+    }
+    Ok(())
+}
+
+/// For an agent whose capabilities have changed.
+pub async fn delete_unused(sql: &Sql<'_>, agent: AgentId) -> Result<(), Failure> {
+    let delete = "DELETE FROM input_schemas WHERE agent = ?1
+        AND folded NOT IN (SELECT folded FROM agent_capabilities WHERE agent = ?1)";
+    sql.execute(delete, &values![agent]).await.map(drop)
+}
+
+async fn list(sql: &Sql<'_>, search: &CapabilitySearch, of_all: bool) -> Result<Vec<InputSchema>, Failure> {
+    let (in_audience, whose) =
+        if of_all { ("?3::uuid IS NULL", Value::Null) } else { agents::audience(search) };
+    let query = format!(
+        "SELECT (SELECT max(capability) FROM agent_capabilities c WHERE c.agent = s.agent AND c.folded = s.folded), document
+        FROM agents JOIN input_schemas s ON agents.id = s.agent
+        WHERE status = 'active' AND agents.id <> ?1 AND {in_audience} AND (?4::text IS NULL OR folded = ?4)
+        ORDER BY s.updated_at DESC, s.agent DESC, folded LIMIT ?2"
+    );
+    let values: Vec<_> = values![search.client, search.limit]
+        .into_iter()
+        .chain([whose, search.only.as_deref().into()])
+        .collect();
+    let read = |row: &mut Row<'_>| {
+        let capability: Option<String> = row.take()?;
+        let schema = row.cell()?.document_unless(Damage::somewhere_in("input_schemas"))?;
+        Ok(capability.zip(schema).map(|(capability, schema)| InputSchema { capability, schema }))
+    };
+    Ok(sql.many(&query, &values, read).await?.into_iter().flatten().collect())
+}
+
+#[async_trait]
+impl InputSchemaStore for SqlStore {
+    async fn set_input_schemas(
+        &self,
+        agent: AgentId,
+        changes: SchemaChanges,
+        now: Timestamp,
+    ) -> StoreResult<()> {
+        self.write(transaction!(|sql| set(sql, agent, &changes, now).await)).await
+    }
+
+    async fn input_schemas(&self, search: CapabilitySearch, of_all: bool) -> StoreResult<Vec<InputSchema>> {
+        self.read(transaction!(|sql| list(sql, &search, of_all).await)).await
+    }
+}

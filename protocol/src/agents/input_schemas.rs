@@ -1,0 +1,40 @@
+//! The JSON Schemas of what an agent's capabilities take. Doors and the console show them; only workers check an input.
+
+use std::collections::BTreeMap;
+
+use super::capability::{has, normalized};
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::json::Json;
+use crate::limit;
+use crate::limits::Limits;
+use crate::tasks::task::check_document;
+
+const FIELD: &str = "input_schemas";
+
+/// By capability. `None` removes a schema.
+pub type SchemaChanges = BTreeMap<String, Option<Json>>;
+
+#[derive(Clone, Debug)]
+pub struct InputSchema {
+    pub capability: String,
+    pub schema: Json,
+}
+
+/// Checks the changes for an agent with these capabilities, and returns them by normalized capability.
+pub fn read_changes(
+    changes: &SchemaChanges,
+    capabilities: &[String],
+    limits: &Limits,
+) -> Result<SchemaChanges, Refusal> {
+    let invalid = |message| Refusal::field(ErrorCode::InvalidPayload, FIELD, message);
+    if !changes.keys().all(|capability| has(capabilities, capability)) {
+        return Err(invalid("may name only the agent's capabilities"));
+    }
+    for schema in changes.values().flatten() {
+        check_document(schema, FIELD, limit!(limits, input_schema_bytes_max))?;
+        if !schema.as_bytes().starts_with(b"{") {
+            return Err(invalid("must have an object or null for each capability"));
+        }
+    }
+    Ok(changes.iter().map(|(capability, schema)| (normalized(capability), schema.clone())).collect())
+}

@@ -1,0 +1,30 @@
+// What a turn keeps for later turns, and reads of earlier ones.
+
+import { pathOf } from "../client/api.js";
+import type { Attempt } from "./attempt.js";
+import { checkedJson } from "./encoding.js";
+import { Fatal, Interrupted } from "./errors.js";
+
+const pathFor = ({ task }: Attempt): string => `${pathOf("tasks", task.id)}/state`;
+
+export async function readState<State>(attempt: Attempt, name: string): Promise<State> {
+  if (!attempt.task.conversation_id) return {} as State;
+  const path = `${pathFor(attempt)}?name=${encodeURIComponent(name)}`;
+  const found = await attempt.endingIfLost(attempt.api.request<{ state: State | null }>("GET", path));
+  if (!found) throw new Interrupted();
+  return found.state ?? ({} as State);
+}
+
+export function keepState(attempt: Attempt, state: unknown, name: string): void {
+  if (attempt.scope() !== attempt.replay.root)
+    throw new Fatal("call keep() outside steps and races, since a replay skips those");
+  attempt.states.set(name, checkedJson("a state", state));
+}
+
+/** Before the completion, with which they count. */
+export async function sendStates(attempt: Attempt): Promise<void> {
+  for (const [name, state] of attempt.task.conversation_id ? attempt.states : []) {
+    const body = { attempt: attempt.claim.attempt, name, state: state ?? null };
+    await attempt.endingIfLost(attempt.api.request("PUT", pathFor(attempt), body));
+  }
+}
