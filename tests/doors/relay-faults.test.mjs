@@ -79,3 +79,15 @@ test("a model gets the messages that a backend changes in a tool round, and only
   assert.equal(ofEndUser.user, undefined);
   await assert.rejects(round(ada, "a summary"), { status: 400, param: "messages" });
 });
+
+test("with --history, a model gets the system message and the last turns", async () => {
+  const server = await openAiServer(world.open);
+  const chat = new Chat((await behind("openai", server, "--history", "1")).fleet);
+  await chat.exchange("one", { context: [{ role: "system", parts: [{ type: "text", text: "Be brief." }] }] });
+  for (const text of ["two", "three"]) await chat.exchange(text);
+  const asked = server.requests.at(-1).body.messages.filter(({ role }) => role !== "assistant");
+  assert.deepEqual(
+    asked.map(({ content }) => content),
+    ["Be brief.", "two", "three"],
+  );
+});

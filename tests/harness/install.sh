@@ -6,8 +6,8 @@ deny_version=0.19.0
 actionlint_version=1.7.12
 litestream_version=0.5.10
 
-install_missing() {
-  install_packages
+# What a build does not need, so that it can be installed meanwhile.
+install_clients_and_tools() {
   if wants rust faults; then install_nextest; fi
   if wants lint; then install_linters; fi
   if wants lint || wants_javascript; then install_npm sdk/typescript tests; fi

@@ -58,7 +58,10 @@ const CLAIMS = {
     ["curl", "sh", CONNECT],
     ["Frames", "text", CONNECT],
   ],
-  "docs/conversations.md": [["Try it", "sh", REST]],
+  "docs/conversations.md": [
+    ["Try it", "sh", REST],
+    ["State across turns", "python", "tests/manual/states.test.mjs"],
+  ],
   "docs/data.md": [["Continuous backup", "sh sh", "tests/store/files.test.mjs"]],
   "docs/doors/ai-sdk.md": [["", "jsx", DOORS]],
   ...Object.fromEntries(

@@ -3,9 +3,12 @@
 import assert from "node:assert/strict";
 import { random } from "../../chaos/scenario.mjs";
 import { Proxy } from "../../harness/proxy.mjs";
+import { sized } from "../../harness/size.mjs";
 import { afterSteps, compareWithUndisturbed } from "./made-up.mjs";
 import { partsOf, textOf } from "./project.mjs";
 
+/** Below full size, only some of the requests get a kill. */
+const STRIDE = sized(3, 1);
 const research = (topic) => ["call", "research", [["value", topic]]];
 const APPROVE = ["approve", "Refund 40 EUR?", "refund"];
 const PAY = [
@@ -34,7 +37,7 @@ async function killAtEveryRequest(project, script, output, children) {
   const start = () => project.worker({ env: { MUSTER_URL: proxy.url } });
   await project.worker({ capability: "research" });
   let worker = await start();
-  for (let point = 1; ; point += 1) {
+  for (let point = 1; ; point += STRIDE) {
     let requests = 0;
     const reached = new Promise((resolve) => {
       proxy.passes = () => (requests += 1) < point || resolve("reached");

@@ -289,13 +289,13 @@ impl RunDecoder {
 
     fn finish(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<Outcome, Refusal> {
         let mut unanswered = self.open_calls.iter().filter_map(|call| self.arguments.get(call));
-        if !unanswered.all(|arguments| are_whole(arguments)) {
+        let outcome = event.object("outcome");
+        if outcome.kind() != "cancelled" && !unanswered.all(|arguments| are_whole(arguments)) {
             return Ok(Outcome::Failed(Failure::cut_call()));
         }
         parts.extend(self.open.drain(..).map(|open| open.part.with("done", &true)));
         let rest = event.without(&["type", "threadId", "runId", "outcome", "result"]).unless_empty();
         parts.extend(rest.map(|rest| AG_UI.raw(&rest.with("type", "RUN_FINISHED"))));
-        let outcome = event.object("outcome");
         if outcome.kind() == "cancelled" {
             return Ok(Outcome::Failed(Failure::lasting("server_error", "the server cancelled its run")));
         }

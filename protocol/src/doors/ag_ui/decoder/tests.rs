@@ -189,5 +189,9 @@ fn a_failed_turns_snapshot_does_not_bring_its_file_back() {
 #[test]
 fn a_call_that_is_not_whole_fails_the_attempt() {
     let half = json!({ "type": "TOOL_CALL_CHUNK", "toolCallId": "c", "toolCallName": "pay", "delta": "{\"eur\": 1" });
-    assert_eq!(decode(json!([]), &[half, finished(Value::Null)]).failure()["retry"], true);
+    assert_eq!(decode(json!([]), &[half.clone(), finished(Value::Null)]).failure()["retry"], true);
+    assert_eq!(
+        decode(json!([]), &[half, finished(json!({ "type": "cancelled" }))]).failure()["retry"],
+        false
+    );
 }

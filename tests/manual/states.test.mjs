@@ -1,0 +1,26 @@
+// The manual's rolling summary, as it is printed.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { codeBlocks } from "../harness/manual.mjs";
+import { onNode, textOf } from "../libraries/lib/project.mjs";
+
+const BEFORE = `from muster_agents import Worker
+worker = Worker()
+def model(summary, recent): return f"{summary} {len(recent)}"
+def summarise(summary, recent, answer): return f"from {recent[0]['content']} to {recent[-1]['content']}"
+`;
+
+describe("the rolling summary", () => {
+  const open = onNode();
+
+  test("takes the place of the turns that it covers", async (t) => {
+    const project = await open(t);
+    const [{ code }] = await codeBlocks("docs/conversations.md", "State across turns");
+    await (await project.startFile("worker.py", `${BEFORE}${code}\nworker.run()`)).says(/Serving/);
+    const answers = [];
+    for (let turn = 1; turn <= 13; turn += 1)
+      answers.push(await textOf(await project.client.submit("chat", `${turn}`, { conversation: "c" })));
+    assert.deepEqual(answers.slice(-3), ["None 21", "from 1 to 11 1", "from 1 to 11 3"]);
+  });
+});
