@@ -17,37 +17,75 @@ from ._errors import (
     Unavailable,
 )
 from ._history import History
+from ._options import SubmitOptions, TaskOptions, TurnOptions
+from ._parts import (
+    AnswerPart,
+    DataPart,
+    FilePart,
+    MessagePart,
+    Part,
+    RawPart,
+    ReasoningPart,
+    RestartPart,
+    StepPart,
+    TaskPart,
+    TextPart,
+    ToolCallPart,
+    ToolResultPart,
+    WaitPart,
+    WorkerPart,
+)
 from ._races import Winner
 from ._steps import Step
 from ._sync_client import Client, Conversation, TaskHandle
 from ._sync_task import SyncTask
 from ._task import Task
+from ._task_type import TaskType
 from ._worker import Worker
 
 __all__ = [
+    "AnswerPart",
     "AsyncClient",
     "AsyncConversation",
     "AsyncTaskHandle",
     "Client",
     "Conflict",
     "Conversation",
+    "DataPart",
     "Fatal",
+    "FilePart",
     "History",
     "InvalidRequest",
     "MapResult",
+    "MessagePart",
     "MusterError",
     "NotFound",
+    "Part",
+    "RawPart",
+    "ReasoningPart",
+    "RestartPart",
     "Restarted",
     "Retry",
     "RetryLater",
     "Step",
+    "StepPart",
+    "SubmitOptions",
     "SyncTask",
     "Task",
     "TaskFailed",
     "TaskHandle",
+    "TaskOptions",
+    "TaskPart",
+    "TaskType",
+    "TextPart",
     "TimedOut",
+    "ToolCallPart",
+    "ToolResultPart",
+    "TurnOptions",
     "Unauthorized",
     "Unavailable",
+    "WaitPart",
     "Winner",
     "Worker",
+    "WorkerPart",
 ]

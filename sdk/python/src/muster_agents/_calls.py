@@ -2,19 +2,20 @@
 
 import functools
 from collections import defaultdict, deque
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Generic
 
 from ._api import path_of
 from ._attempt import Attempt
 from ._children import Creation, has_ended
 from ._client import task_request
 from ._encoding import checked_json, decode_result, encode_result
-from ._errors import ChildFailed, Fatal, MusterError, ReplayDiverged, TaskFailed
+from ._errors import ChildFailed, Fatal, MusterError, ReplayDiverged, TaskFailed, TypeMismatch
 from ._history import text_of
 from ._records import Record, state_of
 from ._scope import Operation, Scope, Wait
+from ._task_type import Input, Output, TaskType, Typed, decode_output, encode_input, resolve
 from ._values import Object, digest, encode
 
 # A pull ends with the result that passes this size, so that its commit fits a request.
@@ -24,12 +25,12 @@ _RECORD_BYTES = 600
 
 
 @dataclass(frozen=True)
-class MapResult:
-    """The end of one child of `map`."""
+class MapResult(Generic[Input, Output]):
+    """The end of one child of `map`. With an `error`, its `output` is None."""
 
     index: int
-    input: Any
-    output: Any = None
+    input: Input
+    output: Output = None  # type: ignore[assignment]
     error: TaskFailed | None = None
 
 
@@ -113,8 +114,15 @@ async def _run(attempt: Attempt, scope: Scope, task: Object, record: Record) -> 
         attempt.replay.record(scope, {**end, "order": scope.order, "ended_ms": scope.started_ms})
 
 
-async def call(attempt: Attempt, target: str, given: Any, id: str | None, fields: Object) -> Any:
-    input = checked_json("a call's input", given)
+def _form_of(task_type: TaskType | None, input: Any) -> Any:
+    return encode_input(task_type, input) if task_type else checked_json("a call's input", input)
+
+
+async def call(
+    attempt: Attempt, callee: "str | Typed", given: Any, id: str | None, options: Mapping[str, Any]
+) -> Any:
+    target, task_type = resolve(callee)
+    input = _form_of(task_type, given)
     name, asked = id or f"{target}:{digest(input)}", digest([target, input])
     async with attempt.operation(Operation(f"call:{name}", "call", str(id or target), asked)) as (
         scope,
@@ -124,13 +132,16 @@ async def call(attempt: Attempt, target: str, given: Any, id: str | None, fields
         if _is_over(earlier):
             await attempt.replay_output(scope, earlier)
         else:
-            await _run(attempt, scope, task_request(target, input, **fields), earlier)
+            await _run(
+                attempt, scope, task_request(target, input, options, is_typed=bool(task_type)), earlier
+            )
         record = attempt.replay.records.get(scope.key)
-        if record["status"] == "completed":
-            return decode_result(record)
-        error = ChildFailed.of(record.get("error"))
-        attempt.replay.note_failure(scope, error)
-        raise error
+        if record["status"] != "completed":
+            error = ChildFailed.of(record.get("error"))
+            attempt.replay.note_failure(scope, error)
+            raise error
+        output = decode_result(record)
+    return decode_output(task_type, output)
 
 
 class _Mapping:
@@ -141,11 +152,17 @@ class _Mapping:
     """
 
     def __init__(
-        self, attempt: Attempt, target: str, inputs: list[Any], limit: int, id: str | None, fields: Object
+        self,
+        attempt: Attempt,
+        target: str,
+        inputs: list[Any],
+        limit: int,
+        id: str | None,
+        task_of: Callable[[Any], Object],
     ) -> None:
         self.is_closed = False
         self._attempt = attempt
-        self._target, self._inputs, self._limit, self._fields = target, inputs, limit, fields
+        self._inputs, self._limit, self._task_of = inputs, limit, task_of
         self._label = id or target
         self._parent = attempt.scope()
         self._digests = [digest([target, input]) for input in inputs]
@@ -229,7 +246,7 @@ class _Mapping:
         while self._unbegun and self._unended < self._limit:
             index = self._unbegun.popleft()
             self._unended += 1
-            task = task_request(self._target, self._inputs[index], **self._fields)
+            task = self._task_of(self._inputs[index])
             request = _request_of(task, self._key_of(index), self.record(index))
             done = functools.partial(self._note_creation, index)
             self._attempt.children.create(
@@ -284,25 +301,35 @@ class _Mapping:
         return [index for index, _, _ in ends]
 
 
+def _result_of(index: int, input: Any, record: Record, task_type: TaskType | None) -> MapResult:
+    if record["status"] != "completed":
+        return MapResult(index, input, error=ChildFailed.of(record.get("error")))
+    try:
+        return MapResult(index, input, output=decode_output(task_type, decode_result(record)))
+    except TypeMismatch as error:
+        return MapResult(index, input, error=error)
+
+
 async def map_calls(
-    attempt: Attempt, target: str, given: Iterable[Any], limit: int, id: str | None, fields: Object
+    attempt: Attempt,
+    callee: "str | Typed",
+    given: Iterable[Any],
+    limit: int,
+    id: str | None,
+    options: Mapping[str, Any],
 ) -> AsyncGenerator[MapResult, None]:
     if not isinstance(limit, int) or limit < 1:
         raise Fatal("the limit of a map is an integer from 1")
     inputs = list(given)
-    mapping = _Mapping(
-        attempt, target, [checked_json("a call's input", input) for input in inputs], limit, id, fields
-    )
+    target, task_type = resolve(callee)
+    task_of = functools.partial(task_request, target, given=options, is_typed=bool(task_type))
+    mapping = _Mapping(attempt, target, [_form_of(task_type, input) for input in inputs], limit, id, task_of)
     pull, left = 0, len(inputs)
     try:
         while left:
             pull += 1
             for index in await mapping.pull(pull):
-                record = mapping.record(index)
                 left -= 1
-                if record["status"] == "completed":
-                    yield MapResult(index, inputs[index], output=decode_result(record))
-                else:
-                    yield MapResult(index, inputs[index], error=ChildFailed.of(record.get("error")))
+                yield _result_of(index, inputs[index], mapping.record(index), task_type)
     finally:
         mapping.is_closed = True

@@ -1,20 +1,29 @@
 """Submits tasks and reads their answers, with asyncio."""
 
+from __future__ import annotations
+
 import asyncio
 import math
 import re
 import uuid
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
-from typing import Any
+from typing import TYPE_CHECKING, Any, Generic, cast, overload
 
 from ._api import Api, path_of
 from ._encoding import to_json
 from ._errors import NotFound, Restarted, TaskFailed, Unauthorized
 from ._history import History
+from ._inputs import as_message, as_task_input
+from ._options import SubmitOptions, TurnOptions, warn_of_unknown
+from ._parts import Part
 from ._settings import KeyFunction
+from ._task_type import Input, Output, TaskType, Typed, decode_output, encode_input, resolve
 from ._tracing import with_trace
 from ._values import Duration, Object, milliseconds, without_none
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 _AGENT_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 # A reader that resumes here gets only the stream's end.
@@ -29,25 +38,30 @@ def _submission(target: str | None, fields: Object) -> Object:
     return {name: value for name, value in body.items() if value is not None or name == "previous_task_id"}
 
 
-def task_request(target: str, input: Any, **fields: Any) -> Object:
-    if isinstance(input, str):
+def task_request(target: str, input: Any, given: Mapping[str, Any], *, is_typed: bool) -> Object:
+    warn_of_unknown("task", given)
+    fields = dict(given)
+    if is_typed:
+        input = as_task_input(input, fields.get("options") is not None)
+    elif isinstance(input, str):
         input = {"text": input}
     if (options := fields.pop("options", None)) is not None:
         input = {**(input or {}), "options": options}
     return _submission(target, {**fields, "input": input})
 
 
-class AsyncTaskHandle:
+class AsyncTaskHandle(Generic[Output]):
     """A task, as its caller sees it."""
 
-    def __init__(self, api: Api, id: str, existed: bool = False) -> None:
+    def __init__(self, api: Api, id: str, existed: bool = False, task_type: TaskType | None = None) -> None:
         self.id = id
         # Whether its submission had a `key` that Muster knew, and so made no new task.
         self.existed = existed
         self._api = api
         self._path = path_of("tasks", id)
+        self._task_type = task_type
 
-    async def parts(self) -> AsyncGenerator[Object, None]:
+    async def parts(self) -> AsyncGenerator[Part, None]:
         """The parts as they come, each with its `seq`. Raises `TaskFailed` if the task does not complete.
 
         `{"type": "restart", "keep_seq": n}` takes back the parts after n, except `wait` and `answer`.
@@ -56,7 +70,7 @@ class AsyncTaskHandle:
         yielded_seq = 0
         first_text_seq = math.inf
         # Stored parts are held back until all are read, since a restart among them may take some back.
-        held: list[Object] = []
+        held: list[Part] = []
         async with aclosing(self._api.events(f"{self._path}/stream?parts=true", "0")) as events:
             async for name, data in events:
                 if name == "stream.joined":
@@ -93,13 +107,13 @@ class AsyncTaskHandle:
         text_seq = 0
         async with aclosing(self.parts()) as parts:
             async for part in parts:
-                if _is_answer_text(part):
+                if part["type"] == "text" and _is_answer_text(part):
                     text_seq = part["seq"]
                     yield part["text"]
                 elif part["type"] == "restart" and text_seq > part["keep_seq"]:
                     raise Restarted("another worker took over; discard the text and read again", "restarted")
 
-    async def result(self, timeout: Duration | None = None) -> Any:
+    async def result(self, timeout: Duration | None = None) -> Output:
         """Waits for what the handler returns. Raises `TaskFailed`, or `TimeoutError` while the task goes on."""
         if timeout is not None:
             try:
@@ -111,7 +125,8 @@ class AsyncTaskHandle:
                 if name == "stream.error":
                     raise TaskFailed.of(data["error"])
                 if name == "stream.done":
-                    return data["result"]
+                    break
+        return cast(Output, decode_output(self._task_type, data["result"]))
 
     async def questions(self) -> list[Object]:
         """The questions that are open now, those of its children included."""
@@ -132,29 +147,30 @@ class AsyncTaskHandle:
         body = without_none(descendants=descendants or None, idempotency_key=uuid.uuid4().hex)
         await self._api.request("POST", f"{self._path}/cancel", body)
 
-    async def retry(self, from_step: str | int | None = None) -> "AsyncTaskHandle":
+    async def retry(self, from_step: str | int | None = None) -> AsyncTaskHandle[Output]:
         """Continues a failed or cancelled task as a new one. `from_step` is the first to run again, or "start"."""
         body = without_none(**{"from": from_step}, idempotency_key=uuid.uuid4().hex)
-        return AsyncTaskHandle(
-            self._api, (await self._api.request("POST", f"{self._path}/retry", body))["id"]
-        )
+        task = await self._api.request("POST", f"{self._path}/retry", body)
+        return AsyncTaskHandle(self._api, task["id"], task_type=self._task_type)
 
     async def steps(self) -> list[Object]:
         """Its steps, questions, calls and sleeps so far, without their results."""
         return [step for page in await self._api.pages(f"{self._path}/steps", limit=100) for step in page]
 
 
-def _handle_of(api: Api, task: Object, fields: Object) -> AsyncTaskHandle:
+def _handle_of(
+    api: Api, task: Object, options: Mapping[str, Any], task_type: TaskType | None
+) -> AsyncTaskHandle:
     # Muster knows a random key only from an earlier try of this very submission.
-    return AsyncTaskHandle(api, task["id"], existed=bool(fields.get("key") and task.get("existed")))
+    return AsyncTaskHandle(api, task["id"], bool(options.get("key") and task.get("existed")), task_type)
 
 
-def _part_of(chunk: Object) -> Object:
+def _part_of(chunk: Object) -> Part:
     part = {"type": "text", **chunk.get("part", {}), "seq": chunk["seq"]}
-    return {**part, "text": chunk["content"]} if part["type"] == "text" else part
+    return cast(Part, {**part, "text": chunk["content"]} if part["type"] == "text" else part)
 
 
-def _is_answer_text(part: Object) -> bool:
+def _is_answer_text(part: Part) -> bool:
     return part["type"] == "text" and part["text"] != "" and "parent" not in part
 
 
@@ -165,13 +181,29 @@ class AsyncConversation:
         self._path = path_of("conversations", name)
         self._user = user
 
-    async def send(self, message: Any, target: str | None = None, **fields: Any) -> AsyncTaskHandle:
-        """Adds a turn: a text, or `{"parts": [...]}`. Without a target it goes where the last one went."""
-        if isinstance(message, dict) and message.keys() == {"text"}:
+    @overload
+    async def send(
+        self, message: Input, target: Typed[Input, Output], **options: Unpack[TurnOptions]
+    ) -> AsyncTaskHandle[Output]: ...
+
+    @overload
+    async def send(
+        self, message: Any, target: str | None = None, **options: Unpack[TurnOptions]
+    ) -> AsyncTaskHandle[Any]: ...
+
+    async def send(
+        self, message: Any, target: str | Typed | None = None, **options: Unpack[TurnOptions]
+    ) -> AsyncTaskHandle:
+        """Adds a turn: a text, `{"parts": [...]}` or a typed input. Without a target it goes where the last went."""
+        warn_of_unknown("turn", options)
+        name, task_type = (None, None) if target is None else resolve(target)
+        if task_type:
+            message = as_message(encode_input(task_type, message))
+        elif isinstance(message, dict) and message.keys() == {"text"}:
             message = message["text"]
-        body = _submission(target, {**fields, "message": message})
+        body = _submission(name, {**options, "message": message})
         turn = await self._api.request("POST", f"{self._path}/turns", body, external_client=self._user)
-        return _handle_of(self._api, turn, fields)
+        return _handle_of(self._api, turn, options, task_type)
 
     async def turns(self) -> list[Object]:
         """All turns, oldest first; none before the first was sent."""
@@ -204,6 +236,18 @@ class AsyncClient:
         self._api = Api(url, key, "MUSTER_CLIENT_KEY", "MUSTER_KEY")
         self.url = self._api.url
 
+    @overload
+    async def submit(
+        self,
+        target: Typed[Input, Output],
+        input: Input,
+        *,
+        conversation: str | None = None,
+        user: str | None = None,
+        **options: Unpack[SubmitOptions],
+    ) -> AsyncTaskHandle[Output]: ...
+
+    @overload
     async def submit(
         self,
         target: str,
@@ -211,16 +255,33 @@ class AsyncClient:
         *,
         conversation: str | None = None,
         user: str | None = None,
-        **fields: Any,
-    ) -> AsyncTaskHandle:
-        """Submits a task to a capability or an agent's id. `fields` are the API's, such as `key` or `deadline_ms`."""
-        if conversation is not None:
-            return await self.conversation(conversation, user).send(input, target, **fields)
-        body = task_request(target, to_json(input), **{"external_client": user, **fields})
-        return _handle_of(self._api, await self._api.request("POST", "/api/v1/tasks", body), fields)
+        **options: Unpack[SubmitOptions],
+    ) -> AsyncTaskHandle[Any]: ...
 
-    def task(self, id: str) -> AsyncTaskHandle:
-        return AsyncTaskHandle(self._api, id)
+    async def submit(
+        self,
+        target: str | Typed,
+        input: Any = None,
+        *,
+        conversation: str | None = None,
+        user: str | None = None,
+        **options: Unpack[SubmitOptions],
+    ) -> AsyncTaskHandle:
+        """Submits a task to a capability, an agent's id, a `TaskType` or a typed handler."""
+        if conversation is not None:
+            return await self.conversation(conversation, user).send(
+                input, target, **cast(TurnOptions, options)
+            )
+        name, task_type = resolve(target)
+        form = encode_input(task_type, input) if task_type else to_json(input)
+        body = task_request(name, form, {"external_client": user, **options}, is_typed=bool(task_type))
+        return _handle_of(
+            self._api, await self._api.request("POST", "/api/v1/tasks", body), options, task_type
+        )
+
+    def task(self, id: str, target: Typed[Input, Output] | None = None) -> AsyncTaskHandle[Output]:
+        """An earlier task. With its typed `target`, its result has that type."""
+        return AsyncTaskHandle(self._api, id, task_type=resolve(target)[1] if target else None)
 
     def conversation(self, name: str, user: str | None = None) -> AsyncConversation:
         return AsyncConversation(self._api, name, user)
@@ -246,7 +307,7 @@ class AsyncClient:
     async def close(self) -> None:
         await self._api.close()
 
-    async def __aenter__(self) -> "AsyncClient":
+    async def __aenter__(self) -> AsyncClient:
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -82,6 +82,10 @@ class ChildFailed(TaskFailed, Fatal):
     """Fatal unless it is caught, since another try would find the same child."""
 
 
+class TypeMismatch(TaskFailed, Fatal):
+    """An input or output does not fit its declared type. `details` has the `field`."""
+
+
 def make_fatal(error: Exception) -> None:
     """Lets a framework's error fail the task without another try. A handler can still catch it by its own class."""
     own = type(error)
@@ -94,10 +98,11 @@ def describe(error: BaseException, step: str | None = None) -> Object:
     if isinstance(error, MusterError) and not isinstance(error, TaskFailed):
         step = step or error.details.get("step")
     trace = "".join(traceback.format_exception(error))[-_ERROR_CHARS_MAX:]
+    field = error.details["field"] if isinstance(error, TypeMismatch) else None
     return {
         "type": error.code if isinstance(error, MusterError) else name,
         "message": str(error)[:_ERROR_CHARS_MAX] or name,
-        "details": without_none(traceback=trace, step=step),
+        "details": without_none(traceback=trace, step=step, field=field),
     }
 
 

@@ -9,10 +9,12 @@ from typing import Any
 from ._attempt import Attempt
 from ._sync_task import SyncTask
 from ._task import Task
+from ._task_type import TaskType, decode_input, encode_output
 from ._threads import in_thread
 from ._tracing import handler_span
+from ._values import Object
 
-Handler = Callable[[Any], Any]
+Handler = Callable[..., Any]
 
 
 @dataclass(frozen=True)
@@ -23,6 +25,21 @@ class Registration:
     version: int | None
     continues: list[int]
     timeout_ms: int | None
+    input_schema: Object | None = None
+
+
+def with_type(handler: Handler, task_type: TaskType) -> Handler:
+    """Makes a handler of the task alone from one that also takes its input."""
+
+    async def run(task: Task) -> Any:
+        result = handler(task, decode_input(task_type, task.input))
+        return encode_output(task_type, await _finish(result, task))
+
+    def run_in_thread(task: SyncTask) -> Any:
+        result = handler(task, decode_input(task_type, task.input))
+        return encode_output(task_type, _finish_in_thread(result, task))
+
+    return run if _is_async(handler) else run_in_thread
 
 
 async def call_handler(handler: Handler, attempt: Attempt) -> Any:

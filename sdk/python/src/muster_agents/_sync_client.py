@@ -1,17 +1,25 @@
 """The client for code without asyncio. It runs the asynchronous one, which documents the methods, in a thread."""
 
+from __future__ import annotations
+
 import asyncio
 import functools
 import os
 import threading
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, Generic, overload
 
 from ._client import AsyncClient, AsyncConversation, AsyncTaskHandle
 from ._history import History
+from ._options import SubmitOptions, TurnOptions
+from ._parts import Part
 from ._settings import KeyFunction
+from ._task_type import Input, Output, Typed
 from ._threads import block_on, iterate_on
 from ._values import Duration, Object
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 
 @functools.cache
@@ -26,21 +34,21 @@ def _loop() -> asyncio.AbstractEventLoop:
     return _loop_of_process(os.getpid())
 
 
-class TaskHandle:
+class TaskHandle(Generic[Output]):
     """A blocking `AsyncTaskHandle`."""
 
-    def __init__(self, task: AsyncTaskHandle) -> None:
+    def __init__(self, task: AsyncTaskHandle[Output]) -> None:
         self.id = task.id
         self.existed = task.existed
         self._task = task
 
-    def parts(self) -> Iterator[Object]:
+    def parts(self) -> Iterator[Part]:
         return iterate_on(_loop(), self._task.parts())
 
     def text_stream(self) -> Iterator[str]:
         return iterate_on(_loop(), self._task.text_stream())
 
-    def result(self, timeout: Duration | None = None) -> Any:
+    def result(self, timeout: Duration | None = None) -> Output:
         return block_on(_loop(), self._task.result(timeout))
 
     def questions(self) -> list[Object]:
@@ -55,7 +63,7 @@ class TaskHandle:
     def cancel(self, *, descendants: bool = False) -> None:
         block_on(_loop(), self._task.cancel(descendants=descendants))
 
-    def retry(self, from_step: str | int | None = None) -> "TaskHandle":
+    def retry(self, from_step: str | int | None = None) -> TaskHandle[Output]:
         return TaskHandle(block_on(_loop(), self._task.retry(from_step)))
 
     def steps(self) -> list[Object]:
@@ -69,8 +77,20 @@ class Conversation:
         self.name = conversation.name
         self._conversation = conversation
 
-    def send(self, message: Any, target: str | None = None, **fields: Any) -> TaskHandle:
-        return TaskHandle(block_on(_loop(), self._conversation.send(message, target, **fields)))
+    @overload
+    def send(
+        self, message: Input, target: Typed[Input, Output], **options: Unpack[TurnOptions]
+    ) -> TaskHandle[Output]: ...
+
+    @overload
+    def send(
+        self, message: Any, target: str | None = None, **options: Unpack[TurnOptions]
+    ) -> TaskHandle[Any]: ...
+
+    def send(
+        self, message: Any, target: str | Typed | None = None, **options: Unpack[TurnOptions]
+    ) -> TaskHandle:
+        return TaskHandle(block_on(_loop(), self._conversation.send(message, target, **options)))
 
     def turns(self) -> list[Object]:
         return block_on(_loop(), self._conversation.turns())
@@ -92,6 +112,18 @@ class Client:
         self._client = AsyncClient(url, key)
         self.url = self._client.url
 
+    @overload
+    def submit(
+        self,
+        target: Typed[Input, Output],
+        input: Input,
+        *,
+        conversation: str | None = None,
+        user: str | None = None,
+        **options: Unpack[SubmitOptions],
+    ) -> TaskHandle[Output]: ...
+
+    @overload
     def submit(
         self,
         target: str,
@@ -99,13 +131,23 @@ class Client:
         *,
         conversation: str | None = None,
         user: str | None = None,
-        **fields: Any,
+        **options: Unpack[SubmitOptions],
+    ) -> TaskHandle[Any]: ...
+
+    def submit(
+        self,
+        target: str | Typed,
+        input: Any = None,
+        *,
+        conversation: str | None = None,
+        user: str | None = None,
+        **options: Unpack[SubmitOptions],
     ) -> TaskHandle:
-        submission = self._client.submit(target, input, conversation=conversation, user=user, **fields)
+        submission = self._client.submit(target, input, conversation=conversation, user=user, **options)
         return TaskHandle(block_on(_loop(), submission))
 
-    def task(self, id: str) -> TaskHandle:
-        return TaskHandle(self._client.task(id))
+    def task(self, id: str, target: Typed[Input, Output] | None = None) -> TaskHandle[Output]:
+        return TaskHandle(self._client.task(id, target))
 
     def conversation(self, name: str, user: str | None = None) -> Conversation:
         return Conversation(self._client.conversation(name, user))
@@ -121,7 +163,7 @@ class Client:
     def close(self) -> None:
         block_on(_loop(), self._client.close())
 
-    def __enter__(self) -> "Client":
+    def __enter__(self) -> Client:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -1,21 +1,29 @@
 """The task that a plain `def` handler gets in its thread."""
 
+from __future__ import annotations
+
 import asyncio
 import contextvars
 import functools
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from queue import SimpleQueue
-from typing import Any
+from typing import TYPE_CHECKING, Any, overload
 
 from ._attempt import Attempt
 from ._calls import MapResult
 from ._history import History
+from ._options import TaskOptions
+from ._parts import UntypedPart, WorkerPart
 from ._races import Winner
 from ._steps import Step
 from ._task import MAP_LIMIT, P, Respondent, T, Task, TaskFields, run_step
+from ._task_type import Input, Output, Typed
 from ._threads import block_on, iterate_on, result_of, run_into
 from ._values import Duration, Object
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 
 class SyncTask(TaskFields):
@@ -29,7 +37,7 @@ class SyncTask(TaskFields):
     def write(self, text: str) -> None:
         block_on(self._loop, self._task.write(text))
 
-    def part(self, part: Object) -> None:
+    def part(self, part: WorkerPart | UntypedPart) -> None:
         block_on(self._loop, self._task.part(part))
 
     def history(self, *, after: str | None = None, last: int | None = None) -> History:
@@ -91,9 +99,38 @@ class SyncTask(TaskFields):
     ) -> Any:
         return block_on(self._loop, self._task.ask(prompt, id, to, schema, default, timeout=timeout))
 
-    def call(self, target: str, input: Any = None, *, id: str | None = None, **fields: Any) -> Any:
-        return block_on(self._loop, self._task.call(target, input, id=id, **fields))
+    @overload
+    def call(
+        self,
+        target: Typed[Input, Output],
+        input: Input,
+        *,
+        id: str | None = None,
+        **options: Unpack[TaskOptions],
+    ) -> Output: ...
 
+    @overload
+    def call(
+        self, target: str, input: Any = None, *, id: str | None = None, **options: Unpack[TaskOptions]
+    ) -> Any: ...
+
+    def call(
+        self, target: str | Typed, input: Any = None, *, id: str | None = None, **options: Unpack[TaskOptions]
+    ) -> Any:
+        return block_on(self._loop, self._task.call(target, input, id=id, **options))
+
+    @overload
+    def map(
+        self,
+        target: Typed[Input, Output],
+        inputs: Iterable[Input],
+        *,
+        limit: int = MAP_LIMIT,
+        id: str | None = None,
+        **options: Unpack[TaskOptions],
+    ) -> Iterator[MapResult[Input, Output | None]]: ...
+
+    @overload
     def map(
         self,
         target: str,
@@ -101,9 +138,19 @@ class SyncTask(TaskFields):
         *,
         limit: int = MAP_LIMIT,
         id: str | None = None,
-        **fields: Any,
+        **options: Unpack[TaskOptions],
+    ) -> Iterator[MapResult]: ...
+
+    def map(
+        self,
+        target: str | Typed,
+        inputs: Iterable[Any],
+        *,
+        limit: int = MAP_LIMIT,
+        id: str | None = None,
+        **options: Unpack[TaskOptions],
     ) -> Iterator[MapResult]:
-        return iterate_on(self._loop, self._task.map(target, list(inputs), limit=limit, id=id, **fields))
+        return iterate_on(self._loop, self._task.map(target, list(inputs), limit=limit, id=id, **options))
 
     def race(self, id: str | None = None, /, **branches: Callable[[], Any]) -> Winner:
         """Each branch runs in a thread of its own."""

@@ -1,5 +1,7 @@
 """The task that a handler gets."""
 
+from __future__ import annotations
+
 import functools
 import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
@@ -14,11 +16,16 @@ from ._encoding import checked_json
 from ._errors import Fatal
 from ._history import History
 from ._namesakes import PARTIAL
+from ._options import TaskOptions
+from ._parts import UntypedPart, WorkerPart
 from ._steps import Step, StepRun, idempotency_key
+from ._task_type import Input, Output, Typed
 from ._threads import in_thread
 from ._values import Duration, Object, as_text, without_none
 
 if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
     from ._sync_task import SyncTask
 
 P = ParamSpec("P")
@@ -61,16 +68,9 @@ class Task(TaskFields):
         if text:
             await self._attempt.write({"type": "text", "text": _checked_text(text)})
 
-    async def part(self, part: Object) -> None:
+    async def part(self, part: WorkerPart | UntypedPart) -> None:
         """Adds a part such as `{"type": "reasoning", "text": ...}`."""
-        part = checked_json("a part", part)
-        if not isinstance(part, dict) or not isinstance(part.get("type"), str) or part["type"] == "step":
-            raise Fatal("a part is a dict with a type other than 'step', which task.step() writes")
-        if part["type"] in ("text", "reasoning"):
-            part["text"] = _checked_text(part.get("text") or "")
-        if part.get("arguments") is not None:
-            part["arguments"] = as_text(part["arguments"])
-        await self._attempt.write(part)
+        await self._attempt.write(_checked_part(part))
 
     async def history(self, *, after: str | None = None, last: int | None = None) -> History:
         """The earlier turns and this turn's message; or only those after the turn with this id, or the last few."""
@@ -104,7 +104,7 @@ class Task(TaskFields):
         """Within a step: a key for its payment, which is the same in all attempts and retries."""
         return await idempotency_key(self._attempt)
 
-    def blocking(self) -> "SyncTask":
+    def blocking(self) -> SyncTask:
         """This task for a plain `def` that runs as a step, where nothing can be awaited."""
         from ._sync_task import SyncTask
 
@@ -140,10 +140,39 @@ class Task(TaskFields):
             question["default"] = default
         return await _questions.ask(self._attempt, id, checked_json("a question", question), timeout)
 
-    async def call(self, target: str, input: Any = None, *, id: str | None = None, **fields: Any) -> Any:
-        """Runs a child task. Returns its output, or else the text that it wrote. Raises `TaskFailed`."""
-        return await _calls.call(self._attempt, target, input, id, fields)
+    @overload
+    async def call(
+        self,
+        target: Typed[Input, Output],
+        input: Input,
+        *,
+        id: str | None = None,
+        **options: Unpack[TaskOptions],
+    ) -> Output: ...
 
+    @overload
+    async def call(
+        self, target: str, input: Any = None, *, id: str | None = None, **options: Unpack[TaskOptions]
+    ) -> Any: ...
+
+    async def call(
+        self, target: str | Typed, input: Any = None, *, id: str | None = None, **options: Unpack[TaskOptions]
+    ) -> Any:
+        """Runs a child task. Returns its output, or else the text that it wrote. Raises `TaskFailed`."""
+        return await _calls.call(self._attempt, target, input, id, options)
+
+    @overload
+    def map(
+        self,
+        target: Typed[Input, Output],
+        inputs: Iterable[Input],
+        *,
+        limit: int = MAP_LIMIT,
+        id: str | None = None,
+        **options: Unpack[TaskOptions],
+    ) -> AsyncGenerator[_calls.MapResult[Input, Output | None], None]: ...
+
+    @overload
     def map(
         self,
         target: str,
@@ -151,10 +180,20 @@ class Task(TaskFields):
         *,
         limit: int = MAP_LIMIT,
         id: str | None = None,
-        **fields: Any,
+        **options: Unpack[TaskOptions],
+    ) -> AsyncGenerator[_calls.MapResult, None]: ...
+
+    def map(
+        self,
+        target: str | Typed,
+        inputs: Iterable[Any],
+        *,
+        limit: int = MAP_LIMIT,
+        id: str | None = None,
+        **options: Unpack[TaskOptions],
     ) -> AsyncGenerator[_calls.MapResult, None]:
         """Runs a child for each input, `limit` at a time, and yields their results or errors as they end."""
-        return _calls.map_calls(self._attempt, target, inputs, limit, id, fields)
+        return _calls.map_calls(self._attempt, target, inputs, limit, id, options)
 
     async def race(
         self, id: str | None = None, /, **branches: Coroutine[Any, Any, Any] | Callable[[], Any]
@@ -214,6 +253,17 @@ async def run_step(
     if stand_in := attempt.stand_ins.get(step.name):
         call = functools.partial(stand_in, *args, **kwargs)
     return await StepRun(attempt, step, lambda: run(call), declared_by(step.name, function)).run(operation)
+
+
+def _checked_part(given: object) -> Object:
+    part = checked_json("a part", given)
+    if not isinstance(part, dict) or not isinstance(part.get("type"), str) or part["type"] == "step":
+        raise Fatal("a part is a dict with a type other than 'step', which task.step() writes")
+    if part["type"] in ("text", "reasoning"):
+        part["text"] = _checked_text(part.get("text") or "")
+    if part.get("arguments") is not None:
+        part["arguments"] = as_text(part["arguments"])
+    return part
 
 
 def _checked_text(text: object) -> str:

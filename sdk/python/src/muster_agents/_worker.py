@@ -4,23 +4,45 @@ import asyncio
 import signal
 import sys
 import threading
-from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from typing import Any, Protocol, TypeVar, overload
 
 from ._api import Api
 from ._attempt import Attempt
 from ._consumer import SLOTS_MAX, Consumer
 from ._errors import MusterError, NotFound, Unauthorized
-from ._handler import Handler, Registration
+from ._handler import Handler, Registration, with_type
 from ._settings import KeyFunction
+from ._signatures import check_takes_input, declared_type
+from ._sync_task import SyncTask
+from ._task import Task
+from ._task_type import Input, Output, TaskType, remember
 from ._values import Duration, milliseconds
 from ._watchdog import watch_loop
 
 H = TypeVar("H", bound=Handler)
+Items = TypeVar("Items", bound=AsyncIterator[object])
 
 # What one Python process sends with ease. Tokens that come faster are joined.
 _CHUNKS_PER_SECOND = 2000
 _RELEASE_SECONDS = 3
+
+
+class _TypedDecorator(Protocol[Input, Output]):
+    """Takes only a handler that fits its task type."""
+
+    @overload
+    def __call__(
+        self, handler: Callable[[Task, Input], Coroutine[Any, Any, Output]], /
+    ) -> Callable[[Task, Input], Coroutine[Any, Any, Output]]: ...
+
+    @overload
+    def __call__(self, handler: Callable[[Task, Input], Items], /) -> Callable[[Task, Input], Items]: ...
+
+    @overload
+    def __call__(
+        self, handler: Callable[[SyncTask, Input], Output], /
+    ) -> Callable[[SyncTask, Input], Output]: ...
 
 
 class Worker:
@@ -37,21 +59,47 @@ class Worker:
         self._stops: asyncio.Queue[None] = asyncio.Queue()
         self._loop: asyncio.AbstractEventLoop | None = None
 
+    @overload
     def task(
         self,
         capability: str,
+        *,
+        slots: int = ...,
+        version: int | None = ...,
+        continues: Sequence[int] = ...,
+        timeout: Duration | None = ...,
+    ) -> Callable[[H], H]: ...
+
+    @overload
+    def task(
+        self,
+        capability: TaskType[Input, Output],
+        *,
+        slots: int = ...,
+        version: int | None = ...,
+        continues: Sequence[int] = ...,
+        timeout: Duration | None = ...,
+    ) -> _TypedDecorator[Input, Output]: ...
+
+    def task(
+        self,
+        capability: str | TaskType,
         *,
         slots: int = 10,
         version: int | None = None,
         continues: Sequence[int] = (),
         timeout: Duration | None = None,
-    ) -> Callable[[H], H]:
+    ) -> Any:
         """Decorates the handler of a capability, which runs up to `slots` tasks at once.
+
+        If the handler needs a second argument, that is its input. A `TaskType` or its annotations give the types.
 
         A task takes the `version` with its first step, and from then on goes only to workers that have it, or that name
         it in `continues`. An attempt that takes longer than `timeout` fails with `TimedOut`, and uses a try.
         """
-        if not isinstance(capability, str):
+        given = capability if isinstance(capability, TaskType) else None
+        name = given.capability if given else capability
+        if not isinstance(name, str):
             raise TypeError('name the capability, as in @worker.task("support")')
         if not isinstance(slots, int) or slots < 1:
             raise ValueError("slots must be a positive integer")
@@ -60,12 +108,18 @@ class Worker:
         timeout_ms = None if timeout is None else milliseconds(timeout)
         if timeout_ms == 0:
             raise ValueError("timeout must be positive")
-        if capability in self._handlers:
-            raise ValueError(f"{capability!r} has a handler already")
+        if name in self._handlers:
+            raise ValueError(f"{name!r} has a handler already")
 
-        def register(handler: H) -> H:
-            self._handlers[capability] = Registration(
-                capability, handler, slots, version, list(continues), timeout_ms
+        def register(handler: Handler) -> Handler:
+            if given:
+                check_takes_input(name, handler)
+            served, schema = handler, None
+            if task_type := given or declared_type(name, handler):
+                remember(handler, task_type)
+                served, schema = with_type(handler, task_type), task_type.input_schema
+            self._handlers[name] = Registration(
+                name, served, slots, version, list(continues), timeout_ms, schema
             )
             return handler
 
@@ -164,8 +218,11 @@ class Worker:
         return Consumer(api, agent_id, served, slots, self._chunk_interval)
 
     async def _register(self, api: Api) -> str:
+        # None removes the schema that an earlier deploy has left.
+        schemas = {capability: served.input_schema for capability, served in self._handlers.items()}
+        body = {"add_capabilities": list(self._handlers), "input_schemas": schemas}
         try:
-            agent = await api.request("PUT", "/api/v1/agents/me", {"add_capabilities": list(self._handlers)})
+            agent = await api.request("PUT", "/api/v1/agents/me", body)
         except (NotFound, Unauthorized) as error:
             if error.code not in ("not_found", "forbidden"):
                 raise

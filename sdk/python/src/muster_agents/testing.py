@@ -1,5 +1,7 @@
 """Runs handlers in a test, on a real node that lasts as long as that test."""
 
+from __future__ import annotations
+
 import atexit
 import dataclasses
 import itertools
@@ -14,20 +16,26 @@ from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, overload
 
 from . import _values
 from ._api import Api
 from ._errors import MusterError, TaskFailed
 from ._handler import Handler
+from ._options import SubmitOptions
+from ._parts import Part
 from ._settings import read_env_file
 from ._sync_client import Client, TaskHandle, _loop
+from ._task_type import Input, Output, Typed
 from ._test_worker import Controls, TestWorker
 from ._threads import block_on
 from ._values import Duration, Object, milliseconds, now_ms
 from ._worker import Worker
 
-__all__ = ["Outcome", "TestServer"]
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+__all__ = ["Outcome", "RunOptions", "TestServer"]
 
 Answers = Iterable[Any] | Callable[[Object], Any]
 
@@ -36,14 +44,19 @@ _POLL_SECONDS = 0.01
 _SERVERS_PARTS = ("step", "wait", "answer", "task")
 
 
+class RunOptions(SubmitOptions, total=False):
+    conversation: str | None
+    user: str | None
+
+
 @dataclass(frozen=True)
-class Outcome:
+class Outcome(Generic[Output]):
     """A completed task: what its handler has returned, and written."""
 
-    result: Any
+    result: Output
     text: str
-    parts: list[Object]
-    task: TaskHandle = dataclasses.field(compare=False, repr=False)
+    parts: list[Part]
+    task: TaskHandle[Output] = dataclasses.field(compare=False, repr=False)
 
 
 class _Parked(NamedTuple):
@@ -104,12 +117,29 @@ class TestServer:
         serving.take_handlers(worker, children or {})
         self._serving.append((serving, serving.start()))
 
-    def run(self, target: str, input: Any = None, *, answers: Answers = (), **fields: Any) -> Outcome:
+    @overload
+    def run(
+        self,
+        target: Typed[Input, Output],
+        input: Input,
+        *,
+        answers: Answers = (),
+        **options: Unpack[RunOptions],
+    ) -> Outcome[Output]: ...
+
+    @overload
+    def run(
+        self, target: str, input: Any = None, *, answers: Answers = (), **options: Unpack[RunOptions]
+    ) -> Outcome[Any]: ...
+
+    def run(
+        self, target: str | Typed, input: Any = None, *, answers: Answers = (), **options: Unpack[RunOptions]
+    ) -> Outcome:
         """Runs a task to its end, and skips its sleeps. Raises `TaskFailed`.
 
         `answers` are for its questions in their order, or a function of the question.
         """
-        task = self.client.submit(target, input, **fields)
+        task = self.client.submit(target, input, **options)
         answer_to = answers if callable(answers) else _in_order(answers)
         while task.id in (parked := self._settle()).waits:
             if questions := task.questions():
@@ -124,16 +154,31 @@ class TestServer:
         written = [part for part in parts if part["type"] not in _SERVERS_PARTS]
         return Outcome(result, "".join(task.text_stream()), written, task)
 
+    @overload
     def run_with_crashes(
-        self, target: str, input: Any = None, *, answers: Answers = (), **fields: Any
+        self,
+        target: Typed[Input, Output],
+        input: Input,
+        *,
+        answers: Answers = (),
+        **options: Unpack[RunOptions],
+    ) -> Outcome[Output]: ...
+
+    @overload
+    def run_with_crashes(
+        self, target: str, input: Any = None, *, answers: Answers = (), **options: Unpack[RunOptions]
+    ) -> Outcome[Any]: ...
+
+    def run_with_crashes(
+        self, target: str | Typed, input: Any = None, *, answers: Answers = (), **options: Unpack[RunOptions]
     ) -> Outcome:
         """Like `run`, and then again with a crash at each operation in turn. Fails if any outcome differs."""
         answers = answers if callable(answers) else list(answers)
-        expected = self.run(target, input, answers=answers, **fields)
+        expected = self.run(target, input, answers=answers, **options)
         for number in itertools.count(1):
             self._controls.crash_at(number)
             try:
-                outcome = self.run(target, input, answers=answers, **fields)
+                outcome = self.run(target, input, answers=answers, **options)
             except (TaskFailed, AssertionError) as error:
                 raise AssertionError(f"{self._controls.describe_run()}, the task failed: {error}") from error
             finally:
@@ -166,7 +211,7 @@ class TestServer:
         shutil.rmtree(self._folder, ignore_errors=True)
         _values.skipped_ms = 0
 
-    def __enter__(self) -> "TestServer":
+    def __enter__(self) -> TestServer:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -221,8 +266,9 @@ def _describe(task: Object) -> str:
 
 def _comparable(outcome: Outcome) -> Outcome:
     """Without the parts' places and ids, which differ from task to task."""
-    parts = [
-        {name: part[name] for name in part if name not in ("seq", "id", "call")} for part in outcome.parts
+    parts: list[Any] = [
+        {name: value for name, value in part.items() if name not in ("seq", "id", "call")}
+        for part in outcome.parts
     ]
     return dataclasses.replace(outcome, parts=parts)
 

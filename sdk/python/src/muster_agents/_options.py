@@ -1,0 +1,64 @@
+"""The options of a task and of a turn, by the names that the API has for them."""
+
+import difflib
+import functools
+import logging
+from collections.abc import Iterable, Sequence
+from typing import Any, TypedDict
+
+from ._values import Object
+
+
+class _Common(TypedDict, total=False):
+    agents: Sequence[str] | None
+    audience: str | None
+    capability: str | None
+    deadline_ms: int | None
+    delay_ms: int | None
+    external_client: str | None
+    key: str | None
+    lease_ms: int | None
+    max_price: str | float | None
+    metadata: Any
+    min_reputation: float | None
+    options: Any
+    price: str | float | None
+    priority: str | None
+    provider_agent_id: str | None
+    quiet_ms: int | None
+    review_ms: int | None
+    tries_max: int | None
+
+
+class TaskOptions(_Common, total=False):
+    parent_task_id: str | None
+
+
+class TurnOptions(_Common, total=False):
+    context: Sequence[Object] | None
+    if_busy: str | None
+    # None starts the conversation over.
+    previous_task_id: str | None
+
+
+class SubmitOptions(TaskOptions, TurnOptions):
+    """Those of a turn need a `conversation`."""
+
+
+_NAMES = {"task": TaskOptions.__optional_keys__, "turn": TurnOptions.__optional_keys__}
+# The parameters that stand beside these options, and may be what was meant.
+_PARAMETERS = ("answers", "conversation", "id", "input", "limit", "target", "user")
+
+
+def warn_of_unknown(kind: str, names: Iterable[str]) -> None:
+    """`kind` is "task" or "turn". An unknown option is no error, since a newer server may know it."""
+    for name in names:
+        if name not in _NAMES[kind]:
+            _warn_once(kind, name)
+
+
+@functools.cache
+def _warn_once(kind: str, name: str) -> None:
+    nearest = difflib.get_close_matches(name, {*_NAMES[kind], *_PARAMETERS} - {name}, n=1)
+    advice = f" Did you mean {nearest[0]!r}?" if nearest else ""
+    logging.getLogger("muster_agents").warning("%r is no option of a %s.%s", name, kind, advice)
