@@ -3,9 +3,13 @@
 import { type Api, pathOf } from "./api.js";
 import { NotFound } from "./errors.js";
 import { type History, historyOf } from "./history.js";
+import { asMessage } from "./inputs.js";
+import { OWN_OPTIONS, TURN_OPTIONS, type TurnOptions, warnOfUnknown } from "./options.js";
+import type { Accepted, Parsed, Schema } from "./schema.js";
 import { submission } from "./submission.js";
 import { TaskHandle } from "./task-handle.js";
-import { type Fields, isFields, type Turn } from "./values.js";
+import { resolve, type TaskType } from "./task-type.js";
+import { isFields, type Turn } from "./values.js";
 
 export class Conversation {
   readonly name: string;
@@ -19,15 +23,27 @@ export class Conversation {
     this.#query = user === undefined ? "" : `?external_client=${encodeURIComponent(user)}`;
   }
 
-  /** Adds a turn: a text, or `{parts}`. Without a target it goes where the last one went. */
-  async send(message: unknown, { target, ...fields }: Fields & { target?: string } = {}): Promise<TaskHandle> {
-    if (isFields(message) && Object.keys(message).join() === "text") message = message.text;
-    const turn = await this.#api.request<Turn>(
-      "POST",
-      this.#path("/turns"),
-      submission(target, { ...fields, message }),
-    );
-    return TaskHandle.submitted(this.#api, turn, fields);
+  /** Adds a turn: a text, `{parts}` or a typed input. Without a target it goes where the last one went. */
+  send<In extends Schema, Out extends Schema>(
+    input: Accepted<In>,
+    options: TurnOptions & { target: TaskType<In, Out> },
+  ): Promise<TaskHandle<Parsed<Out>>>;
+  send(message: unknown, options?: TurnOptions & { target?: string }): Promise<TaskHandle>;
+  async send(
+    message: unknown,
+    { target, ...options }: TurnOptions & { target?: string | TaskType } = {},
+  ): Promise<TaskHandle> {
+    return this.addTurn(message, target, options);
+  }
+
+  /** @internal */
+  async addTurn(message: unknown, target: string | TaskType | undefined, options: TurnOptions): Promise<TaskHandle> {
+    warnOfUnknown("a turn", options, TURN_OPTIONS, OWN_OPTIONS);
+    const [name, type] = resolve(target);
+    if (type) message = asMessage(message);
+    else if (isFields(message) && Object.keys(message).join() === "text") message = message.text;
+    const turn = await this.#api.request<Turn>("POST", this.#path("/turns"), submission(name, { ...options, message }));
+    return TaskHandle.submitted(this.#api, turn, options, type);
   }
 
   /** All turns, oldest first; none before the first was sent. */

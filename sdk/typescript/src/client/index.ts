@@ -3,19 +3,24 @@
 import { Api, type ConnectionOptions } from "./api.js";
 import { Conversation } from "./conversation.js";
 import { Unauthorized } from "./errors.js";
-import { createTask } from "./submission.js";
+import type { TaskOptions, TurnOptions } from "./options.js";
+import type { Accepted, Parsed, Schema } from "./schema.js";
+import { taskRequest } from "./submission.js";
 import { TaskHandle } from "./task-handle.js";
-import type { Fields } from "./values.js";
+import { resolve, type TaskType } from "./task-type.js";
+import type { Fields, TaskView } from "./values.js";
 
 export * from "./errors.js";
 export type { History, HistoryMessage } from "./history.js";
+export type * from "./parts.js";
 export type { KeyFunction } from "./settings.js";
 export type { ReadOptions } from "./task-handle.js";
-export type { Part, Question, StepView, Turn } from "./values.js";
-export type { ConnectionOptions, Conversation, TaskHandle };
+export { type TaskSchemas, taskType } from "./task-type.js";
+export type { Question, StepView, Turn } from "./values.js";
+export type { ConnectionOptions, Conversation, TaskHandle, TaskOptions, TaskType, TurnOptions };
 
-/** Other fields are the API's, such as `key`, `options` or `deadline_ms`. */
-export interface SubmitOptions extends Fields {
+/** Those of a turn need a `conversation`. */
+export interface SubmitOptions extends TaskOptions, TurnOptions {
   conversation?: string;
   user?: string;
 }
@@ -36,19 +41,30 @@ export class Client {
     this.#api = new Api(options, "MUSTER_CLIENT_KEY");
   }
 
-  /** Submits a task to a capability or an agent's id. */
+  /** Submits a task to a task type, a capability or an agent's id. */
+  submit<In extends Schema, Out extends Schema>(
+    target: TaskType<In, Out>,
+    input: Accepted<In>,
+    options?: SubmitOptions,
+  ): Promise<TaskHandle<Parsed<Out>>>;
+  submit(target: string, input?: unknown, options?: SubmitOptions): Promise<TaskHandle>;
   async submit(
-    target: string,
+    target: string | TaskType,
     input?: unknown,
-    { conversation, user, ...fields }: SubmitOptions = {},
+    { conversation, user, ...options }: SubmitOptions = {},
   ): Promise<TaskHandle> {
-    if (conversation !== undefined) return this.conversation(conversation, { user }).send(input, { ...fields, target });
-    const task = await createTask(this.#api, target, input, { external_client: user, ...fields });
-    return TaskHandle.submitted(this.#api, task, fields);
+    if (conversation !== undefined) return this.conversation(conversation, { user }).addTurn(input, target, options);
+    const [name, type] = resolve(target);
+    const request = taskRequest(name, input, { external_client: user, ...options }, Boolean(type));
+    const task = await this.#api.request<TaskView>("POST", "/api/v1/tasks", request);
+    return TaskHandle.submitted(this.#api, task, options, type);
   }
 
-  task(id: string): TaskHandle {
-    return new TaskHandle(this.#api, id);
+  /** An earlier task. With its `type`, its result is parsed. */
+  task<In extends Schema, Out extends Schema>(id: string, type: TaskType<In, Out>): TaskHandle<Parsed<Out>>;
+  task(id: string): TaskHandle;
+  task(id: string, type?: TaskType): TaskHandle {
+    return new TaskHandle(this.#api, id, false, type);
   }
 
   conversation(name: string, { user }: { user?: string | null | undefined } = {}): Conversation {

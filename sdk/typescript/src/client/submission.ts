@@ -1,8 +1,9 @@
 // The request that creates a task or a turn.
 
-import type { Api } from "./api.js";
+import { asTaskInput } from "./inputs.js";
+import { OWN_OPTIONS, TASK_OPTIONS, type TaskOptions, warnOfUnknown } from "./options.js";
 import { withTrace } from "./tracing.js";
-import { type Fields, isFields, randomKey, type TaskView } from "./values.js";
+import { type Fields, isFields, randomKey } from "./values.js";
 
 const AGENT_ID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 
@@ -11,16 +12,20 @@ export function submission(target: string | undefined, fields: Fields): Fields {
   return { [name]: target, ...fields, key: fields.key ?? randomKey(), metadata: withTrace(fields.metadata) };
 }
 
-export function taskRequest(target: string, given: unknown, { options, ...fields }: Fields): Fields {
-  let input = typeof given === "string" ? { text: given } : given;
+export function taskRequest(
+  target: string,
+  given: unknown,
+  { options, ...fields }: TaskOptions,
+  isTyped: boolean,
+): Fields {
+  warnOfUnknown("a task", fields, TASK_OPTIONS, OWN_OPTIONS);
+  let input = given;
+  if (isTyped) input = asTaskInput(given, options !== undefined);
+  else if (typeof given === "string") input = { text: given };
   if (options !== undefined) {
     input ??= {};
     if (!isFields(input)) throw new TypeError("options need an input that is a text or an object");
     input = { ...input, options };
   }
   return submission(target, { ...fields, input });
-}
-
-export function createTask(api: Api, target: string, input: unknown, fields: Fields): Promise<TaskView> {
-  return api.request("POST", "/api/v1/tasks", taskRequest(target, input, fields));
 }

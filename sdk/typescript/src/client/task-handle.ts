@@ -2,7 +2,9 @@
 
 import { type Api, pathOf } from "./api.js";
 import { NotFound, Restarted, TaskFailed } from "./errors.js";
-import { type Fields, isAnswerText, type Json, type Part, type Question, randomKey, type StepView } from "./values.js";
+import { type TaskOptions, warnOfUnknown } from "./options.js";
+import { decodeOutput, type TaskType } from "./task-type.js";
+import { isAnswerText, type Json, type Part, type Question, randomKey, type StepView } from "./values.js";
 
 export interface ReadOptions {
   /** Ends the reading, not the task. */
@@ -16,25 +18,32 @@ type StreamEvent =
   | { event: "stream.error"; error: unknown }
   | { event: "stream.done"; result: unknown };
 
-export class TaskHandle {
+export class TaskHandle<Output = Json> {
   readonly id: string;
   /** Whether its submission had a `key` that Muster knew, and so made no new task. */
   readonly existed: boolean;
   readonly #api: Api;
   readonly #path: string;
+  readonly #type: TaskType | undefined;
 
   /** @internal */
-  constructor(api: Api, id: string, existed = false) {
+  constructor(api: Api, id: string, existed = false, type?: TaskType) {
     this.id = id;
     this.existed = existed;
     this.#api = api;
     this.#path = pathOf("tasks", id);
+    this.#type = type;
   }
 
   /** @internal */
-  static submitted(api: Api, task: { id: string; existed?: unknown }, fields: Fields): TaskHandle {
+  static submitted(
+    api: Api,
+    task: { id: string; existed?: unknown },
+    { key }: TaskOptions,
+    type?: TaskType,
+  ): TaskHandle {
     // Muster knows a random key only from an earlier try of this very submission.
-    return new TaskHandle(api, task.id, Boolean(fields.key && task.existed));
+    return new TaskHandle(api, task.id, Boolean(key && task.existed), type);
   }
 
   /**
@@ -61,7 +70,7 @@ export class TaskHandle {
           yield { type: "restart", keep_seq: data.keep_seq };
           break;
         case "stream.chunk": {
-          const part = { type: "text", ...data.part, seq: data.seq };
+          const part = { type: "text", ...data.part, seq: data.seq } as Part & { seq: number };
           if (part.type === "text") part.text = data.content;
           if (isAnswerText(part)) firstTextSeq = Math.min(firstTextSeq, data.seq);
           held.push(part);
@@ -94,11 +103,15 @@ export class TaskHandle {
   }
 
   /** Waits for what the handler returns. Throws `TaskFailed`. */
-  async result({ signal }: ReadOptions = {}): Promise<Json> {
+  async result({ signal }: ReadOptions = {}): Promise<Output> {
+    let output: unknown;
     for await (const data of this.#events(Number.MAX_SAFE_INTEGER, signal)) {
       if (data.event === "stream.error") throw new TaskFailed(data.error);
-      if (data.event === "stream.done") return data.result;
+      if (data.event !== "stream.done") continue;
+      output = data.result;
+      break;
     }
+    return (this.#type ? await decodeOutput(this.#type, output) : output) as Output;
   }
 
   /** The questions that are open now, those of its children included. */
@@ -121,12 +134,13 @@ export class TaskHandle {
   }
 
   /** Continues a failed or cancelled task as a new one. `from` is the first step to run again, or "start". */
-  async retry({ from }: { from?: string | number } = {}): Promise<TaskHandle> {
+  async retry({ from, ...others }: { from?: string | number } = {}): Promise<TaskHandle<Output>> {
+    warnOfUnknown("a retry", others, ["from"]);
     const { id } = await this.#api.request<{ id: string }>("POST", `${this.#path}/retry`, {
       from,
       idempotency_key: randomKey(),
     });
-    return new TaskHandle(this.#api, id);
+    return new TaskHandle(this.#api, id, false, this.#type);
   }
 
   /** Its steps, questions, calls and sleeps so far, without their results. */

@@ -1,5 +1,9 @@
 // The API's documents.
 
+import type { Part } from "./parts.js";
+
+export type { Part };
+
 /** JSON whose form only the application knows. */
 // eslint-disable-next-line @typescript-eslint/no-explicit-any
 export type Json = any;
@@ -9,15 +13,6 @@ export interface Question extends Fields {
   id: string;
   kind: "approval" | "input" | "tool";
   prompt?: string;
-}
-
-/** A piece of a task's output. Which fields it has depends on its type. */
-export interface Part extends Fields {
-  type: string;
-  id?: string;
-  text?: string;
-  name?: string;
-  questions?: Question[];
 }
 
 export interface Turn extends Fields {

@@ -2,7 +2,8 @@
 
 import { pathOf } from "../client/api.js";
 import { Unavailable } from "../client/errors.js";
-import type { Fields, Part } from "../client/values.js";
+import type { WorkerPart } from "../client/parts.js";
+import type { Fields } from "../client/values.js";
 import { checkSize, opaqueJson } from "./encoding.js";
 import type { Frame, TaskRecord } from "./frames.js";
 import type { Instance } from "./instance.js";
@@ -54,13 +55,13 @@ async function readSaved(instance: Instance, id: string): Promise<Pick<Claim, "c
 }
 
 async function callHandler(instance: Instance, task: Task): Promise<unknown> {
-  const write = (item: TaskChunk | Part): Promise<void> => {
+  const write = (item: TaskChunk | WorkerPart): Promise<void> => {
     if (typeof item === "string") return task.send(item);
     return "type" in item && !("content" in item)
       ? task.part(item)
       : task.send(item.content as string, item as ChunkOptions);
   };
-  const output = await outputOf(await instance.agent.onTask?.(task), task.signal, (item) => write(item as Part));
+  const output = await outputOf(await instance.agent.onTask?.(task), task.signal, (item) => write(item as WorkerPart));
   if (output !== undefined) opaqueJson("The output", output, instance.sizes.messageBytesMax);
   return output;
 }

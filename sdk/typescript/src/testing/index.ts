@@ -4,6 +4,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
 import { Api } from "../client/api.js";
 import { Client, type SubmitOptions, type TaskHandle } from "../client/index.js";
+import type { Accepted, Parsed, Schema } from "../client/schema.js";
+import type { TaskType } from "../client/task-type.js";
 import type { Json, Part, Question } from "../client/values.js";
 import { now, skipped } from "../worker/clock.js";
 import type { Handler } from "../worker/consumer.js";
@@ -35,11 +37,11 @@ export interface RunOptions extends SubmitOptions {
 }
 
 /** A completed task: what its handler has returned, and written. */
-export interface Outcome {
-  result: Json;
+export interface Outcome<Output = Json> {
+  result: Output;
   text: string;
   parts: Part[];
-  task: TaskHandle;
+  task: TaskHandle<Output>;
 }
 
 function inOrder(answers: unknown[]): (question: Question) => unknown {
@@ -122,8 +124,18 @@ export class TestServer {
   }
 
   /** Runs a task to its end, and skips its sleeps. Throws `TaskFailed`. */
-  async run(target: string, input?: unknown, { answers = [], ...fields }: RunOptions = {}): Promise<Outcome> {
-    const task = await this.client.submit(target, input, fields);
+  run<In extends Schema, Out extends Schema>(
+    target: TaskType<In, Out>,
+    input: Accepted<In>,
+    options?: RunOptions,
+  ): Promise<Outcome<Parsed<Out>>>;
+  run(target: string, input?: unknown, options?: RunOptions): Promise<Outcome>;
+  async run(
+    target: string | TaskType,
+    input?: unknown,
+    { answers = [], ...options }: RunOptions = {},
+  ): Promise<Outcome> {
+    const task = await this.client.submit(target as TaskType, input, options);
     const answerTo = typeof answers === "function" ? answers : inOrder(answers);
     for (;;) {
       const { tasks, firstWakeMs } = await this.#settle();
@@ -137,12 +149,18 @@ export class TestServer {
   }
 
   /** Like `run`, and then again with a crash at each operation in turn. Throws if any outcome differs. */
-  async runWithCrashes(target: string, input?: unknown, options?: RunOptions): Promise<Outcome> {
+  runWithCrashes<In extends Schema, Out extends Schema>(
+    target: TaskType<In, Out>,
+    input: Accepted<In>,
+    options?: RunOptions,
+  ): Promise<Outcome<Parsed<Out>>>;
+  runWithCrashes(target: string, input?: unknown, options?: RunOptions): Promise<Outcome>;
+  async runWithCrashes(target: string | TaskType, input?: unknown, options?: RunOptions): Promise<Outcome> {
     const controls = this.#controls;
-    const expected = await this.run(target, input, options);
+    const expected = await this.run(target as TaskType, input, options);
     for (let number = 1; ; number += 1) {
       controls.crashAt(number);
-      const outcome = await this.run(target, input, options)
+      const outcome = await this.run(target as TaskType, input, options)
         .catch((cause: Error) => {
           throw new Error(`${controls.describeRun()}, the task failed: ${cause.message}`, { cause });
         })

@@ -2,7 +2,9 @@
 
 import { pathOf } from "../client/api.js";
 import type { TaskFailed } from "../client/errors.js";
+import type { TaskOptions } from "../client/options.js";
 import { taskRequest } from "../client/submission.js";
+import { decodeOutput, resolve, type TaskType, TypeMismatch } from "../client/task-type.js";
 import { asText, type Fields, type Json, type Part, type TaskView, textOf } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { type Creation, hasEnded } from "./children.js";
@@ -19,6 +21,16 @@ const MAP_LIMIT = 1_000;
 const PULL_CHARS = 128 * 1024;
 /** About the size of a record without its result. */
 const RECORD_CHARS = 600;
+
+export interface CallOptions extends TaskOptions {
+  /** Tells it apart from other calls. By default its target and input do. */
+  id?: string;
+}
+
+export interface MapOptions extends CallOptions {
+  /** How many children are open at once: 1,000 by default. */
+  limit?: number;
+}
 
 /** The end of one child of `map`. It has `output` or `error`. */
 export type MapResult<Input = Json, Output = Json> = { index: number; input: Input } & (
@@ -93,7 +105,13 @@ async function run(attempt: Attempt, scope: Scope, task: Fields, record: StepRec
   else replay.record(scope, { ...end, order: scope.order, ended_ms: scope.startedMs });
 }
 
-export function call(attempt: Attempt, target: string, given: unknown, { id, ...fields }: Fields): Promise<unknown> {
+export function call(
+  attempt: Attempt,
+  callee: string | TaskType,
+  given: unknown,
+  { id, ...options }: CallOptions,
+): Promise<unknown> {
+  const [target, type] = resolve(callee);
   const input = checkedJson("a call's input", given);
   const name = asText(id || `${target}:${digest(input)}`);
   const operation = {
@@ -102,8 +120,8 @@ export function call(attempt: Attempt, target: string, given: unknown, { id, ...
     label: asText(id || target),
     digest: digest([target, input]),
   } as const;
-  const task = taskRequest(target, input, fields);
-  return attempt.operation(operation, async (scope, earlier) => {
+  const task = taskRequest(target, input, options, Boolean(type));
+  const output = attempt.operation(operation, async (scope, earlier) => {
     checkInput(earlier, operation.digest, name);
     if (isOver(earlier)) await attempt.replayOutput(scope, earlier);
     else await run(attempt, scope, task, earlier);
@@ -113,6 +131,7 @@ export function call(attempt: Attempt, target: string, given: unknown, { id, ...
     attempt.replay.noteFailure(scope, error);
     throw error;
   });
+  return type ? output.then((json) => decodeOutput(type, json)) : output;
 }
 
 /**
@@ -143,7 +162,7 @@ class Mapping {
     readonly inputs: unknown[],
     readonly limit: number,
     readonly id: unknown,
-    readonly fields: Fields,
+    readonly taskOf: (input: unknown) => Fields,
   ) {
     this.#attempt = attempt;
     this.#parent = attempt.scope();
@@ -226,7 +245,7 @@ class Mapping {
       const index = this.#unbegun.pop();
       if (index === undefined) return;
       const key = this.#keyOf(index);
-      const task = taskRequest(this.target, this.inputs[index], this.fields);
+      const task = this.taskOf(this.inputs[index]);
       const done = (outcome: Child | Error): void => {
         this.#created.push([index, outcome]);
         this.#wake();
@@ -288,13 +307,22 @@ class Mapping {
   }
 }
 
+async function typedEnd(type: TaskType, json: unknown): Promise<{ output: unknown } | { error: TaskFailed }> {
+  try {
+    return { output: await decodeOutput(type, json) };
+  } catch (error) {
+    if (error instanceof TypeMismatch) return { error };
+    throw error;
+  }
+}
+
 export async function* map(
   attempt: Attempt,
-  target: string,
+  callee: string | TaskType,
   given: Iterable<unknown>,
-  options: Fields,
+  { id, limit = MAP_LIMIT, ...options }: MapOptions,
 ): AsyncGenerator<MapResult, void> {
-  const { id, limit = MAP_LIMIT, ...fields } = options;
+  const [target, type] = resolve(callee);
   if (typeof limit !== "number" || !(limit >= 1)) throw new Fatal("the limit of a map is a number from 1");
   const inputs = [...given];
   const mapping = new Mapping(
@@ -303,7 +331,7 @@ export async function* map(
     inputs.map((input) => checkedJson("a call's input", input)),
     limit,
     id,
-    fields,
+    (input) => taskRequest(target, input, options, Boolean(type)),
   );
   try {
     for (let [pull, left] = [1, inputs.length]; left > 0; pull += 1) {
@@ -312,7 +340,7 @@ export async function* map(
         const end =
           record.status === "completed" ? { output: decodeResult(record) } : { error: new ChildFailed(record.error) };
         left -= 1;
-        yield { index, input: inputs[index], ...end };
+        yield { index, input: inputs[index], ...(type && !end.error ? await typedEnd(type, end.output) : end) };
       }
     }
   } finally {

@@ -3,7 +3,10 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Api } from "../client/api.js";
 import { MusterError } from "../client/errors.js";
-import { type Fields, isFields, type Json, type Part } from "../client/values.js";
+import type { WorkerPart } from "../client/parts.js";
+import type { Accepted, Parsed, Schema } from "../client/schema.js";
+import { checkOutput, decodeInput, type TaskType } from "../client/task-type.js";
+import { type Fields, isFields, type Json } from "../client/values.js";
 import { type Action, Attempt, type Claim, sendByRest, type Transport } from "./attempt.js";
 import { Channel, type Listener } from "./channel.js";
 import { checkedJson } from "./encoding.js";
@@ -24,6 +27,15 @@ const UPGRADE_POLL_MS = 2_000;
 /** What it returns completes the task, and what it yields is written. */
 export type Handler<Input = Json> = (task: WorkerTask<Input>) => unknown;
 
+type Returning<Output> =
+  Output | PromiseLike<Output> | Generator<string | WorkerPart, Output> | AsyncGenerator<string | WorkerPart, Output>;
+
+/** It gets the input as its schema has parsed it, while `task.input` stays as it was sent. */
+export type TypedHandler<In extends Schema, Out extends Schema> = (
+  task: WorkerTask<unknown>,
+  input: Parsed<In>,
+) => Returning<Accepted<Out>>;
+
 export interface HandlerOptions {
   /** How many tasks it runs at once: 10 by default. */
   slots?: number;
@@ -39,6 +51,23 @@ export interface Registration extends HandlerOptions {
   capability: string;
   slots: number;
   handler: Handler;
+  inputSchema?: object | undefined;
+}
+
+/** Writes what a handler yields, and gives what it returns as JSON. */
+async function finish(result: unknown, task: WorkerTask): Promise<unknown> {
+  const write = (item: unknown): Promise<void> =>
+    isFields(item) ? task.part(item as WorkerPart) : task.write(item as string);
+  return checkedJson("the handler's result", await outputOf(result, task.signal, write));
+}
+
+/** Makes a handler of the task alone from one that also takes its input. */
+export function withType(handler: (task: WorkerTask, input: unknown) => unknown, type: TaskType): Handler {
+  return async (task) => {
+    const output = await finish(await handler(task, await decodeInput(type, task.input)), task);
+    await checkOutput(type, output);
+    return output;
+  };
 }
 
 export class Consumer implements Transport, Listener {
@@ -177,11 +206,6 @@ export class Consumer implements Transport, Listener {
   }
 
   async #callHandler(task: WorkerTask): Promise<unknown> {
-    const write = (item: unknown): Promise<void> =>
-      isFields(item) ? task.part(item as Part) : task.write(item as string);
-    return checkedJson(
-      "the handler's result",
-      await outputOf(await this.#registration.handler(task), task.signal, write),
-    );
+    return finish(await this.#registration.handler(task), task);
   }
 }

@@ -2,6 +2,7 @@
 
 import { inspect } from "node:util";
 import { MusterError, TaskFailed } from "../client/errors.js";
+import { TypeMismatch } from "../client/task-type.js";
 import { asText } from "../client/values.js";
 
 const ERROR_CHARS_MAX = 6_000;
@@ -52,7 +53,8 @@ export class Interrupted extends DOMException {
 /** Fatal unless it is caught, since another try would find the same child. */
 export class ChildFailed extends TaskFailed {}
 
-export const isFatal = (error: unknown): boolean => error instanceof Fatal || error instanceof ChildFailed;
+export const isFatal = (error: unknown): boolean =>
+  error instanceof Fatal || error instanceof ChildFailed || error instanceof TypeMismatch;
 
 /** An operation may fail while the handler awaits another, which Node would take for an unhandled rejection. */
 export function awaitedLater<T>(operation: Promise<unknown>): Promise<T> {
@@ -64,9 +66,10 @@ export function describe(thrown: unknown, step?: string): object {
   const error = thrown instanceof Error ? thrown : new Error(inspect(thrown));
   const name = error.name === "Error" ? error.constructor.name : error.name;
   const refusedStep = error instanceof MusterError && !(error instanceof TaskFailed) ? error.details.step : undefined;
+  const field = error instanceof TypeMismatch ? error.details.field : undefined;
   return {
     type: error instanceof MusterError ? error.code : name,
     message: asText(error.message).slice(0, ERROR_CHARS_MAX) || name,
-    details: { traceback: error.stack?.slice(0, ERROR_CHARS_MAX), step: step ?? refusedStep },
+    details: { traceback: error.stack?.slice(0, ERROR_CHARS_MAX), step: step ?? refusedStep, field },
   };
 }

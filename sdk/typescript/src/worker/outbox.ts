@@ -9,7 +9,7 @@ const CHUNK_CHARS = 16 * 1024;
 const UNSENT_SIZE_MAX = 1024 * 1024;
 /** Commits are joined up to this size, which leaves room for a result of any size in one request. */
 const JOINED_SIZE_MAX = 64 * 1024;
-const TEXT_FIELDS = new Map([
+const TEXT_FIELDS = new Map<string, "text" | "arguments">([
   ["text", "text"],
   ["reasoning", "text"],
   ["tool_call", "arguments"],

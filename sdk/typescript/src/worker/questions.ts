@@ -28,7 +28,7 @@ export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields): P
       const answer = decodeResult(attempt.replay.records.get(scope.key) ?? {}) as Part;
       if ("error" in answer)
         throw new Fatal(`the question '${name}' was answered with an error: ${asText(answer.error)}`);
-      return answer.value;
+      return answer.value as unknown;
     },
   );
 }
@@ -43,7 +43,7 @@ async function run(
 ): Promise<void> {
   const writesCall = question.kind === "approval" && !question.call;
   const call = `approval_${digest([attempt.task.id, scope.key])}${scope.tries > 1 ? `-${scope.tries}` : ""}`;
-  const parts = writesCall
+  const parts: Part[] = writesCall
     ? [{ type: "tool_call", id: call, name: "approval", arguments: asText({ prompt: question.prompt }) }]
     : [];
   let id = record?.status === "waiting" ? record.question : undefined;
@@ -54,7 +54,7 @@ async function run(
     await attempt.begin(scope, { question: id }, parts[0]);
   }
   const answer = await awaitAnswer(attempt, scope, id, { ...question, ...(writesCall && { call }) }, timeoutMs);
-  const result = { type: "tool_result", call, ...(answer.value ? { output: "approved" } : { denied: true }) };
+  const result: Part = { type: "tool_result", call, ...(answer.value ? { output: "approved" } : { denied: true }) };
   const status = "error" in answer ? "caught" : "completed";
   await attempt.finish(scope, { status, ...encodeResult("an answer", answer) }, writesCall ? result : undefined);
 }

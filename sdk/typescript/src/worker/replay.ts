@@ -223,7 +223,7 @@ export class Replay {
 
   /** Taking a message ends no step, since a listener takes messages in the middle of other output. */
   takeMessage(scope: Scope, key: string, id: string, text: string): void {
-    const output = [{ type: "message", id, text }];
+    const output = [{ type: "message" as const, id, text }];
     const own = {
       kind: "message",
       name: "",

@@ -1,5 +1,6 @@
 // Runs a function once, with its own tries if it has any, and replays its result or its error.
 
+import { check, type Schema } from "../client/schema.js";
 import { randomUUID } from "node:crypto";
 import * as clientErrors from "../client/errors.js";
 import type { Fields } from "../client/values.js";
@@ -14,14 +15,6 @@ import { makeTime, waitUntil } from "./waits.js";
 
 const BACKOFF_MS = 1_000;
 const BACKOFF_MS_MAX = 600_000;
-
-/** A schema of Zod, Valibot, ArkType or any other library that follows standardschema.dev. */
-export interface Schema<Output = unknown> {
-  readonly "~standard": {
-    readonly validate: (value: unknown) => unknown;
-    readonly types?: { readonly output: Output } | undefined;
-  };
-}
 
 export interface StepOptions {
   name: string;
@@ -77,12 +70,9 @@ export async function step(
 }
 
 async function parse(name: string, schema: Schema, value: unknown): Promise<unknown> {
-  const { value: parsed, issues } = (await schema["~standard"].validate(value)) as {
-    value?: unknown;
-    issues?: { message: string }[];
-  };
-  if (issues) throw new Fatal(`the result of step "${name}" does not fit its schema: ${issues[0]?.message}`);
-  return parsed;
+  const checked = await check(schema, value);
+  if (!checked.misfit) return checked.value;
+  throw new Fatal(`the result of step "${name}" does not fit its schema: ${checked.misfit.reason}`);
 }
 
 /** `onSettled` is called before the outcome is recorded. */

@@ -2,15 +2,18 @@
 
 import { pathOf } from "../client/api.js";
 import { type History, historyOf } from "../client/history.js";
+import type { WorkerPart } from "../client/parts.js";
+import type { Accepted, Parsed, Schema } from "../client/schema.js";
+import type { TaskType } from "../client/task-type.js";
 import { asText, type Fields, isFields, type Json, type Part } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { call, map, type MapResult } from "./calls.js";
+import { call, type CallOptions, map, type MapOptions, type MapResult } from "./calls.js";
 import { checkedJson } from "./encoding.js";
 import { awaitedLater, Fatal } from "./errors.js";
 import { ask } from "./questions.js";
 import { race } from "./races.js";
 import { keepState, readState } from "./states.js";
-import { currentStep, idempotencyKey, type Schema, step, type StepOptions } from "./steps.js";
+import { currentStep, idempotencyKey, step, type StepOptions } from "./steps.js";
 import { messages, sleep } from "./waits.js";
 
 export interface QuestionOptions<Answer> {
@@ -59,7 +62,13 @@ export interface WorkerTask<Input = Json> {
   /** Adds text to the answer. It waits only if much is unsent. */
   write: (text: string | null | undefined) => Promise<void>;
   /** Adds a part such as `{type: "reasoning", text}`. */
-  part: (part: Part) => Promise<void>;
+  part: {
+    (part: WorkerPart): Promise<void>;
+    /** A part whose `type` the compiler does not know. */
+    <const Unknown extends { type: string }>(
+      part: Unknown & (Part["type"] extends Unknown["type"] ? unknown : never),
+    ): Promise<void>;
+  };
   /** The earlier turns and this turn's message; or only those after the turn with this id, or the last few. */
   history: (options?: { after?: string | undefined; last?: number | undefined }) => Promise<History>;
   /** What the nearest completed turn before this one has kept, or else `{}`. */
@@ -87,13 +96,27 @@ export interface WorkerTask<Input = Json> {
   approve: (prompt: string, options?: QuestionOptions<boolean> & { call?: string }) => Promise<boolean>;
   ask: <Answer = Json>(prompt: string, options?: QuestionOptions<Answer> & { schema?: object }) => Promise<Answer>;
   /** Runs a child task. Returns its output, or else the text that it wrote. Throws `TaskFailed`. */
-  call: <Output = Json>(target: string, input?: unknown, fields?: Fields & { id?: string }) => Promise<Output>;
+  call: {
+    <In extends Schema, Out extends Schema>(
+      target: TaskType<In, Out>,
+      input: Accepted<In>,
+      options?: CallOptions,
+    ): Promise<Parsed<Out>>;
+    <Output = Json>(target: string, input?: unknown, options?: CallOptions): Promise<Output>;
+  };
   /** Runs a child for each input, `limit` at a time, and yields their results or errors as they end. */
-  map: <Output = Json, Item = unknown>(
-    target: string,
-    inputs: Iterable<Item>,
-    fields?: Fields & { id?: string; limit?: number },
-  ) => AsyncGenerator<MapResult<Item, Output>, void>;
+  map: {
+    <In extends Schema, Out extends Schema>(
+      target: TaskType<In, Out>,
+      inputs: Iterable<Accepted<In>>,
+      options?: MapOptions,
+    ): AsyncGenerator<MapResult<Accepted<In>, Parsed<Out>>, void>;
+    <Output = Json, Item = unknown>(
+      target: string,
+      inputs: Iterable<Item>,
+      options?: MapOptions,
+    ): AsyncGenerator<MapResult<Item, Output>, void>;
+  };
   /** Waits for the first of several branches, and withdraws the questions, children and sleeps of the others. */
   race: <Branches extends Record<string, () => unknown>>(
     branches: Branches,
@@ -139,10 +162,12 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
     signal: attempt.signal,
     write: (text) =>
       (text ?? "") === "" ? Promise.resolve() : attempt.write({ type: "text", text: checkedText(text) }),
-    part: (part) => attempt.write(checkedPart(part)),
+    part: (part: unknown) => attempt.write(checkedPart(part)),
     history: async ({ after, last } = {}) => {
       const query = new URLSearchParams({ ...(after && { after }), ...(last !== undefined && { last: String(last) }) });
-      const turns = await attempt.api.turns(`${pathOf("tasks", id)}/history${query.size > 0 ? "?" : ""}${query}`);
+      const turns = await attempt.api.turns(
+        `${pathOf("tasks", id)}/history${query.size > 0 ? "?" : ""}${String(query)}`,
+      );
       return historyOf(turns.map((turn) => (turn.id === id ? { ...turn, parts: [] } : turn)));
     },
     state: (name = "") => readState(attempt, name),
@@ -157,8 +182,10 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
     stepSignal: () => attempt.signalOf(currentStep(attempt, "stepSignal")),
     approve: (prompt, options) => awaitedLater(ask(attempt, { ...options, kind: "approval", prompt })),
     ask: (prompt, options) => awaitedLater(ask(attempt, { ...options, kind: "input", prompt })),
-    call: (target, given, more = {}) => awaitedLater(call(attempt, target, given, more)),
-    map: (target, inputs, more = {}) => map(attempt, target, inputs, more),
+    call: (target: string | TaskType, given?: unknown, options: CallOptions = {}) =>
+      awaitedLater<never>(call(attempt, target, given, options)),
+    map: (target: string | TaskType, inputs: Iterable<unknown>, options: MapOptions = {}) =>
+      map(attempt, target, inputs, options),
     race: (branches, options) => awaitedLater(race(attempt, branches, options?.id)),
     sleep: (ms) => awaitedLater(sleep(attempt, ms)),
     messages: ({ wait = true } = {}) => messages(attempt, wait),

@@ -3,8 +3,26 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { Api, type ConnectionOptions } from "../client/api.js";
 import { MusterError, Unauthorized } from "../client/errors.js";
+import { warnOfUnknown } from "../client/options.js";
+import type { Schema } from "../client/schema.js";
+import {
+  type AnySchema,
+  inputSchemaOf,
+  resolve,
+  SCHEMA_OPTIONS,
+  type TaskSchemas,
+  type TaskType,
+  taskType,
+} from "../client/task-type.js";
 import type { Json } from "../client/values.js";
-import { Consumer, type Handler, type HandlerOptions, type Registration } from "./consumer.js";
+import {
+  Consumer,
+  type Handler,
+  type HandlerOptions,
+  type Registration,
+  type TypedHandler,
+  withType,
+} from "./consumer.js";
 import { Interrupted } from "./errors.js";
 import { Notifier } from "./notifier.js";
 import { Watchdog } from "./watchdog.js";
@@ -13,6 +31,11 @@ import { Watchdog } from "./watchdog.js";
 const SLOTS_MAX = 100;
 const RELEASE_MS = 3_000;
 const SIGNALS = ["SIGINT", "SIGTERM"] as const;
+const HANDLER_OPTIONS = ["slots", "version", "continues", "timeoutMs", ...SCHEMA_OPTIONS];
+
+/** The compiler gives a handler the parameters of the first overload that its options fit. */
+type NoSchemas = { input?: undefined; output?: undefined };
+type AnyHandler = (task: Json, input?: Json) => unknown;
 
 export interface WorkerOptions extends ConnectionOptions {
   /** How long running tasks may take once the worker is stopped, before they are released. Default: 25 s. */
@@ -39,9 +62,22 @@ export class Worker {
 
   /** Adds the handler of a capability, which runs up to `slots` tasks at once: 10 by default. */
   task<Input = Json>(capability: string, handler: Handler<Input>): this;
-  task<Input = Json>(capability: string, options: HandlerOptions, handler: Handler<Input>): this;
-  task(capability: string, ...rest: [Handler] | [HandlerOptions, Handler]): this {
-    const [options, handler]: [HandlerOptions, Handler] = rest.length === 1 ? [{}, ...rest] : rest;
+  task<Input = Json>(capability: string, options: HandlerOptions & NoSchemas, handler: Handler<Input>): this;
+  /** With schemas, the handler also gets its input. One that does not fit fails the task without another try. */
+  task<In extends Schema = AnySchema, Out extends Schema = AnySchema>(
+    capability: string,
+    options: HandlerOptions & TaskSchemas<In, Out>,
+    handler: TypedHandler<In, Out>,
+  ): this;
+  task<In extends Schema, Out extends Schema>(type: TaskType<In, Out>, handler: TypedHandler<In, Out>): this;
+  task<In extends Schema, Out extends Schema>(
+    type: TaskType<In, Out>,
+    options: HandlerOptions,
+    handler: TypedHandler<In, Out>,
+  ): this;
+  task(target: string | TaskType, ...rest: [AnyHandler] | [HandlerOptions & TaskSchemas, AnyHandler]): this {
+    const [options, handler]: [HandlerOptions & TaskSchemas, AnyHandler] = rest.length === 1 ? [{}, ...rest] : rest;
+    const [capability, shared] = resolve(target);
     const { slots = 10, version = 0, continues = [], timeoutMs = 1 } = options;
     if (typeof handler !== "function")
       throw new TypeError('give a capability and its handler, as in worker.task("support", handler)');
@@ -50,7 +86,16 @@ export class Worker {
       throw new RangeError("versions must be integers from 0");
     if (!(timeoutMs > 0)) throw new RangeError("timeoutMs must be positive");
     if (this.#registrations.has(capability)) throw new TypeError(`"${capability}" has a handler already`);
-    this.#registrations.set(capability, { ...options, capability, slots, handler });
+    warnOfUnknown("a handler", options, HANDLER_OPTIONS);
+    const { input = shared?.input, output = shared?.output, inputSchema = shared?.inputSchema } = options;
+    const type = taskType(capability, { input, output, inputSchema });
+    this.#registrations.set(capability, {
+      ...options,
+      capability,
+      slots,
+      handler: shared || input || output ? withType(handler, type) : handler,
+      inputSchema: inputSchemaOf(type),
+    });
     return this;
   }
 
@@ -122,10 +167,13 @@ export class Worker {
   async #register(api: Api): Promise<string> {
     if (this.#registrations.size === 0)
       throw new MusterError("Add a handler with worker.task(…) before the worker runs.", "no_handler");
+    // Null removes the schema that an earlier deploy has left.
+    const schemas = [...this.#registrations].map(([name, { inputSchema = null }]) => [name, inputSchema] as const);
     try {
       return (
         await api.request<{ id: string }>("PUT", "/api/v1/agents/me", {
           add_capabilities: [...this.#registrations.keys()],
+          input_schemas: Object.fromEntries(schemas),
         })
       ).id;
     } catch (error) {

@@ -1,0 +1,53 @@
+// Where a typed input is among what a worker gets. The three libraries have the same rules.
+
+import type { Checked } from "./schema.js";
+import { type Fields, isFields } from "./values.js";
+
+const hasOnly = (input: Fields, names: string[]): boolean => Object.keys(input).every((name) => names.includes(name));
+
+const isMessage = (input: unknown): input is { text?: unknown; message: { parts: unknown[] } } =>
+  isFields(input) &&
+  isFields(input.message) &&
+  Array.isArray(input.message.parts) &&
+  hasOnly(input, ["text", "message", "options", "context"]);
+
+const isText = (input: unknown): input is { text: string } =>
+  isFields(input) && typeof input.text === "string" && hasOnly(input, ["text", "options"]);
+
+/** Nothing unless the text is an object or an array. */
+function jsonIn(text: string): object | undefined {
+  try {
+    const value: unknown = JSON.parse(text);
+    return typeof value === "object" ? (value ?? undefined) : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
+export const asMessage = (input: unknown): Fields => ({
+  parts: [{ type: "data", name: "input", data: input ?? null }],
+});
+
+/** The input itself, or a message with it if it would be misread or would get the options among its fields. */
+export function asTaskInput(input: unknown, hasOptions: boolean): unknown {
+  // The worker will not see the fields that are undefined.
+  const sent = isFields(input) ? Object.fromEntries(Object.entries(input).filter(([, it]) => it !== undefined)) : input;
+  const isAmbiguous = isMessage(sent) || (isText(sent) && jsonIn(sent.text) !== undefined);
+  return isAmbiguous || hasOptions ? { message: asMessage(input) } : input;
+}
+
+/** A turn has its input in its first `data` part, and a person may have typed it as text. */
+export async function findInput(given: unknown, read: (value: unknown) => Promise<Checked>): Promise<Checked> {
+  const parts = isMessage(given) ? given.message.parts : undefined;
+  const part = parts?.filter(isFields).find(({ type }) => type === "data");
+  if (part) return read(part.data ?? null);
+  if (!isMessage(given) && !isText(given)) return read(given);
+  const text = typeof given.text === "string" ? given.text : "";
+  const asField = parts ? { text } : given;
+  const typed = jsonIn(text);
+  const first = await read(typed ?? asField);
+  if (!first.misfit) return first;
+  if (typed && first.misfit.field === "text" && !("text" in typed)) return read(asField);
+  const bare = await read(text);
+  return bare.misfit ? first : bare;
+}

@@ -1,0 +1,52 @@
+// Checks values with a schema of Zod, Valibot, ArkType or any other library that follows standardschema.dev.
+
+import type { Fields } from "./values.js";
+
+export interface Schema<Output = unknown, Input = unknown> {
+  readonly "~standard": {
+    readonly validate: (value: unknown) => unknown;
+    readonly types?: { readonly input: Input; readonly output: Output } | undefined;
+  };
+}
+
+/** What a schema takes. */
+export type Accepted<S extends Schema> = NonNullable<S["~standard"]["types"]>["input"];
+/** What a schema makes of that. */
+export type Parsed<S extends Schema> = NonNullable<S["~standard"]["types"]>["output"];
+
+interface Issue {
+  message: string;
+  path?: readonly (PropertyKey | { key: PropertyKey })[];
+}
+
+export interface Misfit {
+  /** As in `items[0].count`. */
+  field: string;
+  reason: string;
+}
+
+export type Checked = { value: unknown; misfit?: undefined } | { misfit: Misfit };
+
+function fieldOf({ path = [] }: Issue): string {
+  const keys = Array.from(path, (segment) => (typeof segment === "object" ? segment.key : segment));
+  const names = keys.map((key) => (typeof key === "number" ? `[${key}]` : `.${String(key)}`));
+  return names.join("").replace(/^\./, "");
+}
+
+export async function check(schema: Schema, given: unknown): Promise<Checked> {
+  const { value, issues } = (await schema["~standard"].validate(given)) as { value?: unknown; issues?: Issue[] };
+  if (!issues) return { value };
+  const [first = { message: "it does not fit" }] = issues;
+  return { misfit: { field: fieldOf(first), reason: first.message } };
+}
+
+/** The JSON Schema of what it takes, if its library follows Standard JSON Schema. */
+export function jsonSchemaOf(schema: Schema): object | undefined {
+  const { vendor, jsonSchema } = schema["~standard"] as {
+    vendor?: string;
+    jsonSchema?: { input(options: Fields): object };
+  };
+  // Zod would refuse the whole schema for one field such as `z.coerce.date()`.
+  const libraryOptions = vendor === "zod" ? { unrepresentable: "any" } : undefined;
+  return jsonSchema?.input({ target: "draft-2020-12", libraryOptions });
+}

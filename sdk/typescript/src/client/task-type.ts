@@ -1,0 +1,86 @@
+// A capability with the schemas of its input and output, which a worker and its callers share.
+
+import { TaskFailed } from "./errors.js";
+import { findInput } from "./inputs.js";
+import { warnOfUnknown } from "./options.js";
+import { check, type Checked, jsonSchemaOf, type Schema } from "./schema.js";
+import type { Json } from "./values.js";
+
+export type AnySchema = Schema<Json, Json>;
+
+export interface TaskSchemas<In extends Schema = AnySchema, Out extends Schema = AnySchema> {
+  input?: In | undefined;
+  output?: Out | undefined;
+  /** The JSON Schema that doors and the console show. By default it is that of `input`, if its library gives one. */
+  inputSchema?: object | undefined;
+}
+
+export interface TaskType<In extends Schema = AnySchema, Out extends Schema = AnySchema> extends TaskSchemas<In, Out> {
+  capability: string;
+}
+
+export const SCHEMA_OPTIONS = ["input", "output", "inputSchema"];
+
+/** An input or output does not fit its schema. `details` has the `field`. */
+export class TypeMismatch extends TaskFailed {}
+
+/** As in `taskType("refund", { input: Order, output: Receipt })`, with any Standard Schema. */
+export function taskType<In extends Schema = AnySchema, Out extends Schema = AnySchema>(
+  capability: string,
+  schemas: TaskSchemas<In, Out>,
+): TaskType<In, Out> {
+  if (typeof capability !== "string")
+    throw new TypeError('name the capability first, as in taskType("refund", { input: Order })');
+  warnOfUnknown("a task type", schemas, SCHEMA_OPTIONS);
+  const { input, output, inputSchema } = schemas;
+  for (const [side, schema] of Object.entries({ input, output })) {
+    if (schema !== undefined && typeof schema?.["~standard"]?.validate !== "function")
+      throw new TypeError(`the ${side} of "${capability}" cannot be checked: it is no Standard Schema`);
+  }
+  return { capability, input, output, inputSchema };
+}
+
+/** A target's name, and its type if it has one. */
+export const resolve = <Name extends string | undefined>(target: Name | TaskType): [Name | string, TaskType?] =>
+  typeof target === "object" && target !== null ? [target.capability, target] : [target];
+
+export function inputSchemaOf({ capability, input, inputSchema }: TaskType): object | undefined {
+  try {
+    return inputSchema ?? (input && jsonSchemaOf(input));
+  } catch (cause) {
+    const reason = (cause as Error).message;
+    throw new TypeError(`the input of "${capability}" has no JSON Schema, so give inputSchema: ${reason}`, { cause });
+  }
+}
+
+/** JSON has null where a schema may want undefined. */
+async function read(schema: Schema, value: unknown): Promise<Checked> {
+  const checked = await check(schema, value ?? null);
+  if (!checked.misfit || (value ?? null) !== null) return checked;
+  const absent = await check(schema, undefined);
+  return absent.misfit ? checked : absent;
+}
+
+function valueOf(side: "input" | "output", checked: Checked): unknown {
+  if (!checked.misfit) return checked.value;
+  const { field, reason } = checked.misfit;
+  const message = `the ${side} is invalid${field && ` at ${field}`}: ${reason}`;
+  throw new TypeMismatch({ type: `invalid_${side}`, message, details: { field } });
+}
+
+export async function decodeInput({ input }: TaskType, given: unknown): Promise<unknown> {
+  return valueOf("input", await findInput(given, (value) => (input ? read(input, value) : Promise.resolve({ value }))));
+}
+
+/** Takes the JSON, since that is what callers read. They parse it themselves, so a transform runs once for each. */
+export async function checkOutput({ output }: TaskType, json: unknown): Promise<void> {
+  if (output) valueOf("output", await read(output, json));
+}
+
+export async function decodeOutput({ output }: TaskType, json: unknown): Promise<unknown> {
+  if (!output) return json;
+  const checked = await read(output, json);
+  // A child that returns nothing has its text for a result, which a caller that expects nothing ignores.
+  const nothing = checked.misfit && typeof json === "string" ? await read(output, null) : checked;
+  return valueOf("output", nothing.misfit ? checked : nothing);
+}
