@@ -1,0 +1,152 @@
+// Typed tasks on a node: the manual's workers at the doors and in the playground, and typed calls in the test kit.
+
+import assert from "node:assert/strict";
+import path from "node:path";
+import { test } from "node:test";
+import { Client as McpClient, StreamableHTTPClientTransport } from "@modelcontextprotocol/client";
+import { taskType, Worker } from "muster-agents";
+import { TestServer } from "muster-agents/testing";
+import { z } from "zod";
+import { cookieOf, submit } from "../harness/admin.mjs";
+import { codeBlocks, inRepository } from "../harness/manual.mjs";
+import { binary, until } from "../harness/server.mjs";
+import { collect, failureOf, onNode, Project, PYTHON } from "./lib/project.mjs";
+
+const MUSTER_BIN = path.resolve(binary());
+process.env.MUSTER_BIN = MUSTER_BIN;
+const open = onNode();
+
+const refund = taskType("refund", {
+  input: z.object({ number: z.int(), euros: z.number().default(40) }),
+  output: z.object({ paid: z.number() }),
+});
+
+for (const [heading, file] of Object.entries({ Python: "worker.py", TypeScript: "worker.mjs" })) {
+  test(`the manual's worker in ${heading}`, async (t) => {
+    const project = await open(t);
+    const { server, client, env } = project;
+    const headers = { authorization: `Bearer ${env.MUSTER_CLIENT_KEY}` };
+    const [{ code }] = await codeBlocks("docs/typed-tasks.md", heading);
+    const worker = await (await project.startFile(file, code)).says(/Serving refund/);
+    const card = async (headers) =>
+      (await server.request("GET", "/a2a/refund/.well-known/agent-card.json", { headers })).text;
+
+    await t.test("takes a task, a turn and typed text", async () => {
+      const tasks = [
+        await client.submit(refund, { number: 7 }),
+        await client.submit(refund, { number: 7 }, { conversation: "c" }),
+        await client.submit(refund, { number: 7 }, { options: { model: "small" } }),
+        await client.submit("refund", '{"number": 7}'),
+      ];
+      for (const task of tasks) assert.deepEqual(await task.result(), { paid: 40 });
+    });
+
+    await t.test("fails a bad input at once, and names the field", async () => {
+      const task = await client.submit("refund", { number: "seven" });
+      const { code, message, details } = await failureOf(task);
+      assert.deepEqual({ code, field: details.field }, { code: "invalid_input", field: "number" });
+      assert.match(message, /^the input is invalid at number: /);
+      assert.equal((await project.record(task)).attempt, 1);
+    });
+
+    await t.test("is an MCP tool with the input's fields", async (t) => {
+      const mcp = new McpClient({ name: "test", version: "1" });
+      const url = new URL(`${server.url}/mcp/tools/refund`);
+      await mcp.connect(new StreamableHTTPClientTransport(url, { requestInit: { headers } }));
+      t.after(() => mcp.close());
+      const [{ description, inputSchema }] = (await mcp.listTools()).tools;
+      assert.match(description, /An order to refund/);
+      assert.deepEqual(inputSchema.required, ["number"]);
+      assert.equal(inputSchema.properties.number.type, "integer");
+      const paid = await mcp.callTool({ name: "refund", arguments: { number: 7, euros: 2.5 } });
+      assert.deepEqual(JSON.parse(paid.content[0].text), { paid: 2.5 });
+      const refused = await mcp.callTool({ name: "refund", arguments: { euros: 2.5 } });
+      assert.equal(refused.isError, true);
+      assert.match(refused.content[0].text, /invalid at number/);
+    });
+
+    await t.test("has its schema on the A2A card, and takes a data part", async () => {
+      const [{ uri, params }] = JSON.parse(await card(headers)).capabilities.extensions;
+      assert.equal(uri, "urn:muster:input-schemas:1");
+      assert.deepEqual(params.refund.required, ["number"]);
+      assert.doesNotMatch(await card({}), /euros/);
+      const message = { messageId: "m", role: "ROLE_USER", parts: [{ data: { number: 7, euros: 2.5 } }] };
+      const { text } = await server.request("POST", "/a2a/refund/", {
+        headers: { ...headers, "a2a-version": "1.0" },
+        body: { jsonrpc: "2.0", id: 1, method: "SendMessage", params: { message } },
+      });
+      assert.deepEqual(JSON.parse(text).result?.task.artifacts[0].parts[0].data, { paid: 2.5 }, text);
+    });
+
+    await t.test("has its fields in the playground, whose example it takes", async () => {
+      const cookie = await cookieOf(server, project.owner.token);
+      const page = async (route) => (await server.request("GET", route, { headers: { cookie } })).text;
+      const playground = await page("/console/playground?capability=refund");
+      assert.match(playground, /<code>number<\/code><\/td><td>integer<\/td><td>yes/);
+      const message = /<textarea[^>]*>(.*)<\/textarea>/.exec(playground)[1].replace(/&quot;|&#34;/g, '"');
+      assert.equal(message, '{"number":0}');
+      const sent = await submit(
+        server,
+        "playground",
+        { capability: "refund", message },
+        { origin: server.url, cookie },
+      );
+      await until("the answer", async () => /paid/.test(await page(sent.headers.get("location"))));
+    });
+
+    await t.test("loses its schema once a worker without types has started", async () => {
+      await worker.kill();
+      const untyped = code.replace(", order: Order", "").replace("task(refund,", 'task("refund",');
+      await (await project.startFile(file, untyped)).says(/Serving refund/);
+      assert.doesNotMatch(await card(headers), /euros/);
+    });
+  });
+}
+
+test("typed calls in TypeScript", async (t) => {
+  t.mock.method(console, "error", () => {});
+  const muster = await TestServer.start();
+  t.after(() => muster.close());
+  const due = taskType("due", { input: z.strictObject({ day: z.int() }), output: z.coerce.date() });
+  const note = taskType("note", { input: z.object({ text: z.string() }), output: z.void() });
+  const plan = taskType("plan", { input: z.array(z.int()), output: z.array(z.unknown()) });
+  const worker = new Worker()
+    .task(due, (_, { day }) => (day > 0 ? new Date(Date.UTC(2030, 0, day)) : "never"))
+    .task(note, async function* (_, { text }) {
+      yield text;
+    })
+    .task(plan, async (task, days) => {
+      const first = await task.call(due, { day: 1 }, { options: { model: "small" } });
+      assert.equal(await task.call(note, { text: "hello" }), undefined);
+      const inputs = days.map((day) => ({ day }));
+      const ends = (await collect(task.map(due, inputs))).sort((a, b) => a.index - b.index);
+      return [first.getUTCDate(), ...ends.map(({ output, error }) => error?.code ?? output.getUTCDate())];
+    })
+    .task("misread", async (task) => {
+      const asNumber = taskType("due", { output: z.number() });
+      const [{ error }] = await collect(task.map(asNumber, [{ day: 1 }]));
+      assert.equal(error.code, "invalid_output");
+      await task.call(asNumber, { day: 1 });
+    });
+  muster.serve(worker);
+
+  assert.deepEqual((await muster.run(plan, [2, 0])).result, [1, 2, "invalid_output"]);
+  assert.deepEqual((await muster.run(due, { day: 3 })).result, new Date("2030-01-03"));
+  assert.equal((await muster.run(note, { text: '{"text": "inner"}' })).text, '{"text": "inner"}');
+  await assert.rejects(muster.run("misread"), { code: "invalid_output" });
+
+  const { mock } = t.mock.method(console, "warn", () => {});
+  for (const day of [1, 2]) await muster.run("due", { day }, { conversaton: "c" });
+  assert.deepEqual(
+    mock.calls.flatMap((call) => call.arguments),
+    ['"conversaton" is no option of a task. Did you mean "conversation"?'],
+  );
+});
+
+test("typed calls in Python", async (t) => {
+  const pytest = ["-m", "pytest", "-q", "-p", "muster_agents._pytest_plugin", "-p", "no:cacheprovider"];
+  const env = { MUSTER_BIN, PYTEST_DISABLE_PLUGIN_AUTOLOAD: "1", PYTHONDONTWRITEBYTECODE: "1" };
+  const project = await Project.empty(t);
+  const program = project.start([PYTHON, ...pytest, inRepository("tests/libraries/programs/test_typed.py")], env);
+  assert.equal(await program.ended, 0, program.out + program.err);
+});
