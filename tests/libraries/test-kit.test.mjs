@@ -5,9 +5,8 @@ import path from "node:path";
 import { test } from "node:test";
 import { Retry, Worker } from "muster-agents";
 import { TestServer } from "muster-agents/testing";
-import { inRepository } from "../harness/manual.mjs";
+import { pytest } from "../frameworks/lib/pytest.mjs";
 import { binary } from "../harness/server.mjs";
-import { Project, PYTHON } from "./lib/project.mjs";
 
 const DAY_MS = 86_400_000;
 const MUSTER_BIN = path.resolve(binary());
@@ -91,10 +90,5 @@ test("it says what is missing", async (t) => {
 });
 
 test("the same holds under pytest", async (t) => {
-  const pytest = ["-m", "pytest", "-q", "-p", "muster_agents._pytest_plugin", "-p", "no:cacheprovider"];
-  const env = { MUSTER_BIN, PYTEST_DISABLE_PLUGIN_AUTOLOAD: "1", PYTHONDONTWRITEBYTECODE: "1" };
-  const project = await Project.empty(t);
-  const program = project.start([PYTHON, ...pytest, inRepository("tests/libraries/programs/test_kit.py")], env);
-  assert.equal(await program.ended, 0, program.out + program.err);
-  assert.match(program.out, /6 passed/);
+  assert.equal(await pytest(t, ["tests/libraries/programs/test_kit.py"]), 6);
 });

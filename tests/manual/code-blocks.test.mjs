@@ -104,6 +104,10 @@ const CLAIMS = {
   ],
   "docs/tasks.md": [["Try it", "sh", EXAMPLES]],
   "docs/testing.md": [["A first test", "python js", PACKAGES]],
+  "docs/typed-tasks.md": [
+    ["Python", "python", "tests/libraries/typed.test.mjs"],
+    ["TypeScript", "js", "tests/libraries/typed.test.mjs"],
+  ],
   "docs/tutorial.md": [
     ["Start Muster", "sh", TUTORIAL],
     ["Write the worker", "python sh", TUTORIAL],

@@ -80,88 +80,54 @@ pub(crate) fn decode_output<T: DeserializeOwned>(output: Value) -> Result<T> {
     })
 }
 
+fn has_only(input: &Value, names: &[&str]) -> bool {
+    input.as_object().is_some_and(|fields| fields.keys().all(|name| names.contains(&name.as_str())))
+}
+
+fn is_message(input: &Value) -> bool {
+    input["message"]["parts"].is_array() && has_only(input, &["text", "message", "options", "context"])
+}
+
+fn is_text(input: &Value) -> bool {
+    input["text"].is_string() && has_only(input, &["text", "options"])
+}
+
+/// `None` unless the text is an object or an array.
+fn json_in(text: &str) -> Option<Value> {
+    serde_json::from_str::<Value>(text).ok().filter(|value| value.is_object() || value.is_array())
+}
+
+pub(crate) fn as_message(input: Value) -> Value {
+    json!({ "parts": [{ "type": "data", "name": "input", "data": input }] })
+}
+
+/// The input itself, or a message with it if it would be misread or would get the options among its fields.
+pub(crate) fn as_task_input(input: Value, has_options: bool) -> Value {
+    let is_ambiguous = is_message(&input) || is_text(&input) && json_in(text(&input["text"])).is_some();
+    if is_ambiguous || has_options { json!({ "message": as_message(input) }) } else { input }
+}
+
 /// Reads a typed input. A turn has it in its first `data` part, and a person may have typed it as text.
 pub(crate) fn decode_input<T: DeserializeOwned>(input: &Value) -> Result<T> {
     let decode = |value: &Value| decode::<T>("invalid_input", "the input", value);
-    let has_only = |names: &[&str]| {
-        input.as_object().is_some_and(|fields| fields.keys().all(|name| names.contains(&name.as_str())))
-    };
-    let is_message =
-        input["message"]["parts"].is_array() && has_only(&["text", "message", "options", "context"]);
+    let is_message = is_message(input);
     let mut parts = items(&input["message"]["parts"]).iter();
     if let Some(part) = parts.find(|part| is_message && part["type"] == "data") {
         return decode(&part["data"]);
     }
-    if !(is_message || input["text"].is_string() && has_only(&["text", "options"])) {
+    if !is_message && !is_text(input) {
         return decode(input);
     }
     let typed = text(&input["text"]);
-    let as_field = || decode(&if is_message { json!({ "text": typed }) } else { input.clone() });
-    match serde_json::from_str::<Value>(typed).ok().filter(|value| value.is_object() || value.is_array()) {
-        Some(value) => match decode(&value) {
-            Err(error) if error.details()["field"] == "text" && value.get("text").is_none() => as_field(),
-            Err(error) => decode(&typed.into()).map_err(|_| error),
-            decoded => decoded,
-        },
-        None => as_field().or_else(|error| decode(&typed.into()).map_err(|_| error)),
-    }
+    let as_field = if is_message { json!({ "text": typed }) } else { input.clone() };
+    let json = json_in(typed);
+    decode(json.as_ref().unwrap_or(&as_field)).or_else(|error| {
+        if error.details()["field"] == "text" && json.is_some_and(|json| json.get("text").is_none()) {
+            return decode(&as_field);
+        }
+        decode(&typed.into()).map_err(|_| error)
+    })
 }
 
 #[cfg(test)]
-mod tests {
-    use serde::Deserialize;
-
-    use super::*;
-
-    #[derive(Debug, Deserialize, PartialEq)]
-    struct Order {
-        items: Vec<Item>,
-    }
-
-    #[derive(Debug, Deserialize, PartialEq)]
-    struct Item {
-        count: u32,
-    }
-
-    #[derive(Debug, Deserialize, PartialEq)]
-    struct Note {
-        text: String,
-    }
-
-    fn turn(text: &str, parts: Value) -> Value {
-        json!({ "text": text, "message": { "parts": parts }, "options": null, "context": null })
-    }
-
-    #[test]
-    fn an_input_is_found_wherever_a_client_has_put_it() {
-        let order = json!({ "items": [{ "count": 2 }] });
-        let (typed, as_part) = (order.to_string(), json!([{ "type": "data", "data": order }]));
-        for input in [json!({ "text": typed }), turn(&typed, json!([])), turn("please", as_part), order] {
-            assert_eq!(decode_input(&input), Ok(Order { items: vec![Item { count: 2 }] }), "{input}");
-        }
-    }
-
-    #[test]
-    fn a_text_stays_text_for_a_type_that_wants_it() {
-        for typed in ["hello", "7", r#"{"a":1}"#] {
-            for input in [json!({ "text": typed }), turn(typed, json!([]))] {
-                assert_eq!(decode_input(&input), Ok(Note { text: typed.into() }));
-                assert_eq!(decode_input(&input), Ok(typed.to_owned()));
-            }
-        }
-    }
-
-    #[test]
-    fn a_bad_input_is_fatal_and_names_its_field() {
-        let cases = [
-            (json!({ "items": [{ "count": "x" }] }), "items[0].count"),
-            (json!({ "items": [{}] }), "items[0].count"),
-        ];
-        for (input, field) in cases.into_iter().chain([(json!({ "text": "hi" }), "items")]) {
-            let error = decode_input::<Order>(&input).unwrap_err();
-            assert_eq!((error.code(), error.is_fatal()), (Some("invalid_input"), true));
-            assert_eq!(error.details()["field"], field);
-            assert!(error.to_string().contains(field), "{error}");
-        }
-    }
-}
+mod tests;

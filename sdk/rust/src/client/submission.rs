@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::api::{Api, escaped};
 use super::{TaskHandle, random_key, text};
 use crate::error::Result;
+use crate::task_type::{as_message, as_task_input};
 
 /// Submits its task when it is awaited.
 #[must_use = "nothing is submitted until this is awaited"]
@@ -81,10 +82,9 @@ impl Submission {
         #[cfg(feature = "opentelemetry")]
         crate::trace::inject(&mut body);
         let mut input = match self.input? {
-            data if self.is_typed && self.conversation.is_some() => {
-                json!({ "parts": [{ "type": "data", "name": "input", "data": data }] })
-            }
-            Value::String(text) if !self.is_typed => json!({ "text": text }),
+            typed if self.is_typed && self.conversation.is_some() => as_message(typed),
+            typed if self.is_typed => as_task_input(typed, !body["options"].is_null()),
+            Value::String(text) => json!({ "text": text }),
             other => other,
         };
         if self.conversation.is_some() {

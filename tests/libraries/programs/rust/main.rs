@@ -7,6 +7,8 @@
     reason = "a test's program"
 )]
 
+mod typed;
+
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, try_join_all};
@@ -262,6 +264,7 @@ async fn main() -> Result {
             _ => options,
         });
     let worker = if has_key_fn { Worker::with_key_fn(&url, read_key) } else { Worker::from_env() }?;
+    let worker = if settings["typed"] == true { typed::add_handlers(worker) } else { worker };
     worker
         .drain_timeout(ms(&settings["drainMs"]))
         .task_with(text(&settings["capability"]), options, async |task| run(&task, task.options()).await)
