@@ -80,6 +80,21 @@ test("a retry is not waited for, and a failure is thrown", async (t) => {
   await assert.rejects(muster.run("job", null, { tries_max: 2 }), { name: "TaskFailed", message: /busy/ });
 });
 
+test("new code is checked against the tasks that old code has parked", async (t) => {
+  const withSteps =
+    (...names) =>
+    async (task) => {
+      for (const name of names) await task.step(name, () => {});
+      await task.approve("Go?");
+    };
+  const muster = await serving(t, withSteps("a"));
+  await muster.client.submit("job");
+  const verdicts = async (handler, options) =>
+    (await muster.check(new Worker().task("job", handler), options)).map(({ verdict }) => verdict);
+  assert.deepEqual(await verdicts(() => {}), ["diverges"]);
+  assert.deepEqual(await verdicts(withSteps("b", "a"), { added: { b: null } }), ["ok"]);
+});
+
 test("it says what is missing", async (t) => {
   const muster = await serving(t, (task) => task.ask("Which?"), { timeoutMs: 10_000 });
   await assert.rejects(muster.run("job"), /no answer is left for the question 'Which/);
@@ -96,5 +111,5 @@ test("the same holds under pytest", async (t) => {
   const project = await Project.empty(t);
   const program = project.start([PYTHON, ...pytest, inRepository("tests/libraries/programs/test_kit.py")], env);
   assert.equal(await program.ended, 0, program.out + program.err);
-  assert.match(program.out, /6 passed/);
+  assert.match(program.out, /7 passed/);
 });

@@ -1,5 +1,5 @@
 #!/usr/bin/env node
-// muster-agents: hosts a project for Cloudflare's Workers, or every agent that a file exports.
+// muster-agents: hosts a project for Cloudflare's Workers, or every agent that a file exports; or checks a worker.
 
 import { parseArgs } from "node:util";
 import { hostFile, loadFile } from "./hosted/agent-file.js";
@@ -12,6 +12,7 @@ const USAGE = `Hosts agents. MUSTER_URL and MUSTER_KEY come from the environment
 
   muster-agents         the project of this folder's wrangler.jsonc or wrangler.toml
   muster-agents FILE    the agents that a JavaScript or TypeScript file exports
+  muster-agents check   checks a worker's code against parked tasks; see its --help
 
   --listen [HOST:]PORT  where the default export is served (a project: 127.0.0.1:8787)
   --slots N             instances that may be awake at once (10000)
@@ -132,6 +133,7 @@ function closeOnSignals(close: () => Promise<void>): void {
 }
 
 async function main(): Promise<void> {
+  if (process.argv[2] === "check") return (await import("./check/command.js")).check(process.argv.slice(3));
   const {
     values: options,
     positionals: [file, ...more],

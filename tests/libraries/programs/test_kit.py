@@ -97,3 +97,15 @@ def test_it_says_what_is_missing(monkeypatch):
     monkeypatch.setenv("PATH", "")
     with pytest.raises(MusterError, match="Install the package muster-server"):
         TestServer()
+
+
+def test_new_code_is_checked_against_the_tasks_that_old_code_has_parked(muster):
+    def with_steps(*names):
+        worker = Worker()
+        worker.task("job")(lambda task: [*(task.step(name, int) for name in names), task.approve("Go?")])
+        return worker
+
+    muster.serve(with_steps("a"))
+    muster.client.submit("job")
+    assert [task["reason"] for task in muster.check(with_steps("b", "a"))] == ["new_step"]
+    assert [task["verdict"] for task in muster.check(with_steps("b", "a"), added={"b": 0})] == ["ok"]

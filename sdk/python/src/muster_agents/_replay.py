@@ -112,6 +112,9 @@ class Replay:
         self._reached.add(key)
         return self.records.get(key)
 
+    def has_reached(self, key: str) -> bool:
+        return key in self._reached
+
     def nearest_open(self, scope: Scope | None) -> Scope:
         """Work that a step has begun may outlive the step."""
         while scope and not scope.is_open:

@@ -1,6 +1,7 @@
 """A process that serves capabilities: its start, its signals and its orderly end."""
 
 import asyncio
+import os
 import signal
 import sys
 import threading
@@ -21,6 +22,8 @@ H = TypeVar("H", bound=Handler)
 # What one Python process sends with ease. Tokens that come faster are joined.
 _CHUNKS_PER_SECOND = 2000
 _RELEASE_SECONDS = 3
+# `muster-agents check` sets this variable, so that no process which the checked program starts takes a task.
+CHECKING = "MUSTER_CHECKING"
 
 
 class Worker:
@@ -96,6 +99,8 @@ class Worker:
             self._stops.put_nowait(None)
 
     async def _serve(self, say: Callable[[str], None]) -> None:
+        if CHECKING in os.environ:
+            raise MusterError("No worker may run under `muster-agents check`.", "checking")
         if not self._handlers:
             raise MusterError("Add a handler with @worker.task(...) before the worker runs.", "no_handler")
         api = Api(self._url, self._key, "MUSTER_KEY")

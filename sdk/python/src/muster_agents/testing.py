@@ -1,5 +1,6 @@
 """Runs handlers in a test, on a real node that lasts as long as that test."""
 
+import asyncio
 import atexit
 import dataclasses
 import itertools
@@ -11,13 +12,15 @@ import sysconfig
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Mapping
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from . import _values
 from ._api import Api
+from ._check import Check
+from ._check_attempt import ReadOnlyApi
 from ._errors import MusterError, TaskFailed
 from ._handler import Handler
 from ._settings import read_env_file
@@ -86,6 +89,8 @@ class TestServer:
             raise
         self._keys = read_env_file(self._folder / ".env")
         self.url: str = self._keys["MUSTER_URL"]
+        self.env: dict[str, str] = dict(self._keys)
+        """The node's address and keys, as variables for a program that the test starts."""
         self.client = Client(self.url, self._keys["MUSTER_CLIENT_KEY"])
         self._operator = Api(
             self.url, (self._folder / ".muster/operator-token").read_text(), "MUSTER_ADMIN_TOKEN"
@@ -143,6 +148,15 @@ class TestServer:
             if not self._controls.crashed_at:
                 break
         return expected
+
+    def check(self, worker: Worker, *, added: Mapping[str, Any] | None = None) -> list[Object]:
+        """Waits until all tasks are parked, and checks a worker against them as `muster-agents check` does."""
+        self._settle()
+        check = Check(list(worker._handlers.values()), added or {}, self._timeout)
+        checking = check.run([ReadOnlyApi(self.url, self._keys["MUSTER_KEY"], "MUSTER_KEY")])
+        # In a thread, since the test may have an event loop.
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(asyncio.run, checking).result()
 
     def skip(self, duration: Duration) -> None:
         """Lets time pass, for the node and the handlers. Sleeps and timeouts in that time end in their turn."""

@@ -2,6 +2,8 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
+import { ReadOnlyApi } from "../check/attempt.js";
+import { Check, type CheckedTask } from "../check/index.js";
 import { Api } from "../client/api.js";
 import { Client, type SubmitOptions, type TaskHandle } from "../client/index.js";
 import type { Json, Part, Question } from "../client/values.js";
@@ -10,6 +12,8 @@ import type { Handler } from "../worker/consumer.js";
 import type { Worker } from "../worker/worker.js";
 import { TemporaryNode } from "./temporary-node.js";
 import { Controls, type StandIns, type TaskRow, TestWorker } from "./test-worker.js";
+
+export type { CheckedTask };
 
 const POLL_MS = 10;
 /** The parts that Muster writes itself. */
@@ -71,6 +75,8 @@ async function until(node: TemporaryNode, ms: number, condition: () => unknown, 
 
 export class TestServer {
   readonly url: string;
+  /** The node's address and keys, as variables for a program that the test starts. */
+  readonly env: Record<string, string>;
   readonly client: Client;
   readonly #node: TemporaryNode;
   readonly #timeoutMs: number;
@@ -100,6 +106,7 @@ export class TestServer {
   private constructor(node: TemporaryNode, timeoutMs: number) {
     const { url, worker, client, operator } = node.readKeys();
     this.url = url;
+    this.env = { MUSTER_URL: url, MUSTER_KEY: worker, MUSTER_CLIENT_KEY: client };
     this.client = new Client({ url, key: client });
     this.#node = node;
     this.#timeoutMs = timeoutMs;
@@ -153,6 +160,13 @@ export class TestServer {
       }
       if (!controls.crashedAt) return expected;
     }
+  }
+
+  /** Waits until all tasks are parked, and checks a worker against them as `muster-agents check` does. */
+  async check(worker: Worker, { added = {} }: { added?: Record<string, unknown> } = {}): Promise<CheckedTask[]> {
+    await this.#settle();
+    const check = new Check([...worker.registrations.values()], new Map(Object.entries(added)), this.#timeoutMs);
+    return check.run([new ReadOnlyApi({ url: this.url, key: this.#workerKey }, "MUSTER_KEY")]);
   }
 
   /** Lets time pass, for the node and the handlers. Sleeps and timeouts in that time end in their turn. */

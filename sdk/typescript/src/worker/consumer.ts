@@ -166,7 +166,7 @@ export class Consumer implements Transport, Listener {
     try {
       // Claims that came in the same read are watched first, since the handler may block.
       await Promise.resolve();
-      await supervise(attempt, () => this.#callHandler(taskOf(attempt)), this.#registration.timeoutMs);
+      await supervise(attempt, () => callHandler(this.#registration, taskOf(attempt)), this.#registration.timeoutMs);
     } catch (error) {
       console.error(`task ${attempt.task.id} could not be ended:`, error);
     }
@@ -175,13 +175,10 @@ export class Consumer implements Transport, Listener {
     this.#attempts.delete(attempt);
     this.#changed.notify();
   }
+}
 
-  async #callHandler(task: WorkerTask): Promise<unknown> {
-    const write = (item: unknown): Promise<void> =>
-      isFields(item) ? task.part(item as Part) : task.write(item as string);
-    return checkedJson(
-      "the handler's result",
-      await outputOf(await this.#registration.handler(task), task.signal, write),
-    );
-  }
+export async function callHandler({ handler }: Registration, task: WorkerTask): Promise<unknown> {
+  const write = (item: unknown): Promise<void> =>
+    isFields(item) ? task.part(item as Part) : task.write(item as string);
+  return checkedJson("the handler's result", await outputOf(await handler(task), task.signal, write));
 }

@@ -108,6 +108,10 @@ export class Replay {
     return this.records.get(key);
   }
 
+  hasReached(key: string): boolean {
+    return this.#reached.has(key);
+  }
+
   /** Work that a step has begun may outlive the step. */
   nearestOpen(scope: Scope | undefined): Scope {
     return scope?.path.findLast((outer) => outer.parent?.open.has(outer)) ?? this.root;

@@ -13,6 +13,8 @@ import { Watchdog } from "./watchdog.js";
 const SLOTS_MAX = 100;
 const RELEASE_MS = 3_000;
 const SIGNALS = ["SIGINT", "SIGTERM"] as const;
+/** `muster-agents check` sets this variable, so that no process which the checked program starts takes a task. */
+export const CHECKING = "MUSTER_CHECKING";
 
 export interface WorkerOptions extends ConnectionOptions {
   /** How long running tasks may take once the worker is stopped, before they are released. Default: 25 s. */
@@ -24,6 +26,10 @@ function onUnhandledRejection(reason: unknown): void {
   const isInterruption =
     reason instanceof Interrupted || (reason instanceof Error && reason.cause instanceof Interrupted);
   if (!isInterruption && process.listenerCount("unhandledRejection") === 1) throw reason;
+}
+
+export function tolerateInterruptions(): void {
+  process.off("unhandledRejection", onUnhandledRejection).on("unhandledRejection", onUnhandledRejection);
 }
 
 export class Worker {
@@ -87,6 +93,11 @@ export class Worker {
   }
 
   /** @internal */
+  get options(): WorkerOptions {
+    return this.#options;
+  }
+
+  /** @internal */
   get registrations(): Map<string, Registration> {
     return this.#registrations;
   }
@@ -97,10 +108,11 @@ export class Worker {
   }
 
   async #serve(say: (text: string) => void): Promise<void> {
+    if (process.env[CHECKING]) throw new MusterError("No worker may run under `muster-agents check`.", "checking");
     const api = new Api(this.#options, "MUSTER_KEY");
     const agent = await Promise.race([this.#register(api), this.#untilStop(1)]);
     if (!agent) return;
-    process.off("unhandledRejection", onUnhandledRejection).on("unhandledRejection", onUnhandledRejection);
+    tolerateInterruptions();
     const watchdog = new Watchdog(api);
     const consumers: Consumer[] = [];
     for (const registration of this.#registrations.values()) {

@@ -1,0 +1,168 @@
+"""The command `muster-agents check`: loads a worker's file, checks its handlers instead of serving, and reports."""
+
+import argparse
+import asyncio
+import importlib.util
+import json
+import os
+import sys
+import threading
+import traceback
+import types
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NoReturn
+
+from ._check import Check
+from ._check_attempt import ReadOnlyApi
+from ._errors import MusterError
+from ._values import Object
+from ._worker import CHECKING, Worker
+
+_DIVERGES, _MISUSE = 1, 2
+# How long the first worker of a file waits for others that start with it.
+_OTHER_WORKERS_SECONDS = 0.1
+# In the order of the report.
+_VERDICTS = {
+    "diverges": "would diverge",
+    "unchecked": "not fully checked",
+    "unserved": "not served",
+    "resumed": "resumed meanwhile",
+    "ok": "ok",
+}
+
+
+def _added_step(text: str) -> tuple[str, Any]:
+    name, _, result = text.partition("=")
+    try:
+        return name, json.loads(result or "null")
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"the result of {name!r} is not JSON") from None
+
+
+def _read_arguments(arguments: list[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="muster-agents")
+    check = parser.add_subparsers(required=True, dest="command").add_parser(
+        "check",
+        help="checks new code against parked tasks",
+        description="Replays the parked tasks on a worker's code, and lists those that would diverge. "
+        "No step runs, but code outside steps does. Arguments after -- go to the worker's program.",
+        epilog="Exits with 1 if a task would diverge, and with 2 if it could not check.",
+    )
+    check.add_argument("file", help="the worker's file, or its module as for python -m")
+    check.add_argument(
+        "--added",
+        metavar="STEP[=JSON]",
+        type=_added_step,
+        action="append",
+        default=[],
+        help="a step that is new, and a result that stands in for its own; may be repeated",
+    )
+    check.add_argument("--timeout", metavar="SECONDS", type=float, default=30, help="for each task (30)")
+    check.add_argument("--json", action="store_true", help="prints the report as JSON")
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    options = parser.parse_args(arguments[:end], argparse.Namespace(rest=arguments[end + 1 :]))
+    if not options.timeout > 0:
+        check.error("--timeout must be positive")
+    return options
+
+
+def _run_as_main(file: str, arguments: list[str]) -> types.ModuleType:
+    """Not with `runpy`, which puts the former `__main__` back. Records name classes by their modules."""
+    module, path = types.ModuleType("__main__"), Path(file).resolve()
+    is_file = path.is_file()
+    sys.path.insert(0, str(path.parent if is_file else Path.cwd()))
+    if not is_file:
+        spec = None if file.endswith(".py") else importlib.util.find_spec(file)
+        if spec and spec.submodule_search_locations is not None:
+            spec = importlib.util.find_spec(f"{file}.__main__")
+        if not spec or not spec.origin:
+            raise MusterError(f"there is no file or module {file}", "not_found")
+        module.__spec__, module.__package__, path = spec, spec.parent, Path(spec.origin)
+    module.__file__ = str(path)
+    sys.modules["__main__"] = module
+    sys.argv = [file, *arguments]
+    exec(compile(path.read_bytes(), path, "exec", dont_inherit=True), vars(module))
+    # A file that does not run its worker is imported by one that does.
+    sys.modules.setdefault(path.stem if is_file else file, module)
+    return module
+
+
+def _as_text(tasks: Sequence[Object], counts: dict[str, int]) -> str:
+    lines: list[str] = []
+    for verdict, words in _VERDICTS.items():
+        alike: defaultdict[tuple[str, str, str], list[str]] = defaultdict(list)
+        for task in tasks:
+            if task["verdict"] == verdict != "ok":
+                alike[task["capability"], task["problem"], task["advice"]].append(task["id"])
+        for (capability, problem, advice), ids in alike.items():
+            lines += [f"{capability}: {words}", *(f"  {line}" for line in (problem, advice, *ids)), ""]
+    summary = ", ".join(f"{counts[verdict]} {words}" for verdict, words in _VERDICTS.items())
+    return "\n".join([*lines, f"{len(tasks)} parked: {summary}"])
+
+
+class _Command:
+    def __init__(self, options: argparse.Namespace) -> None:
+        self._options = options
+        self._workers: list[Worker] = []
+        # Workers may start in several threads. The first to take this lock checks all, and ends the process.
+        self._checking = threading.Lock()
+        # What the worker's code prints goes to stderr, so that stdout has only the report.
+        self._stdout = os.fdopen(os.dup(1), "w", errors="backslashreplace")
+        os.dup2(2, 1)
+
+    def run(self) -> NoReturn:
+        os.environ[CHECKING] = "1"
+
+        async def serve(worker: Worker) -> None:
+            self._workers.append(worker)
+            await asyncio.sleep(_OTHER_WORKERS_SECONDS)
+            await self._check()
+
+        # The check runs in place of the worker, so that handlers find what the program has set up around that call.
+        Worker.serve = serve  # type: ignore[method-assign, assignment]
+        Worker.run = lambda worker: asyncio.run(serve(worker))  # type: ignore[method-assign, assignment]
+        try:
+            module = _run_as_main(self._options.file, self._options.rest)
+        except BaseException as error:
+            self._fail(error)
+        self._workers += [value for value in vars(module).values() if isinstance(value, Worker)]
+        asyncio.run(self._check())
+
+    async def _check(self) -> NoReturn:
+        if not self._checking.acquire(blocking=False):
+            await asyncio.Future()
+        options = self._options
+        try:
+            registrations = [served for worker in self._workers for served in worker._handlers.values()]
+            if not registrations:
+                raise MusterError(f"{options.file} has no worker with a handler", "no_handler")
+            connections = {(worker._url, worker._key) for worker in self._workers}
+            apis = [ReadOnlyApi(url, key, "MUSTER_KEY") for url, key in connections]
+            tasks = await Check(registrations, dict(options.added), options.timeout).run(apis)
+        except BaseException as error:
+            self._fail(error)
+        found = Counter(task["verdict"] for task in tasks)
+        counts = {verdict: found[verdict] for verdict in _VERDICTS}
+        report = json.dumps({"counts": counts, "tasks": tasks}) if options.json else _as_text(tasks, counts)
+        print(report, file=self._stdout)
+        self._exit(_DIVERGES if counts["diverges"] else 0)
+
+    def _fail(self, error: BaseException) -> NoReturn:
+        if isinstance(error, MusterError):
+            print(f"muster-agents: {error}", file=sys.stderr)
+        else:
+            traceback.print_exception(error)
+            print(f"muster-agents: {self._options.file} was not checked", file=sys.stderr)
+        self._exit(_MISUSE)
+
+    def _exit(self, code: int) -> NoReturn:
+        """At once, since a handler may hang, and the program's code after its worker must not run."""
+        for stream in (self._stdout, sys.stdout, sys.stderr):
+            stream.flush()
+        os._exit(code)
+
+
+def main() -> NoReturn:
+    _Command(_read_arguments(sys.argv[1:])).run()

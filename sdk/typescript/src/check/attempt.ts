@@ -1,0 +1,148 @@
+// An attempt without a claim: it replays a task's records, runs no step, sends nothing, and stops where they end.
+
+import { Api } from "../client/api.js";
+import { MusterError } from "../client/errors.js";
+import type { Part } from "../client/values.js";
+import { Attempt, type Claim } from "../worker/attempt.js";
+import { ReplayDiverged } from "../worker/errors.js";
+import type { Output } from "../worker/outbox.js";
+import { isFinished, isOpen, ROOT, type StepRecord } from "../worker/records.js";
+import type { Operation, Scope, Wait } from "../worker/scope.js";
+
+/** As long as a worker holds a waiting task, in which other branches go on and a short sleep ends. */
+const HOLD_MS = 2_000;
+
+/** A result for each step that the new code has added, by its name. */
+export type Added = ReadonlyMap<string, unknown>;
+
+export class ReadOnlyApi extends Api {
+  override async request<T>(method: string, path: string): Promise<T> {
+    if (method !== "GET") throw new MusterError("a check changes nothing on the server", "read_only");
+    // A steering message that has no record would lead the handler beyond its records.
+    return path.endsWith("?steering=true") ? ([] as T) : super.request(method, path);
+  }
+}
+
+export const hasFunction = ({ operation: { kind } }: Scope): boolean => kind === "step" || kind === "branch";
+
+function mustBeReached(record: StepRecord): boolean {
+  // A cleanup followed a failure that a later try need not have.
+  if (record.kind === "message" || record.left_behind || record.cleanup) return false;
+  return isOpen(record) || record.state?.idempotency_key !== undefined || isFinished(record);
+}
+
+export class CheckAttempt extends Attempt {
+  /** The records as the server has them, by their keys. */
+  readonly stored = new Map<string, StepRecord>();
+  /** What the handler has written that a replay takes to be in the stream already. */
+  readonly dropped: Part[] = [];
+  hasReturned = false;
+  error: Error | undefined;
+  /** The operation that has thrown `ReplayDiverged`. */
+  diverged: Operation | undefined;
+  readonly #added: Added;
+  readonly #stops: Scope[] = [];
+
+  constructor(api: ReadOnlyApi, claim: Claim, added: Added) {
+    super({ api, needsSlot: true, send: () => Promise.resolve(), reportFailure: () => {} }, claim);
+    this.#added = added;
+  }
+
+  /** The operations at which the handler's branches stand. */
+  get stops(): Scope[] {
+    return this.#stops.filter((scope) => scope.parent?.open.has(scope));
+  }
+
+  /** Whether the handler has ended, or all its operations wait. */
+  get hasStopped(): boolean {
+    return this.#isOver || (this.replay.isWaiting && this.replay.waits.length === this.stops.length);
+  }
+
+  /** The records that the handler has yet to come to, without those inside steps. */
+  get unreached(): StepRecord[] {
+    const { replay } = this;
+    const races = this.stops.flatMap(({ path }) => path.filter(({ operation }) => operation.kind === "race"));
+    return [...new Set([ROOT, ...races.map(({ key }) => key)])]
+      .flatMap((key) => replay.records.inside(key))
+      .filter((record) => !replay.hasReached(record.key) && mustBeReached(record));
+  }
+
+  async start(handler: () => Promise<unknown>): Promise<void> {
+    await this.load();
+    for (const record of this.replay.records.all()) this.stored.set(record.key, record);
+    void this.#handle(handler);
+  }
+
+  /** `deadline` is a time of `performance.now()`. */
+  async untilStopped(deadline: number): Promise<void> {
+    while (!this.hasStopped && performance.now() < deadline) await this.changed.wait(deadline - performance.now());
+  }
+
+  /** A branch may be at work between two operations, and still come to the records that are unreached. */
+  async awaitOtherBranches(deadline: number): Promise<void> {
+    while (!this.#isOver && this.unreached.length > 0 && performance.now() < deadline) {
+      if (!(await this.changed.wait(HOLD_MS))) return;
+      await this.untilStopped(deadline);
+    }
+  }
+
+  /** Every step's function is called through this method, so none runs. */
+  override runIn<T>(scope: Scope, work: () => T): T {
+    return hasFunction(scope) ? (this.#added.get(scope.label) as T) : super.runIn(scope, work);
+  }
+
+  override operation<T>(
+    operation: Operation,
+    work: (scope: Scope, record: StepRecord | undefined) => Promise<T>,
+    within?: Scope,
+  ): Promise<T> {
+    const workOrStop: typeof work = (scope, record) => {
+      // Questions and calls go on as far as `wait`, since they first compare themselves with their records.
+      const needsStop = hasFunction(scope) || operation.kind === "sleep";
+      return needsStop && !isFinished(record) && !this.#mayPass(scope) ? this.#stop(scope, {}) : work(scope, record);
+    };
+    const running = super.operation(operation, workOrStop, within);
+    running.catch((error: unknown) => {
+      if (error instanceof ReplayDiverged) this.diverged ??= operation;
+    });
+    return running;
+  }
+
+  override wait(scope: Scope, wait: Wait, condition: () => unknown): Promise<void> {
+    return this.#mayPass(scope) ? super.wait(scope, wait, condition) : this.#stop(scope, wait);
+  }
+
+  override write(output: Output): Promise<void> {
+    if (this.replay.root.isReplaying && output.type !== undefined) this.dropped.push(output);
+    return super.write(output);
+  }
+
+  get #isOver(): boolean {
+    return this.hasEnded || ((this.hasReturned || this.error !== undefined) && this.replay.working.size === 0);
+  }
+
+  /** Whether an operation without a finished record may end. */
+  #mayPass({ operation: { kind, digest }, label, isRestored, order }: Scope): boolean {
+    // A checkpoint shows that a call has ended only by its order.
+    if (isRestored) return kind === "call" && order !== undefined;
+    const isAdded = kind === "step" && this.#added.has(label);
+    const isShort = kind === "sleep" && Number(digest) <= HOLD_MS;
+    return (isAdded || isShort) && this.unreached.length > 0;
+  }
+
+  /** It ends only by throwing, when the attempt or its race is over. */
+  #stop(scope: Scope, wait: Wait): Promise<never> {
+    this.#stops.push(scope);
+    return super.wait(scope, wait, () => false) as Promise<never>;
+  }
+
+  async #handle(handler: () => Promise<unknown>): Promise<void> {
+    try {
+      await this.runIn(this.replay.root, handler);
+      this.hasReturned = true;
+    } catch (error) {
+      this.error = error instanceof Error ? error : new Error(String(error));
+    }
+    this.changed.notify();
+  }
+}

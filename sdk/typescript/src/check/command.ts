@@ -1,0 +1,149 @@
+// The command `muster-agents check`: loads a worker's file, checks its handlers instead of serving, and reports.
+
+import { once } from "node:events";
+import { existsSync, realpathSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
+import { pathToFileURL } from "node:url";
+import { inspect, parseArgs } from "node:util";
+import { MusterError } from "../client/errors.js";
+import { installLoader } from "../hosted/loader.js";
+import { CHECKING, Worker } from "../worker/worker.js";
+import { ReadOnlyApi } from "./attempt.js";
+import type { Verdict } from "./findings.js";
+import { Check, type CheckedTask } from "./index.js";
+
+const USAGE = `Replays the parked tasks on a worker's code, and lists those that would diverge.
+No step runs, but code outside steps does.
+
+  muster-agents check FILE [-- ARGUMENTS OF THE WORKER'S PROGRAM]
+
+  --added STEP[=JSON]   a step that is new, and a result that stands in for its own; may be repeated
+  --timeout SECONDS     for each task (30)
+  --json                prints the report as JSON
+
+Exits with 1 if a task would diverge, and with 2 if it could not check.`;
+
+const DIVERGES = 1;
+const MISUSE = 2;
+/** How long the first worker of a file waits for others that start with it. */
+const OTHER_WORKERS_MS = 100;
+/** How long a file that has been loaded may take to run its worker. */
+const START_MS = 30_000;
+/** In the order of the report. */
+const VERDICTS: Record<Verdict, string> = {
+  diverges: "would diverge",
+  unchecked: "not fully checked",
+  unserved: "not served",
+  resumed: "resumed meanwhile",
+  ok: "ok",
+};
+
+const misuse = (message: string): MusterError => new MusterError(message, "misuse");
+
+function addedStep(text: string): [string, unknown] {
+  const [name = "", ...result] = text.split("=");
+  try {
+    return [name, JSON.parse(result.join("=") || "null")];
+  } catch {
+    throw misuse(`the result of '${name}' is not JSON`);
+  }
+}
+
+function readArguments(args: string[]) {
+  const end = args.includes("--") ? args.indexOf("--") : args.length;
+  const options = {
+    added: { type: "string", multiple: true },
+    timeout: { type: "string" },
+    json: { type: "boolean" },
+    help: { type: "boolean", short: "h" },
+  } as const;
+  try {
+    return { ...parseArgs({ args: args.slice(0, end), allowPositionals: true, options }), rest: args.slice(end + 1) };
+  } catch (error) {
+    throw misuse((error as Error).message);
+  }
+}
+
+/** Runs a file until it runs its workers, which then never return. Of one that does not, gives those with handlers. */
+async function workersOf(file: string, args: string[]): Promise<Worker[]> {
+  if (!existsSync(file)) throw misuse(`there is no file ${file}`);
+  const [running, defined] = [new Set<Worker>(), new Set<Worker>()];
+  const started = new Promise<void>((resolve) => {
+    Worker.prototype.run = Worker.prototype.serve = function (this: Worker) {
+      running.add(this);
+      setTimeout(resolve, OTHER_WORKERS_MS);
+      return new Promise(() => {});
+    };
+  });
+  const addHandler = Reflect.get(Worker.prototype, "task") as (...rest: unknown[]) => Worker;
+  Worker.prototype.task = function (this: Worker, ...rest: unknown[]) {
+    defined.add(this);
+    return addHandler.apply(this, rest);
+  };
+  process.env[CHECKING] = "1";
+  // So that the file takes itself for the program.
+  process.argv = [process.execPath, realpathSync(file), ...args];
+  process.setSourceMapsEnabled(true);
+  installLoader();
+  const loaded = import(pathToFileURL(file).href);
+  const idle = (): Promise<unknown> => Promise.race([once(process, "beforeExit"), sleep(START_MS, 0, { ref: false })]);
+  await Promise.race([started, loaded.then(idle)]);
+  return [...(running.size > 0 ? running : defined)];
+}
+
+function asText(tasks: CheckedTask[], counts: Record<string, number>): string {
+  const idsByFinding = new Map<string, string[]>();
+  for (const [verdict, words] of Object.entries(VERDICTS)) {
+    for (const { id, capability, problem, advice } of tasks.filter(
+      (task) => task.verdict === verdict && task.problem,
+    )) {
+      const finding = `${capability}: ${words}\n  ${problem}\n  ${advice}`;
+      if (!idsByFinding.get(finding)?.push(id)) idsByFinding.set(finding, [id]);
+    }
+  }
+  const findings = [...idsByFinding].map(([finding, ids]) => `${[finding, ...ids].join("\n  ")}\n\n`);
+  const summary = Object.entries(VERDICTS).map(([verdict, words]) => `${counts[verdict]} ${words}`);
+  return `${findings.join("")}${tasks.length} parked: ${summary.join(", ")}`;
+}
+
+async function reportOn(args: string[]): Promise<{ text: string; code: number }> {
+  const { values: options, positionals, rest } = readArguments(args);
+  if (options.help) return { text: USAGE, code: 0 };
+  const [file] = positionals;
+  if (!file || positionals.length > 1) throw misuse(`name one file.\n\n${USAGE}`);
+  const timeoutMs = Number(options.timeout ?? 30) * 1000;
+  if (!(timeoutMs > 0)) throw misuse("--timeout must be positive");
+  const added = new Map(options.added?.map(addedStep));
+  const workers = await workersOf(file, rest);
+  const registrations = workers.flatMap((worker) => [...worker.registrations.values()]);
+  if (registrations.length === 0) throw misuse(`${file} has no worker with a handler`);
+  const apis = workers.map((worker) => new ReadOnlyApi(worker.options, "MUSTER_KEY"));
+  const tasks = await new Check(registrations, added, timeoutMs).run(apis);
+  const counts = Object.fromEntries(
+    Object.keys(VERDICTS).map((verdict) => [verdict, tasks.filter((task) => task.verdict === verdict).length]),
+  );
+  const text = options.json ? JSON.stringify({ counts, tasks }) : asText(tasks, counts);
+  return { text, code: counts.diverges ? DIVERGES : 0 };
+}
+
+/** Ends the process, since a handler may hang. */
+export async function check(args: string[]): Promise<void> {
+  const print = process.stdout.write.bind(process.stdout);
+  // What the worker's code prints goes to stderr, so that stdout has only the report.
+  process.stdout.write = process.stderr.write.bind(process.stderr);
+  let exitCode: number | undefined;
+  // The worker's code may end the process too, which must not pass for a verdict.
+  process.on("exit", () => {
+    if (exitCode === undefined) console.error("muster-agents: the program ended before its worker was checked");
+    process.exitCode = exitCode ?? MISUSE;
+  });
+  try {
+    const { text, code } = await reportOn(args);
+    await new Promise((resolve) => print(`${text}\n`, resolve));
+    exitCode = code;
+  } catch (error) {
+    console.error(`muster-agents: ${error instanceof MusterError ? error.message : inspect(error)}`);
+    exitCode = MISUSE;
+  }
+  process.exit();
+}

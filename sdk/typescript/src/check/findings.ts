@@ -1,0 +1,150 @@
+// Judges a replay that has stopped: what would go wrong with its task, and what to do. It does no I/O.
+
+import { Conflict, NotFound, Unauthorized, Unavailable } from "../client/errors.js";
+import { type Part, textOf } from "../client/values.js";
+import { isFatal, ReplayDiverged, Retry } from "../worker/errors.js";
+import { isOpen, ROOT, type StepRecord } from "../worker/records.js";
+import { type CheckAttempt, hasFunction } from "./attempt.js";
+
+export type Verdict = "ok" | "diverges" | "unchecked" | "unserved" | "resumed";
+
+export interface Finding {
+  verdict: Verdict;
+  reason: string | null;
+  /** The name of the operation that it is about. */
+  step: string | null;
+  problem: string | null;
+  advice: string | null;
+}
+
+const NEW_VERSION = "Undo the change, or declare a new version and keep old workers until these tasks have ended.";
+const BY_HAND = "Compare the old and the new code from there on.";
+
+const finding = (verdict: Verdict, reason: string, step: string | null, problem: string, advice: string): Finding => ({
+  verdict,
+  reason,
+  step,
+  problem,
+  advice,
+});
+
+export const OK: Finding = { verdict: "ok", reason: null, step: null, problem: null, advice: null };
+export const RESUMED = finding(
+  "resumed",
+  "resumed",
+  null,
+  "The task went on during the check.",
+  "Run the check again.",
+);
+
+export function unserved(capability: string, version: number | null, hasCapability: boolean): Finding {
+  const what = hasCapability ? `version ${version} of '${capability}'` : `the capability '${capability}'`;
+  const otherwise = hasCapability ? `, or add ${version} to \`continues\` and check again` : "";
+  const advice = `Keep an old worker until these tasks have ended${otherwise}.`;
+  const reason = hasCapability ? "version" : "capability";
+  return finding("unserved", reason, null, `The new code does not serve ${what}.`, advice);
+}
+
+export function unreadable(error: Error): Finding {
+  const advice = "Run the check again, with the key of the worker that has parked the task.";
+  return finding("unchecked", "unreadable", null, `A request failed: ${error.message}`, advice);
+}
+
+/** `streamed` are the parts that readers have for good. */
+export function judge(attempt: CheckAttempt, streamed: Part[]): Finding {
+  const { unreached, stops, stored, replay } = attempt;
+  const error = attempt.fault ?? attempt.error;
+  if (attempt.hasEnded && !attempt.fault) return RESUMED;
+  if (error) return judgeError(attempt, error, unreached[0]);
+  if (unreached[0] && !attempt.hasStopped) {
+    const problem = `The handler did not reach ${recorded(unreached[0])} in time.`;
+    const advice = "Move slow work into a step, or raise the check's timeout.";
+    return finding("unchecked", "timeout", unreached[0].name, problem, advice);
+  }
+  const steps = stops.filter((scope) => hasFunction(scope) && scope.isRestored);
+  const failed = steps.filter(({ key }) => !isOpen(stored.get(key) as StepRecord));
+  // The way to what began after a failed step leads through that step.
+  const passed = unreached.find(({ began = 0 }) => failed.every((scope) => began < scope.began));
+  if (passed) return judgePassed(attempt, passed);
+  const late = errorAtEnd(attempt);
+  if (late) return judgeError(attempt, late, unreached[0]);
+  if (!hasSameText(attempt, textOf(streamed))) {
+    const problem = "The handler writes other text than was streamed, so readers would get a mix of both.";
+    const advice = `If the text varies from run to run, write it in a step. Otherwise: ${NEW_VERSION}`;
+    return finding("diverges", "output_differs", null, problem, advice);
+  }
+  const [hiding] = unreached[0] ? failed : steps.filter(({ key }) => replay.records.inside(key).length > 0);
+  const outer = hiding?.path[1];
+  if (!outer) return OK;
+  const problem = `Not checked past the ${named(outer.operation.kind, outer.label)}, whose code would have to run.`;
+  return finding("unchecked", "unfinished_step", outer.label, problem, BY_HAND);
+}
+
+/** A sleep has no name, and a question without an id is named after its kind. */
+const named = (kind = "map", name = ""): string => (name && name !== kind ? `${kind} '${name}'` : kind);
+
+const recorded = ({ kind, name }: StepRecord): string => `the recorded ${named(kind, name)}`;
+
+function judgeError(attempt: CheckAttempt, error: Error, unreached: StepRecord | undefined): Finding {
+  if (error instanceof ReplayDiverged) {
+    const problem = `It would fail with replay_diverged: ${error.message}.`;
+    return finding("diverges", "replay_diverged", attempt.diverged?.label ?? null, problem, NEW_VERSION);
+  }
+  if ([NotFound, Unauthorized, Conflict, Unavailable].some((Class) => error instanceof Class)) return unreadable(error);
+  const step = unreached?.name ?? null;
+  const place = unreached ? `before ${recorded(unreached)}` : "after its recorded operations";
+  const problem = `The handler raises ${error.name} ${place}: ${error.message}`;
+  // A task that waits for its next try may have thrown the same on the old code.
+  const isNew = unreached !== undefined || attempt.stops.length > 0 || isFatal(error);
+  if (isNew && !(error instanceof Retry)) return finding("diverges", "raises", step, problem, NEW_VERSION);
+  return finding("unchecked", "raises", step, problem, "See whether the old code raises it too.");
+}
+
+/** For a record that the replay has not come to. */
+function judgePassed(attempt: CheckAttempt, record: StepRecord): Finding {
+  const diverges = (reason: string, problem: string, advice = NEW_VERSION): Finding =>
+    finding("diverges", reason, record.name, problem, advice);
+  if (attempt.hasReturned) return diverges("ends_early", `The handler ends before ${recorded(record)}.`);
+  const added = attempt.stops.flatMap(({ path }) => path.slice(1)).find(({ isRestored }) => !isRestored);
+  if (!added) return diverges("left_behind", `The handler passes over ${recorded(record)}.`);
+  const problem = `The handler comes to a new ${named(added.operation.kind, added.label)} before ${recorded(record)}`;
+  if (added.operation.kind === "step") {
+    const ifRenamed = "If the step was renamed, it would run again: give it its former name with `formerly`.";
+    const ifAdded = `If it was added, check again with \`--added ${added.label}\`.`;
+    return diverges("new_step", `${problem}.`, `${ifRenamed} ${ifAdded}`);
+  }
+  if (errorAtEnd(attempt)) return diverges("replay_diverged", `${problem}, and would fail with replay_diverged.`);
+  return diverges("left_behind", `${problem}, which may be repeated.`);
+}
+
+/** What a worker would throw as it completes or parks the task. It does neither while a step has to run. */
+function errorAtEnd({ replay, hasReturned, stops }: CheckAttempt): Error | undefined {
+  try {
+    if (hasReturned) replay.checkOutput(replay.root);
+    else if (!stops.some(hasFunction)) replay.checkWaits();
+    return undefined;
+  } catch (error) {
+    return error as ReplayDiverged;
+  }
+}
+
+/** The handler's own text must be in the stream in its order, and the records must account for the rest. */
+function hasSameText({ dropped, stored, replay }: CheckAttempt, streamed: string): boolean {
+  let at = 0;
+  // Parts with an id are folded into the place of their first.
+  for (const piece of dropped.filter(({ id }) => id === undefined).map((part) => textOf([part]))) {
+    const found = streamed.indexOf(piece, at);
+    if (found < 0) return false;
+    at = found + piece.length;
+  }
+  if (![...stored.values()].every(hasAllOutput)) return true;
+  const records = replay.records.inside(ROOT).flatMap(({ key }) => stored.get(key) ?? []);
+  const ofSteps = records.flatMap(({ marks, output = [] }) => (marks ? (output as Part[]) : []));
+  return textOf([...dropped, ...ofSteps]).length === streamed.length;
+}
+
+/** No record has what an open step, an earlier try or a race's loser has streamed. Nor has a checkpoint's step. */
+function hasAllOutput({ kind, status, tries, digest, state }: StepRecord): boolean {
+  if (kind !== "step") return kind !== "handler" && kind !== "race";
+  return digest !== undefined && !state?.output_omitted && status === "completed" && tries === 1;
+}

@@ -1,0 +1,100 @@
+// Checks workers' handlers against the tasks that are parked on a server.
+
+import { pathOf } from "../client/api.js";
+import { InvalidRequest, NotFound } from "../client/errors.js";
+import type { Part } from "../client/values.js";
+import type { Claim } from "../worker/attempt.js";
+import { callHandler, type Registration } from "../worker/consumer.js";
+import { taskOf } from "../worker/task.js";
+import { tolerateInterruptions } from "../worker/worker.js";
+import { type Added, CheckAttempt, type ReadOnlyApi } from "./attempt.js";
+import { type Finding, judge, OK, RESUMED, unreadable, unserved } from "./findings.js";
+
+const REPLAYS_AT_ONCE = 16;
+
+interface ParkedTask {
+  id: string;
+  capability: string;
+  version: number | null;
+}
+
+export type CheckedTask = ParkedTask & Finding;
+
+interface Stopped {
+  attempt: CheckAttempt;
+  streamed: Part[];
+  deadline: number;
+}
+
+const nextClaim = (api: ReadOnlyApi, id: string): Promise<Claim> => api.request("GET", `${pathOf("tasks", id)}/replay`);
+
+export class Check {
+  readonly #queued: (() => void)[] = [];
+  #replays = 0;
+
+  constructor(
+    readonly registrations: Registration[],
+    readonly added: Added,
+    readonly timeoutMs: number,
+  ) {}
+
+  /** Each task that one of these keys may replay, with its finding. */
+  async run(apis: ReadOnlyApi[]): Promise<CheckedTask[]> {
+    tolerateInterruptions();
+    const parked = new Map<string, [ReadOnlyApi, ParkedTask]>();
+    for (const api of apis) {
+      const pages = await api.pages<ParkedTask>("/api/v1/queues/parked?limit=100");
+      for (const task of pages.flat()) parked.set(task.id, [api, task]);
+    }
+    return Promise.all(
+      [...parked.values()].map(async ([api, task]) => ({ ...task, ...(await this.#check(api, task)) })),
+    );
+  }
+
+  async #check(api: ReadOnlyApi, { id, capability, version }: ParkedTask): Promise<Finding> {
+    const alike = this.registrations.filter((served) => served.capability === capability);
+    const serving = alike.find((served) => [null, served.version, ...(served.continues ?? [])].includes(version));
+    if (!serving) return unserved(capability, version, alike.length > 0);
+    try {
+      const stopped = await this.#inSlot(() => this.#replay(api, id, serving));
+      return stopped ? await this.#judge(api, stopped) : OK;
+    } catch (error) {
+      if (error instanceof NotFound) return RESUMED;
+      if (error instanceof InvalidRequest) return unreadable(error);
+      throw error;
+    }
+  }
+
+  async #inSlot<T>(work: () => Promise<T>): Promise<T> {
+    this.#replays += 1;
+    if (this.#replays > REPLAYS_AT_ONCE) await new Promise<void>((resolve) => this.#queued.push(resolve));
+    try {
+      return await work();
+    } finally {
+      this.#replays -= 1;
+      this.#queued.shift()?.();
+    }
+  }
+
+  async #replay(api: ReadOnlyApi, id: string, served: Registration): Promise<Stopped | undefined> {
+    const claim = await nextClaim(api, id);
+    // Such a task begins anew. Its handler would do all its work here, with nothing to compare.
+    if (!claim.records && !claim.checkpoint) return undefined;
+    const { parts: streamed } = await api.turn(id);
+    const attempt = new CheckAttempt(api, claim, this.added);
+    await attempt.start(() => callHandler(served, taskOf(attempt)));
+    const deadline = performance.now() + this.timeoutMs;
+    await attempt.untilStopped(deadline);
+    return { attempt, streamed, deadline };
+  }
+
+  /** Needs no slot, since it mostly waits. */
+  async #judge(api: ReadOnlyApi, { attempt, streamed, deadline }: Stopped): Promise<Finding> {
+    await attempt.awaitOtherBranches(deadline);
+    const finding = judge(attempt, streamed);
+    attempt.interrupt({ isLost: true });
+    // A task that was claimed meanwhile may have a newer stream than records, or have refused a read.
+    const hasResumed = finding !== OK && (await nextClaim(api, attempt.task.id)).attempt !== attempt.claim.attempt;
+    return hasResumed ? RESUMED : finding;
+  }
+}
