@@ -195,7 +195,7 @@ export class Consumer implements Transport, Listener {
     try {
       // Claims that came in the same read are watched first, since the handler may block.
       await Promise.resolve();
-      await supervise(attempt, () => this.#callHandler(taskOf(attempt)), this.#registration.timeoutMs);
+      await supervise(attempt, () => callHandler(this.#registration, taskOf(attempt)), this.#registration.timeoutMs);
     } catch (error) {
       console.error(`task ${attempt.task.id} could not be ended:`, error);
     }
@@ -204,8 +204,8 @@ export class Consumer implements Transport, Listener {
     this.#attempts.delete(attempt);
     this.#changed.notify();
   }
+}
 
-  async #callHandler(task: WorkerTask): Promise<unknown> {
-    return finish(await this.#registration.handler(task), task);
-  }
+export async function callHandler({ handler }: Registration, task: WorkerTask): Promise<unknown> {
+  return finish(await handler(task), task);
 }

@@ -31,6 +31,8 @@ import { Watchdog } from "./watchdog.js";
 const SLOTS_MAX = 100;
 const RELEASE_MS = 3_000;
 const SIGNALS = ["SIGINT", "SIGTERM"] as const;
+/** `muster-agents check` sets this variable, so that no process which the checked program starts takes a task. */
+export const CHECKING = "MUSTER_CHECKING";
 const HANDLER_OPTIONS = ["slots", "version", "continues", "timeoutMs", ...SCHEMA_OPTIONS];
 
 /** The compiler gives a handler the parameters of the first overload that its options fit. */
@@ -47,6 +49,10 @@ function onUnhandledRejection(reason: unknown): void {
   const isInterruption =
     reason instanceof Interrupted || (reason instanceof Error && reason.cause instanceof Interrupted);
   if (!isInterruption && process.listenerCount("unhandledRejection") === 1) throw reason;
+}
+
+export function tolerateInterruptions(): void {
+  process.off("unhandledRejection", onUnhandledRejection).on("unhandledRejection", onUnhandledRejection);
 }
 
 export class Worker {
@@ -132,6 +138,11 @@ export class Worker {
   }
 
   /** @internal */
+  get options(): WorkerOptions {
+    return this.#options;
+  }
+
+  /** @internal */
   get registrations(): Map<string, Registration> {
     return this.#registrations;
   }
@@ -142,10 +153,11 @@ export class Worker {
   }
 
   async #serve(say: (text: string) => void): Promise<void> {
+    if (process.env[CHECKING]) throw new MusterError("No worker may run under `muster-agents check`.", "checking");
     const api = new Api(this.#options, "MUSTER_KEY");
     const agent = await Promise.race([this.#register(api), this.#untilStop(1)]);
     if (!agent) return;
-    process.off("unhandledRejection", onUnhandledRejection).on("unhandledRejection", onUnhandledRejection);
+    tolerateInterruptions();
     const watchdog = new Watchdog(api);
     const consumers: Consumer[] = [];
     for (const registration of this.#registrations.values()) {
