@@ -256,6 +256,11 @@ class TestServer:
 
         def has_settled() -> bool:
             nonlocal tasks, wakes_ms
+            # Asking the node while a handler runs would only slow that down.
+            running = [attempt.task for worker, _ in self._serving for attempt in worker._attempts()]
+            if running:
+                tasks = [{**task, "status": "in_progress", "waiting": False, "waiting_for": []} for task in running]
+                return False
             wakes_ms = self._controls.wakes_ms.copy()
             pages = block_on(_loop(), self._operator.pages("/api/v1/admin/tasks", status="open", limit=100))
             tasks = [task for page in pages for task in page]

@@ -221,6 +221,9 @@ export class TestServer {
     const busy = (): TaskRow[] => tasks.filter((task) => !this.#controls.isParked(task));
     const hasSettled = async (): Promise<boolean> => {
       if (this.#workersFailure) throw this.#workersFailure;
+      // Asking the node while a handler runs would only slow that down.
+      tasks = this.#controls.running();
+      if (tasks.length > 0) return false;
       wakesMs = new Map(this.#controls.wakesMs);
       tasks = (await this.#operator.pages<TaskRow>("/api/v1/admin/tasks?status=open&limit=100")).flat();
       // The list is stale if a worker has taken or parked a task meanwhile.

@@ -38,6 +38,14 @@ export class Controls {
   readonly wakesMs = new Map<string | undefined, number>();
   /** When questions time out, by their tasks' and their own ids. */
   readonly #timeoutsMs = new Map<string, number>();
+  /** @internal */
+  readonly consumers: Consumer[] = [];
+
+  /** The tasks whose handlers are running. */
+  running(): TaskRow[] {
+    const tasks = this.consumers.flatMap((consumer) => consumer.heldTasks);
+    return tasks.map(({ id, capability }) => ({ id, capability, status: "in_progress", waiting: false, waiting_for: [] }));
+  }
 
   crashAt(number: number): void {
     this.countdown = number;
@@ -85,6 +93,7 @@ class TestConsumer extends Consumer {
     ...args: ConstructorParameters<typeof Consumer>
   ) {
     super(...args);
+    controls.consumers.push(this);
   }
 
   override get needsSlot(): boolean {

@@ -6,7 +6,7 @@ import { MusterError } from "../client/errors.js";
 import type { WorkerPart } from "../client/parts.js";
 import type { Accepted, Parsed, Schema } from "../client/schema.js";
 import { checkOutput, decodeInput, type TaskType } from "../client/task-type.js";
-import { type Fields, isFields, type Json } from "../client/values.js";
+import { type Fields, isFields, type Json, type TaskView } from "../client/values.js";
 import { type Action, Attempt, type Claim, sendByRest, type Transport } from "./attempt.js";
 import { Channel, type Listener } from "./channel.js";
 import { checkedJson } from "./encoding.js";
@@ -91,6 +91,10 @@ export class Consumer implements Transport, Listener {
     this.#registration = registration;
     this.#watchdog = watchdog;
     this.#slots = registration.slots;
+  }
+
+  get heldTasks(): TaskView[] {
+    return [...this.#attempts].map(({ task }) => task);
   }
 
   get needsSlot(): boolean {
