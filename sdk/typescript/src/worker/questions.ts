@@ -12,7 +12,8 @@ import type { Scope } from "./scope.js";
 /** Leaves room for a suffix within the server's 128. */
 const QUESTION_ID_CHARS = 120;
 
-export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields): Promise<unknown> {
+/** `isWhole`: gives the whole answer, with its `reason` or its `error`, instead of its value. */
+export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, isWhole = false): Promise<unknown> {
   const asked = digest(question);
   const name = asText(id || asked);
   const kind = question.kind === "approval" ? "approval" : "question";
@@ -26,6 +27,7 @@ export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields): P
       if (isFinished(record)) await attempt.replayOutput(scope, record);
       else await run(attempt, scope, record, name, question, timeoutMs);
       const answer = decodeResult(attempt.replay.records.get(scope.key) ?? {}) as Part;
+      if (isWhole) return answer;
       if ("error" in answer)
         throw new Fatal(`the question '${name}' was answered with an error: ${asText(answer.error)}`);
       return answer.value;

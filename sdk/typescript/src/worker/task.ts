@@ -122,8 +122,16 @@ function checkedPart(given: unknown): Part {
   return part as Part;
 }
 
+/**
+ * For the modules of frameworks.
+ * @internal
+ */
+export const attempts = new WeakMap<object, Attempt>();
+
 /** @internal */
 export function taskOf(attempt: Attempt): WorkerTask<unknown> {
+  // By its signal, which a copy of the task has too.
+  attempts.set(attempt.signal, attempt);
   const { id, input, external_client, claims, metadata } = attempt.task;
   const fields = isFields(input) ? input : { text: input };
   return {
