@@ -108,6 +108,14 @@ export class TestServer {
     this.#operator = new Api({ url, key: operator }, "MUSTER_CLIENT_KEY");
   }
 
+  /**
+   * For the comparisons of frameworks, which crash a whole conversation and measure the store.
+   * @internal
+   */
+  get internals(): { controls: Controls; folder: string } {
+    return { controls: this.#controls, folder: this.#node.folder };
+  }
+
   /** Runs a worker's handlers. */
   serve(worker: Worker, { children = {}, steps = {} }: ServeOptions = {}): void {
     const standIns = new Map<string, unknown>(Object.entries(steps)) as StandIns;

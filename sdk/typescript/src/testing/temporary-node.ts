@@ -20,7 +20,7 @@ function findBinary(): string {
 }
 
 export class TemporaryNode {
-  readonly #folder = mkdtempSync(path.join(tmpdir(), "muster-test-"));
+  readonly folder = mkdtempSync(path.join(tmpdir(), "muster-test-"));
   readonly #process: ChildProcess;
   readonly #ended: Promise<unknown>;
   readonly #kill = (): boolean => this.#process.kill("SIGKILL");
@@ -32,7 +32,7 @@ export class TemporaryNode {
     // A developer's own store and keys must stay out.
     const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("MUSTER_")));
     const flags = settings.map((setting) => `--set=${setting}`);
-    this.#process = spawn(findBinary(), ["dev", "--listen", "127.0.0.1:0", ...flags], { cwd: this.#folder, env });
+    this.#process = spawn(findBinary(), ["dev", "--listen", "127.0.0.1:0", ...flags], { cwd: this.folder, env });
     for (const stream of [this.#process.stdout, this.#process.stderr])
       stream?.setEncoding("utf8").on("data", (text: string) => (this.log += text));
     this.#ended = once(this.#process, "close")
@@ -49,7 +49,7 @@ export class TemporaryNode {
   }
 
   readKeys(): { url: string; worker: string; client: string; operator: string } {
-    const read = (name: string): string => readFileSync(path.join(this.#folder, name), "utf8");
+    const read = (name: string): string => readFileSync(path.join(this.folder, name), "utf8");
     const { MUSTER_URL = "", MUSTER_KEY = "", MUSTER_CLIENT_KEY = "" } = parse(read(".env"));
     return { url: MUSTER_URL, worker: MUSTER_KEY, client: MUSTER_CLIENT_KEY, operator: read(".muster/operator-token") };
   }
@@ -58,6 +58,6 @@ export class TemporaryNode {
     process.off("exit", this.#kill);
     this.#kill();
     await this.#ended;
-    rmSync(this.#folder, { recursive: true, force: true });
+    rmSync(this.folder, { recursive: true, force: true });
   }
 }
