@@ -12,8 +12,12 @@ import type { Scope } from "./scope.js";
 /** Leaves room for a suffix within the server's 128. */
 const QUESTION_ID_CHARS = 120;
 
-/** `isWhole`: gives the whole answer, with its `reason` or its `error`, instead of its value. */
-export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, isWhole = false): Promise<unknown> {
+/** Sends a question to the server. */
+export type Send = (question: Fields) => Promise<void>;
+
+/** A framework's module brings its own `send`, and gets the whole answer, with its `reason` or its `error`. */
+export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, send?: Send): Promise<unknown> {
+  const sendAlone: Send = (one) => attempt.send("renew", { questions: [one], expires_ms: timeoutMs });
   const asked = digest(question);
   const name = asText(id || asked);
   const kind = question.kind === "approval" ? "approval" : "question";
@@ -25,9 +29,9 @@ export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, is
           `the question '${name}' differs from the one that an earlier attempt asked under this id`,
         );
       if (isFinished(record)) await attempt.replayOutput(scope, record);
-      else await run(attempt, scope, record, name, question, timeoutMs);
+      else await run(attempt, scope, record, name, question, send ?? sendAlone);
       const answer = decodeResult(attempt.replay.records.get(scope.key) ?? {}) as Part;
-      if (isWhole) return answer;
+      if (send) return answer;
       if ("error" in answer)
         throw new Fatal(`the question '${name}' was answered with an error: ${asText(answer.error)}`);
       return answer.value;
@@ -41,7 +45,7 @@ async function run(
   record: StepRecord | undefined,
   name: string,
   question: Fields,
-  timeoutMs: unknown,
+  send: Send,
 ): Promise<void> {
   const writesCall = question.kind === "approval" && !question.call;
   const call = `approval_${digest([attempt.task.id, scope.key])}${scope.tries > 1 ? `-${scope.tries}` : ""}`;
@@ -55,7 +59,7 @@ async function run(
     id = unusedId(attempt, name.slice(0, QUESTION_ID_CHARS));
     await attempt.begin(scope, { question: id }, parts[0]);
   }
-  const answer = await awaitAnswer(attempt, scope, id, { ...question, ...(writesCall && { call }) }, timeoutMs);
+  const answer = await awaitAnswer(attempt, scope, id, { ...question, ...(writesCall && { call }) }, send);
   const result = { type: "tool_result", call, ...(answer.value ? { output: "approved" } : { denied: true }) };
   const status = "error" in answer ? "caught" : "completed";
   await attempt.finish(scope, { status, ...encodeResult("an answer", answer) }, writesCall ? result : undefined);
@@ -74,18 +78,12 @@ function unusedId({ questionIds, lastSuffixes }: Attempt, name: string): string 
 const isAlreadyAnswered = (error: unknown): boolean =>
   error instanceof MusterError && error.details.field === "questions[0].id";
 
-async function awaitAnswer(
-  attempt: Attempt,
-  scope: Scope,
-  id: string,
-  question: Fields,
-  timeoutMs: unknown,
-): Promise<Part> {
+async function awaitAnswer(attempt: Attempt, scope: Scope, id: string, question: Fields, send: Send): Promise<Part> {
   const { outcomes, task } = attempt;
   outcomes.listen(`question:${id}`, () => attempt.wake(scope));
   if (!outcomes.answer(id) && !task.questions?.some((open) => open.id === id)) {
     try {
-      await attempt.send("renew", { questions: [{ ...question, id, ends_step: false }], expires_ms: timeoutMs });
+      await send({ ...question, id, ends_step: false });
     } catch (error) {
       attempt.throwIfEnded(scope);
       if (!isAlreadyAnswered(error)) throw new Fatal((error as Error).message, { cause: error });
