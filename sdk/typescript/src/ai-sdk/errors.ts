@@ -1,0 +1,65 @@
+// Decides which errors end a task, which are tried again, and which the model is told of.
+
+import * as ai from "ai";
+import { asText, isFields } from "../client/values.js";
+import { Fatal, Interrupted, Retry } from "../worker/errors.js";
+
+/** The SDK's own bound on a provider's `retry-after`. */
+const RETRY_AFTER_MS_MAX = 60_000;
+
+/** Another try would get the same answers from its records, or ask a guardrail until that gives way. */
+class AgentFailed extends Fatal {}
+
+/** A provider has said when to ask again. */
+class ProviderBusy extends Retry {}
+
+/** A sub-agent's failure is not: the model that has called it is told, as of any tool's error. */
+const isForMuster = (error: unknown): boolean =>
+  (error instanceof Retry || error instanceof Interrupted || error instanceof Fatal) &&
+  !(error instanceof AgentFailed || error instanceof ProviderBusy);
+
+const messageOf = (error: unknown): string => asText(isFields(error) ? (error.message ?? error) : error);
+
+/** Among them are the marks that the SDK's `isInstance` looks for. */
+const fieldsOf = (error: unknown): object =>
+  error instanceof Error ? { cause: error, ...error, name: error.name } : { cause: error, name: "ProviderError" };
+
+export const asFinal = (error: unknown): unknown =>
+  isForMuster(error) ? error : Object.assign(new AgentFailed(messageOf(error)), fieldsOf(error));
+
+/** The application's own errors, as of a `prepareStep`, use a try like any in a handler. */
+export function finalIfOfSdk(error: unknown): never {
+  throw ai.AISDKError.isInstance(error) && !ai.DownloadError.isInstance(error) ? asFinal(error) : error;
+}
+
+/** What a model's step throws. A provider sends an error within its stream as plain data. */
+export function ofModel(error: unknown): unknown {
+  const { isRetryable = !(error instanceof Error), responseHeaders } = isFields(error) ? error : {};
+  if (!isRetryable) return asFinal(error);
+  const headers = isFields(responseHeaders) ? responseHeaders : {};
+  const afterMs = Number(headers["retry-after-ms"] ?? Number(headers["retry-after"]) * 1_000);
+  const isTimed = afterMs >= 0 && afterMs < RETRY_AFTER_MS_MAX;
+  const retried = isTimed ? new ProviderBusy(afterMs, messageOf(error)) : new Error(messageOf(error));
+  return Object.assign(retried, fieldsOf(error));
+}
+
+/** What a function has returned or thrown, in a form for a step's result. */
+export type Outcome<Value> = { value: Value } | { error: { name: string; message: string } } | { thrown: unknown };
+
+/** For functions whose errors the SDK deals with. Only Muster's own errors fail the step. */
+export async function outcomeOf<Value>(work: () => Value | PromiseLike<Value>): Promise<Outcome<Value>> {
+  try {
+    return { value: await work() };
+  } catch (error) {
+    if (isForMuster(error)) throw error;
+    return error instanceof Error ? { error: { name: error.name, message: error.message } } : { thrown: error ?? null };
+  }
+}
+
+export const errorOf = (outcome: Outcome<unknown>): unknown =>
+  "error" in outcome ? Object.assign(new Error(), outcome.error) : "thrown" in outcome ? outcome.thrown : undefined;
+
+export function valueOf<Value>(outcome: Outcome<Value>): Value {
+  if ("error" in outcome || "thrown" in outcome) throw errorOf(outcome);
+  return outcome.value;
+}

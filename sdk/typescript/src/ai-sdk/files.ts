@@ -1,0 +1,44 @@
+// The SDK's files as JSON and back, and as parts.
+
+import type { ToolResultPart } from "ai";
+import { type Fields, isFields, type Part } from "../client/values.js";
+
+export type ModelOutput = ToolResultPart["output"];
+
+const base64 = (data: unknown): string =>
+  typeof data === "string" ? data : Buffer.from(data as Uint8Array).toString("base64");
+
+/** Of a file's `data` or a file itself. Empty for one that only its provider can read. */
+export function urlOf({ data, url, text }: Fields, mediaType: string): string {
+  if (url) return String(url as URL);
+  if (isFields(data) && "type" in data) return urlOf(data, mediaType);
+  const bytes = typeof text === "string" ? Buffer.from(text) : data;
+  return bytes ? `data:${mediaType};base64,${base64(bytes)}` : "";
+}
+
+/** The files that a tool gives the model. */
+export function filesOf(output: ModelOutput | undefined): Part[] {
+  const files = (output?.type === "content" ? output.value : []).filter(({ type }) => type !== "text") as Fields[];
+  return files.flatMap((file): Part[] => {
+    const fallback = String(file.type).startsWith("image") ? "image/*" : "application/octet-stream";
+    const media_type = (file.mediaType as string | undefined) ?? fallback;
+    const url = urlOf(file, media_type);
+    return url ? [{ type: "file", url, media_type, name: file.filename as string }] : [];
+  });
+}
+
+/** For `JSON.stringify`. The SDK takes base64 wherever a file has bytes. */
+export function bytesAsBase64(this: Fields, name: string, item: unknown): unknown {
+  const given = this[name];
+  const isOfFile = (name === "data" || name === "image") && typeof this.type === "string";
+  return isOfFile && (given instanceof Uint8Array || given instanceof ArrayBuffer) ? base64(given) : item;
+}
+
+/** Restores the URLs of a chunk or of a message's part, which the SDK does not take as strings. */
+export function withUrl<Item extends { type: string }>(item: Item): Item {
+  const { type, data, output } = item as Fields;
+  if (type === "tool-result" && isFields(output)) return { ...item, output: withUrl(output as ModelOutput) };
+  if (type === "content") return { ...item, value: ((item as Fields).value as Item[]).map(withUrl) };
+  if (!item.type.endsWith("file") || !isFields(data) || data.type !== "url") return item;
+  return { ...item, data: { ...data, url: new URL(data.url as string) } };
+}

@@ -1,0 +1,118 @@
+// `muster-agents/ai-sdk`: runs `streamText` or an agent of the AI SDK for a task.
+//
+// The SDK runs its own loop in every attempt. Its models and tools are wrapped, so that a replay gives it their records.
+
+import * as ai from "ai";
+import type { Json } from "../client/values.js";
+import { Fatal } from "../worker/errors.js";
+import type { WorkerTask } from "../worker/task.js";
+import { finalIfOfSdk } from "./errors.js";
+import { keepMessages, readMessages } from "./memory.js";
+import { answersTo } from "./questions.js";
+import { type Approver, currentRun, Run } from "./run.js";
+import { type Result, type Settings, starterOf } from "./settings.js";
+
+type Context = Record<string, unknown>;
+type Output = ai.Output.Output;
+type Text = ai.Output.Output<string, string, never>;
+type Refused = "experimental_transform" | "experimental_steering" | "experimental_toolCallers" | "streamRetries";
+type OutputOf<OUTPUT extends Output> = [OUTPUT] extends [never] ? string : ai.InferGenerateOutput<OUTPUT>;
+
+export interface RunOptions {
+  /** Who approves tool calls. `owner` excludes the end user. */
+  approver?: Approver;
+  /** The name under which the messages are kept for the next turn. With `null`, none are. */
+  memory?: string | null;
+  /** Shows nothing but its questions. That is the default within another agent, as in a tool. */
+  quiet?: boolean;
+}
+
+/** What the model gets instead of the conversation. */
+export type Input =
+  { prompt?: string | ai.ModelMessage[]; messages?: never } | { messages: ai.ModelMessage[]; prompt?: never };
+
+/** Those of `streamText`. Its three generic fields are spelt out, since TypeScript infers nothing through `Omit`. */
+export type StreamTextSettings<TOOLS extends ai.ToolSet, CONTEXT extends Context, OUTPUT extends Output> = Input & {
+  tools?: TOOLS;
+  runtimeContext?: CONTEXT;
+  output?: OUTPUT;
+} & NoInfer<
+    Omit<
+      Parameters<typeof ai.streamText<TOOLS, CONTEXT, OUTPUT>>[0],
+      "prompt" | "messages" | "tools" | "runtimeContext" | "output" | Refused
+    >
+  >;
+
+/** The options of `run`, and those of the agent's `stream`. */
+export type AgentRunOptions<OPTIONS, TOOLS extends ai.ToolSet, CONTEXT extends Context> = RunOptions &
+  Input &
+  Omit<ai.AgentCallParameters<OPTIONS, TOOLS, CONTEXT>, "prompt" | "messages">;
+
+/** Answers the conversation, and returns the text or the structured output. */
+export function run<OPTIONS, TOOLS extends ai.ToolSet, CONTEXT extends Context, OUTPUT extends Output>(
+  task: WorkerTask<unknown>,
+  agent: ai.ToolLoopAgent<OPTIONS, TOOLS, CONTEXT, OUTPUT>,
+  ...options: NoInfer<
+    [OPTIONS] extends [never] ? [AgentRunOptions<never, TOOLS, CONTEXT>?] : [AgentRunOptions<OPTIONS, TOOLS, CONTEXT>]
+  >
+): Promise<OutputOf<OUTPUT>>;
+export function run<TOOLS extends ai.ToolSet, CONTEXT extends Context = Context, OUTPUT extends Output = Text>(
+  task: WorkerTask<unknown>,
+  settings: StreamTextSettings<TOOLS, CONTEXT, OUTPUT>,
+  options?: RunOptions,
+): Promise<OutputOf<OUTPUT>>;
+export async function run(task: WorkerTask<unknown>, agent: object, options: object = {}): Promise<Json> {
+  if (!("isStepCount" in ai)) throw new Fatal("muster-agents/ai-sdk needs version 7 of the package 'ai'");
+  const isAgent = "stream" in agent;
+  const given = (isAgent ? options : { ...agent, ...options }) as Settings & RunOptions;
+  const { approver, quiet, memory, prompt, messages, ...settings } = given;
+  const { id, instructions } = isAgent ? ((agent as ai.ToolLoopAgent).settings ?? {}) : { id: undefined, ...settings };
+  const input = prompt ?? messages;
+  const own = new Run(task, approver, quiet);
+  const start = starterOf(own, isAgent ? agent : undefined, settings);
+
+  const byDefault = input === undefined ? `ai-sdk${id ? `:${id}` : ""}` : null;
+  const name = own.isInStep || memory === null ? null : (memory ?? byDefault);
+  const identity = [id, instructions ?? settings.system, input, settings.options];
+  const [, said] = await Promise.all([own.begin(identity), readMessages(task, name, input)]);
+
+  // An agent's `prepareCall` may read `prompt`.
+  const first = name === null && prompt !== undefined ? { prompt } : { messages: [...said] };
+  const output = await currentRun.run(own, async () => {
+    for (let call: Settings = first; ; call = { messages: [...said] }) {
+      const result = await finish(own, await start(call));
+      const added = await result.responseMessages;
+      said.push(...added);
+      await own.showRest(added);
+      const answers = await answersTo(own, await result.finalStep);
+      if (answers.length === 0) return Promise.resolve(result.output).catch(finalIfOfSdk);
+      said.push({ role: "tool", content: answers });
+    }
+  });
+  if (name !== null) keepMessages(task, name, said);
+  return output;
+}
+
+/** Within `run`, as in a tool: the task that it runs for. */
+export function currentTask<Input = Json>(): WorkerTask<Input> {
+  const task = currentRun.getStore()?.task;
+  if (!task) throw new Fatal("currentTask() is for the tools and callbacks of an agent that run() runs");
+  return task as WorkerTask<Input>;
+}
+
+/** Reads a call of the SDK to its end. The SDK only reports errors in its stream, and this throws them. */
+async function finish(own: Run, result: Result): Promise<Result> {
+  const errors: unknown[] = [];
+  try {
+    for await (const part of result.stream) {
+      if (part.type === "error") errors.push(part.error);
+      if (part.type === "abort") errors.push(new Fatal(`the agent was aborted: ${part.reason}`));
+    }
+  } catch (error) {
+    errors.push(error);
+  }
+  await own.awaitSteps();
+  own.throwIfFailed();
+  if (errors.length > 0) finalIfOfSdk(errors[0]);
+  return result;
+}

@@ -1,0 +1,72 @@
+// The SDK's own messages from one turn to the next.
+
+import type { ModelMessage, ToolContent } from "ai";
+import type { WorkerTask } from "../worker/task.js";
+import { bytesAsBase64, withUrl } from "./files.js";
+
+type Item = Exclude<ModelMessage["content"], string>[number];
+
+interface State {
+  /** The last turn that the messages cover. */
+  upto: string;
+  messages: ModelMessage[];
+}
+
+const itemsOf = ({ content }: ModelMessage): Item[] => (typeof content === "string" ? [] : content);
+
+const mapItems = (message: ModelMessage, change: (item: Item) => Item): ModelMessage =>
+  typeof message.content === "string"
+    ? message
+    : ({ ...message, content: itemsOf(message).map(change) } as ModelMessage);
+
+const callIdsIn = (messages: ModelMessage[]): string[] =>
+  messages.flatMap(itemsOf).flatMap((item) => (item.type === "tool-call" ? item.toolCallId : []));
+
+/** What is kept under the name, and then the input, or else what the conversation has had since. */
+export async function readMessages(
+  task: WorkerTask<unknown>,
+  name: string | null,
+  input: string | ModelMessage[] | undefined,
+): Promise<ModelMessage[]> {
+  const { upto, messages = [] } = name === null ? {} : await task.state<State>(name);
+  const kept = messages.map((message) => mapItems(message, withUrl));
+  if (input !== undefined)
+    return [...kept, ...(typeof input === "string" ? [{ role: "user", content: input } as const] : input)];
+  const later = withOtherIds((await task.history({ after: upto })).aiSdk() as ModelMessage[], kept);
+  // Providers take a system message only at the start, where a history has at most one.
+  const system = later[0]?.role === "system" ? later.shift() : undefined;
+  const isKnown = kept.some(({ role, content }) => role === "system" && content === system?.content);
+  return [...(system && !isKnown ? [system] : []), ...kept, ...later];
+}
+
+/** A history's ids are unique only within that history. */
+function withOtherIds(later: ModelMessage[], kept: ModelMessage[]): ModelMessage[] {
+  const [keptIds, laterIds] = [new Set(callIdsIn(kept)), new Set(callIdsIn(later))];
+  const replacements = new Map<string, string>();
+  let number = 0;
+  for (const id of [...laterIds].filter((id) => keptIds.has(id))) {
+    let other = id;
+    while (keptIds.has(other) || laterIds.has(other)) other = `call${`${number++}`.padStart(5, "0")}`;
+    replacements.set(id, other);
+  }
+  const replace = (item: Item): Item =>
+    "toolCallId" in item ? { ...item, toolCallId: replacements.get(item.toolCallId) ?? item.toolCallId } : item;
+  return later.map((message) => mapItems(message, replace));
+}
+
+export function keepMessages(task: WorkerTask<unknown>, name: string, said: ModelMessage[]): void {
+  const missing = missingResults(said.slice(said.findLastIndex(({ role }) => role === "assistant")));
+  const messages: ModelMessage[] = missing.length > 0 ? [...said, { role: "tool", content: missing }] : said;
+  task.keep(JSON.parse(JSON.stringify({ upto: task.id, messages } satisfies State, bytesAsBase64)), name);
+}
+
+/** A response that was cut short may have calls that never ran. With those, the SDK would refuse every later turn. */
+function missingResults(messages: ModelMessage[]): ToolContent {
+  const items = messages.flatMap(itemsOf);
+  const ended = new Set(items.map((item) => item.type === "tool-result" && item.toolCallId));
+  return items.flatMap((item): ToolContent => {
+    if (item.type !== "tool-call" || item.providerExecuted || ended.has(item.toolCallId)) return [];
+    const output = { type: "error-text", value: "[No result]" } as const;
+    return [{ type: "tool-result", toolCallId: item.toolCallId, toolName: item.toolName, output }];
+  });
+}

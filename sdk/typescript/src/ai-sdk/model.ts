@@ -1,0 +1,95 @@
+// Makes each request to a model a step. The step shows the response while it comes, and the SDK gets the recorded one.
+
+import * as ai from "ai";
+import { asFinal, ofModel } from "./errors.js";
+import { withUrl } from "./files.js";
+import { type Chunk, type Model, ResponseParts } from "./parts.js";
+import type { Run } from "./run.js";
+
+/** The SDK's own first pause. */
+const BACKOFF_MS = 2_000;
+
+type Response = Awaited<ReturnType<Model["doStream"]>>;
+
+interface Recorded {
+  chunks: Chunk[];
+  response: Response["response"];
+}
+
+export interface ModelOptions {
+  maxRetries: number;
+  /** Whether the SDK may repair or refine the model's calls. */
+  changesCalls: boolean;
+}
+
+/** Around the user's own middleware, so that readers see only what a guardrail lets through. */
+export function recordedModel(run: Run, given: ai.LanguageModel, { maxRetries, changesCalls }: ModelOptions): Model {
+  const provider = globalThis.AI_SDK_DEFAULT_PROVIDER ?? ai.gateway;
+  const model = typeof given === "string" ? provider.languageModel(given) : given;
+  // A page runs its own tool as soon as the call is complete, so such a call must wait until the SDK has checked it.
+  const isComplete = (call: Chunk & { type: "tool-call" }): boolean =>
+    !changesCalls && Boolean(call.providerExecuted || run.tools[call.toolName]?.execute);
+
+  const wrapStream: ai.LanguageModelMiddleware["wrapStream"] = async ({ doStream, params }) => {
+    const { chunks, response } = await run.step(
+      { name: "model", retries: maxRetries, backoffMs: BACKOFF_MS },
+      async () => {
+        try {
+          return await read(run, await doStream(), new ResponseParts(run.tools, isComplete), params.abortSignal);
+        } catch (error) {
+          throw params.abortSignal?.aborted ? asFinal(params.abortSignal.reason) : ofModel(error);
+        }
+      },
+    );
+    for (const chunk of chunks) if (chunk.type === "tool-call") run.calls.begin(chunk.toolCallId, isComplete(chunk));
+    const stream = ai.simulateReadableStream({
+      chunks: chunks.map(restored),
+      initialDelayInMs: null,
+      chunkDelayInMs: null,
+    });
+    return { stream, ...(response && { response }) };
+  };
+  return ai.wrapLanguageModel({ model, middleware: { wrapStream } });
+}
+
+async function read(
+  run: Run,
+  { stream, response }: Response,
+  parts: ResponseParts,
+  signal?: AbortSignal,
+): Promise<Recorded> {
+  const chunks: Chunk[] = [];
+  for await (const chunk of stream.pipeThrough(new TransformStream<Chunk, Chunk>(), signal && { signal })) {
+    if (chunk.type === "error") throw chunk.error;
+    await run.write(parts.of(chunk));
+    if (chunk.type !== "ping") append(chunks, chunk);
+  }
+  const reason = chunks.findLast((chunk) => chunk.type === "finish")?.finishReason.unified;
+  if (reason === undefined || reason === "error" || reason === "interrupted")
+    throw new ai.NoOutputGeneratedError({
+      message: `the model's response broke off (finish reason: ${reason ?? "none"})`,
+    });
+  return { chunks, response };
+}
+
+/** Joins tokens, each of which would take some fifty bytes in the record. */
+function append(chunks: Chunk[], chunk: Chunk): void {
+  const last = chunks.at(-1);
+  if (last && "delta" in last && "delta" in chunk && last.type === chunk.type && last.id === chunk.id)
+    chunks[chunks.length - 1] = { ...chunk, delta: last.delta + chunk.delta, ...metadataOf(chunk, last) };
+  else chunks.push(chunk);
+}
+
+/** For the SDK, the latest counts. */
+function metadataOf(...chunks: { providerMetadata?: ai.ProviderMetadata }[]): {
+  providerMetadata?: ai.ProviderMetadata;
+} {
+  const providerMetadata = chunks.find((chunk) => chunk.providerMetadata)?.providerMetadata;
+  return providerMetadata ? { providerMetadata } : {};
+}
+
+/** A record has dates and URLs as strings. */
+function restored(chunk: Chunk): Chunk {
+  if (chunk.type === "response-metadata" && chunk.timestamp) return { ...chunk, timestamp: new Date(chunk.timestamp) };
+  return withUrl(chunk);
+}

@@ -1,0 +1,92 @@
+// Asks for what the SDK has stopped for: approvals, and the results of tools that the page runs.
+
+import { setImmediate as nextTurn } from "node:timers/promises";
+import type { JSONValue, StepResult, ToolContent, ToolSet, TypedToolCall } from "ai";
+import { asText, type Fields } from "../client/values.js";
+import type { Attempt } from "../worker/attempt.js";
+import { ask as askOne, type Send } from "../worker/questions.js";
+import type { ModelOutput } from "./files.js";
+import type { Run } from "./run.js";
+
+/** The server's limit. */
+const QUESTIONS_PER_REQUEST = 32;
+
+type Call = TypedToolCall<ToolSet>;
+type Ask = (question: Fields) => Promise<Fields>;
+
+/** A door ends its response at the first question, and `useChat` posts no approval while another call is open. */
+function askingTogether(attempt: Attempt): Ask {
+  const unsent: Fields[] = [];
+  let sending: Promise<void> | undefined;
+  async function sendAll(): Promise<void> {
+    // Each question comes once its record is stored.
+    await attempt.flush();
+    await nextTurn();
+    sending = undefined;
+    const questions = unsent.splice(0);
+    while (questions.length > 0) await attempt.send("renew", { questions: questions.splice(0, QUESTIONS_PER_REQUEST) });
+  }
+  const send: Send = (question) => {
+    unsent.push(question);
+    return (sending ??= sendAll());
+  };
+  return (question) => askOne(attempt, question, send) as Promise<Fields>;
+}
+
+/** The content of the message with which the SDK goes on. Empty if it has finished. */
+export async function answersTo(
+  run: Run,
+  { content, finishReason, toolCalls }: StepResult<ToolSet>,
+): Promise<ToolContent> {
+  // The SDK runs no call of a response that was cut short.
+  if (finishReason !== "stop" && finishReason !== "tool-calls") return [];
+  const approvalIds = new Map<string, string>();
+  const ended = new Set<string>();
+  for (const part of content) {
+    if (part.type === "tool-result" || part.type === "tool-error") ended.add(part.toolCallId);
+    if (part.type === "tool-approval-response" && !part.approved) ended.add(part.toolCall.toolCallId);
+    if (part.type === "tool-approval-request" && !part.isAutomatic)
+      approvalIds.set(part.toolCall.toolCallId, part.approvalId);
+  }
+  const open = toolCalls.filter(({ toolCallId }) => !ended.has(toolCallId));
+  const ask = askingTogether(run.attempt);
+  const answers = await Promise.all(open.map((call) => answerTo(run, ask, call, approvalIds.get(call.toolCallId))));
+  return answers.flat();
+}
+
+async function answerTo(run: Run, ask: Ask, call: Call, approvalId: string | undefined): Promise<ToolContent> {
+  const { toolCallId, toolName, providerExecuted } = call;
+  const answers: ToolContent = [];
+  if (approvalId !== undefined) {
+    const { value, reason } = await askForApproval(run, ask, call);
+    const approved = value === true;
+    const details = { ...(typeof reason === "string" && { reason }), ...(providerExecuted && { providerExecuted }) };
+    answers.push({ type: "tool-approval-response", approvalId, approved, ...details });
+    if (!approved && run.calls.noteResult(toolCallId) && !run.isQuiet)
+      await run.show([{ type: "tool_result", call: toolCallId, denied: true }], toolCallId);
+    if (!approved) return answers;
+  }
+  if (providerExecuted || run.tools[toolName]?.execute) return answers;
+  return [...answers, { type: "tool-result", toolCallId, toolName, output: await askForResult(run, ask, call) }];
+}
+
+function askForApproval(run: Run, ask: Ask, { toolCallId, toolName, input }: Call): Promise<Fields> {
+  const prompt = `Run ${toolName} with ${JSON.stringify(input)}?`;
+  // An approval without a call writes one of its own.
+  const call = run.isQuiet ? undefined : toolCallId;
+  return ask({ kind: "approval", id: toolCallId, prompt, to: run.approver, call });
+}
+
+async function askForResult(run: Run, ask: Ask, { toolCallId, toolName, input }: Call): Promise<ModelOutput> {
+  if (run.isQuiet)
+    await run.show(
+      [{ type: "tool_call", id: toolCallId, name: toolName, arguments: JSON.stringify(input), done: true }],
+      toolCallId,
+    );
+  const answer = await ask({ kind: "tool", id: toolCallId, call: toolCallId });
+  if ("error" in answer) return { type: "error-text", value: asText(answer.error) };
+  const output = (answer.value ?? null) as JSONValue;
+  const toModelOutput = run.tools[toolName]?.toModelOutput;
+  if (toModelOutput) return toModelOutput({ toolCallId, input, output } as never);
+  return typeof output === "string" ? { type: "text", value: output } : { type: "json", value: output };
+}

@@ -1,0 +1,95 @@
+// One call of `run`: its steps, and what they show.
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { randomBytes } from "node:crypto";
+import type { ModelMessage, ToolSet } from "ai";
+import type { Part } from "../client/values.js";
+import type { Attempt } from "../worker/attempt.js";
+import { Fatal } from "../worker/errors.js";
+import { step, type StepOptions } from "../worker/steps.js";
+import { attempts, type WorkerTask } from "../worker/task.js";
+import { asJson, Calls } from "./calls.js";
+
+export type Approver = "client" | "owner";
+
+export const currentRun = new AsyncLocalStorage<Run>();
+
+export class Run {
+  readonly attempt: Attempt;
+  readonly approver: Approver;
+  readonly isQuiet: boolean;
+  readonly isInStep: boolean;
+  readonly signal: AbortSignal;
+  readonly calls = new Calls();
+  /** The user's own, in the SDK's current call. An agent's `prepareCall` may choose them. */
+  tools: ToolSet = {};
+  readonly #running = new Set<Promise<unknown>>();
+  #id = "";
+  #failure: { error: unknown } | undefined;
+
+  constructor(
+    readonly task: WorkerTask<unknown>,
+    approver: Approver | undefined,
+    quiet: boolean | undefined,
+  ) {
+    const attempt = attempts.get(task.signal);
+    if (!attempt) throw new Fatal("run() takes a handler's task as its first argument");
+    const current = currentRun.getStore();
+    const outer = current?.attempt === attempt ? current : undefined;
+    this.attempt = attempt;
+    this.approver = approver ?? outer?.approver ?? "client";
+    this.isQuiet = quiet ?? outer !== undefined;
+    this.isInStep = attempt.scope() !== attempt.replay.root;
+    this.signal = this.isInStep ? task.stepSignal() : task.signal;
+  }
+
+  /** Gives the run an id for its steps. A replay recognises the run among parallel ones as it does any step. */
+  async begin(identity: unknown[]): Promise<void> {
+    this.#id = (await step(this.attempt, { name: "agent" }, () => randomBytes(6).toString("hex"), identity)) as string;
+  }
+
+  /** The SDK would hand a failed step's error to the model or drop it. So after one, no other step begins. */
+  async step<Result>(options: StepOptions, work: () => Promise<Result>): Promise<Result> {
+    this.throwIfFailed();
+    const id = `${this.#id}:${options.id ?? ""}`;
+    const running = step(this.attempt, { ...options, id }, work, []);
+    this.#running.add(running);
+    try {
+      return (await running) as Result;
+    } catch (error) {
+      this.#failure ??= { error };
+      throw error;
+    } finally {
+      this.#running.delete(running);
+    }
+  }
+
+  /** When it is aborted, the SDK ends without waiting for its models and tools. */
+  async awaitSteps(): Promise<void> {
+    await Promise.allSettled(this.#running);
+  }
+
+  throwIfFailed(): void {
+    if (this.#failure) throw this.#failure.error;
+    this.signal.throwIfAborted();
+  }
+
+  /** Within a step. */
+  async write(parts: Part[]): Promise<void> {
+    for (const part of this.isQuiet ? [] : parts) await this.attempt.write(asJson(part));
+  }
+
+  /** Writes in a step of its own, since other agents may run in parallel. */
+  async show(parts: Part[], id = ""): Promise<void> {
+    if (parts.length === 0) return;
+    await this.step({ name: "output", id }, async () => {
+      for (const part of parts) await this.attempt.write(asJson(part));
+    });
+  }
+
+  /** Shows what the SDK has made of the latest calls by itself, as of an invalid one. */
+  async showRest(responses: ModelMessage[]): Promise<void> {
+    const parts = this.calls.restOf(responses);
+    if (!this.isQuiet) await this.show(parts);
+  }
+}

@@ -1,0 +1,109 @@
+// Turns the user's settings into ones whose models, tools, decisions and callbacks are steps.
+
+import * as ai from "ai";
+import { type Fields, isFields } from "../client/values.js";
+import { Fatal } from "../worker/errors.js";
+import { outcomeOf, valueOf } from "./errors.js";
+import { recordedModel } from "./model.js";
+import type { Run } from "./run.js";
+import { recordedApproval, recordedTools } from "./tools.js";
+
+type StreamTextOptions = Parameters<typeof ai.streamText<ai.ToolSet>>[0];
+export type Settings = Partial<Omit<StreamTextOptions, "prompt" | "messages">> & {
+  prompt?: string | ai.ModelMessage[];
+  messages?: ai.ModelMessage[];
+  options?: unknown;
+};
+type AgentSettings = Settings & { prepareCall?: (call: Settings) => Promise<Settings> };
+export type Result = ReturnType<typeof ai.streamText<ai.ToolSet>>;
+
+/** With the reason. A step shows a response while it comes, and the SDK gets it once it is recorded. */
+const REFUSED = {
+  experimental_transform: "readers would see the text unchanged; change it in a middleware of the model",
+  experimental_steering: "a replay would lack its messages",
+  experimental_toolCallers: "a caller would run its tools outside steps",
+  streamRetries: "maxRetries also covers errors within a stream",
+  "timeout.chunkMs": "the SDK gets a response only when it is whole; use stepMs",
+  "timeout.firstChunkMs": "the SDK gets a response only when it is whole; use stepMs",
+  "include.requestBody": "no request is recorded",
+};
+
+/** The callbacks that become steps. `onChunk` is too frequent, and nothing can be recorded after `onError` or `onAbort`. */
+const CALLBACK = /^(experimental_)?on(Step|LanguageModelCall|ToolExecution|ToolCall)?(Start|End|Finish)$/;
+
+/** Returns a function that calls the SDK with a prompt or with messages. */
+export function starterOf(
+  run: Run,
+  agent: object | undefined,
+  settings: Settings,
+): (input: Settings) => Result | Promise<Result> {
+  refuseUnsupported(settings);
+  const abortSignal = settings.abortSignal ? AbortSignal.any([run.signal, settings.abortSignal]) : run.signal;
+  const call = { ...withRecordedCallbacks(run, settings), abortSignal };
+  // By default the SDK logs each error, which `run` throws anyway.
+  const onError = (): void => {};
+  if (!agent) return (input) => ai.streamText({ onError, ...recorded(run, call), ...input } as StreamTextOptions);
+
+  if (!(agent instanceof ai.ToolLoopAgent) || agent.stream !== ai.ToolLoopAgent.prototype.stream)
+    throw new Fatal("run() takes a ToolLoopAgent that has its own stream() unchanged, or the settings of streamText");
+  const { prepareCall, ...own } = agent.settings as unknown as AgentSettings;
+  const copy = new ai.ToolLoopAgent({
+    onError,
+    ...withRecordedCallbacks(run, own),
+    prepareCall: async (given: Settings) => recorded(run, (await prepareCall?.(given)) ?? given),
+  } as never);
+  return (input) => copy.stream({ ...call, ...input } as never) as Promise<never>;
+}
+
+function refuseUnsupported(settings: Fields): void {
+  for (const [name, reason] of Object.entries(REFUSED)) {
+    const value = name.split(".").reduce<unknown>((outer, key) => isFields(outer) && outer[key], settings);
+    if (value) throw new Fatal(`run() does not support ${name}: ${reason}`);
+  }
+}
+
+function recorded(run: Run, settings: Settings): Settings {
+  refuseUnsupported(settings);
+  const { tools, toolApproval, prepareStep, maxRetries = 2, experimental_refineToolInput } = settings;
+  const ownRepair = settings.repairToolCall ?? settings.experimental_repairToolCall;
+  const repair = ownRepair && recordedRepair(run, ownRepair);
+  const changesCalls = Boolean(repair ?? experimental_refineToolInput);
+  run.tools = tools ?? {};
+  return {
+    ...settings,
+    // The model's step has the retries, since only a step can take back half an answer.
+    maxRetries: 0,
+    ...(tools && { tools: recordedTools(run, tools) }),
+    ...(toolApproval && { toolApproval: recordedApproval(run, toolApproval) }),
+    // Early releases of version 7 know only the second name.
+    ...(repair && { repairToolCall: repair, experimental_repairToolCall: repair }),
+    prepareStep: async (options) => {
+      await run.showRest(options.responseMessages);
+      const prepared = await prepareStep?.(options);
+      return { ...prepared, model: recordedModel(run, prepared?.model ?? options.model, { maxRetries, changesCalls }) };
+    },
+  };
+}
+
+type Repair = ai.ToolCallRepairFunction<ai.ToolSet>;
+
+function recordedRepair(run: Run, repair: Repair): Repair {
+  return async (options) => {
+    const step = { name: "repairToolCall", id: options.toolCall.toolCallId };
+    return valueOf(await run.step(step, () => outcomeOf(() => repair(options))));
+  };
+}
+
+/** A callback that bills or saves must not do so again in each replay. The SDK ignores its errors. */
+function withRecordedCallbacks(run: Run, settings: Fields): Settings {
+  const entries = Object.entries(settings).map(([name, callback]) => {
+    if (!CALLBACK.test(name) || typeof callback !== "function") return [name, callback];
+    const notify = callback as (event: unknown) => unknown;
+    const inStep = (event: { toolCall?: { toolCallId: string } }): Promise<void> =>
+      run.step({ name, id: event.toolCall?.toolCallId ?? "" }, async () => {
+        await outcomeOf(() => notify(event));
+      });
+    return [name, inStep];
+  });
+  return Object.fromEntries(entries) as Settings;
+}

@@ -1,0 +1,100 @@
+// Makes each execution of a tool a step, and each decision whether a call needs approval.
+
+import type { Tool, ToolExecutionOptions, ToolSet } from "ai";
+import { asText } from "../client/values.js";
+import { asJson } from "./calls.js";
+import { asFinal, errorOf, type Outcome, outcomeOf, valueOf } from "./errors.js";
+import { filesOf, type ModelOutput, withUrl } from "./files.js";
+import { extra } from "./parts.js";
+import type { Run } from "./run.js";
+import type { Settings } from "./settings.js";
+
+type Options = ToolExecutionOptions<never>;
+type Execute = (input: unknown, options: Options) => unknown;
+type Decide = (input: unknown, options: { toolCallId: string }) => unknown;
+type Recorded = Outcome<unknown> & { forModel?: ModelOutput };
+type Approval = NonNullable<Settings["toolApproval"]>;
+
+export const recordedTools = (run: Run, tools: ToolSet): ToolSet =>
+  Object.fromEntries(Object.entries(tools).map(([name, tool]) => [name, recordedTool(run, name, tool as Tool)]));
+
+/** A replay that decided otherwise could run a tool which a person has refused. */
+export function recordedApproval(run: Run, approval: Approval): Approval {
+  if (typeof approval === "function")
+    return (options) =>
+      run.step({ name: "toolApproval", id: options.toolCall.toolCallId }, async () => approval(options));
+  const entries = Object.entries(approval).map(([name, rule]) => [name, recordedRule(run, "toolApproval", rule)]);
+  return Object.fromEntries(entries) as Approval;
+}
+
+function recordedRule(run: Run, name: string, rule: unknown): unknown {
+  if (typeof rule !== "function") return rule;
+  const decide: Decide = (input, options) =>
+    run.step({ name, id: options.toolCallId }, async () => await (rule as Decide)(input, options));
+  return decide;
+}
+
+function recordedTool(run: Run, name: string, tool: Tool): Tool {
+  const own = { ...tool, needsApproval: recordedRule(run, "needsApproval", tool.needsApproval) };
+  if (!tool.execute) return own as Tool;
+  const { toModelOutput } = tool;
+  const forModel = new Map<string, ModelOutput>();
+
+  async function execute(input: unknown, options: Options): Promise<unknown> {
+    const id = options.toolCallId;
+    const call = run.calls.complete(id, name, input);
+    run.calls.noteResult(id);
+    const recorded = await run.step({ name, id }, async () => {
+      await run.write(call);
+      return executeAndShow(run, name, tool, input, options);
+    });
+    if (recorded.forModel) forModel.set(id, withUrl(recorded.forModel));
+    return valueOf(recorded);
+  }
+  // The provider may have run the tool, or the SDK itself, as it does its search for tools.
+  const fromRecord: Tool["toModelOutput"] =
+    toModelOutput && ((options) => forModel.get(options.toolCallId) ?? toModelOutput(options));
+  return { ...own, execute, toModelOutput: fromRecord } as Tool;
+}
+
+async function executeAndShow(run: Run, name: string, tool: Tool, input: unknown, options: Options): Promise<Recorded> {
+  const { toolCallId } = options;
+  const execute = (run.attempt.transport.standIns?.get(name) ?? tool.execute) as Execute;
+  const result = { type: "tool_result", call: toolCallId } as const;
+  const dynamic = tool.type === "dynamic" || undefined;
+
+  const outcome = await outcomeOf(async () => {
+    const returned = execute.call(tool, input, options);
+    if (!isAsyncIterable(returned)) return returned;
+    let last: unknown;
+    for await (last of returned)
+      await run.write([{ ...result, output: asJson(last), ...extra({ dynamic, preliminary: true }) }]);
+    return last;
+  });
+  if (!("value" in outcome)) {
+    const error = errorOf(outcome);
+    await run.write([
+      { ...result, error: error instanceof Error ? String(error) : asText(error), ...extra({ dynamic }) },
+    ]);
+    return outcome;
+  }
+  try {
+    // Here it gets the tool's own value, of which a record keeps no class.
+    const forModel = await tool.toModelOutput?.({ toolCallId, input, output: outcome.value });
+    const files = filesOf(forModel);
+    const output = files.length > 0 ? textOf(forModel) : asJson(outcome.value);
+    await run.write([{ ...result, output, ...extra({ dynamic }) }, ...files]);
+    return { ...outcome, ...(forModel && { forModel }) };
+  } catch (error) {
+    // Another try would run the tool again.
+    throw asFinal(error);
+  }
+}
+
+const isAsyncIterable = (value: unknown): value is AsyncIterable<unknown> =>
+  typeof value === "object" && value !== null && Symbol.asyncIterator in value;
+
+const textOf = (output: ModelOutput | undefined): string =>
+  (output?.type === "content" ? output.value : [])
+    .flatMap((item) => (item.type === "text" ? item.text : []))
+    .join("\n");
