@@ -1,9 +1,10 @@
 // A planner and its specialists. Each subtask is a child task, which any process of this program may take.
 
+import { fileURLToPath } from "node:url";
 import { Worker } from "muster-agents";
 import { model } from "./fake-model.mjs";
 
-const worker = new Worker();
+export const worker = new Worker();
 
 worker.task("plan", async (task) => {
   const questions = await task.step("split", async () => {
@@ -21,4 +22,5 @@ worker.task("plan", async (task) => {
 for (const specialist of ["researcher", "writer", "reviewer"])
   worker.task(specialist, (task) => model(specialist, task.text));
 
-await worker.run();
+// A test imports this file, and serves the worker by itself.
+if (process.argv[1] === fileURLToPath(import.meta.url)) await worker.run();
