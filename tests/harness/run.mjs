@@ -21,7 +21,7 @@ const { values, positionals } = parseArgs({
 const CORES = Number(process.env.TEST_CORES ?? os.availableParallelism());
 const FILES_AT_ONCE_MAX = values.serial ? 1 : Math.min(4 * CORES, 16);
 const ON_POSTGRES = /^(postgres|pooled):/;
-/** For the doors' clients and Cloudflare's packages; scripts/test installs it. */
+/** For the doors' clients, the AI SDK and Cloudflare's packages; scripts/test installs it. */
 const NODE_22 = path.join(path.dirname(binary()), "../node-22/bin/node");
 /** Node cannot read the CPU time of a child, and a shell can. */
 const TIMED = '"$@" 2>&1; status=$?; times >&2; exit $status';
@@ -41,7 +41,7 @@ function expectedTimes() {
 function commandOf(name) {
   const file = name.replace(ON_POSTGRES, "");
   const command = [
-    /^tests\/(doors|projects)\//.test(file) ? NODE_22 : process.execPath,
+    /^tests\/(doors\/|projects\/|frameworks\/ai-sdk)/.test(file) ? NODE_22 : process.execPath,
     "--test",
     // A socket that a failed test left open must not keep its file from ending.
     "--test-force-exit",

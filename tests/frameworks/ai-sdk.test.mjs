@@ -1,0 +1,289 @@
+// What `muster-agents/ai-sdk` does beyond a native run: with failures, other turns, a real page, types and the examples.
+
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { once } from "node:events";
+import { cp, mkdir, mkdtemp, rm, symlink } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import path from "node:path";
+import { after, before, test } from "node:test";
+import { promisify } from "node:util";
+import { Fatal } from "muster-agents";
+import { currentTask, run } from "muster-agents/ai-sdk";
+import { approve, chatAt, endsWith, uiText, uiTools } from "../doors/lib/doors.mjs";
+import { inRepository } from "../harness/manual.mjs";
+import { providerError } from "./lib/agent-patterns.mjs";
+import { call, finish, NoObjectGeneratedError, Output, say, smoothStream, ToolLoopAgent, z } from "./lib/ai-sdk.mjs";
+import { Comparison } from "./lib/comparison.mjs";
+import { acting, agentWith, calling, TOOL_PATTERNS } from "./lib/tool-patterns.mjs";
+
+let comparison;
+before(async () => (comparison = await Comparison.start()));
+after(() => comparison.server.close());
+
+const echo = ({ text }) => say(text);
+const plainly = ({ model }) => ({ model });
+const oneTurn = (pattern) => comparison.onMuster({ turns: ["one"], script: echo, agent: plainly, ...pattern });
+const rolesAndTexts = ({ prompt }) =>
+  prompt.map(({ role, content }) => `${role}: ${content[0].text ?? content[0].type}`);
+
+async function chatIn(world, options) {
+  const { url, client } = comparison.server;
+  const headers = { authorization: `Bearer ${await client.userToken("u1", { targets: ["agent"] })}` };
+  return chatAt(`${url}/ai-sdk/agent`, { id: world.name, headers, ...options });
+}
+
+test("useChat shows text, calls and approvals, and the model gets its answers", async () => {
+  const world = comparison.open({
+    script: (request) => [...say("Well. "), ...calling("pay", "mail", "locate", "look")(request)],
+    agent: (world) =>
+      agentWith(world, {
+        pay: acting(world, "pay", { needsApproval: true }),
+        mail: acting(world, "mail", { needsApproval: true }),
+        locate: acting(world, "locate", { execute: undefined }),
+        look: acting(world, "look"),
+      }),
+  });
+  const located = [];
+  function onToolCall({ toolCall: { toolName, toolCallId, input } }) {
+    if (toolName !== "locate") return;
+    located.push(input);
+    void chat.addToolOutput({ tool: toolName, toolCallId, state: "output-error", errorText: "no signal" });
+  }
+  const chat = await chatIn(world, { onToolCall });
+  await chat.sendMessage({ text: "go" });
+  assert.equal(uiText(chat.lastMessage), "Well. ");
+
+  for (const [name, response] of [
+    ["pay", { approved: true }],
+    ["mail", { approved: false, reason: "no spam" }],
+  ]) {
+    const asked = uiTools(chat.lastMessage).find(
+      ({ type, state }) => type === `tool-${name}` && state === "approval-requested",
+    );
+    assert.deepEqual(asked?.input, { what: "go" });
+    await chat.addToolApprovalResponse({ id: asked.approval.id, ...response });
+  }
+  await endsWith(chat, '"execution-denied"]');
+  const shown = uiTools(chat.lastMessage).map(({ type, state, output }) => `${type} ${output ?? state}`);
+  assert.deepEqual(shown, [
+    "tool-pay pay go",
+    "tool-mail output-denied",
+    "tool-locate output-error",
+    "tool-look look go",
+  ]);
+  assert.deepEqual(located, [{ what: "go" }]);
+  assert.deepEqual(world.effects, [
+    ["look", "go"],
+    ["pay", "go"],
+  ]);
+  assert.deepEqual(
+    world.requests[1].prompt[2].content.map(({ output }) => output),
+    [
+      { type: "text", value: "look go" },
+      { type: "error-text", value: "no signal" },
+      { type: "text", value: "pay go" },
+      { type: "execution-denied", reason: "no spam" },
+    ],
+  );
+});
+
+test("useChat answers a sub-agent's approval, with the manual's condition for posting", async () => {
+  const world = comparison.open(TOOL_PATTERNS["a sub-agent in a tool, with an approval"]);
+  function sendAutomaticallyWhen({ messages }) {
+    const states = messages.at(-1).parts.map(({ state }) => state);
+    return states.includes("approval-responded") && !states.includes("approval-requested");
+  }
+  const chat = await chatIn(world, { sendAutomaticallyWhen });
+  await chat.sendMessage({ text: "go" });
+  await approve(chat);
+  await endsWith(chat, '"]');
+  assert.deepEqual(
+    uiTools(chat.lastMessage).map(({ output }) => output),
+    ['["pay go"]', "approved"],
+  );
+  assert.deepEqual(world.effects, [["pay", "go"]]);
+});
+
+test("the approver is asked, also by a sub-agent", async () => {
+  const world = await oneTurn({
+    script: (request) => calling(request.system ? "pay" : "delegate")(request),
+    turn(world) {
+      const clerk = agentWith(world, { pay: acting(world, "pay", { needsApproval: true }) }, { instructions: "Pay." });
+      const delegate = acting(world, "delegate", { needsApproval: true, execute: () => run(currentTask(), clerk) });
+      return world.run(agentWith(world, { delegate }), { approver: "owner" });
+    },
+  });
+  assert.deepEqual(
+    world.questions.map(({ to }) => to),
+    ["owner", "owner"],
+  );
+  assert.deepEqual(world.effects, [["pay", "one"]]);
+});
+
+test("text is shown while it comes, and cancelling aborts the request", async () => {
+  const aborted = Promise.withResolvers();
+  const world = comparison.open({
+    agent: plainly,
+    script({ abortSignal }) {
+      void once(abortSignal, "abort").then(aborted.resolve);
+      return new ReadableStream({
+        start: (stream) =>
+          say("So far")
+            .slice(0, 2)
+            .forEach((chunk) => stream.enqueue(chunk)),
+      });
+    },
+  });
+  const task = await comparison.server.client.submit("agent", "go", { conversation: world.name });
+  for await (const text of task.textStream()) {
+    assert.equal(text, "So ");
+    break;
+  }
+  await task.cancel();
+  await aborted.promise;
+});
+
+test("half an answer before a provider's error is taken back", async () => {
+  const broken = [...say("Half"), { type: "error", error: { type: "overloaded_error", message: "Overloaded" } }];
+  const world = await oneTurn({ script: (_, { requests }) => (requests.length === 1 ? broken : say("Whole")) });
+  assert.equal(world.outcomes[0].text, "Whole");
+});
+
+test("a provider's errors fail the step, and no other try asks again", async () => {
+  const cases = [
+    [() => Promise.reject(providerError(503)), 3, /status 503/],
+    [() => Promise.reject(providerError(401)), 1, /status 401/],
+    [() => finish("error"), 1, /broke off/],
+    [() => ReadableStream.from(say("Half")), 1, /broke off/],
+    [() => new ReadableStream(), 1, /timeout/i, { timeout: 500 }],
+  ];
+  for (const [script, requests, message, settings] of cases) {
+    const world = comparison.open({ script, agent: ({ model }) => ({ model, ...settings }) });
+    const failure = await comparison.server.run("agent", "go", { conversation: world.name }).catch((error) => error);
+    assert.match(failure.message, message);
+    assert.equal(failure.details.step, "model");
+    assert.equal(world.requests.length, requests);
+  }
+});
+
+test("a handler recognises the SDK's errors, and a tool's Fatal ends the task", async () => {
+  const output = Output.object({ schema: z.object({}) });
+  const caught = await oneTurn({
+    turn: (world) => world.run({ model: world.model, output }).catch(NoObjectGeneratedError.isInstance),
+  });
+  assert.deepEqual(caught.results, [true]);
+  const execute = () => Promise.reject(new Fatal("no such account"));
+  const ended = await oneTurn({
+    script: calling("pay"),
+    agent: (world) => agentWith(world, { pay: acting(world, "pay", { execute }) }),
+  });
+  assert.equal(ended.failure.message, "no such account");
+  assert.equal(ended.requests.length, 1);
+});
+
+test("the next turn gets what has failed, or other code has answered, after the kept messages", async () => {
+  const world = await comparison.onMuster({
+    turns: ["kept", "failed", "other", "last"],
+    script: (request) => (request.text === "failed" ? Promise.reject(providerError(400)) : echo(request)),
+    turn: (world, text, task) => (text === "other" ? task.write("By hand.") : world.run(plainly(world))),
+  });
+  const expected = ["user: kept", "assistant: kept", "user: failed\n\nother", "assistant: By hand.", "user: last"];
+  assert.deepEqual(rolesAndTexts(world.requests.at(-1)), expected);
+});
+
+test("a call of another turn does not repeat a kept call's id", async () => {
+  const world = await comparison.onMuster({
+    turns: ["other", "kept", "other", "last"],
+    script: echo,
+    turn: (world, text, task) =>
+      text === "other"
+        ? task.part({ type: "tool_call", id: "c1", name: "look", arguments: "{}" })
+        : world.run(plainly(world)),
+  });
+  const ids = world.requests
+    .at(-1)
+    .prompt.flatMap(({ content }) => content.flatMap(({ toolCallId }) => toolCallId ?? []));
+  assert.deepEqual(ids, ["c1", "c1", "call00000", "call00000"]);
+});
+
+test("a call that the token limit has cut short does not run, and the conversation goes on", async () => {
+  const world = await comparison.onMuster({
+    turns: ["cut", "next"],
+    script: (request) =>
+      request.text === "cut" ? [...call("pay", { what: "it" }), ...finish("length")] : echo(request),
+    agent: (world) => agentWith(world, { pay: acting(world, "pay") }),
+  });
+  assert.deepEqual(world.results, ["", "next"]);
+  assert.deepEqual(world.effects, []);
+  assert.deepEqual(world.partsOf(0, "raw")[0].event, { type: "finish", finishReason: "length" });
+});
+
+test("without a memory, or within a step, the agent reads the conversation as it was shown", async () => {
+  const ways = [
+    (world) => world.run(plainly(world), { memory: null }),
+    (world, task) => task.step("outer", () => world.run(plainly(world))),
+  ];
+  for (const way of ways) {
+    const turn = (world, _, task) => way(world, task).then(() => task.write("!"));
+    const world = await comparison.onMuster({ turns: ["one", "two"], script: echo, turn });
+    assert.deepEqual(rolesAndTexts(world.requests[1]), ["user: one", "assistant: one!", "user: two"]);
+  }
+});
+
+test("what cannot be honoured is refused by name, before any request", async () => {
+  class OwnAgent extends ToolLoopAgent {
+    stream() {}
+  }
+  const cases = {
+    experimental_transform: ({ model }) => ({ model, experimental_transform: smoothStream() }),
+    experimental_steering: ({ model }) => ({ model, experimental_steering: {} }),
+    experimental_toolCallers: (world) => agentWith(world, {}, { experimental_toolCallers: {} }),
+    streamRetries: ({ model }) => ({ model, streamRetries: 1 }),
+    "timeout.chunkMs": (world) => agentWith(world, {}, { timeout: { chunkMs: 1 } }),
+    "timeout.firstChunkMs": ({ model }) => ({ model, timeout: { firstChunkMs: 1 } }),
+    "include.requestBody": ({ model }) => ({ model, include: { requestBody: true } }),
+    "stream()": ({ model }) => new OwnAgent({ model }),
+  };
+  for (const [name, agent] of Object.entries(cases)) {
+    const { failure, requests } = await oneTurn({ agent });
+    assert.equal(failure.code, "Fatal");
+    assert.ok(failure.message.includes(name), failure.message);
+    assert.deepEqual(requests, []);
+  }
+});
+
+/** Runs Node in a folder with the files of `source`, where the library is installed beside the AI SDK in `ai`. */
+async function nodeIn(t, source, args, ai = "sdk/typescript/node_modules/ai") {
+  const folder = await mkdtemp(path.join(tmpdir(), "muster-ai-sdk-"));
+  t.after(() => rm(folder, { recursive: true }));
+  await cp(inRepository(source), folder, { recursive: true, filter: (file) => !file.endsWith("node_modules") });
+  await mkdir(path.join(folder, "node_modules"));
+  const packages = { "muster-agents": "sdk/typescript", ai, zod: "sdk/typescript/node_modules/zod" };
+  for (const [name, target] of Object.entries(packages))
+    await symlink(inRepository(target), path.join(folder, "node_modules", name));
+  const { NODE_TEST_CONTEXT, ...env } = process.env;
+  const ended = promisify(execFile)(process.execPath, args, { cwd: folder, env });
+  return (await ended.catch((error) => assert.fail(error.stdout + error.stderr))).stdout;
+}
+
+test("version 6 is refused by name", async (t) => {
+  const code = `
+    import { registerHooks } from "node:module";
+    registerHooks({ resolve: (name, context, next) => next(name, name === "ai" ? { parentURL: import.meta.url } : context) });
+    await (await import("muster-agents/ai-sdk")).run({}, {}).catch((error) => console.log(error.message));`;
+  const printed = await nodeIn(
+    t,
+    "tests/frameworks/lib/types",
+    ["--input-type=module", "-e", code],
+    "tests/doors/node_modules/ai-6",
+  );
+  assert.match(printed, /needs version 7 of the package 'ai'/);
+});
+
+test("the result, the options and the callbacks have their types", (t) =>
+  nodeIn(t, "tests/frameworks/lib/types", [inRepository("sdk/typescript/node_modules/typescript/bin/tsc")]));
+
+for (const [example, file] of Object.entries({ planner: "planner.test.mjs", "use-chat": "worker.test.ts" }))
+  test(`the test of examples/${example} passes`, async (t) =>
+    assert.match(await nodeIn(t, `examples/${example}`, ["--test-reporter=tap", file]), /^# pass [1-9]/m));
