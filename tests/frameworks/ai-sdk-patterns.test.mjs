@@ -33,7 +33,7 @@ test("growth: ten times the tool calls store about ten times the bytes", (t) =>
 
 test("growth: ten times the turns store about ten times the bytes", (t) =>
   assertLinear(t, sized(2, 100), (count) => ({
-    script: ({ text }) => say(text.repeat(50)),
+    script: ({ text }) => say(text.repeat(5)),
     agent: ({ model }) => ({ model, prepareStep: ({ messages }) => ({ messages: messages.slice(-5) }) }),
     turns: Array.from({ length: count }, (_, number) => `Message ${number}. `),
   })));

@@ -34,7 +34,8 @@ export function finalIfOfSdk(error: unknown): never {
 
 /** What a model's step throws. A provider sends an error within its stream as plain data. */
 export function ofModel(error: unknown): unknown {
-  const { isRetryable = !(error instanceof Error), responseHeaders } = isFields(error) ? error : {};
+  if (!isFields(error)) return asFinal(error);
+  const { isRetryable = !(error instanceof Error), responseHeaders } = error;
   if (!isRetryable) return asFinal(error);
   const headers = isFields(responseHeaders) ? responseHeaders : {};
   const afterMs = Number(headers["retry-after-ms"] ?? Number(headers["retry-after"]) * 1_000);

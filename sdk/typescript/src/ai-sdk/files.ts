@@ -10,7 +10,7 @@ const base64 = (data: unknown): string =>
 
 /** Of a file's `data` or a file itself. Empty for one that only its provider can read. */
 export function urlOf({ data, url, text }: Fields, mediaType: string): string {
-  if (url) return String(url as URL);
+  if (typeof url === "string" || url instanceof URL) return String(url);
   if (isFields(data) && "type" in data) return urlOf(data, mediaType);
   const bytes = typeof text === "string" ? Buffer.from(text) : data;
   return bytes ? `data:${mediaType};base64,${base64(bytes)}` : "";

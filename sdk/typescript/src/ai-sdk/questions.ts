@@ -87,6 +87,6 @@ async function askForResult(run: Run, ask: Ask, { toolCallId, toolName, input }:
   if ("error" in answer) return { type: "error-text", value: asText(answer.error) };
   const output = (answer.value ?? null) as JSONValue;
   const toModelOutput = run.tools[toolName]?.toModelOutput;
-  if (toModelOutput) return toModelOutput({ toolCallId, input, output } as never);
+  if (toModelOutput) return toModelOutput({ toolCallId, input: input as unknown, output });
   return typeof output === "string" ? { type: "text", value: output } : { type: "json", value: output };
 }

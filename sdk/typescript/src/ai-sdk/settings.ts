@@ -52,7 +52,7 @@ export function starterOf(
     ...withRecordedCallbacks(run, own),
     prepareCall: async (given: Settings) => recorded(run, (await prepareCall?.(given)) ?? given),
   } as never);
-  return (input) => copy.stream({ ...call, ...input } as never) as Promise<never>;
+  return (input) => copy.stream({ ...call, ...input } as never);
 }
 
 function refuseUnsupported(settings: Fields): void {
