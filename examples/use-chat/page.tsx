@@ -1,13 +1,7 @@
 // A chat on the unmodified `useChat`. Its transport points at Muster instead of the route.
 
 import { useChat, type UseChatHelpers } from "@ai-sdk/react";
-import {
-  DefaultChatTransport,
-  getToolName,
-  isToolUIPart,
-  lastAssistantMessageIsCompleteWithApprovalResponses,
-  type UIMessage,
-} from "ai";
+import { DefaultChatTransport, getToolName, isToolUIPart, type UIMessage } from "ai";
 import { useEffect, useState, type ReactNode } from "react";
 import { createRoot } from "react-dom/client";
 
@@ -68,12 +62,18 @@ function Part({ part, chat }: { part: UIMessage["parts"][number]; chat: Chat }):
   );
 }
 
+/** The SDK's own helper also waits for the calls that the worker has yet to run, and so may wait for ever. */
+function hasAnsweredApprovals({ messages }: { messages: UIMessage[] }): boolean {
+  const states = (messages.at(-1)?.parts ?? []).filter(isToolUIPart).map(({ state }) => state);
+  return states.includes("approval-responded") && !states.includes("approval-requested");
+}
+
 function Page(): ReactNode {
   const chat = useChat({
     id,
     transport,
     throttle: 30,
-    sendAutomaticallyWhen: lastAssistantMessageIsCompleteWithApprovalResponses,
+    sendAutomaticallyWhen: hasAnsweredApprovals,
   });
   useCatchUp(chat);
   const send = (form: FormData): void =>

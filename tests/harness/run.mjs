@@ -12,6 +12,7 @@ import path from "node:path";
 import { text } from "node:stream/consumers";
 import { parseArgs } from "node:util";
 import { binary } from "./server.mjs";
+import { sized } from "./size.mjs";
 
 const { values, positionals } = parseArgs({
   options: { serial: { type: "boolean" }, summary: { type: "string" } },
@@ -46,7 +47,7 @@ function commandOf(name) {
     // A socket that a failed test left open must not keep its file from ending.
     "--test-force-exit",
     // In Node 20 this is the timeout of a whole file.
-    "--test-timeout=600000",
+    `--test-timeout=${sized(600_000, 3_600_000)}`,
     ...["--test-reporter=spec", "--test-reporter-destination=stdout"],
     `--test-reporter=${path.join(import.meta.dirname, "outcomes.mjs")}`,
     `--test-reporter-destination=${outcomesFile(name)}`,
