@@ -1,27 +1,31 @@
 """Runs an agent of the OpenAI Agents SDK for a task. Each model request and each tool's call is a step."""
 
-from collections.abc import Iterator
+from types import EllipsisType
 from typing import Any
 
 from agents import (
     Agent,
     InputGuardrailTripwireTriggered,
     MaxTurnsExceeded,
+    ModelBehaviorError,
+    ModelRefusalError,
     OutputGuardrailTripwireTriggered,
+    RunConfig,
     Runner,
     ToolInputGuardrailTripwireTriggered,
     ToolOutputGuardrailTripwireTriggered,
+    TResponseInputItem,
 )
-from pydantic_core import to_jsonable_python
 
 from ._errors import make_fatal
-from ._exchanges import Exchange
 from ._files import File
+from ._openai_memory import Memory
 from ._openai_recorder import Recorder
-from ._task import Respondent, Task, write_withheld
-from ._values import Object, as_text
+from ._openai_refusals import refuse_agents, refuse_options
+from ._openai_steps import Steps
+from ._task import Respondent, Task
 
-# Another try would replay the same turns, or ask a guardrail until it gives in.
+# Another try would replay the same verdict of a guardrail, or the same turns.
 _FINAL_ERRORS = (
     InputGuardrailTripwireTriggered,
     MaxTurnsExceeded,
@@ -31,52 +35,78 @@ _FINAL_ERRORS = (
 )
 
 
-async def run(task: Task, agent: Agent[Any], *, approver: Respondent = "client", **options: Any) -> Any:
-    """Answers the conversation, and returns the final output. `options` are those of `Runner.run`.
+async def run(
+    task: Task,
+    agent: Agent[Any],
+    *,
+    approver: Respondent = "client",
+    input: str | list[TResponseInputItem] | None = None,
+    memory: str | EllipsisType | None = ...,
+    use_last_agent: bool = True,
+    **options: Any,
+) -> Any:
+    """Answers the conversation, or else `input`, and returns the final output. `options` are those of `Runner.run`.
 
-    `context` is the task by default. A tool that needs approval asks the `approver`.
+    `context` is the task by default. A tool that needs approval asks the `approver`. The next turn gets this run's
+    items from the state named `memory`, and with `use_last_agent` begins at the agent that has answered.
     """
-    recorder = Recorder(task, approver, options.pop("run_config", None))
-    exchanges = (await task.history()).exchanges(
-        File.suits_responses if recorder.uses_responses(agent) else File.suits_openai
-    )
-    items = [item for exchange in exchanges for item in _items(exchange)]
+    options = {"context": task, **options}
+    given = options.pop("run_config", None)
+    config = given if isinstance(given, RunConfig) else RunConfig(**(given or {}))
+    steps = Steps(task, options["context"], [agent.name, input])
+    if not steps.began_in_checkpoint:
+        refuse_options(options, config, has_input=input is not None)
+        refuse_agents(agent)
+    if memory is ...:
+        memory = f"openai_agents:{agent.name}" if input is None else None
+    if steps.began_in_checkpoint or steps.is_inside_step:
+        memory = None
+    recorder = Recorder(steps, approver, config)
     try:
-        result = await recorder.run(Runner.run, agent, items, {"context": task, **options})
+        return await _answer(recorder, agent, input, Memory(task, memory, agent), use_last_agent, options)
+    finally:
+        # The SDK closes only a provider that it has made itself.
+        if not isinstance(given, RunConfig) and "model_provider" not in (given or {}):
+            await config.model_provider.aclose()
+
+
+async def _answer(
+    recorder: Recorder,
+    agent: Agent[Any],
+    input: str | list[TResponseInputItem] | None,
+    memory: Memory,
+    use_last_agent: bool,
+    options: dict[str, Any],
+) -> Any:
+    await memory.read()
+    first = memory.last_agent() if use_last_agent else agent
+    if first is not agent:
+        # A handoff in an earlier turn must not open a way around these.
+        recorder.add_input_guardrails(
+            [it for it in agent.input_guardrails if it not in first.input_guardrails]
+        )
+    if options.get("auto_previous_response_id"):
+        options["previous_response_id"] = options.get("previous_response_id") or memory.continue_response()
+    if input is None:
+        input = await memory.with_history(
+            File.suits_responses if recorder.uses_responses(first) else File.suits_openai
+        )
+    else:
+        input = memory.with_input(input)
+    try:
+        result = await recorder.run(Runner.run, first, input, options)
     except _FINAL_ERRORS as error:
+        if isinstance(error, InputGuardrailTripwireTriggered):
+            memory.keep_without_message()
         make_fatal(error)
         raise
-    if recorder.withheld_text:
-        # An error handler may have replaced the model's answer, and the guardrails have seen only this.
-        await write_withheld(task, as_text(to_jsonable_python(result.final_output, fallback=str)))
+    except (ModelBehaviorError, ModelRefusalError) as error:
+        # Unless a step has failed, another try would replay the answer that the SDK has objected to.
+        if error is not recorder.steps.last_error:
+            make_fatal(error)
+        raise
+    await recorder.view.show_end(result)
+    memory.keep(
+        result, recorder.original_of(result.last_agent), bool(options.get("auto_previous_response_id"))
+    )
     return result.final_output
-
-
-def _items(exchange: Exchange) -> Iterator[Any]:
-    text = exchange.text
-    if exchange.files:
-        texts = [{"type": "input_text", "text": text}] if text else []
-        yield {"role": exchange.role, "content": [*texts, *map(_file, exchange.files)]}
-    elif not exchange.calls:
-        yield {"role": exchange.role, "content": text}
-    elif text:
-        # For chat completions, the SDK joins only this form of a message with the calls that follow.
-        content = [{"type": "output_text", "text": text, "annotations": []}]
-        yield {"type": "message", "role": "assistant", "status": "completed", "content": content}
-    for call in exchange.calls:
-        yield {
-            "type": "function_call",
-            "call_id": call.id,
-            "name": call.name,
-            "arguments": as_text(call.arguments),
-        }
-    for call in exchange.calls:
-        yield {"type": "function_call_output", "call_id": call.id, "output": call.result}
-
-
-def _file(file: File) -> Object:
-    if file.is_image:
-        return {"type": "input_image", "image_url": file.url, "detail": "auto"}
-    if file.link:
-        return {"type": "input_file", "file_url": file.link}
-    return {"type": "input_file", "file_data": file.url, "filename": file.name or "file"}
