@@ -32,4 +32,5 @@ async def travel(task: Task) -> None:
     await run(task, agent, run_config=config)
 
 
-worker.run()
+if __name__ == "__main__":
+    worker.run()
