@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from ._api import Api
 from ._children import Children
-from ._errors import MusterError, ReplayDiverged
+from ._errors import Fatal, MusterError, ReplayDiverged
 from ._notifier import Notifier
 from ._outcomes import Outcomes
 from ._records import Record, state_of
@@ -54,6 +54,8 @@ class Place(NamedTuple):
 
 
 current_place: ContextVar[Place | None] = ContextVar("muster_place", default=None)
+# Takes the output of a graph's nodes, which run beside the steps that record them and so have no scope.
+node_output: ContextVar[Callable[[Object], None] | None] = ContextVar("muster_node_output", default=None)
 
 
 class Attempt:
@@ -141,6 +143,10 @@ class Attempt:
         own = place if place and place.attempt is self else None
         if self.has_ended or (own and own.generation != own.scope.generation):
             raise asyncio.CancelledError
+        if node_output.get():
+            raise Fatal(
+                "a graph's node may write, but not use the task's operations: use @task or interrupt()"
+            )
         return self.replay.nearest_open(own.scope if own else None)
 
     async def run_in(self, scope: Scope, work: Callable[[], Awaitable[T]]) -> T:
@@ -216,6 +222,8 @@ class Attempt:
             self.changed.notify()
 
     async def write(self, part: Object) -> None:
+        if take := node_output.get():
+            return take(part)
         outbox = self.replay.outbox
         self.replay.write(self.scope(), part)
         self.send_outbox()
