@@ -139,7 +139,8 @@ class Comparison:
                 world.outcomes.append(outcome)
                 world.results.append(json.loads(comparable(outcome.result)))
             except TaskFailed as error:
-                world.results.append({"failed": error.code})
+                # A task that has used its only try has the handler's error inside its own.
+                world.results.append({"failed": error.details.get("last_error", {}).get("type", error.code)})
         world.commits, world.crashed_at = 10**9 - controls.countdown, controls.crashed_at
         controls.crash_at(0)
         return self._worlds.pop(name)
