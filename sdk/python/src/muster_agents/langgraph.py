@@ -1,24 +1,27 @@
-"""Runs a LangGraph graph for a task. Each of its supersteps is a step, and each interrupt a question."""
+"""Runs a LangGraph graph for a task. Steps record its checkpoints, and its interrupts become questions."""
 
-import base64
-from collections.abc import Iterable, Iterator, Sequence
+import copy
+from types import EllipsisType
 from typing import Any
 
-from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.runnables import RunnableConfig
-from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.pregel import Pregel
-from langgraph.types import Command, StateSnapshot
+from langgraph.types import Command
 
+from ._attempt import node_output
 from ._errors import Fatal
-from ._task import Respondent, Task
-from ._values import Object, as_text
+from ._langgraph_invocation import Invocation, Run
+from ._langgraph_memory import Graph, Memory
+from ._langgraph_questions import Questions
+from ._langgraph_saver import Saver
+from ._langgraph_view import View
+from ._task import Respondent, Task, write_withheld
+from ._values import Object
 
-Graph = Pregel[Any, Any, Any, Any]
-# Names, or "*" for all.
-Nodes = Sequence[str]
+__all__ = ["Graph", "run"]
 
-_SUPERSTEPS_MAX = 1000
+_OWN_OPTIONS = ("stream_mode", "subgraphs", "version")
+_TIME_TRAVEL = ("checkpoint_id", "checkpoint_ns", "checkpoint_map")
 
 
 async def run(
@@ -28,137 +31,78 @@ async def run(
     config: RunnableConfig | None = None,
     *,
     to: Respondent = "client",
+    memory: str | EllipsisType | None = ...,
+    stream: bool = True,
+    approvals: bool = True,
     **options: Any,
 ) -> Any:
-    """Returns the graph's final state. By default its input is the conversation, as `messages`.
+    """Returns what `graph.ainvoke` would. By default its input is the conversation's new messages, as `messages`.
 
-    The task keeps the state in place of the graph's checkpointer. `options` are those of `astream`.
+    The task takes the place of the graph's checkpointer, and keeps the state for the next turn under the name `memory`.
+    Without `stream`, text is written only once the graph has ended. Without `approvals`, the requests of
+    `HumanInTheLoopMiddleware` are asked as they are. `options` are those of `astream`, such as `context`.
     """
-    saver = InMemorySaver()
-    graph = graph.copy({"checkpointer": saver})
-    given = config or {}
-    thread: RunnableConfig = {
-        **given,
-        "configurable": {**given.get("configurable", {}), "thread_id": task.id},
-    }
+    config = config or {}
+    _refuse_unsupported(graph, input, config, options)
+    if node_output.get():
+        # Inside another graph this is a subgraph, which that graph's checkpointer records.
+        given = {"messages": (await task.history()).openai()} if input is None else input
+        return await graph.ainvoke(given, config, **options)
 
-    stops_before = options.pop("interrupt_before", None) or graph.interrupt_before_nodes
-    stops_after = options.pop("interrupt_after", None) or graph.interrupt_after_nodes
-    options["interrupt_before"] = stops_before
-
-    async def superstep(input: Any) -> Any:
-        before = dict(_rows(saver))
-        started = await _stream(task, graph, input, thread, options)
-        rows = [
-            _to_json((path, row)) for path, row in _rows(saver) if path not in before or before[path] != row
-        ]
-        prompt = _static_interrupt(await graph.aget_state(thread), started, stops_before, stops_after)
-        return {"rows": rows, "approve": prompt} if prompt else rows
-
-    if input is None:
-        input = {"messages": (await task.history()).openai()}
-    for _ in range(given.get("recursion_limit", _SUPERSTEPS_MAX)):
-        outcome = await task.step("graph", superstep, input)
-        rows, prompt = (outcome["rows"], outcome["approve"]) if isinstance(outcome, dict) else (outcome, None)
-        for path, row in map(_from_json, rows):
-            _put(vars(saver), path, row)
-        state = await graph.aget_state(thread)
-        if not state.tasks or (prompt and not await task.approve(prompt, to=to)):
-            return state.values
-        answers = {interrupt.id: await _ask(task, interrupt.value, to) for interrupt in state.interrupts}
-        input = Command(resume=answers) if answers else None
-    raise Fatal("the graph did not end within its recursion_limit")
+    conversation = task._attempt.task.get("conversation_id")
+    thread = str(_configurable(graph, config).get("thread_id") or conversation or task.id)
+    config = {**config, "configurable": {**config.get("configurable", {}), "thread_id": thread}}
+    saver = Saver(thread, getattr(graph.checkpointer, "serde", None))
+    graph = copy.copy(graph)
+    graph.checkpointer = saver
+    own = Run(task, graph, config, options, saver, View(stream), Memory(task, graph, input, memory))
+    questions = Questions(task, own.view, to, approvals)
+    try:
+        result, state = await _run_to_end(own, ... if input is None else input, questions)
+    except Exception:
+        own.memory.give_up()
+        raise
+    await write_withheld(task, own.view.withheld_text(result))
+    own.memory.keep(saver, state)
+    return result
 
 
-def _static_interrupt(
-    state: StateSnapshot, started: dict[str, str], before: Nodes, after: Nodes
-) -> str | None:
-    """The question, if a superstep has ended at an `interrupt_before` or `interrupt_after`."""
-    if unfinished := [node for node in state.tasks if node.id in started and node.result is None]:
-        # A node that stops without an `interrupt()` has a subgraph with such a setting.
-        stopped = [node.name for node in unfinished if not node.interrupts and node.name in state.next]
-        return f"Go on with {', '.join(stopped)}?" if stopped else None
-    stops = not state.interrupts and (_names_any(before, state.next) or _names_any(after, started.values()))
-    return f"Run {', '.join(state.next)}?" if stops else None
+def _configurable(graph: Graph, config: RunnableConfig) -> Object:
+    return {**(graph.config or {}).get("configurable", {}), **config.get("configurable", {})}
 
 
-def _names_any(nodes: Nodes, names: Iterable[str]) -> bool:
-    return any(nodes == "*" or name in nodes for name in names)
+def _refuse_unsupported(graph: Graph, input: Any, config: RunnableConfig, options: Object) -> None:
+    if not isinstance(graph, Pregel):
+        raise Fatal(f"run() needs a compiled graph or an entrypoint, not a {type(graph).__name__}")
+    if names := [name for name in _OWN_OPTIONS if name in options]:
+        raise Fatal(f"run() streams the graph itself, and takes no {names[0]}")
+    if names := [name for name in _TIME_TRAVEL if _configurable(graph, config).get(name)]:
+        raise Fatal(f"run() takes no {names[0]}: to go back, regenerate a turn or retry a task")
+    if isinstance(input, Command) and input.resume is not None:
+        raise Fatal("run() takes no Command(resume=…), since it asks the graph's interrupts itself")
 
 
-async def _ask(task: Task, value: Any, to: Respondent) -> Any:
-    match value:
-        case {"approve": str(prompt)}:
-            return await task.approve(prompt, to=to)
-        case _:
-            return await task.ask(as_text(value), to=to)
-
-
-async def _stream(
-    task: Task, graph: Graph, input: Any, config: RunnableConfig, options: Object
-) -> dict[str, str]:
-    """Runs one superstep. Returns the names of the nodes that it has started, by their ids."""
-    started: dict[str, str] = {}
-    # A call's arguments are whole only in the state, which at first has the earlier messages.
-    seen: set[str] | None = None
-    # By node. Of nodes that run in parallel the first streams, and the others follow it.
-    texts: dict[str, str] = {}
-    modes: Any = ["messages", "values", "tasks"]
-    events: Any = graph.astream(
-        input, config, stream_mode=modes, interrupt_after="*", subgraphs=True, **options
-    )
-    async for namespace, mode, data in events:
-        if mode == "messages" and isinstance(data[0], AIMessage):
-            node = data[1]["langgraph_checkpoint_ns"].partition("|")[0]
-            texts[node] = texts.get(node, "") + data[0].text
-            if node == next(iter(texts)):
-                await task.write(str(data[0].text))
-        elif mode == "tasks" and not namespace:
-            started[data["id"]] = data["name"]
-        elif mode == "values" and not namespace:
-            parts = {as_text(part): part for part in _tool_parts(data)}
-            for key, part in parts.items():
-                if seen is not None and key not in seen:
-                    await task.part(part)
-            seen = set(parts)
-    await task.write("".join(list(texts.values())[1:]))
-    return started
-
-
-def _tool_parts(state: Any) -> Iterator[Object]:
-    for message in state.get("messages", []) if isinstance(state, dict) else []:
-        if isinstance(message, AIMessage):
-            for call in message.tool_calls:
-                yield {"type": "tool_call", "id": call["id"], "name": call["name"], "arguments": call["args"]}
-        elif isinstance(message, ToolMessage):
-            field = "error" if message.status == "error" else "output"
-            yield {"type": "tool_result", "call": message.tool_call_id, field: message.content}
-
-
-def _rows(saver: InMemorySaver) -> Iterator[tuple[tuple[Any, ...], Any]]:
-    """The saver's tables are nested dicts of values that it has serialised already."""
-    pending: list[tuple[tuple[Any, ...], Any]]
-    pending = [((name,), table) for name, table in vars(saver).items() if isinstance(table, dict)]
-    for path, value in pending:
-        if isinstance(value, dict):
-            pending.extend(((*path, key), inner) for key, inner in value.items())
+async def _run_to_end(run: Run, input: Any, questions: Questions) -> tuple[Any, Any]:
+    """Returns the graph's result and its whole state."""
+    while True:
+        stop = await Invocation(run, input).until_stop()
+        state = await run.graph.aget_state(run.config)
+        if stop is None:
+            if not state.tasks:
+                return state.values, state.values
+            answers = {it.id: await questions.ask_plainly(it.value) for it in state.interrupts}
         else:
-            yield path, value
+            # The state may still list an interrupt that has been answered.
+            interrupts = {it.id: it for it in state.interrupts if it.id in stop["interrupts"]}
+            prompt = _static_prompt(stop["subgraphs"], () if interrupts else state.next)
+            if not state.tasks or (prompt and not await run.task.approve(prompt, run.id, questions.to)):
+                return run.saver.values.read(stop["result"]), state.values
+            answers = {id: await questions.ask(interrupt) for id, interrupt in interrupts.items()}
+        input = Command(resume=answers) if answers else None
 
 
-def _put(table: dict[Any, Any], path: tuple[Any, ...], row: Any) -> None:
-    for key in path[:-1]:
-        table = table[key] if getattr(table, "default_factory", None) else table.setdefault(key, {})
-    table[path[-1]] = row
-
-
-def _to_json(value: Any) -> Any:
-    if isinstance(value, bytes):
-        return {"base64": base64.b64encode(value).decode()}
-    return [_to_json(item) for item in value] if isinstance(value, tuple) else value
-
-
-def _from_json(value: Any) -> Any:
-    if isinstance(value, dict):
-        return base64.b64decode(value["base64"])
-    return tuple(map(_from_json, value)) if isinstance(value, list) else value
+def _static_prompt(subgraphs: list[str], next_nodes: tuple[str, ...]) -> str | None:
+    """The question for an `interrupt_before` or `interrupt_after`."""
+    if subgraphs:
+        return f"Go on with {', '.join(subgraphs)}?"
+    return f"Run {', '.join(dict.fromkeys(next_nodes))}?" if next_nodes else None

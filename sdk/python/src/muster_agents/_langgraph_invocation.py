@@ -1,0 +1,210 @@
+"""Runs a graph from an input or from answers up to its next stop, while steps record what it does.
+
+The graph runs in the background. A step streams its output until there are rows, and returns those. A replay gives the
+recorded rows to the saver, and the first step without a record resumes the graph from them.
+"""
+
+import asyncio
+import uuid
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from langchain_core.messages import BaseMessage
+from langchain_core.runnables import RunnableConfig
+from langgraph.channels import UntrackedValue
+from langgraph.checkpoint.base import CheckpointTuple
+from langgraph.config import get_config
+from langgraph.types import Command
+
+from ._attempt import node_output
+from ._langgraph_callbacks import Callbacks, node_id_in
+from ._langgraph_journal import Entry, Journal
+from ._langgraph_limits import Limits
+from ._langgraph_memory import Graph, Memory
+from ._langgraph_saver import Saver, Writes
+from ._langgraph_view import View
+from ._notifier import Notifier
+from ._steps import Step
+from ._task import Task
+from ._values import Object
+
+_STEP = "graph"
+# A node's writes wait this long for the checkpoint that usually follows, so that both need only one step.
+_BATCH_SECONDS = 0.02
+# Tells a subgraph that its parent resumes.
+_RESUMING = "__pregel_resuming"
+
+
+@dataclass
+class Run:
+    """What the invocations of one call of `run` share."""
+
+    task: Task
+    graph: Graph
+    config: RunnableConfig
+    options: Object
+    saver: Saver
+    view: View
+    memory: Memory
+    # From its first step. The others have it as their id.
+    id: str | None = None
+
+
+class Invocation:
+    """`input` is `...` for the conversation."""
+
+    def __init__(self, run: Run, input: Any) -> None:
+        self._run = run
+        self._input = input
+        self._limits = Limits()
+        self._changed = Notifier()
+        self._journal: Journal | None = None
+        self._callbacks: Callbacks | None = None
+        self._running: asyncio.Task[None] | None = None
+        self._stored: Future[None] | None = None
+
+    async def until_stop(self) -> Object | None:
+        """Returns the journal's stop, or None after a step of an older library, which is one superstep."""
+        run = self._run
+        try:
+            while True:
+                # By its arguments a replay tells the first step from those of the task's other runs.
+                arguments = () if run.id else (run.graph.get_name(), _comparable(self._input))
+                record: Object | list[Any] = await run.task.step(
+                    Step(_STEP, id=run.id), self._step, *arguments
+                )
+                if isinstance(record, list):
+                    run.saver.load_tables(record)
+                    run.memory.skip()
+                    return None
+                # Not earlier, so that parallel runs begin their first steps in the order of their calls.
+                await run.memory.load(run.saver)
+                run.id = run.id or record["run"]
+                run.view.load(record)
+                if self._stored:
+                    self._stored.set_result(None)
+                else:
+                    self._replay(record)
+                if stop := record.get("stop"):
+                    return dict(stop)
+        finally:
+            await self._close()
+
+    def on_load(self, config: RunnableConfig, saved: CheckpointTuple) -> CheckpointTuple:
+        given = config["configurable"]
+        if given.get(_RESUMING) and saved.metadata.get("parents") != given.get("checkpoint_map"):
+            # A subgraph with its own memory had not begun. It would ignore its input, and return its last result.
+            given[_RESUMING] = False
+            self._limits.forget(given["checkpoint_ns"])
+        self._run.view.note_state(saved.checkpoint["channel_values"])
+        return self._limits.restore(config, saved)
+
+    def on_checkpoint(self, config: RunnableConfig, row: Object) -> None:
+        if self._journal:
+            self._journal.add_checkpoint(row, node_id_in(config.get("metadata")))
+
+    def on_writes(self, row: Object, writes: Writes) -> None:
+        if self._journal:
+            self._journal.add_writes(row, writes)
+
+    def _replay(self, record: Object) -> None:
+        self._run.saver.load(record)
+        for row in record.get("rows", ()):
+            self._limits.count(row)
+        # The input is in the rows, but an answer only once its node has finished.
+        if not (isinstance(self._input, Command) and self._input.resume):
+            self._input = None
+
+    async def _step(self, *_: Any) -> Any:
+        journal, recorded = self._journal or await self._start(), Entry()
+        while not recorded.ends_step:
+            await self._changed.until(journal.is_ready)
+            await self._changed.until(lambda: not journal.would_end_step_early(), _BATCH_SECONDS)
+            entry, self._stored = journal.take()
+            if entry.error:
+                raise entry.error
+            for part in entry.output.parts:
+                await self._run.task.part(part)
+            recorded.extend(entry)
+        fields = {
+            "run": None if self._run.id else uuid.uuid4().hex[:8],
+            "rows": recorded.rows,
+            "pieces": self._run.saver.pieces.take_added(),
+            "stop": recorded.stop,
+            **recorded.output.record(),
+        }
+        return {name: value for name, value in fields.items() if value}
+
+    async def _start(self) -> Journal:
+        await self._run.memory.load(self._run.saver)
+        if self._input is ...:
+            self._input = await self._run.memory.conversation()
+        loop = asyncio.get_running_loop()
+        self._journal = Journal(self._run.view, lambda: loop.call_soon_threadsafe(self._changed.notify))
+        self._callbacks = Callbacks(self._journal, self._run.view)
+        self._run.saver.listener = self
+        self._running = loop.create_task(self._run_graph(self._journal, self._callbacks))
+        return self._journal
+
+    async def _run_graph(self, journal: Journal, callbacks: Callbacks) -> None:
+        node_output.set(lambda part: journal.write(_calling_node(), part))
+        try:
+            journal.stop(self._run.saver.values.store(await self._result(callbacks)))
+        except Exception as error:
+            journal.fail(error)
+        except BaseException:
+            journal.fail(RuntimeError("the graph was cancelled"))
+            raise
+
+    async def _result(self, callbacks: Callbacks) -> Any:
+        """What `ainvoke` would return, without what cannot be stored."""
+        run, result = self._run, None
+        config = _with_callbacks(run.config, [callbacks, callbacks.gate])
+        # The mode "messages" makes models stream, and gives each message an id.
+        own = {"stream_mode": ["messages", "values"], "subgraphs": True, "durability": "sync"}
+        options = {"output_keys": run.graph.output_channels, **run.options, **own}
+        async for namespace, mode, data in run.graph.astream(self._input, config, **options):
+            is_interrupt = isinstance(data, dict) and "__interrupt__" in data
+            if mode == "values" and not namespace and not is_interrupt:
+                result = data
+        if isinstance(options["output_keys"], str) or result is None:
+            return result
+        channels = run.graph.channels
+        return {name: it for name, it in result.items() if not isinstance(channels[name], UntrackedValue)}
+
+    async def _close(self) -> None:
+        self._run.saver.listener = None
+        if self._callbacks and self._running:
+            self._callbacks.is_closed = True
+            self._running.cancel()
+            await asyncio.wait([self._running])
+
+
+def _comparable(input: Any) -> Any:
+    """Without the ids of messages, which are drawn anew in a replay."""
+    match input:
+        case BaseMessage():
+            return input.content
+        case dict():
+            return {name: _comparable(value) for name, value in input.items()}
+        case list():
+            return list(map(_comparable, input))
+    return None if input is ... else input
+
+
+def _calling_node() -> str:
+    with suppress(RuntimeError):
+        return node_id_in(get_config().get("metadata"))
+    return ""
+
+
+def _with_callbacks(config: RunnableConfig, handlers: list[Any]) -> RunnableConfig:
+    given = config.get("callbacks") or []
+    if isinstance(given, list):
+        return {**config, "callbacks": [*given, *handlers]}
+    manager = given.copy()
+    for handler in handlers:
+        manager.add_handler(handler)
+    return {**config, "callbacks": manager}

@@ -1,0 +1,106 @@
+"""Decides under which name a graph's state passes from turn to turn, and what the graph is given on top of it."""
+
+from collections.abc import Mapping
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from langchain_core.messages import AIMessage, ToolMessage
+from langgraph.channels import AnyValue, EphemeralValue, LastValue
+from langgraph.pregel import Pregel
+
+from ._attempt import Attempt
+from ._errors import Fatal
+from ._langgraph_saver import Saver
+from ._langgraph_view import messages_in
+from ._task import Task
+from ._values import Object
+
+Graph = Pregel[Any, Any, Any, Any]
+
+_NO_RESULT = "[No result]"
+# The names that a turn's runs have taken.
+_taken: WeakKeyDictionary[Attempt, set[str]] = WeakKeyDictionary()
+
+
+class Memory:
+    """`name` is `...` if the caller has chosen none."""
+
+    def __init__(self, task: Task, graph: Graph, input: Any, name: Any) -> None:
+        self._task = task
+        self._graph = graph
+        self._kept: Object = {}
+        self._is_loaded = False
+        attempt = task._attempt
+        self._taken = _taken.setdefault(attempt, set())
+        if not attempt.task.get("conversation_id") or attempt.scope() is not attempt.replay.root:
+            name = None
+        elif name is ...:
+            own = f"langgraph:{graph.get_name()}"
+            name = None if own in self._taken or _has_answers(input) else own
+        elif name in self._taken:
+            raise Fatal(f"two runs in one turn cannot both have memory={name!r}")
+        self._name: str | None = name
+        if name is not None:
+            self._taken.add(name)
+
+    async def load(self, saver: Saver) -> None:
+        if self._name is not None and not self._is_loaded:
+            self._kept = await self._task.state(self._name)
+            saver.load(self._kept)
+        self._is_loaded = True
+
+    def skip(self) -> None:
+        """For a run that an older library has begun, without any state."""
+        self._is_loaded = True
+
+    async def conversation(self) -> Object:
+        """The default input: the messages that the graph's state does not have yet."""
+        if not _collects_messages(self._graph):
+            return {"messages": (await self._task.history()).openai()}
+        history = await self._task.history(after=self._kept.get("upto"))
+        # Model APIs refuse a call without a result.
+        results = [
+            {"role": "tool", "tool_call_id": id, "content": _NO_RESULT} for id in self._kept.get("open", ())
+        ]
+        return {"messages": [*results, *history.openai()]}
+
+    def keep(self, saver: Saver, state: Any) -> None:
+        if self._name is not None:
+            self._task.keep(
+                {"upto": self._task.id, "open": _open_calls(state), **saver.compact()}, self._name
+            )
+
+    def give_up(self) -> None:
+        """After an error, so that the handler may run the graph again."""
+        self._taken.discard(self._name or "")
+
+
+def _has_answers(input: Any) -> bool:
+    """Whether an input brings its own history, which the kept state would double."""
+    messages = input.get("messages") if isinstance(input, Mapping) else input
+    return isinstance(messages, list) and any(map(_is_answer, messages))
+
+
+def _is_answer(message: Any) -> bool:
+    match message:
+        case AIMessage() | {"role": "assistant" | "ai"} | {"type": "ai"} | ("assistant" | "ai", _):
+            return True
+    return False
+
+
+def _collects_messages(graph: Graph) -> bool:
+    """Whether the state has the earlier messages: in a channel with a reducer, or in an entrypoint's `previous`."""
+    if channel := graph.channels.get("messages"):
+        return not isinstance(channel, LastValue | EphemeralValue | AnyValue)
+    return any("previous" in getattr(node.bound, "func_accepts", ()) for node in graph.nodes.values())
+
+
+def _open_calls(state: Any) -> list[str | None]:
+    """The calls at the end of the state's messages that have no result, as after a denied `interrupt_before`."""
+    answered = set()
+    for message in reversed(list(messages_in(state))):
+        if not isinstance(message, ToolMessage):
+            calls = message.tool_calls if isinstance(message, AIMessage) else []
+            return [call["id"] for call in calls if call["id"] not in answered]
+        answered.add(message.tool_call_id)
+    return []
