@@ -33,4 +33,5 @@ async def mail(task: Task) -> None:
     await run(task, graph)
 
 
-worker.run()
+if __name__ == "__main__":
+    worker.run()

@@ -1,0 +1,19 @@
+// A graph of LangGraph does on Muster what it does without.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { sized } from "../harness/size.mjs";
+import { pytest } from "./lib/pytest.mjs";
+
+const FILES = [
+  "tests/frameworks/python/test_langgraph_patterns.py",
+  "tests/frameworks/python/test_langgraph_runs.py",
+  "tests/frameworks/python/test_langgraph_saver.py",
+  "tests/frameworks/python/test_langgraph_upgrade.py",
+  "examples/langgraph/test_graph.py",
+];
+
+// One process, since the framework takes seconds to import.
+test("LangGraph: its patterns, tries and turns, the checkpointer, an upgrade, and the example", { timeout: 1_800_000 }, async (t) => {
+  assert.ok((await pytest(t, FILES, { TEST_FULL_SIZE: sized("", "1") })) >= 50);
+});

@@ -1,0 +1,43 @@
+"""A graph does on Muster what it does without, and what it stores grows in proportion to its work."""
+
+import langgraph_agents  # noqa: F401
+import langgraph_graphs  # noqa: F401
+import pytest
+from comparison import IS_FULL_SIZE
+from langchain.agents import create_agent
+from langchain_core.messages import AIMessage
+from langgraph_support import PATTERNS, calling, model_of, pattern_of, sequence, tool_of
+
+
+@pytest.mark.parametrize("pattern", PATTERNS, ids=lambda it: it.name)
+def test_pattern(comparison, pattern):
+    comparison.compare(pattern)
+
+
+def with_calls(count):
+    def agent(world):
+        return create_agent(model_of(world), [tool_of(world, "search")])
+
+    return pattern_of(agent, calling("search", times=count, what="word " * 100), turns=("go",))
+
+
+def with_turns(count):
+    def chat(world):
+        return sequence(answer=lambda state: {"messages": [AIMessage("word " * 100)]}).compile()
+
+    async def on_muster(world, task):
+        # The result would grow with the conversation.
+        return len((await whole.on_muster(world, task))["messages"])
+
+    whole = pattern_of(chat)
+    counting = pattern_of(chat, turns=[f"turn {number}" for number in range(count)])
+    counting.on_muster = on_muster
+    return counting
+
+
+@pytest.mark.parametrize(("make", "short", "full"), [(with_calls, 3, 20), (with_turns, 3, 100)])
+def test_ten_times_the_work_stores_ten_times_the_bytes(comparison, make, short, full):
+    count = full if IS_FULL_SIZE else short
+    few, many = comparison.stored_bytes(make(count)), comparison.stored_bytes(make(10 * count))
+    print(f"{make.__name__}: {few} bytes for {count}, {many} for {10 * count}")
+    assert 5 * few < many < 13 * few
