@@ -19,6 +19,7 @@ from langgraph.config import get_config
 from langgraph.types import Command
 
 from ._attempt import node_output
+from ._errors import ReplayDiverged
 from ._langgraph_callbacks import Callbacks, node_id_in
 from ._langgraph_journal import Entry, Journal
 from ._langgraph_limits import Limits
@@ -110,6 +111,8 @@ class Invocation:
             self._journal.add_writes(row, writes)
 
     def _replay(self, record: Object) -> None:
+        if "run" in record and record.get("after") != self._run.memory.upto:
+            raise ReplayDiverged("the graph began from another state: its name or `memory` has changed")
         self._run.saver.load(record)
         for row in record.get("rows", ()):
             self._limits.count(row)
@@ -129,7 +132,7 @@ class Invocation:
                 await self._run.task.part(part)
             recorded.extend(entry)
         fields = {
-            "run": None if self._run.id else uuid.uuid4().hex[:8],
+            **({} if self._run.id else {"run": uuid.uuid4().hex[:8], "after": self._run.memory.upto}),
             "rows": recorded.rows,
             "pieces": self._run.saver.pieces.take_added(),
             "stop": recorded.stop,

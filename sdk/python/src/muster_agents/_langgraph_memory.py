@@ -49,6 +49,11 @@ class Memory:
             saver.load(self._kept)
         self._is_loaded = True
 
+    @property
+    def upto(self) -> str | None:
+        """The turn whose state the graph has got."""
+        return self._kept.get("upto")
+
     def skip(self) -> None:
         """For a run that an older library has begun, without any state."""
         self._is_loaded = True
@@ -57,7 +62,7 @@ class Memory:
         """The default input: the messages that the graph's state does not have yet."""
         if not _collects_messages(self._graph):
             return {"messages": (await self._task.history()).openai()}
-        history = await self._task.history(after=self._kept.get("upto"))
+        history = await self._task.history(after=self.upto)
         # Model APIs refuse a call without a result.
         results = [
             {"role": "tool", "tool_call_id": id, "content": _NO_RESULT} for id in self._kept.get("open", ())

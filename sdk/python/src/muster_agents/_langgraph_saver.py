@@ -138,13 +138,15 @@ class Saver(InMemorySaver):
 
     def load_tables(self, cells: list[Any]) -> None:
         """Takes a step of an older library, which has recorded the paths and values in `InMemorySaver`'s tables."""
-        for (name, key, *keys), value in map(_from_older_json, cells):
+        for cell in cells:
+            place, value = _from_older_json(cell)
+            name, first = place[:2]
             # A table's key is the thread, or begins with it.
-            *path, last = [self.thread if isinstance(key, str) else (self.thread, *key[1:]), *keys]
+            path = [self.thread if isinstance(first, str) else (self.thread, *first[1:]), *place[2:]]
             table = getattr(self, name)
-            for key in path:
+            for key in path[:-1]:
                 table = table[key] if getattr(table, "default_factory", None) else table.setdefault(key, {})
-            table[last] = value
+            table[path[-1]] = value
 
     def compact(self) -> Object:
         """What a later turn needs: the latest checkpoint of the graph, and of each subgraph that has its own memory."""
