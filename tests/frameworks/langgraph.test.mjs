@@ -14,6 +14,8 @@ const FILES = [
 ];
 
 // One process, since the framework takes seconds to import.
-test("LangGraph: its patterns, tries and turns, the checkpointer, an upgrade, and the example", { timeout: 1_800_000 }, async (t) => {
+test("LangGraph: its patterns, tries and turns, the checkpointer, an upgrade, and the example", {
+  timeout: 1_800_000,
+}, async (t) => {
   assert.ok((await pytest(t, FILES, { TEST_FULL_SIZE: sized("", "1") })) >= 50);
 });

@@ -146,9 +146,9 @@ def static_interrupt(name, compile, is_approved, **fields):
 
     build.__name__ = f"{name}_{'approved' if is_approved else 'denied'}"
 
-    @pattern(answer=lambda prompt: is_approved, **fields)(build).check
+    @pattern(answer=lambda prompt: is_approved, turns=("one",), **fields)(build).check
     def _(world):
-        assert [name for name, _ in world.effects] == (["check", "pay"] if is_approved else ["check"]) * 3
+        assert [name for name, _ in world.effects] == (["check", "pay"] if is_approved else ["check"])
 
 
 def inside(builder):

@@ -8,8 +8,23 @@ from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
 from langgraph_support import PATTERNS, calling, model_of, pattern_of, sequence, tool_of
 
+# These cost most, or take the same ways through the module as others do.
+ONLY_AT_FULL_SIZE = {
+    "approvals_per_call",
+    "interrupt_in_a_subgraph_approved",
+    "interrupts",
+    "mcp_tool",
+    "redacting_guardrail",
+    "retry_policy_and_error_handler",
+    "structured_output",
+    "subgraph",
+    "summarization",
+    "tool_call_limit_in_a_subgraph",
+}
+CHOSEN = [it for it in PATTERNS if IS_FULL_SIZE or it.name not in ONLY_AT_FULL_SIZE]
 
-@pytest.mark.parametrize("pattern", PATTERNS, ids=lambda it: it.name)
+
+@pytest.mark.parametrize("pattern", CHOSEN, ids=lambda it: it.name)
 def test_pattern(comparison, pattern):
     comparison.compare(pattern)
 

@@ -356,6 +356,17 @@ def test_runs_in_parallel_have_their_own_steps_and_memories(bench):
     assert bench.turn(answers=lambda _: "!").result == [["a", "A", "a", "!"], ["b", "B", "b", "!"]]
 
 
+def test_a_replay_that_would_lack_the_earlier_state_fails(bench):
+    graph = sequence(ask=lambda state: {"messages": [interrupt("Who?")]}).compile()
+
+    async def handler(task):
+        await run(task, graph, memory="renamed" if task.text == "two" and task.attempt > 1 else "first")
+
+    bench.use(handler)
+    bench.turn("one", answers=["Me."])
+    assert bench.failure("two", answers=["Me."]).code == "replay_diverged"
+
+
 def test_a_run_inside_a_node_is_a_subgraph(bench):
     async def handler(task):
         async def consult(state):
