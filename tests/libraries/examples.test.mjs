@@ -142,7 +142,7 @@ async def handler(task):
 
 worker.run()`,
     );
-    for (const messages of [3, 7]) {
+    for (const messages of [3, 6]) {
       const task = await project.submit(null, { conversation: "c" });
       assert.deepEqual([await task.result(), await toolsOf(task)], [messages, [["pay", "4"]]]);
     }

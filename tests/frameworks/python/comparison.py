@@ -1,4 +1,4 @@
-"""Runs an agent natively, on Muster, and on Muster with a crash, and compares what the model and the tools have seen."""
+"""Runs an agent natively, on Muster, and there with a crash, and compares what the model and the tools have seen."""
 
 import asyncio
 import itertools
