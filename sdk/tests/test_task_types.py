@@ -126,6 +126,7 @@ class Values(unittest.TestCase):
             (Item, {"count": True}, "count"),
             (Item, {"count": 1.5}, "count"),
             (Item | None, {}, "count"),
+            (list[Decimal], ["1.5", "NaN"], "[1]"),
             (list[Literal[1]], [1, True], "[1]"),
             (dict[str, Point], {"a": {}}, "a.x"),
             (tuple[int, int], [1], ""),
@@ -148,6 +149,25 @@ class Values(unittest.TestCase):
 
         with self.assertRaisesRegex(TaskFailed, "invalid at password"):
             encode_input(TaskType("t", Login), Login(password="secret"))
+
+    def test_a_member_of_a_union_is_not_sent_if_it_would_arrive_as_another(self):
+        @dataclass
+        class Refund:
+            count: int
+            euros: float = 40
+
+        class Rejection(pydantic.BaseModel):
+            text: str
+
+        for union, first, second in [
+            (Refund | Item, Refund(1), Item(1)),
+            (NoteModel | Rejection, NoteModel(text="a"), Rejection(text="a")),
+        ]:
+            task_type = TaskType("t", list[union], list[union])
+            for encode in (encode_input, encode_output):
+                self.assertEqual(decode_output(task_type, encode(task_type, [first])), [first])
+                with self.assertRaisesRegex(TaskFailed, rf"\[1\]: {type(second).__name__} would be read as"):
+                    encode(task_type, [first, second])
 
     def test_a_models_set_has_one_form_in_every_process(self):
         class Tags(pydantic.BaseModel):

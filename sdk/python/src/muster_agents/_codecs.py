@@ -1,5 +1,6 @@
 """Turns the values of a declared type into JSON and back: with `_shapes`, or else with pydantic."""
 
+import dataclasses
 import json
 from contextlib import suppress
 from typing import Any, Protocol
@@ -34,6 +35,37 @@ def codec_of(annotation: Any, what: str) -> Codec:
         except Exception as error:
             reason = str(error).partition("\n")[0]
         raise TypeError(f"{what} cannot be checked: {reason}") from None
+
+
+def check_classes(codec: Codec, value: Any, form: Any) -> None:
+    """Raises `Misfit` if a member of a union would be read from its JSON form as another member."""
+    definitions = codec.schema.get("$defs", {})
+    declared = {*definitions, *(definition.get("title") for definition in definitions.values())}
+
+    def compare(sent: Any, read: Any, path: FieldPath) -> None:
+        own, other = type(sent).__name__, type(read).__name__
+        if own in declared and other in declared and own != other and not isinstance(sent, type(read)):
+            raise Misfit(path, f"{own} would be read as {other}, so give each a Literal field of its own")
+        read_items = _items_of(read)
+        for name, item in _items_of(sent).items():
+            compare(item, read_items.get(name), (*path, name))
+
+    if len(definitions) > 1:
+        try:
+            read = codec.read(form)
+        except Misfit:
+            return
+        compare(value, read, ())
+
+
+def _items_of(value: Any) -> dict[Any, Any]:
+    if dataclasses.is_dataclass(type(value)):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if is_model(type(value)):
+        return {name: item for name, item in vars(value).items() if name in type(value).model_fields}
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    return value if isinstance(value, dict) else {}
 
 
 class _StandardCodec:

@@ -52,6 +52,12 @@ def _integer(number: float) -> int:
     return int(number)
 
 
+def _decimal(form: str | float) -> Decimal:
+    if not (number := Decimal(str(form))).is_finite():
+        raise ValueError(form)
+    return number
+
+
 _NUMBERS = (int, float)
 # A type's schema, its classes in JSON, and what makes it of those. The forms are those of `to_json`.
 _SCALARS: dict[Any, tuple[Object, tuple[type, ...], Callable[[Any], Any]]] = {
@@ -73,7 +79,7 @@ _SCALARS: dict[Any, tuple[Object, tuple[type, ...], Callable[[Any], Any]]] = {
     ),
     time: ({"type": "string", "format": "time"}, (str,), lambda text: time.fromisoformat(_with_offset(text))),
     timedelta: ({"type": "number"}, _NUMBERS, lambda seconds: timedelta(seconds=seconds)),
-    Decimal: ({"type": ["string", "number"]}, (str, *_NUMBERS), lambda form: Decimal(str(form))),
+    Decimal: ({"type": ["string", "number"]}, (str, *_NUMBERS), _decimal),
     UUID: ({"type": "string", "format": "uuid"}, (str,), UUID),
     Path: ({"type": "string"}, (str,), Path),
 }

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, overload
 from weakref import WeakKeyDictionary
 
-from ._codecs import codec_of
+from ._codecs import check_classes, codec_of
 from ._errors import TypeMismatch
 from ._inputs import find_input
 from ._shapes import Misfit
@@ -94,8 +94,9 @@ def encode_input(task_type: TaskType, input: Any) -> Any:
     """The worker checks it, since only the worker's type counts."""
     try:
         form = task_type._input.write(input)
-    except (TypeError, ValueError, RecursionError) as error:
-        raise _mismatch("input", Misfit((), str(error))) from None
+        check_classes(task_type._input, input, form)
+    except (Misfit, TypeError, ValueError, RecursionError) as error:
+        raise _mismatch("input", error if isinstance(error, Misfit) else Misfit((), str(error))) from None
     if field := task_type._input.changed_field(input, form):
         raise _mismatch("input", Misfit((field,), "the handler would get another value from its JSON"))
     return form
@@ -113,6 +114,7 @@ def encode_output(task_type: TaskType, output: Any) -> Any:
     try:
         form = task_type._output.write(output)
         task_type._output.read(form)
+        check_classes(task_type._output, output, form)
     except (Misfit, TypeError, ValueError, RecursionError) as error:
         raise _mismatch("output", error if isinstance(error, Misfit) else Misfit((), str(error))) from None
     return form
