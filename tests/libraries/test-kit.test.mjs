@@ -87,7 +87,8 @@ test("new code is checked against the tasks that old code has parked", async (t)
       await task.approve("Go?");
     };
   const muster = await serving(t, withSteps("a"));
-  await muster.client.submit("job");
+  // The server ignores the case of a capability, so the check must too.
+  await muster.client.submit("Job");
   const verdicts = async (handler, options) =>
     (await muster.check(new Worker().task("job", handler), options)).map(({ verdict }) => verdict);
   assert.deepEqual(await verdicts(() => {}), ["diverges"]);

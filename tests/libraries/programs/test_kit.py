@@ -106,6 +106,7 @@ def test_new_code_is_checked_against_the_tasks_that_old_code_has_parked(muster):
         return worker
 
     muster.serve(with_steps("a"))
-    muster.client.submit("job")
+    # The server ignores the case of a capability, so the check must too.
+    muster.client.submit("Job")
     assert [task["reason"] for task in muster.check(with_steps("b", "a"))] == ["new_step"]
     assert [task["verdict"] for task in muster.check(with_steps("b", "a"), added={"b": 0})] == ["ok"]

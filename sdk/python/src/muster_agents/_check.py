@@ -16,6 +16,11 @@ from ._values import Object
 _REPLAYS_AT_ONCE = 16
 
 
+def _is_same(capability: str, other: str) -> bool:
+    """As the server compares them when it gives a task to a worker."""
+    return capability.strip().lower() == other.strip().lower()
+
+
 class Check:
     def __init__(
         self, registrations: Sequence[Registration], added: Mapping[str, Any], timeout_seconds: float
@@ -40,7 +45,7 @@ class Check:
 
     async def _check(self, api: ReadOnlyApi, task: Object) -> Finding:
         capability, version = task["capability"], task["version"]
-        alike = [served for served in self._registrations if served.capability == capability]
+        alike = [served for served in self._registrations if _is_same(served.capability, capability)]
         serving = [served for served in alike if version in (None, served.version, *served.continues)]
         if not serving:
             return unserved(capability, version, bool(alike))

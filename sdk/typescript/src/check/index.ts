@@ -26,6 +26,9 @@ interface Stopped {
   deadline: number;
 }
 
+/** As the server compares capabilities when it gives a task to a worker. */
+const normalized = (capability: string): string => capability.trim().toLowerCase();
+
 const nextClaim = (api: ReadOnlyApi, id: string): Promise<Claim> => api.request("GET", `${pathOf("tasks", id)}/replay`);
 
 export class Check {
@@ -52,7 +55,7 @@ export class Check {
   }
 
   async #check(api: ReadOnlyApi, { id, capability, version }: ParkedTask): Promise<Finding> {
-    const alike = this.registrations.filter((served) => served.capability === capability);
+    const alike = this.registrations.filter((served) => normalized(served.capability) === normalized(capability));
     const serving = alike.find((served) => [null, served.version, ...(served.continues ?? [])].includes(version));
     if (!serving) return unserved(capability, version, alike.length > 0);
     try {
