@@ -152,5 +152,8 @@ test("typed calls in Rust", async (t) => {
   const { code, details } = await failureOf(await project.client.submit("refund", { number: "seven" }));
   assert.deepEqual([code, details.field], ["invalid_input", "number"]);
   const key = project.env.MUSTER_CLIENT_KEY;
-  assert.match((await project.server.request("GET", "/a2a/refund/.well-known/agent-card.json", { key })).text, /integer/);
+  assert.match(
+    (await project.server.request("GET", "/a2a/refund/.well-known/agent-card.json", { key })).text,
+    /integer/,
+  );
 });

@@ -259,7 +259,9 @@ class TestServer:
             # Asking the node while a handler runs would only slow that down.
             running = [attempt.task for worker, _ in self._serving for attempt in worker._attempts()]
             if running:
-                tasks = [{**task, "status": "in_progress", "waiting": False, "waiting_for": []} for task in running]
+                tasks = [
+                    {**task, "status": "in_progress", "waiting": False, "waiting_for": []} for task in running
+                ]
                 return False
             wakes_ms = self._controls.wakes_ms.copy()
             pages = block_on(_loop(), self._operator.pages("/api/v1/admin/tasks", status="open", limit=100))

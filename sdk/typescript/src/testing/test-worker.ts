@@ -44,7 +44,13 @@ export class Controls {
   /** The tasks whose handlers are running. */
   running(): TaskRow[] {
     const tasks = this.consumers.flatMap((consumer) => consumer.heldTasks);
-    return tasks.map(({ id, capability }) => ({ id, capability, status: "in_progress", waiting: false, waiting_for: [] }));
+    return tasks.map(({ id, capability }) => ({
+      id,
+      capability,
+      status: "in_progress",
+      waiting: false,
+      waiting_for: [],
+    }));
   }
 
   crashAt(number: number): void {
