@@ -100,6 +100,19 @@ for (const [heading, file] of Object.entries({ Python: "worker.py", TypeScript: 
       await (await project.startFile(file, untyped)).says(/Serving refund/);
       assert.doesNotMatch(await card(headers), /euros/);
     });
+
+    await t.test("has the schema that any of the owner's agents has set last", async () => {
+      const [one, other] = await Promise.all([1, 2].map(() => server.agent({ owner: project.owner })));
+      const declare = ({ key }, refund) =>
+        server.ok("PUT", "/api/v1/agents/me", {
+          key,
+          body: { add_capabilities: ["refund"], input_schemas: { refund } },
+        });
+      await declare(one, { title: "euros" });
+      assert.match(await card(headers), /euros/);
+      await declare(other, null);
+      assert.doesNotMatch(await card(headers), /euros/);
+    });
   });
 }
 

@@ -2,7 +2,7 @@
 
 use axum::response::Response;
 use http::Uri;
-use http::header::{CACHE_CONTROL, ETAG, HeaderMap, HeaderValue, IF_NONE_MATCH, LAST_MODIFIED};
+use http::header::{CACHE_CONTROL, ETAG, HeaderMap, HeaderValue, IF_NONE_MATCH, LAST_MODIFIED, VARY};
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::audience::Viewer;
@@ -35,10 +35,10 @@ pub async fn show(
         Target::Agent(id) => public_agent(&app, id).await?,
         Target::Capability(_) => None,
     };
-    let schemas = match (&agent, party) {
-        (Some(agent), _) => app.core.conversations.input_schemas_of_agent(agent.id).await?,
-        (None, Ok(party)) => Box::pin(schema_for(&app, &party, &target)).await?.into_iter().collect(),
-        (None, Err(_)) => Vec::new(),
+    let schema = match (&agent, party) {
+        (Some(agent), _) => app.core.conversations.input_schema_of_agent(agent).await?,
+        (None, Ok(party)) => Box::pin(schema_for(&app, &party, &target)).await?,
+        (None, Err(_)) => None,
     };
     let trusted = if origin.is_proxied { &headers } else { &HeaderMap::new() };
     let scheme = if app.config.http.tls_certificate.is_some() || forwarded::is_secure(trusted) {
@@ -49,7 +49,7 @@ pub async fn show(
     let host = forwarded::original_host(trusted).unwrap_or_else(|| forwarded::host(&headers, &uri));
     let url =
         format!("{scheme}://{host}{}{}/", forwarded::prefix(trusted), uri.path().trim_end_matches(CARD_PATH));
-    let card = Json::of(&card(&target, &url, agent.as_ref(), &schemas));
+    let card = Json::of(&card(&target, &url, agent.as_ref(), schema.as_slice()));
     let tag = format!("\"{:x}\"", fingerprint(&card));
     let is_known = headers
         .get(IF_NONE_MATCH)
@@ -62,6 +62,7 @@ pub async fn show(
     response.headers_mut().extend(
         caching.into_iter().filter_map(|(name, value)| Some((name, HeaderValue::try_from(value).ok()?))),
     );
+    response.headers_mut().append(VARY, HeaderValue::from_static("authorization, x-api-key"));
     Ok(response)
 }
 

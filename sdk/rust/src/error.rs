@@ -189,7 +189,7 @@ impl Error {
         if let Some(step) = step {
             details["step"] = step.into();
         }
-        if self.code() == Some("invalid_input") {
+        if matches!(self.code(), Some("invalid_input" | "invalid_output")) {
             details["field"] = self.details()["field"].clone();
         }
         json!({ "type": self.code().unwrap_or(kind), "message": message, "details": details })

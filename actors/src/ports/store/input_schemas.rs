@@ -16,6 +16,6 @@ pub trait InputSchemaStore: Send + Sync + 'static {
         changes: SchemaChanges,
         now: Timestamp,
     ) -> StoreResult<()>;
-    /// Those of active agents, the one that was set last first. `of_all` ignores the search's audience.
+    /// For each capability of active agents, the one that was set last. `of_all` ignores the search's audience.
     async fn input_schemas(&self, search: CapabilitySearch, of_all: bool) -> StoreResult<Vec<InputSchema>>;
 }

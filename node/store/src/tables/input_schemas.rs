@@ -4,6 +4,7 @@ use async_trait::async_trait;
 use muster_actors::ports::store::{CapabilitySearch, InputSchemaStore, StoreResult};
 use muster_protocol::agents::input_schemas::{InputSchema, SchemaChanges};
 use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 
 use super::agents;
@@ -13,19 +14,13 @@ use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
 async fn set(sql: &Sql<'_>, agent: AgentId, changes: &SchemaChanges, now: Timestamp) -> Result<(), Failure> {
     agents::lock(sql, agent).await?;
-    for (capability, schema) in changes {
-        sql.execute(
-            "DELETE FROM input_schemas WHERE agent = ?1 AND folded = ?2",
-            &values![agent, capability],
-        )
-        .await?;
-        if let Some(schema) = schema {
-            let insert =
-                "INSERT INTO input_schemas (agent, folded, updated_at, document) VALUES (?1, ?2, ?3, ?4)";
-            sql.execute(insert, &values![agent, capability, now, schema]).await?;
-        }
-    }
-    Ok(())
+    // A schema that is removed leaves `null`, which overrules the older ones of other agents.
+    let upsert = "INSERT INTO input_schemas (agent, folded, updated_at, document) VALUES (?1, ?2, ?3, ?4)
+        ON CONFLICT (agent, folded) DO UPDATE SET updated_at = excluded.updated_at, document = excluded.document";
+    let row = |(capability, schema): (&String, _)| {
+        Vec::from(values![agent, capability.clone(), now, Json::of(schema)])
+    };
+    sql.each(upsert, &changes.iter().map(row).collect::<Vec<_>>()).await.map(drop)
 }
 
 /// For an agent whose capabilities have changed.
@@ -39,10 +34,13 @@ async fn list(sql: &Sql<'_>, search: &CapabilitySearch, of_all: bool) -> Result<
     let (in_audience, whose) =
         if of_all { ("?3::uuid IS NULL", Value::Null) } else { agents::audience(search) };
     let query = format!(
-        "SELECT (SELECT max(capability) FROM agent_capabilities c WHERE c.agent = s.agent AND c.folded = s.folded), document
-        FROM agents JOIN input_schemas s ON agents.id = s.agent
-        WHERE status = 'active' AND agents.id <> ?1 AND {in_audience} AND (?4::text IS NULL OR folded = ?4)
-        ORDER BY s.updated_at DESC, s.agent DESC, folded LIMIT ?2"
+        "SELECT (SELECT max(capability) FROM agent_capabilities c WHERE c.agent = newest.agent AND c.folded = newest.folded),
+            (SELECT document FROM input_schemas d WHERE d.agent = newest.agent AND d.folded = newest.folded)
+        FROM (SELECT agent, folded, octet_length(document) AS bytes,
+                row_number() OVER (PARTITION BY folded ORDER BY s.updated_at DESC, agent DESC) AS place
+            FROM agents JOIN input_schemas s ON agents.id = agent
+            WHERE status = 'active' AND agents.id <> ?1 AND {in_audience} AND (?4::text IS NULL OR folded = ?4)) AS newest
+        WHERE place = 1 AND bytes <> length('null') ORDER BY folded LIMIT ?2"
     );
     let values: Vec<_> = values![search.client, search.limit]
         .into_iter()
