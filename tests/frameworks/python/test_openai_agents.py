@@ -1,8 +1,10 @@
 """An agent of the OpenAI Agents SDK does on Muster what it does without."""
 
+import contextlib
 import dataclasses
 import itertools
 import json
+import uuid
 from pathlib import Path
 
 import agents
@@ -16,7 +18,7 @@ from openai_agents_runs import by_agent, config, in_turn, parts, pattern, texts,
 from scripted_model import Reply, call, say
 from scripted_responses import ResponsesWorld, act
 
-from muster_agents import Fatal
+from muster_agents import Fatal, TaskFailed, Worker
 from muster_agents.openai_agents import run
 from muster_agents.testing import TestServer
 
@@ -130,6 +132,46 @@ def test_the_first_agents_guardrail_outlasts_a_handoff_and_what_it_rejects_stays
     assert world.results[1].startswith("InputGuardrailTripwireTriggered")
     assert said(world.requests[-1])[0] == ("system", "billing")
     assert (len(world.requests), "secret" in json.dumps(world.requests)) == (3, False)
+
+
+@pytest.mark.parametrize(("is_caught", "options"), [(True, {}), (False, {}), (False, {"memory": None})])
+def test_an_unanswered_message_goes_with_the_turn_that_a_guardrail_rejects(comparison, is_caught, options):
+    def screen(_context, _agent, items):
+        return GuardrailFunctionOutput(None, "secret" in json.dumps(items))
+
+    agent = Agent("a", input_guardrails=[agents.input_guardrail(screen)])
+    world, rules = ResponsesWorld(Pattern("", lambda _: say("Yes."), None, None)), "Be brief."
+
+    async def handler(task):
+        if task.text == "secret":
+            raise Fatal("before the guardrail")
+        with contextlib.suppress(agents.InputGuardrailTripwireTriggered if is_caught else ()):
+            await run(task, agent, run_config=config(world), **options)
+
+    name, worker = uuid.uuid4().hex, Worker()
+    worker.task(name)(handler)
+    comparison.server.serve(worker)
+    first = {"context": [{"role": "system", "parts": [{"type": "text", "text": rules}]}]}
+    for message, fields in [("secret", first), ("two", {}), ("three", {}), ("four", {})]:
+        with contextlib.suppress(TaskFailed):
+            comparison.server.run(name, message, conversation=name, **fields)
+    assert [said(request) for request in world.requests] == [
+        [("system", rules), ("user", "three")],
+        [("system", rules), ("user", "three"), ("assistant", "Yes."), ("user", "four")],
+    ]
+
+
+def test_a_hook_may_change_its_own_fields(converse):
+    @dataclasses.dataclass
+    class Noting(agents.AgentHooks):
+        names: list
+
+        async def on_start(self, context, agent):
+            self.names.append(agent.name)
+
+    hooks = Noting([])
+    world = converse(lambda _: say("Yes."), running(lambda _: Agent("a", hooks=hooks)))
+    assert (world.results, hooks.names) == (["Yes."], ["a"])
 
 
 def test_the_first_agent_answers_once_a_deploy_has_removed_the_last(converse):

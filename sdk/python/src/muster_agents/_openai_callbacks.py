@@ -59,7 +59,8 @@ def recorded_hooks(steps: Steps, original: Any) -> Any:
 async def _call_hook(label: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
     before = Snapshot([given for given in (*args, *kwargs.values()) if isinstance(given, Agent | list)])
     await call(hook, *args, **kwargs)
-    if any(before.changes()):
+    # Hooks that are a dataclass are reached through their agent, and may change their own fields.
+    if any("hooks" not in path[:-1] for _, path, _ in before.changes()):
         raise Fatal(
             f"the {label} has changed its agent or items, which a replay would not do: "
             "use is_enabled, dynamic instructions or call_model_input_filter"

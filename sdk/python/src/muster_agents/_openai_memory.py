@@ -16,7 +16,7 @@ from agents import Agent, InputGuardrailTripwireTriggered, ItemHelpers, RunResul
 
 from ._api import path_of
 from ._attempt import log
-from ._exchanges import Exchange
+from ._exchanges import NO_MESSAGE, Exchange
 from ._files import File
 from ._history import History
 from ._openai_refusals import reachable
@@ -36,8 +36,8 @@ class Memory:
         self._items: list[Any] = []
         # How many of the items this run need not send.
         self._sent = 0
-        # The turns between the kept items and this one, and which of their files the model takes.
-        self._earlier_turns: list[Object] = []
+        # The turns since the kept items, with this one, and which of their files the model takes.
+        self._turns: list[Object] = []
         self._suits: Callable[[File], bool] = File.suits_openai
 
     async def read(self) -> None:
@@ -68,10 +68,8 @@ class Memory:
         # `task.history()` does not tell why a turn has failed.
         path = f"{path_of('tasks', self._task.id)}/history"
         *earlier, own = await self._task._attempt.api.turns(path, after=self._state.get("upto"))
-        if self._name is not None:
-            earlier = [_without_message(turn) if _was_rejected(turn) else turn for turn in earlier]
-        self._earlier_turns, self._suits = [*earlier, _without_message(own)], suits
-        return [*self._items[self._sent :], *self._items_of([*earlier, {**own, "parts": []}])]
+        self._turns, self._suits = [*earlier, {**own, "parts": []}], suits
+        return [*self._items[self._sent :], *self._items_of(_without_rejected(self._turns))]
 
     def keep(self, result: RunResult, last_agent: Agent[Any], has_response_ids: bool) -> None:
         if self._name is None:
@@ -86,7 +84,10 @@ class Memory:
     def keep_without_message(self) -> None:
         """For a handler that catches an input guardrail's error, and completes the turn."""
         if self._name is not None:
-            items = [*self._items, *self._items_of(self._earlier_turns)]
+            added = self._items_of(_without_rejected(self._turns, is_last_rejected=True))
+            if added[-1:] == [{"role": "user", "content": NO_MESSAGE}]:
+                added.pop()
+            items = [*self._items, *added]
             self._task.keep({**self._state, "upto": self._task.id, "items": items}, self._name)
 
     def _named(self, name: str) -> list[Agent[Any]]:
@@ -103,6 +104,21 @@ class Memory:
             if call.id in kept_ids:
                 call.id = next(unused)
         return [item for exchange in exchanges for item in _items(exchange)]
+
+
+def _without_rejected(turns: list[Object], is_last_rejected: bool = False) -> list[Object]:
+    """A guardrail has judged a message together with the unanswered ones before it, which would trip it for ever."""
+    kept: list[Object] = []
+    is_rejected = is_last_rejected
+    for turn in reversed(turns):
+        is_rejected = _was_rejected(turn) or (is_rejected and _is_unanswered(turn))
+        kept.append(_without_message(turn) if is_rejected else turn)
+    return kept[::-1]
+
+
+def _is_unanswered(turn: Object) -> bool:
+    has_output = any(part["type"] in ("text", "tool_call") for part in turn["parts"])
+    return turn["status"] != "completed" and not has_output
 
 
 def _was_rejected(turn: Object) -> bool:
