@@ -192,6 +192,49 @@ test("the next turn gets what has failed, or other code has answered, after the 
   assert.deepEqual(rolesAndTexts(world.requests.at(-1)), expected);
 });
 
+test("a message that was refused is not joined with the next", async () => {
+  const world = await comparison.onMuster({
+    turns: ["secret", "two", "three"],
+    script: (request) => (request.text.includes("secret") ? Promise.reject(new RangeError("no")) : echo(request)),
+    agent: plainly,
+  });
+  assert.deepEqual(world.results, [{ failed: "RangeError" }, "two", "three"]);
+  assert.deepEqual(rolesAndTexts(world.requests[1]), ["user: secret", "assistant: [No answer]", "user: two"]);
+});
+
+test("a conversation's system message reaches the model in each turn, after the agent's own", async () => {
+  const context = [{ role: "system", parts: [{ type: "text", text: "Given." }] }];
+  const settings = ({ model }) => ({ model, instructions: "Own." });
+  for (const agent of [settings, (world) => new ToolLoopAgent(settings(world))]) {
+    const world = comparison.open({ script: echo, agent });
+    await comparison.server.run("agent", "one", { conversation: world.name, context });
+    await comparison.server.run("agent", "two", { conversation: world.name });
+    const systems = world.requests.map(({ prompt }) => prompt.filter(({ role }) => role === "system"));
+    assert.deepEqual(
+      systems.map((messages) => messages.map(({ content }) => content).join(" ")),
+      ["Own. Given.", "Own. Given."],
+    );
+  }
+});
+
+test("a replay skips a tool's callbacks, and tells the model of its error in the same words", async () => {
+  const error = Object.assign(new Error("no"), { toString: () => "in its own words" });
+  const world = await oneTurn({
+    script: (request) => (request.results.length === 1 ? call("pay", { what: "it" }) : calling("look")(request)),
+    agent: (world) =>
+      agentWith(world, {
+        look: acting(world, "look", {
+          onInputStart: () => world.effect("start"),
+          onInputAvailable: () => world.effect("available"),
+          execute: () => Promise.reject(error),
+        }),
+        pay: acting(world, "pay", { needsApproval: true }),
+      }),
+  });
+  assert.deepEqual(world.effects, [["start"], ["available"], ["pay", "it"]]);
+  assert.deepEqual(world.results, ['["in its own words","pay it"]']);
+});
+
 test("a call of another turn does not repeat a kept call's id", async () => {
   const world = await comparison.onMuster({
     turns: ["other", "kept", "other", "last"],

@@ -45,7 +45,14 @@ export function ofModel(error: unknown): unknown {
 }
 
 /** What a function has returned or thrown, in a form for a step's result. */
-export type Outcome<Value> = { value: Value } | { error: { name: string; message: string } } | { thrown: unknown };
+export type Outcome<Value> = { value: Value } | { error: RecordedError } | { thrown: unknown };
+
+interface RecordedError {
+  name: string;
+  message: string;
+  /** What the model is told. An error's class may have its own `toString`, as Node's and zod's have. */
+  text: string;
+}
 
 /** For functions whose errors the SDK deals with. Only Muster's own errors fail the step. */
 export async function outcomeOf<Value>(work: () => Value | PromiseLike<Value>): Promise<Outcome<Value>> {
@@ -53,12 +60,16 @@ export async function outcomeOf<Value>(work: () => Value | PromiseLike<Value>): 
     return { value: await work() };
   } catch (error) {
     if (isForMuster(error)) throw error;
-    return error instanceof Error ? { error: { name: error.name, message: error.message } } : { thrown: error ?? null };
+    if (!(error instanceof Error)) return { thrown: error ?? null };
+    return { error: { name: error.name, message: error.message, text: String(error) } };
   }
 }
 
+const restored = ({ text, ...fields }: RecordedError): Error =>
+  Object.defineProperty(Object.assign(new Error(), fields), "toString", { value: () => text });
+
 export const errorOf = (outcome: Outcome<unknown>): unknown =>
-  "error" in outcome ? Object.assign(new Error(), outcome.error) : "thrown" in outcome ? outcome.thrown : undefined;
+  "error" in outcome ? restored(outcome.error) : "thrown" in outcome ? outcome.thrown : undefined;
 
 export function valueOf<Value>(outcome: Outcome<Value>): Value {
   if ("error" in outcome || "thrown" in outcome) throw errorOf(outcome);

@@ -69,7 +69,7 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
   const { id, instructions } = isAgent ? ((agent as ai.ToolLoopAgent).settings ?? {}) : { id: undefined, ...settings };
   const input = prompt ?? messages;
   const own = new Run(task, approver, quiet);
-  const start = starterOf(own, isAgent ? agent : undefined, settings);
+  const start = starterOf(own, isAgent ? agent : undefined, settings, input === undefined);
 
   const byDefault = input === undefined ? `ai-sdk${id ? `:${id}` : ""}` : null;
   const name = own.isInStep || memory === null ? null : (memory ?? byDefault);

@@ -1,6 +1,8 @@
 // The SDK's own messages from one turn to the next.
 
 import type { ModelMessage, ToolContent } from "ai";
+import { NO_ANSWER } from "../client/exchanges.js";
+import type { History } from "../client/history.js";
 import type { WorkerTask } from "../worker/task.js";
 import { bytesAsBase64, withUrl } from "./files.js";
 
@@ -32,11 +34,17 @@ export async function readMessages(
   const kept = messages.map((message) => mapItems(message, withUrl));
   if (input !== undefined)
     return [...kept, ...(typeof input === "string" ? [{ role: "user", content: input } as const] : input)];
-  const later = withOtherIds((await task.history({ after: upto })).aiSdk() as ModelMessage[], kept);
-  // Providers take a system message only at the start, where a history has at most one.
-  const system = later[0]?.role === "system" ? later.shift() : undefined;
-  const isKnown = kept.some(({ role, content }) => role === "system" && content === system?.content);
-  return [...(system && !isKnown ? [system] : []), ...kept, ...later];
+  return [...kept, ...withOtherIds(messagesOf(await task.history({ after: upto })), kept)];
+}
+
+/** Joined with a message that a guardrail has refused, this turn's would be refused too, and so would all later ones. */
+function messagesOf(history: History): ModelMessage[] {
+  if (history.at(-2)?.suspect) {
+    const earlier = (history.slice(0, -1) as History).aiSdk() as ModelMessage[];
+    if (earlier.at(-1)?.role === "user")
+      history.splice(-1, 0, { role: "assistant", text: NO_ANSWER, parts: [{ type: "text", text: NO_ANSWER }] });
+  }
+  return history.aiSdk() as ModelMessage[];
 }
 
 /** A history's ids are unique only within that history. */

@@ -36,13 +36,19 @@ export function starterOf(
   run: Run,
   agent: object | undefined,
   settings: Settings,
+  readsConversation: boolean,
 ): (input: Settings) => Result | Promise<Result> {
   refuseUnsupported(settings);
   const abortSignal = settings.abortSignal ? AbortSignal.any([run.signal, settings.abortSignal]) : run.signal;
   const call = { ...withRecordedCallbacks(run, settings), abortSignal };
   // By default the SDK logs each error, which `run` throws anyway.
   const onError = (): void => {};
-  if (!agent) return (input) => ai.streamText({ onError, ...recorded(run, call), ...input } as StreamTextOptions);
+  // A conversation has no system message of an end user, and with one from a backend the SDK would refuse each turn.
+  const prepared = (given: Settings): Settings => ({
+    ...recorded(run, given),
+    allowSystemInMessages: given.allowSystemInMessages ?? readsConversation,
+  });
+  if (!agent) return (input) => ai.streamText({ onError, ...prepared(call), ...input } as StreamTextOptions);
 
   if (!(agent instanceof ai.ToolLoopAgent) || agent.stream !== ai.ToolLoopAgent.prototype.stream)
     throw new Fatal("run() takes a ToolLoopAgent that has its own stream() unchanged, or the settings of streamText");
@@ -50,7 +56,7 @@ export function starterOf(
   const copy = new ai.ToolLoopAgent({
     onError,
     ...withRecordedCallbacks(run, own),
-    prepareCall: async (given: Settings) => recorded(run, (await prepareCall?.(given)) ?? given),
+    prepareCall: async (given: Settings) => prepared((await prepareCall?.(given)) ?? given),
   } as never);
   return (input) => copy.stream({ ...call, ...input } as never);
 }

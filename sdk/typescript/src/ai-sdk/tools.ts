@@ -34,8 +34,21 @@ function recordedRule(run: Run, name: string, rule: unknown): unknown {
   return decide;
 }
 
+function recordedCallback(run: Run, name: string, callback: unknown): unknown {
+  if (typeof callback !== "function") return callback;
+  return (event: { toolCallId: string }) =>
+    run.step({ name, id: event.toolCallId }, async () => {
+      await (callback as (event: unknown) => unknown)(event);
+    });
+}
+
 function recordedTool(run: Run, name: string, tool: Tool): Tool {
-  const own = { ...tool, needsApproval: recordedRule(run, "needsApproval", tool.needsApproval) };
+  const own = {
+    ...tool,
+    needsApproval: recordedRule(run, "needsApproval", tool.needsApproval),
+    onInputStart: recordedCallback(run, "onInputStart", tool.onInputStart),
+    onInputAvailable: recordedCallback(run, "onInputAvailable", tool.onInputAvailable),
+  };
   if (!tool.execute) return own as Tool;
   const { toModelOutput } = tool;
   const forModel = new Map<string, ModelOutput>();

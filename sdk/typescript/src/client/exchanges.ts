@@ -16,7 +16,7 @@ export interface HistoryMessage {
 }
 
 const NO_MESSAGE = "[No message]";
-const NO_ANSWER = "[No answer]";
+export const NO_ANSWER = "[No answer]";
 const NO_RESULT = "[No result]";
 const SYSTEM_ROLES = ["system", "developer"];
 /** Anthropic's characters, and OpenAI's lengths. */
