@@ -56,6 +56,8 @@ class Place(NamedTuple):
 current_place: ContextVar[Place | None] = ContextVar("muster_place", default=None)
 # Takes the output of a graph's nodes, which run beside the steps that record them and so have no scope.
 node_output: ContextVar[Callable[[Object], None] | None] = ContextVar("muster_node_output", default=None)
+# Gives the idempotency key of the node that calls it.
+node_key: ContextVar[Callable[[], str] | None] = ContextVar("muster_node_key", default=None)
 
 
 class Attempt:

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
-from ._attempt import Attempt
+from ._attempt import Attempt, node_key
 from ._encoding import Declared, decode_result, encode_result
 from ._errors import Fatal, Retry, RetryLater, TimedOut, describe
 from ._records import Record, is_finished, state_of
@@ -165,6 +165,8 @@ class StepRun:
 
 async def idempotency_key(attempt: Attempt) -> str:
     """The key is stored before it is used. So it does not depend on how a replay recognises the step."""
+    if key_of_node := node_key.get():
+        return key_of_node()
     scope = attempt.scope()
     if not scope.parent:
         raise Fatal("task.idempotency_key() is for the function of a step")
