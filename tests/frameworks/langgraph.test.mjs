@@ -6,6 +6,7 @@ import { sized } from "../harness/size.mjs";
 import { pytest } from "./lib/pytest.mjs";
 
 const FILES = [
+  "tests/frameworks/python/test_langgraph_edges.py",
   "tests/frameworks/python/test_langgraph_patterns.py",
   "tests/frameworks/python/test_langgraph_runs.py",
   "tests/frameworks/python/test_langgraph_saver.py",

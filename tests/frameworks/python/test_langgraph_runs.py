@@ -318,7 +318,7 @@ def test_the_next_turn_gets_the_state_and_the_turns_that_have_left_none(bench):
     bench.use_graph(remembering())
     bench.turn("one")
     bench.failure("fail")
-    assert bench.turn("three").result == ["one", "note", "Hi.", "fail\n\nthree", "note", "Hi."]
+    assert bench.turn("three").result == ["one", "note", "Hi.", "fail", "[No answer]", "three", "note", "Hi."]
 
 
 async def without_memory(task):

@@ -16,10 +16,10 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.channels import UntrackedValue
 from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.config import get_config
-from langgraph.types import Command
+from langgraph.types import Command, Send
 
-from ._attempt import node_output
-from ._errors import ReplayDiverged
+from ._attempt import node_key, node_output
+from ._errors import Fatal, ReplayDiverged
 from ._langgraph_callbacks import Callbacks, node_id_in
 from ._langgraph_journal import Entry, Journal
 from ._langgraph_limits import Limits
@@ -36,6 +36,9 @@ _STEP = "graph"
 _BATCH_SECONDS = 0.02
 # Tells a subgraph that its parent resumes.
 _RESUMING = "__pregel_resuming"
+# The channels that tell which nodes are due: by an edge, and by a `Send`.
+_EDGE_TO = "branch:to:"
+_SENDS = "__pregel_tasks"
 
 
 @dataclass
@@ -59,6 +62,7 @@ class Invocation:
     def __init__(self, run: Run, input: Any) -> None:
         self._run = run
         self._input = input
+        self._has_replayed = False
         self._limits = Limits()
         self._changed = Notifier()
         self._journal: Journal | None = None
@@ -89,6 +93,8 @@ class Invocation:
                 else:
                     self._replay(record)
                 if stop := record.get("stop"):
+                    if not self._journal:
+                        self._check_due_nodes()
                     return dict(stop)
         finally:
             await self._close()
@@ -100,6 +106,8 @@ class Invocation:
             given[_RESUMING] = False
             self._limits.forget(given["checkpoint_ns"])
         self._run.view.note_state(saved.checkpoint["channel_values"])
+        for _, channel, value in saved.pending_writes or ():
+            self._run.view.note_state({channel: value})
         return self._limits.restore(config, saved)
 
     def on_checkpoint(self, config: RunnableConfig, row: Object) -> None:
@@ -113,12 +121,28 @@ class Invocation:
     def _replay(self, record: Object) -> None:
         if "run" in record and record.get("after") != self._run.memory.upto:
             raise ReplayDiverged("the graph began from another state: its name or `memory` has changed")
+        self._has_replayed = True
         self._run.saver.load(record)
         for row in record.get("rows", ()):
             self._limits.count(row)
         # The input is in the rows, but an answer only once its node has finished.
         if not (isinstance(self._input, Command) and self._input.resume):
             self._input = None
+
+    def _check_due_nodes(self) -> None:
+        """LangGraph would pass over a node that a deploy has renamed or removed, and end as if all were done."""
+        run = self._run
+        if not (saved := run.saver.get_tuple({"configurable": {"thread_id": run.saver.thread}})):
+            return
+        writes = [write[1:] for write in saved.pending_writes or ()]
+        for channel, value in [*saved.checkpoint["channel_values"].items(), *writes]:
+            due = [channel.removeprefix(_EDGE_TO)] if channel.startswith(_EDGE_TO) else []
+            if channel == _SENDS:
+                due = [
+                    it.node for it in (value if isinstance(value, list) else [value]) if isinstance(it, Send)
+                ]
+            if missing := [name for name in due if name not in run.graph.nodes]:
+                raise ReplayDiverged(f"the graph no longer has the node {missing[0]!r}, which is due")
 
     async def _step(self, *_: Any) -> Any:
         journal, recorded = self._journal or await self._start(), Entry()
@@ -142,6 +166,8 @@ class Invocation:
 
     async def _start(self) -> Journal:
         await self._run.memory.load(self._run.saver)
+        if self._has_replayed:
+            self._check_due_nodes()
         if self._input is ...:
             self._input = await self._run.memory.conversation()
         loop = asyncio.get_running_loop()
@@ -153,6 +179,7 @@ class Invocation:
 
     async def _run_graph(self, journal: Journal, callbacks: Callbacks) -> None:
         node_output.set(lambda part: journal.write(_calling_node(), part))
+        node_key.set(_idempotency_key)
         try:
             journal.stop(self._run.saver.values.store(await self._result(callbacks)))
         except Exception as error:
@@ -201,6 +228,13 @@ def _calling_node() -> str:
     with suppress(RuntimeError):
         return node_id_in(get_config().get("metadata"))
     return ""
+
+
+def _idempotency_key() -> str:
+    """A node's id comes from its checkpoint, which is stored before the node runs."""
+    if id := _calling_node():
+        return id
+    raise Fatal("before Python 3.11, an async node has no idempotency_key()")
 
 
 def _with_callbacks(config: RunnableConfig, handlers: list[Any]) -> RunnableConfig:

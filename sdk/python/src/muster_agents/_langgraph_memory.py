@@ -8,16 +8,23 @@ from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.channels import AnyValue, EphemeralValue, LastValue
 from langgraph.pregel import Pregel
 
+from ._api import path_of
 from ._attempt import Attempt
-from ._errors import Fatal
+from ._errors import Fatal, make_fatal
+from ._exchanges import NO_MESSAGE
+from ._history import History
+from ._langgraph_messages import messages_in
 from ._langgraph_saver import Saver
-from ._langgraph_view import messages_in
+from ._reasoning import object_at
 from ._task import Task
 from ._values import Object
 
 Graph = Pregel[Any, Any, Any, Any]
 
 _NO_RESULT = "[No result]"
+_NO_ANSWER = "[No answer]"
+# The error of LangChain's `PIIMiddleware`, which would raise it again in each turn that has the same message.
+_BLOCKED = "PIIDetectionError"
 # The names that a turn's runs have taken.
 _taken: WeakKeyDictionary[Attempt, set[str]] = WeakKeyDictionary()
 
@@ -60,14 +67,28 @@ class Memory:
 
     async def conversation(self) -> Object:
         """The default input: the messages that the graph's state does not have yet."""
-        if not _collects_messages(self._graph):
+        if self._name is None or not _collects_messages(self._graph):
             return {"messages": (await self._task.history()).openai()}
-        history = await self._task.history(after=self.upto)
+        history = await self._unseen_turns()
         # Model APIs refuse a call without a result.
         results = [
             {"role": "tool", "tool_call_id": id, "content": _NO_RESULT} for id in self._kept.get("open", ())
         ]
         return {"messages": [*results, *history.openai()]}
+
+    async def _unseen_turns(self) -> History:
+        # `task.history()` does not tell why a turn has failed.
+        path = f"{path_of('tasks', self._task.id)}/history"
+        *turns, own = await self._task._attempt.api.turns(path, after=self.upto)
+        earlier = [_without_message(turn) if self._was_blocked(turn) else turn for turn in turns]
+        exchanges = History.of(earlier).exchanges()
+        if exchanges and exchanges[-1].role == "user" and exchanges[-1].text != NO_MESSAGE:
+            # Otherwise both would be one message, and nodes that read the last would act on the earlier again.
+            earlier[-1] = {**earlier[-1], "parts": [{"type": "text", "text": _NO_ANSWER}]}
+        return History.of([*earlier, {**own, "parts": []}])
+
+    def _was_blocked(self, turn: Object) -> bool:
+        return object_at(turn, "error").get("type") == _BLOCKED or turn["id"] in self._kept.get("blocked", ())
 
     def keep(self, saver: Saver, state: Any) -> None:
         if self._name is not None:
@@ -75,9 +96,21 @@ class Memory:
                 {"upto": self._task.id, "open": _open_calls(state), **saver.compact()}, self._name
             )
 
-    def give_up(self) -> None:
-        """After an error, so that the handler may run the graph again."""
+    async def give_up(self, error: Exception) -> None:
+        """After an error, so that the handler may run the graph again, or complete the turn without it."""
         self._taken.discard(self._name or "")
+        if type(error).__name__ != _BLOCKED:
+            return
+        # Another try would get the same verdict.
+        make_fatal(error)
+        if self._name is not None:
+            kept = await self._task.state(self._name)
+            self._task.keep({**kept, "blocked": [*kept.get("blocked", ()), self._task.id]}, self._name)
+
+
+def _without_message(turn: Object) -> Object:
+    context = [message for message in turn["context"] or [] if message["role"] in ("system", "developer")]
+    return {**turn, "context": context, "message": None, "parts": []}
 
 
 def _has_answers(input: Any) -> bool:
@@ -103,7 +136,7 @@ def _collects_messages(graph: Graph) -> bool:
 def _open_calls(state: Any) -> list[str | None]:
     """The calls at the end of the state's messages that have no result, as after a denied `interrupt_before`."""
     answered = set()
-    for message in reversed(list(messages_in(state))):
+    for _, message in reversed(messages_in(state)):
         if not isinstance(message, ToolMessage):
             calls = message.tool_calls if isinstance(message, AIMessage) else []
             return [call["id"] for call in calls if call["id"] not in answered]

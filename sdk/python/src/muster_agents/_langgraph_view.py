@@ -1,14 +1,14 @@
 """Turns LangChain's messages into parts, and remembers which of them the task's readers have got. It does no I/O."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langgraph.constants import END
-from langgraph.types import Overwrite
 
 from ._files import without_files
+from ._langgraph_messages import id_of, items_in, messages_in
 from ._langgraph_saver import Writes
 from ._values import Object, as_text, digest
 
@@ -53,7 +53,9 @@ class View:
         self._open_calls: dict[str, str] = {}
         self._keys: set[str] = set()
         # The ids of the messages that the graph was given.
-        self._known: set[str | None] = set()
+        self._known: set[str] = set()
+        # The given or shown messages that have no id, by their address. Holding them keeps that from being used again.
+        self._known_objects: dict[int, Any] = {}
 
     def load(self, record: Object) -> None:
         """Takes a step's result."""
@@ -71,7 +73,11 @@ class View:
         """A subgraph returns the messages that it was given, too."""
         if isinstance(state, Mapping):
             state = [state.get(channel) for channel in (*_SHOWN_CHANNELS, _PREVIOUS)]
-        self._known.update(message.id for message in messages_in(state))
+        for item in items_in(state):
+            if own_id := id_of(item):
+                self._known.add(own_id)
+            else:
+                self._known_objects[id(item)] = item
 
     def of_reply(self, message: BaseMessage, was_streamed: bool) -> Output:
         """For the end of a model call that is not private."""
@@ -82,19 +88,24 @@ class View:
         """For the new messages of a node that has finished."""
         output = Output()
         for channel, value in writes:
-            for message in messages_in(value) if channel in (*_SHOWN_CHANNELS, _RETURN) else ():
-                is_new = message.id not in self._known and f"message {message.id}" not in self._keys
+            for item, message in messages_in(value) if channel in (*_SHOWN_CHANNELS, _RETURN) else ():
+                if message.id:
+                    is_new = message.id not in self._known and _key_of(message) not in self._keys
+                else:
+                    is_new = id(item) not in self._known_objects
                 is_reply = f"reply {message.id}" in self._keys
                 if is_new and isinstance(message, ToolMessage):
                     output.extend(self._of_result(message))
                 elif is_new and isinstance(message, AIMessage) and (is_reply or channel != _RETURN):
                     output.extend(self._of_answer(message, is_reply))
+                if not message.id and (channel != _RETURN or isinstance(message, ToolMessage)):
+                    self._known_objects[id(item)] = item
         return output
 
     def withheld_text(self, result: Any) -> str:
         """The text of the run's own messages as they are in its result, unless it was streamed."""
-        answers = [it for it in messages_in(result) if isinstance(it, AIMessage) and not self.streams]
-        return "".join(it.text for it in answers if f"message {it.id}" in self._keys)
+        answers = [it for _, it in messages_in(result) if isinstance(it, AIMessage) and not self.streams]
+        return "".join(it.text for it in answers if _key_of(it) in self._keys)
 
     def is_open(self, call: str) -> bool:
         return call in self._open_calls
@@ -105,7 +116,7 @@ class View:
         return [id for id, hash in self._open_calls.items() if hash == wanted]
 
     def _of_answer(self, message: AIMessage, is_reply: bool) -> Output:
-        output = Output(keys=self._note(f"message {message.id}"))
+        output = Output(keys=self._note(_key_of(message)))
         # A node may copy a model's text into a message of its own.
         if self.streams and not is_reply and f"text {digest(str(message.text))}" not in self._keys:
             output.parts += content_parts(message)
@@ -120,13 +131,15 @@ class View:
     def _of_result(self, message: ToolMessage) -> Output:
         call, outcome = message.tool_call_id, "error" if message.status == "error" else "output"
         part = {"type": "tool_result", "call": call, outcome: without_files(message.content)}
-        return Output(
-            [] if call in self.denied else [part], self._note(f"message {message.id}"), {call: None}
-        )
+        return Output([] if call in self.denied else [part], self._note(_key_of(message)), {call: None})
 
     def _note(self, *keys: str) -> list[str]:
         self._keys.update(keys)
         return list(keys)
+
+
+def _key_of(message: BaseMessage) -> str:
+    return f"message {message.id or digest(str(message.text))}"
 
 
 def content_parts(message: BaseMessage) -> list[Object]:
@@ -134,17 +147,3 @@ def content_parts(message: BaseMessage) -> list[Object]:
     blocks: list[Any] = message.content_blocks
     texts = ((block["type"], block.get(block["type"])) for block in blocks)
     return [{"type": kind, "text": text} for kind, text in texts if kind in ("text", "reasoning") and text]
-
-
-def messages_in(value: Any) -> Iterator[BaseMessage]:
-    if isinstance(value, BaseMessage):
-        yield value
-    elif isinstance(value, list | tuple):
-        for item in value:
-            yield from messages_in(item)
-    elif isinstance(value, Overwrite):
-        yield from messages_in(value.value)
-    elif isinstance(value, Mapping):
-        yield from messages_in(value.get("messages"))
-    elif hasattr(value, "messages"):
-        yield from messages_in(value.messages)

@@ -59,8 +59,8 @@ async def run(
     questions = Questions(task, own.view, to, approvals)
     try:
         result, state = await _run_to_end(own, ... if input is None else input, questions)
-    except Exception:
-        own.memory.give_up()
+    except Exception as error:
+        await own.memory.give_up(error)
         raise
     await write_withheld(task, own.view.withheld_text(result))
     own.memory.keep(saver, state)

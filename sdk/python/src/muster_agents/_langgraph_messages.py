@@ -1,0 +1,49 @@
+"""Finds the messages in a graph's state or writes, where they may be LangChain's objects, dicts or pairs."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+from langchain_core.messages import BaseMessage, convert_to_messages
+from langgraph.types import Overwrite
+
+_ROLES = ("user", "human", "assistant", "ai", "tool", "system", "developer")
+
+
+def items_in(value: Any) -> Iterator[Any]:
+    """The messages as they are."""
+    match value:
+        case BaseMessage():
+            yield value
+        case {"role": role, "content": _} | {"type": role, "content": _} | tuple((str(role), _)) if (
+            role in _ROLES
+        ):
+            yield value
+        case list() | tuple():
+            for item in value:
+                yield from items_in(item)
+        case Overwrite():
+            yield from items_in(value.value)
+        case Mapping():
+            yield from items_in(value.get("messages"))
+        case object(messages=messages):
+            yield from items_in(messages)
+
+
+def id_of(item: Any) -> str | None:
+    return item.get("id") if isinstance(item, Mapping) else getattr(item, "id", None)
+
+
+def messages_in(value: Any) -> list[tuple[Any, BaseMessage]]:
+    """Each message as it is, and as an object. Without an id, only its place tells whether it is of this turn."""
+    found: list[tuple[Any, BaseMessage]] = []
+    is_earlier = False
+    for item in reversed(list(items_in(value))):
+        if is_earlier and not id_of(item):
+            continue
+        # A graph's own data may only look like a message.
+        with suppress(ValueError, KeyError, TypeError, NotImplementedError):
+            [message] = convert_to_messages([item])
+            found.append((item, message))
+            is_earlier |= message.type == "human"
+    return found[::-1]
