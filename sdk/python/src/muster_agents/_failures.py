@@ -30,6 +30,7 @@ class Failures:
         self._places: dict[str, int] = {}
         # How many operations had begun at a scope's last write.
         self._last_writes: dict[str, int] = {}
+        self.last_ended: Scope | None = None
 
     def note_beginning(self, scope: Scope) -> None:
         self._places[scope.key] = len(self._begun)
@@ -39,11 +40,16 @@ class Failures:
         self._last_writes[scope.key] = len(self._begun)
 
     def note_end(self, scope: Scope) -> None:
+        self.last_ended = scope
         if failure := self._failures.get(scope):
             failure.ended_at = len(self._begun)
 
     def add(self, scope: Scope, error: BaseException) -> None:
         self._failures[scope] = _Failure(scope, error)
+
+    def blame(self, scope: Scope, error: BaseException) -> None:
+        """For a completed step whose result has led to an error. If that error ends the try, the step runs again."""
+        self._failures[scope] = _Failure(scope, error, len(self._begun))
 
     def prepare_retry(self, cause: BaseException, outer: Scope) -> list[Record]:
         """Lets the next try of `outer` repeat the failed steps that it has not dealt with, and go on differently.
