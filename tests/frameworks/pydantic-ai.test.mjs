@@ -1,0 +1,18 @@
+// An agent of pydantic-ai does on Muster what it does without.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { sized } from "../harness/size.mjs";
+import { pytest } from "./lib/pytest.mjs";
+
+const FILES = [
+  "tests/frameworks/python/test_pydantic_ai.py",
+  "tests/frameworks/python/test_pydantic_ai_turns.py",
+  "tests/frameworks/python/test_pydantic_ai_upgrade.py",
+  "examples/chat/test_chat.py",
+];
+
+// One process, since the framework takes seconds to import.
+test("pydantic-ai: its patterns, later tries and turns, an upgrade, and the example", { timeout: 1_800_000 }, async (t) => {
+  assert.ok((await pytest(t, FILES, { TEST_FULL_SIZE: sized("", "1") })) >= 35);
+});
