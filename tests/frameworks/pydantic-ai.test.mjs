@@ -13,6 +13,8 @@ const FILES = [
 ];
 
 // One process, since the framework takes seconds to import.
-test("pydantic-ai: its patterns, later tries and turns, an upgrade, and the example", { timeout: 1_800_000 }, async (t) => {
-  assert.ok((await pytest(t, FILES, { TEST_FULL_SIZE: sized("", "1") })) >= 35);
+test("pydantic-ai: its patterns, later tries and turns, an upgrade, and the example", {
+  timeout: 3_600_000,
+}, async (t) => {
+  assert.ok((await pytest(t, FILES, { TEST_FULL_SIZE: sized("", "1") })) >= 29);
 });

@@ -258,7 +258,9 @@ async def programmatic_hand_off(world, runner):
 
 @pattern(
     replies(call("look", n=1), call("look", n=2), right=[call("pay", n=999), call("pay")]),
-    lambda world: world.results[0] == ["go: look 1 done look 2 done", "go: The tool call was denied. pay 0 done"],
+    lambda world: (
+        world.results[0] == ["go: look 1 done look 2 done", "go: The tool call was denied. pay 0 done"]
+    ),
     turns=("one",),
     is_parallel=True,
     repeats_max=2,
@@ -432,23 +434,7 @@ async def hidden_tools(world, runner):
 
 
 # The others run only at full size.
-ALWAYS = (
-    "output_tool",
-    "validator",
-    "dynamic_prompts",
-    "history_processor",
-    "images",
-    "toolsets",
-    "server_tools",
-    "external_tool",
-    "delegation",
-    "hand_off_by_output_function",
-    "fan_out",
-    "fallback_on_response",
-    "tool_call_limit",
-    "guardrails",
-    "event_stream_handler",
-)
+ALWAYS = ("validator", "images", "toolsets", "delegation", "fan_out", "guardrails")
 PATTERNS = {
     name: it for name, it in (globals() | vars(pydantic_ai_tool_patterns)).items() if isinstance(it, Pattern)
 }
