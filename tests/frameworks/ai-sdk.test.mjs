@@ -296,6 +296,15 @@ test("what cannot be honoured is refused by name, before any request", async () 
   }
 });
 
+test("a tool with toModelOutput may return a bigint", async () => {
+  const toModelOutput = ({ output }) => ({ type: "text", value: `${output.count} rows` });
+  const agent = (world) =>
+    agentWith(world, { count: acting(world, "count", { execute: () => ({ count: 2n ** 64n }), toModelOutput }) });
+  const world = await oneTurn({ script: calling("count"), agent });
+  assert.equal(world.failure, undefined);
+  assert.equal(world.requests.at(-1).prompt.at(-1).content[0].output.value, "18446744073709551616 rows");
+});
+
 /** Runs Node in a folder with the files of `source`, where the library is installed beside the AI SDK in `ai`. */
 async function nodeIn(t, source, args, ai = "sdk/typescript/node_modules/ai") {
   const folder = await mkdtemp(path.join(tmpdir(), "muster-ai-sdk-"));

@@ -133,9 +133,9 @@ test("through pydantic-ai and the OpenAI Agents SDK, a model gets what was said 
   const requests = [];
   const url = await serve(t, async (request, response) => {
     requests.push((await json(request)).messages);
-    const choices = [{ index: 0, delta: { role: "assistant", content: "Yes." }, finish_reason: "stop" }];
-    const chunk = JSON.stringify({ id: "c", object: "chat.completion.chunk", created: 1, model: "m", choices });
-    response.writeHead(200, { "content-type": "text/event-stream" }).end(`data: ${chunk}\n\ndata: [DONE]\n\n`);
+    const choices = [{ index: 0, message: { role: "assistant", content: "Yes." }, finish_reason: "stop" }];
+    const completion = { id: "c", object: "chat.completion", created: 1, model: "m", choices };
+    response.writeHead(200, { "content-type": "application/json" }).end(JSON.stringify(completion));
   });
   // pydantic-ai would download a linked file.
   const inlineFiles = FILES.filter(([, url]) => !url.startsWith("http"));

@@ -7,22 +7,6 @@ import sys
 from muster_agents import History
 
 
-class Task:
-    """What the frameworks' modules use of a task, without a node."""
-
-    def __init__(self, turns):
-        self._turns = turns
-
-    async def history(self):
-        return History.of(self._turns)
-
-    async def step(self, _name, function):
-        return await function()
-
-    async def write(self, _text):
-        pass
-
-
 async def answer(conversations, url):
     # Here, since importing them takes seconds.
     import agents
@@ -31,8 +15,8 @@ async def answer(conversations, url):
     from pydantic_ai.models.openai import OpenAIChatModel
     from pydantic_ai.providers.openai import OpenAIProvider
 
-    from muster_agents.openai_agents import run as run_openai
-    from muster_agents.pydantic_ai import run as run_pydantic
+    from muster_agents._openai_memory import Memory
+    from muster_agents._pydantic_memory import input_of
 
     client = AsyncOpenAI(base_url=url, api_key="none")
     agents.set_tracing_disabled(True)
@@ -43,10 +27,14 @@ async def answer(conversations, url):
     tools = [pydantic_ai.Tool(lambda: None, name=name) for name in names]
     model = OpenAIChatModel("m", provider=OpenAIProvider(openai_client=client))
     of_pydantic = pydantic_ai.Agent(model, tools=tools)
-    return [
-        [await run_openai(Task(turns), of_openai), await run_pydantic(Task(turns), of_pydantic)]
-        for turns in conversations
-    ]
+    answers = []
+    for turns in conversations:
+        items = Memory(None, None, of_openai)._items_of(turns)
+        messages, prompt = input_of([], History.of(turns).exchanges())
+        first = await agents.Runner.run(of_openai, items)
+        second = await of_pydantic.run(prompt, message_history=messages)
+        answers.append([first.final_output, second.output])
+    return answers
 
 
 def lists(history):

@@ -272,14 +272,6 @@ def _checked_text(text: object) -> str:
     return text
 
 
-async def approve_call(task: Task, id: str, name: str, arguments: str, approver: Respondent) -> bool:
-    """For frameworks, which write the call themselves, and its result only if the tool runs."""
-    is_approved = await task.approve(f"Run {name} with {arguments}?", id, approver, call=id)
-    if not is_approved:
-        await task.part({"type": "tool_result", "call": id, "denied": True})
-    return is_approved
-
-
 async def write_withheld(task: Task, text: str) -> None:
     """For frameworks, once they have accepted an answer. It is a step, since agents may run in parallel."""
     if text:

@@ -4,8 +4,11 @@ import type { ModelMessage, ToolResultPart } from "ai";
 import { asText, type Part } from "../client/values.js";
 import { extra } from "./parts.js";
 
-/** As the SDK sends a value to a page or a model. */
-export const asJson = <Value>(value: Value): Value => JSON.parse(JSON.stringify(value) ?? "null") as Value;
+const bigintAsText = (_: string, value: unknown): unknown => (typeof value === "bigint" ? `${value}` : value);
+
+/** As the SDK sends a value to a page or a model. A tool with `toModelOutput` may also return a `bigint`. */
+export const asJson = <Value>(value: Value): Value =>
+  JSON.parse(JSON.stringify(value, bigintAsText) ?? "null") as Value;
 
 /** It is told only outside steps, so that a replay knows the same. */
 export class Calls {

@@ -187,7 +187,7 @@ class Reader {
     if (part.type === "tool_call") {
       this.#addCall(part);
     } else if (part.type === "tool_result") {
-      this.#addResult(part.call as string, part);
+      this.#addResult(part.call, part);
     } else if (part.type === "wait" && Array.isArray(part.questions)) {
       for (const { id, kind, call, task_id } of part.questions.map((question) => fieldsAt(question))) {
         if (kind === "tool" && !task_id && typeof call === "string") this.#asked.set(id, call);
