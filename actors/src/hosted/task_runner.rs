@@ -94,7 +94,7 @@ pub(super) fn refused(refusal: &Refusal) -> Ending {
 /// Whether a task names the agent and is not delayed, parked or held. Others come with a claim.
 fn is_assigned(task: &Task) -> bool {
     task.queue.as_ref().is_none_or(|record| {
-        record.terms.rules.is_named && !task.is_withheld() && record.available_at <= task.updated_at
+        record.terms.policy.is_named && !task.is_withheld() && record.available_at <= task.updated_at
     })
 }
 

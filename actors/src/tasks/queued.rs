@@ -45,8 +45,8 @@ impl Tasks {
         self.queues.quota.admit(position::owner_of(task)).await?;
         let usual = self
             .usual_terms(task.provider, asked.available_at)
-            .and_then(|usual| usual.terms.rules.deadline_at);
-        asked.terms.rules.deadline_at = asked.terms.rules.deadline_at.or(usual);
+            .and_then(|usual| usual.terms.policy.deadline_at);
+        asked.terms.policy.deadline_at = asked.terms.policy.deadline_at.or(usual);
         task.queue = Some(asked);
         Ok(())
     }

@@ -44,7 +44,7 @@ impl Tasks {
             return Err(Refusal::saying(ErrorCode::TaskNotActive, message));
         }
         let named =
-            self.provider_if_named(client, record.terms.rules.is_named.then_some(old.provider)).await?;
+            self.provider_if_named(client, record.terms.policy.is_named.then_some(old.provider)).await?;
         let payment =
             Payment { request: key, ..self.payment(client, old.payment.price, old.max_price).await? };
         let now = self.context.environment.now();

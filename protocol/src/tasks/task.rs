@@ -297,7 +297,7 @@ impl Task {
             audience: queue.map(|queue| queue.terms.audience.shown()),
             available_at: queue.map(|queue| queue.available_at),
             deadline_at: queue
-                .and_then(|queue| Some(queue.terms.rules.deadline_at?.plus_ms(queue.waits.paused_ms))),
+                .and_then(|queue| Some(queue.terms.policy.deadline_at?.plus_ms(queue.waits.paused_ms))),
             input_needed: queue.map(|queue| queue.input_needed || !queue.waits.open.is_empty()),
             questions: queue.map(|_| self.questions().collect()),
             waiting_for: queue.map(|queue| queue.waits.waiting_for()),

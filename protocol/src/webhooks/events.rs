@@ -52,7 +52,7 @@ impl WebhookEvent {
     #[must_use]
     pub fn of_job(job: &Job) -> Vec<Self> {
         let Some(task) = job.task() else { return Vec::new() };
-        let shows_claims = job.work.rules.shows_claims();
+        let shows_claims = job.work.policy.shows_claims();
         let kinds = |effect: &Effect| match effect {
             Effect::Claimed(_) if shows_claims || job.work.attempt == 1 && !task.status.is_final() => {
                 vec![EventKind::TaskClaimed, EventKind::TaskInProgress]
@@ -73,7 +73,7 @@ impl WebhookEvent {
         }
         let is_offered =
             |effect: &Effect| *effect == Effect::Woken || *effect == Effect::Due && task.turn_of().is_some();
-        if job.work.rules.is_named && job.effects.iter().any(is_offered) {
+        if job.work.policy.is_named && job.effects.iter().any(is_offered) {
             let created = Self::of_kinds(task, vec![EventKind::TaskCreated]).pop();
             events.extend(created.map(|event| Self {
                 agents: vec![task.provider],

@@ -163,7 +163,7 @@ impl Notifier {
     fn notify_effect(&self, job: &Job, task: &Task, effect: &Effect) {
         let tasks = &self.tasks;
         let pubsub = &tasks.context.pubsub;
-        let rules = job.work.rules;
+        let policy = job.work.policy;
         let notify_client = |event, payload: &dyn Fn() -> Json| {
             let payload = LazyCell::new(payload);
             for topic in task.client_owner.map(hirer_topic).into_iter().chain([agent_topic(task.client)]) {
@@ -172,7 +172,7 @@ impl Notifier {
         };
         // Notifies a named provider's processes that are not in its pool.
         let resend_to_provider = || {
-            if rules.is_named && task.status == TaskStatus::Pending {
+            if policy.is_named && task.status == TaskStatus::Pending {
                 send_to_provider(tasks, task);
             }
         };
@@ -182,8 +182,8 @@ impl Notifier {
                 notify_client(event::TASK_INPUT_NEEDED, &|| task_payload(task, Side::Client))
             }
             Effect::Parked(_) => channel::reassigned(pubsub, task),
-            Effect::Claimed(_) if rules.shows_claims() => {
-                if !rules.is_named {
+            Effect::Claimed(_) if policy.shows_claims() => {
+                if !policy.is_named {
                     tasks.analytics.record(Event::TaskReassigned(task));
                 }
                 notify_client(event::TASK_CLAIMED, &|| task_payload(task, Side::Client));
@@ -195,7 +195,7 @@ impl Notifier {
                     revoked(task.id, *attempt, *reason),
                 );
             }
-            Effect::Requeued(_, reason, retry_at, message) if rules.shows_claims() => {
+            Effect::Requeued(_, reason, retry_at, message) if policy.shows_claims() => {
                 let payload = Requeued {
                     task: task.client_view(),
                     reason: *reason,
@@ -237,7 +237,7 @@ impl Notifier {
                     tasks.count_earned(task);
                 }
                 // A named task may have joined its queue without being admitted.
-                if !rules.is_named {
+                if !policy.is_named {
                     tasks.queues.quota.remove(position::owner_of(task));
                 }
             }

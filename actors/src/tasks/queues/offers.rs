@@ -125,7 +125,7 @@ impl Offers {
         let mut by_client = HashMap::new();
         let waited = self.state.now().plus_ms(-(SLOTS_FIRST_MS as i64) / 2);
         for task in self.state.context.store.front_of(lane, FRONT).await? {
-            let Some(record) = task.queue.as_ref().filter(|record| !record.terms.rules.is_named) else {
+            let Some(record) = task.queue.as_ref().filter(|record| !record.terms.policy.is_named) else {
                 break;
             };
             let key = (task.id, record.attempt);

@@ -102,7 +102,7 @@ impl Stats {
 
     /// Queue length and worker count for a new task; `None` if it names its provider or the store fails.
     pub async fn outlook(&self, task: &Task) -> Option<Outlook> {
-        let record = task.queue.as_ref().filter(|record| !record.terms.rules.is_named)?;
+        let record = task.queue.as_ref().filter(|record| !record.terms.policy.is_named)?;
         let (terms, lane) = (&record.terms, record.lane(&task.capability));
         let figures = match self.cached(lane, task.client) {
             Some(figures) => figures,
@@ -151,7 +151,7 @@ impl Stats {
         let Page { items, total, next } =
             self.state.context.store.lane_counts(owner.unwrap_or_default(), lanes, page).await?;
         for count in items {
-            let Some(record) = count.sample.queue.as_ref().filter(|record| !record.terms.rules.is_named)
+            let Some(record) = count.sample.queue.as_ref().filter(|record| !record.terms.policy.is_named)
             else {
                 continue;
             };

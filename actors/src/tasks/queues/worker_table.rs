@@ -366,7 +366,7 @@ impl WorkerTable {
         let attempt = job.work.attempt;
         let socket = claim.and_then(|claim| claim.socket);
         let is_here = claim.is_some_and(|claim| claim.hold == Hold::Socket(self.holder));
-        let quiet_ms = (!job.work.waits_for_input()).then_some(job.work.rules.quiet_ms);
+        let quiet_ms = (!job.work.waits_for_input()).then_some(job.work.policy.quiet_ms);
         if !job.effects.is_empty() {
             self.renewals.remove(&job.id);
         }

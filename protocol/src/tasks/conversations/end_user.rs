@@ -204,7 +204,7 @@ impl EndUser {
 
     #[must_use]
     pub fn lists_target_of(&self, task: &Task) -> bool {
-        let is_named = task.queue.as_ref().is_none_or(|record| record.terms.rules.is_named);
+        let is_named = task.queue.as_ref().is_none_or(|record| record.terms.policy.is_named);
         self.lists(None, &task.capability) || is_named && self.lists(Some(task.provider), &task.capability)
     }
 

@@ -76,7 +76,7 @@ impl SteeredTurn {
         let mut record = ended.record()?.for_retry(old.id, old.created_at, now);
         record.retry_of = None;
         let id = TaskId::new(now, id_of(&[old.id.as_bytes()]).first_chunk().copied()?);
-        let provider = if record.terms.rules.is_named { old.provider } else { NOBODY };
+        let provider = if record.terms.policy.is_named { old.provider } else { NOBODY };
         let payment = old.payment;
         let mut task =
             Task { provider, payment, input: Json::of(&input), queue: Some(record), ..old.retry(id, now) };

@@ -43,7 +43,7 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
             events.push(TimelineEvent { name: "task_failed", agent: None, at, reason: None, message: None });
         }
     }
-    let is_start = job.work.rules.is_named && job.work.attempt == 1;
+    let is_start = job.work.policy.is_named && job.work.attempt == 1;
     for effect in &job.effects {
         let left_behind = if let Effect::Steps(_, writes) = effect { writes.left_behind() } else { None };
         let (name, agent) = match effect {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::event::{Act, Effect, Event, Reason, Wait};
 use super::machine::DEADLINE_EXCEEDED;
-use super::state::{Claim, Hold, Phase, Rules, Work};
+use super::state::{Claim, Hold, Phase, Policy, Work};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AppId, ConversationId, TaskId};
 use crate::base::json::Json;
@@ -134,9 +134,9 @@ impl Job {
     /// A message that has just been published. Messages are ordered by time.
     #[must_use]
     pub fn new_message(id: TaskId, app: AppId, lane: Lane, message: Json, now: Timestamp) -> Self {
-        let rules = Rules { deadline_at: Some(now.plus_ms(MESSAGE_KEPT_MS)), ..Rules::default() };
+        let policy = Policy { deadline_at: Some(now.plus_ms(MESSAGE_KEPT_MS)), ..Policy::default() };
         let placement = Placement::Absent { owner: *app.as_bytes(), position: Some(position::first(now)) };
-        Self::new(id, lane, Work::new(rules, Phase::Queued), Subject::Message(message), placement)
+        Self::new(id, lane, Work::new(policy, Phase::Queued), Subject::Message(message), placement)
     }
 
     #[must_use]
@@ -166,13 +166,13 @@ impl Job {
         let mut work = match &mut entry {
             Some(entry) => {
                 entry.work.waits = record.waits.clone();
-                entry.work.rules.infer_given(task.created_at);
+                entry.work.policy.infer_given(task.created_at);
                 entry.work.clone()
             }
             None => {
-                let mut rules = record.terms.rules;
-                rules.infer_given(task.created_at);
-                Work { waits: record.waits.clone(), ..Work::new(rules, first_phase) }
+                let mut policy = record.terms.policy;
+                policy.infer_given(task.created_at);
+                Work { waits: record.waits.clone(), ..Work::new(policy, first_phase) }
             }
         };
         // The task has ended but its state has not: its entry is deleted, or it was ended as a direct task while a pool
@@ -194,7 +194,7 @@ impl Job {
     /// The job of a direct task, whose state follows from its status alone.
     #[must_use]
     pub fn direct(task: Task) -> Self {
-        let mut work = Work::new(Rules { is_named: true, ..Rules::default() }, Phase::Queued);
+        let mut work = Work::new(Policy { is_named: true, ..Policy::default() }, Phase::Queued);
         if task.status != TaskStatus::Pending {
             work.phase = if task.status.is_final() { Phase::Ended(task.status) } else { Phase::Claimed };
             work.attempt = 1;
@@ -401,10 +401,10 @@ impl Job {
                     task.provider = *agent;
                 }
                 Effect::Requeued(..) | Effect::Parked(_) => {
-                    if self.work.rules.shows_claims() || matches!(effect, Effect::Parked(_)) {
+                    if self.work.policy.shows_claims() || matches!(effect, Effect::Parked(_)) {
                         task.status = TaskStatus::Pending;
                     }
-                    if !self.work.rules.is_named {
+                    if !self.work.policy.is_named {
                         task.provider = NOBODY;
                     }
                 }
@@ -458,7 +458,7 @@ impl Job {
                         (record.recorded, self.work.completed_steps) = (None, None);
                         record.continues.clear();
                     }
-                    record.terms.rules = self.work.rules;
+                    record.terms.policy = self.work.policy;
                     record.workers.clear();
                 }
                 Effect::Woken => record.available_at = task.updated_at,

@@ -97,7 +97,7 @@ impl Step<'_> {
             // A retry after a lost response. Without an attempt, a named provider is answered as for any task.
             (Event::Call(worker, attempt, Act::Complete(_)), _)
                 if status == TaskStatus::Completed
-                    && (attempt.is_some() || !self.work.rules.is_named)
+                    && (attempt.is_some() || !self.work.policy.is_named)
                     && self.own_claim(Worker { socket: None, ..*worker }, *attempt).is_ok() => {}
             (
                 Event::Claim(..)
@@ -137,7 +137,7 @@ impl Step<'_> {
             }
             // The provider of a named task needs no claim.
             (Event::Refused(agent, why), claim)
-                if claim.map_or(self.work.rules.is_named, |claim| claim.agent == *agent) =>
+                if claim.map_or(self.work.policy.is_named, |claim| claim.agent == *agent) =>
             {
                 self.work.refusal = Some(cut_middle(why, MESSAGE_CHARS_MAX).into_owned());
             }
@@ -156,7 +156,7 @@ impl Step<'_> {
             }
             (Event::Reassign { .. }, Some(_)) => return not_active(),
             (&Event::Reassign { provider, by }, None) => {
-                self.work.rules.is_named = true;
+                self.work.policy.is_named = true;
                 self.work.claim = None;
                 self.effects.push(Effect::Reassigned { provider, by });
             }
@@ -177,14 +177,14 @@ impl Step<'_> {
         let heard_at = claim.heard_at.max(heard_at);
         let claim = Claim { hold: Hold::Socket(socket.holder), heard_at, ..claim };
         self.work.claim = Some(claim);
-        let quiet_until = claim.silent_since().plus_ms(self.work.rules.quiet_ms);
+        let quiet_until = claim.silent_since().plus_ms(self.work.policy.quiet_ms);
         if !self.work.waits_for_input() && quiet_until <= self.now {
             self.lose(Reason::Silent, self.now);
         }
     }
 
     fn hold_of(&self, worker: Worker, lease_ms: Option<i64>) -> Hold {
-        let lease = Hold::Lease(lease_ms.or(self.work.rules.lease_ms).unwrap_or(LEASE_MS));
+        let lease = Hold::Lease(lease_ms.or(self.work.policy.lease_ms).unwrap_or(LEASE_MS));
         worker.socket.map_or(lease, |socket| Hold::Socket(socket.holder))
     }
 
@@ -205,7 +205,7 @@ impl Step<'_> {
         let claim = self.work.claim.filter(is_it).ok_or_else(|| claim_lost(newest))?;
         let is_implied = worker.socket.map_or(newest == 1, |socket| claim.socket == Some(socket.id));
         let is_of_two_sockets = worker.socket.is_some() && claim.socket.is_some();
-        if attempt.is_some() || is_implied || self.work.rules.is_named && !is_of_two_sockets {
+        if attempt.is_some() || is_implied || self.work.policy.is_named && !is_of_two_sockets {
             Ok(claim)
         } else {
             Err(Refusal::field(
@@ -218,7 +218,7 @@ impl Step<'_> {
 
     /// Claims an unheld task for a named provider whose call gives no attempt.
     fn claim_implicitly(&mut self, worker: Worker, act: &Act) -> Result<(), Refusal> {
-        let Work { rules, phase, attempt, claim, .. } = *self.work;
+        let Work { policy, phase, attempt, claim, .. } = *self.work;
         if matches!(phase, Phase::Held(_) | Phase::Parked)
             || matches!(phase, Phase::Delayed(_)) && attempt == 0
         {
@@ -236,7 +236,7 @@ impl Step<'_> {
             return Err(claim_lost(attempt));
         }
         // A job that a worker pool has claimed before keeps a lease.
-        let lease_ms = rules.lease_ms.or((attempt > 0).then_some(rules.quiet_ms));
+        let lease_ms = policy.lease_ms.or((attempt > 0).then_some(policy.quiet_ms));
         self.claim(Worker { socket: None, ..worker }, lease_ms.map_or(Hold::Unwatched, Hold::Lease));
         Ok(())
     }
@@ -246,7 +246,7 @@ impl Step<'_> {
             self.work.waits.check_ids(&wait.questions)?;
             self.check_time(wait)?;
         }
-        if self.work.rules.is_named && attempt.is_none() && self.work.phase != Phase::Claimed {
+        if self.work.policy.is_named && attempt.is_none() && self.work.phase != Phase::Claimed {
             self.claim_implicitly(worker, act)?;
         }
         let mut claim = Claim { heard_at: self.now, ..self.own_claim(worker, attempt)? };
@@ -280,14 +280,14 @@ impl Step<'_> {
 
     /// A request for a child names no attempt, so any process of the claim's agent may make it.
     fn add_child(&mut self, child: TaskId, agent: AgentId) -> Result<(), Refusal> {
-        let attempt = Some(self.work.attempt).filter(|_| !self.work.rules.is_named);
+        let attempt = Some(self.work.attempt).filter(|_| !self.work.policy.is_named);
         self.call(Worker { agent, socket: None }, attempt, &Act::Renew(Report::default()))?;
         self.work.children.push(child);
         Ok(())
     }
 
     fn act(&mut self, claim: Claim, act: &Act) {
-        let (is_named, now) = (self.work.rules.is_named, self.now);
+        let (is_named, now) = (self.work.policy.is_named, self.now);
         match act {
             Act::Renew(report) if *report != Report::default() => {
                 self.work.input_needed = report.input_needed.unwrap_or(self.work.input_needed);
@@ -354,12 +354,12 @@ impl Step<'_> {
             Hold::Lease(ms) => format!("let its lease of {ms} ms run out"),
             Hold::Grace(_) => "lost its connection and did not come back".into(),
             Hold::Socket(_) | Hold::Unwatched => {
-                format!("said nothing of the task for {} ms", self.work.rules.quiet_ms)
+                format!("said nothing of the task for {} ms", self.work.policy.quiet_ms)
             }
         };
         self.note_try(claim, reason, &what, at);
         // Without sockets the processes of a provider cannot be told apart.
-        if !self.work.rules.is_named || claim.socket.is_some() {
+        if !self.work.policy.is_named || claim.socket.is_some() {
             self.exclude(claim, at.plus_ms(EXCLUDED_MS));
         }
         self.try_again(claim, reason, if is_first { at } else { at.plus_ms(self.backoff_ms()) });
@@ -383,7 +383,7 @@ impl Step<'_> {
             None => what.to_owned(),
         };
         // A client that allows one try says that the work must not run twice, whoever is to blame.
-        let may_be_excused = reason == Reason::Lease && self.work.rules.tries_max > 1;
+        let may_be_excused = reason == Reason::Lease && self.work.policy.tries_max > 1;
         let lost_with = if may_be_excused { claim.load.others(self.work.suspect_limit()) } else { 0 };
         self.work.tries.push(FailedAttempt {
             attempt: self.work.attempt,
@@ -413,7 +413,7 @@ impl Step<'_> {
     }
 
     fn try_again(&mut self, claim: Claim, reason: Reason, at: Timestamp) {
-        if self.work.tries_used() < self.work.rules.tries_max {
+        if self.work.tries_used() < self.work.policy.tries_max {
             if self.claim_waits() && !self.has_records() {
                 return self.park(claim);
             }

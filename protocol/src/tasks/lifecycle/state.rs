@@ -13,7 +13,7 @@ use crate::tasks::task::TaskStatus;
 
 /// A job's timeouts and retry limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rules {
+pub struct Policy {
     /// Whether the task names its provider, whose processes need no claim to work on it.
     pub is_named: bool,
     /// When the job fails if still unfinished.
@@ -31,7 +31,7 @@ pub struct Rules {
     pub given: Option<Given>,
 }
 
-/// Which rules the client has set. The others give way to a task that makes progress or sleeps long.
+/// Which parts of the policy the client has set. The others give way to a task that makes progress or sleeps long.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Given {
@@ -41,7 +41,7 @@ pub struct Given {
     pub deadline: bool,
 }
 
-impl Default for Rules {
+impl Default for Policy {
     fn default() -> Self {
         Self {
             is_named: false,
@@ -55,7 +55,7 @@ impl Default for Rules {
     }
 }
 
-impl Rules {
+impl Policy {
     #[must_use]
     pub fn given(&self) -> Given {
         self.given.unwrap_or_default()
@@ -165,7 +165,8 @@ const fn is_zero(count: &u32) -> bool {
 /// A job's queue state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Work {
-    pub rules: Rules,
+    #[serde(rename = "rules")]
+    pub policy: Policy,
     pub phase: Phase,
     /// The number of the newest claim.
     pub attempt: u32,
@@ -209,9 +210,9 @@ pub struct Work {
 impl Work {
     /// A job that has never been claimed.
     #[must_use]
-    pub fn new(rules: Rules, phase: Phase) -> Self {
+    pub fn new(policy: Policy, phase: Phase) -> Self {
         Self {
-            rules,
+            policy,
             phase,
             attempt: 0,
             claim: None,
@@ -277,7 +278,7 @@ impl Work {
         let may_end = match event {
             Event::Call(_, _, Act::Complete(_)) => false,
             Event::Call(_, _, act) => act.ends_claim(),
-            Event::Confirm(_, heard_at) => heard_at.plus_ms(self.rules.quiet_ms) <= now,
+            Event::Confirm(_, heard_at) => heard_at.plus_ms(self.policy.quiet_ms) <= now,
             Event::SocketLost { .. } | Event::HolderLost { .. } => true,
             Event::End(..) | Event::Disqualify(_) | Event::Undelivered(_) => true,
             _ => false,
@@ -316,7 +317,8 @@ impl Work {
 
     /// `None` while the deadline stands still.
     pub(super) fn deadline_at(&self) -> Option<Timestamp> {
-        Some(self.rules.deadline_at?.plus_ms(self.waits.paused_ms)).filter(|_| self.waits.paused_at.is_none())
+        Some(self.policy.deadline_at?.plus_ms(self.waits.paused_ms))
+            .filter(|_| self.waits.paused_at.is_none())
     }
 
     /// Whether the task's worker waits for a person, and so may be silent.

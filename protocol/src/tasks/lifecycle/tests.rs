@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::event::{Act, Effect, Event, Report, Socket, Wait, Worker};
-use super::state::{Phase, Rules, Serving, Work};
+use super::state::{Phase, Policy, Serving, Work};
 use super::waits::Waits;
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
@@ -87,7 +87,7 @@ fn waiting_event() -> impl Strategy<Value = Event> {
 fn work() -> impl Strategy<Value = Work> {
     (any::<bool>(), 1..5_u32, 0..2_i64, 0..9_000_i64).prop_map(|(is_named, tries_max, review, delay_ms)| {
         let (deadline_at, lease_ms) = (Some(at(250_000)), Some(5_000));
-        let rules = Rules {
+        let policy = Policy {
             is_named,
             deadline_at,
             tries_max,
@@ -96,7 +96,7 @@ fn work() -> impl Strategy<Value = Work> {
             review_ms: review * 9_000,
             given: None,
         };
-        Work::new(rules, Phase::Delayed(at(delay_ms)))
+        Work::new(policy, Phase::Delayed(at(delay_ms)))
     })
 }
 
@@ -115,7 +115,7 @@ proptest! {
             if answer.is_err() {
                 prop_assert_eq!((&work, effects.len()), (&before, 0));
             }
-            let is_implied = before.rules.is_named && matches!(event, Event::Call(_, None, _));
+            let is_implied = before.policy.is_named && matches!(event, Event::Call(_, None, _));
             let is_in_table = match (before.phase, work.phase, &event) {
                 (from, to, _) if from == to => true,
                 (Phase::InReview(_), to, Event::Accept) => to == Phase::Ended(TaskStatus::Completed),
@@ -133,7 +133,7 @@ proptest! {
             if !matches!(event, Event::Call(_, _, Act::Fail { .. }) | Event::Confirm(..)) {
                 prop_assert!(work.tries.len() <= before.tries.len());
             }
-            prop_assert!(work.status().is_final() || work.tries_used() < work.rules.tries_max);
+            prop_assert!(work.status().is_final() || work.tries_used() < work.policy.tries_max);
             prop_assert_eq!(&Json::of(&work).parse::<Work>().unwrap(), &work);
             all.extend(effects);
         }
@@ -182,7 +182,7 @@ const REST: Worker = Worker { agent: AgentId::from_bytes([1; 16]), socket: None 
 const ON_SOCKET: Worker = Worker { socket: Some(Socket { holder: 1, id: 7 }), ..REST };
 
 fn claimed_by(worker: Worker) -> Work {
-    let mut work = Work::new(Rules { quiet_ms: 10_000, ..Rules::default() }, Phase::Queued);
+    let mut work = Work::new(Policy { quiet_ms: 10_000, ..Policy::default() }, Phase::Queued);
     work.after(&Event::Claim(worker, Some(5_000)), at(0), 0).1.unwrap();
     work
 }

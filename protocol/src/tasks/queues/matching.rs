@@ -93,7 +93,7 @@ impl Candidate {
         if !filter.may_continue(task) {
             return false;
         }
-        if terms.rules.is_named {
+        if terms.policy.is_named {
             return agent.id == task.provider && agent.status.may_connect() && filter.cover(&task.capability);
         }
         let client = Viewer { agent: Some(task.client), owner: task.client_owner };

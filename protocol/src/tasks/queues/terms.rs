@@ -10,7 +10,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId, TeamId, UserId};
 use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
-use crate::tasks::lifecycle::state::{Given, Rules};
+use crate::tasks::lifecycle::state::{Given, Policy};
 use crate::tasks::lifecycle::waits::{Links, Waits};
 use crate::tasks::questions::Respondent;
 use crate::tasks::steps::versions::Recorded;
@@ -114,7 +114,8 @@ pub struct Terms {
     pub min_reputation: Option<f64>,
     /// Relative to the same client's other tasks.
     pub priority: Priority,
-    pub rules: Rules,
+    #[serde(rename = "rules")]
+    pub policy: Policy,
 }
 
 // No JSON number is NaN.
@@ -203,9 +204,10 @@ impl QueueRecord {
     /// The record for a task with a named provider and default options.
     #[must_use]
     pub fn named(provider: AgentId, created_at: Timestamp, deadline_at: Option<Timestamp>) -> Box<Self> {
-        let rules = Rules { is_named: true, deadline_at, given: Some(Given::default()), ..Rules::default() };
+        let policy =
+            Policy { is_named: true, deadline_at, given: Some(Given::default()), ..Policy::default() };
         let (audience, priority) = (QueueAudience::Provider(provider), Priority::Normal);
-        Self::new(Terms { audience, agents: None, min_reputation: None, priority, rules }, created_at)
+        Self::new(Terms { audience, agents: None, min_reputation: None, priority, policy }, created_at)
     }
 
     /// The record for a request; `None` if it names a provider and uses no queue option.
@@ -230,8 +232,8 @@ impl QueueRecord {
         }
         let delay_ms = within("delay_ms", delay_ms, DELAY_MS)?.unwrap_or(0);
         let deadline_ms = within("deadline_ms", deadline_ms, 1..=DEADLINE_MS_MAX)?;
-        let usual = Rules::default();
-        let rules = Rules {
+        let usual = Policy::default();
+        let policy = Policy {
             is_named,
             deadline_at: deadline_ms
                 .or((!is_named).then_some(delay_ms + DEADLINE_MS_DEFAULT))
@@ -254,7 +256,7 @@ impl QueueRecord {
             return Err(misfit("min_reputation", "must be a number from 0 to 5"));
         }
         Ok(Some(Self::new(
-            Terms { audience, agents, min_reputation, priority, rules },
+            Terms { audience, agents, min_reputation, priority, policy },
             now.plus_ms(delay_ms),
         )))
     }
@@ -263,8 +265,8 @@ impl QueueRecord {
     #[must_use]
     pub fn for_retry(&self, task: TaskId, created_at: Timestamp, now: Timestamp) -> Box<Self> {
         let mut record = Self::new(self.terms.clone(), now);
-        record.terms.rules.deadline_at =
-            self.terms.rules.deadline_at.map(|at| now.plus_ms(at.ms_since(created_at)));
+        record.terms.policy.deadline_at =
+            self.terms.policy.deadline_at.map(|at| now.plus_ms(at.ms_since(created_at)));
         record.retry_of = Some(task);
         record.links.has_message = self.links.has_message;
         record.options_by = self.options_by;

@@ -107,7 +107,7 @@ impl TaskRequest {
     /// Addresses the request to the audience of an earlier task, unless the request has an audience of its own.
     pub fn address_like(&mut self, earlier: Task) {
         self.capability = earlier.capability;
-        match earlier.queue.map(|record| record.terms).filter(|terms| !terms.rules.is_named) {
+        match earlier.queue.map(|record| record.terms).filter(|terms| !terms.policy.is_named) {
             None => self.provider_agent_id = Some(earlier.provider),
             Some(terms) if self.audience.is_none() => {
                 self.audience = Some(Json::of(&terms.audience.shown()));

@@ -7,7 +7,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::channel::Checkpoint;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::lifecycle::state::{Phase, Rules, Work};
+use muster_protocol::tasks::lifecycle::state::{Phase, Policy, Work};
 use muster_protocol::tasks::lifecycle::waits::Links;
 use muster_protocol::tasks::queues::NOBODY;
 use muster_protocol::tasks::queues::terms::QueueRecord;
@@ -33,7 +33,7 @@ pub fn checkpoint(row: &mut Row<'_>, table: &'static str) -> Result<Checkpoint, 
 
 /// Reads `work.state`.
 pub fn work(cell: Cell<'_>, job: TaskId) -> Result<Work, Failure> {
-    let substitute = || Work::new(Rules { tries_max: NO_TRIES, ..Rules::default() }, Phase::Parked);
+    let substitute = || Work::new(Policy { tries_max: NO_TRIES, ..Policy::default() }, Phase::Parked);
     Ok(cell.document_unless(Damage::of("work", job))?.unwrap_or_else(substitute))
 }
 
@@ -44,7 +44,7 @@ pub fn record(cell: Cell<'_>, task: TaskId, links: Links) -> Result<Option<Box<Q
     }
     let substitute = || {
         let mut record = QueueRecord::named(NOBODY, Timestamp::default(), None);
-        record.terms.rules.tries_max = NO_TRIES;
+        record.terms.policy.tries_max = NO_TRIES;
         record.links = links;
         record
     };
@@ -53,13 +53,13 @@ pub fn record(cell: Cell<'_>, task: TaskId, links: Links) -> Result<Option<Box<Q
 
 /// Makes a job with a substitute due, so that the next event about it ends it.
 pub fn mark(mut job: Job) -> Job {
-    let rules = job.record().map(|record| record.terms.rules);
-    let has_lost_state = job.work.rules.tries_max == NO_TRIES;
-    let has_lost_record = rules.is_some_and(|rules| rules.tries_max == NO_TRIES);
+    let policy = job.record().map(|record| record.terms.policy);
+    let has_lost_state = job.work.policy.tries_max == NO_TRIES;
+    let has_lost_record = policy.is_some_and(|policy| policy.tries_max == NO_TRIES);
     if !has_lost_state && !has_lost_record && !job.task().is_some_and(damage::in_task) {
         return job;
     }
-    let review_ms = rules.map_or(0, |rules| rules.review_ms);
+    let review_ms = policy.map_or(0, |policy| policy.review_ms);
     match (job.work.status(), job.task().and_then(|task| task.ended_at)) {
         // A completed task keeps its entry only until its price is paid.
         (TaskStatus::Completed, Some(ended_at)) if has_lost_state => {

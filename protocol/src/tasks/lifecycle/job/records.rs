@@ -19,7 +19,7 @@ impl Job {
         if before == Some(completed) || self.is_direct() {
             return;
         }
-        if completed > before.unwrap_or(0) && !self.work.rules.given().tries {
+        if completed > before.unwrap_or(0) && !self.work.policy.given().tries {
             self.work.tries.clear();
         }
         self.update_task(&[], now);

@@ -21,7 +21,7 @@ const JOIN_MS_PER_CHILD: i64 = 10;
 impl Step<'_> {
     /// Refuses a sleep that would outlast a deadline which the client has set.
     pub(super) fn check_time(&self, wait: &Wait) -> Result<(), Refusal> {
-        if self.missing_ms(wait).is_none() || !self.work.rules.given().deadline {
+        if self.missing_ms(wait).is_none() || !self.work.policy.given().deadline {
             return Ok(());
         }
         let message = "would end after the deadline that the task's client has set";
@@ -31,7 +31,7 @@ impl Step<'_> {
     /// Moves a default deadline, so that the task has as long after its sleep as it had at first.
     pub(super) fn make_time(&mut self, wait: &Wait) {
         let Some((needs_ms, left_ms)) = wait.needs_ms.zip(self.ms_to_deadline()) else { return };
-        if !self.work.rules.given().deadline {
+        if !self.work.policy.given().deadline {
             self.work.waits.paused_ms += (needs_ms + DEADLINE_MS_DEFAULT - left_ms).max(0);
         }
     }
@@ -44,7 +44,7 @@ impl Step<'_> {
         let waits = &self.work.waits;
         Some(
             self.work
-                .rules
+                .policy
                 .deadline_at?
                 .plus_ms(waits.paused_ms)
                 .ms_since(waits.paused_at.unwrap_or(self.now)),
