@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use serde::Deserialize;
 
@@ -126,18 +126,28 @@ impl RetryRequest {
         };
         let ancestors = first.map(|first| ancestors_of(records, first)).unwrap_or_default();
         let (mut dropped, mut reopened) = (Vec::new(), Vec::new());
-        // A replay does not enter these, so what they contain stays as it is.
-        let mut finished = HashSet::new();
+        // What these contain stays as it is. By number: whether a replay can no longer enter the record.
+        let mut kept: HashMap<u32, bool> = HashMap::new();
         for record in records {
+            let is_final = record.parent.and_then(|parent| kept.get(&parent).copied());
             let fate = match record.parent {
                 Some(parent) if dropped.binary_search(&parent).is_ok() => Fate::Dropped,
-                Some(parent) if finished.contains(&parent) => Fate::Kept,
+                // A step that was cancelled or has failed may run again. What it waited for has ended with the task.
+                _ if is_final == Some(false) && record.status == StepStatus::Waiting => {
+                    usual_fate(record, status)
+                }
+                _ if is_final.is_some() => Fate::Kept,
                 _ => first
                     .and_then(|first| chosen_fate(record, first, &ancestors))
                     .unwrap_or_else(|| usual_fate(record, status)),
             };
             match fate {
-                Fate::Kept => _ = finished.insert(record.number),
+                Fate::Kept => {
+                    _ = kept.insert(
+                        record.number,
+                        is_final == Some(true) || record.status == StepStatus::Completed,
+                    )
+                }
                 Fate::Reopened => reopened.push(record.number),
                 Fate::Dropped => dropped.push(record.number),
             }

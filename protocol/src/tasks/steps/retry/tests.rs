@@ -100,3 +100,15 @@ fn only_a_cancelled_task_asks_for_its_approvals_again() {
     assert_eq!(after_failure(&approved, None), Some([vec![], vec![]]));
     assert_eq!(plan(&approved, TaskStatus::Cancelled, None), Ok(Some([vec![2], vec![]])));
 }
+
+#[test]
+fn a_wait_inside_a_step_that_may_run_again_begins_anew() {
+    for (status, fates) in
+        [("withdrawn", [vec![4], vec![3]]), ("caught", [vec![4], vec![3]]), ("completed", [vec![], vec![]])]
+    {
+        let outer = format!("branch step {status} 0 2");
+        let inside = ["inner step withdrawn 0 1 1", "child call waiting 0 - 2", "may approval waiting 0 - 1"];
+        let lines: Vec<&str> = [outer.as_str()].into_iter().chain(inside).collect();
+        assert_eq!(after_failure(&lines, None), Some(fates), "{status}");
+    }
+}
