@@ -247,19 +247,19 @@ describe("end users", () => {
 
 describe("an identity provider's tokens", () => {
   const world = onQueues(["webhooks.allow_private=127.0.0.1/32"]);
-  async function federated() {
+  async function federated(more) {
     const [fleet, provider] = [await world.fleet(), await IdentityProvider.start()];
     world.open.push(() => provider.close());
-    const app = await appFor(fleet, { jwks: provider.settings });
+    const app = await appFor(fleet, { jwks: { ...provider.settings, ...more } });
     return { fleet, provider, app, status: (token) => statusOf(world, `${app.id}:${token}`) };
   }
 
-  test("a user who has signed in converses, and the worker gets the payload", async () => {
-    const { fleet, provider, app } = await federated();
+  test("a user who has signed in converses, and the worker gets the payload and the tags from it", async () => {
+    const { fleet, provider, app } = await federated({ tags: { client: "aud", org: "absent" } });
     const [worker, token] = [await fleet.worker(), await provider.signIn("auth0|ada@example.com")];
     await new Chat(fleet, "chat", { token: `${app.id}:${token}` }).send("a");
-    const { claims, external_client } = (await worker.next()).task;
-    assert.deepEqual([claims, external_client], [jwt.decode(token), "auth0|ada@example.com"]);
+    const { claims, external_client, tags } = (await worker.next()).task;
+    assert.deepEqual([claims, external_client, tags], [jwt.decode(token), "auth0|ada@example.com", { client: "chat" }]);
   });
 
   test("another issuer or audience, a past expiry, HS256 and none get 401", async () => {

@@ -15,7 +15,9 @@ const OF_LEDGER = ["balances", "transactions", "payment-channels"];
 export const LISTS = [
   "agents",
   "tasks",
+  "failures",
   "queues",
+  "rules",
   "connections",
   "instances",
   "messages",
@@ -93,7 +95,14 @@ export async function populate({ server, connections, closers }, topic, named = 
   ];
   await server.emit(running, provider, "fn main() {");
   await server.emit(stuck, absent, named("Die neue Version "));
-  const queued = await post("/tasks", { capability: topic });
+  const queued = await post("/tasks", { capability: topic, tags: { org: named("Acme") } });
+  const failed = await post("/tasks", { provider_agent_id: provider.id, capability: "code" });
+  const error = { type: named("Timeout"), step: named("fetch"), message: named("The shop did not answer") };
+  await server.ok("PUT", `/api/v1/tasks/${failed.id}/fail`, { key: provider.key, body: { error } });
+  await server.ok("PUT", `/api/v1/rules/${encodeURIComponent(named("per-customer"))}`, {
+    key: client.key,
+    body: { match: { capability: topic }, per: "org", running: 3 },
+  });
 
   // It hears the message and never acknowledges it.
   const deaf = await connections.socket(server, "/socket", provider.key, { heartbeatIntervalMs: 500 });
@@ -128,7 +137,9 @@ export async function populate({ server, connections, closers }, topic, named = 
     storage: user.id,
     agents: client.id,
     tasks: stuck.id,
+    failures: failed.id,
     queues: topic,
+    rules: user.id,
     connections: provider.id,
     messages: dead.id,
     negotiations: session_id,

@@ -102,6 +102,7 @@ export async function plantTask(fleet, provider, word, { ok }) {
     capability: "code",
     input: word("input"),
     metadata: { label: word("taskmetadata") },
+    tags: { org: word("tag") },
   });
   const [giving, taking] = await Promise.all(
     [client, provider].map((agent) => fleet.line(agent, { topic: `task:${task.id}` })),
@@ -253,6 +254,7 @@ export async function plantUser(node, open) {
   });
   const fleet = Object.assign(new Fleet(), { node, open, capability: word("capability"), owner, client });
   await requests.ok(client, "PUT /agents/me", { input_schemas: { code: { description: word("schema") } } });
+  await requests.ok(client, `PUT /rules/${word("rule")}`, { use: { tasks: 1_000 }, every_ms: 3_600_000, running: 99 });
   const partner = await signingAgent(node, { owner: await node.user() });
   await credit(node, partner, "10");
   // Nobody listens there, so deliveries wait.

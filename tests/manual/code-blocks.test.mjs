@@ -93,6 +93,14 @@ const CLAIMS = {
     ["Questions to people", "sh", REALTIME],
     ["Agents and tasks", "sh", REALTIME],
   ],
+  "docs/rules.md": [
+    "Tag your tasks",
+    "At most 3 for each customer",
+    "Let customers take turns",
+    "Stay under the provider's rate",
+    "Pause during an incident",
+    "Find and retry many tasks",
+  ].map((heading) => [heading, "python", "tests/manual/rules.test.mjs"]),
   "docs/signing.md": [
     ["", "js", EXAMPLES],
     ...VECTORS.map((purpose) => [`\`${purpose}\``, "text", "protocol/src/signing/statement/tests.rs"]),

@@ -9,6 +9,7 @@ import { credit, money } from "../harness/money.mjs";
 import { assertOnTime, IS_EXACT } from "../harness/exact-times.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { App } from "../harness/realtime.mjs";
+import { Rules } from "../harness/rules.mjs";
 import { sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 
@@ -29,6 +30,27 @@ describe("queues on a cluster", () => {
     for (const told of [client.all("task.completed"), workers.flatMap((line) => line.all("task.assigned"))]) {
       assert.deepEqual(told.map(({ task }) => task.id).sort(), tasks.map(({ id }) => id).sort());
     }
+  });
+
+  test("a rule that one node was given holds at all of them", async () => {
+    const fleet = await newFleet();
+    await new Rules(fleet, world.two).set("each", { per: "org", running: 2 });
+    const [running, most] = [new Map(), new Map()];
+    let ended = 0;
+    async function does(claim, line) {
+      const { org } = claim.task.tags;
+      running.set(org, (running.get(org) ?? 0) + 1);
+      most.set(org, Math.max(most.get(org) ?? 0, running.get(org)));
+      await sleep(50);
+      running.set(org, running.get(org) - 1);
+      await line.say("complete", claim);
+      ended += 1;
+    }
+    await inBatches(3, (n) => fleet.worker({ at: world.nodes[n], slots: 10, does }));
+    await inBatches(TASKS, (n) => fleet.give({ tags: { org: n % 4 } }, { at: world.nodes[n % 3] }));
+    await becomes(() => ended, TASKS, 120_000);
+    assert.equal(Math.max(...most.values()), 2);
+    assert.deepEqual(await new Rules(fleet, world.three).use("each"), { running: 0, held: 0, started: null });
   });
 
   test("a task stays with a worker that comes back, and goes on without one that does not", async () => {

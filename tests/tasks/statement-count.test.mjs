@@ -7,6 +7,7 @@ import { after, before, describe, test } from "node:test";
 import { inBatches } from "../harness/hosted-load.mjs";
 import { startOnOwnPostgres } from "../harness/own-postgres.mjs";
 import { Fleet } from "../harness/queues.mjs";
+import { Rules } from "../harness/rules.mjs";
 import { sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 
@@ -47,6 +48,7 @@ describe("a task on PostgreSQL", () => {
 
   test("alone, takes at most 3 commits, 15 statements and one read of its input", async (t) => {
     const fleet = await Fleet.make(server, open);
+    await new Rules(fleet).set("one that does not match", { match: { org: "acme" }, running: 1 });
     await fleet.worker({ does: answer });
     await submitAndRead(fleet);
     // The node's periodic jobs only add statements, so the shortest list is the task's own.

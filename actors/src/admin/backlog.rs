@@ -67,6 +67,7 @@ impl Admin {
     async fn check_quotas(&self) -> StoreResult<()> {
         let page = PageRequest { limit: SUBJECTS_MAX, after: None };
         let query = AdminQuery {
+            now: self.core.environment.now(),
             filter: Filter::all(None),
             page,
             stuck_before: self.stuck_before(),

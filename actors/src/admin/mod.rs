@@ -118,7 +118,13 @@ impl Admin {
             _ => Vec::new(),
         };
         let user = filter.user;
-        let query = AdminQuery { filter, page, stuck_before: self.stuck_before(), online };
+        let query = AdminQuery {
+            filter,
+            page,
+            stuck_before: self.stuck_before(),
+            now: self.core.environment.now(),
+            online,
+        };
         let Page { mut items, total, next } = self.core.store.admin_list(list, query).await?;
         let ids = items.iter_mut().flat_map(StoredRow::agents).map(|agent| agent.id).collect();
         let names = self.names(ids, user).await?;

@@ -89,7 +89,7 @@ impl Erasure {
         if accounts.contains(task.client.as_bytes()) {
             return self.cancel(task.id, "its client was deleted").await;
         }
-        let Some(record) = task.queue.as_ref().filter(|record| !record.terms.rules.is_named) else {
+        let Some(record) = task.queue.as_ref().filter(|record| !record.terms.policy.is_named) else {
             return self.cancel(task.id, "its provider was deleted").await;
         };
         let release = Act::Release { delay_ms: None, message: None };

@@ -18,6 +18,7 @@ mod messages;
 mod negotiations;
 mod news;
 mod payments;
+mod rules;
 mod stalls;
 mod steps;
 mod stream_tickets;
@@ -43,9 +44,11 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::Clocks;
 use muster_protocol::limits::Limit;
 use muster_protocol::signing::PublicKey;
+use muster_protocol::tasks::bulk::Action;
 use muster_protocol::tasks::escrow::RequestHash;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
 use muster_protocol::tasks::queues::terms::QueueAudience;
+use muster_protocol::tasks::selection::Selection;
 use muster_protocol::tasks::task::{Ending, Note, Task, TaskStatus, TimelineEntry};
 
 pub use self::admin::{AdminQuery, AdminStore};
@@ -67,6 +70,7 @@ pub use self::messages::{
 pub use self::negotiations::{NegotiationFilter, NegotiationStore};
 pub use self::news::NewsStore;
 pub use self::payments::PaymentStore;
+pub use self::rules::RuleStore;
 pub use self::stalls::{StallStore, UnattendedTask};
 pub use self::steps::{StepList, StepSelection, StepStore};
 pub use self::stream_tickets::{StreamTicket, StreamTicketStore};
@@ -75,7 +79,7 @@ pub use self::task_channel::{ChannelState, ChunkRange, CloseStream, NOBODY, Stor
 pub use self::teams::TeamStore;
 pub use self::waits::WaitStore;
 pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookScope, WebhookStore};
-pub use self::work::{LaneCount, Orphan, WorkGroup, WorkStore};
+pub use self::work::{DueWork, LaneCount, Orphan, WorkGroup, WorkStore};
 
 /// Why a transaction failed. Nothing was changed, unless the database became unreachable during the commit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -178,6 +182,11 @@ pub struct TaskFilter {
     pub parent: Option<TaskId>,
     /// Matches the turns of this conversation.
     pub conversation: Option<ConversationId>,
+    /// Matches only the owner of the client.
+    pub client_owner: Option<UserId>,
+    pub selection: Selection,
+    /// Matches the tasks that this can still be done to.
+    pub admits: Option<Action>,
 }
 
 /// Looks for the capabilities of the active agents that could take a client's queued tasks.
@@ -414,6 +423,7 @@ pub trait Store:
     + HostedStore
     + WebhookStore
     + WorkStore
+    + RuleStore
     + WaitStore
     + StepStore
     + ConversationStore

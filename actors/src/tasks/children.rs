@@ -203,6 +203,9 @@ impl Tasks {
             return Err(limit.refusal(ErrorCode::LimitReached).named(FIELD));
         }
         request.external_client = parent.external_client.clone().or(request.external_client);
+        if worker.id == parent.client || worker.owner.is_some() && worker.owner == parent.client_owner {
+            request.tags = Some(request.tags.unwrap_or_default().inheriting(&parent.tags)?);
+        }
         // An agent without an owner has no audience but its own pool.
         if worker.owner.is_none()
             && request.audience.is_none()

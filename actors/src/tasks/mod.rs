@@ -3,6 +3,7 @@
 pub mod access;
 mod admission;
 mod banned;
+mod bulk;
 pub mod channel;
 pub mod children;
 pub mod conversations;
@@ -17,6 +18,7 @@ pub mod queues;
 mod replies;
 mod retention;
 mod retry;
+mod rules;
 pub mod stalls;
 pub mod steps;
 pub mod traces;
@@ -116,6 +118,10 @@ impl Tasks {
         links: Option<Links>,
     ) -> Result<Task, Refusal> {
         request.check(&self.context.limits)?;
+        if request.tags.as_ref().is_some_and(|tags| !tags.is_empty()) {
+            // An older node would not pass them on to children and retries.
+            self.context.require_records().await?;
+        }
         let is_own_child = request.parent_task_id.is_some() && request.provider_agent_id == Some(client.id);
         let provider = if is_own_child {
             Some(client.clone())

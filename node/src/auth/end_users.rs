@@ -18,6 +18,7 @@ use muster_protocol::limits::Tenant;
 use muster_protocol::realtime::app::{KeyKind, named_by_token};
 use muster_protocol::realtime::grant::{Claims, Denied};
 use muster_protocol::tasks::conversations::end_user::{EndUser, Identity, Issuer};
+use muster_protocol::tasks::tags::Tags;
 use serde::Deserialize;
 
 use super::jwks::Jwks;
@@ -79,6 +80,13 @@ fn expired() -> Refusal {
     refused("the token has expired; get a new one")
 }
 
+/// A user without their tags would escape their rules, so a token with wrong ones is refused.
+fn checked_tags(tags: Result<Tags, String>) -> Result<Tags, Refusal> {
+    let tags = tags.map_err(|problem| refused(&problem))?;
+    tags.check("tags").map_err(|refusal| refused(refusal.sentence()))?;
+    Ok(tags)
+}
+
 pub struct EndUserAuthenticator {
     pub core: Arc<Core>,
     pub realtime: Arc<Realtime>,
@@ -118,6 +126,10 @@ impl EndUserAuthenticator {
             .await?;
         caller.user.targets = Some(targets);
         caller.user.claims = claims.metadata;
+        if let Some(tags) = claims.tags.filter(|tags| tags.as_str().starts_with('{')) {
+            caller.user.tags =
+                checked_tags(tags.parse().map_err(|_| "tags must have strings as its values".into()))?;
+        }
         Ok(caller)
     }
 
@@ -158,6 +170,7 @@ impl EndUserAuthenticator {
             Identity { app, sub, issuer: Issuer::Provider(provider.issuer.clone()), expires_at: time(exp) };
         let mut caller = self.caller(identity, from).await?;
         caller.user.targets = None;
+        caller.user.tags = checked_tags(provider.tags_of(&claims))?;
         caller.user.claims = Some(claims);
         Ok(caller)
     }
@@ -187,6 +200,7 @@ impl EndUserAuthenticator {
             agent: app.agent,
             targets: Some(Vec::new()),
             claims: None,
+            tags: Tags::default(),
         };
         Ok(EndUserCaller { user, principal })
     }

@@ -1,4 +1,4 @@
-//! `muster agents`, `tasks`, `connections`, `instances`, `messages`, `keys` and `storage`: the admin lists as tables or JSON arrays.
+//! `muster agents`, `tasks`, `failures`, `rules` and the other admin lists, as tables or JSON arrays.
 
 use clap::{Args, Subcommand};
 use muster_agents::http_client::{HttpClient, RequestError};
@@ -7,11 +7,11 @@ use muster_protocol::admin::report;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::output::Format::{Age, Text, With};
 use super::output::{self, Column};
-use super::{RunError, Server, print};
+use super::{RunError, Server, name_and_value, print, rules};
 
 const PAGE_ROWS: usize = 100;
 
@@ -35,15 +35,26 @@ pub(super) enum ListCommand {
         /// Only the tasks of this end user.
         #[arg(long)]
         user: Option<String>,
-        /// open, waiting, parked, stuck, dead_letter, pending, in_progress, completed, failed or cancelled.
+        /// open, waiting, parked, held, stuck, dead_letter, pending, in_progress, completed, failed or cancelled.
         #[arg(long)]
         status: Option<String>,
         /// Only tasks that need this capability.
         #[arg(long)]
         capability: Option<String>,
         #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
         options: AgentOptions,
     },
+    /// Group the failed tasks that have no retry, by capability, error and step.
+    Failures {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        options: AgentOptions,
+    },
+    /// List rules with their use.
+    Rules(Options),
     /// List open connections.
     Connections {
         /// Search by address, topic, node, peer or id.
@@ -96,6 +107,56 @@ pub(super) struct AgentOptions {
     options: Options,
 }
 
+/// The filters that `muster tasks` and `muster bulk` share.
+#[derive(Args)]
+pub(super) struct Selection {
+    /// Only tasks with this tag. It may be repeated.
+    #[arg(long = "tag", value_name = "NAME=VALUE", value_parser = name_and_value)]
+    tags: Vec<(String, String)>,
+    /// Only tasks whose error, or last try's error, has this type.
+    #[arg(long, value_name = "TYPE")]
+    error: Option<String>,
+    /// Only tasks that have failed in this step.
+    #[arg(long, value_name = "NAME")]
+    step: Option<String>,
+    /// Only tasks from this time on: an age such as 2h, a day, or a time.
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// Only tasks from before this time.
+    #[arg(long, value_name = "TIME")]
+    before: Option<String>,
+}
+
+impl Selection {
+    /// By the names that the API has for them.
+    pub(super) fn fields(&self) -> Result<Vec<(&'static str, Option<String>)>, RunError> {
+        let tags = Some(tags_of(&self.tags)?).filter(|tags| !tags.is_empty());
+        Ok(vec![
+            ("tags", tags.map(|tags| Value::from(tags).to_string())),
+            ("error_type", self.error.clone()),
+            ("failed_step", self.step.clone()),
+            ("created_after", self.since.clone()),
+            ("created_before", self.before.clone()),
+        ])
+    }
+}
+
+pub(super) fn tags_of(pairs: &[(String, String)]) -> Result<Map<String, Value>, RunError> {
+    let tags: Map<_, _> = pairs.iter().map(|(name, value)| (name.clone(), value.as_str().into())).collect();
+    if tags.len() < pairs.len() {
+        Err("a task has one value for each tag, so give each name once".into())
+    } else {
+        Ok(tags)
+    }
+}
+
+pub(super) fn shown_tags(tags: &Value) -> String {
+    let pairs = tags.as_object().into_iter().flatten();
+    let pairs: Vec<String> =
+        pairs.map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default())).collect();
+    output::text(&Some(pairs.join(", ")).filter(|text| !text.is_empty()).into())
+}
+
 pub(super) fn agent_id(text: &str) -> Result<AgentId, &'static str> {
     text.trim().parse().map_err(|_| "give an id from `muster agents`")
 }
@@ -123,6 +184,15 @@ pub(super) const TASKS: &[Column] = &[
     ("FAILED TRIES", "/tries", Text),
     ("END USER", "/external_client", Text),
     ("INPUT", "/preview", Text),
+];
+
+const FAILURES: &[Column] = &[
+    ("TASKS", "/count", Text),
+    ("CAPABILITY", "/capability", Text),
+    ("ERROR", "/error_type", Text),
+    ("STEP", "/failed_step", Text),
+    ("NEWEST", "/task_id", Text),
+    ("MESSAGE", "/message", Text),
 ];
 
 const CONNECTIONS: &[Column] = &[
@@ -185,6 +255,9 @@ pub(super) fn took(ms: &Value) -> String {
 pub(super) fn task_status(task: &Value) -> String {
     let reasons: Vec<String> =
         task["waiting_for"].as_array().into_iter().flatten().map(output::text).collect();
+    if task["held_by"].is_string() {
+        return format!("held by {}", output::text(&task["held_by"]));
+    }
     if !reasons.is_empty() {
         return format!("waiting for {}", reasons.join(", "));
     }
@@ -233,18 +306,28 @@ pub(super) async fn fetch_from(
     }
 }
 
-fn parameter(name: &str, value: Option<&str>) -> String {
+pub(super) fn parameter(name: &str, value: Option<&str>) -> String {
     let value = value.map(str::trim).filter(|value| !value.is_empty());
     value.map(|value| format!("&{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC))).unwrap_or_default()
 }
 
 pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
+    let selected = match &command {
+        ListCommand::Tasks { selection, .. } | ListCommand::Failures { selection, .. } => {
+            selection.fields()?
+        }
+        _ => Vec::new(),
+    };
     let (name, columns, [search, status, capability], AgentOptions { agent, options }) = match command {
         ListCommand::Agents { search, status, capability, options } => {
             ("agents", AGENTS, [search, status, capability], AgentOptions { agent: None, options })
         }
-        ListCommand::Tasks { user, status, capability, options } => {
+        ListCommand::Tasks { user, status, capability, options, .. } => {
             ("tasks", TASKS, [user, status, capability], options)
+        }
+        ListCommand::Failures { options, .. } => ("failures", FAILURES, [None, None, None], options),
+        ListCommand::Rules(options) => {
+            ("rules", rules::COLUMNS, [None, None, None], AgentOptions { agent: None, options })
         }
         ListCommand::Connections { search, options } => {
             ("connections", CONNECTIONS, [search, None, None], options)
@@ -264,7 +347,8 @@ pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
         ("capability", capability),
         ("agent_id", agent.map(|agent| agent.to_string())),
     ];
-    let filters: String = filters.iter().map(|(name, value)| parameter(name, value.as_deref())).collect();
+    let filters: String =
+        filters.iter().chain(&selected).map(|(name, value)| parameter(name, value.as_deref())).collect();
     let limit = if options.all { usize::MAX } else { options.limit as usize };
     let Listing { rows, has_more, now } = fetch(&options.server.client()?, name, &filters, limit).await?;
     if options.json {
@@ -275,7 +359,8 @@ pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
         print(&output::table(columns, &rows, now));
     }
     if has_more {
-        let which = if matches!(name, "instances" | "storage") { "first" } else { "newest" };
+        let which =
+            if matches!(name, "instances" | "storage" | "rules" | "failures") { "first" } else { "newest" };
         output::note(&format!("These are the {which} {limit}; --limit N or --all shows more."));
     }
     Ok(())

@@ -7,6 +7,7 @@ pub mod agreement;
 mod apps;
 pub mod backup;
 mod bench;
+mod bulk;
 mod connect;
 pub mod demo;
 mod dev;
@@ -17,6 +18,7 @@ mod init;
 mod lists;
 pub mod operator_token;
 mod output;
+mod rules;
 mod run;
 mod serve;
 mod store;
@@ -73,6 +75,12 @@ enum Command {
     /// Show, watch, cancel, retry, reassign or delete a task.
     #[command(subcommand)]
     Task(task::TaskCommand),
+    /// Retry, cancel or answer all tasks that match a filter.
+    #[command(subcommand)]
+    Bulk(bulk::BulkCommand),
+    /// Set, show or delete a rule, which limits an owner's tasks.
+    #[command(subcommand)]
+    Rule(rules::RuleCommand),
     #[command(flatten)]
     Action(actions::ActionCommand),
     /// Check this machine and a configuration, without changing anything.
@@ -307,6 +315,8 @@ async fn execute(command: Command) -> Result<(), RunError> {
         Command::Top(arguments) => Box::pin(top::run(arguments)).await,
         Command::List(command) => Box::pin(lists::run(command)).await,
         Command::Task(command) => Box::pin(task::run(command)).await,
+        Command::Bulk(command) => Box::pin(bulk::run(command)).await,
+        Command::Rule(command) => Box::pin(rules::run(command)).await,
         Command::Action(command) => Box::pin(actions::run(command)).await,
         Command::Doctor(arguments) => Box::pin(doctor::run(arguments)).await,
         Command::Bench(arguments) => Box::pin(bench::run(arguments)).await,

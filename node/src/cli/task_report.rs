@@ -3,7 +3,7 @@
 use muster_protocol::base::time::Timestamp;
 use serde_json::Value;
 
-use super::lists::{TASKS, agent_name, task_status, took};
+use super::lists::{TASKS, agent_name, shown_tags, task_status, took};
 use super::output::{self, printable, text};
 
 fn items(list: &Value) -> &[Value] {
@@ -38,6 +38,7 @@ pub(super) fn render(task: &Value, now: Timestamp) -> String {
         ("Capability", text(&task["capability"])),
         ("Client", agent_name(&task["client"])),
         ("End user", text(&task["external_client"])),
+        ("Tags", shown_tags(&task["tags"])),
         ("Input", text(&task["preview"])),
         ("Took", took(&task["duration_ms"])),
         ("Error", text(&task["error_reason"])),

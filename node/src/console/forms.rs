@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::session::{self, Session};
-use super::{chat, refused, respond, task};
+use super::{bulk, chat, refused, respond, rules, task};
 use crate::app::App;
 use crate::http::answer::Refused;
 use crate::http::peer::Origin;
@@ -24,10 +24,10 @@ use crate::rest::operator::path_id;
 use crate::rest::tasks::{Role, in_role};
 use crate::rest::{admin, apps, erasure, keys};
 
-struct Form(Params);
+pub(super) struct Form(pub Params);
 
 impl Form {
-    fn field(&self, name: &str) -> Option<&str> {
+    pub fn field(&self, name: &str) -> Option<&str> {
         self.0.text(name).map(str::trim).filter(|text| !text.is_empty())
     }
 
@@ -87,6 +87,8 @@ async fn change(app: State, who: Administrator, path: &[&str], form: &Form) -> R
             )
             .await?;
         }
+        ["bulk"] => return Box::pin(bulk::act(&app, &who, form)).await,
+        ["rules", verb] => Box::pin(rules::change(&app, &who, verb, form)).await?,
         ["tasks", id, "retry"] => {
             let from = form.field("from").map(|from| from.parse::<u32>().map_or(json!(from), Value::from));
             let request = body(&json!({ "from": from }))?;

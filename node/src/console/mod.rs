@@ -3,6 +3,7 @@
 //! Pages show what the admin endpoints return and forms call those endpoints' handlers, so both have the same access
 //! rules. Links and forms work without the script.
 
+mod bulk;
 mod charts;
 mod chat;
 mod content;
@@ -10,6 +11,7 @@ mod forms;
 mod inputs;
 pub mod live;
 mod pages;
+mod rules;
 pub mod session;
 mod steps;
 mod task;

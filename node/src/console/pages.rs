@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::charts::charts;
 use super::content::document;
-use super::{chat, steps, task};
+use super::{bulk, chat, rules, steps, task};
 use crate::app::App;
 use crate::config::OPEN_REGISTRATION;
 use crate::http::answer::{Refused, write_cursor};
@@ -40,6 +40,7 @@ pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
         [] | ["sign-in"] => pages.overview().await?,
         ["search"] => pages.search(&query).await?,
         ["try"] => json!({ "view": "try", "title": "Try it" }),
+        ["bulk"] => Box::pin(bulk::page(app, who, uri)).await?,
         ["users"] => pages.users(&query).await?,
         ["nodes"] => pages.nodes().await?,
         ["agents", id] => pages.agent(path_id(id)?).await?,
@@ -66,6 +67,9 @@ pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
         }
         _ => return Err(ErrorCode::NotFound.into()),
     };
+    if page["sections"].as_array().into_iter().flatten().any(|section| section["list"]["name"] == "queues") {
+        page["pauses"] = Box::pin(rules::pauses(app, who)).await?;
+    }
     page["area"] = path.first().copied().unwrap_or_default().into();
     page["here"] = uri.path_and_query().map(ToString::to_string).into();
     Ok(page)
@@ -113,16 +117,7 @@ impl Pages<'_> {
         }
         pools.retain(|name, _| query.q.as_ref().is_none_or(|text| name.contains(&normalized(text))));
         rows.items.extend(pools.into_values().map(|PoolRow { capability, workers, free_slots, .. }| {
-            Json::of(&QueueRow {
-                capability,
-                workers,
-                free_slots,
-                waiting: 0,
-                delayed: 0,
-                running: 0,
-                oldest_at: None,
-                version: None,
-            })
+            Json::of(&QueueRow { capability, workers, free_slots, ..QueueRow::default() })
         }));
         Ok(())
     }

@@ -6,7 +6,7 @@ use minijinja::{Environment, UndefinedBehavior};
 use muster_protocol::admin::report::duration;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::rest::admin::administrator::Administrator;
 
@@ -16,6 +16,7 @@ static TEMPLATES: LazyLock<Result<Environment<'static>, minijinja::Error>> = Laz
     templates.set_undefined_behavior(UndefinedBehavior::SemiStrict);
     templates.add_template("layout.html", include_str!("templates/layout.html"))?;
     templates.add_template("forms.html", include_str!("templates/forms.html"))?;
+    templates.add_template("bulk.html", include_str!("templates/bulk.html"))?;
     templates.add_template("try.html", include_str!("templates/try.html"))?;
     templates.add_template("live.html", include_str!("templates/live.html"))?;
     templates.add_template("table.html", include_str!("templates/table.html"))?;
@@ -27,6 +28,7 @@ static TEMPLATES: LazyLock<Result<Environment<'static>, minijinja::Error>> = Laz
     templates.add_template("conversation.html", include_str!("templates/conversation.html"))?;
     templates.add_template("composer.html", include_str!("templates/composer.html"))?;
     templates.add_filter("duration", duration);
+    templates.add_function("tag_filter", |name: &str, value: &str| json!({ name: value }).to_string());
     Ok(templates)
 });
 

@@ -15,6 +15,7 @@ pub mod apps;
 pub mod auth;
 pub mod backlog_metrics;
 pub mod blocks;
+pub mod bulk;
 pub mod chunk;
 pub mod chunk_lines;
 pub mod conversations;
@@ -39,6 +40,7 @@ pub mod query;
 pub mod queues;
 pub mod realtime;
 pub mod request_key;
+pub mod rules;
 mod states;
 pub mod steps;
 pub mod stream_events;
@@ -150,6 +152,7 @@ fn work(routes: Routes) -> Routes {
         .endpoint(endpoints!(queues::release))
         .endpoint(endpoints!(queues::dead_letters))
         .endpoint(endpoints!(queues::retry))
+        .endpoint_with(endpoints!(bulk::act_on_tasks), ALSO_OPERATOR)
         .endpoint(endpoints!(queues::accept))
         .endpoint(endpoints!(queues::list_queues))
         .endpoint(endpoints!(tasks::timeline))
@@ -162,6 +165,9 @@ fn work(routes: Routes) -> Routes {
         .endpoint(endpoints!(steps::create_children))
         .endpoint_with(endpoints!(states::read_state, states::keep_state), STATE)
         .endpoint_with(endpoints!(tasks::list_messages, tasks::add_message), ALSO_END_USER)
+        .area("rules", ALSO_OPERATOR)
+        .endpoint(endpoints!(rules::list_rules))
+        .endpoint(endpoints!(rules::show_rule, rules::set_rule, rules::remove_rule))
         .area("conversations", ALSO_END_USER)
         .endpoint(endpoints!(conversations::list))
         .endpoint(endpoints!(conversations::show, conversations::update, conversations::remove))

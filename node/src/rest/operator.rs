@@ -1,7 +1,7 @@
 //! The operator's read access. A GET runs as the resource's owner, found from the resource itself or from `X-Agent-ID`
 //! or `X-User-ID`; a list without an owner covers everybody. Each endpoint thus needs only one visibility rule. The
-//! only writes that this grants are erasures and those to apps and agents' keys; for others the operator has separate
-//! endpoints.
+//! only writes that this grants are erasures, bulk actions, and those to apps, rules and agents' keys; for others the
+//! operator has separate endpoints.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -107,7 +107,9 @@ fn needs_somebody(path: &[&str]) -> bool {
 /// An agent that may see the requested resource. `None` for lists and unknown resources.
 async fn concerned(app: &App, parts: &Parts) -> Result<Option<Agent>, Refused> {
     let found = match segments(parts).as_slice() {
-        ["agents", "discover"] | ["messages" | "tasks", "dead-letters"] => return Ok(None),
+        ["agents", "discover"] | ["messages" | "tasks", "dead-letters"] | ["tasks", "bulk"] => {
+            return Ok(None);
+        }
         ["agents", agent, ..] | ["analytics", "agents", agent, ..] => {
             let name = percent_decode_str(agent).decode_utf8_lossy();
             return by_name(app, &name).await.map(Some);

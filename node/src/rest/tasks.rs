@@ -15,6 +15,8 @@ use muster_protocol::tasks::escrow::Payment;
 use muster_protocol::tasks::outcome::{Completion, Failure, Withdrawal};
 use muster_protocol::tasks::questions::{AnswersRequest, OpenQuestions};
 use muster_protocol::tasks::queues::view::Outlook;
+use muster_protocol::tasks::selection::TypedSelection;
+use muster_protocol::tasks::tags::Tags;
 use muster_protocol::tasks::task::{Note, Task, TaskRequest, TaskStatus, TaskView, TimelineEntry};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -151,6 +153,16 @@ pub struct ListParams {
     /// The children of this task, for its parties.
     #[param(value_type = Option<TaskId>)]
     parent_task_id: Option<TaskId>,
+    /// Only tasks with all of these tags: `name=value` with commas between several, or a JSON object.
+    tags: Option<String>,
+    /// Only tasks whose error has this `type`, or whose last try has failed with it.
+    error_type: Option<String>,
+    /// Only tasks that have failed in the step of this name.
+    failed_step: Option<String>,
+    /// Only tasks from this time on. It may also be a day, or an age such as `2h`.
+    created_after: Option<String>,
+    /// Only tasks from before this time.
+    created_before: Option<String>,
     /// Maximum number of items. A page of large tasks ends earlier.
     limit: Option<usize>,
     /// The `cursor` of the previous page.
@@ -172,7 +184,15 @@ pub enum ListRole {
     responses((status = 200, body = Envelope<Vec<TaskView<'static>>>), Refusals))]
 pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>) -> Handled {
     let page = PageParams { limit: params.limit, cursor: params.cursor }.request(&app)?;
+    let typed = TypedSelection {
+        tags: params.tags.as_deref(),
+        error_type: params.error_type.as_deref(),
+        failed_step: params.failed_step.as_deref(),
+        created_after: params.created_after.as_deref(),
+        created_before: params.created_before.as_deref(),
+    };
     let mut filter = TaskFilter {
+        selection: typed.read(app.core.environment.now())?,
         status: params.status,
         provider: params.provider_agent_id,
         client: params.client_agent_id,
@@ -187,6 +207,8 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
         Some(parent) => roles_if_any(&app, &caller, parent).await?,
         None => Vec::new(),
     };
+    // The parent's client does not see the tags of other owners' children, and must not find them out by filtering.
+    let of_parent = if filter.selection.tags.is_empty() { of_parent } else { Vec::new() };
     match (caller.principal.agent, caller.principal.user) {
         _ if !of_parent.is_empty() => {}
         (Some(agent), _) => filter.agent = Some(agent),
@@ -224,6 +246,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
             input: Json::null(),
             input_omitted: true,
             metadata: None,
+            tags: Tags::default(),
             payment: Payment::default(),
             ..task.clone()
         };

@@ -27,6 +27,7 @@ const fn table(name: &'static str, erased: &'static [Erased]) -> Table {
 
 const OF_TASK: Erased = WithTask("task = ANY(?1)");
 const OF_AGENT: &str = "agent = ANY(?1)";
+const OF_OWNER: &str = "owner = ANY(?1)";
 const OF_PARTY: &str = "client = ANY(?1) OR provider = ANY(?1)";
 const OF_TEAM: &str = "team = ANY(ARRAY(SELECT id FROM teams WHERE owner = ANY(?1)))";
 const OF_CLASS: &str = "class = ANY(ARRAY(SELECT class FROM hosted_classes WHERE owner = ANY(?1)))";
@@ -45,7 +46,7 @@ pub const TABLES: &[Table] = &[
     table("row_counts", &[Never]),
     table("erasures", &[ByOwnCode]),
     table("users", &[ByOwnCode]),
-    table("storage_usage", &[WithAccount("owner", "owner = ANY(?1)")]),
+    table("storage_usage", &[WithAccount("owner", OF_OWNER)]),
     table("agents", &[ByOwnCode]),
     table("credentials", &[ByOwnCode]),
     table("agent_capabilities", &[WithAccount("capability, agent", OF_AGENT)]),
@@ -58,6 +59,8 @@ pub const TABLES: &[Table] = &[
     table("tasks", &[WithTask("id = ANY(?1)")]),
     table("hirings", &[OF_TASK]),
     table("handoffs", &[OF_TASK]),
+    table("task_tags", &[OF_TASK]),
+    table("retried_tasks", &[OF_TASK]),
     table("timeline", &[OF_TASK]),
     table("notes", &[OF_TASK, WithAccount("task, id", "coalesce(from_agent, from_user) = ANY(?1)")]),
     table("streams", &[OF_TASK]),
@@ -85,6 +88,10 @@ pub const TABLES: &[Table] = &[
     table("work_groups", &[WithAccount("lane", OF_APP)]),
     table("work_strikes", &[WithAccount("agent", OF_AGENT)]),
     table("holders", &[Never]),
+    table("rule_sets", &[WithAccount("owner", OF_OWNER)]),
+    table("rule_claims", &[OF_TASK]),
+    table("allowances", &[WithAccount("id", OF_OWNER)]),
+    table("wait_lanes", &[WithAccount("lane", OF_OWNER)]),
 
     table("messages", &[WithAccount("seq", "from_agent = ANY(?1)"), WithAccount("seq", "to_agent = ANY(?1)")]),
     table("messages_swept", &[Never]),
@@ -105,7 +112,7 @@ pub const TABLES: &[Table] = &[
         WithAccount("id", "event = 'message.dead_letter' AND (SELECT from_agent FROM messages m WHERE m.id = subject) = ANY(?1)")]),
     table("delivery_attempts", &[WithAccount("webhook, number", OF_WEBHOOK)]),
 
-    table("teams", &[ByOwnCode, WithAccount("id", "owner = ANY(?1)")]),
+    table("teams", &[ByOwnCode, WithAccount("id", OF_OWNER)]),
     table("team_members", &[WithAccount("agent, team", OF_TEAM)]),
     table("team_workers", &[WithAccount("agent, team", OF_TEAM), WithAccount("agent, team", OF_AGENT)]),
     table("team_entries", &[ByOwnCode, WithAccount("team, id", OF_TEAM)]),

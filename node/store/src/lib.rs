@@ -29,6 +29,7 @@ mod tables;
 mod verify;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -40,6 +41,7 @@ use muster_protocol::limits::Limits;
 
 use self::sql::{Execution, Statements, Transaction, Typed, transaction};
 pub use self::tables::figures::SqlFigures;
+use self::tables::rules::RuleCache;
 use self::tables::tasks::begin_streaming;
 use self::tables::{accounts, agents, deadlines};
 
@@ -48,6 +50,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct SqlStore {
     database: Database,
+    rules: Arc<RuleCache>,
 }
 
 enum Database {
@@ -71,6 +74,7 @@ impl SqlStore {
     /// As for [`Self::embedded`].
     pub fn embedded_with(folder: &Path, limits: &Limits, allow_readable: bool) -> StoreResult<Self> {
         Ok(Self {
+            rules: Arc::default(),
             database: Database::Embedded(sqlite::Database::open(
                 folder,
                 limits,
@@ -92,6 +96,7 @@ impl SqlStore {
     /// Like [`Self::postgres`], with all settings.
     pub async fn postgres_with(settings: &postgres::Settings<'_>, limits: &Limits) -> StoreResult<Self> {
         Ok(Self {
+            rules: Arc::default(),
             database: Database::Postgres(Box::new(
                 postgres::Database::open(settings, limits, begin_streaming).await?,
             )),

@@ -20,7 +20,7 @@ type Found = BTreeSet<Damage>;
 /// A column of JSON: its table, its name, what selects the id of its task, and whether its bytes are intact.
 type Document = (&'static str, &'static str, &'static str, fn(&[u8]) -> bool);
 
-const DOCUMENTS: [Document; 18] = [
+const DOCUMENTS: [Document; 19] = [
     ("tasks", "queue", "id", |bytes| serde_json::from_slice::<QueueRecord>(bytes).is_ok()),
     ("work", "state", "id", |bytes| serde_json::from_slice::<Work>(bytes).is_ok()),
     ("conversations", "open_turns", "last_turn", |ids| serde_json::from_slice::<Vec<TaskId>>(ids).is_ok()),
@@ -36,15 +36,17 @@ const DOCUMENTS: [Document; 18] = [
     ("steps", "result", "task", is_json),
     ("tasks", "metadata", "id", is_json),
     ("tasks", "claims", "id", is_json),
+    ("tasks", "tags", "id", is_json),
     ("tasks", "input", "id", is_json),
     ("tasks", "output", "id", is_json),
     ("tasks", "error", "id", is_json),
 ];
 
 /// The tables and columns of JSON that belongs to no task.
-const OTHER_DOCUMENTS: [(&str, &str); 12] = [
+const OTHER_DOCUMENTS: [(&str, &str); 14] = [
     ("agents", "capabilities"),
     ("agents", "metadata"),
+    ("allowances", "state"),
     ("app_keys", "body"),
     ("apps", "body"),
     ("hosted_instances", "state"),
@@ -54,6 +56,7 @@ const OTHER_DOCUMENTS: [(&str, &str); 12] = [
     ("messages", "payload"),
     ("negotiations", "offers"),
     ("payment_channels", "document"),
+    ("rule_sets", "document"),
     ("teams", "body"),
 ];
 

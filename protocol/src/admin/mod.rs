@@ -12,6 +12,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::ids::{AgentId, UserId};
 use crate::realtime::app::named;
+use crate::tasks::selection::Selection;
 
 const TEXT_BYTES_MAX: usize = 512;
 
@@ -27,6 +28,8 @@ pub enum StoredList {
     Agents,
     Tasks,
     Queues,
+    Rules,
+    Failures,
     Messages,
     Negotiations,
     Balances,
@@ -62,11 +65,22 @@ pub struct Listing {
     pub statuses: &'static [&'static str],
     pub by_agent: bool,
     pub by_capability: bool,
+    /// Whether a [`Selection`] applies.
+    pub by_selection: bool,
 }
 
 impl Listing {
     const fn new(list: List, name: &'static str, title: &'static str, searches: &'static str) -> Self {
-        Self { list, name, title, searches, statuses: &[], by_agent: true, by_capability: false }
+        Self {
+            list,
+            name,
+            title,
+            searches,
+            statuses: &[],
+            by_agent: true,
+            by_capability: false,
+            by_selection: false,
+        }
     }
 
     const fn statuses(self, statuses: &'static [&'static str]) -> Self {
@@ -75,6 +89,10 @@ impl Listing {
 
     const fn by_capability(self) -> Self {
         Self { by_capability: true, ..self }
+    }
+
+    const fn by_selection(self) -> Self {
+        Self { by_selection: true, ..self }
     }
 
     const fn without_agents(self) -> Self {
@@ -92,6 +110,7 @@ pub const TASKS: Listing =
             "open",
             "waiting",
             "parked",
+            "held",
             "stuck",
             "dead_letter",
             "pending",
@@ -100,7 +119,18 @@ pub const TASKS: Listing =
             "failed",
             "cancelled",
         ])
-        .by_capability();
+        .by_capability()
+        .by_selection();
+pub const FAILURES: Listing = Listing::new(
+    List::Stored(StoredList::Failures),
+    "failures",
+    "Failures",
+    "End user, task id or hiring id",
+)
+.by_capability()
+.by_selection();
+pub const RULES: Listing =
+    Listing::new(List::Stored(StoredList::Rules), "rules", "Rules", "Name").without_agents();
 pub const QUEUES: Listing = Listing::new(List::Stored(StoredList::Queues), "queues", "Queues", "Capability");
 pub const MESSAGES: Listing =
     Listing::new(List::Stored(StoredList::Messages), "messages", "Messages", "Type or id").statuses(&[
@@ -154,10 +184,12 @@ pub const ALERTS: Listing = Listing::new(List::Live(LiveList::Alerts), "alerts",
 pub const NODES: Listing =
     Listing::new(List::Live(LiveList::Nodes), "nodes", "Nodes", "Name").without_agents();
 
-pub const LISTINGS: [&Listing; 18] = [
+pub const LISTINGS: [&Listing; 20] = [
     &AGENTS,
     &TASKS,
+    &FAILURES,
     &QUEUES,
+    &RULES,
     &CONNECTIONS,
     &INSTANCES,
     &MESSAGES,
@@ -195,6 +227,9 @@ pub struct Filter {
     pub capability: Option<String>,
     /// Only the children of this task.
     pub parent: Option<TaskId>,
+    /// Only for lists from the store, so other nodes need none.
+    #[serde(skip)]
+    pub selection: Selection,
 }
 
 impl Filter {
@@ -231,7 +266,7 @@ impl Filter {
                 .transpose()
                 .map_err(|_| invalid("agent_id", "must be an agent's id, a UUID".into()))?,
             capability: given("capability", typed.capability, listing.by_capability)?,
-            parent: None,
+            ..Self::default()
         })
     }
 

@@ -18,6 +18,8 @@ use crate::messages::message::MessageStatus;
 use crate::money::negotiation::Status;
 use crate::money::payment_channel::ChannelStatus;
 use crate::realtime::app::Action;
+use crate::tasks::rules::rule::RuleView;
+use crate::tasks::tags::Tags;
 use crate::tasks::task::TaskStatus;
 
 #[derive(Clone, Debug, Serialize)]
@@ -26,6 +28,8 @@ pub enum StoredRow {
     Agent(AgentRow),
     Task(Box<TaskRow>),
     Queue(QueueRow),
+    Rule(Box<RuleView>),
+    Failure(FailureRow),
     Message(MessageRow),
     Negotiation(NegotiationRow),
     Balance(BalanceRow),
@@ -96,8 +100,11 @@ pub struct TaskRow {
     pub provider: Option<AgentRef>,
     /// Whether it waits in a queue for a worker.
     pub waiting: bool,
-    /// What else it waits for: `input`, `tasks`, `time`, or the `turn` before it.
+    /// What else it waits for: `input`, `tasks`, `time`, a `rule`, or the `turn` before it.
     pub waiting_for: Vec<String>,
+    /// The rule that it waits for.
+    pub held_by: Option<String>,
+    pub tags: Tags,
     /// Whether it has been pending, or without its provider, for `limits.provider_absent_ms`.
     pub stuck: bool,
     /// The first words of its input.
@@ -114,8 +121,23 @@ pub struct TaskRow {
     pub updated_at: Timestamp,
 }
 
-/// The queued tasks of one capability.
+/// Failed tasks with the same capability, error and step.
 #[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct FailureRow {
+    pub capability: String,
+    /// For a task that has run out of tries, that of its last error.
+    pub error_type: Option<String>,
+    pub failed_step: Option<String>,
+    pub count: u64,
+    /// The newest of them.
+    pub task_id: TaskId,
+    /// The beginning of its error's message.
+    pub message: Option<String>,
+    pub created_at: Timestamp,
+}
+
+/// The queued tasks of one capability.
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
 pub struct QueueRow {
     pub capability: String,
     /// The version that a worker needs for these tasks.
@@ -123,6 +145,8 @@ pub struct QueueRow {
     pub waiting: u64,
     /// Tasks that are scheduled for later, or wait for a retry.
     pub delayed: u64,
+    /// Tasks that wait for a rule.
+    pub held: u64,
     pub running: u64,
     /// Since when the oldest task waits.
     pub oldest_at: Option<Timestamp>,

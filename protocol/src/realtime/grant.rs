@@ -53,6 +53,9 @@ pub struct Claims {
     /// Makes this an end user's token, for these capabilities and agents. `channels` then defaults to none.
     #[serde(default, deserialize_with = "targets", skip_serializing_if = "Option::is_none")]
     pub targets: Option<Vec<String>>,
+    /// The tags of an end user's tasks, if it is an object. Older tokens may use the name for something else.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tags: Option<Json>,
 }
 
 /// Older tokens may use the name for something else, and must go on working.

@@ -1,5 +1,6 @@
-//! Tasks: their lifecycle, data channels, escrow, hirings, work queues, questions, conversations and notifications.
+//! Tasks: their lifecycle, data channels, escrow, hirings, work queues, rules, questions, conversations and notifications.
 
+pub mod bulk;
 pub mod channel;
 pub mod conversations;
 pub mod escrow;
@@ -11,5 +12,8 @@ pub mod news;
 pub mod outcome;
 pub mod questions;
 pub mod queues;
+pub mod rules;
+pub mod selection;
 pub mod steps;
+pub mod tags;
 pub mod task;

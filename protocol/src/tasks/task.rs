@@ -13,6 +13,7 @@ use super::channel::Progress;
 use super::escrow::{Escrow, Payment};
 use super::queues::NOBODY;
 use super::queues::terms::{Priority, QueueRecord};
+use super::tags::Tags;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, ConversationId, HiringId, MessageId, TaskId, UserId};
@@ -107,6 +108,7 @@ pub struct Task {
     pub metadata: Option<Json>,
     /// What an end user's token says about them.
     pub claims: Option<Json>,
+    pub tags: Tags,
     /// The hiring the task belongs to.
     pub hiring: Option<HiringId>,
     pub payment: Payment,
@@ -183,6 +185,7 @@ impl Task {
             external_client: self.external_client,
             metadata: self.metadata,
             claims: self.claims,
+            tags: self.tags,
             hiring: self.hiring,
             payment: Payment::default(),
             created_at: now,
@@ -222,7 +225,7 @@ impl Task {
         self.queue.iter().flat_map(|record| record.waits.questions())
     }
 
-    /// Whether the task is parked or held, so that nobody may work on it.
+    /// Whether the task is parked, held or limited, so that nobody may work on it.
     #[must_use]
     pub fn is_withheld(&self) -> bool {
         self.queue.as_ref().is_some_and(|record| record.waits.is_withheld)
@@ -259,6 +262,7 @@ impl Task {
             external_client,
             metadata,
             claims,
+            tags,
             hiring,
             payment,
             created_at,
@@ -285,6 +289,7 @@ impl Task {
             external_client: external_client.as_deref(),
             metadata: metadata.as_ref(),
             claims: claims.as_ref(),
+            tags: Some(tags).filter(|tags| !tags.is_empty()),
             hiring_id: *hiring,
             price: payment.price,
             escrow: payment.escrow,
@@ -301,6 +306,7 @@ impl Task {
             input_needed: queue.map(|queue| queue.input_needed || !queue.waits.open.is_empty()),
             questions: queue.map(|_| self.questions().collect()),
             waiting_for: queue.map(|queue| queue.waits.waiting_for()),
+            held_by: queue.and_then(|queue| queue.waits.holding_rule()),
             parent_task_id: self.parent(),
             conversation_id: self.turn_of(),
             previous_task_id: self.turn_of().and(queue).map(|queue| queue.links.previous),
@@ -342,6 +348,8 @@ pub struct TaskView<'a> {
     /// What an end user's token says about them. Only the server sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub claims: Option<&'a Json>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tags: Option<&'a Tags>,
     pub hiring_id: Option<HiringId>,
     pub price: Option<Amount>,
     /// Escrow status; `none` if nothing was held.
@@ -372,6 +380,9 @@ pub struct TaskView<'a> {
     pub questions: Option<Vec<&'a Question>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting_for: Option<Vec<WaitingFor>>,
+    /// The name of the rule that had no room for it, while it waits for rules.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub held_by: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parent_task_id: Option<TaskId>,
     /// Only on a turn.
@@ -408,6 +419,20 @@ pub fn error_reason(error: &Json) -> Option<String> {
     error.message.or(error.kind)
 }
 
+/// The error that a task has failed with: the last of its tries if it has run out of those.
+#[must_use]
+pub fn cause_of(error: &Json) -> Json {
+    #[derive(Deserialize)]
+    struct Error {
+        details: Details,
+    }
+    #[derive(Deserialize)]
+    struct Details {
+        last_error: Json,
+    }
+    error.parse().map_or_else(|_| error.clone(), |Error { details }| details.last_error)
+}
+
 /// A message about a task or a hiring, from one of its parties.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Note {
@@ -435,77 +460,4 @@ pub fn check_note(content: &str, limits: &Limits) -> Result<(), Refusal> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::streams::chunk::{ChunkKind, NewChunk};
-    use crate::tasks::fixture::TaskBuilder;
-
-    #[test]
-    fn final_states_are_final_and_begun_work_stays_where_it_is() {
-        use TaskAction::*;
-        use TaskStatus::*;
-        for action in [Emit, Complete, Fail, Cancel, Reassign] {
-            for status in [Completed, Failed, Cancelled] {
-                let refusal = status.after(action).unwrap_err();
-                assert_eq!((refusal.code, refusal.status), (ErrorCode::TaskNotActive, Some(status.as_str())));
-            }
-            assert!(Pending.after(action).is_ok());
-        }
-        assert_eq!(Pending.after(Emit), Ok(InProgress));
-        assert!(InProgress.after(Reassign).is_err());
-        assert_eq!(InProgress.after(Fail), Ok(Failed));
-    }
-
-    #[test]
-    fn a_final_state_stands_whatever_the_clocks_show() {
-        let at = Timestamp::from_unix_ms;
-        let task = |status, ms| {
-            let builder = TaskBuilder::new(TaskId::from_bytes([1; 16]), AgentId::from_bytes([1; 16]));
-            Task { status, updated_at: at(ms), ..builder.direct(AgentId::from_bytes([2; 16])) }
-        };
-        let (pending, begun) = (task(TaskStatus::Pending, 30_000), task(TaskStatus::InProgress, 30_001));
-        assert!(begun.supersedes(&pending) && !pending.supersedes(&begun));
-        for status in [TaskStatus::Completed, TaskStatus::Failed, TaskStatus::Cancelled] {
-            let ended = task(status, 10);
-            assert!(ended.supersedes(&begun) && !begun.supersedes(&ended), "{status:?}");
-        }
-    }
-
-    fn chunk(json: &str) -> Result<NewChunk, ErrorCode> {
-        let request: ChunkRequest = serde_json::from_str(json).map_err(|_| ErrorCode::MalformedRequest)?;
-        request.into_chunk(Some("header"), &Limits::default()).map_err(|refusal| refusal.code)
-    }
-
-    #[test]
-    fn chunks_are_checked_alike_on_every_path() {
-        let good = chunk(r#"{"content":"a\ud800b","kind":"chat","metadata":{"n":1}}"#).unwrap();
-        assert_eq!((good.content, good.kind), ("a\u{FFFD}b".to_owned().into(), ChunkKind::Chat));
-        assert!(chunk(r#"{"content":""}"#).unwrap().content.is_empty());
-        assert_eq!(good.idempotency_key.as_deref(), Some("header"));
-        assert_eq!(chunk(r#"{"content":"a","kind":null}"#).unwrap().kind, ChunkKind::Artifact);
-        assert_eq!(
-            chunk(r#"{"content":"a","idempotency_key":"k"}"#).unwrap().idempotency_key.as_deref(),
-            Some("k")
-        );
-        let long = format!("{{\"content\":\"{}\"}}", "é".repeat(32 * 1024 + 1));
-        for (json, code) in [
-            ("{}", ErrorCode::InvalidContent),
-            (long.as_str(), ErrorCode::InvalidContent),
-            (r#"{"content":"a","kind":"video"}"#, ErrorCode::InvalidKind),
-            (r#"{"content":"a","kind":7}"#, ErrorCode::InvalidKind),
-            (r#"{"content":"a","metadata":[]}"#, ErrorCode::InvalidPayload),
-            (r#"{"content":"a","idempotency_key":""}"#, ErrorCode::InvalidPayload),
-            (r#"{"content":7}"#, ErrorCode::MalformedRequest),
-        ] {
-            assert_eq!(chunk(json).unwrap_err(), code, "{json}");
-        }
-    }
-
-    #[test]
-    fn endings_name_their_event() {
-        let (event, payload) = Ending::cancelled(None).event();
-        assert_eq!((event, payload.as_str()), ("stream.error", r#"{"error":{"type":"cancelled"}}"#));
-        let (event, payload) = Ending::completed(Json::null()).event();
-        assert_eq!((event, payload.as_str()), ("stream.done", r#"{"result":null}"#));
-    }
-}
+mod tests;

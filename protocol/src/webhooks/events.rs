@@ -71,8 +71,10 @@ impl WebhookEvent {
         if job.as_created.as_deref().is_some_and(Task::is_withheld) {
             events.iter_mut().for_each(|event| event.agents.retain(|agent| *agent != task.provider));
         }
-        let is_offered =
-            |effect: &Effect| *effect == Effect::Woken || *effect == Effect::Due && task.turn_of().is_some();
+        let is_offered = |effect: &Effect| {
+            matches!(effect, Effect::Woken | Effect::Admitted)
+                || *effect == Effect::Due && task.turn_of().is_some()
+        };
         if job.work.policy.is_named && job.effects.iter().any(is_offered) {
             let created = Self::of_kinds(task, vec![EventKind::TaskCreated]).pop();
             events.extend(created.map(|event| Self {

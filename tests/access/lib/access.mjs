@@ -11,6 +11,8 @@ import { credit, Pair, signingAgent } from "../../harness/money.mjs";
 import { accept, offer } from "../../harness/negotiations.mjs";
 import { join, push } from "../../harness/phoenix.mjs";
 
+const IDLE_RULE = { match: { org: "none" }, running: 1 };
+
 const anInstance = async ({ server, user }) => ({
   in: await storedInstance(server, await server.agent({ owner: user })),
 });
@@ -222,6 +224,10 @@ export class Cast {
     const { status, response } = joined.status === "ok" ? await push(channel, event, payload) : joined;
     if (status !== "ok") throw new Error(`${topic} ${event}: ${JSON.stringify(response)}`);
     return response;
+  }
+
+  async rule() {
+    return this.ok(`PUT /rules/${randomUUID()}`, this.client, IDLE_RULE);
   }
 
   async webhook() {
@@ -462,6 +468,11 @@ export const REQUESTS = {
   "GET /tasks": listing("task"),
   "POST /tasks": (cast) => ({ body: { provider_agent_id: cast.bystander.id, capability: "code" } }),
   "GET /queues": nothing,
+  "POST /tasks/bulk": () => ({ body: { action: "cancel", capability: "none" } }),
+  "GET /rules": nothing,
+  "GET /rules/{name}": made("rule"),
+  "PUT /rules/{name}": made("rule", IDLE_RULE),
+  "DELETE /rules/{name}": made("rule"),
   "POST /tasks/claim": () => ({ body: { capabilities: ["none"] } }),
   "GET /tasks/dead-letters": nothing,
   "GET /tasks/{id}": onTask(),

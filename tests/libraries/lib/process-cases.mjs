@@ -187,6 +187,43 @@ export const PROCESS_CASES = {
     assert.deepEqual(await task.result(), [trace, trace]);
   },
 
+  async "a caller sets rules, tags tasks, and finds and cancels many"(project) {
+    await project.worker();
+    const [tags, pause] = [{ org: "A & B, ü" }, "stop / now?"];
+    const tagged = (n) => [["submit", "script", { n }, { tags, options: [["tag", "org"]] }]];
+    const steps = [
+      [["rule", "rate", { per: "org", use: { tasks: 9 }, every_ms: 1_500 }], 1_500],
+      [["rule", pause, { match: tags, running: 0 }], null],
+      [["rules"], ["rate", pause]],
+      ...Array.from({ length: 101 }, (_, n) => tagged(n)),
+      [
+        ["tasks", { tags, created_after: "1h" }, 2],
+        [{ n: 100 }, { n: 99 }],
+      ],
+      [
+        ["bulk", "cancel", { tags }, true],
+        [101, 0],
+      ],
+      [
+        ["bulk", "cancel", { tags }, false],
+        [101, 101],
+      ],
+      [["bulk", "cancel", { tags: { org: null } }, false], { error: "invalid_payload" }],
+      tagged(0),
+      ...[pause, pause, "rate"].map((name) => [["deleteRule", name], null]),
+      [["result"], tags.org],
+      [["taggedToken", "u42", "script", tags]],
+    ];
+    const results = await project.caller(steps.map(([instruction]) => instruction));
+    assert.deepEqual(
+      steps.map((step, n) => [step[0], results[n]].slice(0, step.length)),
+      steps,
+    );
+    const page = new Client({ url: project.server.url, key: results.at(-1) });
+    const turn = await page.submit("script", "Hi", { conversation: "c", options: [["tag", "org"]] });
+    assert.equal(await turn.result(), tags.org);
+  },
+
   async "a caller converses, answers, steers and cancels, and its errors have the server's codes"(project) {
     await project.worker();
     const user = "ü 4/2&x=1";

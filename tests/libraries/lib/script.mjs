@@ -62,6 +62,7 @@ const INSTRUCTIONS = {
   recent: async (task, bound) =>
     (await task.history(typeof bound === "string" ? { after: bound } : { last: bound })).map(({ text }) => text),
   place: (task) => [task.conversation, task.metadata.org],
+  tag: (task, name) => task.tags[name],
   fields: (task) => [task.text, task.attempt, task.user, task.claims.plan],
   all: (task, ...branches) => Promise.all(branches.map((branch) => run(task, branch))),
   /** One script in the first attempt, and the other in later ones. */

@@ -40,6 +40,13 @@ async function request(instructions) {
     delete: (name, user) => muster.conversation(name, { user }).delete(),
     discover: async (capability) => (await muster.discover(capability)).map(({ online }) => online),
     token: (user, target, claims) => muster.userToken(user, { targets: [target], claims }),
+    taggedToken: (user, target, tags) => muster.userToken(user, { targets: [target], tags }),
+    tasks: async (filter, limit) => (await muster.tasks({ ...filter, limit })).map(({ input }) => input),
+    bulk: (action, filter, dryRun) =>
+      muster.bulk(action, { ...filter, dryRun }).then(({ matching, done }) => [matching, done]),
+    rule: async (name, rule) => (await muster.rule(name, rule)).every_ms,
+    rules: async () => (await muster.rules()).map(({ name }) => name),
+    deleteRule: (name) => muster.deleteRule(name),
   };
   for (const [name, ...values] of instructions) {
     print({ result: (await requests[name](...values).catch(shown)) ?? null });

@@ -96,6 +96,8 @@ async def execute(task, instruction):
             return [message["text"] for message in history]
         case ["place"]:
             return [task.conversation, task.metadata.get("org")]
+        case "tag", name:
+            return task.tags.get(name)
         case ["fields"]:
             return [task.text, task.attempt, task.user, task.claims.get("plan")]
         case "all", *branches:
@@ -197,6 +199,20 @@ class Caller:
                 return [agent["online"] for agent in self.muster.discover(capability)]
             case "token", user, target, claims:
                 return self.muster.user_token(user, targets=[target], claims=claims)
+            case "taggedToken", user, target, tags:
+                return self.muster.user_token(user, targets=[target], tags=tags)
+            case "tasks", filter, limit:
+                return [task["input"] for task in self.muster.tasks(limit=limit, **filter)]
+            case "bulk", action, filter, dry_run:
+                result = self.muster.bulk(action, dry_run=dry_run, **filter)
+                return [result.matching, result.done]
+            case "rule", name, rule:
+                every = {"every": rule.pop("every_ms") / 1000} if "every_ms" in rule else {}
+                return self.muster.rule(name, **rule, **every).get("every_ms")
+            case ["rules"]:
+                return [rule["name"] for rule in self.muster.rules()]
+            case "deleteRule", name:
+                self.muster.delete_rule(name)
             case method, *values:
                 return getattr(self.task, method)(*values)
 

@@ -15,6 +15,7 @@ pub struct AdminQuery {
     pub page: PageRequest,
     /// A task that has been pending since before this is stuck.
     pub stuck_before: Timestamp,
+    pub now: Timestamp,
     /// The connected agents, if the filter's status is `online` or `offline`.
     pub online: Vec<AgentId>,
 }

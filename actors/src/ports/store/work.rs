@@ -28,6 +28,15 @@ pub struct Orphan {
     pub load: Load,
 }
 
+/// What may be due before a time, and when.
+#[derive(Clone, Debug)]
+pub struct DueWork {
+    /// Earliest first.
+    pub jobs: Vec<(TaskId, Timestamp)>,
+    /// The first of the rules' allowances.
+    pub allowance_at: Option<Timestamp>,
+}
+
 /// Task counts of one lane.
 #[derive(Clone, Debug)]
 pub struct LaneCount {
@@ -61,8 +70,7 @@ pub trait WorkStore: Send + Sync + 'static {
     /// settle in the same transaction.
     async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult>;
 
-    /// Work that may be due before a time, and when; earliest first.
-    async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<Vec<(TaskId, Timestamp)>>;
+    async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<DueWork>;
 
     /// Claims of other holders that were last seen before `before` or share `name`. Deletes those without claims.
     async fn orphans(

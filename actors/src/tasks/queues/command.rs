@@ -28,6 +28,8 @@ pub(super) enum Command {
     AddTurn(Box<NewTurn>, Reply<AddedTurn>),
     /// Adds the copies of a message, all in one batch.
     AddMessages(Vec<Job>, Reply<()>),
+    /// Has the next batch look at the rules' allowances that are due.
+    ServeDueAllowances(Reply<()>),
     Register(u64, Box<Registration>),
     /// Sets a worker's slots, filters and lanes.
     Ready(u64, Box<Demand>),

@@ -37,6 +37,8 @@ struct Additions {
     children: VecDeque<(Job, TaskId, Event, Reply<Answered>)>,
     messages: VecDeque<(Vec<Job>, Reply<()>)>,
     turns: VecDeque<(NewTurn, Reply<AddedTurn>)>,
+    /// Those who wait for a batch to serve the allowances that are due.
+    sweeps: Vec<Reply<()>>,
 }
 
 impl Additions {
@@ -55,9 +57,11 @@ impl Additions {
             && let Some((jobs, reply)) = self.messages.pop_front()
         {
             batch.new_jobs.extend(jobs);
-            replies.messages.push(reply);
+            replies.commits.push(reply);
         }
         (batch.new_turns, replies.turns) = self.turns.drain(..self.turns.len().min(BATCH_MAX)).unzip();
+        batch.has_due_allowances = !self.sweeps.is_empty();
+        replies.commits.append(&mut self.sweeps);
     }
 }
 
@@ -65,7 +69,8 @@ impl Additions {
 struct Replies {
     events: Vec<Reply<Answered>>,
     tasks: Vec<(TaskId, Reply<bool>)>,
-    messages: Vec<Reply<()>>,
+    /// Those who learn only that the batch has committed.
+    commits: Vec<Reply<()>>,
     turns: Vec<Reply<AddedTurn>>,
 }
 
@@ -97,6 +102,7 @@ impl Dispatcher {
             }
             Command::AddTurn(turn, reply) => additions.turns.push_back((*turn, reply)),
             Command::AddMessages(jobs, reply) => additions.messages.push_back((jobs, reply)),
+            Command::ServeDueAllowances(reply) => additions.sweeps.push(reply),
             Command::Register(worker, registration) => workers.register(worker, registration),
             Command::Ready(worker, demand) => workers.ready(worker, *demand),
             Command::Refresh(candidates) => workers.refresh(&candidates),
@@ -183,7 +189,7 @@ impl Dispatcher {
         let worker_events = self.state.workers.lock().record_claims(batch, &result, grace_until);
         self.hints.committed(&result);
         replies.tasks.into_iter().for_each(|(task, reply)| reply.send(Ok(!result.repeated.contains(&task))));
-        replies.messages.into_iter().for_each(|reply| reply.send(Ok(())));
+        replies.commits.into_iter().for_each(|reply| reply.send(Ok(())));
         for (place, (turn, reply)) in batch.new_turns.iter().zip(replies.turns).enumerate() {
             reply.send(added_turn(&result, place, turn.job.id));
         }
@@ -208,7 +214,7 @@ impl Dispatcher {
         let refusal = Refusal::new(ErrorCode::StoreUnavailable);
         Reply::refuse_all(replies.events, &refusal);
         Reply::refuse_all(replies.tasks.into_iter().map(|(_, reply)| reply).collect(), &refusal);
-        Reply::refuse_all(replies.messages, &refusal);
+        Reply::refuse_all(replies.commits, &refusal);
         Reply::refuse_all(replies.turns, &refusal);
         tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
         self.hints.may_have_changed(batch.events.iter().map(|(task, _)| *task));

@@ -111,6 +111,7 @@ impl Hints {
 
     /// Announces what a batch has changed. This node's streams get the records, and so read nothing back.
     pub(super) fn committed(&self, result: &BatchResult) {
+        self.state.note_due(result.allowance_due_at);
         let mut changed = Vec::new();
         for job in result.jobs.values().filter(|job| job.is_changed || job.has_moved) {
             if let Some(task) = job.task() {

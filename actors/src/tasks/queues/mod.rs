@@ -99,6 +99,11 @@ impl Queues {
         }
     }
 
+    /// Has the sweeper look for due work at once.
+    pub(crate) fn sweep_soon(&self) {
+        self.state.due_soon.notify_one();
+    }
+
     /// From now on this node lets no claim expire.
     pub fn drain(&self) {
         self.state.uptime.lock().drain();

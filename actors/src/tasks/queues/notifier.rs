@@ -121,6 +121,7 @@ impl Notifier {
                     Effect::Ended(ending, _) => state.count(ending.status.as_str()),
                     Effect::Parked(_) => state.count("parked"),
                     Effect::Woken => state.count("woken"),
+                    Effect::Limited(_) => state.count("held"),
                     Effect::Asked(questions, _) if questions.iter().all(|asked| asked.task_id.is_none()) => {
                         state.count("asked")
                     }
@@ -177,7 +178,7 @@ impl Notifier {
             }
         };
         match effect {
-            Effect::Due | Effect::Woken => resend_to_provider(),
+            Effect::Due | Effect::Woken | Effect::Admitted => resend_to_provider(),
             Effect::Asked(..) => {
                 notify_client(event::TASK_INPUT_NEEDED, &|| task_payload(task, Side::Client))
             }

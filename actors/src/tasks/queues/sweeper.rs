@@ -13,8 +13,9 @@ use super::command::{BATCH_MAX, Command};
 use super::dispatcher::DEAD_MS;
 use super::offers::Offers;
 use super::state::{QueueState, SWEEP_MS};
-use crate::ports::store::{Orphan, StoreResult};
+use crate::ports::store::{DueWork, Orphan, StoreResult};
 use crate::runtime::failure_log::FailureLog;
+use crate::runtime::reply::Reply;
 use crate::tasks::Tasks;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -103,10 +104,18 @@ impl Sweeper {
         let horizon = now.plus_ms(SWEEP_MS);
         let found = self.state.context.store.work_due(horizon, BATCH_MAX).await;
         self.state.note_store(found.is_ok());
-        let found = found?;
+        let DueWork { jobs: found, allowance_at } = found?;
         let (due, later) = found.split_at(found.partition_point(|(_, at)| *at <= now));
         self.tasks.queues.calls.apply_all(due.iter().map(|(task, _)| (*task, Event::Tick)).collect()).await;
+        if allowance_at.is_some_and(|at| at <= now) {
+            let (reply, done) = Reply::channel();
+            self.state.send(Command::ServeDueAllowances(reply));
+            if done.await.is_err() {
+                return Ok(SECOND);
+            }
+        }
         let next = if due.len() == BATCH_MAX { now } else { later.first().map_or(horizon, |(_, at)| *at) };
+        let next = allowance_at.map_or(next, |at| at.min(next));
         Ok(Duration::from_millis(next.ms_since(self.state.now()).clamp(0, SWEEP_MS).unsigned_abs()))
     }
 

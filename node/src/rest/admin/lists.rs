@@ -3,12 +3,14 @@
 use muster_actors::ports::store::{Page, PageRequest};
 use muster_protocol::admin::live::{AlertRow, ChannelRow, ConnectionRow, NodeRow};
 use muster_protocol::admin::stored::{
-    AgentRow, AppKeyRow, AppRow, BalanceRow, InstanceRow, KeyRow, MessageRow, NegotiationRow,
+    AgentRow, AppKeyRow, AppRow, BalanceRow, FailureRow, InstanceRow, KeyRow, MessageRow, NegotiationRow,
     PaymentChannelRow, QueueRow, StorageRow, TaskRow, TransactionRow, WebhookRow,
 };
 use muster_protocol::admin::{self, Filter, Listing, Overview, Typed};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
+use muster_protocol::tasks::rules::rule::RuleView;
+use muster_protocol::tasks::selection::{Selection, TypedSelection};
 use serde::{Deserialize, Serialize};
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::{ObjectBuilder, Required, Type};
@@ -30,11 +32,26 @@ pub struct ListQuery {
     pub status: Option<String>,
     pub agent_id: Option<String>,
     pub capability: Option<String>,
+    pub tags: Option<String>,
+    pub error_type: Option<String>,
+    pub failed_step: Option<String>,
+    pub created_after: Option<String>,
+    pub created_before: Option<String>,
     pub limit: Option<usize>,
     pub cursor: Option<String>,
 }
 
 impl ListQuery {
+    fn selection(&self) -> TypedSelection<'_> {
+        TypedSelection {
+            tags: self.tags.as_deref(),
+            error_type: self.error_type.as_deref(),
+            failed_step: self.failed_step.as_deref(),
+            created_after: self.created_after.as_deref(),
+            created_before: self.created_before.as_deref(),
+        }
+    }
+
     pub async fn run(
         &self,
         app: &App,
@@ -51,7 +68,11 @@ impl ListQuery {
             agent_id: self.agent_id.as_deref(),
             capability: self.capability.as_deref(),
         };
-        let filter = Filter::read(listing, who.user(), typed)?;
+        let selection = self.selection().read(app.core.environment.now())?;
+        if !listing.by_selection && selection != Selection::default() {
+            return Err(Refusal::invalid("this list has no filter by tags, error or time").into());
+        }
+        let filter = Filter { selection, ..Filter::read(listing, who.user(), typed)? };
         let page = PageParams { limit: self.limit, cursor: self.cursor.clone() }.request(app)?;
         Ok(app.admin.list(listing.list, filter, page).await?)
     }
@@ -71,7 +92,10 @@ fn parameters(listing: &Listing) -> Vec<Parameter> {
         listing.by_agent.then(|| text("agent_id", "Only those of this agent.", None)),
         listing.by_capability.then(|| text("capability", "Only those with this capability.", None)),
     ];
-    filters.into_iter().flatten().chain(PageParams::into_params(|| None)).collect()
+    let selection = ["tags", "error_type", "failed_step", "created_after", "created_before"];
+    let selection =
+        selection.map(|name| listing.by_selection.then(|| text(name, "As in `GET /tasks`.", None)));
+    filters.into_iter().chain(selection).flatten().chain(PageParams::into_params(|| None)).collect()
 }
 
 macro_rules! lists {
@@ -106,6 +130,10 @@ lists! {
     agents: "/api/v1/admin/agents", AGENTS, AgentRow;
     /// Lists tasks, newest first. A user's token lists those of their agents.
     tasks: "/api/v1/admin/tasks", TASKS, TaskRow;
+    /// Groups the newest 1,000 failed tasks without a retry by capability, error and step. A user's token groups those of their agents.
+    failures: "/api/v1/admin/failures", FAILURES, FailureRow;
+    /// Lists the rules of all owners with their use. A user's token lists their own.
+    rules: "/api/v1/admin/rules", RULES, RuleView;
     /// Counts queued tasks by capability. A user's token counts those of their agents.
     queues: "/api/v1/admin/queues", QUEUES, QueueRow;
     /// Lists the connections of all nodes, newest first. A user's token lists those of their tokens, agents and apps.
@@ -191,7 +219,8 @@ pub async fn find(
         (None, None) => &[],
     };
     let mut found = Vec::new();
-    for listing in listings {
+    // A failed task would be found once more as a group of its own.
+    for listing in listings.iter().filter(|listing| listing.list != admin::FAILURES.list) {
         let page = app
             .admin
             .list(listing.list, filter.clone(), PageRequest { limit: MATCHES_PER_LIST, after: None })

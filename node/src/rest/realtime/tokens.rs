@@ -11,6 +11,7 @@ use muster_protocol::realtime::grant::{
 use muster_protocol::realtime::names::check_peer;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::tasks::conversations::end_user::check_targets;
+use muster_protocol::tasks::tags::Tags;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -45,6 +46,8 @@ pub struct TokenRequest {
     /// Makes it an end user's token, for these capabilities and agent ids. `channels` then defaults to none, and `metadata`
     /// reaches workers as a task's `claims`.
     targets: Option<Vec<String>>,
+    /// With `targets`: the tags of the end user's tasks. The user can read them in the token.
+    tags: Option<Tags>,
 }
 
 /// A signed token.
@@ -145,6 +148,7 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
         check_peer(&peer)?;
     }
     request.targets.iter().try_for_each(|targets| check_targets(targets, &app.config.limits))?;
+    request.tags.iter().try_for_each(|tags| tags.check("tags"))?;
     if request.permissions.as_ref().is_some_and(|permissions| permissions.len() > PERMISSIONS_MAX) {
         return Err(wrong("permissions must have at most 16 items"));
     }
@@ -167,5 +171,6 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
         metadata: request.metadata,
         peer_metadata: request.peer_metadata,
         targets: request.targets,
+        tags: request.tags.as_ref().map(Json::of),
     })
 }

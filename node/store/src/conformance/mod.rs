@@ -18,6 +18,7 @@ mod news;
 mod packing;
 mod payments;
 mod queues;
+mod rules;
 mod stalls;
 mod stream_tickets;
 pub mod streams;
@@ -290,6 +291,7 @@ macro_rules! conformance_of {
             handoffs: handoffs_happen_whole_or_not_at_all, handoffs_are_answered_once, what_becomes_of_a_message_becomes_of_its_handoff;
         ], reopened [
             messages: messages_outlive_the_store;
+            rules: no_rule_is_exceeded_no_claim_leaks_and_no_task_starves;
             streams: claims_outlive_the_store;
             task_channels: checkpoints_outlive_the_store;
             negotiations: the_servers_key_outlives_the_store;

@@ -98,6 +98,7 @@ const STORE: &[Step] = &[
     step!("45_chunk_checksums"),
     step!("46_conversation_versions"),
     step!("47_turn_states"),
+    step!("48_rules"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

@@ -2,6 +2,8 @@
 
 use muster_actors::ports::store::{COUNTED_MAX, Page, PageRequest};
 
+use super::Dialect;
+
 /// Converts to an SQL integer, saturating at `i64::MAX`.
 pub fn whole<N>(number: N) -> i64
 where
@@ -34,6 +36,15 @@ pub fn page<T>(mut items: Vec<T>, limit: usize, total: u64, id: impl Fn(&T) -> [
 #[must_use]
 pub fn counting(rows: &str) -> String {
     format!("SELECT count(*) FROM (SELECT 1 FROM {rows} LIMIT {COUNTED_MAX}) AS counted")
+}
+
+/// The list of ids `?1` as the table `wanted`, with the column `value`.
+#[must_use]
+pub const fn listed_ids(dialect: Dialect) -> &'static str {
+    match dialect {
+        Dialect::Sqlite => "rarray(?1) AS wanted",
+        Dialect::Postgres => "unnest(?1::uuid[]) AS wanted (value)",
+    }
 }
 
 /// Encodes a seq as a list cursor.

@@ -1,6 +1,6 @@
 //! Writes to several tables that PostgreSQL gets as one statement.
 
-use super::{Failure, Sql, Value, for_rows, statement, value};
+use super::{Decode, Failure, Sql, Value, Visit, collecting, for_rows, statement, value, visit_postgres};
 
 /// Statements with their rows. None may read what another writes, and no two rows may change the same stored row.
 #[derive(Default)]
@@ -17,17 +17,31 @@ impl<'a> Writes<'a> {
         }
     }
 
-    /// Runs the writes together with a query that has no parameters. Returns whether that found a row; `false` if there
-    /// is nothing to write.
-    pub async fn run_with(&self, sql: &Sql<'_>, query: &str) -> Result<bool, Failure> {
+    pub async fn run(&self, sql: &Sql<'_>) -> Result<(), Failure> {
+        self.visit_with(sql, "SELECT 1", &mut |_| Ok(false)).await
+    }
+
+    /// Runs the writes together with a query for one row, without parameters. `None` if there is nothing to write.
+    pub async fn run_with<T: Send>(
+        &self,
+        sql: &Sql<'_>,
+        query: &str,
+        read: Decode<T>,
+    ) -> Result<Option<T>, Failure> {
+        let mut found = Vec::new();
+        self.visit_with(sql, query, &mut collecting(&mut found, read)).await?;
+        Ok(found.pop())
+    }
+
+    async fn visit_with(&self, sql: &Sql<'_>, query: &str, visit: Visit<'_>) -> Result<(), Failure> {
         if self.statements.is_empty() {
-            return Ok(false);
+            return Ok(());
         }
         let Sql::Postgres(connection) = sql else {
             for (statement, rows) in &self.statements {
                 sql.each(statement, rows).await?;
             }
-            return sql.exists(query, &[]).await;
+            return sql.visit(query, &[], visit).await;
         };
         // One form for all, because each combination is a statement that the connection keeps prepared.
         let has_lists = self.statements.iter().any(|(_, rows)| rows.len() > 1);
@@ -43,6 +57,6 @@ impl<'a> Writes<'a> {
             values.extend(own_values);
         }
         let combined = format!("WITH {} {query}", parts.join(", "));
-        Ok(!connection.query(&combined, &value::borrowed(&values)).await?.is_empty())
+        visit_postgres(&connection.query(&combined, &value::borrowed(&values)).await?, visit)
     }
 }

@@ -8,6 +8,7 @@ pub mod positions;
 mod strikes;
 
 use std::collections::HashMap;
+use std::sync::LazyLock;
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
@@ -15,10 +16,11 @@ use muster_protocol::tasks::lifecycle::event::Effect;
 use muster_protocol::tasks::lifecycle::history;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::batch::Heartbeat;
+use muster_protocol::tasks::tags::tag_id;
 use muster_protocol::tasks::task::Task;
 use muster_protocol::webhooks::WebhookEvent;
 
-use super::{ledger, outcomes, steps, task_columns, webhooks};
+use super::{ledger, outcomes, rules, steps, task_columns, webhooks};
 use crate::logs::journals;
 use crate::sql::{Dialect, Failure, Sql, Writes, values};
 
@@ -28,6 +30,8 @@ pub struct QueueChanges<'a> {
     /// The positions of the jobs that have begun to wait.
     pub positions: HashMap<TaskId, i64>,
     pub heartbeat: Option<&'a Heartbeat>,
+    /// The version of the rules that the jobs were decided by. The write fails with `Conflict` if they have changed.
+    pub rules_version: Option<i64>,
 }
 
 /// Writes jobs that are new or locked. Locks agents, then accounts.
@@ -71,7 +75,12 @@ async fn write_rows(
         "INSERT INTO holders (id, node, seen_at) VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET seen_at = excluded.seen_at",
         queue.heartbeat.map(|beat| Vec::from(values![beat.holder, beat.node.as_str(), now])),
     );
-    writes.run_with(sql, webhooks::ANY).await
+    static QUERY: LazyLock<String> =
+        LazyLock::new(|| format!("SELECT EXISTS ({}), {}", webhooks::ANY, rules::VERSION));
+    let found = writes.run_with(sql, &QUERY, |row| Ok((row.take()?, row.take()?))).await?;
+    let Some((has_webhooks, version)) = found else { return Ok(false) };
+    rules::batch::check_version(version, queue.rules_version.unwrap_or(version))?;
+    Ok(has_webhooks)
 }
 
 fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
@@ -83,6 +92,12 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
     writes.add(
         &task_columns::UPDATE,
         stored().map(|(job, task)| task_columns::updated(task, job.last_seq == Some(0))),
+    );
+    let tags =
+        new().flat_map(|(_, task)| task.tags.iter().map(|(name, value)| (tag_id(name, value), task.id)));
+    writes.add(
+        "INSERT INTO task_tags (tag, task) VALUES (?1, ?2)",
+        tags.map(|(tag, task)| Vec::from(values![tag, task])),
     );
     // Every claim of a stream draws an epoch above 0, and so fences off the node that created it.
     writes.add(
@@ -147,6 +162,8 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
         updated_at = greatest(?3, updated_at) WHERE id = ?1";
     sql.each(update_hiring, &hirings).await?;
     sql.each("DELETE FROM dead_letters WHERE client = ?1 AND task = ?2", &retried).await?;
+    let originals: Vec<_> = retried.iter().map(|row| row[1..].to_vec()).collect();
+    sql.each("INSERT INTO retried_tasks (task) VALUES (?1) ON CONFLICT DO NOTHING", &originals).await?;
     sql.each("INSERT INTO dead_letters (client, task) VALUES (?1, ?2)", &dead).await?;
     sql.each("DELETE FROM task_channel_chunks WHERE task = ?1 AND direction = 1", &restarted).await?;
     sql.each("DELETE FROM task_channel_streams WHERE task = ?1 AND direction = 1", &restarted).await?;

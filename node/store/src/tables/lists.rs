@@ -13,7 +13,7 @@ use muster_protocol::money::negotiation::Status;
 use muster_protocol::money::payment_channel::ChannelStatus;
 use muster_protocol::tasks::task::TaskStatus;
 
-use super::{negotiations, task_columns};
+use super::{negotiations, task_columns, task_selection};
 use crate::sql::pages::{before, counting, page, page_rows};
 use crate::sql::{Decode, Dialect, Failure, Sql, Value};
 
@@ -222,6 +222,15 @@ pub fn tasks(dialect: Dialect, filter: &TaskFilter) -> List {
         let conversation = list.value(Value::from(conversation));
         list.and(&format!("id IN (SELECT task FROM turns WHERE conversation = {conversation})"));
     }
+    let mut bind = |value| list.value(value);
+    let mut conditions = task_selection::conditions(dialect, "tasks", &filter.selection, &mut bind);
+    conditions
+        .extend(filter.admits.as_ref().map(|action| task_selection::admits("tasks", action, &mut bind)));
+    conditions.iter().for_each(|condition| list.and(condition));
+    if let Some(owner) = filter.client_owner {
+        let owner = list.value(Value::from(owner));
+        list.sides.push(Side::of("client_owner", "users", &owner, String::new()));
+    }
     list.role("provider", filter.provider);
     list.role("client", filter.client);
     // The party filter is redundant if the agent is already the client or provider filter.
@@ -229,11 +238,11 @@ pub fn tasks(dialect: Dialect, filter: &TaskFilter) -> List {
     list.party(["client", "provider"], filter.agent.filter(|_| !is_named));
     list.party(["client", "provider"], filter.with.filter(|_| filter.with != filter.agent));
     list.user("client_owner", "provider", filter.user);
-    // A provider looks here for work, and can begin neither a held nor a parked task.
+    // A provider looks here for work, and cannot begin a task that is held, parked or limited.
     if let (Some(TaskStatus::Pending), Some(agent)) = (filter.status, filter.agent.or(filter.provider)) {
         let agent = list.value(Value::from(agent));
         let phase = "coalesce((SELECT phase FROM work WHERE work.id = tasks.id), '')";
-        list.and(&format!("(client = {agent} OR {phase} NOT IN ('held', 'parked'))"));
+        list.and(&format!("(client = {agent} OR {phase} NOT IN ('held', 'parked', 'limited'))"));
     }
     list.build("tasks", &task_columns::LISTED, "id")
 }

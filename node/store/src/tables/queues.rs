@@ -1,5 +1,5 @@
 //! Work queues. An operation on a given task waits for its locks, in this order: conversation, stream, root, task, work
-//! row, agents, accounts. A claim for the next available work skips locked rows.
+//! row, the rules, agents, accounts. A claim for the next available work skips locked rows.
 
 mod batch;
 mod groups;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    LaneCount, Orphan, Page, PageRequest, StoreError, StoreResult, WorkGroup, WorkStore,
+    DueWork, LaneCount, Orphan, Page, PageRequest, StoreError, StoreResult, WorkGroup, WorkStore,
 };
 use muster_protocol::agents::account::Owner;
 use muster_protocol::base::ids::{AgentId, AppId, TaskId, TeamId};
@@ -36,11 +36,22 @@ const KEY_CONFLICTS_MAX: usize = 3;
 
 impl SqlStore {
     async fn try_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {
+        match self.try_batch_with(batch.clone(), false).await {
+            Err(StoreError::Conflict) => self.try_batch_with(batch, true).await,
+            result => result,
+        }
+    }
+
+    async fn try_batch_with(&self, batch: Arc<Batch>, has_stale_rules: bool) -> StoreResult<BatchResult> {
         // The journal checks appends against cached heads, so first settle the streams that may end.
         let named = batch.events.iter().map(|(task, _)| *task).collect();
         let may_end =
             batch.events.iter().filter(|(_, event)| !event.is_upkeep()).map(|(task, _)| *task).collect();
-        let apply: Transaction<BatchResult> = transaction!(|sql| batch::apply(sql, &batch).await);
+        let cache = self.rules.clone();
+        let apply: Transaction<BatchResult> = transaction!(|sql| {
+            let rules = if has_stale_rules { Box::pin(cache.refresh(sql)).await? } else { cache.get() };
+            batch::apply(sql, &batch, &rules).await
+        });
         let execution = match &self.database {
             Database::Embedded(database) => database.write(named, apply.statements),
             Database::Postgres(database) => {
@@ -54,7 +65,8 @@ impl SqlStore {
 
 #[async_trait]
 impl WorkStore for SqlStore {
-    async fn queue_task(&self, job: Box<Job>, floor: i64) -> StoreResult<Option<i64>> {
+    async fn queue_task(&self, mut job: Box<Job>, floor: i64) -> StoreResult<Option<i64>> {
+        self.rules.get().set_fair_tag(&mut job);
         self.write(transaction!(|sql| tasks::create_job(sql, Job::clone(&job), floor).await)).await
     }
 
@@ -70,7 +82,7 @@ impl WorkStore for SqlStore {
         self.try_batch(batch).await
     }
 
-    async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<Vec<(TaskId, Timestamp)>> {
+    async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<DueWork> {
         self.read(transaction!(|sql| reads::due(sql, before, limit).await)).await
     }
 

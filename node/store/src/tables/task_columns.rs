@@ -46,8 +46,8 @@ macro_rules! columns {
 }
 
 columns! {
-    fixed: id, client, client_owner, capability, input, max_price, external_client, metadata, claims, hiring, created_at, price, fee,
-        parent, root, conversation;
+    fixed: id, client, client_owner, capability, input, max_price, external_client, metadata, claims, tags, hiring, created_at, price,
+        fee, parent, root, conversation;
     changing: status, provider, output, error, updated_at, ended_at, escrow, progress_percent, progress_message, queue;
 }
 
@@ -92,6 +92,7 @@ pub fn read_task(row: &mut Row<'_>) -> Result<Task, Failure> {
         external_client: cells.external_client.get()?,
         metadata: damaged::document(cells.metadata, id),
         claims: damaged::document(cells.claims, id),
+        tags: damaged::tags(cells.tags, id)?,
         hiring: cells.hiring.get()?,
         payment: Payment {
             request: None,
@@ -123,6 +124,7 @@ fn values_of(task: &Task) -> Columns<Value<'_>> {
         external_client,
         metadata,
         claims,
+        tags,
         hiring,
         payment: Payment { price, fee, escrow, request: _ },
         created_at,
@@ -142,6 +144,7 @@ fn values_of(task: &Task) -> Columns<Value<'_>> {
         external_client: external_client.as_ref().into(),
         metadata: metadata.as_ref().into(),
         claims: claims.as_ref().into(),
+        tags: (!tags.is_empty()).then(|| Json::of(tags)).into(),
         hiring: (*hiring).into(),
         created_at: (*created_at).into(),
         price: (*price).into(),

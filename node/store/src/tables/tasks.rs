@@ -42,7 +42,7 @@ pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i6
     let floors = HashMap::from([(job.lane, floor)]);
     let mut new = [job];
     let positions = Box::pin(positions::take(sql, &new, &floors, task.created_at)).await?;
-    let queue = QueueChanges { positions, heartbeat: None };
+    let queue = QueueChanges { positions, ..QueueChanges::default() };
     jobs::save(sql, &mut new, &queue, task.created_at).await?;
     Ok(queue.positions.get(&task.id).copied())
 }

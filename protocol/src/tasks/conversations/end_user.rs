@@ -1,5 +1,6 @@
 //! End users: the `sub` of a token, acting as an external client of one of an app's agents.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,7 @@ use crate::limits::rate_limiter::Rate;
 use crate::limits::{Limit, Limits};
 use crate::tasks::queues::id_of;
 use crate::tasks::queues::terms::QueueRecord;
+use crate::tasks::tags::{self, Tags};
 use crate::tasks::task::{Ending, Task, TaskRequest};
 
 const TARGETS_MAX: usize = 100;
@@ -68,6 +70,28 @@ pub struct IdentityProvider {
     /// The claim that must have the `audience` instead, such as `azp`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub audience_claim: Option<String>,
+    /// By a tag's name, the claim that has its value, such as `{"org": "org_id"}`. Dots lead into objects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tags: Option<BTreeMap<String, String>>,
+}
+
+/// A claim by its name, which may have dots itself, as a URL has.
+fn claim_at(claims: &Json, path: &str) -> Option<Json> {
+    let mut fields: BTreeMap<String, Json> = claims.parse().ok()?;
+    let mut inner = path.match_indices('.').map(|(at, _)| (&path[..at], &path[at + 1..]));
+    fields.remove(path).or_else(|| inner.find_map(|(name, rest)| claim_at(fields.get(name)?, rest)))
+}
+
+impl IdentityProvider {
+    /// The tags that a token's claims give. A claim that is absent gives none.
+    pub fn tags_of(&self, claims: &Json) -> Result<Tags, String> {
+        let given = self.tags.iter().flatten().filter_map(|(name, path)| {
+            let claim = claim_at(claims, path).filter(|claim| claim.as_str() != "null")?;
+            let value = tags::text_of(&claim).ok_or_else(|| format!("the claim {path} is no text for a tag"));
+            Some(value.map(|value| (name.clone(), value)))
+        });
+        given.collect()
+    }
 }
 
 pub fn check_targets(targets: &[String], limits: &Limits) -> Result<(), Refusal> {
@@ -98,7 +122,8 @@ impl EndUserSettings {
                 return invalid(field, "must be at least 1".into());
             }
         }
-        if let Some(IdentityProvider { url, issuer, audience, audience_claim }) = &self.jwks {
+        if let Some(IdentityProvider { url, issuer, audience, audience_claim, tags }) = &self.jwks {
+            tags.iter().try_for_each(|tags| Tags::from_iter(tags.clone()).check("end_users.jwks.tags"))?;
             for (field, text) in [
                 ("end_users.jwks.url", Some(url)),
                 ("end_users.jwks.issuer", Some(issuer)),
@@ -113,8 +138,10 @@ impl EndUserSettings {
         if self.task.as_ref().is_some_and(|task| task.as_bytes().len() > TASK_BYTES_MAX) {
             return invalid("end_users.task", format!("must have at most {TASK_BYTES_MAX} bytes of JSON"));
         }
-        let checked =
-            self.task().and_then(|task| QueueRecord::requested(&task, Some(owner), Timestamp::default()));
+        let checked = self.task().and_then(|task| {
+            task.tags.iter().try_for_each(|tags| tags.check("tags"))?;
+            QueueRecord::requested(&task, Some(owner), Timestamp::default())
+        });
         checked.map(drop).map_err(|refusal| {
             let field = refusal.field.as_ref().map(|field| format!(".{field}")).unwrap_or_default();
             refusal.named(format!("end_users.task{field}"))
@@ -130,7 +157,10 @@ impl EndUserSettings {
     pub fn has_only_released_fields(&self) -> bool {
         let has_shares =
             self.stored_bytes_max.or(self.open_turns_max).is_some() || self.requests_max.is_some();
-        !has_shares && self.jwks.as_ref().is_none_or(|provider| provider.audience_claim.is_none())
+        let has_tags = self.task().is_ok_and(|task| task.tags.is_some());
+        let is_released =
+            |provider: &IdentityProvider| provider.audience_claim.is_none() && provider.tags.is_none();
+        !has_shares && !has_tags && self.jwks.as_ref().is_none_or(is_released)
     }
 
     #[must_use]
@@ -184,6 +214,8 @@ pub struct EndUser {
     /// Narrows the app's targets.
     pub targets: Option<Vec<String>>,
     pub claims: Option<Json>,
+    /// Those of the user's token.
+    pub tags: Tags,
 }
 
 impl EndUser {
@@ -228,6 +260,7 @@ impl EndUser {
             capability: if is_fixed { terms.capability } else { capability },
             provider_agent_id,
             external_client: Some(self.identity.sub.clone()),
+            tags: Some(terms.tags.unwrap_or_default().with(&self.tags)),
             ..terms
         })
     }
@@ -276,7 +309,8 @@ pub fn without_backend_fields(task: Task) -> Task {
     } else {
         Json::null()
     };
-    Task { input, input_omitted: false, error: task.error.as_ref().map(general_error), ..task }
+    let error = task.error.as_ref().map(general_error);
+    Task { input, input_omitted: false, error, tags: Tags::default(), ..task }
 }
 
 /// Gives an end user's turn what the backend has set in the turn that it replaces, since the page never had that.

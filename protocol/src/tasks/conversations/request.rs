@@ -11,6 +11,7 @@ use crate::limit;
 use crate::limits::Limits;
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::queues::terms::Priority;
+use crate::tasks::tags::Tags;
 use crate::tasks::task::{Task, TaskRequest, check_document};
 
 /// Parts of one message, and messages of a context. Each takes far more memory than its JSON.
@@ -96,6 +97,7 @@ macro_rules! turn_request {
 
 turn_request! {
     metadata: Json,
+    tags: Tags,
     max_price: Amount,
     price: Amount,
     #[schema(value_type = Option<String>)]

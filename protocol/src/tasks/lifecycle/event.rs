@@ -12,6 +12,7 @@ use crate::step_records::writes::StepWrites;
 use crate::streams::chunk::{NewCheckpoint, ServerPart};
 use crate::tasks::channel::Percent;
 use crate::tasks::questions::{Answer, AnsweredBy, AnswersRequest, Question, Respondent};
+use crate::tasks::queues::Lane;
 use crate::tasks::queues::suspects::Load;
 use crate::tasks::queues::terms::DAY_MS;
 use crate::tasks::task::{Ending, Note};
@@ -104,7 +105,7 @@ impl Wait {
     }
 }
 
-/// An event that a related task, or the conversation, causes in a task.
+/// An event that a related task, the conversation or a rule causes in a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Signal {
     /// Marks the task as cancelled, with this error.
@@ -123,6 +124,10 @@ pub enum Signal {
     Answer(Box<Answer>, AnsweredBy),
     /// This descendant has ended with open questions.
     Withdraw(TaskId),
+    /// This rule has no room for the task, which moves to this wait lane.
+    Limit { lane: Lane, rule: String },
+    /// The rules have room, so the task returns to its lane.
+    Admit,
 }
 
 impl Act {
@@ -319,6 +324,10 @@ pub enum Effect {
     Parked(AgentId),
     /// A parked task is back in its queue.
     Woken,
+    /// The task waits for this rule.
+    Limited(String),
+    /// A task that has waited for a rule is back in its queue.
+    Admitted,
     Part(ServerPart),
     Checkpoint(NewCheckpoint),
     /// Store what this agent has written.

@@ -54,7 +54,8 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
             Effect::Asked(..) => ("task_input_needed", None),
             Effect::Answered { .. } => ("task_answered", None),
             Effect::Parked(agent) => ("task_parked", Some(*agent)),
-            Effect::Woken => ("task_woken", None),
+            Effect::Woken | Effect::Admitted => ("task_woken", None),
+            Effect::Limited(_) => ("task_held", None),
             Effect::Reassigned { by, .. } => ("task_reassigned", Some(*by)),
             Effect::Ended(ending, by) => (ending.timeline_event(), *by),
             _ => continue,
@@ -64,6 +65,7 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
             Effect::Parked(_) => {
                 (Some(job.work.waits.reasons().join(",")).filter(|reasons| !reasons.is_empty()), None)
             }
+            Effect::Limited(rule) => (Some("rule".into()), Some(rule.as_str())),
             Effect::Answered { .. } => (job.work.waits.questions().next().map(|_| "input".into()), None),
             _ => (None, left_behind.as_deref()),
         };

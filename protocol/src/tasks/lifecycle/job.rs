@@ -1,12 +1,13 @@
 //! A job joins a state with its subject: a task, whose record follows that state, or a group message at `/v1`.
 
+mod place;
 mod records;
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::event::{Act, Effect, Event, Reason, Wait};
+use super::event::{Act, Effect, Event, Reason, Signal, Wait};
 use super::machine::DEADLINE_EXCEEDED;
 use super::state::{Claim, Hold, Phase, Policy, Work};
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -19,7 +20,7 @@ use crate::tasks::channel::{Checkpoint, Percent, Progress};
 use crate::tasks::lifecycle::machine::{INPUT_EXPIRED, claim_lost};
 use crate::tasks::lifecycle::waits::Links;
 use crate::tasks::questions::Question;
-use crate::tasks::queues::terms::{DAY_MS, Priority, QueueAudience, QueueRecord};
+use crate::tasks::queues::terms::{DAY_MS, QueueAudience, QueueRecord};
 use crate::tasks::queues::{Lane, NOBODY, position};
 use crate::tasks::steps::retry::Inheritance;
 use crate::tasks::steps::versions::Recorded;
@@ -40,7 +41,7 @@ pub enum Subject {
 #[derive(Clone, Debug)]
 pub struct QueueEntry {
     pub lane: Lane,
-    /// The job's position in its lane, set only while the job waits for a worker.
+    /// The job's position in its lane, set only while the job waits for a worker or a rule.
     pub position: Option<i64>,
     pub due_at: Option<Timestamp>,
     pub work: Work,
@@ -78,6 +79,8 @@ pub struct Job {
     pub is_changed: bool,
     /// Whether the way its claim is held has changed.
     pub has_moved: bool,
+    /// Whether its next position is at the front, though it has had no claim.
+    pub goes_first: bool,
     pub settlement: Option<Entry>,
     /// The last seq of the task's stream, if the task has a stream and it was read. A new task with a seq here is
     /// stored with its stream.
@@ -123,6 +126,7 @@ impl Job {
             effects: Vec::new(),
             is_changed: false,
             has_moved: false,
+            goes_first: false,
             settlement: None,
             last_seq: None,
             checkpoint: None,
@@ -271,45 +275,6 @@ impl Job {
         Some(Event::Call(*worker, *attempt, Act::Wait(wait)))
     }
 
-    /// Whether the job's entry in the queue no longer matches the job's state.
-    #[must_use]
-    pub fn is_entry_stale(&self) -> bool {
-        match &self.placement {
-            Placement::Direct => false,
-            Placement::Absent { .. } => true,
-            Placement::Stored(entry) => entry.work != self.work || entry.lane != self.lane,
-        }
-    }
-
-    /// The position that the job keeps in its lane, if it waits for a worker.
-    #[must_use]
-    pub fn position(&self) -> Option<i64> {
-        let position = match &self.placement {
-            Placement::Direct => None,
-            Placement::Absent { position, .. } => *position,
-            Placement::Stored(entry) => entry.position.filter(|_| entry.lane == self.lane),
-        };
-        position.filter(|_| self.work.phase == Phase::Queued)
-    }
-
-    /// Whether the job has begun to wait for a worker, and has no position yet.
-    #[must_use]
-    pub fn needs_position(&self) -> bool {
-        self.work.phase == Phase::Queued && !self.is_direct() && self.position().is_none()
-    }
-
-    /// The job's unit of fairness: within a lane, parties alternate.
-    #[must_use]
-    pub fn party(&self) -> [u8; 16] {
-        let queued = self.task().zip(self.record());
-        queued.map_or(self.lane, |(task, record)| position::party_of(task, record.terms.audience))
-    }
-
-    #[must_use]
-    pub fn priority(&self) -> Priority {
-        self.record().map_or(Priority::Normal, |record| record.terms.priority)
-    }
-
     /// Whether the job's effects include its end.
     #[must_use]
     pub fn has_just_ended(&self) -> bool {
@@ -390,6 +355,11 @@ impl Job {
         answer
     }
 
+    /// Applies a signal that has no effect on other tasks.
+    pub(crate) fn take_signal(&mut self, signal: Signal, now: Timestamp) {
+        let _never_refused = self.apply(&Event::Signal(signal), now, 0);
+    }
+
     fn update_task(&mut self, effects: &[Effect], now: Timestamp) {
         let Subject::Task(task) = &mut self.subject else { return };
         self.is_changed = true;
@@ -461,7 +431,7 @@ impl Job {
                     record.terms.policy = self.work.policy;
                     record.workers.clear();
                 }
-                Effect::Woken => record.available_at = task.updated_at,
+                Effect::Woken | Effect::Admitted => record.available_at = task.updated_at,
                 Effect::OutputRestarted => record.output_restart = Some(self.work.attempt),
                 Effect::DeadLetter => record.is_dead_letter = true,
                 Effect::Options(_, by) => record.options_by = Some(*by),

@@ -112,7 +112,8 @@ impl Step<'_> {
                 return not_active();
             }
             (Event::Claim(worker, lease_ms), _) => {
-                if self.work.phase != Phase::Queued || self.work.excludes(*worker, self.now) {
+                let is_free = matches!(self.work.phase, Phase::Queued | Phase::Limited(_));
+                if !is_free || self.work.excludes(*worker, self.now) {
                     return Err(ErrorCode::TaskTaken.into());
                 }
                 self.claim(*worker, self.hold_of(*worker, *lease_ms));
@@ -158,6 +159,8 @@ impl Step<'_> {
             (&Event::Reassign { provider, by }, None) => {
                 self.work.policy.is_named = true;
                 self.work.claim = None;
+                // Its wait lane belongs to its former lane.
+                self.admit();
                 self.effects.push(Effect::Reassigned { provider, by });
             }
             (Event::Answers(request, by), _) => self.answer(request, *by)?,

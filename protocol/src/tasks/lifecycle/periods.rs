@@ -29,7 +29,7 @@ pub struct Period {
     pub agent_id: Option<AgentId>,
     /// Why an attempt ended, or what the task waited for.
     pub reason: Option<String>,
-    /// Why an attempt was lost or failed, in words.
+    /// Why an attempt was lost or failed, in words; or the name of the rule that the task waited for.
     pub message: Option<String>,
 }
 
@@ -62,6 +62,7 @@ impl Period {
             "input" => "for an answer",
             "tasks" => "for its children",
             "time" => "for its sleep to end",
+            "rule" => "for a rule",
             "lease" => "was lost",
             "silent" => "went silent",
             "released" => "gave the task back",
@@ -100,6 +101,8 @@ pub fn periods(timeline: &[TimelineEntry]) -> Vec<Period> {
             "created" | "woken" | "reassigned" => begin(PeriodKind::Queued, entry.reason.clone()),
             "requeued" => begin(PeriodKind::Queued, Some("retry".into())),
             "parked" => begin(PeriodKind::Waiting, entry.reason.clone()),
+            "held" => begin(PeriodKind::Waiting, entry.reason.clone())
+                .map(|period| Period { message: entry.message.clone(), ..period }),
             "claimed" | "started" => {
                 attempts += 1;
                 Some(Period {

@@ -7,6 +7,7 @@ use crate::base::ids::{AgentId, MessageId, TaskId};
 use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::waits::Waits;
+use crate::tasks::queues::Lane;
 use crate::tasks::queues::suspects::{Load, limit_after};
 use crate::tasks::queues::terms::DEADLINE_MS_DEFAULT;
 use crate::tasks::task::TaskStatus;
@@ -75,7 +76,7 @@ impl Policy {
     }
 }
 
-/// A job's lifecycle phase. Only `Queued` can be claimed and only `Claimed` holds a slot.
+/// A job's lifecycle phase. Only `Queued` is assigned to workers, and only `Claimed` holds a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
@@ -87,6 +88,8 @@ pub enum Phase {
     Held(Timestamp),
     /// The task waits without a worker: for answers, children or a time.
     Parked,
+    /// A rule has no room for the task, which is in this wait lane meanwhile.
+    Limited(Lane),
     /// The task is completed, and paid for at this time at the latest.
     InReview(Timestamp),
     Ended(TaskStatus),
@@ -205,6 +208,9 @@ pub struct Work {
     /// How many of the task's operations had completed when an attempt last ended; `None` if it had no records.
     #[serde(default, skip_serializing_if = "is_default")]
     pub completed_steps: Option<u32>,
+    /// The tag whose values take turns in the job's lane.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub fair_tag: Option<String>,
 }
 
 impl Work {
@@ -228,6 +234,7 @@ impl Work {
             cancellation: None,
             version: None,
             completed_steps: None,
+            fair_tag: None,
         }
     }
 
@@ -235,7 +242,9 @@ impl Work {
     #[must_use]
     pub const fn status(&self) -> TaskStatus {
         match self.phase {
-            Phase::Delayed(_) | Phase::Queued | Phase::Held(_) | Phase::Parked => TaskStatus::Pending,
+            Phase::Delayed(_) | Phase::Queued | Phase::Held(_) | Phase::Parked | Phase::Limited(_) => {
+                TaskStatus::Pending
+            }
             Phase::Claimed => TaskStatus::InProgress,
             Phase::InReview(_) => TaskStatus::Completed,
             Phase::Ended(status) => status,
@@ -308,7 +317,7 @@ impl Work {
             Phase::InReview(until) => return Some(until),
             Phase::Ended(_) => return None,
             Phase::Delayed(until) => Some(until),
-            Phase::Queued | Phase::Claimed => self.lease_expires_at(),
+            Phase::Queued | Phase::Limited(_) | Phase::Claimed => self.lease_expires_at(),
             Phase::Held(_) | Phase::Parked => self.waits.wakes_at(),
         };
         let cancelled_at = self.cancellation.as_ref().map(|(at, _)| *at);

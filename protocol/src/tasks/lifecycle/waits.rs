@@ -64,6 +64,8 @@ text_forms! {
         Tasks = "tasks",
         /// The end of its sleep.
         Time = "time",
+        /// Room in its owner's rules.
+        Rule = "rule",
     }
 }
 
@@ -110,8 +112,11 @@ pub struct Waits {
     /// Set while the task is parked until any one of its waits has ended.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) first: Option<FirstWake>,
-    /// Whether the task is parked or held, so that nobody may work on it.
+    /// Whether the task is parked, held or limited, so that nobody may work on it.
     pub is_withheld: bool,
+    /// The rule that has limited the task since its last claim.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rule: Option<String>,
     /// Since when the task's deadline stands still. The store's query for stalled tasks looks for this name.
     #[serde(skip_serializing_if = "is_default")]
     pub paused_at: Option<Timestamp>,
@@ -158,12 +163,19 @@ impl Waits {
         self.expires_at().is_some()
     }
 
+    /// The rule that the task waits for now.
+    #[must_use]
+    pub fn holding_rule(&self) -> Option<&str> {
+        self.rule.as_deref().filter(|_| self.is_withheld)
+    }
+
     #[must_use]
     pub fn waiting_for(&self) -> Vec<WaitingFor> {
         let all = [
             (!self.open.is_empty()).then_some(WaitingFor::Input),
             (!self.children.is_empty()).then_some(WaitingFor::Tasks),
             self.sleeps_until.map(|_| WaitingFor::Time),
+            self.holding_rule().map(|_| WaitingFor::Rule),
         ];
         all.into_iter().flatten().collect()
     }

@@ -1,6 +1,7 @@
 //! Decides a batch: applies its events and assigns jobs to free workers. The store locks and reads the rows that the
 //! assigner asks for, and writes the jobs that it returns.
 
+mod rules;
 #[cfg(test)]
 mod tests;
 
@@ -20,6 +21,8 @@ use crate::tasks::escrow::RequestHash;
 use crate::tasks::lifecycle::event::{Act, Event, Worker};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::state::Phase;
+use crate::tasks::rules::admission::{Admission, RuleChanges};
+use crate::tasks::rules::rulebook::Rulebook;
 use crate::tasks::task::{Task, TaskAction, TaskStatus};
 
 /// Bytes of input that one lane's tasks are claimed with in a batch. The embedded store rewrites each task's row.
@@ -65,6 +68,7 @@ pub struct Assigner<'a> {
     /// By lane: the workers for which no stored job is left.
     idle: HashMap<Lane, Rotation>,
     pub relations: Relations,
+    pub admission: Admission<'a>,
     result: BatchResult,
 }
 
@@ -73,6 +77,7 @@ impl<'a> Assigner<'a> {
     #[must_use]
     pub fn new(
         batch: &'a Batch,
+        rules: &'a Rulebook,
         candidates: HashMap<AgentId, Candidate>,
         claims: Vec<(AgentId, usize)>,
     ) -> Self {
@@ -88,6 +93,7 @@ impl<'a> Assigner<'a> {
             loads: sockets.map(|free| (key(free.worker), free.load)).collect(),
             idle: batch.idle.iter().map(|(lane, workers)| (*lane, rotation(workers))).collect(),
             relations: Relations::default(),
+            admission: Admission::new(rules, batch.now),
             result: BatchResult::default(),
         }
     }
@@ -143,6 +149,7 @@ impl<'a> Assigner<'a> {
         if let Event::Claim(worker, _) = event {
             self.admit_claim(id, *worker)?;
         }
+        self.check_rules(id, event)?;
         let job = self.jobs.get(&id).ok_or(ErrorCode::NotFound)?;
         let question = job.as_question(event);
         let event = question.as_ref().unwrap_or(event);
@@ -150,6 +157,7 @@ impl<'a> Assigner<'a> {
         let job = self.jobs.get_mut(&id).ok_or(ErrorCode::NotFound)?;
         job.work.resume(self.batch.serving);
         self.relations.apply(job, event, self.batch)?;
+        self.admission.count_claim(job);
         Ok(job.work.attempt)
     }
 
@@ -199,8 +207,10 @@ impl<'a> Assigner<'a> {
         // Overdue jobs are left to the sweeper, which locks the stream first.
         let is_overdue =
             job.work.cancellation.is_some() || job.work.due_at().is_some_and(|at| at <= batch.now);
-        if job.work.phase != Phase::Queued || is_overdue || self.relations.missing_conversation(job).is_some()
-        {
+        if job.work.phase != Phase::Queued || is_overdue || self.limit(job) {
+            return None;
+        }
+        if self.relations.missing_conversation(job).is_some() {
             return None;
         }
         let position = rotation.workers.iter().position(|id| self.matches(*id, job))?;
@@ -208,6 +218,7 @@ impl<'a> Assigner<'a> {
         let chosen = batch.workers.get(&id)?;
         job.apply(&Event::Claim(chosen.worker, chosen.lease_ms), batch.now, batch.chance).ok()?;
         job.work.version = chosen.filter.records.as_ref().and_then(|reader| reader.version);
+        self.admission.count_claim(job);
         self.result.assigned.push((id, job.id));
         *self.claims.entry(chosen.worker.agent).or_default() += 1;
         self.loads.entry(key(chosen.worker)).and_modify(|load| *load = load.with(job.work.suspect_limit()));
@@ -232,7 +243,7 @@ impl<'a> Assigner<'a> {
         }
         // The extra row shows whether more remain.
         let limit = self.rows_for(scan, &rotation) + 1;
-        let found = Scanned { last: scan.from, left: None, unfit: 0, is_end: false };
+        let found = Scanned { last: scan.from, left: None, unfit: 0, limited: 0, is_end: false };
         Some(Cursor { scan, rotation, limit, found })
     }
 
@@ -262,7 +273,10 @@ impl<'a> Assigner<'a> {
         for (place, job) in rows {
             found.last = place;
             let mut job = job.filter(|job| !self.jobs.contains_key(&job.id));
-            if job.as_mut().and_then(|job| self.assign(job, rotation)).is_none() {
+            let worker = job.as_mut().and_then(|job| self.assign(job, rotation));
+            if job.as_ref().is_some_and(Job::is_limited) {
+                found.limited += 1;
+            } else if worker.is_none() {
                 found.left.get_or_insert(place);
                 found.unfit += usize::from(!rotation.workers.is_empty());
             }
@@ -303,13 +317,15 @@ impl<'a> Assigner<'a> {
         let mut idle = std::mem::take(&mut self.idle);
         let turns = self.jobs.extract_if(.., |_, job| job.as_created.is_some());
         let mut new: Vec<Job> = turns.map(|(_, job)| job).collect();
-        new.extend(self.batch.new_jobs.iter().filter(|job| self.is_admitted(job)).cloned());
+        new.extend(self.batch.new_jobs.iter().filter(|job| self.is_accepted(job)).cloned());
         // A job that this batch has requeued goes first, and no scan has seen it yet.
         for job in self.jobs.values().filter(|job| job.needs_position()) {
-            idle.remove(&job.lane);
+            idle.remove(&job.entry_lane());
         }
+        new.iter_mut().for_each(|job| self.admission.rules().set_fair_tag(job));
         for mut job in in_fair_order(new) {
-            if let Some(rotation) = idle.get_mut(&job.lane).filter(|_| job.task().is_some()) {
+            if job.task().is_some() {
+                let rotation = idle.entry(job.lane).or_default();
                 self.assign(&mut job, rotation);
             }
             self.jobs.insert(job.id, job);
@@ -317,7 +333,7 @@ impl<'a> Assigner<'a> {
     }
 
     /// A child is added only if its parent has accepted it, and has not ended later in the same batch.
-    fn is_admitted(&self, job: &Job) -> bool {
+    fn is_accepted(&self, job: &Job) -> bool {
         if self.result.repeated.contains(&job.id) {
             return false;
         }
@@ -369,16 +385,16 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// The jobs to write, and the result without them.
+    /// The jobs and the rules' rows to write, and the result without them.
     #[must_use]
-    pub fn finish(mut self) -> (Vec<Job>, BatchResult) {
+    pub fn finish(mut self) -> (Vec<Job>, RuleChanges, BatchResult) {
         self.note_leased_loads();
         for job in self.jobs.values_mut() {
             let conversation = job.turn_of().and_then(|id| self.relations.conversations.get(&id));
             job.conversation_name = conversation.map(|conversation| conversation.name.clone());
         }
         self.result.conversations = self.relations.finish(&self.jobs, self.batch.now);
-        (self.jobs.into_values().collect(), self.result)
+        (self.jobs.into_values().collect(), self.admission.finish(), self.result)
     }
 }
 

@@ -38,7 +38,8 @@ pub struct Heartbeat {
     pub node: SmolStr,
 }
 
-/// Events apply first, then new turns take their places. Free slots then go to the jobs that scans find, and last to new jobs.
+/// Events apply first, then new turns take their places. Free slots then go to the jobs that scans find.
+/// Room in the rules goes to those too, and then to the jobs in wait lanes. New jobs get what is left of both.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     pub now: Timestamp,
@@ -48,6 +49,8 @@ pub struct Batch {
     /// In order.
     pub events: Vec<(TaskId, Event)>,
     pub scans: Vec<Scan>,
+    /// Whether to look at the allowances that are due.
+    pub has_due_allowances: bool,
     /// Jobs to add, in order. The store must have no reason to refuse one but a known key, for that would fail the batch.
     pub new_jobs: Vec<Job>,
     /// Turns to add to their conversations, in order.
@@ -72,10 +75,11 @@ pub struct Batch {
 impl Batch {
     #[must_use]
     pub const fn has_work(&self) -> bool {
-        !(self.events.is_empty()
-            && self.scans.is_empty()
-            && self.new_jobs.is_empty()
-            && self.new_turns.is_empty())
+        self.has_due_allowances
+            || !(self.events.is_empty()
+                && self.scans.is_empty()
+                && self.new_jobs.is_empty()
+                && self.new_turns.is_empty())
     }
 
     /// The batch's new jobs, turns included.
@@ -116,4 +120,6 @@ pub struct BatchResult {
     pub jobs: HashMap<TaskId, Arc<Job>>,
     /// The lowest position of newly queued jobs, by lane.
     pub queued: HashMap<Lane, i64>,
+    /// When the first of the allowances that it has changed is due.
+    pub allowance_due_at: Option<Timestamp>,
 }

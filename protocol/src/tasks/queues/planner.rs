@@ -41,6 +41,8 @@ pub struct Scanned {
     pub left: Option<Place>,
     /// Rows that matched no worker with a free slot.
     pub unfit: usize,
+    /// Rows that have moved to a wait lane.
+    pub limited: usize,
     /// Whether the scan reached the end of the lane.
     pub is_end: bool,
 }
@@ -67,6 +69,8 @@ struct LaneState {
     /// When `skipped` was last cleared.
     skipped_since_ms: u64,
     served: u64,
+    /// The rows that the last scan has moved to wait lanes. More of them are likely to follow.
+    limited: usize,
 }
 
 impl LaneState {
@@ -236,7 +240,7 @@ impl ScanPlanner {
             Scan {
                 lane: *lane,
                 from,
-                spare: skipped().map(|skipped| skipped.rows).min().unwrap_or(0),
+                spare: skipped().map(|skipped| skipped.rows).min().unwrap_or(0) + 4 * state.limited,
                 workers,
             }
         };
@@ -248,6 +252,7 @@ impl ScanPlanner {
         let Some(state) = self.lanes.get_mut(&scan.lane) else { return };
         self.count += 1;
         state.served = self.count;
+        state.limited = found.limited;
         if state.floor == Some(scan.from) {
             state.floor = found.left.or((!found.is_end).then_some(found.last));
             if state.floor.is_none() {
@@ -300,7 +305,7 @@ mod tests {
                     let Some(scan) = planner.plan().pop() else { break };
                     let limit = scan.rows(scan.workers.iter().map(|worker| planner.free(*worker)).sum()) + 1;
                     let page: Vec<_> = rows.range(scan.from..).take(limit).map(|(place, fits)| (*place, *fits)).collect();
-                    let mut found = Scanned { last: scan.from, left: None, unfit: 0, is_end: page.len() < limit };
+                    let mut found = Scanned { last: scan.from, left: None, unfit: 0, limited: 0, is_end: page.len() < limit };
                     for (place, fits) in page {
                         found.last = place;
                         if let Some(worker) = scan.workers.iter().find(|worker| planner.free(**worker) > 0 && fits >> **worker & 1 == 1) {

@@ -63,11 +63,12 @@ pub fn owner_of(task: &Task) -> [u8; 16] {
 
 /// The unit of fairness in a task's lane. Shared lanes use the owner, so that more clients gain no larger share.
 #[must_use]
-pub fn party_of(task: &Task, audience: QueueAudience) -> [u8; 16] {
+pub fn party_of(task: &Task, audience: QueueAudience, fair_tag: Option<&str>) -> [u8; 16] {
     let lane = audience.lane(&task.capability);
-    match (audience, &task.external_client) {
-        (QueueAudience::Anybody | QueueAudience::Provider(_), _) => id_of(&[&lane, &owner_of(task)]),
-        (_, Some(name)) => id_of(&[&lane, &owner_of(task), name.as_bytes()]),
-        (_, None) => id_of(&[&lane, task.client.as_bytes()]),
+    match (audience, fair_tag.and_then(|name| task.tag(name)), &task.external_client) {
+        (QueueAudience::Anybody | QueueAudience::Provider(_), ..) => id_of(&[&lane, &owner_of(task)]),
+        (_, Some(value), _) => id_of(&[&lane, &owner_of(task), b"tag", value.as_bytes()]),
+        (_, None, Some(name)) => id_of(&[&lane, &owner_of(task), name.as_bytes()]),
+        (_, None, None) => id_of(&[&lane, task.client.as_bytes()]),
     }
 }

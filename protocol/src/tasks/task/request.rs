@@ -21,6 +21,7 @@ use crate::streams::piece::Piece;
 use crate::tasks::escrow::Payment;
 use crate::tasks::queues::NOBODY;
 use crate::tasks::queues::terms::Priority;
+use crate::tasks::tags::Tags;
 
 /// Creates a task.
 #[derive(Clone, Debug, Default, Deserialize, utoipa::ToSchema)]
@@ -39,6 +40,8 @@ pub struct TaskRequest {
     pub external_client: Option<String>,
     /// The client's own JSON, which only the task's parties see.
     pub metadata: Option<Json>,
+    /// Up to 8 names with a value each, for filters and rules. Children and retries inherit them.
+    pub tags: Option<Tags>,
     /// Makes a retry safe, also if a node dies during the request: a known key returns its task, whatever the other fields say,
     /// with `existed: true`.
     pub key: Option<String>,
@@ -94,6 +97,7 @@ impl TaskRequest {
             external_client: self.external_client,
             metadata: self.metadata,
             claims: None,
+            tags: self.tags.unwrap_or_default(),
             hiring: None,
             payment: Payment::default(),
             created_at: now,
@@ -131,7 +135,7 @@ impl TaskRequest {
             crate::agents::account::check_name(name, limits)
                 .map_err(|refusal| refusal.named("external_client"))?;
         }
-        Ok(())
+        self.tags.iter().try_for_each(|tags| tags.check("tags"))
     }
 }
 

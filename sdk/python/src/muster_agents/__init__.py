@@ -36,6 +36,8 @@ from ._parts import (
     WorkerPart,
 )
 from ._races import Winner
+from ._rules import Rule
+from ._selection import BulkResult, TaskFilter
 from ._steps import Step
 from ._sync_client import Client, Conversation, TaskHandle
 from ._sync_task import SyncTask
@@ -48,6 +50,7 @@ __all__ = [
     "AsyncClient",
     "AsyncConversation",
     "AsyncTaskHandle",
+    "BulkResult",
     "Client",
     "Conflict",
     "Conversation",
@@ -67,12 +70,14 @@ __all__ = [
     "Restarted",
     "Retry",
     "RetryLater",
+    "Rule",
     "Step",
     "StepPart",
     "SubmitOptions",
     "SyncTask",
     "Task",
     "TaskFailed",
+    "TaskFilter",
     "TaskHandle",
     "TaskOptions",
     "TaskPart",

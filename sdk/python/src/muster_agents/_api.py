@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import json
+import math
 import random
 import ssl
 import time
@@ -107,13 +108,15 @@ class Api:
         """All pages of a history, oldest turn first."""
         return [turn for page in reversed(await self.pages(path, **query)) for turn in page]
 
-    async def pages(self, path: str, **query: Any) -> list[list[Object]]:
+    async def pages(self, path: str, enough: float = math.inf, /, **query: Any) -> list[list[Object]]:
+        """All pages of a list, or as many as have `enough` items."""
         pages: list[list[Object]] = []
         while True:
             page = await self._envelope("GET", path, None, query)
             pages.append(page["data"])
             query["cursor"] = page["meta"]["pagination"]["cursor"]
-            if not query["cursor"]:
+            enough -= len(page["data"])
+            if not query["cursor"] or enough <= 0:
                 return pages
 
     async def turn(self, task_id: str) -> Object:

@@ -6,17 +6,20 @@ import asyncio
 import math
 import re
 import uuid
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Generic, cast, overload
 
+from . import _selection
 from ._api import Api, path_of
 from ._encoding import to_json
 from ._errors import NotFound, Restarted, TaskFailed, Unauthorized
 from ._history import History
 from ._inputs import as_message, as_task_input
-from ._options import SubmitOptions, TurnOptions, warn_of_unknown
+from ._options import SubmitOptions, Tags, TurnOptions, warn_of_unknown
 from ._parts import Part
+from ._rules import Rule
+from ._selection import BulkAction, BulkResult, TaskFilter
 from ._settings import KeyFunction
 from ._task_type import Input, Output, TaskType, Typed, decode_output, encode_input, resolve
 from ._tracing import with_trace
@@ -286,16 +289,61 @@ class AsyncClient:
     def conversation(self, name: str, user: str | None = None) -> AsyncConversation:
         return AsyncConversation(self._api, name, user)
 
+    async def tasks(self, *, limit: int = 100, **filter: Unpack[TaskFilter]) -> list[Object]:
+        """The newest tasks that match a filter."""
+        return await _selection.list_tasks(self._api, limit, filter)
+
+    async def bulk(
+        self,
+        action: BulkAction,
+        *,
+        question: str | None = None,
+        value: Any = ...,
+        dry_run: bool = False,
+        on_progress: Callable[[BulkResult], object] | None = None,
+        **filter: Unpack[TaskFilter],
+    ) -> BulkResult:
+        """Acts on all of this client's tasks that match, and is safe to repeat. With `dry_run` it only counts.
+
+        "answer" gives `value` to the question with the id `question`. `on_progress` is called after each hundred tasks.
+        """
+        request = {"action": action, "question": question, **({} if value is ... else {"value": value})}
+        return await _selection.bulk(self._api, request, filter, dry_run, on_progress)
+
+    async def rule(self, name: str, **rule: Unpack[Rule]) -> Object:
+        """Creates or replaces a rule of this client's owner. Returns it with its use."""
+        every = rule.pop("every", None)
+        body = {**rule, "every_ms": None if every is None else milliseconds(every)}
+        return dict(await self._api.request("PUT", path_of("rules", name), body))
+
+    async def rules(self) -> list[Object]:
+        """The owner's rules, each with its use."""
+        return list(await self._api.request("GET", "/api/v1/rules"))
+
+    async def delete_rule(self, name: str) -> None:
+        """Deletes a rule, if there is one of that name."""
+        try:
+            await self._api.request("DELETE", path_of("rules", name))
+        except NotFound as error:
+            if error.code != "not_found":
+                raise
+
     async def discover(self, capability: str) -> list[Object]:
         """Agents with this capability; each says whether it is `online`."""
         return list(await self._api.request("GET", "/api/v1/agents/discover", capability=capability))
 
     async def user_token(
-        self, user: str, targets: Sequence[str], *, claims: Object | None = None, expires_in: Duration = 3600
+        self,
+        user: str,
+        targets: Sequence[str],
+        *,
+        claims: Object | None = None,
+        tags: Tags | None = None,
+        expires_in: Duration = 3600,
     ) -> str:
-        """A token with which an end user's page converses with these targets."""
+        """A token with which an end user's page converses with these targets. Their tasks get the `tags`."""
         seconds = milliseconds(expires_in) // 1000
-        body = without_none(peerId=user, targets=targets, metadata=claims, expiresInSec=seconds)
+        body = without_none(peerId=user, targets=targets, metadata=claims, tags=tags, expiresInSec=seconds)
         try:
             return str((await self._api.request("POST", "/v1/tokens", body))["token"])
         except Unauthorized as error:

@@ -3,10 +3,12 @@
 import difflib
 import functools
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypedDict
 
 from ._values import Object
+
+Tags = Mapping[str, str | int]
 
 
 class _Common(TypedDict, total=False):
@@ -27,6 +29,7 @@ class _Common(TypedDict, total=False):
     provider_agent_id: str | None
     quiet_ms: int | None
     review_ms: int | None
+    tags: Tags | None
     tries_max: int | None
 
 

@@ -6,13 +6,15 @@ import asyncio
 import functools
 import os
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Generic, overload
 
 from ._client import AsyncClient, AsyncConversation, AsyncTaskHandle
 from ._history import History
-from ._options import SubmitOptions, TurnOptions
+from ._options import SubmitOptions, Tags, TurnOptions
 from ._parts import Part
+from ._rules import Rule
+from ._selection import BulkAction, BulkResult, TaskFilter
 from ._settings import KeyFunction
 from ._task_type import Input, Output, Typed
 from ._threads import block_on, iterate_on
@@ -152,13 +154,49 @@ class Client:
     def conversation(self, name: str, user: str | None = None) -> Conversation:
         return Conversation(self._client.conversation(name, user))
 
+    def tasks(self, *, limit: int = 100, **filter: Unpack[TaskFilter]) -> list[Object]:
+        return block_on(_loop(), self._client.tasks(limit=limit, **filter))
+
+    def bulk(
+        self,
+        action: BulkAction,
+        *,
+        question: str | None = None,
+        value: Any = ...,
+        dry_run: bool = False,
+        on_progress: Callable[[BulkResult], object] | None = None,
+        **filter: Unpack[TaskFilter],
+    ) -> BulkResult:
+        """`on_progress` runs in the client's own thread, so it must not use a `Client`."""
+        acting = self._client.bulk(
+            action, question=question, value=value, dry_run=dry_run, on_progress=on_progress, **filter
+        )
+        return block_on(_loop(), acting)
+
+    def rule(self, name: str, **rule: Unpack[Rule]) -> Object:
+        return block_on(_loop(), self._client.rule(name, **rule))
+
+    def rules(self) -> list[Object]:
+        return block_on(_loop(), self._client.rules())
+
+    def delete_rule(self, name: str) -> None:
+        block_on(_loop(), self._client.delete_rule(name))
+
     def discover(self, capability: str) -> list[Object]:
         return block_on(_loop(), self._client.discover(capability))
 
     def user_token(
-        self, user: str, targets: Sequence[str], *, claims: Object | None = None, expires_in: Duration = 3600
+        self,
+        user: str,
+        targets: Sequence[str],
+        *,
+        claims: Object | None = None,
+        tags: Tags | None = None,
+        expires_in: Duration = 3600,
     ) -> str:
-        return block_on(_loop(), self._client.user_token(user, targets, claims=claims, expires_in=expires_in))
+        return block_on(
+            _loop(), self._client.user_token(user, targets, claims=claims, tags=tags, expires_in=expires_in)
+        )
 
     def close(self) -> None:
         block_on(_loop(), self._client.close())

@@ -51,6 +51,8 @@ class TaskFields:
         """What the end user's token says. Unlike `input`, the user cannot forge it."""
         self.metadata: Any = {} if attempt.task.get("metadata") is None else attempt.task["metadata"]
         """What the client has attached to the task."""
+        self.tags: dict[str, str] = attempt.task.get("tags") or {}
+        """Those that its client, its parent or its end user's token has given it."""
         self.conversation: str | None = attempt.conversation
         """The name of the conversation that this task is a turn of."""
 

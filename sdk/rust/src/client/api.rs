@@ -155,16 +155,22 @@ impl Api {
 
     /// All pages of a history, oldest turn first.
     pub async fn turns<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
-        items_of(self.pages(path).await?.iter().rev())
+        items_of(self.pages(path, usize::MAX).await?.iter().rev())
     }
 
     /// All pages of any other list.
     pub async fn list(&self, path: &str) -> Result<Vec<Value>> {
-        items_of(self.pages(path).await?.iter())
+        self.list_up_to(path, usize::MAX).await
+    }
+
+    pub async fn list_up_to(&self, path: &str, count: usize) -> Result<Vec<Value>> {
+        let mut items = items_of(self.pages(path, count).await?.iter())?;
+        items.truncate(count);
+        Ok(items)
     }
 
     /// A list's pages as they were sent, following its cursors.
-    fn pages<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<Vec<Bytes>>> {
+    fn pages<'a>(&'a self, path: &'a str, mut enough: usize) -> BoxFuture<'a, Result<Vec<Bytes>>> {
         Box::pin(async move {
             let separator = if path.contains('?') { '&' } else { '?' };
             let mut pages = Vec::new();
@@ -173,6 +179,8 @@ impl Api {
                 let (envelope, sent) = self.exchange(Method::GET, &page, Bytes::new()).await?;
                 pages.push(sent);
                 let cursor = envelope["meta"]["pagination"]["cursor"].as_str();
+                enough = enough.saturating_sub(envelope["data"].as_array().map_or(0, Vec::len));
+                let cursor = cursor.filter(|_| enough > 0);
                 next = cursor.map(|cursor| format!("{path}{separator}cursor={}", escaped(cursor)));
             }
             Ok(pages)

@@ -14,6 +14,8 @@
 pub(crate) mod api;
 mod conversation;
 pub(crate) mod history;
+mod rules;
+mod selection;
 pub(crate) mod submission;
 mod task;
 
@@ -27,6 +29,7 @@ use serde_json::{Value, json};
 use self::api::{Api, escaped};
 pub use self::conversation::Conversation;
 pub use self::history::{History, HistoryMessage};
+pub use self::selection::BulkResult;
 pub use self::submission::Submission;
 pub use self::task::{Parts, TaskHandle, TextStream};
 use crate::error::{Error, Result};
@@ -97,7 +100,20 @@ impl Client {
         claims: Value,
         expires_in: Duration,
     ) -> Result<String> {
-        let body = json!({ "peerId": user, "targets": targets, "metadata": claims, "expiresInSec": expires_in.as_secs() });
+        self.user_token_with_tags(user, targets, claims, Value::Null, expires_in).await
+    }
+
+    /// The same with tags for the end user's tasks, such as `json!({"org": "acme"})`.
+    pub async fn user_token_with_tags(
+        &self,
+        user: &str,
+        targets: &[&str],
+        claims: Value,
+        tags: Value,
+        expires_in: Duration,
+    ) -> Result<String> {
+        let seconds = expires_in.as_secs();
+        let body = json!({ "peerId": user, "targets": targets, "metadata": claims, "tags": tags, "expiresInSec": seconds });
         match self.api.post("/v1/tokens", &body).await {
             Err(error) if error.code() == Some("unauthorized") => {
                 let advice =

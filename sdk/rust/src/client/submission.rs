@@ -58,6 +58,15 @@ impl<Output> Submission<Output> {
         self.field("external_client", user)
     }
 
+    /// Adds a tag, for filters and rules.
+    pub fn tag(mut self, name: &str, value: &str) -> Self {
+        if !self.fields["tags"].is_object() {
+            self.fields["tags"] = json!({});
+        }
+        self.fields["tags"][name] = value.into();
+        self
+    }
+
     /// Sets any field of the API's request, such as `key`, `options` or `deadline_ms`.
     pub fn field(mut self, name: &str, value: impl Into<Value>) -> Self {
         self.fields[name] = value.into();

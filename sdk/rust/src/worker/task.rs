@@ -76,6 +76,12 @@ impl Task {
         &self.0.task["metadata"]
     }
 
+    /// The value of a tag that its client, its parent or its end user's token has given it.
+    #[must_use]
+    pub fn tag(&self, name: &str) -> Option<&str> {
+        self.0.task["tags"][name].as_str()
+    }
+
     /// The name of the conversation that this task is a turn of.
     #[must_use]
     pub fn conversation(&self) -> Option<&str> {

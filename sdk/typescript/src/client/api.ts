@@ -91,12 +91,14 @@ export class Api {
     return (await this.pages<Turn>(path)).reverse().flat();
   }
 
-  async pages<T>(path: string): Promise<T[][]> {
+  /** All pages of a list, or as many as have `enough` items. */
+  async pages<T>(path: string, enough = Infinity): Promise<T[][]> {
     const pages: T[][] = [];
-    for (let page = path; ; ) {
+    for (let page = path, count = 0; ; ) {
       const { data, meta } = await this.#envelope("GET", page);
       pages.push(data as T[]);
-      if (!meta?.pagination?.cursor) return pages;
+      count += (data as T[]).length;
+      if (!meta?.pagination?.cursor || count >= enough) return pages;
       page = `${path}${path.includes("?") ? "&" : "?"}cursor=${encodeURIComponent(meta.pagination.cursor)}`;
     }
   }

@@ -1,10 +1,12 @@
 // `muster-agents/client`: submits tasks and reads their answers. It needs only `fetch`.
 
-import { Api, type ConnectionOptions } from "./api.js";
+import { Api, type ConnectionOptions, pathOf } from "./api.js";
 import { Conversation } from "./conversation.js";
-import { Unauthorized } from "./errors.js";
-import type { TaskOptions, TurnOptions } from "./options.js";
+import { NotFound, Unauthorized } from "./errors.js";
+import type { Tags, TaskOptions, TurnOptions } from "./options.js";
+import type { Rule, RuleView } from "./rules.js";
 import type { Accepted, Parsed, Schema } from "./schema.js";
+import { bulk, type BulkOptions, type BulkResult, listTasks, type TaskFilter, wantedTags } from "./selection.js";
 import { taskRequest } from "./submission.js";
 import { TaskHandle } from "./task-handle.js";
 import { resolve, type TaskType } from "./task-type.js";
@@ -18,6 +20,7 @@ export type { ReadOptions } from "./task-handle.js";
 export { type TaskSchemas, taskType } from "./task-type.js";
 export type { Question, StepView, Turn } from "./values.js";
 export type { ConnectionOptions, Conversation, TaskHandle, TaskOptions, TaskType, TurnOptions };
+export type { BulkOptions, BulkResult, Rule, RuleView, Tags, TaskFilter, TaskView };
 
 /** Those of a turn need a `conversation`. */
 export interface SubmitOptions extends TaskOptions, TurnOptions {
@@ -29,6 +32,8 @@ export interface TokenOptions {
   targets: string[];
   /** What the worker finds in `task.claims`. */
   claims?: Fields;
+  /** Those of the end user's tasks. */
+  tags?: Tags;
   /** Default: an hour. */
   expiresInMs?: number;
 }
@@ -71,16 +76,45 @@ export class Client {
     return new Conversation(this.#api, name, user ?? undefined);
   }
 
+  /** The newest tasks that match a filter; 100 unless `limit` says otherwise. */
+  tasks({ limit = 100, ...filter }: TaskFilter & { limit?: number } = {}): Promise<TaskView[]> {
+    return listTasks(this.#api, limit, filter);
+  }
+
+  /** Acts on all of this client's tasks that match, and is safe to repeat. */
+  bulk(action: "retry" | "cancel" | "answer", options: BulkOptions): Promise<BulkResult> {
+    return bulk(this.#api, action, options);
+  }
+
+  /** Creates or replaces a rule of this client's owner. */
+  async rule(name: string, rule: Rule): Promise<RuleView> {
+    return this.#api.request("PUT", pathOf("rules", name), { ...rule, match: rule.match && wantedTags(rule.match) });
+  }
+
+  rules(): Promise<RuleView[]> {
+    return this.#api.request("GET", "/api/v1/rules");
+  }
+
+  /** Deletes a rule, if there is one of that name. */
+  async deleteRule(name: string): Promise<void> {
+    try {
+      await this.#api.request("DELETE", pathOf("rules", name));
+    } catch (error) {
+      if (!(error instanceof NotFound) || error.code !== "not_found") throw error;
+    }
+  }
+
   /** Agents with this capability. */
   discover(capability: string): Promise<(Fields & { id: string; name: string; online: boolean })[]> {
     return this.#api.request("GET", `/api/v1/agents/discover?capability=${encodeURIComponent(capability)}`);
   }
 
   /** A token with which an end user's page converses with these targets. */
-  async userToken(user: string, { targets, claims, expiresInMs = 3_600_000 }: TokenOptions): Promise<string> {
+  async userToken(user: string, { targets, claims, tags, expiresInMs = 3_600_000 }: TokenOptions): Promise<string> {
     if (!Array.isArray(targets))
       throw new TypeError('name the targets, as in userToken("u42", { targets: ["support"] })');
-    const body = { peerId: user, targets, metadata: claims, expiresInSec: Math.ceil(expiresInMs / 1_000) };
+    const expiresInSec = Math.ceil(expiresInMs / 1_000);
+    const body = { peerId: user, targets, metadata: claims, tags: tags && wantedTags(tags), expiresInSec };
     try {
       return (await this.#api.request<{ token: string }>("POST", "/v1/tokens", body)).token;
     } catch (error) {

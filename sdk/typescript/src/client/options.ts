@@ -4,6 +4,8 @@ type Maybe<T> = T | null | undefined;
 /** An editor suggests these. Any string fits, since the server refuses a wrong one. */
 type OneOf<Names extends string> = Names | (string & {});
 
+export type Tags = Readonly<Record<string, string | number>>;
+
 interface CommonOptions {
   /** Only these agents of the audience. */
   agents?: Maybe<readonly string[]>;
@@ -27,6 +29,8 @@ interface CommonOptions {
   provider_agent_id?: Maybe<string>;
   quiet_ms?: Maybe<number>;
   review_ms?: Maybe<number>;
+  /** For filters and rules. Children and retries inherit them. */
+  tags?: Maybe<Tags>;
   tries_max?: Maybe<number>;
 }
 
@@ -61,6 +65,7 @@ const COMMON: Record<keyof CommonOptions, true> = {
   provider_agent_id: true,
   quiet_ms: true,
   review_ms: true,
+  tags: true,
   tries_max: true,
 };
 const OF_TASK: Record<keyof TaskOptions, true> = { ...COMMON, parent_task_id: true };

@@ -33,6 +33,9 @@ export interface TaskView {
   error?: unknown;
   metadata?: unknown;
   claims?: Fields;
+  tags?: Record<string, string>;
+  /** The rule that it waits for. */
+  held_by?: string;
   external_client?: string | null;
   parent_task_id?: string;
   conversation_id?: string;

@@ -55,6 +55,8 @@ export interface WorkerTask<Input = Json> {
   claims: Fields;
   /** What the client has attached to the task. */
   metadata: Json;
+  /** Those that its client, its parent or its end user's token has given it. */
+  tags: Record<string, string>;
   /** The name of the conversation that this task is a turn of. */
   conversation: string | null;
   /** Aborted when the task is cancelled, parked or taken over. */
@@ -155,7 +157,7 @@ export const attempts = new WeakMap<object, Attempt>();
 export function taskOf(attempt: Attempt): WorkerTask<unknown> {
   // By its signal, which a copy of the task has too.
   attempts.set(attempt.signal, attempt);
-  const { id, input, external_client, claims, metadata } = attempt.task;
+  const { id, input, external_client, claims, metadata, tags } = attempt.task;
   const fields = isFields(input) ? input : { text: input };
   return {
     id,
@@ -166,6 +168,7 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
     user: external_client ?? null,
     claims: claims ?? {},
     metadata: metadata ?? {},
+    tags: tags ?? {},
     conversation: attempt.conversation,
     signal: attempt.signal,
     write: (text) =>

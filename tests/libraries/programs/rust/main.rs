@@ -117,6 +117,7 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "keep" => task.keep(json!({ "n": a }))?.into(),
         "recent" => shown(&recent(task, a).await?)["texts"].take(),
         "place" => json!([task.conversation(), task.metadata()["org"]]),
+        "tag" => json!(task.tag(text(a))),
         "fields" => json!([task.text(), task.attempt(), task.user(), task.claims()["plan"]]),
         "all" => try_join_all(list(instruction)[1..].iter().map(|branch| run(task, branch))).await?.into(),
         "first" => run(task, if task.attempt() == 1 { a } else { b }).await?,
@@ -217,6 +218,29 @@ async fn request(muster: &Client, task: &mut TaskHandle, instruction: &Value) ->
         "token" => {
             muster.user_token_with(text(a), &[text(b)], c.clone(), Duration::from_secs(600)).await?.into()
         }
+        other => return control(muster, other, [a, b, c]).await,
+    })
+}
+
+async fn control(muster: &Client, name: &str, [a, b, c]: [&Value; 3]) -> Result<Value> {
+    Ok(match name {
+        "taggedToken" => {
+            let lifetime = Duration::from_secs(600);
+            muster.user_token_with_tags(text(a), &[text(b)], Value::Null, c.clone(), lifetime).await?.into()
+        }
+        "tasks" => {
+            let tasks = muster.tasks(a.clone(), b.as_u64().unwrap() as usize).await?;
+            tasks.iter().map(|task| task["input"].clone()).collect()
+        }
+        "bulk" => {
+            let mut request = b.clone();
+            (request["action"], request["dry_run"]) = (a.clone(), c.clone());
+            let result = muster.bulk(request, |_| ()).await?;
+            json!([result.matching, result.done])
+        }
+        "rule" => muster.rule(text(a), b.clone()).await?["every_ms"].take(),
+        "rules" => muster.rules().await?.iter().map(|rule| rule["name"].clone()).collect(),
+        "deleteRule" => muster.delete_rule(text(a)).await?.into(),
         other => panic!("{other}"),
     })
 }

@@ -2,8 +2,10 @@
 //! failed work is found through partial indexes; a search in text or in ended records may scan its table.
 
 mod accounts;
+mod failures;
 mod hosted;
 mod money;
+mod rules;
 mod select;
 mod storage;
 mod work;
@@ -33,6 +35,8 @@ async fn rows(sql: &Sql<'_>, list: StoredList, query: &AdminQuery) -> Rows {
         StoredList::Storage => storage::owners(sql, query).await,
         StoredList::Tasks => work::tasks(sql, query).await,
         StoredList::Queues => work::queues(sql, query).await,
+        StoredList::Rules => Box::pin(rules::rules(sql, query)).await,
+        StoredList::Failures => Box::pin(failures::failures(sql, query)).await,
         StoredList::Messages => work::messages(sql, query).await,
         StoredList::Webhooks => work::webhooks(sql, query).await,
         StoredList::Negotiations => money::negotiations(sql, query).await,

@@ -179,6 +179,14 @@ impl Select {
     }
 }
 
+/// The items of a page of a list that is in memory, and that page without them.
+pub fn page_of<T>(all: Vec<T>, request: &PageRequest) -> (Vec<T>, Page<StoredRow>) {
+    let skipped = request.after.map_or(0, |_| place_after(request).unsigned_abs());
+    let (total, end) = (all.len() as u64, skipped.saturating_add(request.limit as u64));
+    let items = all.into_iter().skip(usize::try_from(skipped).unwrap_or(usize::MAX)).take(request.limit);
+    (items.collect(), Page { items: Vec::new(), total, next: (end < total).then(|| place_bytes(end)) })
+}
+
 fn any(conditions: impl Iterator<Item = String>) -> String {
     conditions.collect::<Vec<_>>().join(" OR ")
 }

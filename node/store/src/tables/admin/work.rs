@@ -15,16 +15,19 @@ use muster_protocol::tasks::task::TaskStatus;
 use super::Rows;
 use super::select::{Order, Select};
 use crate::sql::pages::{page_rows, place_after, place_bytes, whole};
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Dialect, Failure, Row, Sql, values};
+use crate::tables::jobs::damaged;
+use crate::tables::task_selection;
 
 const OPEN: &str = "t.status IN ('pending', 'in_progress')";
-const WAITING: &str = "w.turn IS NOT NULL";
+const WAITING: &str = "w.phase = 'queued'";
+const LIMITED: &str = "w.phase = 'limited'";
 const RUNNING: &str = "w.phase = 'claimed'";
 const PARKED: &str = "w.phase = 'parked'";
 /// The condition that an open task is stuck. `?` is the time before which the task must have become available.
 const STUCK: &str = "EXISTS (SELECT 1 FROM stalls s WHERE s.task = t.id AND s.provider = t.provider)
     OR t.status = 'pending' AND t.updated_at < ? AND NOT EXISTS (
-        SELECT 1 FROM work w WHERE w.id = t.id AND (w.phase IN ('parked', 'held') OR w.available_at >= ?))";
+        SELECT 1 FROM work w WHERE w.id = t.id AND (w.phase IN ('parked', 'held', 'limited') OR w.available_at >= ?))";
 /// SQLite reads a whole value to take a part of it, so a very large input is left out.
 const INPUT_BEGINNING: &str =
     "CASE WHEN octet_length(t.input) <= 1048576 THEN substr(t.input, 1, 1000) ELSE '' END";
@@ -45,10 +48,8 @@ fn select_tasks(filter: &Filter, only_open: bool) -> Select {
     select
 }
 
-pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let (filter, status) = (&query.filter, query.filter.status.as_deref());
-    let only_open =
-        matches!(status, Some("open" | "waiting" | "parked" | "stuck" | "pending" | "in_progress"));
+/// The tasks that match all of a filter but its status.
+pub(super) fn filtered_tasks(dialect: Dialect, filter: &Filter, only_open: bool) -> Select {
     let mut select = select_tasks(filter, only_open);
     if let Some(text) = &filter.text {
         // An end user's name may look like an id.
@@ -62,8 +63,20 @@ pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     if let Some(capability) = &filter.capability {
         select.with_any_case("lower(t.capability) = ?", capability);
     }
+    let conditions =
+        task_selection::conditions(dialect, "t", &filter.selection, &mut |value| select.bind("?", value));
+    conditions.iter().for_each(|condition| select.and(condition));
+    select
+}
+
+pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+    let (filter, status) = (&query.filter, query.filter.status.as_deref());
+    let only_open =
+        matches!(status, Some("open" | "waiting" | "parked" | "held" | "stuck" | "pending" | "in_progress"));
+    let mut select = filtered_tasks(sql.dialect(), filter, only_open);
     match status {
         Some("open") => {}
+        Some("held") => select.and(LIMITED),
         Some("waiting") => select.and(WAITING),
         Some("parked") => select.and(PARKED),
         Some("stuck") => select.with(STUCK, Some(query.stuck_before)),
@@ -78,15 +91,16 @@ pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let columns = format!(
         "t.queue, t.id, t.status, t.capability, t.client, t.provider,
         EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND {WAITING}), {OPEN} AND ({stuck}), {INPUT_BEGINNING},
-        t.external_client, t.ended_at - t.created_at, t.created_at, t.updated_at"
-);
+        t.external_client, t.ended_at - t.created_at, t.created_at, t.updated_at, t.tags"
+    );
     select.page(sql, Order::Id("t.id"), &query.page, &columns, read_task_row).await
 }
 
 fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
     let record = serde_json::from_slice::<QueueRecord>(row.cell()?.bytes()).ok();
+    let id = row.take()?;
     Ok(StoredRow::Task(Box::new(TaskRow {
-        id: row.take()?,
+        id,
         status: row.named(TaskStatus::parse)?,
         capability: row.take()?,
         client: row.take::<AgentId>()?.into(),
@@ -98,6 +112,8 @@ fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
         duration_ms: row.take()?,
         created_at: row.take()?,
         updated_at: row.take()?,
+        tags: damaged::tags(row.cell()?, id)?,
+        held_by: record.as_ref().and_then(|record| record.waits.holding_rule()).map(Into::into),
         waiting_for: record.as_ref().map(|record| record.waits.reasons()).unwrap_or_default(),
         conversation_id: record.as_ref().and_then(|record| record.links.turn_of()),
         tries: record.map_or(0, |record| record.tries),
@@ -112,8 +128,9 @@ pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let skipped = query.page.after.map_or(0, |_| place_after(&query.page));
     let (limit, offset) = (select.bind("?", page_rows(&query.page)), select.bind("?", skipped));
     let list = format!(
-        "SELECT count(*) OVER (), min(t.capability), count(w.turn), count(*) FILTER (WHERE w.phase = 'delayed'),
-            count(*) FILTER (WHERE {RUNNING}), min(w.available_at) FILTER (WHERE {WAITING}), w.version
+        "SELECT count(*) OVER (), min(t.capability), count(*) FILTER (WHERE {WAITING}), count(*) FILTER (WHERE w.phase = 'delayed'),
+            count(*) FILTER (WHERE {RUNNING}), min(w.available_at) FILTER (WHERE {WAITING}), w.version,
+            count(*) FILTER (WHERE {LIMITED})
         FROM {} GROUP BY lower(t.capability), w.version ORDER BY lower(t.capability), coalesce(w.version, -1) LIMIT {limit} OFFSET {offset}",
         select.rows
     );
@@ -126,6 +143,7 @@ pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             running: row.take()?,
             oldest_at: row.take()?,
             version: row.take()?,
+            held: row.take()?,
             workers: 0,
             free_slots: 0,
         };
@@ -148,7 +166,7 @@ pub async fn troubled_queues(
     let (stuck, limit) = (tasks.bind(STUCK, stuck_before), tasks.bind("?", whole(limit)));
     let list = format!(
         "SELECT owner, capability, version, waiting, running, stuck FROM (
-            SELECT t.client_owner AS owner, lower(t.capability) AS capability, w.version, count(w.turn) AS waiting,
+            SELECT t.client_owner AS owner, lower(t.capability) AS capability, w.version, count(*) FILTER (WHERE {WAITING}) AS waiting,
                 count(*) FILTER (WHERE {RUNNING}) AS running, count(*) FILTER (WHERE {stuck}) AS stuck
             FROM {} GROUP BY t.client_owner, lower(t.capability), w.version
         ) AS queues WHERE stuck > 0 OR waiting > 0 AND running = 0
@@ -170,7 +188,7 @@ pub async fn capability_loads(sql: &Sql<'_>, limit: usize) -> Result<Vec<(String
         FROM agent_capabilities JOIN agents ON agents.id = agent WHERE status = 'active'
         GROUP BY 1 ORDER BY count(owner) = 0, 1 LIMIT ?1";
     let of_tasks = format!(
-        "SELECT lower(t.capability), count(w.turn), count(*) FILTER (WHERE {RUNNING})
+        "SELECT lower(t.capability), count(*) FILTER (WHERE {WAITING}), count(*) FILTER (WHERE {RUNNING})
         FROM {} AND ({WAITING} OR {RUNNING}) GROUP BY 1 ORDER BY count(t.client_owner) = 0, count(*) DESC, 1 LIMIT ?1",
         select_tasks(&Filter::all(None), true).rows
     );
@@ -280,7 +298,7 @@ pub async fn backlog(
     let stuck = tasks.bind(STUCK, stuck_before);
     let counts = format!(
         "SELECT count(*) FILTER (WHERE t.status = 'pending'), count(*) FILTER (WHERE t.status = 'in_progress'),
-            count(w.turn), count(*) FILTER (WHERE {PARKED}), count(*) FILTER (WHERE {stuck}),
+            count(*) FILTER (WHERE {WAITING}), count(*) FILTER (WHERE {PARKED}), count(*) FILTER (WHERE {stuck}),
             min(w.available_at) FILTER (WHERE {WAITING}) FROM {}",
         tasks.rows
     );

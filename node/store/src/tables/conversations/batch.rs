@@ -94,6 +94,6 @@ pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), F
         "UPDATE turns SET version = ?2 WHERE task IN (?1)",
         versions.into_iter().map(|(task, version)| Vec::from(values![task, version])),
     );
-    writes.run_with(sql, "SELECT 1").await?;
+    writes.run(sql).await?;
     count(sql, &changes.created, 1).await
 }

@@ -11,6 +11,7 @@ use muster_protocol::tasks::lifecycle::state::{Phase, Policy, Work};
 use muster_protocol::tasks::lifecycle::waits::Links;
 use muster_protocol::tasks::queues::NOBODY;
 use muster_protocol::tasks::queues::terms::QueueRecord;
+use muster_protocol::tasks::tags::Tags;
 use muster_protocol::tasks::task::TaskStatus;
 
 use crate::damage::Damage;
@@ -23,6 +24,14 @@ const NO_TRIES: u32 = 0;
 /// Reads a document of the table `tasks`.
 pub fn document(cell: Cell<'_>, task: TaskId) -> Option<Json> {
     cell.json_or(SUBSTITUTE, Damage::of("tasks", task))
+}
+
+/// Reads `tasks.tags`. A task whose tags are damaged has none.
+pub fn tags(cell: Cell<'_>, task: TaskId) -> Result<Tags, Failure> {
+    if matches!(cell, Cell::Null) {
+        return Ok(Tags::default());
+    }
+    Ok(cell.document_unless(Damage::of("tasks", task))?.unwrap_or_default())
 }
 
 /// Reads `task, seq, state` of a table of checkpoints.

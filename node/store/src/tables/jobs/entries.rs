@@ -39,6 +39,7 @@ fn updated(job: &Job, position: Option<i64>, due_at: Option<Timestamp>) -> Vec<V
         Phase::Claimed => "claimed",
         Phase::Held(_) => "held",
         Phase::Parked => "parked",
+        Phase::Limited(_) => "limited",
         Phase::InReview(_) | Phase::Ended(_) => "in_review",
     };
     let holder = match job.work.held().map(|claim| claim.hold) {
@@ -50,7 +51,7 @@ fn updated(job: &Job, position: Option<i64>, due_at: Option<Timestamp>) -> Vec<V
     let version = job.record().and_then(|record| record.version());
     Vec::from(values![
         job.id,
-        job.lane,
+        job.entry_lane(),
         job.party(),
         phase,
         available_at,

@@ -12,7 +12,7 @@ use muster_protocol::tasks::lifecycle::job::{Job, QueueEntry, Subject};
 use muster_protocol::tasks::queues::Lane;
 use muster_protocol::tasks::queues::batch::Batch;
 use muster_protocol::tasks::queues::planner::Scan;
-use muster_protocol::tasks::queues::position::Place;
+use muster_protocol::tasks::queues::position::{Place, START};
 use muster_protocol::tasks::task::Task;
 
 use super::{damaged, entries};
@@ -149,10 +149,28 @@ pub async fn relatives(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Fail
 
 /// The rows of a scan, in their order.
 pub async fn front(sql: &Sql<'_>, scan: &Scan, limit: usize) -> Result<Vec<(Place, Option<Job>)>, Failure> {
-    let front = "lane = ?1 AND turn >= ?2 AND (turn, id) >= (?2, ?3) ORDER BY turn, id LIMIT ?4 FOR UPDATE SKIP LOCKED";
-    let rows = EntryRow::find(sql, front, &values![scan.lane, scan.from.0, scan.from.1, limit]).await?;
     // A scan that may skip rows leaves the inputs until it is known which tasks are claimed.
     let columns = if scan.spare > 0 { &WITHOUT_INPUT } else { &BRIEF };
+    rows_from(sql, scan.lane, scan.from, limit, columns).await
+}
+
+pub async fn front_of_wait_lane(
+    sql: &Sql<'_>,
+    lane: Lane,
+    limit: usize,
+) -> Result<Vec<(Place, Option<Job>)>, Failure> {
+    rows_from(sql, lane, START, limit, &WITHOUT_INPUT).await
+}
+
+async fn rows_from(
+    sql: &Sql<'_>,
+    lane: Lane,
+    from: Place,
+    limit: usize,
+    columns: &str,
+) -> Result<Vec<(Place, Option<Job>)>, Failure> {
+    let front = "lane = ?1 AND turn >= ?2 AND (turn, id) >= (?2, ?3) ORDER BY turn, id LIMIT ?4 FOR UPDATE SKIP LOCKED";
+    let rows = EntryRow::find(sql, front, &values![lane, from.0, from.1, limit]).await?;
     let mut tasks = tasks_of(sql, &rows, columns).await?;
     let place = |row: &EntryRow| (row.entry.position.unwrap_or(0), *row.id.as_bytes());
     Ok(rows.into_iter().map(|row| (place(&row), row.into_job(&mut tasks))).collect())
@@ -230,6 +248,7 @@ pub async fn pending(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Failur
 pub async fn read_inputs(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
     let lacks_input = |job: &&Job| {
         job.is_changed
+            && !job.has_only_changed_lanes()
             && job.input_bytes <= REPEATED_INPUT_BYTES_MAX
             && job.task().is_some_and(|task| task.input_omitted)
     };

@@ -55,9 +55,10 @@ async fn take_for_party(
     now: Timestamp,
 ) -> Result<Vec<(TaskId, i64)>, Failure> {
     let Some(first) = jobs.first() else { return Ok(Vec::new()) };
-    let floor = floors.get(&first.lane).copied().unwrap_or(START.0);
+    let floor = floors.get(&first.entry_lane()).copied().unwrap_or(START.0);
     let mut positions = read(sql, first, floor).await?;
-    let (retried, new): (Vec<&Job>, Vec<&Job>) = jobs.iter().partition(|job| job.work.attempt > 0);
+    let (retried, new): (Vec<&Job>, Vec<&Job>) =
+        jobs.iter().partition(|job| job.work.attempt > 0 || job.goes_first);
     let mut taken: Vec<_> = retried.iter().map(|job| (job.id, positions.front(now))).collect();
     // Urgent ones first, because only stored jobs can be moved back.
     for priority in [Priority::Urgent, Priority::Normal, Priority::Idle] {
@@ -82,7 +83,7 @@ async fn read(sql: &Sql<'_>, job: &Job, floor: i64) -> Result<Positions, Failure
     let read = |row: &mut Row<'_>| {
         Ok(Positions { lowest: row.take()?, highest: [row.take()?, row.take()?, row.take()?] })
     };
-    sql.one(query, &values![job.lane, job.party(), floor], read).await
+    sql.one(query, &values![job.entry_lane(), job.party(), floor], read).await
 }
 
 /// Moves the party's less urgent jobs behind `position`.

@@ -9,15 +9,18 @@ use muster_protocol::tasks::queues::assigner::Assigner;
 use muster_protocol::tasks::queues::batch::{Batch, BatchResult};
 use muster_protocol::tasks::queues::planner::Scan;
 use muster_protocol::tasks::queues::relations::Missing;
+use muster_protocol::tasks::rules::admission::RuleChanges;
+use muster_protocol::tasks::rules::rulebook::Rulebook;
 
 use super::{keys, workers};
 use crate::logs::journals;
 use crate::sql::{Failure, Sql};
 use crate::tables::jobs::{self, QueueChanges, locks, positions};
-use crate::tables::{conversations, steps, waits};
+use crate::tables::{conversations, rules, steps, waits};
 
-pub async fn apply(sql: &Sql<'_>, batch: &Batch) -> Result<BatchResult, Failure> {
-    let (mut jobs, mut result) = Box::pin(decide(sql, batch)).await?;
+/// Fails with `Conflict` if the rules are no longer the stored ones.
+pub async fn apply(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<BatchResult, Failure> {
+    let (mut jobs, rule_changes, mut result) = Box::pin(decide(sql, batch, rules)).await?;
     locks::read_inputs(sql, &mut jobs).await?;
     // All at once: each fence that is found missing costs an attempt.
     let with_parts =
@@ -33,10 +36,14 @@ pub async fn apply(sql: &Sql<'_>, batch: &Batch) -> Result<BatchResult, Failure>
     let queue = QueueChanges {
         positions: positions::take(sql, &jobs, &batch.floors, batch.now).await?,
         heartbeat: batch.heartbeat.as_ref(),
+        rules_version: Some(rules.version),
     };
     jobs::save(sql, &mut jobs, &queue, batch.now).await?;
+    Box::pin(rules::batch::write(sql, &rule_changes)).await?;
+    result.allowance_due_at = rule_changes.due_at();
     let new_messages = batch.new_jobs.iter().filter_map(|job| Some((job.lane, job.position()?)));
-    let newly_queued = jobs.iter().filter_map(|job| Some((job.lane, *queue.positions.get(&job.id)?)));
+    let unlimited = jobs.iter().filter(|job| !job.is_limited());
+    let newly_queued = unlimited.filter_map(|job| Some((job.lane, *queue.positions.get(&job.id)?)));
     for (lane, position) in new_messages.chain(newly_queued) {
         let lowest = result.queued.entry(lane).or_insert(position);
         *lowest = position.min(*lowest);
@@ -45,7 +52,11 @@ pub async fn apply(sql: &Sql<'_>, batch: &Batch) -> Result<BatchResult, Failure>
     Ok(result)
 }
 
-async fn decide(sql: &Sql<'_>, batch: &Batch) -> Result<(Vec<Job>, BatchResult), Failure> {
+async fn decide(
+    sql: &Sql<'_>,
+    batch: &Batch,
+    rules: &Rulebook,
+) -> Result<(Vec<Job>, RuleChanges, BatchResult), Failure> {
     let claimants = batch.claimants();
     let uncounted = claimants.iter().copied().filter(|agent| !batch.claims.contains_key(agent)).collect();
     let (mut jobs, candidates, claims, taken_keys) = try_join4(
@@ -56,17 +67,30 @@ async fn decide(sql: &Sql<'_>, batch: &Batch) -> Result<(Vec<Job>, BatchResult),
     )
     .await?;
     Box::pin(steps::batch::read(sql, batch, &mut jobs)).await?;
-    let mut assigner = Assigner::new(batch, candidates, claims);
+    let mut assigner = Assigner::new(batch, rules, candidates, claims);
     assigner.skip_repeated(taken_keys);
     apply_events(sql, batch, &mut assigner, jobs).await?;
+    assigner.want_allowances_after_events();
+    if batch.has_due_allowances {
+        assigner.admission.want_due(rules::batch::due(sql, batch.now).await?);
+    }
+    load_allowances(sql, &mut assigner).await?;
+    assigner.count_lost_claims();
     for scan in &batch.scans {
         run_scan(sql, &mut assigner, scan).await?;
+    }
+    if assigner.admission.has_allowances() {
+        Box::pin(rules::batch::serve_wait_lanes(sql, &mut assigner)).await?;
     }
     assigner.assign_new();
     for agent in assigner.agents_with_stale_leases() {
         assigner.add_jobs(locks::leased(sql, agent).await?);
     }
     Ok(assigner.finish())
+}
+
+async fn load_allowances(sql: &Sql<'_>, assigner: &mut Assigner<'_>) -> Result<(), Failure> {
+    Box::pin(rules::batch::load(sql, assigner)).await
 }
 
 async fn apply_events(
@@ -76,6 +100,8 @@ async fn apply_events(
     mut jobs: Vec<Job>,
 ) -> Result<(), Failure> {
     conversations::batch::read(sql, batch, &jobs, &mut assigner.relations).await?;
+    assigner.want_allowances_for_events(&jobs);
+    load_allowances(sql, assigner).await?;
     while let Some(missing) = assigner.apply_events(std::mem::take(&mut jobs)) {
         match missing {
             Missing::Jobs(ids) => jobs = locks::relatives(sql, ids).await?,
@@ -97,9 +123,13 @@ async fn run_scan<'a>(sql: &Sql<'_>, assigner: &mut Assigner<'a>, scan: &'a Scan
     for agent in assigner.unknown_loads(&cursor, &rows) {
         assigner.set_leased_load(agent, workers::leased_load(sql, agent).await?);
     }
+    assigner.want_allowances_for_rows(&rows);
+    load_allowances(sql, assigner).await?;
     assigner.assign_queued(&mut cursor, rows);
     if assigner.wants_direct(&cursor) {
         let jobs = locks::claimable_direct(sql, scan.lane, cursor.limit).await?;
+        jobs.iter().for_each(|job| assigner.admission.want(job));
+        load_allowances(sql, assigner).await?;
         assigner.assign_direct(&mut cursor, jobs);
     }
     assigner.end_scan(cursor);

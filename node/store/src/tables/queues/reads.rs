@@ -1,40 +1,35 @@
 //! Queries on the work queues that take no locks.
 
-use muster_actors::ports::store::{LaneCount, Page, PageRequest};
+use muster_actors::ports::store::{DueWork, LaneCount, Page, PageRequest};
 use muster_protocol::agents::account::Owner;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::queues::Lane;
+use muster_protocol::tasks::rules::rulebook::FIRST_WAIT_LANE;
 use muster_protocol::tasks::task::Task;
 
-use crate::sql::pages::{before, counting, page, page_rows};
-use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+use crate::sql::pages::{before, counting, listed_ids, page, page_rows};
+use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::jobs::locks::claimable_direct_of;
 use crate::tables::task_columns::{LISTED, WITHOUT_INPUT, read_task};
 use crate::tables::task_sizes;
 
-pub async fn due(
-    sql: &Sql<'_>,
-    before: Timestamp,
-    limit: usize,
-) -> Result<Vec<(TaskId, Timestamp)>, Failure> {
-    let list = "SELECT id, due_at FROM work WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2";
-    sql.many(list, &values![before, limit], |row| Ok((row.take()?, row.take()?))).await
-}
-
-/// The lanes `?1` as a table.
-fn wanted(sql: &Sql<'_>) -> &'static str {
-    match sql.dialect() {
-        Dialect::Sqlite => "rarray(?1) AS wanted",
-        Dialect::Postgres => "unnest(?1::uuid[]) AS wanted (value)",
-    }
+pub async fn due(sql: &Sql<'_>, before: Timestamp, limit: usize) -> Result<DueWork, Failure> {
+    let list =
+        "SELECT * FROM (SELECT id, due_at FROM work WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2) AS jobs
+        UNION ALL SELECT NULL, min(due_at) FROM allowances WHERE due_at <= ?1";
+    let rows: Vec<(Option<TaskId>, Option<Timestamp>)> =
+        sql.many(list, &values![before, limit], |row| Ok((row.take()?, row.take()?))).await?;
+    let mut jobs: Vec<_> = rows.iter().filter_map(|(id, at)| id.zip(*at)).collect();
+    jobs.sort_by_key(|(_, at)| *at);
+    Ok(DueWork { jobs, allowance_at: rows.iter().find(|(id, _)| id.is_none()).and_then(|(_, at)| *at) })
 }
 
 /// `None` for a lane in which nothing waits.
 pub async fn lowest_positions(sql: &Sql<'_>, lanes: &[Lane]) -> Result<Vec<(Lane, Option<i64>)>, Failure> {
     let list = format!(
         "SELECT wanted.value, (SELECT min(turn) FROM work WHERE lane = wanted.value AND turn IS NOT NULL) FROM {}",
-        wanted(sql)
+        listed_ids(sql.dialect())
     );
     sql.many(&list, &[Value::Ids(lanes.to_vec())], |row| Ok((row.take()?, row.take()?))).await
 }
@@ -43,20 +38,20 @@ pub async fn lowest_positions(sql: &Sql<'_>, lanes: &[Lane]) -> Result<Vec<(Lane
 pub async fn with_direct_tasks(sql: &Sql<'_>, providers: &[Lane]) -> Result<Vec<Lane>, Failure> {
     let list = format!(
         "SELECT wanted.value FROM {} WHERE (SELECT id FROM {} LIMIT 1) IS NOT NULL",
-        wanted(sql),
+        listed_ids(sql.dialect()),
         claimable_direct_of(sql, "wanted.value")
     );
     sql.many(&list, &[Value::Ids(providers.to_vec())], |row| row.take()).await
 }
 
-/// Lists distinct lanes with an index skip scan.
+/// Lists distinct lanes, without wait lanes, by an index skip scan.
 pub async fn lanes_after(sql: &Sql<'_>, after: Lane, limit: usize) -> Result<Vec<Lane>, Failure> {
     let list = "WITH RECURSIVE lanes (lane) AS (
             SELECT ?1::uuid UNION ALL
-            SELECT (SELECT w.lane FROM work w WHERE w.lane > lanes.lane AND w.turn IS NOT NULL ORDER BY w.lane LIMIT 1)
+            SELECT (SELECT w.lane FROM work w WHERE w.lane > lanes.lane AND w.lane < ?3 AND w.turn IS NOT NULL ORDER BY w.lane LIMIT 1)
             FROM lanes WHERE lanes.lane IS NOT NULL
         ) SELECT lane FROM lanes WHERE lane > ?1 LIMIT ?2";
-    sql.many(list, &values![after, limit], |row| row.take()).await
+    sql.many(list, &values![after, limit, FIRST_WAIT_LANE], |row| row.take()).await
 }
 
 pub async fn front(sql: &Sql<'_>, lane: Lane, limit: usize) -> Result<Vec<Task>, Failure> {
@@ -74,9 +69,11 @@ pub async fn lane_counts(
     lanes: &[Lane],
     request: &PageRequest,
 ) -> Result<Page<LaneCount>, Failure> {
-    let all = "SELECT lane FROM (SELECT lane FROM work WHERE owner = ?1 UNION SELECT lane FROM work WHERE lane = ANY(?2)) AS used
+    let all = "SELECT lane FROM (SELECT lane FROM work WHERE owner = ?1 AND lane < ?3 UNION SELECT lane FROM work WHERE lane = ANY(?2)) AS used
         WHERE NOT EXISTS (SELECT 1 FROM agents WHERE id = lane) ORDER BY lane";
-    let all: Vec<Lane> = sql.many(all, &[owner.into(), Value::Ids(lanes.to_vec())], |row| row.take()).await?;
+    let all: Vec<Lane> = sql
+        .many(all, &[owner.into(), Value::Ids(lanes.to_vec()), FIRST_WAIT_LANE.into()], |row| row.take())
+        .await?;
     let later =
         all.iter().copied().filter(|lane| Some(*lane) > request.after).take(request.limit + 1).collect();
     let Page { items: lanes, total, next } = page(later, request.limit, all.len() as u64, |lane| *lane);

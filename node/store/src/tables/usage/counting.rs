@@ -49,7 +49,7 @@ fn task_bytes() -> String {
         "conversations c WHERE c.id = tasks.conversation AND last_turn = tasks.id",
     );
     let steps = "coalesce((SELECT sum(bytes) FROM steps WHERE task = tasks.id), 0)";
-    let own = lengths("input, output, error, metadata, claims");
+    let own = lengths("input, output, error, metadata, claims, tags");
     format!(
         "{RECORD_BYTES} + {own} + {steps} + {conversation} + CASE WHEN has_chunks THEN {chunks} + {packed} ELSE 0 END + {}",
         others.map(of_task).join(" + ")

@@ -24,6 +24,7 @@ fn ada(app: Value, targets: Option<&[&str]>) -> EndUser {
         agent: Arc::new(registration.into_agent(CLIENT, None, now, &Limits::default()).unwrap()),
         targets: parsed(targets),
         claims: None,
+        tags: Tags::default(),
     }
 }
 
@@ -147,4 +148,16 @@ fn an_error_keeps_only_its_type_and_a_result_stays_as_it_is() {
         json!({ "type": "cancelled", "message": "The answer was stopped." })
     );
     assert_eq!(shown(Ending::completed(Json::of("result"))), "result");
+}
+
+#[test]
+fn a_providers_claims_become_tags() {
+    let provider = |tags| {
+        parsed::<IdentityProvider>(json!({ "url": "u", "issuer": "i", "audience": "a", "tags": tags }))
+    };
+    let claims = Json::of(&json!({ "o": { "id": 7 }, "https://a.example/plan": "pro", "roles": ["a"] }));
+    let tags =
+        provider(json!({ "org": "o.id", "plan": "https://a.example/plan", "team": "none" })).tags_of(&claims);
+    assert_eq!(Json::of(&tags.unwrap()).as_str(), r#"{"org":"7","plan":"pro"}"#);
+    assert!(provider(json!({ "role": "roles" })).tags_of(&claims).unwrap_err().contains("roles"));
 }

@@ -27,10 +27,16 @@ struct Details<'a> {
     /// The step that the last try failed in.
     #[serde(skip_serializing_if = "Option::is_none")]
     step: Option<String>,
+    /// The rule that held the task at its deadline.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rule: Option<&'a str>,
 }
 
 impl Step<'_> {
     pub(super) fn give_up(&mut self, kind: &str, why: &str, by: Option<AgentId>) {
+        let rule = self.work.waits.holding_rule();
+        let why = rule
+            .map_or_else(|| why.to_owned(), |rule| format!("{why} while the rule '{rule}' held the task"));
         let message = match self.work.tries.last() {
             Some(FailedAttempt { attempt, agent_id, last_heard_at, message, .. }) => {
                 format!(
@@ -40,13 +46,14 @@ impl Step<'_> {
             None => match &self.work.refusal {
                 Some(refusal) => format!("{why}, after its provider's output was refused: {refusal}"),
                 None if self.work.phase == Phase::Parked => format!("{why} while the task was parked"),
+                None if rule.is_some() => why,
                 None => format!("{why}; no worker had the task"),
             },
         };
         let last_error = self.work.last_error.as_ref();
         let has_failed = self.work.tries.last().is_some_and(|used| used.reason == Reason::Failed);
         let step = last_error.filter(|_| has_failed).and_then(failed_step);
-        let details = Details { tries: &self.work.tries, last_error, step };
+        let details = Details { tries: &self.work.tries, last_error, step, rule };
         let error = Json::of(&DeadLetter { kind, message, details });
         self.end(Ending::failed(error), by);
         self.effects.push(Effect::DeadLetter);

@@ -13,6 +13,7 @@ use crate::tasks::lifecycle::event::{Act, Effect, Reason, Signal, Wait};
 use crate::tasks::lifecycle::state::{Claim, Hold, Phase};
 use crate::tasks::lifecycle::waits::OpenQuestion;
 use crate::tasks::questions::{Answer, AnsweredBy, AnswersRequest, Question, QuestionKind, Respondent};
+use crate::tasks::queues::Lane;
 use crate::tasks::task::{Ending, Note, TaskStatus};
 
 /// The error type of a task whose question expires without a default.
@@ -49,7 +50,10 @@ impl Step<'_> {
     pub(super) fn update_pause(&mut self) {
         let is_held = matches!(self.work.phase, Phase::Held(_));
         let waits = &mut self.work.waits;
-        waits.is_withheld = is_held || self.work.phase == Phase::Parked;
+        waits.is_withheld = is_held || matches!(self.work.phase, Phase::Parked | Phase::Limited(_));
+        if !matches!(self.work.phase, Phase::Queued | Phase::Limited(_)) {
+            waits.rule = None;
+        }
         if is_held || !waits.open.is_empty() || !waits.asking.is_empty() {
             waits.paused_at.get_or_insert(self.now);
         } else if let Some(since) = waits.paused_at.take() {
@@ -146,6 +150,21 @@ impl Step<'_> {
             self.work.waits.sleeps_until = None;
             self.work.waits.first = None;
             self.effects.push(Effect::Woken);
+        }
+    }
+
+    fn limit(&mut self, lane: Lane, rule: &str) {
+        self.work.phase = Phase::Limited(lane);
+        if self.work.waits.holding_rule() != Some(rule) {
+            self.work.waits.rule = Some(rule.to_owned());
+            self.effects.push(Effect::Limited(rule.to_owned()));
+        }
+    }
+
+    pub(super) fn admit(&mut self) {
+        if matches!(self.work.phase, Phase::Limited(_)) {
+            self.work.phase = Phase::Queued;
+            self.effects.push(Effect::Admitted);
         }
     }
 
@@ -250,6 +269,8 @@ impl Step<'_> {
                 }
                 _ => {}
             },
+            Signal::Limit { lane, rule } => self.limit(*lane, rule),
+            Signal::Admit => self.admit(),
             Signal::ChildEnded(child, has_completed) => self.child_ended(*child, *has_completed),
             Signal::DescendantAsks(task, true) => _ = waits.asking.insert(*task),
             Signal::DescendantAsks(task, false) => _ = waits.asking.remove(task),

@@ -71,7 +71,8 @@ fn decide(batch: &Batch, named: Vec<Job>, waiting: u8) -> (Vec<Job>, BatchResult
     let profile: Registration = serde_json::from_str(profile).unwrap();
     let agent = profile.into_agent(AGENT, Some(OWNER), Timestamp::default(), &Limits::default()).unwrap();
     let candidate = Candidate { agent, teams: Vec::new(), blocked: [].into(), is_barred: false };
-    let mut assigner = Assigner::new(batch, [(AGENT, candidate)].into(), Vec::new());
+    let rules = Rulebook::default();
+    let mut assigner = Assigner::new(batch, &rules, [(AGENT, candidate)].into(), Vec::new());
     assigner.apply_events(named);
     if let Some(mut cursor) = assigner.begin_scan(&batch.scans[0]) {
         let rows = (0..waiting).take(cursor.limit).map(|n| ((n.into(), [n; 16]), Some(stored_job(n))));
@@ -79,7 +80,8 @@ fn decide(batch: &Batch, named: Vec<Job>, waiting: u8) -> (Vec<Job>, BatchResult
         assigner.end_scan(cursor);
     }
     assigner.assign_new();
-    assigner.finish()
+    let (jobs, _, result) = assigner.finish();
+    (jobs, result)
 }
 
 #[test]

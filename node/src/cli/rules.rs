@@ -1,0 +1,120 @@
+//! `muster rule`: sets, shows or deletes one rule.
+
+use clap::{Args, Subcommand};
+use http::Method;
+use muster_agents::http_client::read_data;
+use muster_protocol::admin::report::duration;
+use muster_protocol::tasks::selection::duration_ms;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
+
+use super::lists::{parameter, shown_tags, tags_of};
+use super::output::Column;
+use super::output::Format::{Text, With};
+use super::{RunError, Server, name_and_value, print};
+
+#[derive(Subcommand)]
+pub(super) enum RuleCommand {
+    /// Create or replace a rule.
+    Set {
+        #[command(flatten)]
+        target: Target,
+        /// Only for tasks with this tag, such as capability=mail. It may be repeated.
+        #[arg(long = "match", value_name = "NAME=VALUE", value_parser = name_and_value)]
+        wanted: Vec<(String, String)>,
+        /// Give each value of this tag the limits to itself.
+        #[arg(long, value_name = "TAG")]
+        per: Option<String>,
+        /// How many tasks workers may have at once; 0 is a pause.
+        #[arg(long, value_name = "N")]
+        running: Option<u32>,
+        /// How many tasks may start within --every.
+        #[arg(long, value_name = "N", requires = "every")]
+        tasks: Option<u32>,
+        /// The length of the window, such as 60s or 1h.
+        #[arg(long, value_name = "TIME", value_parser = window_ms)]
+        every: Option<i64>,
+        /// Let the values of --per take turns in a queue.
+        #[arg(long, requires = "per")]
+        fair: bool,
+        /// Other limits for single values, such as '{"acme": {"running": 10}}'.
+        #[arg(long, value_name = "JSON", requires = "per", value_parser = |text: &str| text.parse::<Value>())]
+        exceptions: Option<Value>,
+    },
+    /// Show a rule with its use.
+    Show {
+        #[command(flatten)]
+        target: Target,
+        /// Show the use of only this value of the rule's tag.
+        #[arg(long)]
+        value: Option<String>,
+    },
+    /// Delete a rule.
+    #[command(alias = "remove")]
+    Delete(Target),
+}
+
+#[derive(Args)]
+pub(super) struct Target {
+    /// Name of the rule.
+    name: String,
+    /// Id of the rule's owner. The operator needs it if there are several users.
+    #[arg(long, value_name = "ID")]
+    owner: Option<String>,
+    #[command(flatten)]
+    server: Server,
+}
+
+pub(super) const COLUMNS: &[Column] = &[
+    ("NAME", "/name", Text),
+    ("MATCH", "/match", With(shown_tags)),
+    ("PER", "/per", Text),
+    ("LIMITS", "", With(limits)),
+    ("RUNNING", "/in_use/running", Text),
+    ("STARTED", "/in_use/started", Text),
+    ("HELD", "/in_use/held", Text),
+    ("OWNER", "/owner_id", Text),
+];
+
+fn limits(rule: &Value) -> String {
+    let starts = rule["use"]["tasks"].as_u64().zip(rule["every_ms"].as_i64());
+    let all = [
+        rule["running"]
+            .as_u64()
+            .map(|most| if most == 0 { "paused".into() } else { format!("{most} at once") }),
+        starts.map(|(most, ms)| format!("{most} starts in {}", duration(ms))),
+        (rule["fair"] == true).then(|| "fair".into()),
+        rule["exceptions"].as_object().map(|exceptions| format!("exceptions: {}", exceptions.len())),
+    ];
+    all.into_iter().flatten().collect::<Vec<String>>().join(", ")
+}
+
+fn window_ms(text: &str) -> Result<i64, &'static str> {
+    let text = text.trim();
+    duration_ms(text)
+        .or_else(|| duration_ms(&format!("{text}s")))
+        .ok_or("give a length of time, such as 60s or 1h")
+}
+
+pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
+    let (target, method, query, body) = match command {
+        RuleCommand::Set { target, wanted, per, running, tasks, every, fair, exceptions } => {
+            let rule = json!({
+                "match": Some(tags_of(&wanted)?).filter(|tags| !tags.is_empty()),
+                "per": per, "running": running, "use": tasks.map(|tasks| json!({ "tasks": tasks })),
+                "every_ms": every, "fair": fair.then_some(true), "exceptions": exceptions,
+            });
+            (target, Method::PUT, String::new(), Some(rule))
+        }
+        RuleCommand::Show { target, value } => {
+            (target, Method::GET, parameter("value", value.as_deref()).replacen('&', "?", 1), None)
+        }
+        RuleCommand::Delete(target) => (target, Method::DELETE, String::new(), None),
+    };
+    let path = format!("/api/v1/rules/{}{query}", utf8_percent_encode(&target.name, NON_ALPHANUMERIC));
+    let owner = target.owner.as_deref().map(|owner| ("x-user-id", owner.trim()));
+    let (status, answer) =
+        target.server.client()?.send_with(method, &path, owner.as_slice(), body.as_ref()).await?;
+    print(&serde_json::to_string_pretty(&read_data(status, &answer)?)?);
+    Ok(())
+}

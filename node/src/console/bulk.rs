@@ -1,0 +1,100 @@
+//! The page that retries, cancels or answers many tasks. It counts them first, and its own form is all of its filter.
+
+use axum::response::Response;
+use http::{StatusCode, Uri};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::tasks::bulk::BulkResult;
+use muster_protocol::wire::phoenix::params::Params;
+use serde_json::{Map, Value, json};
+
+use super::forms::Form;
+use super::respond;
+use crate::app::App;
+use crate::http::answer::Refused;
+use crate::rest::admin::administrator::Administrator;
+use crate::rest::bulk::act_for;
+use crate::rest::extract::read_body;
+
+const FIELDS: [&str; 11] = [
+    "action",
+    "status",
+    "capability",
+    "external_client",
+    "tags",
+    "error_type",
+    "failed_step",
+    "created_after",
+    "created_before",
+    "question",
+    "value",
+];
+/// One press of the button works for about so long, and then shows how far it has come.
+const WORKING_MS: u64 = 3_000;
+
+/// The fields that are filled in. A link from a list has that list's search text and its status.
+fn fields_of(form: &Form) -> Map<String, Value> {
+    let given = |name| match (name, form.field(name)) {
+        ("external_client", None) => form.field("q"),
+        ("status", Some("dead_letter")) => Some("failed"),
+        ("status", status) => {
+            status.filter(|status| ["pending", "in_progress", "failed", "cancelled"].contains(status))
+        }
+        (_, text) => text,
+    };
+    FIELDS.into_iter().filter_map(|name| Some((name.to_owned(), given(name)?.into()))).collect()
+}
+
+async fn send(
+    app: &App,
+    who: &Administrator,
+    fields: &Map<String, Value>,
+    more: Value,
+) -> Result<BulkResult, Refused> {
+    let mut request = fields.clone();
+    request.extend(more.as_object().cloned().unwrap_or_default());
+    if let Some(value) = request.get_mut("value") {
+        *value = serde_json::from_str(value.as_str().unwrap_or_default()).unwrap_or_else(|_| value.clone());
+    }
+    act_for(app, who.caller(), read_body(Value::from(request).to_string().as_bytes(), usize::MAX)?).await
+}
+
+fn page_with(fields: &Map<String, Value>) -> Value {
+    json!({ "view": "bulk", "title": "Many tasks at once", "fields": fields })
+}
+
+pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Refused> {
+    let form = Params::parse(uri.query().unwrap_or_default()).map_err(|_| ErrorCode::MalformedRequest)?;
+    let fields = fields_of(&Form(form));
+    let mut page = page_with(&fields);
+    if fields.contains_key("action") {
+        match send(app, who, &fields, json!({ "dry_run": true })).await {
+            Ok(result) => page["matching"] = result.matching.into(),
+            Err(Refused(refusal)) => page["problem"] = problem(&refusal),
+        }
+    }
+    Ok(page)
+}
+
+fn problem(refusal: &Refusal) -> Value {
+    json!({ "code": refusal.code.rest_code(), "message": refusal.sentence() })
+}
+
+pub async fn act(app: &App, who: &Administrator, form: &Form) -> Result<Response, Refused> {
+    let fields = fields_of(form);
+    let until_ms = app.core.environment.monotonic_ms() + WORKING_MS;
+    let mut cursor = form.field("cursor").map(str::to_owned);
+    let mut done: usize = form.field("done").and_then(|done| done.parse().ok()).unwrap_or(0);
+    let mut refused = Vec::new();
+    loop {
+        let result = send(app, who, &fields, json!({ "cursor": cursor })).await?;
+        done = done.saturating_add(result.done);
+        refused.extend(result.refused);
+        cursor = result.cursor;
+        if cursor.is_none() || app.core.environment.monotonic_ms() > until_ms {
+            break;
+        }
+    }
+    let mut page = page_with(&fields);
+    page["progress"] = json!({ "done": done, "refused": refused, "cursor": cursor });
+    Ok(respond(app, StatusCode::OK, Some(who), page))
+}

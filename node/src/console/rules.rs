@@ -1,0 +1,58 @@
+//! Pauses and resumes queues, and deletes rules. A pause is a rule with a name of its own.
+
+use muster_actors::ports::store::PageRequest;
+use muster_protocol::admin::stored::StoredRow;
+use muster_protocol::admin::{Filter, StoredList};
+use muster_protocol::agents::capability::normalized;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::tasks::rules::rule::Rule;
+use muster_protocol::tasks::tags::{CAPABILITY, Tags};
+use serde_json::{Map, Value, json};
+
+use super::forms::Form;
+use crate::app::App;
+use crate::http::answer::Refused;
+use crate::rest::admin::administrator::Administrator;
+use crate::rest::operator::path_id;
+use crate::rest::rules::owner_for;
+
+/// What the name of a pause has before its capability.
+const PAUSE: &str = "pause:";
+const PAUSES_MAX: usize = 200;
+
+/// By capability, the fields of the form that ends its pause.
+pub async fn pauses(app: &App, who: &Administrator) -> Result<Value, Refused> {
+    let filter = Filter { text: Some(PAUSE.into()), ..Filter::all(who.user()) };
+    let rows =
+        app.admin.stored(StoredList::Rules, filter, PageRequest { limit: PAUSES_MAX, after: None }).await?;
+    let pauses = rows.items.iter().filter_map(|row| {
+        let StoredRow::Rule(view) = row else { return None };
+        let capability = view.name.strip_prefix(PAUSE).filter(|_| view.rule.running == Some(0))?;
+        Some((capability.to_owned(), json!({ "name": view.name, "owner": view.owner_id })))
+    });
+    Ok(pauses.collect::<Map<_, _>>().into())
+}
+
+pub async fn change(app: &App, who: &Administrator, verb: &str, form: &Form) -> Result<(), Refused> {
+    let owner = match form.field("owner").filter(|_| who.user().is_none()) {
+        Some(id) => app.core.accounts.user(path_id(id)?).await?.id,
+        None => owner_for(app, who.caller()).await?,
+    };
+    match verb {
+        "pause" => {
+            let capability = form.field(CAPABILITY).ok_or_else(|| Refusal::invalid("name a capability"))?;
+            let capability = normalized(capability);
+            let name = format!("{PAUSE}{capability}");
+            let rule = Rule::pause(Some(Tags::from_iter([(CAPABILITY.into(), capability)])));
+            app.core.tasks.set_rule(owner, name.clone(), rule).await?;
+            who.audit("set rule", &name);
+        }
+        "delete" => {
+            let name = form.0.text("name").unwrap_or_default();
+            app.core.tasks.delete_rule(owner, name.into()).await?;
+            who.audit("delete rule", &name);
+        }
+        _ => return Err(ErrorCode::RouteNotFound.into()),
+    }
+    Ok(())
+}

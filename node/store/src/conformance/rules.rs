@@ -1,0 +1,250 @@
+//! A seeded simulation of tasks under changing rules, with workers that crash and a store that is opened anew.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::ids::{TaskId, UserId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::fixture::TaskBuilder;
+use muster_protocol::tasks::lifecycle::event::{Act, Event, Report, Wait, Worker};
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::lifecycle::state::Phase;
+use muster_protocol::tasks::queues::batch::{Batch, FreeWorker};
+use muster_protocol::tasks::queues::planner::Scan;
+use muster_protocol::tasks::queues::position::START;
+use muster_protocol::tasks::queues::suspects::Load;
+use muster_protocol::tasks::queues::terms::QueueAudience;
+use muster_protocol::tasks::rules::rule::Rule;
+use muster_protocol::tasks::task::{Ending, Task, TaskRequest};
+use serde_json::json;
+
+use super::{Fixture, add_agent, at, user};
+
+const CAPABILITIES: [&str; 2] = ["code", "c2"];
+const LEASE_MS: i64 = 5_000;
+const WINDOW_MS: i64 = 4_000;
+const STEPS: usize = 120;
+
+struct World {
+    fixture: Fixture,
+    owner: UserId,
+    client: Agent,
+    worker: Worker,
+    random: u64,
+    now: Timestamp,
+    rules: BTreeMap<String, Rule>,
+    /// As the last batch has left them.
+    jobs: BTreeMap<TaskId, Arc<Job>>,
+    /// By a rule and a value of its tag: when tasks have started.
+    starts: HashMap<(String, Option<String>), Vec<Timestamp>>,
+    has_limited: bool,
+}
+
+fn task_of(job: &Job) -> &Task {
+    job.task().unwrap()
+}
+
+/// The value of the rule's tag, if the rule matches.
+fn value_for(rule: &Rule, job: &Job) -> Option<Option<String>> {
+    let task = task_of(job);
+    let value = rule.per.as_ref().and_then(|per| task.tag(per)).map(Into::into);
+    rule.wanted.iter().all(|wanted| task.has_tags(wanted)).then_some(value)
+}
+
+impl World {
+    fn below(&mut self, end: usize) -> usize {
+        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (self.random >> 33) as usize % end
+    }
+
+    fn new_job(&mut self) -> Job {
+        let id = TaskId::new(self.now, u128::from(self.random).to_le_bytes()[..10].try_into().unwrap());
+        let builder = TaskBuilder::new(id, self.client.id).owned_by(Some(self.owner)).created_at(self.now);
+        let task = Task {
+            capability: CAPABILITIES[self.below(2)].into(),
+            tags: [("org".to_owned(), self.below(3).to_string())].into_iter().take(self.below(8)).collect(),
+            ..builder.queued(&TaskRequest { tries_max: Some(20), ..TaskRequest::default() }).unwrap()
+        };
+        Job { last_seq: Some(0), ..Job::new_task(Arc::new(task)) }
+    }
+
+    fn random_event(&mut self, job: &Job) -> Option<Event> {
+        let call = |act| Event::Call(Worker { socket: None, ..self.worker }, Some(job.work.attempt), act);
+        let sleep = Wait { sleep_ms: Some(700), ..Wait::new(Act::Release { delay_ms: None, message: None }) };
+        let of_claim = [
+            Act::Complete(Json::null()),
+            Act::Complete(Json::null()),
+            Act::Fail { error: Json::of("failed"), retry: None, retry_in_ms: Some(0) },
+            Act::Wait(Box::new(sleep)),
+            Act::Renew(Report::default()),
+        ];
+        let mut events = Vec::from(of_claim.map(call));
+        events.extend([Event::Claim(self.worker, None), Event::End(Ending::cancelled(None), None)]);
+        // The worker of an expired claim may come back.
+        let (first, chance) = if job.work.claim.is_some() { (0, 12) } else { (5, 60) };
+        events.into_iter().nth(first + self.below(chance))
+    }
+
+    async fn change_rule(&mut self) {
+        let name = ["each", "fleet", "rate"][self.below(3)];
+        let wanted =
+            [json!({}), json!({ "capability": "code" }), json!({ "org": "1" })][self.below(3)].clone();
+        let most = self.below(4);
+        let rule = match name {
+            "each" => {
+                json!({ "match": wanted, "per": "org", "running": most, "exceptions": { "2": { "running": 2 } } })
+            }
+            "fleet" => json!({ "match": wanted, "running": 2 * most }),
+            _ => {
+                json!({ "match": wanted, "per": "capability", "use": { "tasks": most }, "every_ms": WINDOW_MS })
+            }
+        };
+        let rule = Some(Json::of(&rule).parse::<Rule>().unwrap()).filter(|_| self.below(5) > 0);
+        self.fixture.store.change_rule(self.owner, name.into(), rule.clone(), self.now).await.unwrap();
+        self.rules.remove(name);
+        self.rules.extend(rule.map(|rule| (name.into(), rule)));
+    }
+
+    /// Applies a batch as a node would: with the ticks that are due, and a scan of each lane. Returns whether it has
+    /// changed a task.
+    async fn apply(&mut self, mut events: Vec<(TaskId, Event)>, new_jobs: Vec<Job>, free: usize) -> bool {
+        let due = self.fixture.store.work_due(self.now, 500).await.unwrap();
+        events.extend(due.jobs.iter().map(|(id, _)| (*id, Event::Tick)));
+        let worker = FreeWorker {
+            worker: self.worker,
+            lease_ms: Some(LEASE_MS),
+            filter: Arc::default(),
+            free,
+            load: Load::default(),
+        };
+        let lanes = CAPABILITIES.map(|capability| QueueAudience::Owner(self.owner).lane(capability));
+        let batch = Batch {
+            now: self.now,
+            claims_max: 1_000,
+            events,
+            new_jobs,
+            has_due_allowances: due.allowance_at.is_some(),
+            scans: lanes.map(|lane| Scan { lane, from: START, workers: vec![1], spare: 20 }).into(),
+            workers: [(1, worker)].into(),
+            ..Batch::default()
+        };
+        let result = self.fixture.store.apply_batch(Arc::new(batch)).await.unwrap();
+        let before = self.jobs.clone();
+        self.jobs.extend(result.jobs.clone());
+        for job in result.jobs.values() {
+            self.has_limited |= job.is_limited();
+            self.check_claim(before.get(&job.id).map(Arc::as_ref), job);
+        }
+        self.check_counts().await;
+        result.jobs.values().any(|job| job.is_changed)
+    }
+
+    fn running(&self, rule: &Rule, value: &Option<String>) -> usize {
+        let claimed = self.jobs.values().filter(|job| job.work.phase == Phase::Claimed);
+        claimed.filter(|job| value_for(rule, job).as_ref() == Some(value)).count()
+    }
+
+    fn started(&self, name: &str, value: &Option<String>, within_ms: i64) -> usize {
+        let starts = self.starts.get(&(name.into(), value.clone())).into_iter().flatten();
+        starts.filter(|at| self.now.ms_since(**at) < within_ms).count()
+    }
+
+    /// No claim has begun beyond a rule.
+    fn check_claim(&mut self, before: Option<&Job>, job: &Job) {
+        let is_start = job.work.attempt > 0 && before.is_none_or(|before| before.work.attempt == 0);
+        let is_new =
+            job.work.phase == Phase::Claimed && before.is_none_or(|job| job.work.phase != Phase::Claimed);
+        for (name, rule) in &self.rules {
+            let Some(value) = value_for(rule, job) else { continue };
+            let limits = rule.limits_for(value.as_deref());
+            if let Some(most) = limits.running.filter(|_| is_new) {
+                assert!(self.running(rule, &value) <= most as usize, "{name} is exceeded by {:?}", job.id);
+            }
+            if let Some(amounts) = limits.amounts.filter(|_| is_start) {
+                self.starts.entry((name.clone(), value.clone())).or_default().push(self.now);
+                assert!(
+                    self.started(name, &value, WINDOW_MS) <= amounts.tasks as usize,
+                    "{name} is exceeded"
+                );
+            }
+        }
+    }
+
+    /// Each rule counts the claims that are alive, and no others.
+    async fn check_counts(&self) {
+        for (name, rule) in self.rules.iter().filter(|(_, rule)| rule.limits_running()) {
+            let view = self.fixture.store.rule_view(self.owner, (name.clone(), rule.clone()), None, self.now);
+            let claimed = self.jobs.values().filter(|job| job.work.phase == Phase::Claimed);
+            let alive = claimed.filter(|job| value_for(rule, job).is_some()).count();
+            assert_eq!(view.await.unwrap().in_use.running, Some(alive as u64), "{name}");
+        }
+    }
+
+    /// With free workers and a little time, only tasks that a rule has no room for go on waiting.
+    async fn check_nothing_starves(&mut self) {
+        for _ in 0..2 {
+            self.now = self.now.plus_ms(1_100);
+            while self.apply(Vec::new(), Vec::new(), 500).await
+                || self.apply(Vec::new(), Vec::new(), 500).await
+            {}
+        }
+        for job in self.jobs.values().filter(|job| job.is_limited()) {
+            let is_full = |(name, rule): (&String, &Rule)| {
+                let Some(value) = value_for(rule, job) else { return false };
+                let limits = rule.limits_for(value.as_deref());
+                let started = self.started(name, &value, WINDOW_MS + WINDOW_MS / 100);
+                limits.running.is_some_and(|most| self.running(rule, &value) >= most as usize)
+                    || job.work.attempt == 0
+                        && limits.amounts.is_some_and(|most| started >= most.tasks as usize)
+            };
+            assert!(self.rules.iter().any(is_full), "{:?} fits, and waits: {:?}", task_of(job), self.rules);
+        }
+    }
+
+    async fn step(&mut self) {
+        let pause_ms = self.below(900) as i64;
+        self.now = self.now.plus_ms(pause_ms);
+        if self.below(8) == 0 {
+            self.change_rule().await;
+        }
+        let open: Vec<_> = self.jobs.values().filter(|job| !job.work.status().is_final()).cloned().collect();
+        let events = open.iter().filter_map(|job| Some((job.id, self.random_event(job)?))).collect();
+        let new_jobs = (0..self.below(4)).map(|_| self.new_job()).collect();
+        let free = self.below(5);
+        self.apply(events, new_jobs, free).await;
+    }
+}
+
+pub async fn no_rule_is_exceeded_no_claim_leaks_and_no_task_starves(fixture: Fixture) {
+    let store = fixture.store.as_ref();
+    let owner = user(1).id;
+    store.create_user(user(1)).await.unwrap();
+    let client = add_agent(store, 1, Some(owner)).await;
+    let worker = Worker { agent: add_agent(store, 2, Some(owner)).await.id, socket: None };
+    let seed = std::env::vars().find(|(name, _)| name == "TEST_SEED").and_then(|(_, seed)| seed.parse().ok());
+    let mut world = World {
+        fixture,
+        owner,
+        client,
+        worker,
+        random: seed.unwrap_or(55),
+        now: at(0),
+        rules: BTreeMap::new(),
+        jobs: BTreeMap::new(),
+        starts: HashMap::new(),
+        has_limited: false,
+    };
+    for step in 1..=STEPS {
+        world.step().await;
+        if step % 10 == 0 {
+            world.check_nothing_starves().await;
+        }
+        if step % 50 == 0 {
+            world.fixture = world.fixture.reopened().await;
+        }
+    }
+    assert!(world.has_limited);
+    world.fixture.close().await;
+}

@@ -1,0 +1,61 @@
+//! Groups the failed tasks that have no retry by their capability, error and step.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use muster_actors::ports::store::{AdminQuery, Page, PageRequest};
+use muster_protocol::admin::stored::{FailureRow, StoredRow};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::text::cut_middle;
+use muster_protocol::step_records::record::failed_step;
+use muster_protocol::tasks::task::{cause_of, error_reason};
+use serde::Deserialize;
+
+use super::Rows;
+use super::select::{Order, page_of};
+use super::work::filtered_tasks;
+use crate::sql::{Failure, Row, Sql};
+use crate::tables::jobs::damaged;
+use crate::tables::task_selection::awaits_retry;
+
+/// Only the newest count.
+const TASKS_MAX: usize = 1_000;
+const MESSAGE_CHARS: usize = 120;
+
+fn read(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
+    #[derive(Deserialize)]
+    struct Typed {
+        r#type: String,
+    }
+    let task_id = row.take()?;
+    let error = damaged::document(row.cell()?, task_id).unwrap_or_else(Json::null);
+    let cause = cause_of(&error);
+    Ok(StoredRow::Failure(FailureRow {
+        task_id,
+        error_type: cause.parse().ok().map(|Typed { r#type }| r#type),
+        failed_step: failed_step(&error),
+        message: error_reason(&cause).map(|text| cut_middle(&text, MESSAGE_CHARS).into_owned()),
+        capability: row.take()?,
+        created_at: row.take()?,
+        count: 0,
+    }))
+}
+
+pub async fn failures(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+    let mut select = filtered_tasks(sql.dialect(), &query.filter, false);
+    select.and(&format!("t.status = 'failed' AND {}", awaits_retry("t")));
+    let columns =
+        "t.id, CASE WHEN octet_length(t.error) <= 65536 THEN t.error END, t.capability, t.created_at";
+    let newest = PageRequest { limit: TASKS_MAX, after: None };
+    let mut groups = BTreeMap::new();
+    for row in select.page(sql, Order::Id("t.id"), &newest, columns, read).await?.items {
+        if let StoredRow::Failure(row) = row {
+            let key = (row.capability.clone(), row.error_type.clone(), row.failed_step.clone());
+            groups.entry(key).or_insert(row).count += 1;
+        }
+    }
+    let mut groups: Vec<FailureRow> = groups.into_values().collect();
+    groups.sort_by_key(|group| Reverse(group.count));
+    let (wanted, page) = page_of(groups, &query.page);
+    Ok(Page { items: wanted.into_iter().map(StoredRow::Failure).collect(), ..page })
+}

@@ -1,0 +1,175 @@
+//! Retrying, cancelling or answering all tasks that match a filter, a page at a time.
+
+use serde::{Deserialize, Serialize};
+
+use super::questions::{Answer, AnswersRequest};
+use super::selection::{Selection, TypedSelection};
+use super::task::TaskStatus;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::TaskId;
+use crate::base::json::{Json, given};
+use crate::base::time::Timestamp;
+
+/// What to do with each task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = BulkAction)]
+pub enum ActionName {
+    /// Retries failed tasks that have no retry yet. It leaves out children, and turns that another has followed.
+    Retry,
+    /// Cancels open tasks.
+    Cancel,
+    /// Answers one question wherever it is open.
+    Answer,
+}
+
+/// Acts on the caller's tasks that match all of its filters. An unknown field is refused, since it may be meant as one.
+#[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BulkRequest {
+    pub action: ActionName,
+    /// Only counts.
+    pub dry_run: Option<bool>,
+    /// The `cursor` of the previous answer.
+    pub cursor: Option<String>,
+    /// For `answer`: the question's id.
+    pub question: Option<String>,
+    /// For `answer`: `true` or `false` for an approval, and otherwise any JSON.
+    #[serde(default, deserialize_with = "given")]
+    pub value: Option<Json>,
+    /// A retry takes `cancelled` tasks only if this says so.
+    pub status: Option<TaskStatus>,
+    /// As in the list of tasks.
+    pub capability: Option<String>,
+    /// As in the list of tasks.
+    pub external_client: Option<String>,
+    /// An object, or a text as in the list of tasks.
+    #[schema(value_type = Option<Object>)]
+    pub tags: Option<Json>,
+    /// As in the list of tasks.
+    pub error_type: Option<String>,
+    /// As in the list of tasks.
+    pub failed_step: Option<String>,
+    /// As in the list of tasks.
+    pub created_after: Option<String>,
+    /// As in the list of tasks.
+    pub created_before: Option<String>,
+}
+
+/// An action, which also selects the tasks that it can still be done to. So doing it again repeats nothing.
+#[derive(Clone, Debug)]
+pub enum Action {
+    Retry,
+    Cancel,
+    Answer(Box<Answer>),
+}
+
+impl Action {
+    #[must_use]
+    pub fn answers(answer: &Answer) -> AnswersRequest {
+        AnswersRequest { answers: vec![answer.clone()], options: None }
+    }
+}
+
+fn invalid(field: &'static str, message: &str) -> Refusal {
+    Refusal::field(ErrorCode::InvalidPayload, field, message)
+}
+
+impl BulkRequest {
+    pub fn read(&self, now: Timestamp) -> Result<(Action, Selection), Refusal> {
+        let action = self.action()?;
+        let selection = self.selection(now)?;
+        let has_others = self.status.is_some() || self.capability.is_some() || self.external_client.is_some();
+        if selection == Selection::default() && !has_others && self.action == ActionName::Cancel {
+            return Err(Refusal::invalid(
+                "name a filter, such as tags or status: this would cancel all tasks",
+            ));
+        }
+        Ok((action, selection))
+    }
+
+    /// The status to look for; `None` for both of an open task.
+    #[must_use]
+    pub fn status(&self) -> Option<TaskStatus> {
+        self.status.or((self.action == ActionName::Retry).then_some(TaskStatus::Failed))
+    }
+
+    fn action(&self) -> Result<Action, Refusal> {
+        let is_retry = self.action == ActionName::Retry;
+        if self.status.is_some_and(|status| status == TaskStatus::Completed || status.is_final() != is_retry)
+        {
+            let message =
+                if is_retry { "must be failed or cancelled" } else { "must be pending or in_progress" };
+            return Err(invalid("status", message));
+        }
+        match (self.action, self.question.clone(), self.value.clone()) {
+            (ActionName::Retry, None, None) => Ok(Action::Retry),
+            (ActionName::Cancel, None, None) => Ok(Action::Cancel),
+            (ActionName::Retry | ActionName::Cancel, ..) => {
+                Err(invalid("action", "takes no question or value"))
+            }
+            (ActionName::Answer, None, _) => Err(invalid("question", "is missing: the id of the question")),
+            (ActionName::Answer, _, None) => Err(invalid("value", "is missing")),
+            (ActionName::Answer, Some(question), value) => {
+                Ok(Action::Answer(Box::new(Answer { question, value, ..Answer::default() })))
+            }
+        }
+    }
+
+    fn selection(&self, now: Timestamp) -> Result<Selection, Refusal> {
+        let tags = self.tags.as_ref().map(|tags| tags.parse().unwrap_or_else(|_| tags.as_str().to_owned()));
+        let typed = TypedSelection {
+            tags: tags.as_deref(),
+            error_type: self.error_type.as_deref(),
+            failed_step: self.failed_step.as_deref(),
+            created_after: self.created_after.as_deref(),
+            created_before: self.created_before.as_deref(),
+        };
+        typed.read(now)
+    }
+}
+
+/// A task that the action has failed for.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub struct BulkRefusal {
+    pub task_id: TaskId,
+    pub code: &'static str,
+    pub message: String,
+}
+
+/// What one request has done.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub struct BulkResult {
+    /// The tasks that matched before this request, counted up to 10,000.
+    pub matching: u64,
+    /// The tasks that this request has acted on; 100 at most.
+    pub done: usize,
+    pub refused: Vec<BulkRefusal>,
+    /// Send the request again with it, until it is null.
+    pub cursor: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_that_may_mean_something_else_is_refused() {
+        let read = |text| serde_json::from_str::<BulkRequest>(text).unwrap().read(Timestamp::default());
+        for (text, field) in [
+            (r#"{"action":"cancel"}"#, None),
+            (r#"{"action":"cancel","tags":{}}"#, None),
+            (r#"{"action":"retry","tags":{"org":null}}"#, Some("tags")),
+            (r#"{"action":"retry","tags":["a"]}"#, Some("tags")),
+            (r#"{"action":"retry","status":"completed"}"#, Some("status")),
+            (r#"{"action":"cancel","status":"failed"}"#, Some("status")),
+            (r#"{"action":"cancel","question":"refund"}"#, Some("action")),
+            (r#"{"action":"answer","value":true}"#, Some("question")),
+            (r#"{"action":"answer","question":"refund"}"#, Some("value")),
+        ] {
+            assert_eq!(read(text).unwrap_err().field.as_deref(), field, "{text}");
+        }
+        let (_, by_text) = read(r#"{"action":"cancel","tags":"org=7"}"#).unwrap();
+        assert_eq!(by_text, read(r#"{"action":"cancel","tags":{"org":7}}"#).unwrap().1);
+    }
+}

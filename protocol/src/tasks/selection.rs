@@ -1,0 +1,96 @@
+//! The filters that all lists of tasks and the bulk actions have in common.
+
+use super::tags::{self, Tags};
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::ConversationId;
+use crate::base::time::Timestamp;
+
+/// Selects tasks by their tags, their error and their age.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Selection {
+    pub tags: Tags,
+    /// The `type` of the task's error, or of the last error of a task that has run out of tries.
+    pub error_type: Option<String>,
+    pub failed_step: Option<String>,
+    /// Inclusive.
+    pub created_after: Option<Timestamp>,
+    /// Exclusive.
+    pub created_before: Option<Timestamp>,
+}
+
+/// A selection as it was typed. A blank field does not apply.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TypedSelection<'a> {
+    pub tags: Option<&'a str>,
+    pub error_type: Option<&'a str>,
+    pub failed_step: Option<&'a str>,
+    pub created_after: Option<&'a str>,
+    pub created_before: Option<&'a str>,
+}
+
+fn filled(text: Option<&str>) -> Option<&str> {
+    text.map(str::trim).filter(|text| !text.is_empty())
+}
+
+impl TypedSelection<'_> {
+    pub fn read(self, now: Timestamp) -> Result<Selection, Refusal> {
+        let tags = filled(self.tags).map(|text| Tags::parse(text, "tags")).transpose()?.unwrap_or_default();
+        tags.check_wanted("tags")?;
+        if tags.iter().any(|(name, id)| name == tags::CONVERSATION && id.parse::<ConversationId>().is_err()) {
+            let message = "must have a conversation's id, which its turns show as conversation_id";
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "tags", message));
+        }
+        let time = |text, field| filled(text).map(|text| read_time(text, field, now)).transpose();
+        Ok(Selection {
+            tags,
+            error_type: filled(self.error_type).map(Into::into),
+            failed_step: filled(self.failed_step).map(Into::into),
+            created_after: time(self.created_after, "created_after")?,
+            created_before: time(self.created_before, "created_before")?,
+        })
+    }
+}
+
+/// Reads a duration such as `90s`, `2h` or `7d`.
+#[must_use]
+pub fn duration_ms(text: &str) -> Option<i64> {
+    let span: jiff::Span = text.parse().ok()?;
+    let duration = span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok()?;
+    i64::try_from(duration.as_millis()).ok()
+}
+
+/// Reads a time, a day, or an age. Without an offset it is in UTC.
+fn read_time(text: &str, field: &'static str, now: Timestamp) -> Result<Timestamp, Refusal> {
+    // A query string turns the `+` of an offset into a blank.
+    let with_plus = text.rsplit_once(' ').filter(|(time, _)| time.contains(':'));
+    let with_plus = with_plus.map(|(time, offset)| format!("{time}+{offset}"));
+    let forms = [text.to_owned(), format!("{text}Z"), format!("{text}T00:00Z")].into_iter().chain(with_plus);
+    let time = forms.into_iter().find_map(|form| Timestamp::parse(&form).ok());
+    time.or_else(|| Some(now.plus_ms(-duration_ms(text)?.abs()))).ok_or_else(|| {
+        let message = "must be a time such as 2026-03-01T08:00Z, a day, or an age such as 2h";
+        Refusal::field(ErrorCode::InvalidPayload, field, message)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_is_read_as_people_type_it() {
+        let now = Timestamp::parse("2026-03-01T10:00Z").unwrap();
+        for (text, time) in [
+            ("2026-03-01T08:00:00.000Z", "2026-03-01T08:00Z"),
+            ("2026-03-01 08:00", "2026-03-01T08:00Z"),
+            ("2026-03-01T09:00:00 01:00", "2026-03-01T08:00Z"),
+            ("2026-03-01", "2026-03-01T00:00Z"),
+            ("2h", "2026-03-01T08:00Z"),
+            ("1 day ago", "2026-02-28T10:00Z"),
+        ] {
+            assert_eq!(read_time(text, "at", now), Ok(Timestamp::parse(time).unwrap()), "{text}");
+        }
+        for text in ["yesterday", "12", "1 month", "01/03/2026"] {
+            assert!(read_time(text, "at", now).is_err(), "{text}");
+        }
+    }
+}

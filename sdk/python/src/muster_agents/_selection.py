@@ -1,0 +1,74 @@
+"""Finds tasks by a filter, and retries, cancels or answers all of them."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Literal, TypedDict
+
+from ._api import Api
+from ._options import Tags
+from ._values import Object, as_text
+
+BulkAction = Literal["retry", "cancel", "answer"]
+
+_PAGE_TASKS = 100
+
+
+class TaskFilter(TypedDict, total=False):
+    """A time may also be a text: a day, or an age such as "2h"."""
+
+    capability: str
+    created_after: datetime | str
+    created_before: datetime | str
+    error_type: str
+    failed_step: str
+    status: str
+    tags: Tags
+    user: str
+
+
+@dataclass(frozen=True)
+class BulkResult:
+    """How far a bulk action has come."""
+
+    matching: int
+    """The tasks that matched at its start, counted up to 10,000."""
+    done: int = 0
+    refused: tuple[Object, ...] = ()
+    """Each has a `task_id`, a `code` and a `message`."""
+
+
+def _fields_of(given: Mapping[str, Any]) -> Object:
+    fields = {}
+    for name, value in given.items():
+        # Left out in silence, either would select more tasks than were meant.
+        if name not in TaskFilter.__optional_keys__ or value is None:
+            raise TypeError(f"{name}={value!r} is no filter of tasks")
+        text = value.astimezone().isoformat() if isinstance(value, datetime) else value
+        fields["external_client" if name == "user" else name] = as_text(text)
+    return fields
+
+
+async def list_tasks(api: Api, limit: int, given: Mapping[str, Any]) -> list[Object]:
+    pages = await api.pages("/api/v1/tasks", limit, limit=min(limit, _PAGE_TASKS), **_fields_of(given))
+    return [task for page in pages for task in page][:limit]
+
+
+async def bulk(
+    api: Api,
+    action: Object,
+    given: Mapping[str, Any],
+    dry_run: bool,
+    on_progress: Callable[[BulkResult], object] | None,
+) -> BulkResult:
+    request = {**action, **_fields_of(given), "dry_run": dry_run}
+    result = None
+    while True:
+        page = await api.request("POST", "/api/v1/tasks/bulk", request)
+        result = result or BulkResult(page["matching"])
+        result = BulkResult(result.matching, result.done + page["done"], (*result.refused, *page["refused"]))
+        if on_progress:
+            on_progress(result)
+        request["cursor"] = page["cursor"]
+        if not page["cursor"]:
+            return result

@@ -1,0 +1,32 @@
+//! Sets and lists the rules that limit the tasks of a client's owner.
+
+use http::Method;
+use serde_json::Value;
+
+use super::Client;
+use super::api::escaped;
+use crate::error::Result;
+
+fn rule_path(name: &str) -> String {
+    format!("/api/v1/rules/{}", escaped(name))
+}
+
+impl Client {
+    /// Creates or replaces a rule, such as `json!({"per": "org", "running": 3})`. Returns it with its use.
+    pub async fn rule(&self, name: &str, rule: Value) -> Result<Value> {
+        self.api.request(Method::PUT, &rule_path(name), &rule).await
+    }
+
+    /// The owner's rules, each with its use.
+    pub async fn rules(&self) -> Result<Vec<Value>> {
+        Ok(serde_json::from_value(self.api.get("/api/v1/rules").await?)?)
+    }
+
+    /// Deletes a rule, if there is one of that name.
+    pub async fn delete_rule(&self, name: &str) -> Result {
+        match self.api.request(Method::DELETE, &rule_path(name), &Value::Null).await {
+            Err(error) if error.code() != Some("not_found") => Err(error),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,88 @@
+// Finds tasks by a filter, and retries, cancels or answers all of them.
+
+import type { Api } from "./api.js";
+import type { Tags } from "./options.js";
+import type { Fields, TaskView } from "./values.js";
+
+const PAGE_TASKS = 100;
+
+/** A time may also be a text: a day, or an age such as `2h`. */
+export interface TaskFilter {
+  capability?: string;
+  created_after?: Date | string;
+  created_before?: Date | string;
+  error_type?: string;
+  failed_step?: string;
+  status?: string;
+  tags?: Tags;
+  user?: string;
+}
+
+export interface BulkOptions extends TaskFilter {
+  /** For `answer`: the question's id. */
+  question?: string;
+  /** For `answer`. */
+  value?: unknown;
+  /** Only counts. */
+  dryRun?: boolean;
+  /** Called after each hundred tasks. */
+  onProgress?: (result: BulkResult) => void;
+}
+
+/** How far a bulk action has come. */
+export interface BulkResult {
+  /** The tasks that matched at its start, counted up to 10,000. */
+  matching: number;
+  done: number;
+  refused: { task_id: string; code: string; message: string }[];
+}
+
+const FIELDS: Record<keyof TaskFilter, string> = {
+  capability: "capability",
+  created_after: "created_after",
+  created_before: "created_before",
+  error_type: "error_type",
+  failed_step: "failed_step",
+  status: "status",
+  tags: "tags",
+  user: "external_client",
+};
+
+/** JSON would leave out a tag that is `undefined`, and so match more tasks. The server refuses `null`. */
+export const wantedTags = (tags: Tags): Fields =>
+  Object.fromEntries(Object.entries(tags).map(([name, value]) => [name, value ?? null]));
+
+function fieldsOf(filter: TaskFilter): Record<string, string> {
+  const entries = Object.entries(filter).map(([name, value]: [string, TaskFilter[keyof TaskFilter] | null]) => {
+    // Left out in silence, either would select more tasks than were meant.
+    if (!Object.hasOwn(FIELDS, name) || value === undefined || value === null)
+      throw new TypeError(`${name}: ${JSON.stringify(value)} is no filter of tasks`);
+    const field = FIELDS[name as keyof TaskFilter];
+    if (value instanceof Date) return [field, value.toISOString()];
+    return [field, typeof value === "object" ? JSON.stringify(wantedTags(value)) : `${value}`];
+  });
+  return Object.fromEntries(entries) as Record<string, string>;
+}
+
+export async function listTasks(api: Api, limit: number, filter: TaskFilter): Promise<TaskView[]> {
+  const query = new URLSearchParams({ ...fieldsOf(filter), limit: `${Math.min(limit, PAGE_TASKS)}` });
+  return (await api.pages<TaskView>(`/api/v1/tasks?${query}`, limit)).flat().slice(0, limit);
+}
+
+export async function bulk(api: Api, action: string, options: BulkOptions): Promise<BulkResult> {
+  const { question, value, dryRun, onProgress, ...filter } = options;
+  const request = { action, question, value, dry_run: dryRun, ...fieldsOf(filter) };
+  let result: BulkResult | undefined;
+  let cursor: string | null = null;
+  do {
+    const page: BulkResult & { cursor: string | null } = await api.request("POST", "/api/v1/tasks/bulk", {
+      ...request,
+      cursor,
+    });
+    const { matching, done, refused } = result ?? { matching: page.matching, done: 0, refused: [] };
+    result = { matching, done: done + page.done, refused: [...refused, ...page.refused] };
+    onProgress?.(result);
+    cursor = page.cursor;
+  } while (cursor);
+  return result;
+}

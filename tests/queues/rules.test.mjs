@@ -1,0 +1,186 @@
+// Rules: how many tasks run at once and start in a time, pauses, and turns by tag. The store's own tests simulate crashes.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { cookieOf, list, submit } from "../harness/admin.mjs";
+import { muster } from "../harness/cli.mjs";
+import { act, answers, approval, Chat, delegate, idsOf } from "../harness/conversations.mjs";
+import { inBatches, range } from "../harness/hosted-load.mjs";
+import { becomes } from "../harness/hosted-world.mjs";
+import { onQueues } from "../harness/queues.mjs";
+import { assertRefused } from "../harness/rest.mjs";
+import { Rules } from "../harness/rules.mjs";
+
+const of = (org, more) => ({ tags: { org }, ...more });
+
+describe("rules", () => {
+  const world = onQueues();
+  async function ruled(all) {
+    const fleet = await world.fleet();
+    const rules = new Rules(fleet);
+    for (const [name, rule] of Object.entries(all)) await rules.set(name, rule);
+    const isHeld = (task, rule) => becomes(async () => (await fleet.show(task)).held_by, rule);
+    const giveInOrder = async (terms) => {
+      const tasks = [];
+      for (const one of terms) tasks.push(await fleet.give(one));
+      return tasks;
+    };
+    return { fleet, rules, isHeld, giveInOrder };
+  }
+
+  test("let each value of a tag run so many at once, and the end of a claim frees the next", async () => {
+    const { fleet, rules, isHeld, giveInOrder } = await ruled({
+      each: { per: "org", running: 1, exceptions: { big: { running: 2 } } },
+    });
+    const worker = await fleet.worker({ slots: 20 });
+    const tasks = await giveInOrder([of("a"), of("big"), of("big"), {}, of("a"), of("a"), of("big"), {}]);
+    const claims = await inBatches(4, () => worker.next());
+    assert.deepEqual(idsOf(claims.map(({ task }) => task)).sort(), idsOf(tasks.slice(0, 4)).sort());
+    for (const task of tasks.slice(4)) await isHeld(task, "each");
+    assert.deepEqual((await fleet.show(tasks[4])).waiting_for, ["rule"]);
+    assert.deepEqual(await rules.use("each"), { running: 4, held: 4, started: null });
+    assert.deepEqual(await rules.use("each", "a"), { running: 1, held: 2, started: null });
+    await act(worker, "complete", { task: tasks[0], attempt: 1 });
+    assert.equal((await worker.next()).task.id, tasks[4].id);
+    await fleet.ok(fleet.client, `POST /${tasks[4].id}/cancel`);
+    assert.equal((await worker.next()).task.id, tasks[5].id);
+    assert.deepEqual(worker.all("task.assigned"), []);
+  });
+
+  test("count no task that is parked or delayed, so a parent never blocks its child", async () => {
+    const { fleet, rules, isHeld } = await ruled({ one: { running: 1 } });
+    const worker = await fleet.worker({ slots: 5 });
+    await fleet.give({ delay_ms: 3_600_000 });
+    const parent = await fleet.give();
+    const claim = await worker.next();
+    const child = await delegate(worker, claim);
+    assert.equal(child.held_by, "one");
+    await act(worker, "release", claim, { questions: [approval("q")] });
+    const ofChild = await worker.next();
+    assert.equal(ofChild.task.id, child.id);
+    await fleet.ok(fleet.client, `POST /${parent.id}/answers`, answers("q", true));
+    await isHeld(parent, "one");
+    await act(worker, "complete", ofChild);
+    await act(worker, "complete", await worker.next());
+    assert.deepEqual(await rules.use("one"), { running: 0, held: 0, started: null });
+  });
+
+  test("admit a task together or not at all", async () => {
+    const { fleet, rules, isHeld } = await ruled({
+      all: { running: 1 },
+      starts: { use: { tasks: 5 }, every_ms: 3_600_000 },
+      stop: { match: { org: "a" }, running: 0 },
+    });
+    const worker = await fleet.worker({ slots: 5 });
+    await isHeld(await fleet.give(of("a")), "stop");
+    const other = await fleet.give(of("b"));
+    assert.equal((await worker.next()).task.id, other.id);
+    assert.equal((await rules.use("starts")).started, 1);
+  });
+
+  test("take an expired claim's place back, and its worker needs one to carry on", async () => {
+    const { fleet, rules } = await ruled({ one: { running: 1 } });
+    const [slow, next] = [await fleet.agent(), await fleet.agent()];
+    const first = await fleet.give({ lease_ms: 5_000 });
+    const { attempt } = await fleet.ok(slow, "POST /claim");
+    const urgent = await fleet.give({ priority: "urgent" });
+    await world.advance(20_000);
+    assert.equal((await fleet.ok(next, "POST /claim", { wait_ms: 20_000 })).task.id, urgent.id);
+    assert.equal(await fleet.refusal(slow, `POST /${first.id}/renew`, { attempt }), "CLAIM_LOST");
+    assert.equal(await fleet.refusal(slow, `POST /${first.id}/claim`), "HELD_BY_RULE");
+    assert.equal((await rules.use("one")).running, 1);
+  });
+
+  test("let so many start in a window that slides, and count no second claim", async () => {
+    const { fleet, rules, isHeld, giveInOrder } = await ruled({ rate: { use: { tasks: 2 }, every_ms: 3_600_000 } });
+    const worker = await fleet.worker({ slots: 5 });
+    await fleet.give();
+    await act(worker, "release", await worker.next(), { sleep_ms: 1 });
+    await act(worker, "complete", await worker.next());
+    await world.advance(1_800_000);
+    const [, third, fourth] = await giveInOrder([{}, {}, {}]);
+    await act(worker, "complete", await worker.next());
+    await isHeld(third, "rate");
+    await world.advance(1_801_000);
+    assert.equal((await worker.next()).task.id, third.id);
+    await isHeld(fourth, "rate");
+    assert.deepEqual(await rules.use("rate"), { running: null, held: 1, started: 2 });
+  });
+
+  test("apply at once when they change, count the claims from before, and interrupt none", async () => {
+    const { fleet, rules, isHeld, giveInOrder } = await ruled({});
+    const worker = await fleet.worker({ slots: 2 });
+    const tasks = await giveInOrder([{}, {}, {}, {}, {}]);
+    const claims = [await worker.next(), await worker.next()];
+    assert.equal((await rules.set("some", { running: 1 })).in_use.running, 2);
+    await worker.push("work.ready", { slots: 9 });
+    await act(worker, "complete", claims[0]);
+    for (const task of tasks.slice(2)) await isHeld(task, "some");
+    await rules.set("some", { running: 2 });
+    assert.equal((await worker.next()).task.id, tasks[2].id);
+    await isHeld(tasks[3], "some");
+    await rules.delete("some");
+    for (const task of tasks.slice(3)) await fleet.reaches(task, "in_progress");
+    await act(worker, "complete", claims[1]);
+  });
+
+  test("hold only their owner's tasks, turns among them, and say so in the timeline and at the deadline", async () => {
+    const name = "incident / Zoë?";
+    const { fleet, isHeld } = await ruled({ [name]: { running: 0 } });
+    const other = await world.fleet(fleet.capability);
+    const foreign = await other.worker();
+    await other.give();
+    await foreign.next();
+    await fleet.worker();
+    await isHeld(await new Chat(fleet).send("Hi"), name);
+    const task = await fleet.give({ deadline_ms: 60_000 });
+    await isHeld(task, name);
+    assert.equal((await list(world.server, fleet.owner, "tasks", { status: "held" })).length, 2);
+    const { error } = await world.advanceUntil(fleet, task, "failed", 61_000);
+    assert.equal(error.details.rule, name);
+    assert.match(JSON.stringify(await fleet.ok(fleet.client, `GET /${task.id}/timeline`)), /task_held.*incident/);
+    const headers = { cookie: await cookieOf(world.server, fleet.owner.token) };
+    const { text } = await world.server.request("GET", `/console/tasks/${task.id}`, { headers });
+    assert.match(text, /for a rule[^]*Zoë/);
+  });
+
+  test("let the values of a tag take turns, however many end users each has", async () => {
+    const { fleet, giveInOrder } = await ruled({ turns: { per: "org", fair: true } });
+    await inBatches(30, (n) => fleet.give(of("big", { external_client: `u${n}` })));
+    await giveInOrder(range(3).map(() => of("small")));
+    const order = [];
+    await fleet.worker({ does: (claim, line) => order.push(claim.task.tags.org) && line.say("complete", claim) });
+    await becomes(() => order.length, 33);
+    assert.ok(order.lastIndexOf("small") <= 6, `${order}`);
+  });
+
+  test("are refused if they would not do what they say", async () => {
+    const { rules } = await ruled({});
+    assertRefused(await rules.ask("PUT", "a", { use: { tasks: 1 } }), 422, "VALIDATION_ERROR", { field: "every_ms" });
+    assert.match((await rules.ask("PUT", "a", { runing: 1 })).text, /running/);
+    assert.equal((await rules.ask("DELETE", "a")).status, 404);
+  });
+
+  test("are set and listed by the commands, and the console pauses a queue", async () => {
+    const [{ fleet, isHeld }, { server }] = [await ruled({}), world];
+    const env = { MUSTER_URL: server.url, MUSTER_ADMIN_TOKEN: server.adminToken };
+    const run = (line) => muster(line.split(" "), { env });
+    const set = "rule set each --per org --running 3 --tasks 60 --every 1m";
+    assert.match((await run(set)).stderr, /--owner/);
+    assert.equal((await run(`${set} --owner ${fleet.owner.id}`)).code, 0);
+    env.MUSTER_ADMIN_TOKEN = fleet.owner.token;
+    assert.match((await run("rules")).stdout, /each .* org +3 at once, 60 starts in 1 ?m/);
+    assert.equal(JSON.parse((await run("rule show each --value acme")).stdout).in_use.started, 0);
+    assert.equal((await run("rule delete each")).code, 0);
+
+    const headers = { cookie: await cookieOf(server, fleet.owner.token), origin: server.url };
+    const worker = await fleet.worker();
+    const name = `pause:${fleet.capability}`;
+    assert.equal((await submit(server, "rules/pause", { capability: fleet.capability }, headers)).status, 303);
+    await isHeld(await fleet.give(), name);
+    assert.match((await run("tasks")).stdout, /held by pause:skill/);
+    assert.match((await server.request("GET", "/console/queues", { headers })).text, /paused[^]*Resume the queue/);
+    await submit(server, "rules/delete", { name }, headers);
+    await worker.next();
+  });
+});
