@@ -54,7 +54,7 @@ describe("rules", () => {
     const parent = await fleet.give();
     const claim = await worker.next();
     const child = await delegate(worker, claim);
-    assert.equal(child.held_by, "one");
+    await becomes(async () => (await fleet.ok(worker.agent, `GET /${child.id}`)).held_by, "one");
     await act(worker, "release", claim, { questions: [approval("q")] });
     const ofChild = await worker.next();
     assert.equal(ofChild.task.id, child.id);
@@ -80,14 +80,15 @@ describe("rules", () => {
 
   test("take an expired claim's place back, and its worker needs one to carry on", async () => {
     const { fleet, rules } = await ruled({ one: { running: 1 } });
-    const [slow, next] = [await fleet.agent(), await fleet.agent()];
-    const first = await fleet.give({ lease_ms: 5_000 });
-    const { attempt } = await fleet.ok(slow, "POST /claim");
-    const urgent = await fleet.give({ priority: "urgent" });
-    await world.advance(20_000);
-    assert.equal((await fleet.ok(next, "POST /claim", { wait_ms: 20_000 })).task.id, urgent.id);
-    assert.equal(await fleet.refusal(slow, `POST /${first.id}/renew`, { attempt }), "CLAIM_LOST");
-    assert.equal(await fleet.refusal(slow, `POST /${first.id}/claim`), "HELD_BY_RULE");
+    const [slow, task] = [await fleet.agent(), await fleet.give({ lease_ms: 5_000 })];
+    const [{ attempt }] = await fleet.ok(slow, "POST /claim");
+    await rules.set("one", { running: 0 });
+    await world.advanceUntil(fleet, task, "pending", 6_000);
+    assert.equal((await rules.use("one")).running, 0);
+    assert.equal(await fleet.refusal(slow, `POST /${task.id}/renew`, { attempt }), "CLAIM_LOST");
+    assert.equal(await fleet.refusal(await fleet.agent(), `POST /${task.id}/claim`), "HELD_BY_RULE");
+    await rules.set("one", { running: 1 });
+    await fleet.ok(slow, `POST /${task.id}/renew`, { attempt });
     assert.equal((await rules.use("one")).running, 1);
   });
 

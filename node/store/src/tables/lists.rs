@@ -223,7 +223,7 @@ pub fn tasks(dialect: Dialect, filter: &TaskFilter) -> List {
         list.and(&format!("id IN (SELECT task FROM turns WHERE conversation = {conversation})"));
     }
     let mut bind = |value| list.value(value);
-    let mut conditions = task_selection::conditions(dialect, "tasks", &filter.selection, &mut bind);
+    let mut conditions = task_selection::conditions("tasks", &filter.selection, &mut bind);
     conditions
         .extend(filter.admits.as_ref().map(|action| task_selection::admits("tasks", action, &mut bind)));
     conditions.iter().for_each(|condition| list.and(condition));

@@ -7,7 +7,7 @@ use muster_protocol::tasks::bulk::Action;
 use muster_protocol::tasks::selection::Selection;
 use muster_protocol::tasks::tags::{self, tag_id};
 
-use crate::sql::{Dialect, Value};
+use crate::sql::Value;
 
 /// Turns a value into a parameter, and returns its mark.
 pub type Bind<'a> = &'a mut dyn FnMut(Value<'static>) -> String;
@@ -20,13 +20,10 @@ fn first_id_at(at: Timestamp) -> Value<'static> {
 }
 
 /// Whether an error has a field with this text, at any depth. A worker's JSON may have a blank after each colon.
-fn error_has(dialect: Dialect, table: &str, field: &str, text: &str, bind: Bind<'_>) -> String {
+fn error_has(table: &str, field: &str, text: &str, bind: Bind<'_>) -> String {
     let [tight, spaced] = ["", " "].map(|blank| {
         let wanted = bind(format!("\"{field}\":{blank}{}", Json::of(text).as_str()).into());
-        match dialect {
-            Dialect::Sqlite => format!("instr({table}.error, {wanted}) > 0"),
-            Dialect::Postgres => format!("position({wanted}::bytea IN {table}.error) > 0"),
-        }
+        format!("strpos({table}.error, {wanted}) > 0")
     });
     format!("{table}.{UNSUCCESSFUL} AND ({tight} OR {spaced})")
 }
@@ -49,11 +46,11 @@ fn has_tag(table: &str, name: &str, value: &str, bind: Bind<'_>) -> String {
 }
 
 /// The conditions on the tasks in `table`.
-pub fn conditions(dialect: Dialect, table: &str, selection: &Selection, bind: Bind<'_>) -> Vec<String> {
+pub fn conditions(table: &str, selection: &Selection, bind: Bind<'_>) -> Vec<String> {
     let Selection { tags, error_type, failed_step, created_after, created_before } = selection;
     let mut all: Vec<String> = tags.iter().map(|(name, value)| has_tag(table, name, value, bind)).collect();
-    all.extend(error_type.as_ref().map(|text| error_has(dialect, table, "type", text, bind)));
-    all.extend(failed_step.as_ref().map(|text| error_has(dialect, table, "step", text, bind)));
+    all.extend(error_type.as_ref().map(|text| error_has(table, "type", text, bind)));
+    all.extend(failed_step.as_ref().map(|text| error_has(table, "step", text, bind)));
     all.extend(created_after.map(|at| format!("{table}.id >= {}", bind(first_id_at(at)))));
     all.extend(created_before.map(|at| format!("{table}.id < {}", bind(first_id_at(at)))));
     all

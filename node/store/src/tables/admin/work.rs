@@ -64,7 +64,7 @@ pub(super) fn filtered_tasks(dialect: Dialect, filter: &Filter, only_open: bool)
         select.with_any_case("lower(t.capability) = ?", capability);
     }
     let conditions =
-        task_selection::conditions(dialect, "t", &filter.selection, &mut |value| select.bind("?", value));
+        task_selection::conditions("t", &filter.selection, &mut |value| select.bind("?", value));
     conditions.iter().for_each(|condition| select.and(condition));
     select
 }
