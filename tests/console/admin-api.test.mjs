@@ -52,7 +52,7 @@ onNode("the admin endpoints", HASTY, (world) => {
   }
 
   test("filters select by state, agent, capability and text", async () => {
-    const { client, provider, absent, done, running, stuck, queued, dead, waiting, webhook } = mine;
+    const { client, provider, absent, done, failed, running, stuck, queued, dead, waiting, webhook } = mine;
     for (const [name, query, expected] of [
       ["agents", { status: "online" }, [provider]],
       ["agents", { status: "offline" }, [absent, client]],
@@ -66,7 +66,7 @@ onNode("the admin endpoints", HASTY, (world) => {
       ["tasks", { status: "completed" }, [done]],
       ["tasks", { status: "dead_letter" }, []],
       ["tasks", { status: "open", q: stuck.id }, [stuck]],
-      ["tasks", { agent_id: provider.id }, [running, done]],
+      ["tasks", { agent_id: provider.id }, [failed, running, done]],
       ["tasks", { capability: "TRANSLATE" }, [queued]],
       ["messages", { status: "waiting" }, [waiting]],
       ["messages", { status: "queued", agent_id: absent.id }, [waiting]],

@@ -97,7 +97,7 @@ export async function populate({ server, connections, closers }, topic, named = 
   await server.emit(stuck, absent, named("Die neue Version "));
   const queued = await post("/tasks", { capability: topic, tags: { org: named("Acme") } });
   const failed = await post("/tasks", { provider_agent_id: provider.id, capability: "code" });
-  const error = { type: named("Timeout"), step: named("fetch"), message: named("The shop did not answer") };
+  const error = { type: named("Timeout"), details: { step: topic }, message: named("The shop did not answer") };
   await server.ok("PUT", `/api/v1/tasks/${failed.id}/fail`, { key: provider.key, body: { error } });
   await server.ok("PUT", `/api/v1/rules/${encodeURIComponent(named("per-customer"))}`, {
     key: client.key,
@@ -168,6 +168,7 @@ export async function populate({ server, connections, closers }, topic, named = 
     absent,
     home,
     done,
+    failed,
     running,
     stuck,
     queued,

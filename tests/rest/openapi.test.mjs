@@ -175,7 +175,18 @@ describe("the OpenAPI document", () => {
     for (const list of ["steps", "logs", "records"]) await v1(`GET /tasks/{id}/${list}`, working);
     await v1("GET /tasks/{id}/steps/{number}", { ...working, number: 1 });
     await v1("POST /tasks/{id}/children", { ...working, body: { children: [{ task: { capability: "nobody" } }] } });
+    await v1("PUT /tasks/{id}/state", { ...working, body: { attempt: 2, state: {} } });
+    await v1("GET /tasks/{id}/state", working);
     await v1("PUT /tasks/{id}/fail", { ...as(provider), id: queued.id, body: { attempt: 2, reason: "no" } });
+    const parked = { ...as(provider), id: (await create({ tags: { org: "acme" } })).id };
+    await v1("POST /tasks/{id}/claim", { ...parked, body: {} });
+    await v1("POST /tasks/{id}/release", { ...parked, body: { questions: [{ id: "q", kind: "input" }] } });
+    await v1("GET /queues/parked", as(provider));
+    await v1("GET /tasks/{id}/replay", parked);
+    await v1("POST /tasks/bulk", { ...as(client), body: { action: "cancel", tags: { org: "acme" } } });
+    const rule = { token: owner.token, in: { name: "each" } };
+    await v1("PUT /rules/{name}", { ...rule, body: { per: "org", running: 9, exceptions: { big: { running: 99 } } } });
+    for (const route of ["GET /rules", "GET /rules/{name}", "DELETE /rules/{name}"]) await v1(route, rule);
     await v1("GET /tasks/dead-letters", as(client));
     await v1("POST /tasks/{id}/retry", { ...as(client), id: queued.id });
     await v1("POST /tasks/{id}/accept", { ...as(client), id: task.id });

@@ -16,6 +16,9 @@ use crate::tasks::Tasks;
 pub const SUBSTITUTE: &str =
     r#" {"type":"store_damaged","message":"a stored record of this task is damaged"}"#;
 
+/// The name of the only tag of a task whose tags are damaged. No client's tag begins with a space.
+pub const LOST_TAGS: &str = " store_damaged";
+
 /// How a damaged task ends.
 #[must_use]
 pub fn ending() -> Ending {
@@ -28,10 +31,12 @@ pub fn is_lost(document: &Json) -> bool {
     document.as_bytes() == SUBSTITUTE.as_bytes()
 }
 
-/// Whether the task's input, metadata or claims are lost. An omitted input counts as intact.
+/// Whether the task's input, metadata, claims or tags are lost. An omitted input counts as intact.
 #[must_use]
 pub fn in_task(task: &Task) -> bool {
-    is_lost(&task.input) || task.metadata.iter().chain(&task.claims).any(is_lost)
+    is_lost(&task.input)
+        || task.metadata.iter().chain(&task.claims).any(is_lost)
+        || task.tags.iter().any(|(name, _)| name == LOST_TAGS)
 }
 
 /// Whether the task is open, and has lost one of its own documents or this checkpoint.

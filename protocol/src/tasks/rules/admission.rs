@@ -11,6 +11,7 @@ use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{Effect, Signal};
 use crate::tasks::lifecycle::job::{Job, Placement};
 use crate::tasks::queues::Lane;
+use crate::tasks::task::TaskStatus;
 
 /// An allowance with room and waiting jobs is looked at again so soon, since an admitted job may never be claimed.
 const RECHECK_MS: i64 = 1_000;
@@ -221,12 +222,12 @@ impl<'a> Admission<'a> {
         }
     }
 
-    /// Whether a job has lost a claim that the store may count. A damaged job does not know whether it had one.
-    #[must_use]
-    pub fn has_lost_claim(&self, job: &Job) -> bool {
-        self.rules.of(job).is_some()
-            && job.work.held().is_none()
-            && (self.has_claim(job) || job.has_just_ended())
+    /// Whether a job has lost a claim that the store may count. A damaged job, which is cancelled, knows neither whether
+    /// it had one nor which rules it matched.
+    pub fn has_lost_claim(&mut self, job: &Job) -> bool {
+        let Some(needs) = self.all_needs(job).filter(|_| job.work.held().is_none()) else { return false };
+        self.has_claim(job) && needs.iter().any(|need| is_for_running(&need))
+            || job.has_just_ended() && job.work.status() == TaskStatus::Cancelled
     }
 
     pub fn count_lost_claim(&mut self, job: &Job) {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::UserId;
-use crate::base::json::is_default;
+use crate::base::json::{Json, is_default};
 use crate::tasks::queues::terms::DAY_MS;
 use crate::tasks::tags::{self, Tags};
 
@@ -142,12 +142,14 @@ pub struct RuleUse {
     pub started: Option<u32>,
 }
 
-/// A rule with its use.
+/// The fields of a `Rule`, with its use.
 #[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
 pub struct RuleView {
     pub name: String,
     pub owner_id: UserId,
+    // The schema of `Rule` would allow no other fields.
     #[serde(flatten)]
+    #[schema(value_type = BTreeMap<String, Json>)]
     pub rule: Rule,
     pub in_use: RuleUse,
 }

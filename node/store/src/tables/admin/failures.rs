@@ -42,7 +42,7 @@ fn read(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
 }
 
 pub async fn failures(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let mut select = filtered_tasks(sql.dialect(), &query.filter, false);
+    let mut select = filtered_tasks(&query.filter, false);
     select.and(&format!("t.status = 'failed' AND {}", awaits_retry("t")));
     let columns =
         "t.id, CASE WHEN octet_length(t.error) <= 65536 THEN t.error END, t.capability, t.created_at";

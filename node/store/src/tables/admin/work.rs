@@ -15,7 +15,7 @@ use muster_protocol::tasks::task::TaskStatus;
 use super::Rows;
 use super::select::{Order, Select};
 use crate::sql::pages::{page_rows, place_after, place_bytes, whole};
-use crate::sql::{Dialect, Failure, Row, Sql, values};
+use crate::sql::{Failure, Row, Sql, values};
 use crate::tables::jobs::damaged;
 use crate::tables::task_selection;
 
@@ -49,7 +49,7 @@ fn select_tasks(filter: &Filter, only_open: bool) -> Select {
 }
 
 /// The tasks that match all of a filter but its status.
-pub(super) fn filtered_tasks(dialect: Dialect, filter: &Filter, only_open: bool) -> Select {
+pub(super) fn filtered_tasks(filter: &Filter, only_open: bool) -> Select {
     let mut select = select_tasks(filter, only_open);
     if let Some(text) = &filter.text {
         // An end user's name may look like an id.
@@ -63,8 +63,7 @@ pub(super) fn filtered_tasks(dialect: Dialect, filter: &Filter, only_open: bool)
     if let Some(capability) = &filter.capability {
         select.with_any_case("lower(t.capability) = ?", capability);
     }
-    let conditions =
-        task_selection::conditions("t", &filter.selection, &mut |value| select.bind("?", value));
+    let conditions = task_selection::conditions("t", &filter.selection, &mut |value| select.bind("?", value));
     conditions.iter().for_each(|condition| select.and(condition));
     select
 }
@@ -73,7 +72,7 @@ pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let (filter, status) = (&query.filter, query.filter.status.as_deref());
     let only_open =
         matches!(status, Some("open" | "waiting" | "parked" | "held" | "stuck" | "pending" | "in_progress"));
-    let mut select = filtered_tasks(sql.dialect(), filter, only_open);
+    let mut select = filtered_tasks(filter, only_open);
     match status {
         Some("open") => {}
         Some("held") => select.and(LIMITED),

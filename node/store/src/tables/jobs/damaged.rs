@@ -26,12 +26,13 @@ pub fn document(cell: Cell<'_>, task: TaskId) -> Option<Json> {
     cell.json_or(SUBSTITUTE, Damage::of("tasks", task))
 }
 
-/// Reads `tasks.tags`. A task whose tags are damaged has none.
+/// Reads `tasks.tags`.
 pub fn tags(cell: Cell<'_>, task: TaskId) -> Result<Tags, Failure> {
     if matches!(cell, Cell::Null) {
         return Ok(Tags::default());
     }
-    Ok(cell.document_unless(Damage::of("tasks", task))?.unwrap_or_default())
+    let substitute = || Tags::from_iter([(damage::LOST_TAGS.into(), String::new())]);
+    Ok(cell.document_unless(Damage::of("tasks", task))?.unwrap_or_else(substitute))
 }
 
 /// Reads `task, seq, state` of a table of checkpoints.
