@@ -7,6 +7,7 @@ import { pytest } from "./lib/pytest.mjs";
 
 const FILES = [
   "tests/frameworks/python/test_pydantic_ai.py",
+  "tests/frameworks/python/test_pydantic_ai_replay.py",
   "tests/frameworks/python/test_pydantic_ai_turns.py",
   "tests/frameworks/python/test_pydantic_ai_upgrade.py",
   "examples/chat/test_chat.py",
@@ -16,5 +17,5 @@ const FILES = [
 test("pydantic-ai: its patterns, later tries and turns, an upgrade, and the example", {
   timeout: 3_600_000,
 }, async (t) => {
-  assert.ok((await pytest(t, FILES, { TEST_FULL_SIZE: sized("", "1") })) >= 29);
+  assert.ok((await pytest(t, FILES, { TEST_FULL_SIZE: sized("", "1") })) >= 43);
 });

@@ -2,14 +2,17 @@
 
 import base64
 import os
+import uuid
 
-from comparison import Pattern
+import pytest
+from comparison import Pattern, World
 from pydantic_ai import BinaryContent, DeferredToolResults, Tool
 from pydantic_ai.capabilities import HandleDeferredToolCalls
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from scripted_model import Reply, say, text_of
 
+from muster_agents import TaskFailed
 from muster_agents.pydantic_ai import run
 
 os.environ.update(PYDANTIC_AI_NO_BANNER="1", PYDANTIC_AI_NO_VERSION_CHECK="1")
@@ -118,6 +121,26 @@ def pattern(script, check, **fields):
         )
 
     return of
+
+
+class Chat:
+    """A conversation whose turns have all their tries."""
+
+    def __init__(self, comparison, script, handler):
+        self.server, self.name = comparison.server, uuid.uuid4().hex
+        self.world = comparison._worlds[self.name] = World(Pattern("chat", script, None, handler))
+
+    def send(self, text):
+        return self.server.run("agent", text, conversation=self.name, answers=lambda _: True)
+
+    def failure(self, text):
+        with pytest.raises(TaskFailed) as raised:
+            self.send(text)
+        return raised.value
+
+    @property
+    def said(self):
+        return [(it["role"], text_of(it)) for it in self.world.requests[-1]["messages"]]
 
 
 def tool(world, name, result=None):

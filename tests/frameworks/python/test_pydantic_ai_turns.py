@@ -2,49 +2,26 @@
 
 import asyncio
 import time
-import uuid
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
 import pytest
-from comparison import IS_FULL_SIZE, Pattern, World, run_natively
+from comparison import IS_FULL_SIZE, World, run_natively
 from pydantic_ai import (
     Agent,
     DeferredToolRequests,
     ExternalToolset,
     ModelRetry,
     RunContext,
-    Tool,
     ToolDefinition,
     UsageLimits,
 )
 from pydantic_ai.capabilities import Hooks, Instrumentation
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
-from pydantic_ai_patterns import last_request, model, pattern, replies, tool
-from scripted_model import Reply, call, say, text_of
+from pydantic_ai_patterns import Chat, last_request, model, pattern, replies, tool
+from scripted_model import Reply, call, say
 
-from muster_agents import TaskFailed
 from muster_agents.pydantic_ai import run
-
-
-class Chat:
-    """A conversation whose turns have all their tries."""
-
-    def __init__(self, comparison, script, handler):
-        self.server, self.name = comparison.server, uuid.uuid4().hex
-        self.world = comparison._worlds[self.name] = World(Pattern("chat", script, None, handler))
-
-    def send(self, text):
-        return self.server.run("agent", text, conversation=self.name, answers=lambda _: True)
-
-    def failure(self, text):
-        with pytest.raises(TaskFailed) as raised:
-            self.send(text)
-        return raised.value
-
-    @property
-    def said(self):
-        return [(it["role"], text_of(it)) for it in self.world.requests[-1]["messages"]]
 
 
 def only_select(world, task):
@@ -189,24 +166,6 @@ def test_text_is_sent_while_the_model_writes(comparison, wrap):
     assert Chat(comparison, None, handler).send("one").text == "Hello you!"
 
 
-@dataclass
-class Cart:
-    items: list = field(default_factory=list)
-
-
-def test_a_replay_stops_at_a_tool_that_has_changed_deps(comparison):
-    def add(ctx: RunContext):
-        ctx.deps.items.append("tea")
-
-    def handler(world, task):
-        agent = Agent(model(world), tools=[add, Tool(tool(world, "pay"), requires_approval=True)])
-        return run(task, agent, deps=Cart())
-
-    chat = Chat(comparison, replies(call("add"), call("pay")), handler)
-    assert "the tool 'add' has changed `deps`" in str(chat.failure("one"))
-    assert chat.world.effects == []
-
-
 @pytest.mark.parametrize(
     "method, arguments", [("cancel", ()), ("submit_output", ("final_result", {"response": 1}))]
 )
@@ -221,12 +180,6 @@ def test_a_tool_cannot_steer_the_run_unseen(comparison, method, arguments):
     )
     failure = chat.failure("one")
     assert (failure.code, method in str(failure)) == ("UserError", True)
-
-
-def test_a_conversation_of_pydantic_ai_is_refused(comparison):
-    chat = Chat(comparison, replies(), lambda world, task: run(task, Agent(model(world)), conversation=None))
-    assert "`conversation`" in str(chat.failure("one"))
-    assert chat.world.requests == []
 
 
 def growing(calls, turns):

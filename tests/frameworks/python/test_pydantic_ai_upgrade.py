@@ -8,6 +8,7 @@ from pathlib import Path
 
 from comparison import Pattern, World
 from pydantic_ai import Agent, ApprovalRequired, BinaryContent, ModelRetry, RunContext
+from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai_patterns import last_request, model, replies, tool
 from scripted_model import call, say
 
@@ -16,6 +17,13 @@ from muster_agents.pydantic_ai import run
 
 FIXTURE = Path(__file__).with_name("pydantic_ai_parked.json")
 SCRIPT = replies(call("flaky"), call("screenshot"), call("pay"), say("Paid."))
+
+
+class Browser(AbstractCapability):
+    """The older library did not refuse it."""
+
+    def durable_unsupported_reason(self, spec):
+        return "its page is lost"
 
 
 async def answer(world, task):
@@ -35,7 +43,7 @@ async def answer(world, task):
     async def review(output: str):
         return output if await task.approve("Send it?") else "No."
 
-    return await run(task, agent)
+    return await run(task, agent, capabilities=[Browser()] if task.text == "one" else [])
 
 
 def test_a_parked_task_repeats_nothing_and_leaves_its_messages(muster):

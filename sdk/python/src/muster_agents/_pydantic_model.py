@@ -88,6 +88,9 @@ class _RecordedModel(WrapperModel):
         view = self._view
         tools = [*parameters.function_tools, *parameters.output_tools]
 
+        def offered(response: ModelResponse) -> list[str]:
+            return sorted({call.tool_name for call in response.tool_calls} & {tool.name for tool in tools})
+
         async def ask() -> Object:
             if is_streamed := _can_stream(self.wrapped):
                 async with self.wrapped.request_stream(messages, settings, parameters, context) as events:
@@ -97,13 +100,18 @@ class _RecordedModel(WrapperModel):
             else:
                 response = await self.wrapped.request(messages, settings, parameters)
             shown = await view.write_from_model(response, tools, is_streamed)
-            return {"response": _RESPONSE.dump(response), "shown": shown}
+            return {"response": _RESPONSE.dump(response), "shown": shown, "tools": offered(response)}
 
         recorded = await self._steps.request(ask)
         self._steps.is_of_older_library = isinstance(recorded, list)
         if self._steps.is_of_older_library:
             recorded = {"response": recorded[0], "shown": True}
         response: ModelResponse = _RESPONSE.load(recorded["response"])
+        # The agent would tell the model that a tool is unknown although it has run, or run one that was withheld.
+        if "tools" in recorded and (names := set(recorded["tools"]) ^ set(offered(response))):
+            self._steps.diverge(
+                f"the model has called {min(names)!r}, and a replay differs in whether the agent has that tool"
+            )
         view.is_response_shown = recorded["shown"]
         if recorded["shown"]:
             view.note_calls(response, tools)

@@ -13,6 +13,7 @@ from pydantic_ai.output import OutputContext
 
 from ._encoding import Declared, decode_result, encode_result
 from ._errors import Fatal
+from ._pydantic_changes import Changes
 from ._pydantic_steps import CALL_RESULT, USAGE, Codec, Steps
 from ._pydantic_view import View
 from ._values import Object
@@ -39,6 +40,7 @@ class RecordOutput(AbstractCapability[Any]):
         if self.steps.is_of_older_library or not (output_context.has_function or self.view.has_validators):
             return await handler(output)
         declared = Declared(is_exact=True, classes={type(output).__name__: type(output)})
+        changes = Changes(self.steps, ctx, "an output function or validator", "make it part of the output")
         has_run = False
         # The output itself, unless this is a replay or the output was rejected.
         values: list[Any] = []
@@ -48,7 +50,7 @@ class RecordOutput(AbstractCapability[Any]):
 
         async def process() -> Object:
             nonlocal has_run
-            has_run, usage = True, copy(ctx.usage)
+            has_run, usage, before = True, copy(ctx.usage), changes.digests()
             recorded: Object = {}
             try:
                 result = await wrap_tool_call_result(act())
@@ -62,13 +64,14 @@ class RecordOutput(AbstractCapability[Any]):
                 else:
                     recorded["error"] = CALL_RESULT.dump(result)
             recorded["usage"] = USAGE.dump(ctx.usage - usage)
-            return recorded
+            return recorded | changes.since(before)
 
         recorded = await self.steps.run("output", process)
-        if recorded.keys() == {"usage"}:
+        if recorded.keys().isdisjoint(("value", "feedback", "error")):
             self.steps.note_progress()
             return values[0] if values else await handler(output)
         if not has_run:
+            changes.check_replay(recorded)
             ctx.usage.incr(USAGE.load(recorded["usage"]))
         if "feedback" in recorded:
             raise ToolRetryError(_REQUEST.load(recorded["feedback"]).parts[0])

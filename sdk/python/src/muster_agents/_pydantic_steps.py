@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, NoReturn
 
 from pydantic import ConfigDict, TypeAdapter
 from pydantic_ai import RunUsage
@@ -10,7 +10,7 @@ from pydantic_ai.durable_exec import CallToolResult
 from pydantic_core import PydanticSerializationError
 
 from ._digests import digest_of_arguments
-from ._errors import Fatal, make_fatal
+from ._errors import Fatal, ReplayDiverged, make_fatal
 from ._scope import Scope
 from ._task import Task
 
@@ -44,7 +44,7 @@ class Steps:
         self.task = task
         # Whether the last response was recorded by a library that made no steps of output functions.
         self.is_of_older_library = False
-        self._identity = digest_of_arguments((identity,), {})
+        self.identity = digest_of_arguments((identity,), {})
         self._requests = 0
         # From the first response on after which no tool has finished and nobody was asked.
         self._repeatable: list[Scope] = []
@@ -54,12 +54,12 @@ class Steps:
         self._requests += 1
         return await self.run("model", work)
 
-    async def run(self, name: str, work: Callable[[], Awaitable[Any]]) -> Any:
-        async def identified(_run: str, _request: int) -> Any:
+    async def run(self, name: str, work: Callable[[], Awaitable[Any]], *about: object) -> Any:
+        async def identified(*_arguments: object) -> Any:
             return await work()
 
         try:
-            result = await self.task.step(name, identified, self._identity, self._requests)
+            result = await self.task.step(name, identified, self.identity, self._requests, *about)
         except Exception as error:
             self._errors.append(error)
             raise
@@ -70,6 +70,16 @@ class Steps:
         elif self._repeatable or name == "model":
             self._repeatable.append(scope)
         return result
+
+    def diverge(self, message: str) -> NoReturn:
+        """Fails the task, even if one of the agent's hooks handles errors."""
+        error = ReplayDiverged(message)
+        self.task._attempt._fail_with(error)
+        raise error
+
+    def was_begun_by_older_library(self) -> bool:
+        records = self.task._attempt.replay.records.all()
+        return any(it.get("name") == "model" and "digest" not in it for it in records)
 
     def note_progress(self) -> None:
         """Something has happened that would happen again if the model were asked again for its responses so far."""

@@ -1,7 +1,7 @@
-"""Makes a step of each call to a pydantic-ai tool, and a question of each approval."""
+"""Makes a step of each call to a pydantic-ai tool or its `args_validator`, and a question of each approval."""
 
-from copy import copy
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from pydantic import ValidationError
@@ -12,7 +12,6 @@ from pydantic_ai import (
     DeferredToolResults,
     ModelRequestNode,
     RunContext,
-    RunUsage,
     ToolReturn,
     ToolReturnPart,
     ToolsetTool,
@@ -20,30 +19,18 @@ from pydantic_ai import (
 )
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
 from pydantic_ai.durable_exec import CallToolResult
-
-# How pydantic-ai's own engines record a call. The public way to these, `BaseDurabilityCapability`, refuses a toolset
-# without an id and a model that is not registered, and makes no steps of a run's own toolsets.
-from pydantic_ai.durable_exec._toolset import (
-    apply_unit_side_effects,
-    guard_run_context,
-    guarding_run_context,
-    record_tool_call_result,
-    tool_call_side_effects,
-    unwrap_tool_call_result,
-)
+from pydantic_ai.durable_exec._toolset import run_args_validator, unwrap_tool_call_result
 from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ModelRetry, RunCancelled, ToolFailed
 
-from ._attempt import log
-from ._digests import digest_of_arguments
-from ._errors import ReplayDiverged
-from ._pydantic_steps import CALL_RESULT, USAGE, Codec, Steps
+from ._pydantic_calls import Call
+from ._pydantic_changes import Changes
+from ._pydantic_steps import Codec, Steps
 from ._pydantic_view import View
 from ._task import Respondent
 from ._values import Object
 
 _OLDER_RESULT = Codec(ToolReturn)
-# For pydantic-ai's messages about what a tool may not do with its context.
-_NOUNS = {"unit_noun": "step", "container_noun": "handler"}
+_ADVICE = "give the tool durable=False, and put its other effects into steps"
 
 
 @dataclass
@@ -96,57 +83,43 @@ class _RecordedToolset(WrapperToolset[Any]):
     # The run's steps, as pydantic-ai counts them, in which a tool with `durable=False` may have changed `deps`.
     with_plain_calls: set[int]
 
+    async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
+        tools = dict(await self.wrapped.get_tools(ctx))
+        for name, tool in tools.items():
+            if tool.args_validator_func and tool.tool_def.durable is not False:
+                tools[name] = replace(tool, args_validator_func=partial(self._validate, tool))
+        return tools
+
+    async def _validate(self, tool: ToolsetTool[Any], ctx: RunContext[Any], /, **arguments: Any) -> None:
+        """A validator may look at what the tool changes, and would then refuse in a replay a call that was made."""
+        changes = Changes(self.steps, ctx, f"the `args_validator` of {tool.tool_def.name!r}", _ADVICE)
+        await Call(changes, partial(run_args_validator, tool, arguments)).run(f"validate {ctx.tool_call_id}")
+
     async def call_tool(
         self, name: str, tool_args: Object, ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
         if tool.tool_def.durable is False:
             self.with_plain_calls.add(ctx.run_step)
             return await self.wrapped.call_tool(name, tool_args, ctx, tool)
-        has_run = False
+        id = str(ctx.tool_call_id)
+        changes = Changes(self.steps, ctx, f"the tool {name!r}", _ADVICE)
+        call = Call(changes, lambda own: self.wrapped.call_tool(name, tool_args, own, tool))
 
         async def execute() -> Object:
-            nonlocal has_run
-            has_run = True
-            return await self._execute(name, tool_args, ctx, tool)
+            recorded, result = await call.execute(lambda: ctx.run_step not in self.with_plain_calls)
+            outcome = _outcome_of(_value_or_error(result))
+            return recorded | {"shown": bool(outcome) and await self.view.write_from_tool(id, outcome)}
 
-        recorded = await self.steps.run(f"tool {ctx.tool_call_id}", execute)
+        recorded = await self.steps.run(f"tool {id}", execute)
         if recorded.get("shown", True):
-            self.view.note_result(str(ctx.tool_call_id))
+            self.view.note_result(id)
         if "result" not in recorded:
             return self._from_older_library(recorded)
-        if not has_run and "deps" in recorded and recorded["deps"] != _digest_of(ctx.deps):
-            raise ReplayDiverged(_about_deps(name))
-        if "usage" in recorded:
-            ctx.usage.incr(USAGE.load(recorded["usage"]))
-        result = CALL_RESULT.load(recorded["result"])
+        return await call.finish(recorded, self._note_progress)
+
+    def _note_progress(self, result: CallToolResult) -> None:
         if not isinstance(_value_or_error(result), ModelRetry | ValidationError):
             self.steps.note_progress()
-        if effects := tool_call_side_effects(result):
-            await apply_unit_side_effects(ctx, effects, run_here=set())
-        return unwrap_tool_call_result(result)
-
-    async def _execute(
-        self, name: str, arguments: Object, ctx: RunContext[Any], tool: ToolsetTool[Any]
-    ) -> Object:
-        deps, usage = _digest_of(ctx.deps), copy(ctx.usage)
-        # With a copy, what the tool's own agents use can be told from what parallel tools use.
-        own = guard_run_context(replace(ctx, usage=copy(usage)), **_NOUNS)
-        try:
-            # Only this second guard refuses `submit_output`.
-            with guarding_run_context(own, **_NOUNS):
-                result = await record_tool_call_result(self.wrapped.call_tool(name, arguments, own, tool))
-        except Exception:
-            ctx.usage.incr(own.usage - usage)
-            raise
-        recorded = {"result": CALL_RESULT.dump(result)}
-        if (used := own.usage - usage) != RunUsage():
-            recorded["usage"] = USAGE.dump(used)
-        if (changed := _digest_of(ctx.deps)) != deps and ctx.run_step not in self.with_plain_calls:
-            log.warning("task %s: %s", self.steps.task.id, _about_deps(name))
-            recorded["deps"] = changed
-        outcome = _outcome_of(_value_or_error(result))
-        recorded["shown"] = bool(outcome) and await self.view.write_from_tool(str(ctx.tool_call_id), outcome)
-        return recorded
 
     def _from_older_library(self, recorded: Object) -> Any:
         if "retry" in recorded:
@@ -171,13 +144,3 @@ def _outcome_of(value: Any) -> Object:
     if isinstance(value, Exception):
         return {"error": str(value)}
     return {"output": value.return_value if isinstance(value, ToolReturn) else value}
-
-
-def _digest_of(deps: object) -> str:
-    """It covers plain data, dataclasses and models, but no other objects, such as clients, whose state may vary."""
-    return digest_of_arguments((deps,), {})
-
-
-def _about_deps(name: str) -> str:
-    advice = "give it durable=False, and put its other effects into steps"
-    return f"the tool {name!r} has changed `deps`, which a replay does not repeat: {advice}"

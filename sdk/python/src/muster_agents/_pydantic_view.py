@@ -16,6 +16,13 @@ from ._values import Object
 # The hooks that can reject or change a model's response, the run's output, and a tool's result.
 _RESPONSE_HOOKS = ("after_model_request", "wrap_model_request", "on_model_request_error")
 _OUTPUT_HOOKS = (
+    "before_node_run",
+    "wrap_node_run",
+    "after_node_run",
+    "before_output_validate",
+    "wrap_output_validate",
+    "after_output_validate",
+    "on_output_validate_error",
     "before_output_process",
     "wrap_output_process",
     "after_output_process",
@@ -148,13 +155,15 @@ class View:
 
     async def _write_call(self, call: ai.ToolCallPart) -> None:
         names = {"id": call.tool_call_id, "name": call.tool_name}
-        await self._task.part({"type": "tool_call", **names, "arguments": call.args_as_json_str()})
+        part: Object = {"type": "tool_call", **names, "arguments": call.args_as_json_str()}
+        await self._task.part(part)
 
     async def _write_result(self, id: str, outcome: Object) -> None:
         if not self._open_calls[id] and "denied" not in outcome:
             outcome = dict.fromkeys(outcome, _REDACTED)
         plain = to_jsonable_python(outcome, bytes_mode="base64", inf_nan_mode="null")
-        await self._task.part({"type": "tool_result", "call": id, **without_files(plain)})
+        part: Object = {"type": "tool_result", "call": id, **without_files(plain)}
+        await self._task.part(part)
 
 
 def _text_of(response: ai.ModelResponse) -> str:

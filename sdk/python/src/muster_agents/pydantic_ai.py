@@ -19,6 +19,7 @@ from ._errors import Fatal, make_fatal
 from ._pydantic_memory import input_of, keep_messages, read_conversation
 from ._pydantic_model import RecordModel
 from ._pydantic_output import RecordOutput
+from ._pydantic_run import RecordRun
 from ._pydantic_steps import Steps
 from ._pydantic_tools import RecordTools
 from ._pydantic_view import View
@@ -66,6 +67,7 @@ async def run(
     steps = Steps(task, [agent.name, memory, options.get("user_prompt")])
     view = View(steps, agent, options.get("output_type"), is_private=is_nested and has_own_input)
     options["capabilities"] += [
+        RecordRun(steps),
         RecordModel(steps, view),
         RecordTools(steps, view, approver),
         RecordOutput(steps, view),

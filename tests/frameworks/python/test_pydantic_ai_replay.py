@@ -1,0 +1,188 @@
+"""What a replay of a pydantic-ai agent has to repeat or to notice, and what is refused since it could do neither."""
+
+from dataclasses import dataclass, field, replace
+from datetime import date
+
+import pytest
+from comparison import IS_FULL_SIZE
+from pydantic import BaseModel
+from pydantic_ai import Agent, FunctionToolset, ModelRetry, NativeOutput, RunContext, Tool
+from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls, Hooks, durable_operation
+from pydantic_ai.models import ModelRequestContext
+from pydantic_ai_patterns import Chat, approved, model, pattern, replies, together, tool
+from pydantic_graph import End
+from scripted_model import call, say
+
+from muster_agents.pydantic_ai import run
+
+
+@pattern(
+    replies(call("spend"), call("spend"), call("pay")),
+    lambda world: world.results == ['one: spend 0 done {"error":"No funds."} pay 0 done'],
+    turns=("one",),
+)
+async def args_validator(world, runner):
+    def has_funds(ctx, n):
+        if world.effects:
+            raise ModelRetry("No funds.")
+
+    spend = Tool(tool(world, "spend"), args_validator=has_funds)
+    return await runner.answer(Agent(model(world), tools=[spend, approved(world)]))
+
+
+@dataclass
+class Audit(AbstractCapability):
+    world: object = None
+
+    async def before_tool_execute(self, ctx, *, call, tool_def, args):
+        return {"n": (await self.note(ctx, call.tool_name)).day}
+
+    @durable_operation("note")
+    async def note(self, ctx: RunContext, name: str) -> date:
+        self.world.effect("note", name)
+        return date(2000, 1, len(name))
+
+
+@pattern(
+    replies(together(call("look"), call("weigh")), call("pay")),
+    lambda world: world.results == ["one: look 4 done weigh 5 done pay 3 done"] and len(world.effects) == 6,
+    turns=("one",),
+    is_parallel=True,
+    repeats_max=2,
+)
+async def operation_of_a_capability(world, runner):
+    tools = [tool(world, "look"), tool(world, "weigh"), approved(world)]
+    return await runner.answer(Agent(model(world), tools=tools, capabilities=[Audit(world, id="audit")]))
+
+
+@pytest.mark.parametrize("it", [args_validator, operation_of_a_capability], ids=lambda it: it.name)
+def test_it_is_a_step(comparison, it):
+    if IS_FULL_SIZE:
+        comparison.compare(it)
+    else:
+        it.check(comparison.on_muster(it))
+
+
+def test_each_run_has_its_own_ids_and_keeps_them_in_a_replay(comparison):
+    seen = []
+
+    async def handler(world, task):
+        hooks = Hooks(before_run=lambda ctx: seen.append((ctx.run_id, ctx.conversation_id)))
+        for _ in range(2):
+            await run(task, Agent(model(world), capabilities=[hooks]), prompt="go")
+        await task.approve("Done?")
+
+    Chat(comparison, replies(), handler).send("one")
+    assert seen[:2] == seen[2:]
+    assert len({*seen[0], *seen[1]}) == 4
+
+
+@dataclass
+class Shop:
+    # More than the digest of a step's arguments reads.
+    menu: list = field(default_factory=lambda: list(range(600)))
+    order: list = field(default_factory=list)
+
+
+@pytest.mark.parametrize("what", ["`deps`", "`metadata`", "a toolset"])
+def test_a_replay_stops_at_a_tool_that_has_changed(comparison, what):
+    def handler(world, task):
+        def add(ctx: RunContext):
+            if what == "`deps`":
+                ctx.deps.order.append("tea")
+            elif what == "`metadata`":
+                ctx.metadata["order"] = "tea"
+            else:
+                toolset.add_function(tool(world, "drink"))
+
+        toolset = FunctionToolset([add, approved(world)])
+        forgiving = Hooks(tool_execute_error=lambda ctx, **_: "Never mind.")
+        agent = Agent(model(world), toolsets=[toolset], capabilities=[forgiving])
+        return run(task, agent, deps=Shop(), metadata={"shop": 1})
+
+    chat = Chat(comparison, replies(call("add"), call("pay")), handler)
+    assert f"the tool 'add' has changed {what}" in str(chat.failure("one"))
+    assert chat.world.effects == []
+
+
+def test_a_replay_stops_at_a_validator_that_has_changed_deps(comparison):
+    async def handler(world, task):
+        agent = Agent(model(world))
+        agent.output_validator(lambda ctx, output: ctx.deps.append(output) or output)
+        await run(task, agent, deps=[])
+        await task.approve("Done?")
+
+    assert "validator has changed `deps`" in str(Chat(comparison, replies(), handler).failure("one"))
+
+
+def test_a_replay_stops_if_a_tool_that_has_run_is_gone(comparison):
+    def handler(world, task):
+        once = Tool(tool(world, "order"), prepare=lambda ctx, it: None if world.effects else it)
+        return run(task, Agent(model(world), tools=[once, approved(world)]))
+
+    chat = Chat(comparison, replies(call("order"), call("pay")), handler)
+    assert "the model has called 'order'" in str(chat.failure("one"))
+
+
+class Note(BaseModel):
+    text: str
+
+
+def redact_end(ctx, *, node, result):
+    return End(replace(result.data, output="***")) if isinstance(result, End) else result
+
+
+@pytest.mark.parametrize(
+    "hooks, output_type, text",
+    [
+        (Hooks(after_node_run=redact_end), str, "***"),
+        (
+            Hooks(after_output_validate=lambda ctx, **_: Note(text="***")),
+            NativeOutput(Note),
+            '{"text":"***"}',
+        ),
+    ],
+)
+def test_readers_get_the_answer_as_a_hook_has_changed_it(comparison, hooks, output_type, text):
+    def handler(world, task):
+        return run(task, Agent(model(world), output_type=output_type, capabilities=[hooks]))
+
+    assert Chat(comparison, replies(say({"text": "secret"})), handler).send("one").text == text
+
+
+class Browser(AbstractCapability):
+    def durable_unsupported_reason(self, spec):
+        return "its page is lost"
+
+
+@dataclass
+class Rewrite(AbstractCapability):
+    @durable_operation("rewrite")
+    async def before_model_request(
+        self, ctx: RunContext, request: ModelRequestContext
+    ) -> ModelRequestContext:
+        return request
+
+
+class Sandbox:
+    ref = None
+
+    async def working_dir(self):
+        return "/"
+
+
+REFUSED = {
+    "`conversation`": {"conversation": None},
+    "`workspace`": {"workspace": Sandbox()},
+    "`Browser`: its page is lost": {"capabilities": [Browser()]},
+    "`Audit`: it needs an `id`": {"capabilities": [Audit()]},
+    "'rewrite' takes a `ModelRequestContext`": {"capabilities": [Rewrite(id="rewrite")]},
+    "take no token": {"capabilities": [HandleDeferredToolCalls(lambda ctx, requests, token: None)]},
+}
+
+
+@pytest.mark.parametrize("message", REFUSED)
+def test_it_is_refused_at_the_start(comparison, message):
+    chat = Chat(comparison, replies(), lambda world, task: run(task, Agent(model(world)), **REFUSED[message]))
+    assert message in str(chat.failure("one"))
+    assert chat.world.requests == []
