@@ -145,6 +145,19 @@ describe("rules", () => {
     assert.match(text, /for a rule[^]*Zoë/);
   });
 
+  test("hold a task that names its provider only if that provider has a pool", async () => {
+    const { fleet, rules, isHeld } = await ruled({ stop: { running: 0 } });
+    const [told, pooled] = [await fleet.line(await fleet.agent()), await fleet.worker()];
+    const named = ({ agent }) => fleet.give({ provider_agent_id: agent.id, deadline_ms: 600_000 });
+    const { id } = await named(told);
+    await told.next("task.created");
+    await fleet.ok(told.agent, `POST /${id}/chunk`, { content: "a" });
+    await isHeld(await named(pooled), "stop");
+    await rules.delete("stop");
+    await pooled.next();
+    assert.deepEqual(told.all("task.created"), []);
+  });
+
   test("let the values of a tag take turns, however many end users each has", async () => {
     const { fleet, giveInOrder } = await ruled({ turns: { per: "org", fair: true } });
     await inBatches(30, (n) => fleet.give(of("big", { external_client: `u${n}` })));

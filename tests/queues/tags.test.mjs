@@ -69,8 +69,8 @@ describe("tags", () => {
     const fleet = await world.fleet();
     const odd = { org: 'Müller & Söhne, "Inc." %_' };
     const [timeout, declined] = await failed(fleet, [
-      { tags: ACME, input: { type: "Timeout", step: "fetch" } },
-      { tags: odd, input: { type: "Declined", step: "pay" } },
+      { tags: ACME, input: { type: "Timeout", details: { step: "fetch" } } },
+      { tags: odd, input: { type: "Declined", details: { cause: { type: "Timeout" } } } },
     ]);
     await world.advance(7_200_000);
     const open = await fleet.give({ tags: ACME });
@@ -80,6 +80,7 @@ describe("tags", () => {
       [{ tags: "org=acme", status: "failed" }, [timeout]],
       [{ tags: "org=acm" }, []],
       [{ error_type: "Declined" }, [declined]],
+      [{ error_type: "Timeout" }, [timeout]],
       [{ failed_step: "fetch" }, [timeout]],
       [{ created_after: "1h" }, [open]],
       [{ created_before: "1h", tags: "org=acme" }, [timeout]],
@@ -163,6 +164,7 @@ describe("tags", () => {
     const [, link] = /href="\/console\/(bulk\?[^"]*)"/.exec(await page("failures"));
     const fields = new URLSearchParams(link.replaceAll("&amp;", "&").slice(5));
     assert.match(await page(`bulk?${fields}`), /finds 2 tasks to retry/);
+    assert.match(await page("bulk?action=cancel&status=held&tags=org%3Da"), /takes more tasks than were listed/);
     assert.match(await (await submit(server, "bulk", fields, headers)).text(), /Done: 2\. That was the last/);
     assert.deepEqual(await list(server, fleet.owner, "failures"), []);
   });

@@ -33,7 +33,6 @@ impl Tasks {
             client: principal.agent,
             client_owner: principal.acting_user(),
             status: request.status(),
-            capability: request.capability,
             external_client: request.external_client,
             selection,
             admits: Some(action.clone()),

@@ -35,7 +35,6 @@ const WORKING_MS: u64 = 3_000;
 fn fields_of(form: &Form) -> Map<String, Value> {
     let given = |name| match (name, form.field(name)) {
         ("external_client", None) => form.field("q"),
-        ("status", Some("dead_letter")) => Some("failed"),
         ("status", status) => {
             status.filter(|status| ["pending", "in_progress", "failed", "cancelled"].contains(status))
         }
@@ -64,9 +63,14 @@ fn page_with(fields: &Map<String, Value>) -> Value {
 
 pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Refused> {
     let form = Params::parse(uri.query().unwrap_or_default()).map_err(|_| ErrorCode::MalformedRequest)?;
-    let fields = fields_of(&Form(form));
+    let form = Form(form);
+    let fields = fields_of(&form);
     let mut page = page_with(&fields);
-    if fields.contains_key("action") {
+    let has_lost_status = form.field("status").is_some_and(|status| status != "open") && !fields.contains_key("status");
+    if has_lost_status || form.field("agent_id").is_some() {
+        let message = "The list's filter by agent or state does not apply here. Without it, an action takes more tasks than were listed.";
+        page["problem"] = problem(&Refusal::invalid(message));
+    } else if fields.contains_key("action") {
         match send(app, who, &fields, json!({ "dry_run": true })).await {
             Ok(result) => page["matching"] = result.matching.into(),
             Err(Refused(refusal)) => page["problem"] = problem(&refusal),

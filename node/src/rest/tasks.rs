@@ -250,7 +250,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
             payment: Payment::default(),
             ..task.clone()
         };
-        Json::of(&outline.view())
+        Json::of(&TaskView { held_by: None, ..outline.view() })
     })
 }
 

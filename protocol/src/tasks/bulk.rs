@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::questions::{Answer, AnswersRequest};
 use super::selection::{Selection, TypedSelection};
+use super::tags::{CAPABILITY, Tags};
 use super::task::TaskStatus;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
@@ -78,8 +79,14 @@ fn invalid(field: &'static str, message: &str) -> Refusal {
 impl BulkRequest {
     pub fn read(&self, now: Timestamp) -> Result<(Action, Selection), Refusal> {
         let action = self.action()?;
-        let selection = self.selection(now)?;
-        let has_others = self.status.is_some() || self.capability.is_some() || self.external_client.is_some();
+        self.check_filled()?;
+        let mut selection = self.selection(now)?;
+        let capability = self.capability.iter().map(|name| (CAPABILITY.to_owned(), name.clone()));
+        if self.capability.is_some() && selection.tags.iter().any(|(name, _)| name == CAPABILITY) {
+            return Err(invalid("capability", "is among the tags too"));
+        }
+        selection.tags = Tags::from_iter(capability).with(&selection.tags);
+        let has_others = self.status.is_some() || self.external_client.is_some();
         if selection == Selection::default() && !has_others && self.action == ActionName::Cancel {
             return Err(Refusal::invalid(
                 "name a filter, such as tags or status: this would cancel all tasks",
@@ -92,6 +99,22 @@ impl BulkRequest {
     #[must_use]
     pub fn status(&self) -> Option<TaskStatus> {
         self.status.or((self.action == ActionName::Retry).then_some(TaskStatus::Failed))
+    }
+
+    /// A blank filter, as from a variable that was not set, would select more tasks than were meant.
+    fn check_filled(&self) -> Result<(), Refusal> {
+        let tags = self.tags.as_ref().map(|tags| tags.as_str().trim_matches(['"', '{', '}', ' ']));
+        let filters = [
+            ("tags", tags),
+            ("capability", self.capability.as_deref()),
+            ("external_client", self.external_client.as_deref()),
+            ("error_type", self.error_type.as_deref()),
+            ("failed_step", self.failed_step.as_deref()),
+            ("created_after", self.created_after.as_deref()),
+            ("created_before", self.created_before.as_deref()),
+        ];
+        let blank = filters.into_iter().find(|(_, text)| text.is_some_and(|text| text.trim().is_empty()));
+        blank.map_or(Ok(()), |(field, _)| Err(invalid(field, "is empty: fill it in, or leave it out")))
     }
 
     fn action(&self) -> Result<Action, Refusal> {
@@ -158,7 +181,8 @@ mod tests {
         let read = |text| serde_json::from_str::<BulkRequest>(text).unwrap().read(Timestamp::default());
         for (text, field) in [
             (r#"{"action":"cancel"}"#, None),
-            (r#"{"action":"cancel","tags":{}}"#, None),
+            (r#"{"action":"retry","tags":{}}"#, Some("tags")),
+            (r#"{"action":"retry","error_type":" "}"#, Some("error_type")),
             (r#"{"action":"retry","tags":{"org":null}}"#, Some("tags")),
             (r#"{"action":"retry","tags":["a"]}"#, Some("tags")),
             (r#"{"action":"retry","status":"completed"}"#, Some("status")),

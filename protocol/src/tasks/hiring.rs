@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::task::{TaskRequest, TaskStatus};
+use crate::tasks::tags::Tags;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, HiringId, TaskId, UserId};
@@ -131,6 +132,8 @@ pub struct HireRequest {
     /// Whether to wait for an agent that is offline.
     #[serde(default)]
     pub queue: bool,
+    /// As for a task.
+    pub tags: Option<Tags>,
 }
 
 impl HireRequest {
@@ -143,6 +146,7 @@ impl HireRequest {
             input: self.input,
             max_price: self.max_price,
             price: self.price,
+            tags: self.tags,
             ..TaskRequest::default()
         }
     }

@@ -1,8 +1,7 @@
 //! The filters that all lists of tasks and the bulk actions have in common.
 
-use super::tags::{self, Tags};
+use super::tags::Tags;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::ids::ConversationId;
 use crate::base::time::Timestamp;
 
 /// Selects tasks by their tags, their error and their age.
@@ -36,10 +35,6 @@ impl TypedSelection<'_> {
     pub fn read(self, now: Timestamp) -> Result<Selection, Refusal> {
         let tags = filled(self.tags).map(|text| Tags::parse(text, "tags")).transpose()?.unwrap_or_default();
         tags.check_wanted("tags")?;
-        if tags.iter().any(|(name, id)| name == tags::CONVERSATION && id.parse::<ConversationId>().is_err()) {
-            let message = "must have a conversation's id, which its turns show as conversation_id";
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "tags", message));
-        }
         let time = |text, field| filled(text).map(|text| read_time(text, field, now)).transpose();
         Ok(Selection {
             tags,

@@ -1,22 +1,28 @@
 //! Tags: the names and values by which an owner finds, limits and alternates tasks.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::queues::id_of;
-use super::task::Task;
+use super::task::{Task, cause_of};
 use crate::agents::capability::normalized;
 use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::ConversationId;
 use crate::base::json::Json;
+use crate::step_records::record::failed_step;
 
 pub const CAPABILITY: &str = "capability";
 pub const USER: &str = "user";
 pub const CONVERSATION: &str = "conversation";
 /// Every task has these by its other fields.
 const IMPLIED: [&str; 3] = [CAPABILITY, USER, CONVERSATION];
+
+/// The store finds ended tasks by their errors under these names, which no client's tag can have.
+pub const ERROR_TYPE: &str = " error";
+pub const FAILED_STEP: &str = " step";
 
 const TAGS_MAX: usize = 8;
 const NAME_CHARS_MAX: usize = 64;
@@ -87,6 +93,23 @@ pub fn tag_id(name: &str, value: &str) -> [u8; 16] {
     id_of(&[b"tag", name.as_bytes(), value.as_bytes()])
 }
 
+/// The keys by which the store finds a task with this error.
+#[must_use]
+pub fn error_tag_ids(error: &Json) -> BTreeSet<[u8; 16]> {
+    let types = [error_type(error), error_type(&cause_of(error))].into_iter().flatten();
+    let step = failed_step(error).map(|name| tag_id(FAILED_STEP, &name));
+    types.map(|name| tag_id(ERROR_TYPE, &name)).chain(step).collect()
+}
+
+#[must_use]
+pub fn error_type(error: &Json) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Typed {
+        r#type: String,
+    }
+    error.parse().ok().map(|Typed { r#type }| r#type)
+}
+
 impl Tags {
     /// Reads a JSON object, or `name=value` with commas between several.
     pub fn parse(text: &str, field: &'static str) -> Result<Self, Refusal> {
@@ -120,6 +143,9 @@ impl Tags {
 
     /// Checks the tags that a filter or a rule looks for, which may be implied ones.
     pub fn check_wanted(&self, field: &'static str) -> Result<(), Refusal> {
+        if self.0.get(CONVERSATION).is_some_and(|id| id.parse::<ConversationId>().is_err()) {
+            return Err(invalid(field, "must have a conversation's id, which its turns show as conversation_id"));
+        }
         if self.iter().filter(|(name, _)| !IMPLIED.contains(name)).count() > TAGS_MAX {
             return Err(invalid(field, format!("a task has at most {TAGS_MAX} tags, its parent's included")));
         }

@@ -16,7 +16,7 @@ use muster_protocol::tasks::lifecycle::event::Effect;
 use muster_protocol::tasks::lifecycle::history;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::batch::Heartbeat;
-use muster_protocol::tasks::tags::tag_id;
+use muster_protocol::tasks::tags::{error_tag_ids, tag_id};
 use muster_protocol::tasks::task::Task;
 use muster_protocol::webhooks::WebhookEvent;
 
@@ -95,9 +95,11 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
     );
     let tags =
         new().flat_map(|(_, task)| task.tags.iter().map(|(name, value)| (tag_id(name, value), task.id)));
+    let errors = jobs.iter().filter(|job| job.has_just_ended()).filter_map(|job| job.task()?.error.as_ref().zip(Some(job.id)));
+    let errors = errors.flat_map(|(error, task)| error_tag_ids(error).into_iter().map(move |tag| (tag, task)));
     writes.add(
-        "INSERT INTO task_tags (tag, task) VALUES (?1, ?2)",
-        tags.map(|(tag, task)| Vec::from(values![tag, task])),
+        "INSERT INTO task_tags (tag, task) VALUES (?1, ?2) ON CONFLICT DO NOTHING",
+        tags.chain(errors).map(|(tag, task)| Vec::from(values![tag, task])),
     );
     // Every claim of a stream draws an epoch above 0, and so fences off the node that created it.
     writes.add(

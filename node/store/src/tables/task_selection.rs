@@ -19,15 +19,6 @@ fn first_id_at(at: Timestamp) -> Value<'static> {
     TaskId::from_bytes((u128::from(at.unix_ms_unsigned()) << 80).to_be_bytes()).into()
 }
 
-/// Whether an error has a field with this text, at any depth. A worker's JSON may have a blank after each colon.
-fn error_has(table: &str, field: &str, text: &str, bind: Bind<'_>) -> String {
-    let [tight, spaced] = ["", " "].map(|blank| {
-        let wanted = bind(format!("\"{field}\":{blank}{}", Json::of(text).as_str()).into());
-        format!("strpos({table}.error, {wanted}) > 0")
-    });
-    format!("{table}.{UNSUCCESSFUL} AND ({tight} OR {spaced})")
-}
-
 fn has_tag(table: &str, name: &str, value: &str, bind: Bind<'_>) -> String {
     match name {
         tags::CAPABILITY => {
@@ -49,17 +40,18 @@ fn has_tag(table: &str, name: &str, value: &str, bind: Bind<'_>) -> String {
 pub fn conditions(table: &str, selection: &Selection, bind: Bind<'_>) -> Vec<String> {
     let Selection { tags, error_type, failed_step, created_after, created_before } = selection;
     let mut all: Vec<String> = tags.iter().map(|(name, value)| has_tag(table, name, value, bind)).collect();
-    all.extend(error_type.as_ref().map(|text| error_has(table, "type", text, bind)));
-    all.extend(failed_step.as_ref().map(|text| error_has(table, "step", text, bind)));
+    all.extend(error_type.as_ref().map(|text| has_tag(table, tags::ERROR_TYPE, text, bind)));
+    all.extend(failed_step.as_ref().map(|text| has_tag(table, tags::FAILED_STEP, text, bind)));
     all.extend(created_after.map(|at| format!("{table}.id >= {}", bind(first_id_at(at)))));
     all.extend(created_before.map(|at| format!("{table}.id < {}", bind(first_id_at(at)))));
     all
 }
 
-/// A child is continued by its root's retry, and the retry of an earlier turn would take its chat back.
+/// A child is continued by its root's retry, a hiring has a retry of its own, and that of an earlier turn would take its
+/// chat back.
 pub fn awaits_retry(table: &str) -> String {
     format!(
-        "{table}.{UNSUCCESSFUL} AND {table}.parent IS NULL
+        "{table}.{UNSUCCESSFUL} AND {table}.parent IS NULL AND {table}.hiring IS NULL
         AND NOT EXISTS (SELECT 1 FROM retried_tasks r WHERE r.task = {table}.id)
         AND ({table}.conversation IS NULL OR {table}.id = (SELECT head FROM conversations c WHERE c.id = {table}.conversation))"
     )

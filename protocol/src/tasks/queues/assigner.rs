@@ -207,7 +207,9 @@ impl<'a> Assigner<'a> {
         // Overdue jobs are left to the sweeper, which locks the stream first.
         let is_overdue =
             job.work.cancellation.is_some() || job.work.due_at().is_some_and(|at| at <= batch.now);
-        if job.work.phase != Phase::Queued || is_overdue || self.limit(job) {
+        // A named provider without a pool is sent its task at once, so no rule can hold that.
+        let is_unclaimed = job.work.policy.is_named && rotation.workers.is_empty();
+        if job.work.phase != Phase::Queued || is_overdue || is_unclaimed || self.limit(job) {
             return None;
         }
         if self.relations.missing_conversation(job).is_some() {

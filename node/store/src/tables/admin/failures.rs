@@ -9,7 +9,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::text::cut_middle;
 use muster_protocol::step_records::record::failed_step;
 use muster_protocol::tasks::task::{cause_of, error_reason};
-use serde::Deserialize;
+use muster_protocol::tasks::tags::error_type;
 
 use super::Rows;
 use super::select::{Order, page_of};
@@ -23,16 +23,12 @@ const TASKS_MAX: usize = 1_000;
 const MESSAGE_CHARS: usize = 120;
 
 fn read(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
-    #[derive(Deserialize)]
-    struct Typed {
-        r#type: String,
-    }
     let task_id = row.take()?;
     let error = damaged::document(row.cell()?, task_id).unwrap_or_else(Json::null);
     let cause = cause_of(&error);
     Ok(StoredRow::Failure(FailureRow {
         task_id,
-        error_type: cause.parse().ok().map(|Typed { r#type }| r#type),
+        error_type: error_type(&cause),
         failed_step: failed_step(&error),
         message: error_reason(&cause).map(|text| cut_middle(&text, MESSAGE_CHARS).into_owned()),
         capability: row.take()?,

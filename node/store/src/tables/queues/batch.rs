@@ -101,6 +101,10 @@ async fn apply_events(
 ) -> Result<(), Failure> {
     conversations::batch::read(sql, batch, &jobs, &mut assigner.relations).await?;
     assigner.want_allowances_for_events(&jobs);
+    if !assigner.admission.missing().is_empty() {
+        // Whoever has one of them may be waiting for the rules' lock, so they must be locked before that.
+        Box::pin(locks::relatives(sql, jobs.iter().flat_map(Job::relatives).collect())).await?;
+    }
     load_allowances(sql, assigner).await?;
     while let Some(missing) = assigner.apply_events(std::mem::take(&mut jobs)) {
         match missing {

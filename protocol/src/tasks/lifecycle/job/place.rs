@@ -1,6 +1,7 @@
 //! A job's place in its lane, or in a wait lane.
 
 use super::{Job, Placement};
+use crate::base::ids::TaskId;
 use crate::tasks::lifecycle::event::Effect;
 use crate::tasks::lifecycle::state::Phase;
 use crate::tasks::queues::terms::Priority;
@@ -64,6 +65,11 @@ impl Job {
         let party = queued
             .map_or(self.lane, |(task, record)| position::party_of(task, record.terms.audience, fair_tag));
         if self.is_limited() { id_of(&[&self.entry_lane(), &party]) } else { party }
+    }
+
+    /// Its ancestors and its open children.
+    pub fn relatives(&self) -> impl Iterator<Item = TaskId> {
+        self.record().into_iter().flat_map(|record| &record.links.ancestors).chain(&self.work.children).copied()
     }
 
     #[must_use]

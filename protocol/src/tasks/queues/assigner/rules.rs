@@ -70,6 +70,10 @@ impl Assigner<'_> {
         if tried.work.attempt == job.work.attempt {
             return Err(claim_lost(job.work.attempt));
         }
+        // A named provider that was sent the task is at work already.
+        if !matches!(event, Event::Claim(..)) && !job.is_limited() {
+            return Ok(());
+        }
         // A named provider is then sent the task again when it is admitted.
         if job.work.phase == Phase::Queued {
             job.take_signal(self.admission.limit(job, full), self.batch.now);
