@@ -14,6 +14,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::base::trace_parent::{TraceParent, span_id};
 use muster_protocol::tasks::lifecycle::periods::{Period, PeriodKind};
+use muster_protocol::tasks::metering::amounts::{Amounts, ONE};
 use muster_protocol::tasks::steps::view::StepView;
 use muster_protocol::tasks::task::TaskStatus;
 use opentelemetry::trace::{
@@ -154,6 +155,17 @@ fn status(has_failed: bool) -> Status {
     if has_failed { Status::error("") } else { Status::Unset }
 }
 
+/// Tokens and the conversation have the names of OpenTelemetry's conventions for generative AI.
+fn attributes_of(task: &EndedTask, used: &Amounts) -> Vec<KeyValue> {
+    let mut all = vec![KeyValue::new("muster.task.status", task.status.as_str())];
+    all.extend(task.conversation.map(|id| KeyValue::new("gen_ai.conversation.id", id.to_string())));
+    all.extend(used.iter().map(|(meter, micros)| match meter {
+        "input_tokens" | "output_tokens" => KeyValue::new(format!("gen_ai.usage.{meter}"), micros / ONE),
+        _ => KeyValue::new(format!("muster.usage.{meter}"), micros as f64 / ONE as f64),
+    }));
+    all
+}
+
 impl TraceExporter for Otlp {
     fn is_sampled(&self, task: TaskId, caller: Option<TraceParent>) -> bool {
         let parent = caller.map(|caller| Context::new().with_remote_span_context(context(caller, true)));
@@ -162,7 +174,7 @@ impl TraceExporter for Otlp {
             == SamplingDecision::RecordAndSample
     }
 
-    fn export(&self, task: &EndedTask, periods: &[Period], steps: &[StepView]) {
+    fn export(&self, task: &EndedTask, periods: &[Period], steps: &[StepView], used: &Amounts) {
         let trace = trace_of(task.id, task.caller);
         let numbered =
             |number| context(TraceParent { trace, span: span_id(task.id, number), flags: 1 }, false);
@@ -175,7 +187,7 @@ impl TraceExporter for Otlp {
             name: format!("task {}", task.capability).into(),
             start_time: time(task.created_at),
             end_time: time(task.ended_at),
-            attributes: vec![id.clone(), KeyValue::new("muster.task.status", task.status.as_str())],
+            attributes: [id.clone()].into_iter().chain(attributes_of(task, used)).collect(),
             dropped_attributes_count: 0,
             events: SpanEvents::default(),
             links: SpanLinks::default(),

@@ -2,5 +2,6 @@
 
 import { HANDLER_CASES } from "./lib/handler-cases.mjs";
 import { runTable } from "./lib/table.mjs";
+import { USAGE_CASES } from "./lib/usage-cases.mjs";
 
-runTable("hosted", HANDLER_CASES);
+runTable("hosted", { ...HANDLER_CASES, ...USAGE_CASES });

@@ -50,7 +50,7 @@ describe("queues on a cluster", () => {
     await inBatches(TASKS, (n) => fleet.give({ tags: { org: n % 4 } }, { at: world.nodes[n % 3] }));
     await becomes(() => ended, TASKS, 120_000);
     assert.equal(Math.max(...most.values()), 2);
-    assert.deepEqual(await new Rules(fleet, world.three).use("each"), { running: 0, held: 0, started: null });
+    assert.deepEqual(await new Rules(fleet, world.three).use("each"), { running: 0, held: 0, used: null });
   });
 
   test("a task stays with a worker that comes back, and goes on without one that does not", async () => {

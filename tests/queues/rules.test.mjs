@@ -38,8 +38,8 @@ describe("rules", () => {
     assert.deepEqual(idsOf(claims.map(({ task }) => task)).sort(), idsOf(tasks.slice(0, 4)).sort());
     for (const task of tasks.slice(4)) await isHeld(task, "each");
     assert.deepEqual((await fleet.show(tasks[4])).waiting_for, ["rule"]);
-    assert.deepEqual(await rules.use("each"), { running: 4, held: 4, started: null });
-    assert.deepEqual(await rules.use("each", "a"), { running: 1, held: 2, started: null });
+    assert.deepEqual(await rules.use("each"), { running: 4, held: 4, used: null });
+    assert.deepEqual(await rules.use("each", "a"), { running: 1, held: 2, used: null });
     await act(worker, "complete", { task: tasks[0], attempt: 1 });
     assert.equal((await worker.next()).task.id, tasks[4].id);
     await fleet.ok(fleet.client, `POST /${tasks[4].id}/cancel`);
@@ -62,7 +62,7 @@ describe("rules", () => {
     await isHeld(parent, "one");
     await act(worker, "complete", ofChild);
     await act(worker, "complete", await worker.next());
-    assert.deepEqual(await rules.use("one"), { running: 0, held: 0, started: null });
+    assert.deepEqual(await rules.use("one"), { running: 0, held: 0, used: null });
   });
 
   test("admit a task together or not at all", async () => {
@@ -75,7 +75,7 @@ describe("rules", () => {
     await isHeld(await fleet.give(of("a")), "stop");
     const other = await fleet.give(of("b"));
     assert.equal((await worker.next()).task.id, other.id);
-    assert.equal((await rules.use("starts")).started, 1);
+    assert.equal((await rules.use("starts")).used.tasks, "1");
   });
 
   test("take an expired claim's place back, and its worker needs one to carry on", async () => {
@@ -105,7 +105,7 @@ describe("rules", () => {
     await world.advance(1_801_000);
     assert.equal((await worker.next()).task.id, third.id);
     await isHeld(fourth, "rate");
-    assert.deepEqual(await rules.use("rate"), { running: null, held: 1, started: 2 });
+    assert.deepEqual(await rules.use("rate"), { running: null, held: 1, used: { tasks: "2" } });
   });
 
   test("apply at once when they change, count the claims from before, and interrupt none", async () => {
@@ -179,12 +179,12 @@ describe("rules", () => {
     const [{ fleet, isHeld }, { server }] = [await ruled({}), world];
     const env = { MUSTER_URL: server.url, MUSTER_ADMIN_TOKEN: server.adminToken };
     const run = (line) => muster(line.split(" "), { env });
-    const set = "rule set each --per org --running 3 --tasks 60 --every 1m";
+    const set = "rule set each --per org --running 3 --use tasks=60 --every 1m";
     assert.match((await run(set)).stderr, /--owner/);
     assert.equal((await run(`${set} --owner ${fleet.owner.id}`)).code, 0);
     env.MUSTER_ADMIN_TOKEN = fleet.owner.token;
-    assert.match((await run("rules")).stdout, /each .* org +3 at once, 60 starts in 1 ?m/);
-    assert.equal(JSON.parse((await run("rule show each --value acme")).stdout).in_use.started, 0);
+    assert.match((await run("rules")).stdout, /each .* org +3 at once, tasks=60 in 1 ?m/);
+    assert.equal(JSON.parse((await run("rule show each --value acme")).stdout).in_use.used.tasks, "0");
     assert.equal((await run("rule delete each")).code, 0);
 
     const headers = { cookie: await cookieOf(server, fleet.owner.token), origin: server.url };

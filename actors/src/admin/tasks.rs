@@ -53,6 +53,7 @@ impl Admin {
         Ok(TaskReport {
             steps,
             step_count,
+            usage: tasks.usage(task).await?,
             logs: tasks.log_lines(task.id, None, inspector).await?,
             failed_step: task.view().failed_step,
             row: own.pop().ok_or(ErrorCode::NotFound)?,

@@ -15,6 +15,7 @@ mod input_schemas;
 mod interventions;
 mod ledger;
 mod messages;
+mod metering;
 mod negotiations;
 mod news;
 mod payments;
@@ -67,6 +68,7 @@ pub use self::ledger::LedgerStore;
 pub use self::messages::{
     Accepted, Mail, MessageFilter, MessageStore, NewMessage, Outcome, Party, Settle, Waiting, queued_bytes,
 };
+pub use self::metering::MeterStore;
 pub use self::negotiations::{NegotiationFilter, NegotiationStore};
 pub use self::news::NewsStore;
 pub use self::payments::PaymentStore;
@@ -424,6 +426,7 @@ pub trait Store:
     + WebhookStore
     + WorkStore
     + RuleStore
+    + MeterStore
     + WaitStore
     + StepStore
     + ConversationStore

@@ -203,7 +203,9 @@ impl Tasks {
             return Err(limit.refusal(ErrorCode::LimitReached).named(FIELD));
         }
         request.external_client = parent.external_client.clone().or(request.external_client);
-        if worker.id == parent.client || worker.owner.is_some() && worker.owner == parent.client_owner {
+        let is_same_owner =
+            worker.id == parent.client || worker.owner.is_some() && worker.owner == parent.client_owner;
+        if is_same_owner {
             request.tags = Some(request.tags.unwrap_or_default().inheriting(&parent.tags)?);
         }
         // An agent without an owner has no audience but its own pool.
@@ -213,7 +215,8 @@ impl Tasks {
         {
             request.provider_agent_id.get_or_insert(worker.id);
         }
-        let links = Links { conversation, ancestors, ..Links::default() };
+        let has_budget = is_same_owner && parent.budget_root().is_some();
+        let links = Links { conversation, ancestors, has_budget, ..Links::default() };
         let span = self.traces.for_child(parent);
         let child = span.instrument(self.build(worker, request, key, Some(links))).await?;
         self.admit(&child).await?;

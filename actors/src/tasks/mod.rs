@@ -9,6 +9,7 @@ pub mod children;
 pub mod conversations;
 mod end_user_shares;
 pub mod handoffs;
+mod metering;
 pub mod news;
 mod notes;
 mod parked;
@@ -118,7 +119,7 @@ impl Tasks {
         links: Option<Links>,
     ) -> Result<Task, Refusal> {
         request.check(&self.context.limits)?;
-        if request.tags.as_ref().is_some_and(|tags| !tags.is_empty()) {
+        if request.budget.is_some() || request.tags.as_ref().is_some_and(|tags| !tags.is_empty()) {
             // An older node would not pass them on to children and retries.
             self.context.require_records().await?;
         }

@@ -57,6 +57,7 @@ impl Tasks {
             checkpoint: checkpoint.as_ref(),
             records,
             conversation: conversation.as_ref().map(|conversation| conversation.name.as_str()),
+            check_budget: false,
         }))
     }
 }

@@ -81,6 +81,7 @@ impl Traces {
                 id: task.id,
                 caller,
                 capability,
+                conversation: task.queue.as_ref().and_then(|record| record.links.conversation),
                 status: task.status,
                 created_at: task.created_at,
                 ended_at: task.updated_at,
@@ -122,7 +123,8 @@ impl Tasks {
                 record.error.and_then(|error| error.parse::<ErrorType>().ok()).map(|kind| Json::of(&kind));
             StepView::of(record, ended, Some(task.ended_at), task.ended_at)
         };
-        exporter.export(task, &periods(&timeline), &steps.into_iter().map(view).collect::<Vec<_>>());
+        let used = self.context.store.task_usage(task.id, false).await?.own;
+        exporter.export(task, &periods(&timeline), &steps.into_iter().map(view).collect::<Vec<_>>(), &used);
         Ok(())
     }
 }

@@ -143,11 +143,7 @@ impl Selection {
 
 pub(super) fn tags_of(pairs: &[(String, String)]) -> Result<Map<String, Value>, RunError> {
     let tags: Map<_, _> = pairs.iter().map(|(name, value)| (name.clone(), value.as_str().into())).collect();
-    if tags.len() < pairs.len() {
-        Err("a task has one value for each tag, so give each name once".into())
-    } else {
-        Ok(tags)
-    }
+    if tags.len() < pairs.len() { Err("give each name once".into()) } else { Ok(tags) }
 }
 
 pub(super) fn shown_tags(tags: &Value) -> String {

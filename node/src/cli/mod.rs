@@ -25,6 +25,7 @@ mod store;
 mod task;
 mod task_report;
 mod top;
+mod usage;
 mod users;
 mod watch;
 
@@ -81,6 +82,8 @@ enum Command {
     /// Set, show or delete a rule, which limits an owner's tasks.
     #[command(subcommand)]
     Rule(rules::RuleCommand),
+    /// Add up what tasks have used, such as tokens and cost.
+    Usage(usage::Arguments),
     #[command(flatten)]
     Action(actions::ActionCommand),
     /// Check this machine and a configuration, without changing anything.
@@ -317,6 +320,7 @@ async fn execute(command: Command) -> Result<(), RunError> {
         Command::Task(command) => Box::pin(task::run(command)).await,
         Command::Bulk(command) => Box::pin(bulk::run(command)).await,
         Command::Rule(command) => Box::pin(rules::run(command)).await,
+        Command::Usage(arguments) => Box::pin(usage::run(arguments)).await,
         Command::Action(command) => Box::pin(actions::run(command)).await,
         Command::Doctor(arguments) => Box::pin(doctor::run(arguments)).await,
         Command::Bench(arguments) => Box::pin(bench::run(arguments)).await,

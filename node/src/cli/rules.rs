@@ -28,12 +28,18 @@ pub(super) enum RuleCommand {
         /// How many tasks workers may have at once; 0 is a pause.
         #[arg(long, value_name = "N")]
         running: Option<u32>,
-        /// How many tasks may start within --every.
-        #[arg(long, value_name = "N", requires = "every")]
-        tasks: Option<u32>,
-        /// The length of the window, such as 60s or 1h.
-        #[arg(long, value_name = "TIME", value_parser = window_ms)]
-        every: Option<i64>,
+        /// How much of a meter a period may have, such as cost=20; tasks=60 limits starts. It may be repeated.
+        #[arg(long = "use", value_name = "METER=AMOUNT", value_parser = name_and_value, requires = "every")]
+        amounts: Vec<(String, String)>,
+        /// The period: day, month, or the length of a sliding window, such as 60s.
+        #[arg(long, value_name = "TIME", value_parser = period)]
+        every: Option<(&'static str, Value)>,
+        /// The zone of a day or month, such as Europe/Berlin.
+        #[arg(long, value_name = "NAME")]
+        time_zone: Option<String>,
+        /// Make it a budget, whose tasks wait or fail once it is spent.
+        #[arg(long, value_parser = ["wait", "fail"])]
+        then: Option<String>,
         /// Let the values of --per take turns in a queue.
         #[arg(long, requires = "per")]
         fair: bool,
@@ -71,39 +77,58 @@ pub(super) const COLUMNS: &[Column] = &[
     ("PER", "/per", Text),
     ("LIMITS", "", With(limits)),
     ("RUNNING", "/in_use/running", Text),
-    ("STARTED", "/in_use/started", Text),
+    ("USED", "/in_use/used", With(shown_tags)),
     ("HELD", "/in_use/held", Text),
     ("OWNER", "/owner_id", Text),
 ];
 
 fn limits(rule: &Value) -> String {
-    let starts = rule["use"]["tasks"].as_u64().zip(rule["every_ms"].as_i64());
+    let sliding = rule["every_ms"].as_i64().map(|ms| format!("in {}", duration(ms)));
+    let period = sliding.or(rule["every"].as_str().map(|every| format!("a {every}")));
     let all = [
         rule["running"]
             .as_u64()
             .map(|most| if most == 0 { "paused".into() } else { format!("{most} at once") }),
-        starts.map(|(most, ms)| format!("{most} starts in {}", duration(ms))),
+        period.map(|period| format!("{} {period}", shown_tags(&rule["use"]))),
+        rule["then"].as_str().map(|then| format!("then {then}")),
         (rule["fair"] == true).then(|| "fair".into()),
         rule["exceptions"].as_object().map(|exceptions| format!("exceptions: {}", exceptions.len())),
     ];
     all.into_iter().flatten().collect::<Vec<String>>().join(", ")
 }
 
-fn window_ms(text: &str) -> Result<i64, &'static str> {
-    let text = text.trim();
-    duration_ms(text)
-        .or_else(|| duration_ms(&format!("{text}s")))
-        .ok_or("give a length of time, such as 60s or 1h")
+/// The field of a rule, with its value.
+fn period(text: &str) -> Result<(&'static str, Value), &'static str> {
+    let text = text.trim().to_lowercase();
+    if ["day", "month"].contains(&text.as_str()) {
+        return Ok(("every", text.into()));
+    }
+    let ms = duration_ms(&text).or_else(|| duration_ms(&format!("{text}s")));
+    Ok(("every_ms", ms.ok_or("give day, month, or a length of time such as 60s")?.into()))
 }
 
 pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
     let (target, method, query, body) = match command {
-        RuleCommand::Set { target, wanted, per, running, tasks, every, fair, exceptions } => {
-            let rule = json!({
-                "match": Some(tags_of(&wanted)?).filter(|tags| !tags.is_empty()),
-                "per": per, "running": running, "use": tasks.map(|tasks| json!({ "tasks": tasks })),
-                "every_ms": every, "fair": fair.then_some(true), "exceptions": exceptions,
+        RuleCommand::Set {
+            target,
+            wanted,
+            per,
+            running,
+            amounts,
+            every,
+            time_zone,
+            then,
+            fair,
+            exceptions,
+        } => {
+            let filled = |pairs: &[_]| tags_of(pairs).map(|map| Some(map).filter(|map| !map.is_empty()));
+            let mut rule = json!({
+                "match": filled(&wanted)?, "per": per, "running": running, "use": filled(&amounts)?,
+                "time_zone": time_zone, "then": then, "fair": fair.then_some(true), "exceptions": exceptions,
             });
+            if let Some((field, value)) = every {
+                rule[field] = value;
+            }
             (target, Method::PUT, String::new(), Some(rule))
         }
         RuleCommand::Show { target, value } => {

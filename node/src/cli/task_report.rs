@@ -41,6 +41,16 @@ pub(super) fn render(task: &Value, now: Timestamp) -> String {
         ("Tags", shown_tags(&task["tags"])),
         ("Input", text(&task["preview"])),
         ("Took", took(&task["duration_ms"])),
+        ("Usage", shown_tags(&task["usage"]["own"])),
+        (
+            "Whole tree",
+            shown_tags(
+                Some(&task["usage"]["tree"])
+                    .filter(|tree| **tree != task["usage"]["own"])
+                    .unwrap_or(&Value::Null),
+            ),
+        ),
+        ("Budget", shown_tags(&task["usage"]["budget"])),
         ("Error", text(&task["error_reason"])),
         ("Failed step", text(&task["failed_step"])),
     ];

@@ -66,7 +66,8 @@ pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Re
     let form = Form(form);
     let fields = fields_of(&form);
     let mut page = page_with(&fields);
-    let has_lost_status = form.field("status").is_some_and(|status| status != "open") && !fields.contains_key("status");
+    let has_lost_status =
+        form.field("status").is_some_and(|status| status != "open") && !fields.contains_key("status");
     if has_lost_status || form.field("agent_id").is_some() {
         let message = "The list's filter by agent or state does not apply here. Without it, an action takes more tasks than were listed.";
         page["problem"] = problem(&Refusal::invalid(message));

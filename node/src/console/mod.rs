@@ -16,6 +16,7 @@ pub mod session;
 mod steps;
 mod task;
 mod templates;
+mod usage;
 
 use axum::response::{Html, IntoResponse, Redirect, Response};
 use axum::routing::{any, get};

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::charts::charts;
 use super::content::document;
-use super::{bulk, chat, rules, steps, task};
+use super::{bulk, chat, rules, steps, task, usage};
 use crate::app::App;
 use crate::config::OPEN_REGISTRATION;
 use crate::http::answer::{Refused, write_cursor};
@@ -41,6 +41,7 @@ pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
         ["search"] => pages.search(&query).await?,
         ["try"] => json!({ "view": "try", "title": "Try it" }),
         ["bulk"] => Box::pin(bulk::page(app, who, uri)).await?,
+        ["usage"] => Box::pin(usage::page(app, who, uri)).await?,
         ["users"] => pages.users(&query).await?,
         ["nodes"] => pages.nodes().await?,
         ["agents", id] => pages.agent(path_id(id)?).await?,

@@ -21,7 +21,8 @@ use crate::typed_answer::read_answer;
 pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, Refused> {
     let (report, task, roles) = report::load(app, who, id).await?;
     let owner = app.core.streams.owner(id).await?.filter(|_| who.user().is_none());
-    let view = task.view();
+    let (view, usage) = (task.view(), &report.usage);
+    let by_step: Vec<String> = usage.steps.iter().map(|(name, used)| format!("{name}: {used}")).collect();
     Ok(json!({
         "view": "task", "title": "Task", "task": report.row, "sections": [],
         "may_steer": roles.contains(&Role::Client),
@@ -36,6 +37,9 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
         },
         "facts": [
             ["Failed step", view.failed_step], ["Version", view.version.map(|version| version.to_string())],
+            ["Usage", usage.own.to_string()], ["By step", by_step.join("; ")],
+            ["With its children", (usage.tree != usage.own).then(|| usage.tree.to_string())],
+            ["Budget", usage.budget.as_ref().map(ToString::to_string)],
             ["Progress", view.progress_message], ["Price", view.price],
             ["Escrow", view.price.map(|_| view.escrow)], ["Stream's node", owner.map(|node| node.name)],
         ],

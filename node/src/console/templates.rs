@@ -17,6 +17,7 @@ static TEMPLATES: LazyLock<Result<Environment<'static>, minijinja::Error>> = Laz
     templates.add_template("layout.html", include_str!("templates/layout.html"))?;
     templates.add_template("forms.html", include_str!("templates/forms.html"))?;
     templates.add_template("bulk.html", include_str!("templates/bulk.html"))?;
+    templates.add_template("usage.html", include_str!("templates/usage.html"))?;
     templates.add_template("try.html", include_str!("templates/try.html"))?;
     templates.add_template("live.html", include_str!("templates/live.html"))?;
     templates.add_template("table.html", include_str!("templates/table.html"))?;

@@ -30,6 +30,7 @@ pub mod idempotency;
 pub mod keys;
 pub mod ledger;
 pub mod messages;
+pub mod metering;
 pub mod namespaces;
 pub mod negotiations;
 pub mod operations;
@@ -163,9 +164,11 @@ fn work(routes: Routes) -> Routes {
         .endpoint(endpoints!(steps::list_parked))
         .endpoint(endpoints!(steps::replay))
         .endpoint(endpoints!(steps::create_children))
+        .endpoint(endpoints!(metering::show_task_usage, metering::report_usage))
         .endpoint_with(endpoints!(states::read_state, states::keep_state), STATE)
         .endpoint_with(endpoints!(tasks::list_messages, tasks::add_message), ALSO_END_USER)
         .area("rules", ALSO_OPERATOR)
+        .endpoint(endpoints!(metering::sum_usage))
         .endpoint(endpoints!(rules::list_rules))
         .endpoint(endpoints!(rules::show_rule, rules::set_rule, rules::remove_rule))
         .area("conversations", ALSO_END_USER)

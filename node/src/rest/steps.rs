@@ -32,7 +32,7 @@ async fn check_visible(app: &App, caller: &Caller, task: &Task) -> Result<(), Re
     Err(ErrorCode::NotFound.into())
 }
 
-async fn visible(app: &App, caller: &Caller, id: TaskId) -> Result<Task, Refused> {
+pub(super) async fn visible(app: &App, caller: &Caller, id: TaskId) -> Result<Task, Refused> {
     let task = app.core.tasks.get_without_input(id).await?;
     check_visible(app, caller, &task).await.map(|()| task)
 }

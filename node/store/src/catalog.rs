@@ -61,6 +61,8 @@ pub const TABLES: &[Table] = &[
     table("handoffs", &[OF_TASK]),
     table("task_tags", &[OF_TASK]),
     table("retried_tasks", &[OF_TASK]),
+    table("task_usage", &[OF_TASK]),
+    table("budget_usage", &[OF_TASK]),
     table("timeline", &[OF_TASK]),
     table("notes", &[OF_TASK, WithAccount("task, id", "coalesce(from_agent, from_user) = ANY(?1)")]),
     table("streams", &[OF_TASK]),

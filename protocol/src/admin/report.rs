@@ -8,6 +8,7 @@ use super::stored::TaskRow;
 use crate::base::json::Json;
 use crate::step_records::log::LogLine;
 use crate::tasks::lifecycle::periods::Period;
+use crate::tasks::metering::view::TaskUsage;
 use crate::tasks::questions::Question;
 use crate::tasks::steps::view::StepView;
 
@@ -36,6 +37,7 @@ pub struct TaskReport {
     /// The newest 200, and older ones that failed or were left behind.
     pub steps: Vec<StepView>,
     pub step_count: u64,
+    pub usage: TaskUsage,
     /// The handler's log, as far as the caller may see it.
     pub logs: Vec<LogLine>,
     /// The name of the step whose error has ended the task.

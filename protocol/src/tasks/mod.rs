@@ -1,4 +1,4 @@
-//! Tasks: their lifecycle, data channels, escrow, hirings, work queues, rules, questions, conversations and notifications.
+//! Tasks: their lifecycle, data channels, escrow, hirings, work queues, rules, usage, questions, conversations and notifications.
 
 pub mod bulk;
 pub mod channel;
@@ -8,6 +8,7 @@ pub mod escrow;
 pub mod fixture;
 pub mod hiring;
 pub mod lifecycle;
+pub mod metering;
 pub mod news;
 pub mod outcome;
 pub mod questions;

@@ -144,7 +144,10 @@ impl Tags {
     /// Checks the tags that a filter or a rule looks for, which may be implied ones.
     pub fn check_wanted(&self, field: &'static str) -> Result<(), Refusal> {
         if self.0.get(CONVERSATION).is_some_and(|id| id.parse::<ConversationId>().is_err()) {
-            return Err(invalid(field, "must have a conversation's id, which its turns show as conversation_id"));
+            return Err(invalid(
+                field,
+                "must have a conversation's id, which its turns show as conversation_id",
+            ));
         }
         if self.iter().filter(|(name, _)| !IMPLIED.contains(name)).count() > TAGS_MAX {
             return Err(invalid(field, format!("a task has at most {TAGS_MAX} tags, its parent's included")));

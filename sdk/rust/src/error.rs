@@ -73,6 +73,13 @@ impl Error {
         Self::new(message).into_fatal()
     }
 
+    /// Fails a task without another try, with a text that its end user is shown.
+    #[must_use]
+    #[track_caller]
+    pub fn for_user(message: impl fmt::Display) -> Self {
+        Self::fatal(&message).with_details(json!({ "user_message": message.to_string() }))
+    }
+
     /// Fails this try of a [`Worker`](crate::Worker)'s task. The next begins after that time.
     #[must_use]
     #[track_caller]
@@ -188,6 +195,9 @@ impl Error {
         let mut details = json!({ "traceback": traceback });
         if let Some(step) = step {
             details["step"] = step.into();
+        }
+        if self.code.is_none() && self.details["user_message"].is_string() {
+            details["user_message"] = self.details["user_message"].clone();
         }
         if matches!(self.code(), Some("invalid_input" | "invalid_output")) {
             details["field"] = self.details()["field"].clone();

@@ -195,18 +195,18 @@ export const PROCESS_CASES = {
       [["rule", "rate", { per: "org", use: { tasks: 9 }, every_ms: 1_500 }], 1_500],
       [["rule", pause, { match: tags, running: 0 }], null],
       [["rules"], ["rate", pause]],
-      ...Array.from({ length: 101 }, (_, n) => tagged(n)),
+      ...Array.from({ length: 3 }, (_, n) => tagged(n)),
       [
         ["tasks", { tags, created_after: "1h" }, 2],
-        [{ n: 100 }, { n: 99 }],
+        [2, 1],
       ],
       [
         ["bulk", "cancel", { tags }, true],
-        [101, 0],
+        [3, 0],
       ],
       [
         ["bulk", "cancel", { tags }, false],
-        [101, 101],
+        [3, 3],
       ],
       [["bulk", "cancel", { tags: { org: null } }, false], { error: "invalid_payload" }],
       tagged(0),

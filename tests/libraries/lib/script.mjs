@@ -62,6 +62,9 @@ const INSTRUCTIONS = {
   recent: async (task, bound) =>
     (await task.history(typeof bound === "string" ? { after: bound } : { last: bound })).map(({ text }) => text),
   place: (task) => [task.conversation, task.metadata.org],
+  use: (task, amounts) => task.use(amounts),
+  acquire: (task, amounts) => task.acquire(amounts),
+  sorry: (_, userMessage) => Promise.reject(new muster.Fatal("private", { userMessage })),
   tag: (task, name) => task.tags[name],
   fields: (task) => [task.text, task.attempt, task.user, task.claims.plan],
   all: (task, ...branches) => Promise.all(branches.map((branch) => run(task, branch))),

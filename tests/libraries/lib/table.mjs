@@ -4,8 +4,9 @@ import { describe, test } from "node:test";
 import { HANDLER_CASES } from "./handler-cases.mjs";
 import { PROCESS_CASES } from "./process-cases.mjs";
 import { onNode } from "./project.mjs";
+import { USAGE_CASES } from "./usage-cases.mjs";
 
-export function runTable(language, cases = { ...HANDLER_CASES, ...PROCESS_CASES }) {
+export function runTable(language, cases = { ...HANDLER_CASES, ...USAGE_CASES, ...PROCESS_CASES }) {
   describe(`the library: ${language}`, { concurrency: 3 }, () => {
     const open = onNode();
     for (const [name, check] of Object.entries(cases))

@@ -41,10 +41,12 @@ async function request(instructions) {
     discover: async (capability) => (await muster.discover(capability)).map(({ online }) => online),
     token: (user, target, claims) => muster.userToken(user, { targets: [target], claims }),
     taggedToken: (user, target, tags) => muster.userToken(user, { targets: [target], tags }),
-    tasks: async (filter, limit) => (await muster.tasks({ ...filter, limit })).map(({ input }) => input),
+    tasks: async (filter, limit) => (await muster.tasks({ ...filter, limit })).map(({ input }) => input.n),
     bulk: (action, filter, dryRun) =>
       muster.bulk(action, { ...filter, dryRun }).then(({ matching, done }) => [matching, done]),
     rule: async (name, rule) => (await muster.rule(name, rule)).every_ms,
+    usage: (query) => muster.usage(query),
+    treeUsage: async () => (await task.usage()).tree,
     rules: async () => (await muster.rules()).map(({ name }) => name),
     deleteRule: (name) => muster.deleteRule(name),
   };
@@ -68,5 +70,7 @@ if (Array.isArray(settings)) {
   await host({ [settings.className]: Scripted }, { key }).ready;
   console.error("Serving");
 } else {
-  await new Worker({ key, drainTimeoutMs: settings.drainMs }).task(settings.capability, settings, handler).run();
+  const { capability, drainMs, slots, version, continues, timeoutMs } = settings;
+  const options = { slots, version, continues, timeoutMs };
+  await new Worker({ key, drainTimeoutMs: drainMs }).task(capability, options, handler).run();
 }

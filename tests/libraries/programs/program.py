@@ -96,6 +96,12 @@ async def execute(task, instruction):
             return [message["text"] for message in history]
         case ["place"]:
             return [task.conversation, task.metadata.get("org")]
+        case "use", amounts:
+            await task.use(**amounts)
+        case "acquire", amounts:
+            await task.acquire(**amounts)
+        case "sorry", message:
+            raise muster_agents.Fatal("private", user_message=message)
         case "tag", name:
             return task.tags.get(name)
         case ["fields"]:
@@ -202,13 +208,17 @@ class Caller:
             case "taggedToken", user, target, tags:
                 return self.muster.user_token(user, targets=[target], tags=tags)
             case "tasks", filter, limit:
-                return [task["input"] for task in self.muster.tasks(limit=limit, **filter)]
+                return [task["input"]["n"] for task in self.muster.tasks(limit=limit, **filter)]
             case "bulk", action, filter, dry_run:
                 result = self.muster.bulk(action, dry_run=dry_run, **filter)
                 return [result.matching, result.done]
             case "rule", name, rule:
                 every = {"every": rule.pop("every_ms") / 1000} if "every_ms" in rule else {}
                 return self.muster.rule(name, **rule, **every).get("every_ms")
+            case "usage", query:
+                return self.muster.usage(**query)
+            case ["treeUsage"]:
+                return self.task.usage()["tree"]
             case ["rules"]:
                 return [rule["name"] for rule in self.muster.rules()]
             case "deleteRule", name:

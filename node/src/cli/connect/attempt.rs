@@ -145,6 +145,7 @@ impl Attempt {
             Protocol::AiSdk => (server.url.clone(), ai_sdk::decoder::exchange(claimed)),
             Protocol::AgUi => (server.url.clone(), ag_ui::decoder::exchange(claimed)),
             Protocol::Openai => {
+                self.claim.acquire(serde_json::json!({ "requests": 1 })).await.map_err(refused)?;
                 let model = model.as_deref().or(self.claim.task()["capability"].as_str()).unwrap_or_default();
                 (server.completions_url(), openai::decoder::exchange(claimed, model))
             }
@@ -169,6 +170,9 @@ impl Attempt {
             let next = tokio::time::sleep(JOIN_FOR);
             let has_deltas = reads.iter().flatten().any(|part| part.text.is_some());
             self.remote_task = reads.iter().flatten().find_map(remote_task).or(self.remote_task.take());
+            for used in reads.iter().flatten().filter_map(openai::decoder::used_tokens).collect::<Vec<_>>() {
+                self.claim.report(used).await.map_err(refused)?;
+            }
             for chunk in chunks(reads.drain(..).flatten()) {
                 self.send("stream_chunk", chunk.with("idempotency_key", &self.claim.next_key())).await?;
             }

@@ -11,6 +11,7 @@ use muster_protocol::tasks::fixture::TaskBuilder;
 use muster_protocol::tasks::lifecycle::event::{Act, Event, Report, Wait, Worker};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::lifecycle::state::Phase;
+use muster_protocol::tasks::metering::amounts::{ONE, TASKS};
 use muster_protocol::tasks::queues::batch::{Batch, FreeWorker};
 use muster_protocol::tasks::queues::planner::Scan;
 use muster_protocol::tasks::queues::position::START;
@@ -40,6 +41,10 @@ struct World {
     /// By a rule and a value of its tag: when tasks have started.
     starts: HashMap<(String, Option<String>), Vec<Timestamp>>,
     has_limited: bool,
+}
+
+fn starts_max(rule: &Rule, value: Option<&str>) -> Option<usize> {
+    rule.amounts_for(value).get(TASKS).map(|micros| (micros / ONE) as usize)
 }
 
 fn task_of(job: &Job) -> &Task {
@@ -158,16 +163,12 @@ impl World {
             job.work.phase == Phase::Claimed && before.is_none_or(|job| job.work.phase != Phase::Claimed);
         for (name, rule) in &self.rules {
             let Some(value) = value_for(rule, job) else { continue };
-            let limits = rule.limits_for(value.as_deref());
-            if let Some(most) = limits.running.filter(|_| is_new) {
+            if let Some(most) = rule.running_for(value.as_deref()).filter(|_| is_new) {
                 assert!(self.running(rule, &value) <= most as usize, "{name} is exceeded by {:?}", job.id);
             }
-            if let Some(amounts) = limits.amounts.filter(|_| is_start) {
+            if let Some(most) = starts_max(rule, value.as_deref()).filter(|_| is_start) {
                 self.starts.entry((name.clone(), value.clone())).or_default().push(self.now);
-                assert!(
-                    self.started(name, &value, WINDOW_MS) <= amounts.tasks as usize,
-                    "{name} is exceeded"
-                );
+                assert!(self.started(name, &value, WINDOW_MS) <= most, "{name} is exceeded");
             }
         }
     }
@@ -193,11 +194,11 @@ impl World {
         for job in self.jobs.values().filter(|job| job.is_limited()) {
             let is_full = |(name, rule): (&String, &Rule)| {
                 let Some(value) = value_for(rule, job) else { return false };
-                let limits = rule.limits_for(value.as_deref());
                 let started = self.started(name, &value, WINDOW_MS + WINDOW_MS / 100);
-                limits.running.is_some_and(|most| self.running(rule, &value) >= most as usize)
+                rule.running_for(value.as_deref())
+                    .is_some_and(|most| self.running(rule, &value) >= most as usize)
                     || job.work.attempt == 0
-                        && limits.amounts.is_some_and(|most| started >= most.tasks as usize)
+                        && starts_max(rule, value.as_deref()).is_some_and(|most| started >= most)
             };
             assert!(self.rules.iter().any(is_full), "{:?} fits, and waits: {:?}", task_of(job), self.rules);
         }

@@ -52,3 +52,24 @@ CREATE TABLE wait_lanes (
 ) STRICT, WITHOUT ROWID;
 CREATE INDEX wait_lanes_by_allowance ON wait_lanes (allowance, served_at);
 CREATE INDEX wait_lanes_by_owner ON wait_lanes (owner);
+
+-- One row for each meter of a report, in millionths. `owner` is the user of the task's client, or else that client.
+CREATE TABLE task_usage (
+    task BLOB NOT NULL,
+    report BLOB NOT NULL,
+    meter TEXT NOT NULL,
+    amount INTEGER NOT NULL,
+    step TEXT,
+    owner BLOB NOT NULL,
+    at INTEGER NOT NULL,
+    PRIMARY KEY (task, report, meter)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX task_usage_by_owner ON task_usage (owner, at);
+
+-- What the tree of a root with a budget has used of that budget's meters.
+CREATE TABLE budget_usage (
+    task BLOB NOT NULL,
+    meter TEXT NOT NULL,
+    amount INTEGER NOT NULL,
+    PRIMARY KEY (task, meter)
+) STRICT, WITHOUT ROWID;

@@ -95,8 +95,12 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
     );
     let tags =
         new().flat_map(|(_, task)| task.tags.iter().map(|(name, value)| (tag_id(name, value), task.id)));
-    let errors = jobs.iter().filter(|job| job.has_just_ended()).filter_map(|job| job.task()?.error.as_ref().zip(Some(job.id)));
-    let errors = errors.flat_map(|(error, task)| error_tag_ids(error).into_iter().map(move |tag| (tag, task)));
+    let errors = jobs
+        .iter()
+        .filter(|job| job.has_just_ended())
+        .filter_map(|job| job.task()?.error.as_ref().zip(Some(job.id)));
+    let errors =
+        errors.flat_map(|(error, task)| error_tag_ids(error).into_iter().map(move |tag| (tag, task)));
     writes.add(
         "INSERT INTO task_tags (tag, task) VALUES (?1, ?2) ON CONFLICT DO NOTHING",
         tags.chain(errors).map(|(tag, task)| Vec::from(values![tag, task])),

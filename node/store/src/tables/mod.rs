@@ -21,6 +21,7 @@ mod jobs;
 pub(crate) mod ledger;
 pub(crate) mod lists;
 pub(crate) mod messages;
+mod metering;
 pub(crate) mod negotiations;
 pub(crate) mod news;
 mod outcomes;

@@ -5,13 +5,13 @@ pub mod batch;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{RuleStore, StoreError, StoreResult};
+use muster_actors::ports::store::{COUNTED_MAX, RuleStore, StoreError, StoreResult};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::rules::allowance::{AllowanceState, Bound};
 use muster_protocol::tasks::rules::rule::{Rule, RuleUse, RuleView};
-use muster_protocol::tasks::rules::rulebook::{AllowanceIds, Meter, RuleSet, Rulebook, needs_of};
+use muster_protocol::tasks::rules::rulebook::{AllowanceIds, RUNNING, RuleSet, Rulebook, needs_of};
 use parking_lot::Mutex;
 
 use super::task_columns::{WITHOUT_INPUT, read_task};
@@ -42,6 +42,9 @@ impl RuleCache {
     /// Reads what has changed. The rules then stay as they are until the transaction ends.
     pub async fn refresh(&self, sql: &Sql<'_>) -> Result<Arc<Rulebook>, Failure> {
         let version = sql.one(&format!("SELECT {VERSION}"), &[], |row| row.take()).await?;
+        if version == self.get().version {
+            return Ok(self.get());
+        }
         // The version falls when an owner is erased, or a standby takes over that lacks a change.
         let mut rules = Some(self.get()).filter(|known| known.version <= version).unwrap_or_default();
         let changed = "SELECT owner, document FROM rule_sets WHERE version > ?1";
@@ -92,9 +95,15 @@ async fn change(
         VALUES (?1, greatest((SELECT coalesce(max(version), 0) + 1 FROM rule_sets), ?2), ?3)
         ON CONFLICT (owner) DO UPDATE SET version = excluded.version, document = excluded.document";
     sql.execute(upsert, &values![owner, now.unix_ms() * 1_000, document]).await?;
+    if let Some(deleted) = before.as_ref().filter(|_| rule.is_none()) {
+        for meter in deleted.meters().into_iter().chain([RUNNING]) {
+            let [first, last] = AllowanceIds::of(owner, name, deleted, meter).range();
+            sql.execute("DELETE FROM allowances WHERE id BETWEEN ?1 AND ?2", &values![first, last]).await?;
+        }
+    }
     let counted = |rule: &Rule| rule.limits_running().then(|| (rule.wanted.clone(), rule.per.clone()));
     if before.as_ref().and_then(counted) != rule.and_then(counted) {
-        Box::pin(recount_claims(sql, owner, name, before.as_ref(), rule)).await?;
+        Box::pin(recount_claims(sql, owner, name, before.as_ref(), rule, now)).await?;
     }
     if sql.execute("UPDATE wait_lanes SET allowance = ?1 WHERE owner = ?1", &values![owner]).await? > 0 {
         let state = Json::of(&AllowanceState::default());
@@ -109,9 +118,10 @@ async fn recount_claims(
     name: &str,
     before: Option<&Rule>,
     rule: Option<&Rule>,
+    now: Timestamp,
 ) -> Result<(), Failure> {
     if let Some(before) = before {
-        let [first, last] = AllowanceIds::of(owner, name, before, Meter::Running).range();
+        let [first, last] = AllowanceIds::of(owner, name, before, RUNNING).range();
         sql.execute("DELETE FROM rule_claims WHERE allowance BETWEEN ?1 AND ?2", &values![first, last])
             .await?;
     }
@@ -122,8 +132,9 @@ async fn recount_claims(
     );
     let mut rows = Vec::new();
     for task in sql.many(&claimed, &values![owner], read_task).await? {
-        let needs =
-            needs_of(name, rule, &task).into_iter().filter(|need| matches!(need.bound, Bound::Running(_)));
+        let needs = needs_of(name, rule, &task, now)
+            .into_iter()
+            .filter(|need| matches!(need.bound, Bound::Running(_)));
         rows.extend(needs.map(|need| Vec::from(values![need.allowance, task.id])));
     }
     sql.each(batch::INSERT_CLAIM, &rows).await.map(drop)
@@ -138,26 +149,27 @@ pub async fn view(
     now: Timestamp,
 ) -> Result<RuleView, Failure> {
     let is_single = value.is_some() || rule.per.is_none();
-    let [running, starts] = [Meter::Running, Meter::Starts].map(|meter| {
-        let ids = AllowanceIds::of(owner, &name, &rule, meter);
-        if is_single { [ids.for_value(value); 2] } else { ids.range() }
-    });
     let held = counting(
-        "work WHERE turn IS NOT NULL AND lane = ANY(ARRAY(SELECT lane FROM wait_lanes
-            WHERE allowance BETWEEN ?1 AND ?2 OR allowance BETWEEN ?3 AND ?4))",
+        "work WHERE turn IS NOT NULL AND lane = ANY(ARRAY(SELECT lane FROM wait_lanes WHERE allowance BETWEEN ?1 AND ?2))",
     );
     let query = format!(
         "SELECT (SELECT count(*) FROM rule_claims WHERE allowance BETWEEN ?1 AND ?2), ({held}),
-            (SELECT state FROM allowances WHERE id = ?3)"
+            (SELECT state FROM allowances WHERE id = ?1)"
     );
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, batch::read_state(row.cell()?)));
-    let asked = values![running[0], running[1], starts[0], starts[1]];
-    let (running, held, state): (u64, u64, AllowanceState) = sql.one(&query, &asked, read).await?;
-    let in_use = RuleUse {
-        running: rule.limits_running().then_some(running),
-        held,
-        started: rule.every_ms.filter(|_| is_single).map(|every_ms| state.starts.total(every_ms, now)),
-    };
+    let mut in_use = RuleUse::default();
+    for meter in rule.meters().into_iter().chain(rule.limits_running().then_some(RUNNING)) {
+        let ids = AllowanceIds::of(owner, &name, &rule, meter);
+        let [first, last] = if is_single { [ids.for_value(value); 2] } else { ids.range() };
+        let (running, held, state): (u64, u64, AllowanceState) =
+            sql.one(&query, &values![first, last], read).await?;
+        in_use.held = (in_use.held + held).min(COUNTED_MAX);
+        if meter == RUNNING {
+            in_use.running = Some(running);
+        } else if let Some(period) = rule.period(now).filter(|_| is_single) {
+            in_use.used.get_or_insert_default().add(meter.to_owned(), state.window.total(period, now));
+        }
+    }
     Ok(RuleView { name, owner_id: owner, rule, in_use })
 }
 

@@ -51,6 +51,17 @@ fn options(claimed: &Claimed) -> Object {
     options.without(&["tools"]).with("tools", &Some(tools).filter(|tools| !tools.is_empty()))
 }
 
+/// The meters of the tokens that a part reports, if it is the summary of a response.
+#[must_use]
+pub fn used_tokens(part: &Part) -> Option<serde_json::Value> {
+    let usage = OPENAI.event(part)?.object("usage");
+    let [input, output] =
+        ["prompt_tokens", "completion_tokens"].map(|name| usage.json(name).parse::<u32>().ok());
+    let (input, output) = input.or(output).map(|_| (input.unwrap_or(0), output.unwrap_or(0)))?;
+    let tokens = u64::from(input) + u64::from(output);
+    Some(serde_json::json!({ "input_tokens": input, "output_tokens": output, "tokens": tokens }))
+}
+
 fn refusal(text: &str) -> Part {
     OPENAI.with_extra(Part::of_text(text.into()).with("id", REFUSAL), object! { "field": REFUSAL })
 }

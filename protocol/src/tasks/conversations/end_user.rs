@@ -17,10 +17,11 @@ use crate::base::time::Timestamp;
 use crate::base::unknown_fields;
 use crate::limits::rate_limiter::Rate;
 use crate::limits::{Limit, Limits};
+use crate::tasks::metering::budget::BUDGET_SPENT;
 use crate::tasks::queues::id_of;
 use crate::tasks::queues::terms::QueueRecord;
-use crate::tasks::tags::{self, Tags};
-use crate::tasks::task::{Ending, Task, TaskRequest};
+use crate::tasks::tags::{self, Tags, error_type};
+use crate::tasks::task::{Ending, Task, TaskRequest, cause_of};
 
 const TARGETS_MAX: usize = 100;
 const TURNS_PER_MINUTE: u32 = 20;
@@ -157,7 +158,7 @@ impl EndUserSettings {
     pub fn has_only_released_fields(&self) -> bool {
         let has_shares =
             self.stored_bytes_max.or(self.open_turns_max).is_some() || self.requests_max.is_some();
-        let has_tags = self.task().is_ok_and(|task| task.tags.is_some());
+        let has_tags = self.task().is_ok_and(|task| task.tags.is_some() || task.budget.is_some());
         let is_released =
             |provider: &IdentityProvider| provider.audience_claim.is_none() && provider.tags.is_none();
         !has_shares && !has_tags && self.jwks.as_ref().is_none_or(is_released)
@@ -358,12 +359,26 @@ pub fn general_ending(ending: Ending) -> Ending {
 #[must_use]
 pub fn general_error(error: &Json) -> Json {
     #[derive(Deserialize)]
-    struct Typed {
-        r#type: String,
+    struct Error {
+        details: Details,
     }
-    let kind = error.parse().map_or_else(|_| "failed".to_owned(), |Typed { r#type }| r#type);
+    #[derive(Deserialize)]
+    struct Details {
+        user_message: String,
+    }
+    let Ok(Error { details }) = cause_of(error).parse() else { return bare_error(error) };
+    Json::of(
+        &json!({ "type": error_type(error).unwrap_or("failed".into()), "message": details.user_message }),
+    )
+}
+
+/// An error without anything that a worker has written, except its type.
+#[must_use]
+pub fn bare_error(error: &Json) -> Json {
+    let kind = error_type(error).unwrap_or("failed".into());
     let message = match kind.as_str() {
         "cancelled" | "superseded" => "The answer was stopped.",
+        BUDGET_SPENT => "The budget for this is spent.",
         _ => "The answer could not be completed.",
     };
     Json::of(&json!({ "type": kind, "message": message }))

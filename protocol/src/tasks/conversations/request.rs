@@ -10,6 +10,8 @@ use crate::base::json::{Json, LossyString, given, read_object};
 use crate::limit;
 use crate::limits::Limits;
 use crate::streams::part::{Part, PartKind};
+use crate::tasks::metering::amounts::Amounts;
+use crate::tasks::metering::budget::IfSpent;
 use crate::tasks::queues::terms::Priority;
 use crate::tasks::tags::Tags;
 use crate::tasks::task::{Task, TaskRequest, check_document};
@@ -98,6 +100,9 @@ macro_rules! turn_request {
 turn_request! {
     metadata: Json,
     tags: Tags,
+    budget: Amounts,
+    if_spent: IfSpent,
+    user_budget_max: Amounts,
     max_price: Amount,
     price: Amount,
     #[schema(value_type = Option<String>)]

@@ -128,6 +128,10 @@ pub enum Signal {
     Limit { lane: Lane, rule: String },
     /// The rules have room, so the task returns to its lane.
     Admit,
+    /// This task of the root's tree has found the budget spent after so many grants.
+    Stopped { task: TaskId, grants: u32, question: Box<Question> },
+    /// The budget that has stopped the task has changed.
+    Resume,
 }
 
 impl Act {
@@ -328,6 +332,8 @@ pub enum Effect {
     Limited(String),
     /// A task that has waited for a rule is back in its queue.
     Admitted,
+    /// These tasks need no longer wait for this root's budget.
+    Resumed(Vec<TaskId>),
     Part(ServerPart),
     Checkpoint(NewCheckpoint),
     /// Store what this agent has written.

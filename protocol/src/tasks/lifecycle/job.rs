@@ -1,12 +1,14 @@
 //! A job joins a state with its subject: a task, whose record follows that state, or a group message at `/v1`.
 
+mod assignment;
 mod place;
 mod records;
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
+pub use self::assignment::Assignment;
 use super::event::{Act, Effect, Event, Reason, Signal, Wait};
 use super::machine::DEADLINE_EXCEEDED;
 use super::state::{Claim, Hold, Phase, Policy, Work};
@@ -15,7 +17,6 @@ use crate::base::ids::{AppId, ConversationId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::money::ledger::Entry;
-use crate::step_records::record::RecordPage;
 use crate::tasks::channel::{Checkpoint, Percent, Progress};
 use crate::tasks::lifecycle::machine::{INPUT_EXPIRED, claim_lost};
 use crate::tasks::lifecycle::waits::Links;
@@ -24,7 +25,7 @@ use crate::tasks::queues::terms::{DAY_MS, QueueAudience, QueueRecord};
 use crate::tasks::queues::{Lane, NOBODY, position};
 use crate::tasks::steps::retry::Inheritance;
 use crate::tasks::steps::versions::Recorded;
-use crate::tasks::task::{Task, TaskAction, TaskStatus, TaskView};
+use crate::tasks::task::{Task, TaskAction, TaskStatus};
 
 const WORKERS_MAX: usize = 32;
 /// How long a message waits for its group, and a group for its members.
@@ -90,27 +91,8 @@ pub struct Job {
     pub inheritance: Option<Arc<Inheritance>>,
     /// The name of a turn's conversation, if a batch has locked that.
     pub conversation_name: Option<String>,
-}
-
-/// A claim, as its worker gets it.
-#[derive(Serialize, utoipa::ToSchema)]
-pub struct Assignment<'a> {
-    /// The task, including its input.
-    pub task: TaskView<'a>,
-    /// The attempt number to pass in calls about this claim.
-    pub attempt: u32,
-    /// When the claim ends without a further call; `null` on a socket.
-    pub lease_expires_at: Option<Timestamp>,
-    /// The last chunk of earlier attempts; 0 when there is none.
-    pub last_seq: u64,
-    /// The last checkpoint of earlier attempts.
-    pub checkpoint: Option<&'a Checkpoint>,
-    /// The first page of the task's step records, if it has any.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub records: Option<RecordPage>,
-    /// The name of a turn's conversation.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub conversation: Option<&'a str>,
+    /// Whether a batch has found a rule for it that fails when it is spent.
+    pub has_failing_budget: bool,
 }
 
 impl Job {
@@ -132,6 +114,7 @@ impl Job {
             checkpoint: None,
             inheritance: None,
             conversation_name: None,
+            has_failing_budget: false,
         }
     }
 
@@ -293,20 +276,6 @@ impl Job {
     #[must_use]
     pub fn record(&self) -> Option<&QueueRecord> {
         self.task()?.queue.as_deref()
-    }
-
-    /// The payload for the worker that claimed the task.
-    #[must_use]
-    pub fn assignment(&self) -> Option<Assignment<'_>> {
-        Some(Assignment {
-            task: self.task()?.view(),
-            attempt: self.work.attempt,
-            lease_expires_at: self.work.lease_expires_at(),
-            last_seq: self.last_seq.filter(|_| self.work.attempt > 1).unwrap_or(0),
-            checkpoint: self.checkpoint.as_ref(),
-            records: None,
-            conversation: self.conversation_name.as_deref(),
-        })
     }
 
     /// Applies an event.

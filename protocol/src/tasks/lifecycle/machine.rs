@@ -1,6 +1,7 @@
 //! The state machine of a job. Timeouts apply first, as of when they fell due, so the result does not depend on
 //! when the job is next read.
 
+mod budget;
 mod continuing;
 mod ending;
 mod waiting;
@@ -197,6 +198,7 @@ impl Step<'_> {
         self.work.claim = Some(Claim::new(agent, socket.map(|socket| socket.id), hold, self.now));
         self.work.refusal = None;
         self.work.version = None;
+        self.work.waits.is_resumed = false;
         self.effects.push(Effect::Claimed(agent));
     }
 

@@ -25,9 +25,11 @@ pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
         Effect::Answered { answer, by, descendant: None } => {
             to_ancestors(Signal::Answer(renamed(answer, forwarded_id(job.id, &answer.question)), *by))
         }
-        Effect::Answered { answer, by, descendant: Some(task) } => {
+        // The question of a root's own budget has no other side.
+        Effect::Answered { answer, by, descendant: Some(task) } if *task != job.id => {
             vec![(*task, Signal::Answer(renamed(answer, original_id(&answer.question).to_owned()), *by))]
         }
+        Effect::Resumed(tasks) => tasks.iter().map(|task| (*task, Signal::Resume)).collect(),
         Effect::QuestionsWithdrawn => to_ancestors(Signal::Withdraw(job.id)),
         Effect::Steps(_, writes) => {
             let children = writes.withdrawn().filter_map(|record| record.child);

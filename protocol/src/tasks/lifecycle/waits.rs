@@ -11,6 +11,7 @@ use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limit;
 use crate::limits::Limits;
+use crate::tasks::metering::budget::BudgetWaits;
 use crate::tasks::questions::{Answer, Question, Respondent, invalid_item};
 use crate::tasks::task::{TaskStatus, check_document};
 
@@ -32,6 +33,9 @@ pub struct Links {
     /// Whether the task has the input of a turn without being one.
     #[serde(skip_serializing_if = "is_default")]
     pub has_message: bool,
+    /// Whether its root has a budget that covers it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_budget: bool,
 }
 
 impl Links {
@@ -117,6 +121,11 @@ pub struct Waits {
     /// The rule that has limited the task since its last claim.
     #[serde(skip_serializing_if = "is_default")]
     pub rule: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub budget: BudgetWaits,
+    /// Whether its budget has got room during the current attempt, which may be about to park for that.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) is_resumed: bool,
     /// Since when the task's deadline stands still. The store's query for stalled tasks looks for this name.
     #[serde(skip_serializing_if = "is_default")]
     pub paused_at: Option<Timestamp>,

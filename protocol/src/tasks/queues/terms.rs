@@ -12,6 +12,7 @@ use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::state::{Given, Policy};
 use crate::tasks::lifecycle::waits::{Links, Waits};
+use crate::tasks::metering::budget::Budget;
 use crate::tasks::questions::Respondent;
 use crate::tasks::steps::versions::Recorded;
 use crate::tasks::task::TaskRequest;
@@ -116,6 +117,8 @@ pub struct Terms {
     pub priority: Priority,
     #[serde(rename = "rules")]
     pub policy: Policy,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub budget: Option<Budget>,
 }
 
 // No JSON number is NaN.
@@ -207,7 +210,10 @@ impl QueueRecord {
         let policy =
             Policy { is_named: true, deadline_at, given: Some(Given::default()), ..Policy::default() };
         let (audience, priority) = (QueueAudience::Provider(provider), Priority::Normal);
-        Self::new(Terms { audience, agents: None, min_reputation: None, priority, policy }, created_at)
+        Self::new(
+            Terms { audience, agents: None, min_reputation: None, priority, policy, budget: None },
+            created_at,
+        )
     }
 
     /// The record for a request; `None` if it names a provider and uses no queue option.
@@ -227,7 +233,9 @@ impl QueueRecord {
             Some(_) => return Err(misfit("priority", "must be \"urgent\", \"normal\" or \"idle\"")),
         };
         let numbers = [delay_ms, deadline_ms, tries_max, lease_ms, quiet_ms, review_ms];
-        if is_named && priority == Priority::Normal && numbers.iter().all(Option::is_none) {
+        let budget = Budget::requested(request)?;
+        if is_named && priority == Priority::Normal && budget.is_none() && numbers.iter().all(Option::is_none)
+        {
             return Ok(None);
         }
         let delay_ms = within("delay_ms", delay_ms, DELAY_MS)?.unwrap_or(0);
@@ -256,7 +264,7 @@ impl QueueRecord {
             return Err(misfit("min_reputation", "must be a number from 0 to 5"));
         }
         Ok(Some(Self::new(
-            Terms { audience, agents, min_reputation, priority, policy },
+            Terms { audience, agents, min_reputation, priority, policy, budget },
             now.plus_ms(delay_ms),
         )))
     }

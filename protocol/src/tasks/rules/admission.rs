@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::allowance::{AllowanceId, AllowanceRow, AllowanceState, Bound};
-use super::rulebook::{Need, Rulebook, needs_of, wait_lane};
+use super::rulebook::{Need, Rulebook, wait_lane};
 use crate::base::ids::{TaskId, UserId};
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{Effect, Signal};
 use crate::tasks::lifecycle::job::{Job, Placement};
+use crate::tasks::metering::amounts::ONE;
 use crate::tasks::queues::Lane;
 use crate::tasks::task::TaskStatus;
 
@@ -120,15 +121,28 @@ impl<'a> Admission<'a> {
 
     /// All that a job counts against; `None` if its owner has no rules.
     fn all_needs(&mut self, job: &Job) -> Option<Arc<[Need<'a>]>> {
-        let (rules, task) = self.rules.of(job)?;
-        let find = || rules.iter().flat_map(|(name, rule)| needs_of(name, rule, task)).collect();
-        Some(self.needs.entry(job.id).or_insert_with(find).clone())
+        if let Some(known) = self.needs.get(&job.id) {
+            return Some(known.clone());
+        }
+        let needs = self.rules.needs(job.task()?, self.now)?;
+        Some(self.needs.entry(job.id).or_insert(needs.into()).clone())
     }
 
-    /// What a job needs for its next claim. Only the first is a start.
+    /// What a job needs for its next claim. Only the first is a start, and a budget that fails holds nothing.
     fn next_needs(&mut self, job: &Job) -> Vec<Need<'a>> {
         let Some(all) = self.all_needs(job) else { return Vec::new() };
-        all.iter().filter(|need| job.work.attempt == 0 || is_for_running(need)).copied().collect()
+        let holds = |need: &&Need<'_>| match need.bound {
+            Bound::Running(_) => true,
+            Bound::Starts(_) => job.work.attempt == 0,
+            Bound::Use(cap) => !cap.fails,
+        };
+        all.iter().filter(holds).copied().collect()
+    }
+
+    /// Whether a job has a budget that its claim does not show to have room.
+    pub fn has_failing_budget(&mut self, job: &Job) -> bool {
+        let fails = |need: &Need<'_>| matches!(need.bound, Bound::Use(cap) if cap.fails);
+        self.all_needs(job).is_some_and(|needs| needs.iter().any(fails))
     }
 
     // Loading
@@ -212,7 +226,7 @@ impl<'a> Admission<'a> {
             let Some(known) = self.allowances.get_mut(&need.allowance) else { continue };
             match need.bound {
                 Bound::Running(_) if is_new_claim => known.claims += 1,
-                Bound::Starts { every_ms, .. } if is_start => known.state.starts.add(every_ms, self.now),
+                Bound::Starts(cap) if is_start => known.state.window.add(ONE, self.now, cap.period, self.now),
                 _ => {}
             }
         }

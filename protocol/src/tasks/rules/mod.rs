@@ -1,4 +1,4 @@
-//! Rules: an owner's limits on how many of their tasks run at once, and on how many start in a time.
+//! Rules: an owner's limits on how many of their tasks run at once, and on what they use in a time.
 //!
 //! A rule gives an *allowance* to each value of its `per` tag. A job may be claimed if all of its allowances have room.
 //! Otherwise it is *limited*: it leaves its lane for a *wait lane*, which it shares with the jobs that need the same
@@ -8,10 +8,11 @@
 //!
 //! # Layout
 //! * [`rule`]: one rule, as an owner writes it; [`rulebook`]: the rules of all owners, and what a job needs of them
-//! * [`allowance`]: what is used of one limit
+//! * [`allowance`]: what is used of one limit; [`window`]: for how long that counts
 //! * [`admission`]: the allowances and wait lanes within a batch
 
 pub mod admission;
 pub mod allowance;
 pub mod rule;
 pub mod rulebook;
+pub mod window;

@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::allowance::{AllowanceId, Bound};
-use super::rule::Rule;
+use super::allowance::{AllowanceId, Bound, Cap};
+use super::rule::{Rule, Then};
 use crate::base::ids::UserId;
 use crate::base::json::Json;
+use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::job::Job;
+use crate::tasks::metering::amounts::TASKS;
 use crate::tasks::queues::{Lane, id_of};
 use crate::tasks::task::Task;
 
@@ -17,12 +19,8 @@ pub type RuleSet = BTreeMap<String, Rule>;
 /// Wait lanes begin with these bytes, so that a walk through the lanes can leave them out.
 pub const FIRST_WAIT_LANE: Lane = [0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// What a rule counts.
-#[derive(Clone, Copy)]
-pub enum Meter {
-    Running,
-    Starts,
-}
+/// Stands for claims among the names of a rule's meters.
+pub const RUNNING: &str = "";
 
 /// The ids of the allowances of one rule and meter. They begin alike, so that the store finds them as a range.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,9 +28,9 @@ pub struct AllowanceIds(AllowanceId);
 
 impl AllowanceIds {
     #[must_use]
-    pub fn of(owner: UserId, name: &str, rule: &Rule, meter: Meter) -> Self {
+    pub fn of(owner: UserId, name: &str, rule: &Rule, meter: &str) -> Self {
         let per = rule.per.as_deref().unwrap_or_default();
-        Self(id_of(&[owner.as_bytes(), name.as_bytes(), per.as_bytes(), &[meter as u8]]))
+        Self(id_of(&[owner.as_bytes(), name.as_bytes(), per.as_bytes(), meter.as_bytes()]))
     }
 
     fn ending(mut self, bytes: [u8; 16]) -> AllowanceId {
@@ -59,6 +57,7 @@ pub struct Need<'a> {
     pub bound: Bound,
     pub owner: UserId,
     pub name: &'a str,
+    pub meter: &'a str,
     rule: &'a Rule,
 }
 
@@ -68,20 +67,28 @@ fn matches(rule: &Rule, task: &Task) -> bool {
 
 /// What a task needs of one of its owner's rules.
 #[must_use]
-pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task) -> Vec<Need<'a>> {
+pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task, now: Timestamp) -> Vec<Need<'a>> {
     let Some(owner) = task.client_owner.filter(|_| matches(rule, task)) else { return Vec::new() };
     let value = rule.per.as_ref().and_then(|per| task.tag(per));
-    let limits = rule.limits_for(value.as_deref());
+    let value = value.as_deref();
     // A value without a limit is counted too, so that a limit which it gets later finds its claims.
-    let running = rule.limits_running().then(|| Bound::Running(limits.running.unwrap_or(u32::MAX)));
-    let starts = limits.amounts.zip(rule.every_ms);
-    let starts = starts.map(|(amounts, every_ms)| Bound::Starts { max: amounts.tasks, every_ms });
-    let need = |(meter, bound): (Meter, Option<Bound>)| {
-        let bound = bound?;
-        let allowance = AllowanceIds::of(owner, name, rule, meter).for_value(value.as_deref());
-        Some(Need { allowance, bound, owner, name, rule })
+    let running = rule.limits_running().then(|| Bound::Running(rule.running_for(value).unwrap_or(u32::MAX)));
+    let period = rule.period(now);
+    let capped = rule.amounts_for(value).into_iter().filter_map(|(meter, max)| {
+        let is_rate = rule.then.is_none() && meter != TASKS;
+        let cap = Cap {
+            max,
+            period: period?,
+            spent_at: max + i64::from(is_rate),
+            fails: rule.then == Some(Then::Fail),
+        };
+        Some((meter, if meter == TASKS { Bound::Starts(cap) } else { Bound::Use(cap) }))
+    });
+    let need = |(meter, bound)| {
+        let allowance = AllowanceIds::of(owner, name, rule, meter).for_value(value);
+        Need { allowance, bound, owner, name, meter, rule }
     };
-    [(Meter::Running, running), (Meter::Starts, starts)].into_iter().filter_map(need).collect()
+    running.map(|bound| (RUNNING, bound)).into_iter().chain(capped).map(need).collect()
 }
 
 /// The wait lane for the jobs of a lane that have these needs. It depends on what the rules match, so a job in a wait
@@ -106,8 +113,15 @@ pub struct Rulebook {
 }
 
 impl Rulebook {
+    /// All that a task counts against; `None` if its owner has no rules.
+    #[must_use]
+    pub fn needs(&self, task: &Task, now: Timestamp) -> Option<Vec<Need<'_>>> {
+        let rules = self.sets.get(&task.client_owner?)?;
+        Some(rules.iter().flat_map(|(name, rule)| needs_of(name, rule, task, now)).collect())
+    }
+
     /// The rules of a job's owner, with its task.
-    pub(super) fn of<'j>(&self, job: &'j Job) -> Option<(&RuleSet, &'j Task)> {
+    fn of<'j>(&self, job: &'j Job) -> Option<(&RuleSet, &'j Task)> {
         let task = job.task()?;
         Some((self.sets.get(&task.client_owner?)?, task))
     }

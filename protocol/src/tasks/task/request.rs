@@ -19,6 +19,8 @@ use crate::streams::part::{Part, PartKind};
 use crate::streams::piece;
 use crate::streams::piece::Piece;
 use crate::tasks::escrow::Payment;
+use crate::tasks::metering::amounts::Amounts;
+use crate::tasks::metering::budget::IfSpent;
 use crate::tasks::queues::NOBODY;
 use crate::tasks::queues::terms::Priority;
 use crate::tasks::tags::Tags;
@@ -42,6 +44,11 @@ pub struct TaskRequest {
     pub metadata: Option<Json>,
     /// Up to 8 names with a value each, for filters and rules. Children and retries inherit them.
     pub tags: Option<Tags>,
+    /// What the task and its descendants may use together, such as `{"cost": "0.50"}`. No step begins once that is reached.
+    pub budget: Option<Amounts>,
+    pub if_spent: Option<IfSpent>,
+    /// The budget asks the end user as long as a yes stays within these totals. Otherwise it asks the owner.
+    pub user_budget_max: Option<Amounts>,
     /// Makes a retry safe, also if a node dies during the request: a known key returns its task, whatever the other fields say,
     /// with `existed: true`.
     pub key: Option<String>,

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from ._api import Api
+from ._api import Api, path_of
 from ._children import Children
 from ._errors import Fatal, MusterError, ReplayDiverged
 from ._notifier import Notifier
@@ -79,6 +79,12 @@ class Attempt:
         self.message_ids: set[str | None] = set()
         # What the turn keeps for later ones, by name.
         self.states: dict[str, Any] = {}
+        # Whether a budget may be spent, so that a step has to ask first.
+        self.is_spent: bool = claim.get("check_budget", False)
+        # The order of the last operation that a retry has taken over.
+        self.last_inherited_order = 0
+        # Set if the handler was ended in order to sleep for so long.
+        self.sleep_ms: int | None = None
         # For the supervisor, and for writers and listeners. Operations are woken one by one.
         self.changed = Notifier()
         self.sent_at = time.monotonic()
@@ -114,6 +120,8 @@ class Attempt:
             for record in self.replay.records.all():
                 self.question_ids |= {record.get("question"), *state_of(record).get("former_ids", ())}
                 self.message_ids.add(state_of(record).get("message"))
+                if not record.get("attempt"):
+                    self.last_inherited_order = max(self.last_inherited_order, record.get("order") or 0)
 
     def is_own_thread(self) -> bool:
         return threading.get_ident() == self._thread
@@ -134,6 +142,15 @@ class Attempt:
         self._is_lost |= is_lost
         self.wake(*self._wakers)
         self.changed.notify()
+
+    def park_for(self, ms: int) -> None:
+        """For a handler that has no open operation."""
+        self.sleep_ms = ms
+        self.end()
+
+    def fail_with(self, error: Exception) -> None:
+        self.fault = self.fault or error
+        self.end()
 
     def raise_if_ended(self, scope: Scope | None = None) -> None:
         if self.has_ended or (scope and scope.is_aborted):
@@ -187,7 +204,7 @@ class Attempt:
             await self.until(scope, lambda: replay.may_leave(scope))
         except Exception as error:
             if isinstance(error, ReplayDiverged):
-                self._fail_with(error)
+                self.fail_with(error)
             elif not has_ended_before:
                 await self._await_other_branches(scope)
             await self.until(scope, lambda: replay.may_leave(scope))
@@ -305,6 +322,9 @@ class Attempt:
         with self.ending_if_lost():
             await self.transport.send(action, {**self.claim, **fields})
 
+    async def report_usage(self, report: Object) -> Object:
+        return dict(await self.api.request("POST", f"{path_of('tasks', self.task['id'])}/usage", report))
+
     @contextmanager
     def ending_if_lost(self) -> Iterator[None]:
         """Around a request that needs the claim."""
@@ -328,7 +348,7 @@ class Attempt:
                 await self.send(action, **fields)
             except MusterError as error:
                 self._is_refused = True
-                return self._fail_with(_refusal_of(error, outbox.records_in_flight))
+                return self.fail_with(_refusal_of(error, outbox.records_in_flight))
             outbox.acknowledge()
             while self._committing and self._committing[0][0] <= outbox.stored_commits:
                 self.wake(self._committing.popleft()[1])
@@ -345,10 +365,6 @@ class Attempt:
         self.send_outbox()
         self.changed.notify()
         await self.changed.until(lambda: self._is_lost or self._is_refused or not replay.outbox.backlog)
-
-    def _fail_with(self, error: Exception) -> None:
-        self.fault = self.fault or error
-        self.end()
 
     async def _stored(self, scope: Scope, number: int) -> None:
         self._committing.append((number, scope))

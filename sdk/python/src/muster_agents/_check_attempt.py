@@ -119,6 +119,9 @@ class CheckAttempt(Attempt):
             return cast(T, self._added[scope.operation.label])
         return await super().run_in(scope, work)
 
+    async def report_usage(self, report: Object) -> Object:
+        return {"wait_ms": 0, "is_spent": False}
+
     @asynccontextmanager
     async def operation(
         self, operation: Operation, within: Scope | None = None

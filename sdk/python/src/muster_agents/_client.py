@@ -18,7 +18,7 @@ from ._history import History
 from ._inputs import as_message, as_task_input
 from ._options import SubmitOptions, Tags, TurnOptions, warn_of_unknown
 from ._parts import Part
-from ._rules import Rule
+from ._rules import Rule, UsageQuery
 from ._selection import BulkAction, BulkResult, TaskFilter
 from ._settings import KeyFunction
 from ._task_type import Input, Output, TaskType, Typed, decode_output, encode_input, resolve
@@ -37,6 +37,7 @@ def _submission(target: str | None, fields: Object) -> Object:
     body = {"provider_agent_id" if _AGENT_ID.fullmatch(target or "") else "capability": target, **fields}
     body["key"] = body.get("key") or uuid.uuid4().hex
     body["metadata"] = with_trace(body.get("metadata"))
+    body |= {name: to_json(body.get(name)) for name in ("budget", "user_budget_max")}
     # Only there does null differ from a missing field: it starts a conversation over.
     return {name: value for name, value in body.items() if value is not None or name == "previous_task_id"}
 
@@ -155,6 +156,10 @@ class AsyncTaskHandle(Generic[Output]):
         body = without_none(**{"from": from_step}, idempotency_key=uuid.uuid4().hex)
         task = await self._api.request("POST", f"{self._path}/retry", body)
         return AsyncTaskHandle(self._api, task["id"], task_type=self._task_type)
+
+    async def usage(self) -> Object:
+        """What it has used: `{own, tree, steps, budget}`, with decimal strings."""
+        return dict(await self._api.request("GET", f"{path_of('tasks', self.id)}/usage"))
 
     async def steps(self) -> list[Object]:
         """Its steps, questions, calls and sleeps so far, without their results."""
@@ -312,9 +317,10 @@ class AsyncClient:
 
     async def rule(self, name: str, **rule: Unpack[Rule]) -> Object:
         """Creates or replaces a rule of this client's owner. Returns it with its use."""
-        every = rule.pop("every", None)
-        body = {**rule, "every_ms": None if every is None else milliseconds(every)}
-        return dict(await self._api.request("PUT", path_of("rules", name), body))
+        body: Object = dict(rule)
+        if not isinstance(every := rule.get("every"), str | None):
+            body |= {"every": None, "every_ms": milliseconds(every)}
+        return dict(await self._api.request("PUT", path_of("rules", name), to_json(body)))
 
     async def rules(self) -> list[Object]:
         """The owner's rules, each with its use."""
@@ -327,6 +333,11 @@ class AsyncClient:
         except NotFound as error:
             if error.code != "not_found":
                 raise
+
+    async def usage(self, **query: Unpack[UsageQuery]) -> list[Object]:
+        """Sums of what the owner's tasks have used, each as `{at, value, amounts}`."""
+        fields = _selection.fields_of(query, UsageQuery.__optional_keys__)
+        return list(await self._api.request("GET", "/api/v1/usage", **fields))
 
     async def discover(self, capability: str) -> list[Object]:
         """Agents with this capability; each says whether it is `online`."""

@@ -52,7 +52,13 @@ class Restarted(MusterError):
 
 
 class Fatal(Exception):
-    """Fails the task without another try."""
+    """Fails the task without another try. An end user is shown only its `user_message`."""
+
+    user_message: str | None = None
+
+    def __init__(self, *args: object, user_message: str | None = None) -> None:
+        super().__init__(*args)
+        self.user_message = user_message
 
 
 class Retry(Exception):
@@ -99,10 +105,11 @@ def describe(error: BaseException, step: str | None = None) -> Object:
         step = step or error.details.get("step")
     trace = "".join(traceback.format_exception(error))[-_ERROR_CHARS_MAX:]
     field = error.details["field"] if isinstance(error, TypeMismatch) else None
+    user_message = error.user_message if isinstance(error, Fatal) else None
     return {
         "type": error.code if isinstance(error, MusterError) else name,
         "message": str(error)[:_ERROR_CHARS_MAX] or name,
-        "details": without_none(traceback=trace, step=step, field=field),
+        "details": without_none(traceback=trace, step=step, field=field, user_message=user_message),
     }
 
 

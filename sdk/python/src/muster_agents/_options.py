@@ -4,20 +4,25 @@ import difflib
 import functools
 import logging
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, TypedDict
+from decimal import Decimal
+from typing import Any, Literal, TypedDict
 
 from ._values import Object
 
 Tags = Mapping[str, str | int]
+Amount = int | float | str | Decimal
+Amounts = Mapping[str, Amount]
 
 
 class _Common(TypedDict, total=False):
     agents: Sequence[str] | None
     audience: str | None
+    budget: Amounts | None
     capability: str | None
     deadline_ms: int | None
     delay_ms: int | None
     external_client: str | None
+    if_spent: Literal["fail", "ask"] | None
     key: str | None
     lease_ms: int | None
     max_price: str | float | None
@@ -31,6 +36,7 @@ class _Common(TypedDict, total=False):
     review_ms: int | None
     tags: Tags | None
     tries_max: int | None
+    user_budget_max: Amounts | None
 
 
 class TaskOptions(_Common, total=False):

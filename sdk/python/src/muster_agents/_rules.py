@@ -1,17 +1,18 @@
-"""An owner's limits on their tasks."""
+"""An owner's limits on their tasks, and the sums of what those use."""
 
 from collections.abc import Mapping
+from datetime import datetime
 from typing import Literal, TypedDict
 
-from ._options import Tags
+from ._options import Amounts, Tags
 from ._values import Duration
 
 
 class RuleLimits(TypedDict, total=False):
     # How many tasks workers may have at once; 0 is a pause.
     running: int
-    # How many tasks may start within `every`.
-    use: Mapping[Literal["tasks"], int]
+    # How much of each meter `every` may have. The meter "tasks" counts starts.
+    use: Amounts
 
 
 class Rule(RuleLimits, total=False):
@@ -19,8 +20,22 @@ class Rule(RuleLimits, total=False):
     match: Tags
     # A tag each of whose values has the limits to itself.
     per: str
-    every: Duration
+    every: Duration | Literal["day", "month"]
+    # For a day or month, such as "Europe/Berlin".
+    time_zone: str
+    # Makes `use` a budget.
+    then: Literal["wait", "fail"]
     # Whether the values of `per` take turns in a queue.
     fair: bool
     # Other limits for single values of `per`.
     exceptions: Mapping[str, RuleLimits]
+
+
+class UsageQuery(TypedDict, total=False):
+    # A tag each of whose values gets a sum.
+    per: str
+    every: Literal["hour", "day"]
+    tags: Tags
+    # A time may also be a text: a day, or an age such as "2h". By default it is 30 days ago.
+    since: datetime | str
+    before: datetime | str

@@ -1,5 +1,6 @@
 """The handler, or one of its operations, while it runs."""
 
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
@@ -70,6 +71,9 @@ class Scope:
         self.is_aborted = False
         # Grows when a try of a step is abandoned, whose function may still be running.
         self.generation = 0
+
+        # The try and the `last_order` of its newest reports of usage, and how often it has made each there.
+        self.reports: tuple[tuple[int, int], Counter[str]] = ((0, 0), Counter())
 
         self.tries = 1
         self.started_ms = 0

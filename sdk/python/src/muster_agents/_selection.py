@@ -1,6 +1,6 @@
 """Finds tasks by a filter, and retries, cancels or answers all of them."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal, TypedDict
@@ -38,11 +38,11 @@ class BulkResult:
     """Each has a `task_id`, a `code` and a `message`."""
 
 
-def _fields_of(given: Mapping[str, Any]) -> Object:
+def fields_of(given: Mapping[str, Any], names: Container[str] = TaskFilter.__optional_keys__) -> Object:
     fields = {}
     for name, value in given.items():
         # Left out in silence, either would select more tasks than were meant.
-        if name not in TaskFilter.__optional_keys__ or value is None:
+        if name not in names or value is None:
             raise TypeError(f"{name}={value!r} is no filter of tasks")
         text = value.astimezone().isoformat() if isinstance(value, datetime) else value
         fields["external_client" if name == "user" else name] = as_text(text)
@@ -50,7 +50,7 @@ def _fields_of(given: Mapping[str, Any]) -> Object:
 
 
 async def list_tasks(api: Api, limit: int, given: Mapping[str, Any]) -> list[Object]:
-    pages = await api.pages("/api/v1/tasks", limit, limit=min(limit, _PAGE_TASKS), **_fields_of(given))
+    pages = await api.pages("/api/v1/tasks", limit, limit=min(limit, _PAGE_TASKS), **fields_of(given))
     return [task for page in pages for task in page][:limit]
 
 
@@ -61,7 +61,7 @@ async def bulk(
     dry_run: bool,
     on_progress: Callable[[BulkResult], object] | None,
 ) -> BulkResult:
-    request = {**action, **_fields_of(given), "dry_run": dry_run}
+    request = {**action, **fields_of(given), "dry_run": dry_run}
     result = None
     while True:
         page = await api.request("POST", "/api/v1/tasks/bulk", request)

@@ -13,6 +13,7 @@ from typing import Any
 from ._attempt import Attempt, node_key
 from ._encoding import Declared, decode_result, encode_result
 from ._errors import Fatal, Retry, RetryLater, TimedOut, describe
+from ._meters import check_budget
 from ._records import Record, is_finished, state_of
 from ._scope import Operation, Scope, Wait
 from ._values import Duration, Object, copy_json, milliseconds, now_ms, without_none
@@ -96,6 +97,8 @@ class StepRun:
                 # The timeout that cancelled the step will do so again.
                 await asyncio.sleep(state["cancelled_after"] + _TIMEOUT_MARGIN_SECONDS)
             while True:
+                if scope.operation.kind == "step":
+                    await check_budget(self.attempt, scope)
                 try:
                     value = await self._try_once(scope)
                     self.attempt.replay.check_output(scope)

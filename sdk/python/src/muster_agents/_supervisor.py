@@ -9,6 +9,7 @@ from ._attempt import Attempt, log
 from ._encoding import checked_json
 from ._errors import Fatal, MusterError, Retry, RetryLater, TimedOut, describe
 from ._logging import capture_logging
+from ._meters import check_budget
 from ._records import state_of
 from ._scope import Wait
 from ._states import send_states
@@ -50,6 +51,9 @@ async def supervise(
         running.cancel()
         if timeouts:
             await _fail(attempt, timeouts[0])
+        elif attempt.sleep_ms:
+            await _flush(attempt)
+            await attempt.send("release", wake_at_first=True, sleep_ms=attempt.sleep_ms)
         elif was_stopped:
             await _flush(attempt)
             await attempt.send("release", delay_ms=0, reason="the worker is shutting down")
@@ -76,6 +80,9 @@ async def supervise(
 
 async def _call(attempt: Attempt, handler: Callable[[], Awaitable[Any]]) -> Any:
     try:
+        # A replay may have nothing new to pay for.
+        if not len(attempt.replay.records):
+            await check_budget(attempt, attempt.replay.root)
         output = await attempt.run_in(attempt.replay.root, handler)
     except Exception:
         attempt.is_failing = True

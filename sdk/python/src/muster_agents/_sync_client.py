@@ -13,7 +13,7 @@ from ._client import AsyncClient, AsyncConversation, AsyncTaskHandle
 from ._history import History
 from ._options import SubmitOptions, Tags, TurnOptions
 from ._parts import Part
-from ._rules import Rule
+from ._rules import Rule, UsageQuery
 from ._selection import BulkAction, BulkResult, TaskFilter
 from ._settings import KeyFunction
 from ._task_type import Input, Output, Typed
@@ -67,6 +67,9 @@ class TaskHandle(Generic[Output]):
 
     def retry(self, from_step: str | int | None = None) -> TaskHandle[Output]:
         return TaskHandle(block_on(_loop(), self._task.retry(from_step)))
+
+    def usage(self) -> Object:
+        return block_on(_loop(), self._task.usage())
 
     def steps(self) -> list[Object]:
         return block_on(_loop(), self._task.steps())
@@ -181,6 +184,9 @@ class Client:
 
     def delete_rule(self, name: str) -> None:
         block_on(_loop(), self._client.delete_rule(name))
+
+    def usage(self, **query: Unpack[UsageQuery]) -> list[Object]:
+        return block_on(_loop(), self._client.usage(**query))
 
     def discover(self, capability: str) -> list[Object]:
         return block_on(_loop(), self._client.discover(capability))

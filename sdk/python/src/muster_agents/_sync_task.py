@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, overload
 from ._attempt import Attempt
 from ._calls import MapResult
 from ._history import History
-from ._options import TaskOptions
+from ._options import Amount, TaskOptions
 from ._parts import UntypedPart, WorkerPart
 from ._races import Winner
 from ._steps import Step
@@ -72,6 +72,12 @@ class SyncTask(TaskFields):
 
     def idempotency_key(self) -> str:
         return block_on(self._loop, self._task.idempotency_key())
+
+    def use(self, **amounts: Amount | None) -> None:
+        block_on(self._loop, self._task.use(**amounts))
+
+    def acquire(self, **amounts: Amount | None) -> None:
+        block_on(self._loop, self._task.acquire(**amounts))
 
     def approve(
         self,

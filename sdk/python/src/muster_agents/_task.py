@@ -7,7 +7,7 @@ import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 
-from . import _calls, _questions, _races, _states, _waits
+from . import _calls, _meters, _questions, _races, _states, _waits
 from ._annotations import declared_by
 from ._api import path_of
 from ._attempt import Attempt
@@ -16,7 +16,7 @@ from ._encoding import checked_json
 from ._errors import Fatal
 from ._history import History
 from ._namesakes import PARTIAL
-from ._options import TaskOptions
+from ._options import Amount, TaskOptions
 from ._parts import UntypedPart, WorkerPart
 from ._steps import Step, StepRun, idempotency_key
 from ._task_type import Input, Output, Typed
@@ -105,6 +105,14 @@ class Task(TaskFields):
     async def idempotency_key(self) -> str:
         """Within a step: a key for its payment, which is the same in all attempts and retries."""
         return await idempotency_key(self._attempt)
+
+    async def use(self, **amounts: Amount | None) -> None:
+        """Counts what was used, as in `use(tokens=1840, cost="0.012")`. Call it in the step that has paid for it."""
+        await _meters.use(self._attempt, amounts)
+
+    async def acquire(self, **amounts: Amount | None) -> None:
+        """Waits until the rules allow these amounts, and counts them. Call it first in a step: a long wait parks the task."""
+        await _meters.acquire(self._attempt, amounts)
 
     def blocking(self) -> SyncTask:
         """This task for a plain `def` that runs as a step, where nothing can be awaited."""

@@ -1,10 +1,11 @@
-//! Sets and lists the rules that limit the tasks of a client's owner.
+//! Sets and lists the rules that limit the tasks of a client's owner, and adds up what those use.
 
 use http::Method;
 use serde_json::Value;
 
 use super::Client;
 use super::api::escaped;
+use super::selection::query_of;
 use crate::error::Result;
 
 fn rule_path(name: &str) -> String {
@@ -20,6 +21,11 @@ impl Client {
     /// The owner's rules, each with its use.
     pub async fn rules(&self) -> Result<Vec<Value>> {
         Ok(serde_json::from_value(self.api.get("/api/v1/rules").await?)?)
+    }
+
+    /// Sums of what the owner's tasks have used, for a query such as `json!({"per": "org", "every": "day"})`.
+    pub async fn usage(&self, query: Value) -> Result<Vec<Value>> {
+        Ok(serde_json::from_value(self.api.get(&format!("/api/v1/usage?{}", query_of(&query)?)).await?)?)
     }
 
     /// Deletes a rule, if there is one of that name.

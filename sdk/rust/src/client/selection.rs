@@ -20,15 +20,18 @@ pub struct BulkResult {
     pub refused: Vec<Value>,
 }
 
+pub(super) fn query_of(filter: &Value) -> Result<String> {
+    let fields = filter.as_object().filter(|fields| !fields.values().any(Value::is_null));
+    let fields =
+        fields.ok_or_else(|| Error::coded("invalid_payload", "a filter is an object without null"))?;
+    let pairs = fields.iter().map(|(name, value)| format!("{}={}", escaped(name), escaped(&as_text(value))));
+    Ok(pairs.collect::<Vec<_>>().join("&"))
+}
+
 impl Client {
     /// The newest tasks that match a filter, such as `json!({"tags": {"org": "acme"}, "status": "failed"})`.
     pub async fn tasks(&self, filter: Value, limit: usize) -> Result<Vec<Value>> {
-        let fields = filter.as_object().filter(|fields| !fields.values().any(Value::is_null));
-        let fields =
-            fields.ok_or_else(|| Error::coded("invalid_payload", "a filter is an object without null"))?;
-        let query =
-            fields.iter().map(|(name, value)| format!("&{}={}", escaped(name), escaped(&as_text(value))));
-        let path = format!("/api/v1/tasks?limit={}{}", limit.min(PAGE_TASKS), query.collect::<String>());
+        let path = format!("/api/v1/tasks?limit={}&{}", limit.min(PAGE_TASKS), query_of(&filter)?);
         self.api.list_up_to(&path, limit).await
     }
 

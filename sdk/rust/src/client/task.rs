@@ -103,6 +103,11 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
         self.api.list(&task_path(&self.id, "/steps?limit=100")).await
     }
 
+    /// What it has used: `{own, tree, steps, budget}`, with decimal strings.
+    pub async fn usage(&self) -> Result<Value> {
+        self.api.get(&task_path(&self.id, "/usage")).await
+    }
+
     async fn post(&self, action: &str, body: Value) -> Result {
         self.api.post(&task_path(&self.id, action), &body).await.map(drop)
     }

@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::channel::Channel;
 use super::records::{ROOT, Record};
+use super::scope::Wait;
 use super::state::State;
 use crate::Log;
 use crate::client::api::{Api, task_path};
@@ -65,7 +66,9 @@ impl Attempt {
     /// Also reads the records that did not fit into the claim.
     pub async fn load(&self, mut claim: Value) -> Result {
         let records = self.read_records(claim["records"].take(), "").await?;
-        self.state.lock().restore(records, &claim["checkpoint"]["state"], self.number);
+        let state = &mut *self.state.lock();
+        state.restore(records, &claim["checkpoint"]["state"], self.number);
+        state.is_spent = claim["check_budget"] == true;
         Ok(())
     }
 
@@ -133,6 +136,27 @@ impl Attempt {
         self.state.lock().fault.get_or_insert_with(|| error.clone());
         self.ended.cancel();
         error
+    }
+
+    /// Ends a handler that has no open operation, in order to sleep.
+    pub fn park_for(&self, ms: u64) -> Error {
+        self.state.lock().sleep_ms = Some(ms);
+        self.ended.cancel();
+        ended()
+    }
+
+    /// Meanwhile the task may be parked.
+    pub async fn wait_in<T>(&self, key: &str, wait: Wait, end: impl Future<Output = Result<T>>) -> Result<T> {
+        let set = |wait| {
+            self.change(|state| {
+                state.replay.set_wait(key, wait);
+                state.progress += 1;
+            });
+        };
+        set(Some(wait));
+        let ended = end.await?;
+        set(None);
+        Ok(ended)
     }
 
     /// The key of the scope that the caller is in.

@@ -13,6 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::attempt::Attempt;
 use super::channel::Channel;
+use super::meters::check_budget;
 use super::records::ROOT;
 use super::state::State;
 use super::supervisor::Supervisor;
@@ -188,6 +189,10 @@ async fn call_handler(handler: Handler, task: Task, claim: Value) -> Result<Valu
     if let Err(error) = attempt.load(claim).await {
         (attempt.log)(&format!("task {}: its records cannot be read: {error}", attempt.id()));
         attempt.ended.cancel();
+    }
+    // A replay may have nothing new to pay for.
+    if attempt.state.lock().replay.records.all().is_empty() {
+        check_budget(&attempt, ROOT).await?;
     }
     let mut running = pin!(attempt.run_in(ROOT, async { handler(task).await }));
     let counted = poll_fn(|context| {

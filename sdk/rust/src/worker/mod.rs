@@ -27,6 +27,7 @@ mod failures;
 mod logging;
 mod logs;
 mod map;
+mod meters;
 mod namesakes;
 mod operation;
 mod options;

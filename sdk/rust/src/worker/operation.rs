@@ -134,16 +134,7 @@ impl Operation {
 
     /// Meanwhile the task may be parked.
     pub async fn wait<T>(&self, wait: Wait, end: impl Future<Output = Result<T>>) -> Result<T> {
-        let set = |wait| {
-            self.attempt.change(|state| {
-                state.replay.set_wait(&self.key, wait);
-                state.progress += 1;
-            });
-        };
-        set(Some(wait));
-        let ended = end.await?;
-        set(None);
-        Ok(ended)
+        self.attempt.wait_in(&self.key, wait, end).await
     }
 
     /// Returns when the handler may have its outcome.

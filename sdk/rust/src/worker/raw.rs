@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::Task;
 use super::attempt::Attempt;
+use super::meters;
 use crate::Result;
 use crate::client::api::task_path;
 
@@ -60,6 +61,16 @@ impl RawClaim {
     /// Sends `task.<action>` until the server has answered. The payload names task and attempt.
     pub async fn send(&self, action: &str, payload: String) -> Result {
         self.0.send_encoded(action, payload).await
+    }
+
+    /// As [`Task::report`].
+    pub async fn report(&self, amounts: Value) -> Result {
+        meters::report(&self.0, amounts).await
+    }
+
+    /// As [`Task::acquire`].
+    pub async fn acquire(&self, amounts: Value) -> Result {
+        meters::acquire(&self.0, amounts).await
     }
 
     /// Tells the worker that the handler has released or failed the task itself.

@@ -84,6 +84,9 @@ pub struct Scope {
     pub is_restored: bool,
     pub is_recorded: bool,
 
+    /// The try and the `last_order` of its newest reports of usage, and how often it has made each there.
+    pub reports: ((u32, u32), HashMap<String, u32>),
+
     pub tries: u32,
     pub started_ms: u64,
     pub began: u32,

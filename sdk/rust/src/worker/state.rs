@@ -29,6 +29,12 @@ pub struct State {
     pub kept: HashMap<String, Value>,
     /// Why the task has to fail, whatever its handler makes of it.
     pub fault: Option<Error>,
+    /// Whether a budget may be spent, so that a step has to ask first.
+    pub is_spent: bool,
+    /// The order of the last operation that a retry has taken over.
+    pub last_inherited_order: u32,
+    /// Set if the handler was ended in order to sleep for so long.
+    pub sleep_ms: Option<u64>,
     /// Grows whenever an operation begins, waits, goes on or ends.
     pub progress: u64,
     /// What begins within so many polls of the handler follows from an operation, and so does in a replay too.
@@ -52,6 +58,9 @@ impl State {
             message_ids: HashSet::new(),
             kept: HashMap::new(),
             fault: None,
+            is_spent: false,
+            last_inherited_order: 0,
+            sleep_ms: None,
             progress: 0,
             anchored_polls: ANCHORED_POLLS,
             wakers: HashMap::new(),
@@ -68,6 +77,8 @@ impl State {
             all.iter().flat_map(|record| record.state.former_ids.iter().chain(&record.question)).cloned(),
         );
         self.message_ids.extend(all.iter().filter_map(|record| record.state.message.clone()));
+        let inherited = all.iter().filter(|record| record.attempt == 0).filter_map(|record| record.order);
+        self.last_inherited_order = inherited.max().unwrap_or(0);
         self.anchor();
     }
 

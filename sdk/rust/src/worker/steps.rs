@@ -12,6 +12,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::attempt::Attempt;
+use super::meters::check_budget;
 use super::operation::Operation;
 use super::records::{Kind, ROOT, Status};
 use super::scope::{Identity, Recognition, Wait};
@@ -111,8 +112,9 @@ impl Step {
                 .filter(|_| operation.earlier == Some(Status::Waiting));
             let mut needs_new_attempt = false;
             loop {
-                let ready = back_off(&operation, until, needs_new_attempt).await;
-                let Some(work) = ready.map(|()| next_try())? else {
+                back_off(&operation, until, needs_new_attempt).await?;
+                check_budget(attempt, &operation.key).await?;
+                let Some(work) = next_try() else {
                     needs_new_attempt = true;
                     continue;
                 };

@@ -178,9 +178,11 @@ impl Supervisor<'_> {
             Outcome::Returned(Err(error)) => self.fail(&error, failed).await,
             Outcome::Waiting(release) => attempt.send("release", release).await,
             Outcome::Stopped => {
-                attempt
-                    .send("release", json!({ "delay_ms": 0, "reason": "the worker is shutting down" }))
-                    .await
+                let release = match attempt.state.lock().sleep_ms {
+                    Some(ms) => json!({ "wake_at_first": true, "sleep_ms": ms }),
+                    None => json!({ "delay_ms": 0, "reason": "the worker is shutting down" }),
+                };
+                attempt.send("release", release).await
             }
         }
     }

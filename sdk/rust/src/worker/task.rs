@@ -14,8 +14,8 @@ use super::map::Map;
 use super::question::Question;
 use super::race::Race;
 use super::steps::{self, Step};
-use super::turn_states;
 use super::waits::{self, Messages};
+use super::{meters, turn_states};
 use crate::client::api::{escaped, task_path};
 use crate::client::{History, Submission, text};
 use crate::error::{Error, Result};
@@ -177,6 +177,16 @@ impl Task {
     /// Within a step: a key for its payment, which is the same in all attempts and retries.
     pub async fn idempotency_key(&self) -> Result<String> {
         steps::idempotency_key(&self.0).await
+    }
+
+    /// Counts what was used, such as `json!({"tokens": 1840, "cost": "0.012"})`. Call it in the step that has paid for it.
+    pub async fn report(&self, amounts: Value) -> Result {
+        meters::report(&self.0, amounts).await
+    }
+
+    /// Waits until the rules allow these amounts, and counts them. Call it first in a step: a long wait parks the task.
+    pub async fn acquire(&self, amounts: Value) -> Result {
+        meters::acquire(&self.0, amounts).await
     }
 
     /// Asks for consent.

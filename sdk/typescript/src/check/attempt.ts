@@ -3,7 +3,7 @@
 import { Api } from "../client/api.js";
 import { MusterError } from "../client/errors.js";
 import type { Part } from "../client/values.js";
-import { Attempt, type Claim } from "../worker/attempt.js";
+import { Attempt, type Claim, type UsageAnswer } from "../worker/attempt.js";
 import { ReplayDiverged } from "../worker/errors.js";
 import type { Output } from "../worker/outbox.js";
 import { isFinished, isOpen, ROOT, type StepRecord } from "../worker/records.js";
@@ -46,6 +46,10 @@ export class CheckAttempt extends Attempt {
   constructor(api: ReadOnlyApi, claim: Claim, added: Added) {
     super({ api, needsSlot: true, send: () => Promise.resolve(), reportFailure: () => {} }, claim);
     this.#added = added;
+  }
+
+  override reportUsage(): Promise<UsageAnswer> {
+    return Promise.resolve({ wait_ms: 0, is_spent: false });
   }
 
   /** The operations at which the handler's branches stand. */

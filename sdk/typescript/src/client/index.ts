@@ -10,6 +10,7 @@ import { bulk, type BulkOptions, type BulkResult, listTasks, type TaskFilter, wa
 import { taskRequest } from "./submission.js";
 import { TaskHandle } from "./task-handle.js";
 import { resolve, type TaskType } from "./task-type.js";
+import { type UsageQuery, type UsageSum, usageSums } from "./usage.js";
 import type { Fields, TaskView } from "./values.js";
 
 export * from "./errors.js";
@@ -20,6 +21,8 @@ export type { ReadOptions } from "./task-handle.js";
 export { type TaskSchemas, taskType } from "./task-type.js";
 export type { Question, StepView, Turn } from "./values.js";
 export type { ConnectionOptions, Conversation, TaskHandle, TaskOptions, TaskType, TurnOptions };
+export type { Amounts } from "./options.js";
+export type { TaskUsage, UsageQuery, UsageSum } from "./usage.js";
 export type { BulkOptions, BulkResult, Rule, RuleView, Tags, TaskFilter, TaskView };
 
 /** Those of a turn need a `conversation`. */
@@ -102,6 +105,11 @@ export class Client {
     } catch (error) {
       if (!(error instanceof NotFound) || error.code !== "not_found") throw error;
     }
+  }
+
+  /** Sums of what the owner's tasks have used. */
+  usage(query: UsageQuery = {}): Promise<UsageSum[]> {
+    return usageSums(this.#api, query);
   }
 
   /** Agents with this capability. */

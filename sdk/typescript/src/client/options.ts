@@ -5,6 +5,10 @@ type Maybe<T> = T | null | undefined;
 type OneOf<Names extends string> = Names | (string & {});
 
 export type Tags = Readonly<Record<string, string | number>>;
+/** A decimal number from 0. */
+export type Amount = number | string;
+/** By meter, such as `{ cost: "0.50" }`. */
+export type Amounts = Readonly<Record<string, Amount>>;
 
 interface CommonOptions {
   /** Only these agents of the audience. */
@@ -32,6 +36,11 @@ interface CommonOptions {
   /** For filters and rules. Children and retries inherit them. */
   tags?: Maybe<Tags>;
   tries_max?: Maybe<number>;
+  /** What the task and its descendants may use together. */
+  budget?: Maybe<Amounts>;
+  if_spent?: Maybe<OneOf<"fail" | "ask">>;
+  /** The totals up to which the budget asks the end user instead of the owner. */
+  user_budget_max?: Maybe<Amounts>;
 }
 
 export interface TaskOptions extends CommonOptions {
@@ -67,6 +76,9 @@ const COMMON: Record<keyof CommonOptions, true> = {
   review_ms: true,
   tags: true,
   tries_max: true,
+  budget: true,
+  if_spent: true,
+  user_budget_max: true,
 };
 const OF_TASK: Record<keyof TaskOptions, true> = { ...COMMON, parent_task_id: true };
 const OF_TURN: Record<keyof TurnOptions, true> = { ...COMMON, context: true, if_busy: true, previous_task_id: true };

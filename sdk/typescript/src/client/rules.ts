@@ -1,12 +1,12 @@
 // An owner's limits on their tasks, by the names that the API has for them.
 
-import type { Tags } from "./options.js";
+import type { Amounts, Tags } from "./options.js";
 
 export interface RuleLimits {
   /** How many tasks workers may have at once; 0 is a pause. */
   running?: number;
-  /** How many tasks may start within `every_ms`. */
-  use?: { tasks: number };
+  /** How much of each meter a period may have. The meter `tasks` counts starts. */
+  use?: Amounts;
 }
 
 export interface Rule extends RuleLimits {
@@ -15,6 +15,12 @@ export interface Rule extends RuleLimits {
   /** A tag each of whose values has the limits to itself. */
   per?: string;
   every_ms?: number;
+  /** In place of `every_ms`. */
+  every?: "day" | "month";
+  /** For `every`, such as `Europe/Berlin`. */
+  time_zone?: string;
+  /** Makes `use` a budget. */
+  then?: "wait" | "fail";
   /** Whether the values of `per` take turns in a queue. */
   fair?: boolean;
   /** Other limits for single values of `per`. */
@@ -23,5 +29,5 @@ export interface Rule extends RuleLimits {
 
 export interface RuleView extends Rule {
   name: string;
-  in_use: { running: number | null; held: number; started: number | null };
+  in_use: { running: number | null; held: number; used: Record<string, string> | null };
 }

@@ -52,12 +52,13 @@ const FIELDS: Record<keyof TaskFilter, string> = {
 export const wantedTags = (tags: Tags): Fields =>
   Object.fromEntries(Object.entries(tags).map(([name, value]) => [name, value ?? null]));
 
-function fieldsOf(filter: TaskFilter): Record<string, string> {
+/** `names` has the API's name for each field. */
+export function fieldsOf(filter: object, names: Record<string, string> = FIELDS): Record<string, string> {
   const entries = Object.entries(filter).map(([name, value]: [string, TaskFilter[keyof TaskFilter] | null]) => {
     // Left out in silence, either would select more tasks than were meant.
-    if (!Object.hasOwn(FIELDS, name) || value === undefined || value === null)
+    if (!Object.hasOwn(names, name) || value === undefined || value === null)
       throw new TypeError(`${name}: ${JSON.stringify(value)} is no filter of tasks`);
-    const field = FIELDS[name as keyof TaskFilter];
+    const field = names[name];
     if (value instanceof Date) return [field, value.toISOString()];
     return [field, typeof value === "object" ? JSON.stringify(wantedTags(value)) : `${value}`];
   });

@@ -4,6 +4,7 @@ import { type Api, pathOf } from "./api.js";
 import { NotFound, Restarted, TaskFailed } from "./errors.js";
 import { type TaskOptions, warnOfUnknown } from "./options.js";
 import { decodeOutput, type TaskType } from "./task-type.js";
+import type { TaskUsage } from "./usage.js";
 import { isAnswerText, type Json, type Part, type Question, randomKey, type StepView } from "./values.js";
 
 export interface ReadOptions {
@@ -146,6 +147,10 @@ export class TaskHandle<Output = Json> {
   /** Its steps, questions, calls and sleeps so far, without their results. */
   async steps(): Promise<StepView[]> {
     return (await this.#api.pages<StepView>(`${this.#path}/steps?limit=100`)).flat();
+  }
+
+  usage(): Promise<TaskUsage> {
+    return this.#api.request("GET", `${this.#path}/usage`);
   }
 
   #events(afterSeq: number, signal: AbortSignal | undefined): AsyncGenerator<StreamEvent> {

@@ -43,6 +43,12 @@ export interface Claim {
   checkpoint?: { state: Checkpoint | null } | null | undefined;
   records?: RecordPage | undefined;
   conversation?: string | undefined;
+  check_budget?: boolean | undefined;
+}
+
+export interface UsageAnswer {
+  wait_ms: number;
+  is_spent: boolean;
 }
 
 export function sendByRest(api: Api, action: Action, payload: Fields): Promise<unknown> {
@@ -92,6 +98,12 @@ export class Attempt {
   isFailing = false;
   /** Why the task has to fail, whatever its handler makes of it. */
   fault: Error | undefined;
+  /** Whether a budget may be spent, so that a step has to ask first. */
+  isSpent: boolean;
+  /** The order of the last operation that a retry has taken over. */
+  lastInheritedOrder = 0;
+  /** Set if the handler was ended in order to sleep for so long. */
+  sleepMs: number | undefined;
   #saved: Claim | undefined;
   #isLost = false;
   #isRefused = false;
@@ -112,6 +124,7 @@ export class Attempt {
     this.claim = { task_id: claim.task.id, attempt: claim.attempt };
     this.conversation = claim.conversation ?? null;
     this.hasEarlierOutput = claim.last_seq > 0;
+    this.isSpent = claim.check_budget ?? false;
     this.outcomes = new Outcomes(this);
     this.replay = new Replay({}, claim.attempt ?? 1, now);
     this.#saved = claim;
@@ -128,7 +141,8 @@ export class Attempt {
     if (!first && !checkpoint) return;
     const records = first ? await this.outcomes.readRecords(first) : [];
     this.replay = new Replay({ records, checkpoint: checkpoint?.state }, this.replay.attempt, now);
-    for (const { question, state } of this.replay.records.all()) {
+    for (const { question, state, attempt, order } of this.replay.records.all()) {
+      if (!attempt) this.lastInheritedOrder = Math.max(this.lastInheritedOrder, order ?? 0);
       for (const id of [question, ...(state?.former_ids ?? [])]) this.questionIds.add(id);
       this.messageIds.add(state?.message);
     }
@@ -151,6 +165,16 @@ export class Attempt {
     const wasRunning = !this.hasEnded;
     this.end();
     if (wasRunning) this.#controller.abort(new Interrupted());
+  }
+
+  /** For a handler that has no open operation. */
+  parkFor(ms: number): void {
+    this.sleepMs = ms;
+    this.interrupt();
+  }
+
+  reportUsage(report: Fields): Promise<UsageAnswer> {
+    return this.api.request("POST", `${pathOf("tasks", this.task.id)}/usage`, report);
   }
 
   throwIfEnded(scope?: Scope): void {
@@ -192,7 +216,7 @@ export class Attempt {
       this.throwIfEnded(scope);
       return await work(scope, replay.records.get(scope.key));
     } catch (error) {
-      if (error instanceof ReplayDiverged) this.#failWith(error);
+      if (error instanceof ReplayDiverged) this.failWith(error);
       throw error;
     } finally {
       while (!this.hasEnded && !replay.mayLeave(scope)) await this.#woken(scope);
@@ -358,11 +382,11 @@ export class Attempt {
       }
     } catch (error) {
       this.#isRefused = true;
-      this.#failWith(refusalOf(error as Error, outbox.recordsInFlight.at(-1)));
+      this.failWith(refusalOf(error as Error, outbox.recordsInFlight.at(-1)));
     }
   }
 
-  #failWith(error: Error): void {
+  failWith(error: Error): void {
     this.fault ??= error;
     this.interrupt();
   }

@@ -7,9 +7,15 @@ import { asText } from "../client/values.js";
 
 const ERROR_CHARS_MAX = 6_000;
 
-/** Fails the task without another try. */
+/** Fails the task without another try. An end user is shown only its `userMessage`. */
 export class Fatal extends Error {
   override name = "Fatal";
+  declare readonly userMessage?: string;
+
+  constructor(message?: string, options?: { cause?: unknown; userMessage?: string }) {
+    super(message, options);
+    if (options?.userMessage) this.userMessage = options.userMessage;
+  }
 }
 
 /** Fails this try. The next begins after so many milliseconds. */
@@ -67,9 +73,10 @@ export function describe(thrown: unknown, step?: string): object {
   const name = error.name === "Error" ? error.constructor.name : error.name;
   const refusedStep = error instanceof MusterError && !(error instanceof TaskFailed) ? error.details.step : undefined;
   const field = error instanceof TypeMismatch ? error.details.field : undefined;
+  const user_message = error instanceof Fatal ? error.userMessage : undefined;
   return {
     type: error instanceof MusterError ? error.code : name,
     message: asText(error.message).slice(0, ERROR_CHARS_MAX) || name,
-    details: { traceback: error.stack?.slice(0, ERROR_CHARS_MAX), step: step ?? refusedStep, field },
+    details: { traceback: error.stack?.slice(0, ERROR_CHARS_MAX), step: step ?? refusedStep, field, user_message },
   };
 }

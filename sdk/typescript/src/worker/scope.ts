@@ -62,6 +62,9 @@ export class Scope {
   /** Grows when a try of a step is abandoned, whose function may still be running. */
   generation = 0;
 
+  /** The try and the `lastOrder` of its newest reports of usage, and how often it has made each there. */
+  reports: { place: string; counts: Map<string, number> } | undefined;
+
   tries = 1;
   startedMs = 0;
   began = 0;

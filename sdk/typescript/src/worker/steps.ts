@@ -9,6 +9,7 @@ import { now } from "./clock.js";
 import { digestOfArguments } from "./digests.js";
 import { decodeResult, type Encoded, encodeResult } from "./encoding.js";
 import { ChildFailed, describe, Fatal, isFatal, Retry, RetryLater, TimedOut } from "./errors.js";
+import { checkBudget } from "./meters.js";
 import { isFinished, type StepRecord } from "./records.js";
 import type { Operation, Scope } from "./scope.js";
 import { makeTime, waitUntil } from "./waits.js";
@@ -86,6 +87,7 @@ export function runOnce(
     if (isFinished(record)) return replayed(attempt, scope, record);
     if (record?.status === "waiting") await backOff(attempt, scope, record.state?.until ?? 0, false);
     for (;;) {
+      if (attempt.isSpent && operation.kind === "step") await checkBudget(attempt, scope);
       let encoded: Encoded;
       try {
         encoded = encodeResult(

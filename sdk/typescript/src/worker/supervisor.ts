@@ -5,6 +5,7 @@ import { type Attempt, warn } from "./attempt.js";
 import { now } from "./clock.js";
 import { captureConsole } from "./console.js";
 import { describe, isFatal, Retry, RetryLater, TimedOut } from "./errors.js";
+import { checkBudget } from "./meters.js";
 import type { Wait } from "./scope.js";
 import { sendStates } from "./states.js";
 import { makeTime } from "./waits.js";
@@ -29,6 +30,11 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
       warn(`task ${attempt.task.id}: its records cannot be read: ${error.message}`);
       attempt.interrupt();
     });
+    // A replay may have nothing new to pay for.
+    if (attempt.isSpent && attempt.replay.records.size === 0)
+      await checkBudget(attempt, attempt.replay.root).catch((error: unknown) => {
+        if (!attempt.hasEnded) throw error;
+      });
     const outcome = attempt.hasEnded ? undefined : await outcomeOf(attempt, handler, timeoutMs);
     if (outcome && "error" in outcome && !attempt.fault) return await fail(attempt, outcome.error);
     if (outcome && "output" in outcome) {
@@ -36,7 +42,8 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
       attempt.reportLeftBehind(attempt.replay.root);
     }
     await flush(attempt);
-    if (!outcome) await attempt.send("release", { delay_ms: 0, reason: "the worker is shutting down" });
+    if (attempt.sleepMs) await attempt.send("release", { wake_at_first: true, sleep_ms: attempt.sleepMs });
+    else if (!outcome) await attempt.send("release", { delay_ms: 0, reason: "the worker is shutting down" });
     else if ("waits" in outcome) await park(attempt, outcome.waits);
     else if ("output" in outcome) await complete(attempt, outcome.output);
   } catch (error) {

@@ -11,6 +11,7 @@ import { call, type CallOptions, map, type MapOptions, type MapResult } from "./
 import { checkedJson } from "./encoding.js";
 import { awaitedLater, Fatal } from "./errors.js";
 import { ask } from "./questions.js";
+import { acquire, use, type UsedAmounts } from "./meters.js";
 import { race } from "./races.js";
 import { keepState, readState } from "./states.js";
 import { currentStep, idempotencyKey, step, type StepOptions } from "./steps.js";
@@ -92,6 +93,10 @@ export interface WorkerTask<Input = Json> {
   };
   /** Within a step: a key for its payment, which is the same in all attempts and retries. */
   idempotencyKey: () => Promise<string>;
+  /** Counts what was used, as in `use({ tokens: 1840, cost: "0.012" })`. Call it in the step that has paid for it. */
+  use: (amounts: UsedAmounts) => Promise<void>;
+  /** Waits until the rules allow these amounts, and counts them. Call it first in a step: a long wait parks the task. */
+  acquire: (amounts: UsedAmounts) => Promise<void>;
   /** Within a step: like `signal`, and also aborted when the step's try has timed out or has lost a race. */
   stepSignal: () => AbortSignal;
   /** Asks for consent: to the tool call whose id is `call`, or else to one that this writes. */
@@ -190,6 +195,8 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
       return awaitedLater<never>(step(attempt, options, attempt.transport.standIns?.get(options.name) ?? work, args));
     },
     idempotencyKey: () => idempotencyKey(attempt),
+    use: (amounts) => use(attempt, amounts),
+    acquire: (amounts) => awaitedLater(acquire(attempt, amounts)),
     stepSignal: () => attempt.signalOf(currentStep(attempt, "stepSignal")),
     approve: (prompt, options) => awaitedLater(ask(attempt, { ...options, kind: "approval", prompt })),
     ask: (prompt, options) => awaitedLater(ask(attempt, { ...options, kind: "input", prompt })),

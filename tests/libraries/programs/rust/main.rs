@@ -117,6 +117,9 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "keep" => task.keep(json!({ "n": a }))?.into(),
         "recent" => shown(&recent(task, a).await?)["texts"].take(),
         "place" => json!([task.conversation(), task.metadata()["org"]]),
+        "use" => task.report(a.clone()).await?.into(),
+        "acquire" => task.acquire(a.clone()).await?.into(),
+        "sorry" => return Err(Error::for_user(text(a))),
         "tag" => json!(task.tag(text(a))),
         "fields" => json!([task.text(), task.attempt(), task.user(), task.claims()["plan"]]),
         "all" => try_join_all(list(instruction)[1..].iter().map(|branch| run(task, branch))).await?.into(),
@@ -195,6 +198,7 @@ async fn request(muster: &Client, task: &mut TaskHandle, instruction: &Value) ->
             }
             sleep(Duration::from_millis(50)).await;
         },
+        "treeUsage" => task.usage().await?["tree"].take(),
         "existed" => task.existed.into(),
         "result" => task.result().await?,
         "answer" => task.answer(text(a), b).await?.into(),
@@ -230,7 +234,7 @@ async fn control(muster: &Client, name: &str, [a, b, c]: [&Value; 3]) -> Result<
         }
         "tasks" => {
             let tasks = muster.tasks(a.clone(), b.as_u64().unwrap() as usize).await?;
-            tasks.iter().map(|task| task["input"].clone()).collect()
+            tasks.iter().map(|task| task["input"]["n"].clone()).collect()
         }
         "bulk" => {
             let mut request = b.clone();
@@ -239,6 +243,7 @@ async fn control(muster: &Client, name: &str, [a, b, c]: [&Value; 3]) -> Result<
             json!([result.matching, result.done])
         }
         "rule" => muster.rule(text(a), b.clone()).await?["every_ms"].take(),
+        "usage" => muster.usage(a.clone()).await?.into(),
         "rules" => muster.rules().await?.iter().map(|rule| rule["name"].clone()).collect(),
         "deleteRule" => muster.delete_rule(text(a)).await?.into(),
         other => panic!("{other}"),

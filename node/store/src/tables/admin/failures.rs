@@ -8,8 +8,8 @@ use muster_protocol::admin::stored::{FailureRow, StoredRow};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::text::cut_middle;
 use muster_protocol::step_records::record::failed_step;
-use muster_protocol::tasks::task::{cause_of, error_reason};
 use muster_protocol::tasks::tags::error_type;
+use muster_protocol::tasks::task::{cause_of, error_reason};
 
 use super::Rows;
 use super::select::{Order, page_of};

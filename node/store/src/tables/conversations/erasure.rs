@@ -5,7 +5,7 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::conversations::conversation::Conversation;
-use muster_protocol::tasks::conversations::end_user::general_error;
+use muster_protocol::tasks::conversations::end_user::bare_error;
 use muster_protocol::tasks::task::Task;
 
 use super::{UPDATE, count, lock, updated, versions};
@@ -101,7 +101,7 @@ async fn erase(sql: &Sql<'_>, mut task: Task) -> Result<(), Failure> {
         tags = NULL, conversation = NULL, queue = ?3, updated_at = updated_at + 1 WHERE id = ?1";
     sql.execute(
         erase,
-        &values![task.id, task.error.as_ref().map(general_error), task.queue.as_ref().map(Json::of)],
+        &values![task.id, task.error.as_ref().map(bare_error), task.queue.as_ref().map(Json::of)],
     )
     .await
     .map(drop)

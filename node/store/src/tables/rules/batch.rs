@@ -16,7 +16,7 @@ use crate::sql::{Failure, Row, Sql, Value, Writes, values};
 use crate::tables::jobs::locks;
 
 /// The key is `rules` in ASCII.
-const LOCK: &str = "SELECT pg_advisory_xact_lock(491261224307)";
+pub const LOCK: &str = "SELECT pg_advisory_xact_lock(491261224307)";
 const DUE_MAX: usize = 128;
 /// Wait lanes of one allowance that a batch chooses from.
 const WAIT_LANES_MAX: usize = 32;

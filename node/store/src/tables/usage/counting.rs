@@ -40,6 +40,7 @@ fn task_bytes() -> String {
         ("state", "task_checkpoints"),
         ("state", "worker_checkpoints"),
         ("message", "task_logs"),
+        ("step", "task_usage"),
         ("parts", "turn_parts"),
         ("delta", "turn_states"),
         ("context", "handoffs"),

@@ -69,7 +69,11 @@ impl Job {
 
     /// Its ancestors and its open children.
     pub fn relatives(&self) -> impl Iterator<Item = TaskId> {
-        self.record().into_iter().flat_map(|record| &record.links.ancestors).chain(&self.work.children).copied()
+        self.record()
+            .into_iter()
+            .flat_map(|record| &record.links.ancestors)
+            .chain(&self.work.children)
+            .copied()
     }
 
     #[must_use]

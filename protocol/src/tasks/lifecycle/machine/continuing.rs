@@ -71,7 +71,7 @@ impl Step<'_> {
         let has_ended =
             waits.children.len() < awaited.len() || questions.iter().any(|id| waits.question(id).is_none());
         let is_endless = awaited.is_empty() && wait.sleep_ms.is_none() && !waits.is_asking();
-        if has_ended || is_endless || wait.sleep_ms == Some(0) {
+        if has_ended || is_endless || waits.is_resumed || wait.sleep_ms == Some(0) {
             self.wake();
         }
     }

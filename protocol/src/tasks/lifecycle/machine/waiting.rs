@@ -25,6 +25,7 @@ impl Step<'_> {
             self.revoke(Reason::Cancelled);
             return self.end(Ending { status: TaskStatus::Cancelled, document: error }, None);
         }
+        self.apply_budget_timeout();
         let now = self.now;
         let expired = self.work.waits.open.iter().filter(|open| open.expires_at.is_some_and(|at| at <= now));
         let expired: Vec<Question> = expired.map(|open| open.question.clone()).collect();
@@ -169,6 +170,7 @@ impl Step<'_> {
     }
 
     pub(super) fn end_waits(&mut self) {
+        self.resume_stopped();
         let waits = &mut self.work.waits;
         if waits.is_asking() {
             self.effects.push(Effect::QuestionsWithdrawn);
@@ -193,7 +195,7 @@ impl Step<'_> {
         }));
     }
 
-    fn ask(&mut self, questions: &[Question], expires_at: Timestamp) {
+    pub(super) fn ask(&mut self, questions: &[Question], expires_at: Timestamp) {
         let questions = self.work.waits.unasked(questions);
         let Some(is_own) = questions.first().map(|question| question.task_id.is_none()) else { return };
         let part = Part::new(PartKind::Wait).with("questions", &questions).with("expires_at", &expires_at);
@@ -228,6 +230,7 @@ impl Step<'_> {
         let part = descendant.iter().fold(answer.part(by), |part, task| part.with("task_id", task));
         self.write(&ends_step.iter().fold(part, |part, ends| part.with("ends_step", ends)), 0);
         self.effects.push(Effect::Answered { answer: Box::new(answer.clone()), by, descendant });
+        self.take_budget_answer(answer);
         if descendant.is_none() && (self.work.waits.first.is_some() || !self.work.waits.is_asking()) {
             self.work.input_needed = false;
             self.wake();
@@ -271,6 +274,8 @@ impl Step<'_> {
             },
             Signal::Limit { lane, rule } => self.limit(*lane, rule),
             Signal::Admit => self.admit(),
+            Signal::Stopped { task, grants, question } => self.note_stopped(*task, *grants, question),
+            Signal::Resume => self.resume(),
             Signal::ChildEnded(child, has_completed) => self.child_ended(*child, *has_completed),
             Signal::DescendantAsks(task, true) => _ = waits.asking.insert(*task),
             Signal::DescendantAsks(task, false) => _ = waits.asking.remove(task),

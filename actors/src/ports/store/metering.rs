@@ -1,0 +1,21 @@
+//! Storage of what tasks have used.
+
+use async_trait::async_trait;
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::metering::report::{UsageReport, Verdict};
+use muster_protocol::tasks::metering::view::{TaskUsage, UsageQuery, UsageSum};
+
+use super::StoreResult;
+
+#[async_trait]
+pub trait MeterStore: Send + Sync + 'static {
+    /// Decides about a report, and counts it for the task, its budget and its rules.
+    async fn report_usage(&self, task: TaskId, report: UsageReport, now: Timestamp) -> StoreResult<Verdict>;
+
+    /// Leaves `budget` out. Without `with_tree`, no children are looked for.
+    async fn task_usage(&self, task: TaskId, with_tree: bool) -> StoreResult<TaskUsage>;
+
+    /// The usage of a user's tasks, of an ownerless agent's, or of everybody's. `LimitReached`: the sums are too many.
+    async fn usage_sums(&self, owner: Option<[u8; 16]>, query: UsageQuery) -> StoreResult<Vec<UsageSum>>;
+}

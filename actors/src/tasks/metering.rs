@@ -1,0 +1,75 @@
+//! Counts what tasks use, and has a spent budget ask.
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::tasks::lifecycle::event::{Event, Signal};
+use muster_protocol::tasks::metering::report::{UsageAnswer, UsageReport, Verdict};
+use muster_protocol::tasks::metering::view::{TaskUsage, UsageQuery, UsageSum};
+use muster_protocol::tasks::task::Task;
+
+use super::Tasks;
+use crate::ports::store::usage::ROW_BYTES;
+use crate::ports::store::{StoreError, StoreResult};
+
+/// The sleep of a task that its root will wake. It ends by itself only as a precaution.
+const UNTIL_WOKEN_MS: i64 = 3_600_000;
+/// The sleep of a task that its root has no room to remember.
+const POLL_MS: i64 = 60_000;
+
+impl Tasks {
+    pub async fn report_usage(
+        &self,
+        agent: AgentId,
+        id: TaskId,
+        report: UsageReport,
+    ) -> Result<UsageAnswer, Refusal> {
+        let (report, context) = (report.checked()?, &self.context);
+        // An older node would leave the rows behind when it erases the task.
+        context.require_records().await?;
+        let task = self.get_without_input(id).await?;
+        report.check_worker(&task, agent)?;
+        context.quotas.admit_running(task.client_owner, ROW_BYTES * report.amounts.iter().count()).await?;
+        match context.store.report_usage(id, report, context.environment.now()).await? {
+            Verdict::Counted { is_spent } => Ok(UsageAnswer { wait_ms: 0, is_spent }),
+            Verdict::Wait(wait_ms) => Ok(UsageAnswer { wait_ms, is_spent: true }),
+            Verdict::Ask(root) => {
+                Ok(UsageAnswer { wait_ms: self.ask_for_budget(id, &root).await?, is_spent: true })
+            }
+            Verdict::Refused(refusal) => Err(refusal),
+        }
+    }
+
+    /// Returns how long the stopped task is to sleep.
+    async fn ask_for_budget(&self, task: TaskId, root: &Task) -> Result<i64, Refusal> {
+        let (budget, grants) = root.budget().ok_or(ErrorCode::Internal)?;
+        let signal = Signal::Stopped { task, grants, question: Box::new(budget.question(root.id, grants)) };
+        let (job, _) = self.queues.calls.apply_and_show(root.id, Event::Signal(signal)).await?;
+        let waits = &job.work.waits.budget;
+        Ok(match waits.stopped.contains(&task) {
+            true => UNTIL_WOKEN_MS,
+            false if waits.question.is_some() => POLL_MS,
+            // The answer or the root's end has come meanwhile.
+            false => 1,
+        })
+    }
+
+    pub async fn usage(&self, task: &Task) -> StoreResult<TaskUsage> {
+        let has_children = task.queue.as_ref().is_some_and(|record| record.links.has_children);
+        let usage = self.context.store.task_usage(task.id, has_children).await?;
+        Ok(TaskUsage { budget: task.budget().map(|(budget, grants)| budget.total(grants)), ..usage })
+    }
+
+    pub async fn usage_sums(
+        &self,
+        owner: Option<[u8; 16]>,
+        query: UsageQuery,
+    ) -> Result<Vec<UsageSum>, Refusal> {
+        match self.context.store.usage_sums(owner, query).await {
+            Err(StoreError::LimitReached) => Err(Refusal::saying(
+                ErrorCode::LimitReached,
+                "that gives too many sums: ask for a shorter time",
+            )),
+            sums => Ok(sums?),
+        }
+    }
+}

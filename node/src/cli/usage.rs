@@ -1,0 +1,63 @@
+//! `muster usage`: what tasks have used, for each value of a tag and each day or hour.
+
+use clap::Args;
+use http::Method;
+use muster_protocol::base::time::Timestamp;
+use serde_json::{Value, json};
+
+use super::lists::{parameter, tags_of};
+use super::output::Format::Text;
+use super::output::{self, Column};
+use super::{RunError, Server, name_and_value, print};
+
+const COLUMNS: &[Column] = &[
+    ("FROM", "/at", Text),
+    ("VALUE", "/value", Text),
+    ("METER", "/meter", Text),
+    ("AMOUNT", "/amount", Text),
+];
+
+#[derive(Args)]
+pub(super) struct Arguments {
+    /// A sum for each value of this tag, such as org, capability or user.
+    #[arg(long, value_name = "TAG")]
+    per: Option<String>,
+    /// A sum for each hour or day, in UTC.
+    #[arg(long, value_parser = ["hour", "day"])]
+    every: Option<String>,
+    /// Only tasks with this tag. It may be repeated.
+    #[arg(long = "tag", value_name = "NAME=VALUE", value_parser = name_and_value)]
+    tags: Vec<(String, String)>,
+    /// Only from this time on: an age such as 2h, a day, or a time.
+    #[arg(long, value_name = "TIME", default_value = "30d")]
+    since: String,
+    /// Only from before this time.
+    #[arg(long, value_name = "TIME")]
+    before: Option<String>,
+    /// Print a JSON array.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+pub(super) async fn run(
+    Arguments { per, every, tags, since, before, json, server }: Arguments,
+) -> Result<(), RunError> {
+    let tags = Some(Value::from(tags_of(&tags)?).to_string());
+    let fields = [("since", Some(since)), ("before", before), ("per", per), ("every", every), ("tags", tags)];
+    let query: String = fields.iter().map(|(name, value)| parameter(name, value.as_deref())).collect();
+    let path = format!("/api/v1/usage{}", query.replacen('&', "?", 1));
+    let sums: Vec<Value> = serde_json::from_value(server.client()?.send(Method::GET, &path, None).await?)?;
+    if json {
+        print(&output::json_array(sums));
+        return Ok(());
+    }
+    // A row for each meter, since a cell has little room.
+    let rows = sums.iter().flat_map(|sum| {
+        let amounts = sum["amounts"].as_object().into_iter().flatten();
+        amounts.map(|(meter, amount)| json!({ "at": sum["at"], "value": sum["value"], "meter": meter, "amount": amount }))
+    });
+    print(&output::table(COLUMNS, &rows.collect::<Vec<_>>(), Timestamp::default()));
+    Ok(())
+}

@@ -1,0 +1,56 @@
+//! The page that draws each meter by the day, and adds it up for each value of a tag.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use http::Uri;
+use muster_protocol::base::amount::Amount;
+use muster_protocol::tasks::metering::amounts::Amounts;
+use muster_protocol::tasks::metering::view::{Interval, UsageSum};
+use muster_protocol::tasks::tags::CAPABILITY;
+use serde_json::{Value, json};
+
+use crate::app::App;
+use crate::http::answer::Refused;
+use crate::rest::admin::administrator::Administrator;
+use crate::rest::extract::read_query;
+use crate::rest::metering::{UsageParams, sums_for};
+
+const DAYS: i64 = 30;
+const ROWS_MAX: usize = 200;
+
+fn chart(meter: &str, sums: &[UsageSum], today: i64) -> Value {
+    let mut days = [0_i64; DAYS as usize];
+    for sum in sums {
+        let age = today - sum.at.unwrap_or_default().unix_ms() / Interval::Day.ms();
+        if let Some(day) = usize::try_from(DAYS - 1 - age).ok().and_then(|place| days.get_mut(place)) {
+            *day = day.saturating_add(sum.amounts.get(meter).unwrap_or(0));
+        }
+    }
+    let highest = days.into_iter().max().unwrap_or(0).max(1);
+    let bar = |micros: i64| json!({ "height": (100.0 * micros as f64 / highest as f64).ceil(), "label": Amount::from_micros(micros) });
+    json!({ "meter": meter, "highest": Amount::from_micros(highest), "bars": days.map(bar) })
+}
+
+pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Refused> {
+    let UsageParams { per, tags, .. } = read_query(uri)?;
+    let per = per.map(|per| per.trim().to_owned()).filter(|per| !per.is_empty()).unwrap_or(CAPABILITY.into());
+    let params = UsageParams { per: Some(per), tags, every: Some(Interval::Day), ..UsageParams::default() };
+    let sums = sums_for(app, who.caller(), &params).await?;
+    let totals: Amounts = sums.iter().flat_map(|sum| sum.amounts.iter()).collect();
+    let today = app.core.environment.now().unix_ms() / Interval::Day.ms();
+    let charts: Vec<Value> = totals.iter().map(|(meter, _)| chart(meter, &sums, today)).collect();
+    let mut by_value: BTreeMap<_, Amounts> = BTreeMap::new();
+    for sum in &sums {
+        let amounts = by_value.entry(&sum.value).or_default();
+        sum.amounts.iter().for_each(|(meter, micros)| amounts.add(meter.into(), micros));
+    }
+    let mut rows: Vec<_> = by_value.into_iter().collect();
+    let first = totals.iter().next().map(|(meter, _)| meter).unwrap_or_default();
+    rows.sort_by_key(|(_, amounts)| Reverse(amounts.get(first)));
+    let others = rows.drain(rows.len().min(ROWS_MAX)..).count();
+    Ok(json!({
+        "view": "usage", "title": "Usage", "per": params.per, "tags": params.tags,
+        "totals": totals, "charts": charts, "rows": rows, "others": others,
+    }))
+}

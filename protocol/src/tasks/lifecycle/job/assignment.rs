@@ -1,0 +1,51 @@
+//! What a worker is sent with a claim.
+
+use serde::Serialize;
+
+use super::Job;
+use crate::base::time::Timestamp;
+use crate::step_records::record::RecordPage;
+use crate::tasks::channel::Checkpoint;
+use crate::tasks::task::TaskView;
+
+/// A claim, as its worker gets it.
+#[derive(Serialize, utoipa::ToSchema)]
+pub struct Assignment<'a> {
+    /// The task, including its input.
+    pub task: TaskView<'a>,
+    /// The attempt number to pass in calls about this claim.
+    pub attempt: u32,
+    /// When the claim ends without a further call; `null` on a socket.
+    pub lease_expires_at: Option<Timestamp>,
+    /// The last chunk of earlier attempts; 0 when there is none.
+    pub last_seq: u64,
+    /// The last checkpoint of earlier attempts.
+    pub checkpoint: Option<&'a Checkpoint>,
+    /// The first page of the task's step records, if it has any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub records: Option<RecordPage>,
+    /// The name of a turn's conversation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub conversation: Option<&'a str>,
+    /// True if a budget may be spent. The worker then asks at `POST /tasks/{id}/usage` before it begins new work.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub check_budget: bool,
+}
+
+impl Job {
+    /// The payload for the worker that claimed the task.
+    #[must_use]
+    pub fn assignment(&self) -> Option<Assignment<'_>> {
+        Some(Assignment {
+            task: self.task()?.view(),
+            attempt: self.work.attempt,
+            lease_expires_at: self.work.lease_expires_at(),
+            last_seq: self.last_seq.filter(|_| self.work.attempt > 1).unwrap_or(0),
+            checkpoint: self.checkpoint.as_ref(),
+            records: None,
+            conversation: self.conversation_name.as_deref(),
+            check_budget: self.has_failing_budget || self.task()?.budget_root().is_some(),
+        })
+    }
+}

@@ -1,0 +1,86 @@
+// What every library counts, and how it waits for rates and budgets.
+
+import assert from "node:assert/strict";
+import { Client } from "muster-agents/client";
+import { until } from "../../harness/server.mjs";
+import { answer, failureOf, questionOf } from "./project.mjs";
+
+const paid = (name, cost, ...more) => ["step", name, [["note", name], ["use", { cost }], ...more]];
+const HOUR = { every_ms: 3_600_000 };
+
+export const USAGE_CASES = {
+  async "each real execution is counted once, whatever replays and retries pass through"(project) {
+    await project.worker({ slots: 1 });
+    const task = await project.submit([
+      ["use", { before: 1 }],
+      ["stepWith", { name: "flaky", retries: 1, backoffMs: 1 }, [["use", { cost: 0.1 }], ["once", "a", [["throw", "no"]]]]],
+      ["use", { after: 1 }],
+      ["once", "b", [["retry", 1]]],
+      ["approve", "Go?", "go"],
+      ["use", { after: 1 }],
+      ["once", "c", [["fatal", "no"]]],
+      ["call", "script", [paid("child", "0.05")]],
+    ]);
+    await answer(task, true);
+    await failureOf(task);
+    const own = { after: "2", before: "1", cost: "0.2" };
+    assert.deepEqual(await task.usage(), { own, tree: own, steps: { flaky: { cost: "0.2" } }, budget: null });
+    const retry = await task.retry();
+    await retry.result();
+    const { own: again, tree } = await retry.usage();
+    assert.deepEqual([again, tree], [{}, { cost: "0.05" }]);
+    const sums = [{ at: null, value: "script", amounts: { ...own, cost: "0.25" } }];
+    if (project.language !== "hosted")
+      assert.deepEqual(await project.caller([["usage", { per: "capability" }], ["task", retry.id], ["treeUsage"]]), [sums, null, tree]);
+  },
+
+  async "a long wait for a rate parks the task, unless its step has paid for something"(project) {
+    await project.worker({ slots: 1 });
+    await project.client.rule("rate", { use: { requests: 1 }, every_ms: 3_000 });
+    const request = (name) => [["acquire", { requests: 1 }], ["note", name]];
+    const task = await project.submit([["step", "a", [...request("a"), ...request("b")]], ["step", "c", request("c")], ["fields"]]);
+    assert.equal((await task.result())[1], 2);
+    assert.deepEqual([project.notes(task), (await task.usage()).own], [["a", "b", "c"], { requests: "3" }]);
+  },
+
+  async "a budget that asks stops a tree, and a yes continues it without repeating a step"(project) {
+    await project.worker();
+    const child = (name) => ["call", "script", [paid(`${name}1`, 1), paid(`${name}2`, 1), paid(`${name}3`, 1)]];
+    const script = [["all", [child("a")], [child("b")]], paid("last", 1), ["value", "done"]];
+    const task = await project.submit(script, { budget: { cost: 4 }, if_spent: "ask" });
+    const { prompt, to } = await questionOf(task);
+    assert.deepEqual([prompt, to], ["This has reached its budget (cost 4). Go on?", "owner"]);
+    const children = await project.children(task);
+    await Promise.all(children.map(({ id }) => until("it rests", async () => (await project.record({ id })).status !== "in_progress")));
+    assert.ok(["4", "5"].includes((await task.usage()).tree.cost));
+    await answer(task, true);
+    assert.equal((await task.result()).at(-1), "done");
+    assert.deepEqual(project.notes(task, ...children).sort(), ["a1", "a2", "a3", "b1", "b2", "b3", "last"]);
+    const { tree, budget } = await task.usage();
+    assert.deepEqual([tree, budget], [{ cost: "7" }, { cost: "8" }]);
+  },
+
+  async "a spent budget fails a task even if its handler catches errors, and its end user is told"(project) {
+    await project.worker();
+    const task = await project.submit([paid("a", 1), ["try", [paid("b", 1)]]], { budget: { cost: 1 } });
+    assert.deepEqual([(await failureOf(task)).code, project.notes(task)], ["budget_spent", ["a"]]);
+
+    await project.client.rule("daily", { per: "user", use: { cost: 1 }, every: "day", then: "fail" });
+    const page = new Client({ url: project.server.url, key: await project.client.userToken("u", { targets: ["script"] }) });
+    const told = async (options) => (await failureOf(await page.submit("script", "Hi", { conversation: "c", options }))).message;
+    assert.equal(await told([["sorry", "No such order."]]), "No such order.");
+    assert.equal(await told([paid("a", 1), paid("b", 1)]), "The budget for this is spent.");
+    if (project.language !== "hosted") assert.equal(await told([["value", 1]]), "The budget for this is spent.");
+  },
+
+  async "a rule's budget holds a task between two steps until it is raised"(project) {
+    await project.worker();
+    await project.client.rule("cap", { use: { cost: 1 }, ...HOUR, then: "wait" });
+    const task = await project.submit([paid("a", 1), paid("b", 1)]);
+    await until("it is held", async () => (await project.record(task)).held_by === "cap");
+    assert.deepEqual(project.notes(task), ["a"]);
+    await project.client.rule("cap", { use: { cost: 2 }, ...HOUR, then: "wait" });
+    await task.result();
+    assert.deepEqual(project.notes(task), ["a", "b"]);
+  },
+};
