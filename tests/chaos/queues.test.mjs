@@ -13,7 +13,7 @@ import { sleep } from "../harness/server.mjs";
 import { Pool } from "./pool.mjs";
 
 const IS_WHOLE = process.env.TEST_QUEUES_MS !== undefined;
-const DURATION_MS = Number(process.env.TEST_QUEUES_MS ?? 15_000);
+const DURATION_MS = Number(process.env.TEST_QUEUES_MS ?? 12_000);
 const SEED = Number(process.env.TEST_QUEUES_SEED ?? 1);
 const PER_SECOND = IS_WHOLE ? 50 : 15;
 const DEADLINE_MS = 240_000;

@@ -45,7 +45,7 @@ onNode("the admin endpoints", HASTY, (world) => {
       );
       for (const secret of [mine.client.key, mine.user.token, mine.app.key.secret, mine.webhook.secret])
         assert.ok(!JSON.stringify(all).includes(secret));
-      if (["apps", "app-keys", "channels", "instances", "storage"].includes(name)) return;
+      if (["apps", "app-keys", "channels", "instances", "storage", "rules"].includes(name)) return;
       for (const agent of [theirs.client, theirs.provider])
         assert.deepEqual(await own(name, { agent_id: agent.id }), []);
     });
@@ -78,7 +78,7 @@ onNode("the admin endpoints", HASTY, (world) => {
       assert.deepEqual(ids(await own(name, query)), ids(expected), `${name} ${JSON.stringify(query)}`);
     const { error } = await act(mine.user, "GET", "/tasks?status=hanging");
     assert.equal(error.field, "status");
-    assert.match(error.message, /open, waiting, parked, stuck/);
+    assert.match(error.message, /open, waiting, parked, held, stuck/);
   });
 
   test("rows and figures match what was created", async () => {

@@ -100,6 +100,45 @@ test("the example survives a reload, a second tab, a killed relay and a killed n
   await context.close();
 });
 
+const RESEARCH = `import asyncio
+from muster_agents import Worker
+worker = Worker()
+@worker.task("support")
+async def support(task):
+    found = await asyncio.gather(*(task.call("research", name) for name in "abc"))
+    await task.write(" ".join(found))
+@worker.task("research")
+async def research(task):
+    async def read(page):
+        print("Read", task.text, page)
+        await task.use(cost="0.10")
+    for page in range(3):
+        await task.step("read", read, page)
+    return task.text
+worker.run()`;
+
+test("sub-agents stop at their budget, the person says yes in the page, and no step is repeated", async (t) => {
+  const project = await Project.open(t, server);
+  const owned = (method, path, body) => server.ok(method, `/api/v1/apps${path}`, { token: project.owner.token, body });
+  const [app] = await owned("GET", "");
+  const task = { budget: { cost: "0.50" }, if_spent: "ask", user_budget_max: { cost: "1" } };
+  await owned("PATCH", `/${app.id}`, { end_users: { ...app.end_users, task } });
+  const worker = await project.start([PYTHON, "-c", RESEARCH]).says(/Serving/);
+  const site = await project
+    .start([process.execPath, "--env-file=.env", path.join(EXAMPLE, "server.ts")], { PORT: "0" })
+    .says(/Open http.*\n/);
+  const page = await browser.newPage();
+  await page.goto(/http\S+/.exec(site.out)[0]);
+  await send(page, "Find out");
+  await page.getByText("reached its budget (cost 0.5)").waitFor();
+  const pagesRead = () => worker.out.match(/Read . \d/g);
+  assert.ok(pagesRead().length <= 7, worker.out);
+  await page.getByRole("button", { name: "Approve" }).click();
+  await page.getByText("a b c", { exact: true }).waitFor();
+  assert.deepEqual([pagesRead().length, new Set(pagesRead()).size], [9, 9]);
+  await page.close();
+});
+
 test("the README's worker answers each door's program", async (t) => {
   const project = await Project.open(t, server);
   await symlink(path.join(import.meta.dirname, "node_modules"), project.home.file("node_modules"));

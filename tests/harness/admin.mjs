@@ -93,6 +93,8 @@ export async function populate({ server, connections, closers }, topic, named = 
     await server.task(client, provider),
     await server.task(client, absent, { text: named("Translate the release notes") }),
   ];
+  const amounts = { cost: "0.012", requests: 1, tokens: 1_840 };
+  await post(`/tasks/${stuck.id}/usage`, { id: "1", step: named("translate"), amounts }, absent);
   await server.emit(running, provider, "fn main() {");
   await server.emit(stuck, absent, named("Die neue Version "));
   const queued = await post("/tasks", { capability: topic, tags: { org: named("Acme") } });

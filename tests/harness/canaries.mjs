@@ -111,6 +111,11 @@ export async function plantTask(fleet, provider, word, { ok }) {
   await push(taking, "progress", { percent: 1, message: word("progress") });
   await push(taking, "checkpoint", { seq: 1, state: { at: word("state") } });
   await fleet.node.emit(task, provider, word("chunk"), { idempotency_key: word("chunkkey") });
+  await ok(provider, `POST /tasks/${task.id}/usage`, {
+    id: "1",
+    step: word("paidstep"),
+    amounts: { [word("meter")]: 1 },
+  });
   await ok(client, `POST /tasks/${task.id}/messages`, { content: word("note") });
   await ok(provider, `PUT /tasks/${task.id}/complete`, { output: word("output") });
   for (const path of ["", "/messages", "/stream?after=0"]) await ok(provider, `GET /tasks/${task.id}${path}`);
@@ -127,7 +132,11 @@ async function plantDealings(fleet, partner, word, { ok }) {
   });
   const { attempt } = await ok(partner, `POST /tasks/${queued.id}/claim`, {});
   await ok(partner, `PUT /tasks/${queued.id}/fail`, { attempt, error: { type: "odd", details: word("error") } });
-  await ok(client, "POST /tasks", { capability: word("unserved"), input: word("waiting") });
+  await ok(client, "POST /tasks", {
+    capability: word("unserved"),
+    budget: { [word("budget")]: 1 },
+    input: word("waiting"),
+  });
   const { hiring } = await ok(client, `POST /agents/${partner.id}/hire`, {
     queue: true,
     input: { text: word("hiring") },

@@ -11,7 +11,8 @@ files_of() {
       lines postgres:tests/{tasks/waits,queues/claims,streams/replay,conversations/conversations,conversations/states}.test.mjs
       ;;
     postgres)
-      lines postgres:tests/{tasks/tasks,tasks/report,tasks/steps,libraries/steps-typescript,queues/matching,queues/tags,queues/rules}.test.mjs
+      lines postgres:tests/{tasks/tasks,tasks/report,tasks/steps,libraries/steps-typescript}.test.mjs
+      lines postgres:tests/queues/{matching,tags,rules,usage}.test.mjs
       lines postgres:tests/streams/{streams,crashes,parts,packed}.test.mjs pooled:tests/streams/{parts,packed}.test.mjs
       lines postgres:tests/store/{damage,damage-outside-tasks,erasure,retention,quotas}.test.mjs
       lines postgres:tests/compat/{releases,copy}.test.mjs

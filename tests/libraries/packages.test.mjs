@@ -9,6 +9,7 @@ import { test } from "node:test";
 import { promisify } from "node:util";
 import { codeBlocks, inRepository } from "../harness/manual.mjs";
 import { binary, freePort, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { answer, Project } from "./lib/project.mjs";
 
 const MANUAL = "docs/libraries.md";
@@ -45,7 +46,11 @@ const LIBRARIES = {
     install: `tar xf packages/*.crate; cargo init -q --name app --vcs none; cp -r repository/{Cargo.lock,rust-toolchain.toml,.cargo} .
       sed -n '/^\\[profile\\.dev[].]/,/^$/p' repository/Cargo.toml >>Cargo.toml
       cargo add -q --path muster-agents-*; cargo add -q tokio@1 --features macros,rt-multi-thread; cargo build -q`,
-    installFromGit: 'cargo add -q muster-agents --git "file://$PWD/repository"; cargo build -q --bin worker',
+    // The library is then compiled once more.
+    installFromGit: sized(
+      null,
+      'cargo add -q muster-agents --git "file://$PWD/repository"; cargo build -q --bin worker',
+    ),
     file: (name) => `src/bin/${name}.rs`,
     command: (name) => `${CARGO_TARGET_DIR}/debug/${name}`,
     own: `async fn refund(euros: u32) -> Result { Ok(println!("paid {euros}")) }

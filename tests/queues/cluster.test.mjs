@@ -53,6 +53,30 @@ describe("queues on a cluster", () => {
     assert.deepEqual(await new Rules(fleet, world.three).use("each"), { running: 0, held: 0, used: null });
   });
 
+  test("ten workers at three nodes stay within a provider's rate", async () => {
+    const [fleet, most, everyMs] = [await newFleet(), sized(10, 60), sized(1_000, 60_000)];
+    await new Rules(fleet).set("provider", { use: { requests: most }, every_ms: everyMs });
+    const requests = [];
+    async function does({ task }, line, at) {
+      const acquire = { id: "1", amounts: { requests: 1 }, acquire: true };
+      for (let wait_ms = 1; wait_ms > 0; await sleep(wait_ms)) {
+        const asked = Date.now();
+        ({ wait_ms } = await fleet.ok(line.agent, `POST /${task.id}/usage`, acquire, { at }));
+        if (wait_ms === 0) requests.push({ asked, granted: Date.now() });
+      }
+      await line.say("complete", { task, attempt: 1 });
+    }
+    await inBatches(10, (n) =>
+      fleet.worker({ at: world.nodes[n % 3], does: (...all) => does(...all, world.nodes[n % 3]) }),
+    );
+    await inBatches(3 * most, () => fleet.give());
+    await becomes(() => requests.length, 3 * most, 120_000 + 3 * everyMs);
+    // Only the requests that surely fell into one window count, so a slow machine cannot fail this.
+    const beside = ({ asked: from }) =>
+      requests.filter(({ asked, granted }) => asked >= from && granted < from + everyMs);
+    assert.ok(Math.max(...requests.map((request) => beside(request).length)) <= most);
+  });
+
   test("a task stays with a worker that comes back, and goes on without one that does not", async () => {
     const fleet = await newFleet();
     const client = await fleet.line(fleet.client);

@@ -177,6 +177,9 @@ describe("the OpenAPI document", () => {
     await v1("POST /tasks/{id}/children", { ...working, body: { children: [{ task: { capability: "nobody" } }] } });
     await v1("PUT /tasks/{id}/state", { ...working, body: { attempt: 2, state: {} } });
     await v1("GET /tasks/{id}/state", working);
+    await v1("POST /tasks/{id}/usage", { ...working, body: { id: "1", step: "a", amounts: { cost: 0.5 } } });
+    await v1("GET /tasks/{id}/usage", working);
+    await v1("GET /usage", { ...as(client), query: { per: "org", every: "day" } });
     await v1("PUT /tasks/{id}/fail", { ...as(provider), id: queued.id, body: { attempt: 2, reason: "no" } });
     const parked = { ...as(provider), id: (await create({ tags: { org: "acme" } })).id };
     await v1("POST /tasks/{id}/claim", { ...parked, body: {} });

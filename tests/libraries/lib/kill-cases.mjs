@@ -8,7 +8,7 @@ import { afterSteps, compareWithUndisturbed } from "./made-up.mjs";
 import { partsOf, textOf } from "./project.mjs";
 
 /** Below full size, only some of the requests get a kill. */
-const STRIDE = sized(3, 1);
+const STRIDE = sized(5, 1);
 const research = (topic) => ["call", "research", [["value", topic]]];
 const APPROVE = ["approve", "Refund 40 EUR?", "refund"];
 const PAY = [

@@ -13,7 +13,14 @@ export const USAGE_CASES = {
     await project.worker({ slots: 1 });
     const task = await project.submit([
       ["use", { before: 1 }],
-      ["stepWith", { name: "flaky", retries: 1, backoffMs: 1 }, [["use", { cost: 0.1 }], ["once", "a", [["throw", "no"]]]]],
+      [
+        "stepWith",
+        { name: "flaky", retries: 1, backoffMs: 1 },
+        [
+          ["use", { cost: 0.1 }],
+          ["once", "a", [["throw", "no"]]],
+        ],
+      ],
       ["use", { after: 1 }],
       ["once", "b", [["retry", 1]]],
       ["approve", "Go?", "go"],
@@ -31,14 +38,25 @@ export const USAGE_CASES = {
     assert.deepEqual([again, tree], [{}, { cost: "0.05" }]);
     const sums = [{ at: null, value: "script", amounts: { ...own, cost: "0.25" } }];
     if (project.language !== "hosted")
-      assert.deepEqual(await project.caller([["usage", { per: "capability" }], ["task", retry.id], ["treeUsage"]]), [sums, null, tree]);
+      assert.deepEqual(await project.caller([["usage", { per: "capability" }], ["task", retry.id], ["treeUsage"]]), [
+        sums,
+        null,
+        tree,
+      ]);
   },
 
   async "a long wait for a rate parks the task, unless its step has paid for something"(project) {
     await project.worker({ slots: 1 });
     await project.client.rule("rate", { use: { requests: 1 }, every_ms: 3_000 });
-    const request = (name) => [["acquire", { requests: 1 }], ["note", name]];
-    const task = await project.submit([["step", "a", [...request("a"), ...request("b")]], ["step", "c", request("c")], ["fields"]]);
+    const request = (name) => [
+      ["acquire", { requests: 1 }],
+      ["note", name],
+    ];
+    const task = await project.submit([
+      ["step", "a", [...request("a"), ...request("b")]],
+      ["step", "c", request("c")],
+      ["fields"],
+    ]);
     assert.equal((await task.result())[1], 2);
     assert.deepEqual([project.notes(task), (await task.usage()).own], [["a", "b", "c"], { requests: "3" }]);
   },
@@ -51,7 +69,9 @@ export const USAGE_CASES = {
     const { prompt, to } = await questionOf(task);
     assert.deepEqual([prompt, to], ["This has reached its budget (cost 4). Go on?", "owner"]);
     const children = await project.children(task);
-    await Promise.all(children.map(({ id }) => until("it rests", async () => (await project.record({ id })).status !== "in_progress")));
+    await Promise.all(
+      children.map(({ id }) => until("it rests", async () => (await project.record({ id })).status !== "in_progress")),
+    );
     assert.ok(["4", "5"].includes((await task.usage()).tree.cost));
     await answer(task, true);
     assert.equal((await task.result()).at(-1), "done");
@@ -66,8 +86,12 @@ export const USAGE_CASES = {
     assert.deepEqual([(await failureOf(task)).code, project.notes(task)], ["budget_spent", ["a"]]);
 
     await project.client.rule("daily", { per: "user", use: { cost: 1 }, every: "day", then: "fail" });
-    const page = new Client({ url: project.server.url, key: await project.client.userToken("u", { targets: ["script"] }) });
-    const told = async (options) => (await failureOf(await page.submit("script", "Hi", { conversation: "c", options }))).message;
+    const page = new Client({
+      url: project.server.url,
+      key: await project.client.userToken("u", { targets: ["script"] }),
+    });
+    const told = async (options) =>
+      (await failureOf(await page.submit("script", "Hi", { conversation: "c", options }))).message;
     assert.equal(await told([["sorry", "No such order."]]), "No such order.");
     assert.equal(await told([paid("a", 1), paid("b", 1)]), "The budget for this is spent.");
     if (project.language !== "hosted") assert.equal(await told([["value", 1]]), "The budget for this is spent.");

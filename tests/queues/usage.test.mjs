@@ -1,0 +1,169 @@
+// Usage, rates and budgets, as a worker without a library meets them.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { cookieOf } from "../harness/admin.mjs";
+import { muster } from "../harness/cli.mjs";
+import { act, answers, appFor, Chat, DAY_MS, delegate } from "../harness/conversations.mjs";
+import { becomes } from "../harness/hosted-world.mjs";
+import { onQueues } from "../harness/queues.mjs";
+import { credentialOf } from "../harness/rest.mjs";
+import { Rules } from "../harness/rules.mjs";
+
+const GO = { wait_ms: 0, is_spent: false };
+const SPENT = { wait_ms: 0, is_spent: true };
+let reports = 0;
+
+describe("usage", () => {
+  const world = onQueues();
+  async function working(fleet) {
+    fleet ??= await world.fleet();
+    const worker = await fleet.worker({ slots: 9, records: {} });
+    const send = ({ task }, body) =>
+      fleet.ask(worker.agent, `POST /${task.id}/usage`, { id: `${(reports += 1)}`, ...body });
+    return {
+      fleet,
+      worker,
+      rules: new Rules(fleet),
+      claimed: (terms) => fleet.give(terms).then(() => worker.next()),
+      use: async (claim, amounts, more) => (await send(claim, { amounts, ...more })).data,
+      acquire: (claim, amounts, more) =>
+        send(claim, { amounts, acquire: true, ...more }).then(({ data, error }) => data ?? error.code),
+      sleep: (claim, { wait_ms }) => act(worker, "release", claim, { wake_at_first: true, sleep_ms: wait_ms }),
+      usage: ({ task }) => fleet.ok(fleet.client, `GET /${task.id}/usage`),
+    };
+  }
+  const sums = (who, query) => world.server.ok("GET", `/api/v1/usage?${new URLSearchParams(query)}`, credentialOf(who));
+
+  test("is counted once for each report, also after the task's end, and only from its workers", async () => {
+    const { fleet, worker, claimed, use, acquire, usage } = await working();
+    const claim = await claimed();
+    for (const id of "aab") assert.deepEqual(await use(claim, { cost: 1.25e-5, tokens: 10 }, { id, step: "ask" }), GO);
+    await delegate(worker, claim);
+    await use(await worker.next(), { tokens: 1 });
+    await fleet.ok(fleet.client, `POST /${claim.task.id}/cancel`);
+    await use(claim, { tokens: 100 });
+    assert.equal(await acquire(claim, { tokens: 1 }), "TASK_NOT_ACTIVE");
+    assert.deepEqual(await usage(claim), {
+      own: { cost: "0.000026", tokens: "120" },
+      tree: { cost: "0.000026", tokens: "121" },
+      steps: { ask: { cost: "0.000026", tokens: "20" } },
+      budget: null,
+    });
+    const refusal = (who, amounts) => fleet.refusal(who, `POST /${claim.task.id}/usage`, { id: "x", amounts });
+    assert.deepEqual(
+      [await refusal(fleet.client, {}), await refusal(await fleet.agent(), {})],
+      ["FORBIDDEN", "NOT_FOUND"],
+    );
+    for (const amounts of [{ cost: -1 }, { tasks: 1 }, { "a b": 1 }, { cost: 1e30 }])
+      assert.equal(await refusal(worker.agent, amounts), "VALIDATION_ERROR");
+  });
+
+  test("is added up by tag and time for its owner alone, also by the commands and the console", async () => {
+    const [{ fleet, claimed, use }, { server }] = [await working(), world];
+    const [acme, odd, none] = [
+      await claimed({ tags: { org: "acme" } }),
+      await claimed({ tags: { org: "<b>" } }),
+      await claimed(),
+    ];
+    await use(acme, { cost: "0.1" });
+    await world.advance(DAY_MS);
+    for (const claim of [acme, odd, none]) await use(claim, { cost: "0.2" });
+    const costs = async (query) => (await sums(fleet.client, query)).map(({ value, amounts }) => [value, amounts.cost]);
+    assert.deepEqual(await costs({}), [[null, "0.7"]]);
+    assert.deepEqual(await costs({ per: "org" }), [
+      [null, "0.2"],
+      ["<b>", "0.2"],
+      ["acme", "0.3"],
+    ]);
+    assert.deepEqual(await costs({ per: "capability", since: "1h" }), [[fleet.capability, "0.6"]]);
+    for (const per of ["user", "conversation"]) assert.deepEqual(await costs({ per, before: "1h" }), [[null, "0.1"]]);
+    const days = await sums(fleet.owner, { tags: "org=acme", every: "day" });
+    assert.deepEqual(
+      [days.map(({ amounts }) => amounts.cost), Date.parse(days[1].at) - Date.parse(days[0].at)],
+      [["0.1", "0.2"], DAY_MS],
+    );
+    assert.deepEqual(await sums((await world.fleet()).client, {}), []);
+
+    const env = { MUSTER_URL: server.url, MUSTER_ADMIN_TOKEN: fleet.owner.token };
+    assert.match((await muster(["usage", "--per", "org"], { env })).stdout, /acme +cost +0\.3/);
+    assert.match((await muster(["task", "show", acme.task.id], { env })).stdout, /Usage +cost=0\.3\n/);
+    const headers = { cookie: await cookieOf(server, fleet.owner.token) };
+    const page = async (path) => (await server.request("GET", `/console/${path}`, { headers })).text;
+    assert.match(await page("usage?per=org"), /<b>0\.7<[^]*<rect[^]*acme[^]*0\.3[^]*&lt;b&gt;/);
+    assert.match(await page(`tasks/${acme.task.id}`), /Usage<[^]*cost 0\.3/);
+  });
+
+  test("is acquired in order, and a rate that is only acquired stops no other step", async () => {
+    const { rules, claimed, acquire } = await working();
+    await rules.set("rate", { use: { requests: 2 }, every_ms: 5_000 });
+    const claim = await claimed();
+    const request = (id, requests) => acquire(claim, { requests }, { id });
+    assert.deepEqual([await request("a", 1), await request("a", 1)], [GO, GO]);
+    assert.ok((await request("large", 2)).wait_ms > 0);
+    assert.ok((await request("small", 1)).wait_ms > 0);
+    await world.advance(5_500);
+    assert.ok((await request("small", 1)).wait_ms > 0);
+    assert.deepEqual([await request("large", 2), await acquire(claim, {})], [GO, GO]);
+    assert.equal(await request("never", 3), "VALIDATION_ERROR");
+  });
+
+  test("under a rule's budget holds tasks until the next day in its zone, or fails them", async () => {
+    const { fleet, worker, rules, claimed, use, acquire } = await working();
+    const daily = { per: "org", use: { cost: 1 }, every: "day", time_zone: "Asia/Kolkata", then: "fail" };
+    await rules.set("daily", daily);
+    const terms = { tags: { org: "a" } };
+    const claim = await claimed(terms);
+    assert.deepEqual([claim.check_budget, await use(claim, { cost: 1 })], [true, SPENT]);
+    assert.equal(await acquire(claim, {}), "BUDGET_SPENT");
+    await rules.set("daily", { ...daily, then: "wait" });
+    const held = await fleet.give(terms);
+    await becomes(async () => (await fleet.show(held)).held_by, "daily");
+    await act(worker, "complete", await claimed({ tags: { org: "b" } }));
+    await act(worker, "complete", claim);
+    assert.deepEqual(await rules.use("daily", "a"), { running: null, held: 1, used: { cost: "1" } });
+    await world.advance(DAY_MS);
+    assert.equal((await worker.next()).task.id, held.id);
+  });
+
+  test("of a tree asks the end user up to their ceiling, then the owner, and never past a rule", async () => {
+    const { fleet, worker, rules, use, acquire, sleep } = await working();
+    const app = await appFor(fleet, { task: { budget: { cost: 1 }, if_spent: "ask", user_budget_max: { cost: 2 } } });
+    const ada = app.user("ada");
+    assert.equal((await new Chat(fleet, "own", ada).trySend("Hi", { budget: { cost: 9 } })).status, 403);
+    const turn = await new Chat(fleet, "chat", ada).send("Hi");
+    const root = await worker.next();
+    await act(worker, "release", root, { tasks: [(await delegate(worker, root)).id] });
+    let child = await worker.next();
+    const answer = async (who, value) =>
+      (await fleet.ask(who, `POST /${turn.id}/answers`, answers((await fleet.show(turn)).questions[0].id, value)))
+        .status;
+
+    assert.deepEqual([child.check_budget, await use(child, { cost: 1 })], [true, SPENT]);
+    const stop = await acquire(child, {});
+    // The yes overtakes the worker's release.
+    assert.equal(await answer(ada, true), 200);
+    await sleep(child, stop);
+    child = await worker.next();
+    assert.deepEqual([await acquire(child, {}), await use(child, { cost: 1 })], [GO, SPENT]);
+
+    await rules.set("all", { use: { cost: 0 }, every: "month", then: "fail" });
+    assert.deepEqual([await acquire(child, {}), (await fleet.show(turn)).questions], ["BUDGET_SPENT", []]);
+    await rules.delete("all");
+    await sleep(child, await acquire(child, {}));
+    assert.deepEqual([await answer(ada, true), await answer(fleet.client, false)], [403, 200]);
+    assert.equal((await fleet.ok(ada, `GET /${turn.id}`)).error.message, "The budget for this is spent.");
+    await becomes(async () => (await fleet.ok(worker.agent, `GET /${child.task.id}`)).status, "cancelled");
+  });
+
+  test("of a tree fails its root when nobody answers, and a child has no budget of its own", async () => {
+    const { fleet, worker, claimed, use, acquire, sleep } = await working();
+    const claim = await claimed({ budget: { cost: 1 }, if_spent: "ask" });
+    const child = { capability: "x", parent_task_id: claim.task.id, budget: { cost: 5 } };
+    assert.equal(await fleet.refusal(worker.agent, "POST", child), "VALIDATION_ERROR");
+    await use(claim, { cost: 2 });
+    await sleep(claim, await acquire(claim, {}));
+    await worker.push("work.ready", { slots: 0 });
+    assert.equal((await world.advanceUntil(fleet, claim.task, "failed", 7 * DAY_MS)).error.type, "budget_spent");
+  });
+});
