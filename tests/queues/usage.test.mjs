@@ -129,7 +129,7 @@ describe("usage", () => {
   test("of a tree asks the end user up to their ceiling, then the owner, and never past a rule", async () => {
     const { fleet, worker, rules, use, acquire, sleep } = await working();
     const app = await appFor(fleet, { task: { budget: { cost: 1 }, if_spent: "ask", user_budget_max: { cost: 2 } } });
-    const ada = app.user("ada");
+    const ada = app.user("ada", { exp: Math.floor((Date.now() + 3 * DAY_MS) / 1_000) });
     assert.equal((await new Chat(fleet, "own", ada).trySend("Hi", { budget: { cost: 9 } })).status, 403);
     const turn = await new Chat(fleet, "chat", ada).send("Hi");
     const root = await worker.next();
@@ -152,7 +152,7 @@ describe("usage", () => {
     await rules.delete("all");
     await sleep(child, await acquire(child, {}));
     assert.deepEqual([await answer(ada, true), await answer(fleet.client, false)], [403, 200]);
-    assert.equal((await fleet.ok(ada, `GET /${turn.id}`)).error.message, "The budget for this is spent.");
+    assert.equal((await new Chat(fleet, "chat", ada).turns())[0].error.message, "The budget for this is spent.");
     await becomes(async () => (await fleet.ok(worker.agent, `GET /${child.task.id}`)).status, "cancelled");
   });
 

@@ -68,13 +68,12 @@ export const USAGE_CASES = {
     const task = await project.submit(script, { budget: { cost: 4 }, if_spent: "ask" });
     const { prompt, to } = await questionOf(task);
     assert.deepEqual([prompt, to], ["This has reached its budget (cost 4). Go on?", "owner"]);
-    const children = await project.children(task);
-    await Promise.all(
-      children.map(({ id }) => until("it rests", async () => (await project.record({ id })).status !== "in_progress")),
-    );
+    const rests = ({ status }) => status !== "in_progress";
+    await until("the children rest", async () => (await project.children(task)).every(rests));
     assert.ok(["4", "5"].includes((await task.usage()).tree.cost));
     await answer(task, true);
     assert.equal((await task.result()).at(-1), "done");
+    const children = await project.children(task);
     assert.deepEqual(project.notes(task, ...children).sort(), ["a1", "a2", "a3", "b1", "b2", "b3", "last"]);
     const { tree, budget } = await task.usage();
     assert.deepEqual([tree, budget], [{ cost: "7" }, { cost: "8" }]);

@@ -51,13 +51,20 @@ def _reports_at(attempt: Attempt, scope: Scope) -> Counter[str]:
     return scope.reports[1]
 
 
+def _is_passed_through(attempt: Attempt, scope: Scope) -> bool:
+    """Whether an earlier attempt or task is known to have got beyond this point of the scope."""
+    if scope.last_order:
+        return scope.is_replaying or scope.last_order <= attempt.last_inherited_order
+    return any(record["attempt"] != attempt.number for record in attempt.replay.records.inside(scope.key))
+
+
 def _report(attempt: Attempt, scope: Scope | None, given: Mapping[str, Amount | None]) -> Object | None:
     """None for code that a replay or a retry only passes through."""
     amounts = {meter: str(amount) for meter, amount in given.items() if amount is not None}
     report: Object = {"id": str(uuid.uuid4()), "amounts": amounts}
     if not scope:
         return report
-    if scope.is_replaying or 0 < scope.last_order <= attempt.last_inherited_order:
+    if _is_passed_through(attempt, scope):
         return None
     reports, place = _reports_at(attempt, scope), digest([scope.key, scope.last_order, amounts])
     reports[place] += 1

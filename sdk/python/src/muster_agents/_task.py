@@ -111,7 +111,7 @@ class Task(TaskFields):
         await _meters.use(self._attempt, amounts)
 
     async def acquire(self, **amounts: Amount | None) -> None:
-        """Waits until the rules allow these amounts, and counts them. Call it first in a step: a long wait parks the task."""
+        """Waits until the rules allow these amounts, and counts them. Call it first in a step, which may be parked."""
         await _meters.acquire(self._attempt, amounts)
 
     def blocking(self) -> SyncTask:

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use super::attempt::Attempt;
 use super::records::ROOT;
 use super::scope::{Scope, Wait};
+use super::state::State;
 use super::waits::{digest, now_ms};
 use crate::client::api::task_path;
 use crate::client::random_key;
@@ -53,14 +54,23 @@ fn reports_at(scope: &mut Scope) -> &mut HashMap<String, u32> {
     &mut scope.reports.1
 }
 
+/// Whether an earlier attempt or task is known to have got beyond this point of the scope.
+fn is_passed_through(State { replay, last_inherited_order, .. }: &State, key: &str, attempt: u64) -> bool {
+    let scope = replay.scope(key);
+    if scope.last_order > 0 {
+        return scope.is_replaying || scope.last_order <= *last_inherited_order;
+    }
+    replay.records.inside(key).any(|record| record.attempt != attempt)
+}
+
 /// Nothing for code that a replay or a retry only passes through.
 fn report_of(attempt: &Attempt, key: &str, amounts: &Value) -> Option<Value> {
     let state = &mut *attempt.state.lock();
-    let scope = state.replay.scope_mut(key);
-    let last_order = scope.last_order;
-    if scope.is_replaying || (1..=state.last_inherited_order).contains(&last_order) {
+    if is_passed_through(state, key, attempt.number) {
         return None;
     }
+    let scope = state.replay.scope_mut(key);
+    let last_order = scope.last_order;
     let place = digest(json!([key, last_order, amounts]));
     let occurrence = *reports_at(scope).entry(place.clone()).and_modify(|count| *count += 1).or_insert(1);
     let ticket = format!("{place}-{occurrence}");

@@ -51,13 +51,19 @@ function reportsAt(scope: Scope): Map<string, number> {
   return scope.reports.counts;
 }
 
+/** Whether an earlier attempt or task is known to have got beyond this point of the scope. */
+function isPassedThrough({ replay, lastInheritedOrder }: Attempt, { key, lastOrder, isReplaying }: Scope): boolean {
+  if (lastOrder > 0) return isReplaying || lastOrder <= lastInheritedOrder;
+  return replay.records.inside(key).some(({ attempt }) => attempt !== replay.attempt);
+}
+
 /** Nothing for code that a replay or a retry only passes through. */
 function reportOf(attempt: Attempt, scope: Scope | undefined, given: UsedAmounts): Fields | undefined {
   const filled = Object.entries(given).filter(([, amount]) => amount !== undefined && amount !== null);
   const amounts = Object.fromEntries(filled.map(([meter, amount]) => [meter, String(amount)]));
   if (!scope) return { id: randomUUID(), amounts };
   const { key, lastOrder } = scope;
-  if (scope.isReplaying || (lastOrder > 0 && lastOrder <= attempt.lastInheritedOrder)) return undefined;
+  if (isPassedThrough(attempt, scope)) return undefined;
   const [reports, place] = [reportsAt(scope), digest([key, lastOrder, amounts])];
   const occurrence = (reports.get(place) ?? 0) + 1;
   reports.set(place, occurrence);
