@@ -220,7 +220,7 @@ describe("client and server see the same through door and relay as directly", ()
         (await chat.completions.stream({ ...common, messages, max_tokens: 2 }).finalChatCompletion()).choices,
       ]);
     };
-    const [direct, { doors, server }] = [
+    const [direct, { doors, server, fleet }] = [
       await openAiServer(world.open),
       await behind("openai", await openAiServer(world.open), {
         args: ["--model", "small", "--header", "Authorization: Bearer k"],
@@ -240,6 +240,9 @@ describe("client and server see the same through door and relay as directly", ()
         withoutIds(body.messages.map(({ parsed, refusal, ...rest }) => rest)),
       ]);
     assert.deepEqual(sent(server), sent(direct));
+    const [{ amounts }] = await fleet.node.ok("GET", "/api/v1/usage", { key: fleet.client.key });
+    assert.equal(amounts.requests, `${server.requests.length}`);
+    assert.ok(amounts.input_tokens > 0 && amounts.tokens - amounts.input_tokens === Number(amounts.output_tokens));
   });
 
   test("AG-UI's chunks, snapshots and interrupts, also at the AI SDK door", async () => {

@@ -96,10 +96,11 @@ test("spans cover queueing, attempts, waits and children across a restart, and h
     OTEL_EXPORTER_OTLP_COMPRESSION: "gzip",
   });
   const traceparent = newTrace();
-  const { turn, child, first } = await eventfulTurn(fleet, {
+  const { turn, child, first, worker, act } = await eventfulTurn(fleet, {
     named: (text) => `secret ${text}`,
     headers: { traceparent },
   });
+  await act(worker, "usage", { id: "1", amounts: { input_tokens: 12, cost: 0.5 } });
   await fleet.node.stop();
   await fleet.node.startAgain();
   const ended = await cancel(fleet, turn);
@@ -107,6 +108,10 @@ test("spans cover queueing, attempts, waits and children across a restart, and h
   assert.deepEqual(
     [whole.name, whole["service.name"], whole.team, whole["muster.task.status"]],
     ["task support", "muster", "blue", "cancelled"],
+  );
+  assert.deepEqual(
+    [whole["gen_ai.conversation.id"], whole["gen_ai.usage.input_tokens"], whole["muster.usage.cost"]],
+    [ended.conversation_id, 12, 0.5],
   );
   assert.equal(whole.ms, Date.parse(ended.completed_at) - Date.parse(ended.created_at));
   const [ofChild, ...periods] = spans.filter(({ parent }) => parent === whole.id);

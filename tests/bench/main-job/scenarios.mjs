@@ -39,7 +39,7 @@ export async function chat(system, input, conversation) {
   const [path, body] = conversation
     ? [`/conversations/${conversation}/turns`, { message: "Hello", options: input }]
     : ["/tasks", { input }];
-  await request(system, `/api/v1${path}`, submission(body), (text) => (created += text));
+  await request(system, `/api/v1${path}`, submission({ ...body, ...system.terms?.() }), (text) => (created += text));
   const lagsMs = [];
   let firstTokenMs;
   let unfinished = "";
