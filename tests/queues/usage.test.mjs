@@ -94,6 +94,23 @@ describe("usage", () => {
     assert.match(await page(`tasks/${acme.task.id}`), /Usage<[^]*cost 0\.3/);
   });
 
+  test("that another owner's worker reports spends no rule, and that of a deleted chat stays", async () => {
+    const [{ fleet, worker, rules, use, usage }, foreign] = [await working(), await working()];
+    await rules.set("all", { use: { cost: 20 }, every: "month", then: "fail" });
+    await fleet.give({ capability: foreign.fleet.capability, audience: "anybody" });
+    const claim = await foreign.worker.next();
+    for (let count = 0; count < 95; count += 1) await foreign.use(claim, { cost: 1e11 });
+    assert.equal((await usage(claim)).own.cost, "9223372036854.775807");
+    const chat = new Chat(fleet);
+    await chat.send("Hi", { tags: { org: "acme" } });
+    const turn = await worker.next();
+    await use(turn, { cost: 3 }, { step: "private" });
+    await act(worker, "complete", turn);
+    await chat.ok("DELETE");
+    assert.deepEqual([(await rules.use("all")).used, (await usage(turn)).steps], [{ cost: "3" }, {}]);
+    assert.deepEqual(await sums(fleet.client, { per: "org" }), [{ at: null, value: "acme", amounts: { cost: "3" } }]);
+  });
+
   test("is acquired in order, and a rate that is only acquired stops no other step", async () => {
     const { rules, claimed, acquire } = await working();
     await rules.set("rate", { use: { requests: 2 }, every_ms: 5_000 });

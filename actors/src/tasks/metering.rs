@@ -1,7 +1,8 @@
 //! Counts what tasks use, and has a spent budget ask.
 
+use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::lifecycle::event::{Event, Signal};
 use muster_protocol::tasks::metering::report::{UsageAnswer, UsageReport, Verdict};
 use muster_protocol::tasks::metering::view::{TaskUsage, UsageQuery, UsageSum};
@@ -19,7 +20,7 @@ const POLL_MS: i64 = 60_000;
 impl Tasks {
     pub async fn report_usage(
         &self,
-        agent: AgentId,
+        agent: &Agent,
         id: TaskId,
         report: UsageReport,
     ) -> Result<UsageAnswer, Refusal> {
@@ -27,7 +28,9 @@ impl Tasks {
         // An older node would leave the rows behind when it erases the task.
         context.require_records().await?;
         let task = self.get_without_input(id).await?;
-        report.check_worker(&task, agent)?;
+        report.check_worker(&task, agent.id)?;
+        let is_own = agent.id == task.client || agent.owner.is_some() && agent.owner == task.client_owner;
+        let report = UsageReport { is_foreign: !is_own, ..report };
         context.quotas.admit_running(task.client_owner, ROW_BYTES * report.amounts.iter().count()).await?;
         match context.store.report_usage(id, report, context.environment.now()).await? {
             Verdict::Counted { is_spent } => Ok(UsageAnswer { wait_ms: 0, is_spent }),

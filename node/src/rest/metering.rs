@@ -25,7 +25,7 @@ pub async fn report_usage(
     Id(id): Id<TaskId>,
     Body(report): Body<UsageReport>,
 ) -> Handled {
-    Answer::ok(&Box::pin(app.core.tasks.report_usage(caller.acting()?.id, id, report)).await?)
+    Answer::ok(&Box::pin(app.core.tasks.report_usage(caller.acting()?, id, report)).await?)
 }
 
 /// Shows what a task, its steps and its tree have used.

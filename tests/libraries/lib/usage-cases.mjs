@@ -45,6 +45,19 @@ export const USAGE_CASES = {
       ]);
   },
 
+  async "a step that contains others is counted at each try, and is not parked once it has paid"(project) {
+    await project.worker();
+    const inner = ["step", "inner", [["note", "inner"]]];
+    const ask = [inner, ["acquire", { requests: 1 }], ["use", { cost: 1 }], ["once", "a", [["throw", "no"]]]];
+    const tried = await project.submit([["stepWith", { name: "ask", retries: 1, backoffMs: 1 }, ask]]);
+    await tried.result();
+    assert.deepEqual((await tried.usage()).own, { cost: "2", requests: "2" });
+    const task = await project.submit([paid("outer", 1, inner)], { budget: { cost: 1 }, if_spent: "ask" });
+    await answer(task, true);
+    await task.result();
+    assert.deepEqual(project.notes(task), ["outer", "inner"]);
+  },
+
   async "a long wait for a rate parks the task, unless its step has paid for something"(project) {
     await project.worker({ slots: 1 });
     await project.client.rule("rate", { use: { requests: 1 }, every_ms: 3_000 });
@@ -83,6 +96,14 @@ export const USAGE_CASES = {
     await project.worker();
     const task = await project.submit([paid("a", 1), ["try", [paid("b", 1)]]], { budget: { cost: 1 } });
     assert.deepEqual([(await failureOf(task)).code, project.notes(task)], ["budget_spent", ["a"]]);
+    const parent = await project.submit(
+      [
+        ["call", "script", [paid("a", 5)]],
+        ["step", "mail", []],
+      ],
+      { budget: { cost: 1 } },
+    );
+    if (project.language !== "hosted") assert.equal((await failureOf(parent)).code, "budget_spent");
 
     await project.client.rule("daily", { per: "user", use: { cost: 1 }, every: "day", then: "fail" });
     const page = new Client({

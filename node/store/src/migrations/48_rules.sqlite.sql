@@ -54,6 +54,7 @@ CREATE INDEX wait_lanes_by_allowance ON wait_lanes (allowance, served_at);
 CREATE INDEX wait_lanes_by_owner ON wait_lanes (owner);
 
 -- One row for each meter of a report, in millionths. `owner` is the user of the task's client, or else that client.
+-- It is all zeros if the worker was another owner's.
 CREATE TABLE task_usage (
     task BLOB NOT NULL,
     report BLOB NOT NULL,

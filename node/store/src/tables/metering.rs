@@ -84,7 +84,8 @@ async fn count(
         Some(root) => task_of(sql, root).await?,
         None => None,
     };
-    let mut allowances = allowances(sql, rules, &task, now).await?;
+    let mut allowances =
+        if report.is_foreign { Vec::new() } else { allowances(sql, rules, &task, now).await? };
     let mut tree = match root {
         Some(root) => Some(tree_of(sql, root).await?),
         None => None,
@@ -107,6 +108,7 @@ async fn count(
     );
     if matches!(verdict, Verdict::Counted { .. }) && !is_known {
         let owner = task.client_owner.map_or(*task.client.as_bytes(), |user| *user.as_bytes());
+        let owner = if report.is_foreign { [0; 16] } else { owner };
         let step = report.step.as_ref();
         writes.add(
             "INSERT INTO task_usage (task, report, meter, amount, step, owner, at) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)

@@ -91,8 +91,8 @@ pub struct Job {
     pub inheritance: Option<Arc<Inheritance>>,
     /// The name of a turn's conversation, if a batch has locked that.
     pub conversation_name: Option<String>,
-    /// Whether a batch has found a rule for it that fails when it is spent.
-    pub has_failing_budget: bool,
+    /// Whether a batch has found a budget among its rules.
+    pub has_rule_budget: bool,
 }
 
 impl Job {
@@ -114,7 +114,7 @@ impl Job {
             checkpoint: None,
             inheritance: None,
             conversation_name: None,
-            has_failing_budget: false,
+            has_rule_budget: false,
         }
     }
 

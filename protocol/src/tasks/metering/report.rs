@@ -33,6 +33,10 @@ pub struct UsageReport {
     pub acquire: Option<bool>,
     /// Names the place in line of a request that has to wait, if a later attempt repeats it under another `id`.
     pub ticket: Option<String>,
+    /// Whether the worker is another owner's. It is then not trusted with the client's rules and sums.
+    #[serde(skip)]
+    #[schema(ignore)]
+    pub is_foreign: bool,
 }
 
 /// The answer to a report.

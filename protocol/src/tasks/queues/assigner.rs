@@ -394,7 +394,7 @@ impl<'a> Assigner<'a> {
         for job in self.jobs.values_mut() {
             let conversation = job.turn_of().and_then(|id| self.relations.conversations.get(&id));
             job.conversation_name = conversation.map(|conversation| conversation.name.clone());
-            job.has_failing_budget = job.work.held().is_some() && self.admission.has_failing_budget(job);
+            job.has_rule_budget = job.work.held().is_some() && self.admission.has_rule_budget(job);
         }
         self.result.conversations = self.relations.finish(&self.jobs, self.batch.now);
         (self.jobs.into_values().collect(), self.admission.finish(), self.result)

@@ -139,10 +139,10 @@ impl<'a> Admission<'a> {
         all.iter().filter(holds).copied().collect()
     }
 
-    /// Whether a job has a budget that its claim does not show to have room.
-    pub fn has_failing_budget(&mut self, job: &Job) -> bool {
-        let fails = |need: &Need<'_>| matches!(need.bound, Bound::Use(cap) if cap.fails);
-        self.all_needs(job).is_some_and(|needs| needs.iter().any(fails))
+    /// Whether any of a job's rules is a budget, and not only a rate.
+    pub fn has_rule_budget(&mut self, job: &Job) -> bool {
+        let is_budget = |need: &Need<'_>| matches!(need.bound, Bound::Use(cap) if cap.spent_at == cap.max);
+        self.all_needs(job).is_some_and(|needs| needs.iter().any(is_budget))
     }
 
     // Loading

@@ -79,8 +79,9 @@ class Attempt:
         self.message_ids: set[str | None] = set()
         # What the turn keeps for later ones, by name.
         self.states: dict[str, Any] = {}
-        # Whether a budget may be spent, so that a step has to ask first.
-        self.is_spent: bool = claim.get("check_budget", False)
+        # With either, a step asks before it begins.
+        self.has_budget: bool = claim.get("check_budget", False)
+        self.is_spent = False
         # The order of the last operation that a retry has taken over.
         self.last_inherited_order = 0
         # Set if the handler was ended in order to sleep for so long.

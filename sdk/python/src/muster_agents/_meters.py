@@ -8,32 +8,33 @@ from collections.abc import Mapping
 from ._attempt import Attempt
 from ._errors import Fatal, MusterError
 from ._options import Amount
-from ._scope import Scope, Wait
+from ._scope import Reports, Scope, Wait
 from ._values import Object, digest, now_ms
 from ._waits import wait_until
 
 # A task keeps its slot for a wait up to this long. One that cannot be parked asks again so often.
 _SHORT_WAIT_MS = 2_000
+# How often a step asks again while other branches keep its task from being parked.
+_POLL_MS = 5_000
 
 
 async def use(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
-    if report := _report(attempt, _scope_of(attempt), amounts):
+    if report := _report(attempt, _scope_of(attempt), amounts, is_acquiring=False):
         attempt.is_spent = (await attempt.report_usage(report))["is_spent"]
 
 
 async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
     attempt.raise_if_ended()
     scope = _scope_of(attempt)
-    # After parking, the code since the scope's last operation runs again, and so would what it has paid for.
-    may_park = scope is not None and not _reports_at(attempt, scope).total()
-    if report := _report(attempt, scope, amounts):
-        await _wait_for_room(attempt, scope if may_park else None, report)
+    parkable = _if_parkable(scope)
+    if report := _report(attempt, scope, amounts, is_acquiring=True):
+        await _wait_for_room(attempt, parkable, report)
 
 
 async def check_budget(attempt: Attempt, scope: Scope | None) -> None:
     """Before new work begins. Without a scope, the task keeps its slot while it waits."""
-    if attempt.is_spent:
-        await _wait_for_room(attempt, scope, {"id": str(uuid.uuid4())})
+    if attempt.has_budget or attempt.is_spent:
+        await _wait_for_room(attempt, _if_parkable(scope), {"id": str(uuid.uuid4())})
 
 
 def _scope_of(attempt: Attempt) -> Scope | None:
@@ -44,33 +45,50 @@ def _scope_of(attempt: Attempt) -> Scope | None:
         return None
 
 
-def _reports_at(attempt: Attempt, scope: Scope) -> Counter[str]:
-    place = (scope.generation, scope.last_order)
-    if scope.reports[0] != place:
-        scope.reports = (place, Counter())
-    return scope.reports[1]
+def _reports_of(scope: Scope) -> Reports:
+    if not scope.reports or scope.reports.generation != scope.generation:
+        scope.reports = Reports(scope.generation)
+    return scope.reports
+
+
+def _has_paid(scope: Scope) -> bool:
+    """Whether a replay would pay again: in a step for anything, in the handler for what follows its last operation."""
+    last_order = _reports_of(scope).last_order
+    return last_order is not None and (scope.parent is not None or last_order == scope.last_order)
+
+
+def _if_parkable(scope: Scope | None) -> Scope | None:
+    return None if not scope or any(map(_has_paid, scope.path)) else scope
 
 
 def _is_passed_through(attempt: Attempt, scope: Scope) -> bool:
-    """Whether an earlier attempt or task is known to have got beyond this point of the scope."""
+    """Whether an earlier attempt or task is known to have got beyond this point."""
     if scope.last_order:
-        return scope.is_replaying or scope.last_order <= attempt.last_inherited_order
+        return scope.last_order <= attempt.last_inherited_order or (scope.is_replaying and not scope.parent)
     return any(record["attempt"] != attempt.number for record in attempt.replay.records.inside(scope.key))
 
 
-def _report(attempt: Attempt, scope: Scope | None, given: Mapping[str, Amount | None]) -> Object | None:
+def _report(
+    attempt: Attempt, scope: Scope | None, given: Mapping[str, Amount | None], *, is_acquiring: bool
+) -> Object | None:
     """None for code that a replay or a retry only passes through."""
     amounts = {meter: str(amount) for meter, amount in given.items() if amount is not None}
     report: Object = {"id": str(uuid.uuid4()), "amounts": amounts}
     if not scope:
         return report
-    if _is_passed_through(attempt, scope):
+    reports = _reports_of(scope)
+    reports.has_acquired |= is_acquiring
+    # After an operation, a report may be about that one's result, which a replay gets without paying again.
+    is_real = scope.parent is not None and (reports.has_acquired or not scope.last_order)
+    if not is_real and _is_passed_through(attempt, scope):
         return None
-    reports, place = _reports_at(attempt, scope), digest([scope.key, scope.last_order, amounts])
-    reports[place] += 1
-    report["ticket"] = f"{place}-{reports[place]}"
-    if scope.last_order:
-        # It may be about the result of that operation, which a replay gets without paying again.
+    if reports.last_order != scope.last_order:
+        reports.last_order, reports.counts = scope.last_order, Counter()
+    failures = [scope.state.get("failures", 0), attempt.task.get("tries")] if scope.parent else []
+    place = digest([scope.key, scope.last_order, failures, amounts])
+    reports.counts[place] += 1
+    report["ticket"] = f"{place}-{reports.counts[place]}"
+    if scope.last_order and not is_real:
         report["id"] = report["ticket"]
     return report | {"step": scope.operation.label if scope.parent else None}
 
@@ -80,7 +98,7 @@ async def _wait_for_room(attempt: Attempt, parkable: Scope | None, report: Objec
         if not parkable or parkable.open or parkable.wait or ms <= _SHORT_WAIT_MS:
             await asyncio.sleep(min(ms, _SHORT_WAIT_MS) / 1000)
         elif parkable.parent:
-            await wait_until(attempt, parkable, Wait(until=now_ms() + ms, is_backoff=True))
+            await wait_until(attempt, parkable, Wait(until=now_ms() + ms, is_backoff=True), _POLL_MS)
         else:
             attempt.park_for(ms)
         attempt.raise_if_ended(parkable)

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from ._namesakes import Namesakes
@@ -33,6 +33,17 @@ class Operation:
     recognition: Literal["step", "sleep"] | None = None
     # What `name` was in an earlier version of the handler.
     former_name: str | None = None
+
+
+@dataclass
+class Reports:
+    """The reports of usage in one try of a scope."""
+
+    generation: int
+    has_acquired: bool = False
+    # The scope's `last_order` at the newest, and how often each was made there.
+    last_order: int | None = None
+    counts: Counter[str] = field(default_factory=Counter)
 
 
 class Scope:
@@ -72,8 +83,7 @@ class Scope:
         # Grows when a try of a step is abandoned, whose function may still be running.
         self.generation = 0
 
-        # The try and the `last_order` of its newest reports of usage, and how often it has made each there.
-        self.reports: tuple[tuple[int, int], Counter[str]] = ((0, 0), Counter())
+        self.reports: Reports | None = None
 
         self.tries = 1
         self.started_ms = 0

@@ -40,7 +40,8 @@ async def make_time(attempt: Attempt, ms: int) -> bool:
     return True
 
 
-async def wait_until(attempt: Attempt, scope: Scope, wait: Wait) -> None:
+async def wait_until(attempt: Attempt, scope: Scope, wait: Wait, ms_max: float = math.inf) -> None:
+    """Returns after `ms_max` at the latest, unless the task is parked."""
     if wait.needs_new_attempt:
         await attempt.wait(scope, wait, lambda: False)
     is_over = asyncio.Event()
@@ -50,7 +51,7 @@ async def wait_until(attempt: Attempt, scope: Scope, wait: Wait) -> None:
         attempt.wake(scope)
 
     if (left_ms := (wait.until or 0) - now_ms()) > 0:
-        timer = attempt.loop.call_later(left_ms / 1000, end)
+        timer = attempt.loop.call_later(min(left_ms, ms_max) / 1000, end)
         try:
             await attempt.wait(scope, wait, is_over.is_set)
         finally:

@@ -29,6 +29,8 @@ pub struct Attempt {
     pub conversation: Option<String>,
     pub number: u64,
     pub has_earlier_output: bool,
+    /// Whether each step has to ask before it begins.
+    pub has_budget: bool,
     pub state: Mutex<State>,
     /// The claim is over, so nothing more can be sent.
     pub lost: CancellationToken,
@@ -50,6 +52,7 @@ impl Attempt {
             conversation: claim["conversation"].as_str().map(str::to_owned),
             number,
             has_earlier_output: claim["last_seq"] != 0,
+            has_budget: claim["check_budget"] == true,
             state: Mutex::new(State::new(number)),
             ended: lost.child_token(),
             lost,
@@ -66,9 +69,7 @@ impl Attempt {
     /// Also reads the records that did not fit into the claim.
     pub async fn load(&self, mut claim: Value) -> Result {
         let records = self.read_records(claim["records"].take(), "").await?;
-        let state = &mut *self.state.lock();
-        state.restore(records, &claim["checkpoint"]["state"], self.number);
-        state.is_spent = claim["check_budget"] == true;
+        self.state.lock().restore(records, &claim["checkpoint"]["state"], self.number);
         Ok(())
     }
 

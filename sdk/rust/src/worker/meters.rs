@@ -17,11 +17,22 @@ use crate::error::{Error, Result};
 
 /// A task keeps its slot for a wait up to this long. One that cannot be parked asks again so often.
 const SHORT_WAIT_MS: u64 = 2_000;
+/// How often a step asks again while other branches keep its task from being parked.
+const POLL_MS: u64 = 5_000;
+
+/// The reports of usage in one try of a scope.
+#[derive(Default)]
+pub struct Reports {
+    has_acquired: bool,
+    /// The scope's `last_order` at the newest, and how often each was made there.
+    last_order: Option<u32>,
+    counts: HashMap<String, u32>,
+}
 
 pub(super) async fn report(attempt: &Attempt, amounts: Value) -> Result {
     // What an attempt that is over has used is paid for all the same.
     let report = match attempt.scope() {
-        Ok(key) => report_of(attempt, &key, &amounts),
+        Ok(key) => report_of(attempt, &key, &amounts, false),
         Err(_) => Some(json!({ "id": random_key(), "amounts": amounts })),
     };
     match report {
@@ -32,52 +43,60 @@ pub(super) async fn report(attempt: &Attempt, amounts: Value) -> Result {
 
 pub(super) async fn acquire(attempt: &Attempt, amounts: Value) -> Result {
     let key = attempt.scope()?;
-    // After parking, the code since the scope's last operation runs again, and so would what it has paid for.
-    let may_park = reports_at(attempt.state.lock().replay.scope_mut(&key)).is_empty();
-    let Some(report) = report_of(attempt, &key, &amounts) else { return Ok(()) };
-    wait_for_room(attempt, may_park.then_some(&key), report).await
+    let parkable = if_parkable(attempt, &key);
+    let Some(report) = report_of(attempt, &key, &amounts, true) else { return Ok(()) };
+    wait_for_room(attempt, parkable, report).await
 }
 
 /// Before new work begins in a scope.
 pub(super) async fn check_budget(attempt: &Attempt, key: &str) -> Result {
-    if !attempt.state.lock().is_spent {
+    if !attempt.has_budget && !attempt.state.lock().is_spent {
         return Ok(());
     }
-    Box::pin(wait_for_room(attempt, Some(key), json!({ "id": random_key() }))).await
+    Box::pin(wait_for_room(attempt, if_parkable(attempt, key), json!({ "id": random_key() }))).await
 }
 
-fn reports_at(scope: &mut Scope) -> &mut HashMap<String, u32> {
-    let place = (scope.tries, scope.last_order);
-    if scope.reports.0 != place {
-        scope.reports = (place, HashMap::new());
-    }
-    &mut scope.reports.1
+/// Nothing if a replay would pay again: for anything in a step, and in the handler for what follows its last operation.
+fn if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
+    let replay = &attempt.state.lock().replay;
+    let has_paid = |key: &String| {
+        let scope = replay.scope(key);
+        scope.reports.last_order.is_some_and(|order| key != ROOT || order == scope.last_order)
+    };
+    (!replay.scope(key).path.iter().any(has_paid)).then_some(key)
 }
 
-/// Whether an earlier attempt or task is known to have got beyond this point of the scope.
+/// Whether an earlier attempt or task is known to have got beyond this point.
 fn is_passed_through(State { replay, last_inherited_order, .. }: &State, key: &str, attempt: u64) -> bool {
     let scope = replay.scope(key);
     if scope.last_order > 0 {
-        return scope.is_replaying || scope.last_order <= *last_inherited_order;
+        return scope.last_order <= *last_inherited_order || scope.is_replaying && key == ROOT;
     }
     replay.records.inside(key).any(|record| record.attempt != attempt)
 }
 
 /// Nothing for code that a replay or a retry only passes through.
-fn report_of(attempt: &Attempt, key: &str, amounts: &Value) -> Option<Value> {
+fn report_of(attempt: &Attempt, key: &str, amounts: &Value, is_acquiring: bool) -> Option<Value> {
     let state = &mut *attempt.state.lock();
-    if is_passed_through(state, key, attempt.number) {
+    let (is_step, was_passed) = (key != ROOT, is_passed_through(state, key, attempt.number));
+    let Scope { reports, last_order, failures, identity, .. } = state.replay.scope_mut(key);
+    reports.has_acquired |= is_acquiring;
+    // After an operation, a report may be about that one's result, which a replay gets without paying again.
+    let is_real = is_step && (reports.has_acquired || *last_order == 0);
+    if !is_real && was_passed {
         return None;
     }
-    let scope = state.replay.scope_mut(key);
-    let last_order = scope.last_order;
-    let place = digest(json!([key, last_order, amounts]));
-    let occurrence = *reports_at(scope).entry(place.clone()).and_modify(|count| *count += 1).or_insert(1);
+    if reports.last_order.replace(*last_order) != Some(*last_order) {
+        reports.counts.clear();
+    }
+    let place =
+        digest(json!([key, last_order, is_step.then_some((failures, &attempt.task["tries"])), amounts]));
+    let occurrence = *reports.counts.entry(place.clone()).and_modify(|count| *count += 1).or_insert(1);
     let ticket = format!("{place}-{occurrence}");
-    // After an operation it may be about that one's result, which a replay gets without paying again.
-    let id = if last_order > 0 { ticket.clone() } else { random_key() };
-    let step = (key != ROOT).then_some(&scope.identity.label);
-    Some(json!({ "id": id, "ticket": ticket, "amounts": amounts, "step": step }))
+    let id = if *last_order > 0 && !is_real { ticket.clone() } else { random_key() };
+    Some(
+        json!({ "id": id, "ticket": ticket, "amounts": amounts, "step": is_step.then_some(&identity.label) }),
+    )
 }
 
 /// Returns how long to wait.
@@ -109,7 +128,7 @@ async fn wait_for_room(attempt: &Attempt, parkable: Option<&str>, mut report: Va
             Some(ROOT) => return Err(attempt.park_for(ms)),
             Some(key) => {
                 let wait = Wait::Backoff { until: now_ms() + ms, needs_new_attempt: false };
-                attempt.wait_in(key, wait, pause(ms)).await?;
+                attempt.wait_in(key, wait, pause(ms.min(POLL_MS))).await?;
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use super::meters::Reports;
 use super::namesakes::Namesakes;
 use super::outbox::Part;
 use super::records::{Kind, ROOT};
@@ -84,8 +85,7 @@ pub struct Scope {
     pub is_restored: bool,
     pub is_recorded: bool,
 
-    /// The try and the `last_order` of its newest reports of usage, and how often it has made each there.
-    pub reports: ((u32, u32), HashMap<String, u32>),
+    pub reports: Reports,
 
     pub tries: u32,
     pub started_ms: u64,

@@ -29,7 +29,7 @@ pub struct State {
     pub kept: HashMap<String, Value>,
     /// Why the task has to fail, whatever its handler makes of it.
     pub fault: Option<Error>,
-    /// Whether a budget may be spent, so that a step has to ask first.
+    /// What the server has last answered to a report of usage.
     pub is_spent: bool,
     /// The order of the last operation that a retry has taken over.
     pub last_inherited_order: u32,

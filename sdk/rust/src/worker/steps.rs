@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::attempt::Attempt;
-use super::meters::check_budget;
+use super::meters::{Reports, check_budget};
 use super::operation::Operation;
 use super::records::{Kind, ROOT, Status};
 use super::scope::{Identity, Recognition, Wait};
@@ -179,6 +179,7 @@ async fn back_off(operation: &Operation, until: Option<u64>, needs_new_attempt: 
         let state = &mut *operation.attempt.state.lock();
         let scope = state.replay.scope_mut(&operation.key);
         (scope.tries, scope.is_recorded) = (scope.tries + 1, false);
+        scope.reports = Reports::default();
     }
     Ok(())
 }

@@ -98,12 +98,13 @@ export class Attempt {
   isFailing = false;
   /** Why the task has to fail, whatever its handler makes of it. */
   fault: Error | undefined;
-  /** Whether a budget may be spent, so that a step has to ask first. */
-  isSpent: boolean;
+  /** What the server has last answered to a report of usage. */
+  isSpent = false;
   /** The order of the last operation that a retry has taken over. */
   lastInheritedOrder = 0;
   /** Set if the handler was ended in order to sleep for so long. */
   sleepMs: number | undefined;
+  readonly #hasBudget: boolean;
   #saved: Claim | undefined;
   #isLost = false;
   #isRefused = false;
@@ -124,7 +125,7 @@ export class Attempt {
     this.claim = { task_id: claim.task.id, attempt: claim.attempt };
     this.conversation = claim.conversation ?? null;
     this.hasEarlierOutput = claim.last_seq > 0;
-    this.isSpent = claim.check_budget ?? false;
+    this.#hasBudget = claim.check_budget ?? false;
     this.outcomes = new Outcomes(this);
     this.replay = new Replay({}, claim.attempt ?? 1, now);
     this.#saved = claim;
@@ -132,6 +133,11 @@ export class Attempt {
 
   get api(): Api {
     return this.transport.api;
+  }
+
+  /** Whether a step has to ask before it begins. */
+  get checksBudget(): boolean {
+    return this.#hasBudget || this.isSpent;
   }
 
   /** Reads the records that did not fit into the claim. */

@@ -9,31 +9,32 @@ import type { Attempt } from "./attempt.js";
 import { now } from "./clock.js";
 import { digest } from "./digests.js";
 import { Interrupted } from "./errors.js";
-import type { Scope } from "./scope.js";
+import type { Reports, Scope } from "./scope.js";
 import { waitUntil } from "./waits.js";
 
 /** A task keeps its slot for a wait up to this long. One that cannot be parked asks again so often. */
 const SHORT_WAIT_MS = 2_000;
+/** How often a step asks again while other branches keep its task from being parked. */
+const POLL_MS = 5_000;
 
 /** A meter whose amount is `undefined` or `null` is left out. */
 export type UsedAmounts = Readonly<Record<string, Amount | null | undefined>>;
 
 export async function use(attempt: Attempt, amounts: UsedAmounts): Promise<void> {
-  const report = reportOf(attempt, scopeOf(attempt), amounts);
+  const report = reportOf(attempt, scopeOf(attempt), amounts, false);
   if (report) attempt.isSpent = (await attempt.reportUsage(report)).is_spent;
 }
 
 export async function acquire(attempt: Attempt, amounts: UsedAmounts): Promise<void> {
   const scope = attempt.scope();
-  // After parking, the code since the scope's last operation runs again, and so would what it has paid for.
-  const mayPark = reportsAt(scope).size === 0;
-  const report = reportOf(attempt, scope, amounts);
-  if (report) await waitForRoom(attempt, mayPark ? scope : undefined, report);
+  const parkable = ifParkable(scope);
+  const report = reportOf(attempt, scope, amounts, true);
+  if (report) await waitForRoom(attempt, parkable, report);
 }
 
-/** Before new work begins, if the attempt `isSpent`. */
+/** Before new work begins, if the attempt `checksBudget`. */
 export function checkBudget(attempt: Attempt, scope: Scope): Promise<void> {
-  return waitForRoom(attempt, scope, { id: randomUUID() });
+  return waitForRoom(attempt, ifParkable(scope), { id: randomUUID() });
 }
 
 /** Nothing in a try that is over. What that has used is paid for all the same. */
@@ -45,38 +46,54 @@ function scopeOf(attempt: Attempt): Scope | undefined {
   }
 }
 
-function reportsAt(scope: Scope): Map<string, number> {
-  const place = `${scope.generation} ${scope.lastOrder}`;
-  if (scope.reports?.place !== place) scope.reports = { place, counts: new Map() };
-  return scope.reports.counts;
+function reportsOf(scope: Scope): Reports {
+  const { generation } = scope;
+  if (scope.reports?.generation !== generation) scope.reports = { generation, hasAcquired: false, counts: new Map() };
+  return scope.reports;
 }
 
-/** Whether an earlier attempt or task is known to have got beyond this point of the scope. */
-function isPassedThrough({ replay, lastInheritedOrder }: Attempt, { key, lastOrder, isReplaying }: Scope): boolean {
-  if (lastOrder > 0) return isReplaying || lastOrder <= lastInheritedOrder;
-  return replay.records.inside(key).some(({ attempt }) => attempt !== replay.attempt);
+/** Whether a replay would pay again: for anything in a step, and in the handler for what follows its last operation. */
+function hasPaid(scope: Scope): boolean {
+  const { lastOrder } = reportsOf(scope);
+  return lastOrder !== undefined && (scope.parent !== undefined || lastOrder === scope.lastOrder);
+}
+
+const ifParkable = (scope: Scope): Scope | undefined => (scope.path.some(hasPaid) ? undefined : scope);
+
+/** Whether an earlier attempt or task is known to have got beyond this point. */
+function isPassedThrough({ replay, lastInheritedOrder }: Attempt, scope: Scope): boolean {
+  if (scope.lastOrder > 0) return scope.lastOrder <= lastInheritedOrder || (scope.isReplaying && !scope.parent);
+  return replay.records.inside(scope.key).some(({ attempt }) => attempt !== replay.attempt);
 }
 
 /** Nothing for code that a replay or a retry only passes through. */
-function reportOf(attempt: Attempt, scope: Scope | undefined, given: UsedAmounts): Fields | undefined {
+function reportOf(
+  attempt: Attempt,
+  scope: Scope | undefined,
+  given: UsedAmounts,
+  isAcquiring: boolean,
+): Fields | undefined {
   const filled = Object.entries(given).filter(([, amount]) => amount !== undefined && amount !== null);
   const amounts = Object.fromEntries(filled.map(([meter, amount]) => [meter, String(amount)]));
   if (!scope) return { id: randomUUID(), amounts };
-  const { key, lastOrder } = scope;
-  if (isPassedThrough(attempt, scope)) return undefined;
-  const [reports, place] = [reportsAt(scope), digest([key, lastOrder, amounts])];
-  const occurrence = (reports.get(place) ?? 0) + 1;
-  reports.set(place, occurrence);
+  const [{ key, lastOrder, parent }, reports] = [scope, reportsOf(scope)];
+  reports.hasAcquired ||= isAcquiring;
+  // After an operation, a report may be about that one's result, which a replay gets without paying again.
+  const isReal = parent !== undefined && (reports.hasAcquired || lastOrder === 0);
+  if (!isReal && isPassedThrough(attempt, scope)) return undefined;
+  if (reports.lastOrder !== lastOrder) Object.assign(reports, { lastOrder, counts: new Map() });
+  const place = digest([key, lastOrder, parent ? [scope.state.failures ?? 0, attempt.task.tries ?? 0] : [], amounts]);
+  const occurrence = (reports.counts.get(place) ?? 0) + 1;
+  reports.counts.set(place, occurrence);
   const ticket = `${place}-${occurrence}`;
-  // After an operation it may be about that one's result, which a replay gets without paying again.
-  return { id: lastOrder > 0 ? ticket : randomUUID(), ticket, amounts, step: scope.parent && scope.label };
+  return { id: lastOrder > 0 && !isReal ? ticket : randomUUID(), ticket, amounts, step: parent && scope.label };
 }
 
 async function waitForRoom(attempt: Attempt, parkable: Scope | undefined, report: Fields): Promise<void> {
   for (let ms = await ask(attempt, report); ms > 0; ms = await ask(attempt, report)) {
     if (!parkable || parkable.open.size > 0 || parkable.wait || ms <= SHORT_WAIT_MS)
       await sleep(Math.min(ms, SHORT_WAIT_MS));
-    else if (parkable.parent) await waitUntil(attempt, parkable, { until: now() + ms, isBackoff: true });
+    else if (parkable.parent) await waitUntil(attempt, parkable, { until: now() + ms, isBackoff: true }, POLL_MS);
     else attempt.parkFor(ms);
     attempt.throwIfEnded(parkable);
   }

@@ -28,6 +28,15 @@ export interface Operation {
   recognition?: "step" | "sleep";
 }
 
+/** The reports of usage in one try of a scope. */
+export interface Reports {
+  generation: number;
+  hasAcquired: boolean;
+  /** The scope's `lastOrder` at the newest, and how often each was made there. */
+  lastOrder?: number;
+  counts: Map<string, number>;
+}
+
 export class Scope {
   /** Empty while a step is not recognised yet. */
   key = "";
@@ -62,8 +71,7 @@ export class Scope {
   /** Grows when a try of a step is abandoned, whose function may still be running. */
   generation = 0;
 
-  /** The try and the `lastOrder` of its newest reports of usage, and how often it has made each there. */
-  reports: { place: string; counts: Map<string, number> } | undefined;
+  reports: Reports | undefined;
 
   tries = 1;
   startedMs = 0;

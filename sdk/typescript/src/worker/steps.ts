@@ -87,7 +87,7 @@ export function runOnce(
     if (isFinished(record)) return replayed(attempt, scope, record);
     if (record?.status === "waiting") await backOff(attempt, scope, record.state?.until ?? 0, false);
     for (;;) {
-      if (attempt.isSpent && operation.kind === "step") await checkBudget(attempt, scope);
+      if (attempt.checksBudget && operation.kind === "step") await checkBudget(attempt, scope);
       let encoded: Encoded;
       try {
         encoded = encodeResult(

@@ -26,15 +26,22 @@ export async function makeTime(attempt: Attempt, ms: number): Promise<boolean> {
   }
 }
 
-export async function waitUntil(attempt: Attempt, scope: Scope, wait: Wait & { until: number }): Promise<void> {
+/** Returns after `msMax` at the latest, unless the task is parked. */
+export async function waitUntil(
+  attempt: Attempt,
+  scope: Scope,
+  wait: Wait & { until: number },
+  msMax = Infinity,
+): Promise<void> {
   if (wait.needsNewAttempt) return attempt.wait(scope, wait, () => false);
-  while (now() < wait.until) {
+  const until = Math.min(wait.until, now() + msMax);
+  while (now() < until) {
     let isOver = false;
     const end = (): void => {
       isOver = true;
       attempt.wake(scope);
     };
-    const timer = setTimeout(end, Math.min(wait.until - now(), TIMER_MS_MAX));
+    const timer = setTimeout(end, Math.min(until - now(), TIMER_MS_MAX));
     await attempt.wait(scope, wait, () => isOver).finally(() => clearTimeout(timer));
   }
 }

@@ -84,7 +84,7 @@ async fn erase(sql: &Sql<'_>, mut task: Task) -> Result<(), Failure> {
     tasks::lock(sql, &[task.id]).await?;
     tasks::erase_copies(sql, &[task.id]).await?;
     let saved = ["worker_checkpoints", "task_checkpoints", "steps", "task_logs", "answered_questions"];
-    for table in ["turns", "turn_parts", "turn_states", "notes", "task_tags"].into_iter().chain(saved) {
+    for table in ["turns", "turn_parts", "turn_states", "notes"].into_iter().chain(saved) {
         sql.execute(&format!("DELETE FROM {table} WHERE task = ?1"), &values![task.id]).await?;
     }
     if let Some(record) = &mut task.queue {
@@ -97,8 +97,10 @@ async fn erase(sql: &Sql<'_>, mut task: Task) -> Result<(), Failure> {
         &values![task.id],
     )
     .await?;
+    // The tags and the amounts stay, or an end user could take their cost out of their organisation's sums.
+    sql.execute("UPDATE task_usage SET step = NULL WHERE task = ?1", &values![task.id]).await?;
     let erase = "UPDATE tasks SET input = 'null', output = NULL, error = ?2, progress_message = NULL, metadata = NULL, claims = NULL,
-        tags = NULL, conversation = NULL, queue = ?3, updated_at = updated_at + 1 WHERE id = ?1";
+        conversation = NULL, queue = ?3, updated_at = updated_at + 1 WHERE id = ?1";
     sql.execute(
         erase,
         &values![task.id, task.error.as_ref().map(bare_error), task.queue.as_ref().map(Json::of)],

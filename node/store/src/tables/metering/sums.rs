@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::metering::amounts::Amounts;
+use muster_protocol::tasks::metering::amounts::{Amounts, ONE};
 use muster_protocol::tasks::metering::view::{TaskUsage, UsageQuery, UsageSum};
 use muster_protocol::tasks::selection::Selection;
 use muster_protocol::tasks::tags::{self, Tags};
@@ -14,24 +14,31 @@ use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::task_selection;
 
 const GROUPS_MAX: usize = 100_000;
+/// In whole units and millionths, since a database refuses a sum that overflows.
+const SUM: &str = "sum(amount / 1000000)::bigint, sum(amount % 1000000)::bigint";
+
+fn read_sum(row: &mut Row<'_>) -> Result<i64, Failure> {
+    Ok(row.take::<i64>()?.saturating_mul(ONE).saturating_add(row.take()?))
+}
 
 pub async fn of_task(sql: &Sql<'_>, task: TaskId, with_tree: bool) -> Result<TaskUsage, Failure> {
-    let by_step =
-        "SELECT step, meter, sum(amount)::bigint FROM task_usage WHERE task = ?1 GROUP BY step, meter";
-    let read = |row: &mut Row<'_>| Ok((row.take::<Option<String>>()?, row.take::<String>()?, row.take()?));
+    let by_step = format!("SELECT step, meter, {SUM} FROM task_usage WHERE task = ?1 GROUP BY step, meter");
+    let read = |row: &mut Row<'_>| Ok((row.take::<Option<String>>()?, row.take::<String>()?, read_sum(row)?));
     let mut usage = TaskUsage::default();
-    for (step, meter, amount) in sql.many(by_step, &values![task], read).await? {
+    for (step, meter, amount) in sql.many(&by_step, &values![task], read).await? {
         usage.own.add(meter.clone(), amount);
         step.into_iter().for_each(|step| usage.steps.entry(step).or_default().add(meter.clone(), amount));
     }
-    let of_tree = "WITH RECURSIVE tree (id, owner) AS (
+    let of_tree = format!(
+        "WITH RECURSIVE tree (id, owner) AS (
             SELECT id, coalesce(client_owner, client) FROM tasks WHERE id = ?1
             UNION ALL SELECT t.id, tree.owner FROM tree JOIN tasks t ON t.parent = tree.id
             WHERE coalesce(t.client_owner, t.client) = tree.owner)
-        SELECT meter, sum(amount)::bigint FROM task_usage WHERE task = ANY(ARRAY(SELECT id FROM tree)) GROUP BY meter";
+        SELECT meter, {SUM} FROM task_usage WHERE task = ANY(ARRAY(SELECT id FROM tree)) GROUP BY meter"
+    );
     usage.tree = if with_tree {
-        let read = |row: &mut Row<'_>| Ok((row.take::<String>()?, row.take()?));
-        sql.many(of_tree, &values![task], read).await?.into_iter().collect()
+        let read = |row: &mut Row<'_>| Ok((row.take::<String>()?, read_sum(row)?));
+        sql.many(&of_tree, &values![task], read).await?.into_iter().collect()
     } else {
         usage.own.clone()
     };
@@ -52,7 +59,7 @@ fn read_group(row: &mut Row<'_>) -> Result<Group, Failure> {
     Ok(Group {
         at: row.take()?,
         meter: row.take()?,
-        amount: row.take()?,
+        amount: read_sum(row)?,
         text: row.take()?,
         conversation: row.take()?,
         tags: serde_json::from_slice(row.cell()?.bytes()).unwrap_or_default(),
@@ -84,8 +91,8 @@ pub async fn of_owner(
     };
     let interval = query.every.map_or("u.at * 0".into(), |every| format!("u.at / {0} * {0}", every.ms()));
     let select = format!(
-        "SELECT {interval}, u.meter, sum(u.amount)::bigint, {columns} FROM task_usage u JOIN tasks t ON t.id = u.task
-        WHERE {} GROUP BY 1, 2, 4, 5, 6 LIMIT {GROUPS_MAX}",
+        "SELECT {interval}, u.meter, {SUM}, {columns} FROM task_usage u JOIN tasks t ON t.id = u.task
+        WHERE {} GROUP BY 1, 2, 5, 6, 7 LIMIT {GROUPS_MAX}",
         conditions.join(" AND ")
     );
     let groups = sql.many(&select, &bound, read_group).await?;

@@ -27,7 +27,7 @@ pub struct Assignment<'a> {
     /// The name of a turn's conversation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub conversation: Option<&'a str>,
-    /// True if a budget may be spent. The worker then asks at `POST /tasks/{id}/usage` before it begins new work.
+    /// True if it has a budget. The worker then asks at `POST /tasks/{id}/usage` before each step.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub check_budget: bool,
@@ -45,7 +45,7 @@ impl Job {
             checkpoint: self.checkpoint.as_ref(),
             records: None,
             conversation: self.conversation_name.as_deref(),
-            check_budget: self.has_failing_budget || self.task()?.budget_root().is_some(),
+            check_budget: self.has_rule_budget || self.task()?.budget_root().is_some(),
         })
     }
 }
