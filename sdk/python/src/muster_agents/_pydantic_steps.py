@@ -74,7 +74,7 @@ class Steps:
     def diverge(self, message: str) -> NoReturn:
         """Fails the task, even if one of the agent's hooks handles errors."""
         error = ReplayDiverged(message)
-        self.task._attempt._fail_with(error)
+        self.task._attempt.fail_with(error)
         raise error
 
     def was_begun_by_older_library(self) -> bool:
