@@ -121,6 +121,33 @@ test("the approver is asked, also by a sub-agent", async () => {
   assert.deepEqual(world.effects, [["pay", "one"]]);
 });
 
+test("each request counts once, also a sub-agent's and one that broke off, and a budget asks", async () => {
+  const world = comparison.open({
+    script(request) {
+      if (world.requests.length > 1) return calling(request.system ? "pay" : "delegate")(request);
+      const error = providerError(503);
+      return ReadableStream.from([...finish("error"), { type: "error", error }]);
+    },
+    turn() {
+      const clerk = agentWith(world, { pay: acting(world, "pay", { needsApproval: true }) }, { instructions: "Pay." });
+      const delegate = acting(world, "delegate", { execute: () => run(currentTask(), clerk) });
+      const cost = (model, { outputTokens }) => outputTokens * { scripted: 0.002 }[model];
+      return world.run(agentWith(world, { delegate }), { cost });
+    },
+  });
+  const asked = [];
+  const answers = ({ prompt }) => asked.push([prompt.includes("budget"), world.events.length]) > 0;
+  const options = { conversation: world.name, budget: { cost: "0.03" }, if_spent: "ask", answers };
+  const { task } = await comparison.server.run("agent", "go", options);
+  assert.deepEqual(asked, [
+    [false, 3],
+    [true, 3],
+  ]);
+  assert.deepEqual([world.requests.length, world.effects], [5, [["pay", "go"]]]);
+  const own = { requests: "5", input_tokens: "50", output_tokens: "25", tokens: "75", cost: "0.05" };
+  assert.deepEqual((await task.usage()).own, own);
+});
+
 test("text is shown while it comes, and cancelling aborts the request", async () => {
   const aborted = Promise.withResolvers();
   const world = comparison.open({

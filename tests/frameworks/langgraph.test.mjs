@@ -11,6 +11,7 @@ const FILES = [
   "tests/frameworks/python/test_langgraph_runs.py",
   "tests/frameworks/python/test_langgraph_saver.py",
   "tests/frameworks/python/test_langgraph_upgrade.py",
+  "tests/frameworks/python/test_langgraph_usage.py",
   "examples/langgraph/test_graph.py",
 ];
 
@@ -18,5 +19,5 @@ const FILES = [
 test("LangGraph: its patterns, tries and turns, the checkpointer, an upgrade, and the example", {
   timeout: 1_800_000,
 }, async (t) => {
-  assert.ok((await pytest(t, FILES, { TEST_FULL_SIZE: sized("", "1") })) >= 50);
+  assert.ok((await pytest(t, FILES, { TEST_FULL_SIZE: sized("", "1") })) >= 53);
 });

@@ -10,6 +10,7 @@ const FILES = [
   "tests/frameworks/python/test_pydantic_ai_replay.py",
   "tests/frameworks/python/test_pydantic_ai_turns.py",
   "tests/frameworks/python/test_pydantic_ai_upgrade.py",
+  "tests/frameworks/python/test_pydantic_ai_usage.py",
   "examples/chat/test_chat.py",
 ];
 
@@ -17,5 +18,5 @@ const FILES = [
 test("pydantic-ai: its patterns, later tries and turns, an upgrade, and the example", {
   timeout: 3_600_000,
 }, async (t) => {
-  assert.ok((await pytest(t, FILES, { TEST_FULL_SIZE: sized("", "1") })) >= 43);
+  assert.ok((await pytest(t, FILES, { TEST_FULL_SIZE: sized("", "1") })) >= 45);
 });

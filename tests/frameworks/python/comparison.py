@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field
+from decimal import Decimal
 
 import httpx2
 import openai
@@ -145,6 +146,26 @@ class Comparison:
         controls.crash_at(0)
         return self._worlds.pop(name)
 
+    def with_budget(self, pattern, if_spent="ask", **budget):
+        """Runs one turn, and says yes to all. `asked` has the number of events before each question."""
+        name = uuid.uuid4().hex
+        world = self._worlds[name] = self.world_type(pattern)
+        asked = []
+
+        def answer(question):
+            asked.append(("budget" if "budget" in question["prompt"] else "approval", len(world.events)))
+            return True
+
+        options = {"budget": budget, "if_spent": if_spent, "tries_max": 1}
+        try:
+            world.outcomes.append(
+                self.server.run("agent", "one", conversation=name, answers=answer, **options)
+            )
+            world.usage, world.asked = world.outcomes[0].task.usage()["own"], asked
+        except TaskFailed as error:
+            world.results.append({"failed": error.code})
+        return self._worlds.pop(name)
+
     def compare(self, pattern):
         native = asyncio.run(run_natively(self.world_type(pattern)))
         plain = self.on_muster(pattern)
@@ -157,7 +178,10 @@ class Comparison:
             crashed = self.on_muster(pattern, number)
             place = f"after a crash at commit {number}, {crashed.crashed_at}"
             assert crashed.results == native.results, place
-            assert [it.text for it in crashed.outcomes] == [it.text for it in plain.outcomes], place
+            # Parallel agents write in the order in which their requests end.
+            assert [order(it.text) for it in crashed.outcomes] == [order(it.text) for it in plain.outcomes], (
+                place
+            )
             assert set(crashed.events) == set(native.events), place
             assert not Counter(native.events) - Counter(crashed.events), place
             assert len(crashed.events) - len(native.events) <= pattern.repeats_max, place
@@ -174,6 +198,16 @@ class Comparison:
         sums = ["SELECT sum(bytes) FROM steps", "SELECT sum(length(delta)) FROM turn_states"]
         with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as store:
             return sum(store.execute(query).fetchone()[0] or 0 for query in sums)
+
+
+def cost(model, usage):
+    """A cent for each request to a scripted model, and two if its name is unknown."""
+    return Decimal(usage.input_tokens + usage.output_tokens) / (1500 if model else 750)
+
+
+def usage_of(requests, cost):
+    tokens = {"input_tokens": 10 * requests, "output_tokens": 5 * requests, "tokens": 15 * requests}
+    return {name: str(amount) for name, amount in {"requests": requests, "cost": cost, **tokens}.items()}
 
 
 def crash_points(name, commits):

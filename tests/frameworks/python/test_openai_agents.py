@@ -13,7 +13,7 @@ import openai_agents_responses_patterns as responses
 import pytest
 from agents import Agent, ComputerTool, GuardrailFunctionOutput, RunContextWrapper, function_tool
 from agents.sandbox import SandboxAgent
-from comparison import IS_FULL_SIZE, Comparison, Pattern
+from comparison import IS_FULL_SIZE, Comparison, Pattern, cost, usage_of
 from openai_agents_runs import by_agent, config, in_turn, parts, pattern, texts, tool
 from scripted_model import Reply, call, say
 from scripted_responses import ResponsesWorld, act
@@ -347,3 +347,30 @@ def test_stored_bytes_are_linear(comparison, load, short, full):
     few, many = comparison.stored_bytes(load(size)), comparison.stored_bytes(load(size * 10))
     print(f"{load.__name__}: {few} bytes for {size}, {many} for {size * 10}")
     assert many <= few * 13
+
+
+def test_each_request_of_all_agents_counts_once_over_approvals_and_budgets(comparison):
+    def build(world):
+        async def judge(context, agent, input):
+            await agents.Runner.run(Agent("judge", instructions="judge"), "Fine?", run_config=config(world))
+            return GuardrailFunctionOutput(None, False)
+
+        clerk = Agent("clerk", instructions="clerk", tools=[tool(world, "pay", needs_approval=True)])
+        desk = Agent("desk", instructions="desk", tools=[clerk.as_tool("ask", "")])
+        return Agent("a", instructions="a", handoffs=[desk], input_guardrails=[agents.InputGuardrail(judge)])
+
+    def desk(request):
+        return say("Done.") if len(request.results) > 1 else call("ask", input="Pay.")
+
+    script = by_agent(
+        judge=in_turn(), a=in_turn(call("transfer_to_desk")), desk=desk, clerk=in_turn(call("pay"))
+    )
+    world = comparison.with_budget(Pattern("", script, None, running(build, cost=cost)), tokens=60)
+    assert world.asked == [("approval", 4), ("budget", 4)]
+    assert (len(world.requests), world.effects, world.usage) == (6, [["pay"]], usage_of(6, "0.07"))
+
+
+def test_a_cost_that_is_no_amount_fails_the_task(comparison):
+    handler = running(lambda _: Agent("a"), cost=lambda *_: float("nan"))
+    world = comparison.with_budget(Pattern("", in_turn(), None, handler), cost=1)
+    assert (world.results, len(world.requests)) == ([{"failed": "Fatal"}], 1)

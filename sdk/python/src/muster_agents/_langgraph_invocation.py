@@ -25,7 +25,9 @@ from ._langgraph_journal import Entry, Journal
 from ._langgraph_limits import Limits
 from ._langgraph_memory import Graph, Memory
 from ._langgraph_saver import Saver, Writes
+from ._langgraph_usage import Usage
 from ._langgraph_view import View
+from ._meters import only_records
 from ._notifier import Notifier
 from ._steps import Step
 from ._task import Task
@@ -65,6 +67,7 @@ class Invocation:
         self._has_replayed = False
         self._limits = Limits()
         self._changed = Notifier()
+        self._usage = Usage(run.task._attempt, self._changed)
         self._journal: Journal | None = None
         self._callbacks: Callbacks | None = None
         self._running: asyncio.Task[None] | None = None
@@ -73,6 +76,8 @@ class Invocation:
     async def until_stop(self) -> Object | None:
         """Returns the journal's stop, or None after a step of an older library, which is one superstep."""
         run = self._run
+        # The graph's nodes wait for a budget, in place of the steps that record them.
+        token = only_records.set(True)
         try:
             while True:
                 # By its arguments a replay tells the first step from those of the task's other runs.
@@ -97,6 +102,9 @@ class Invocation:
                         self._check_due_nodes()
                     return dict(stop)
         finally:
+            # The garbage collector closes an abandoned coroutine in another context.
+            with suppress(ValueError):
+                only_records.reset(token)
             await self._close()
 
     def on_load(self, config: RunnableConfig, saved: CheckpointTuple) -> CheckpointTuple:
@@ -147,7 +155,7 @@ class Invocation:
     async def _step(self, *_: Any) -> Any:
         journal, recorded = self._journal or await self._start(), Entry()
         while not recorded.ends_step:
-            await self._changed.until(journal.is_ready)
+            await self._usage.until_ready(journal)
             await self._changed.until(lambda: not journal.would_end_step_early(), _BATCH_SECONDS)
             entry, self._stored = journal.take()
             if entry.error:
@@ -155,6 +163,8 @@ class Invocation:
             for part in entry.output.parts:
                 await self._run.task.part(part)
             recorded.extend(entry)
+        await self._usage.await_reports()
+        self._usage.raise_if_refused()
         fields = {
             **({} if self._run.id else {"run": uuid.uuid4().hex[:8], "after": self._run.memory.upto}),
             "rows": recorded.rows,
@@ -172,7 +182,7 @@ class Invocation:
             self._input = await self._run.memory.conversation()
         loop = asyncio.get_running_loop()
         self._journal = Journal(self._run.view, lambda: loop.call_soon_threadsafe(self._changed.notify))
-        self._callbacks = Callbacks(self._journal, self._run.view)
+        self._callbacks = Callbacks(self._journal, self._run.view, self._usage)
         self._run.saver.listener = self
         self._running = loop.create_task(self._run_graph(self._journal, self._callbacks))
         return self._journal
@@ -210,6 +220,7 @@ class Invocation:
             self._callbacks.is_closed = True
             self._running.cancel()
             await asyncio.wait([self._running])
+            await self._usage.await_reports()
 
 
 def _comparable(input: Any) -> Any:

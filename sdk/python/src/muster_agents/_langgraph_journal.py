@@ -10,7 +10,7 @@ A step makes all output before it final, and the graph resumes from whatever row
 """
 
 import threading
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Set
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
@@ -40,6 +40,9 @@ class Node:
     lineage: frozenset[str]
     is_private: bool
     counters: Object = field(default_factory=dict)
+    # Whether running it again would repeat a model call, or a tool other than the one that it is in.
+    has_effects: bool = False
+    has_called_tool: bool = False
 
 
 @dataclass
@@ -70,6 +73,8 @@ class Journal:
         self._earlier_texts = dict(view.unfinished_texts)
         self._nodes: dict[str, Node] = {}
         self._running: dict[str, Node] = {}
+        # The nodes that have ended, and whose writes have not come.
+        self._unwritten: dict[str, Node] = {}
         # For the next step, and what follows the reply that is being streamed.
         self._ready: list[Entry] = []
         self._deferred: list[Entry] = []
@@ -107,6 +112,21 @@ class Journal:
             self._running.pop(node.id, None)
             if has_failed:
                 self._held = {key: held for key, held in self._held.items() if node.id not in held[0].lineage}
+            elif node.name != START:
+                self._unwritten[node.id] = node
+            self._on_change()
+
+    def is_idle_but_for(self, ids: Set[str]) -> bool:
+        """Whether nothing runs except these nodes, and those that they run in."""
+        with self._lock:
+            return self._running.keys() <= {outer for id in ids for outer in self._nodes[id].lineage}
+
+    def can_resume_at(self, ids: Set[str]) -> bool:
+        """Whether a replay would repeat nothing if the graph ended before these nodes have begun."""
+        with self._lock:
+            is_recorded = not (self._ready or self._deferred or self._unwritten)
+            has_effects = any(node.has_effects for node in self._running.values())
+            return is_recorded and not has_effects and self.is_idle_but_for(ids)
 
     def stop_subgraph(self, node: Node) -> None:
         """A static interrupt passes through a node. It is that node's own if its subgraph has not left a checkpoint."""
@@ -128,6 +148,7 @@ class Journal:
             return
         with self._lock:
             node = self._nodes.get(row["task"])
+            self._note_written(row["task"], is_finished=_INTERRUPT not in channels)
             if _INTERRUPT in channels:
                 self._before_stop.rows.append(row)
                 self._interrupts += [it.id for it in channels[_INTERRUPT]]
@@ -206,6 +227,13 @@ class Journal:
             del self._ready[:count]
             self.expects_rows = True
             return taken, self._stored if ends else None
+
+    def _note_written(self, id: str, is_finished: bool) -> None:
+        """An interrupted node is recorded only when the graph stops. One without effects may as well run again."""
+        for node in list(self._unwritten.values()):
+            if id in node.lineage and (is_finished or not node.has_effects):
+                del self._unwritten[node.id]
+        self._on_change()
 
     def _has_rows(self) -> bool:
         return any(entry.ends_step for entry in self._ready)

@@ -4,6 +4,7 @@ import asyncio
 import uuid
 from collections import Counter
 from collections.abc import Mapping
+from contextvars import ContextVar
 
 from ._attempt import Attempt
 from ._errors import Fatal, MusterError
@@ -14,6 +15,13 @@ from ._waits import wait_until
 
 # A task keeps its slot for a wait up to this long. One that cannot be parked asks again so often.
 _SHORT_WAIT_MS = 2_000
+# The server names no longer wait for a rule. A longer one is for the answer to a budget's question.
+_RULE_WAIT_MS_MAX = 60_000
+# How long a rule may hold a slot in the middle of a step.
+_IN_PLACE_WAIT_MS_MAX = 300_000
+
+# Set for steps that only record work which runs beside them. Stopping those would lose what is paid for.
+only_records: ContextVar[bool] = ContextVar("muster_only_records", default=False)
 
 
 async def use(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
@@ -30,10 +38,40 @@ async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> Non
         await _wait_for_room(attempt, scope if may_park else None, report)
 
 
-async def check_budget(attempt: Attempt, scope: Scope | None) -> None:
-    """Before new work begins. Without a scope, the task keeps its slot while it waits."""
-    if attempt.is_spent:
-        await _wait_for_room(attempt, scope, {"id": str(uuid.uuid4())})
+async def count(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
+    """Like `use`, for a caller that knows that it has just paid, even if in a replay."""
+    if (report := _new_report(attempt, amounts))["amounts"]:
+        attempt.is_spent = (await attempt.report_usage(report))["is_spent"]
+
+
+async def acquire_in_place(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
+    """In the middle of work that parking would repeat. That work may end before a budget's question is answered."""
+    attempt.raise_if_ended()
+    report, end_ms = _new_report(attempt, amounts), now_ms() + _IN_PLACE_WAIT_MS_MAX
+    while ms := await _ask(attempt, report):
+        if ms > _RULE_WAIT_MS_MAX:
+            await attempt.report_usage(report)
+            return
+        if now_ms() < end_ms:
+            await asyncio.sleep(min(ms, _SHORT_WAIT_MS) / 1000)
+        else:
+            attempt.park_for(ms)
+        attempt.raise_if_ended()
+
+
+async def check_budget(attempt: Attempt, scope: Scope) -> None:
+    """Before new work begins."""
+    if attempt.is_spent and not only_records.get():
+        await wait_for_budget(attempt, scope)
+
+
+async def wait_for_budget(attempt: Attempt, scope: Scope) -> None:
+    await _wait_for_room(attempt, scope, {"id": str(uuid.uuid4())})
+
+
+async def has_room(attempt: Attempt) -> bool:
+    """Whether new work may begin. If not, a budget that asks has asked."""
+    return not await _ask(attempt, {"id": str(uuid.uuid4())})
 
 
 def _scope_of(attempt: Attempt) -> Scope | None:
@@ -51,9 +89,19 @@ def _reports_at(attempt: Attempt, scope: Scope) -> Counter[str]:
     return scope.reports[1]
 
 
+def _filled(given: Mapping[str, Amount | None]) -> Object:
+    return {meter: str(amount) for meter, amount in given.items() if amount is not None}
+
+
+def _new_report(attempt: Attempt, given: Mapping[str, Amount | None]) -> Object:
+    scope = _scope_of(attempt)
+    step = scope.operation.label if scope and scope.parent else None
+    return {"id": str(uuid.uuid4()), "amounts": _filled(given), "step": step}
+
+
 def _report(attempt: Attempt, scope: Scope | None, given: Mapping[str, Amount | None]) -> Object | None:
     """None for code that a replay or a retry only passes through."""
-    amounts = {meter: str(amount) for meter, amount in given.items() if amount is not None}
+    amounts = _filled(given)
     report: Object = {"id": str(uuid.uuid4()), "amounts": amounts}
     if not scope:
         return report

@@ -1,11 +1,12 @@
 """A model of the OpenAI Agents SDK whose requests are steps."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from agents import (
     ItemHelpers,
     Model,
+    ModelBehaviorError,
     ModelProvider,
     ModelResponse,
     ModelRetryAdvice,
@@ -18,7 +19,9 @@ from agents.models.fake_id import normalize_response_id
 from agents.usage import _extract_raw_usage_snapshot, deserialize_usage, serialize_usage
 from openai.types.responses import Response
 
+from ._model_usage import current_meter
 from ._openai_steps import Steps
+from ._openai_usage import name_of, report_response, usage_of
 from ._openai_view import View
 from ._values import Object, without_none
 
@@ -30,11 +33,14 @@ class RecordedProvider(ModelProvider):
         self._view = view
 
     def get_model(self, model_name: str | None) -> Model:
-        return RecordedModel(self._provider.get_model(model_name), self._steps, self._view)
+        return RecordedModel(self._provider.get_model(model_name), self._steps, self._view, model_name)
 
 
 class RecordedModel(Model):
-    def __init__(self, model: Model, steps: Steps, view: View) -> None:
+    counts_requests = True
+
+    def __init__(self, model: Model, steps: Steps, view: View, name: str | None = None) -> None:
+        self._name = name or name_of(model)
         self._model = model
         self._steps = steps
         self._view = view
@@ -68,7 +74,7 @@ class RecordedModel(Model):
         self._has_written = False
         await view.show_open_results(request["input"])
         ask = self._ask if view.is_hidden else self._stream
-        recorded = await self._steps.run("model", lambda: ask(request))
+        recorded = await self._steps.run("model", lambda: self._counted(ask, request))
         view.withheld_text = recorded.get("withheld", "")
         view.open_calls.update(recorded.get("shown", ()))
         usage = recorded.get("usage") or {}
@@ -80,8 +86,19 @@ class RecordedModel(Model):
             recorded.get("raw_usage"),
         )
 
+    async def _counted(self, ask: Callable[[Object], Awaitable[Object]], request: Object) -> Object:
+        meter = current_meter.get()
+        await meter.acquire()
+        try:
+            return await ask(request)
+        except ModelBehaviorError as error:
+            # That of a response which has failed or was cut off.
+            await meter.report(self._name, usage_of(getattr(error, "_terminal_usage", None)))
+            raise
+
     async def _ask(self, request: Object) -> Object:
         response = await self._model.get_response(**request)
+        await report_response(current_meter.get(), self._name, response.usage)
         return without_none(
             id=response.response_id,
             output=_dumped(response.output),
@@ -106,6 +123,7 @@ class RecordedModel(Model):
                 response = event.response
         if not response:
             raise RuntimeError("the model's stream ended before its response was complete")
+        await report_response(current_meter.get(), self._name, response.usage)
         # Some servers do not repeat the items at the end.
         items = response.output or items
         withheld = "".join(ItemHelpers.extract_text(item) or "" for item in items) if view.may_reject else ""

@@ -25,11 +25,13 @@ from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_
 from agents.tool_context import ToolContext
 
 from ._errors import Fatal
+from ._model_usage import current_meter
 from ._openai_callbacks import recorded_guardrails, recorded_hooks
 from ._openai_model import RecordedModel, RecordedProvider
 from ._openai_refusals import STORE_OPTIONS, target_of
 from ._openai_steps import Steps, as_json, call
 from ._openai_tools import Tools
+from ._openai_usage import MeteringHooks
 from ._openai_view import View, arguments_of
 from ._task import Respondent
 from ._values import Object
@@ -224,7 +226,7 @@ class _Runner(AgentRunner):
         with _called_by(None):
             # A replay would add to a history outside Muster again, so such a run stays within the tool's step.
             if not caller or any(options.get(name) is not None for name in STORE_OPTIONS):
-                return await self._inner.run(starting_agent, input, **options)
+                return await self._inner.run(starting_agent, input, **_metered(options))
             recorder = caller.nested(starting_agent, options)
             return await recorder.run(self._inner.run, starting_agent, input, options)
 
@@ -234,4 +236,13 @@ class _Runner(AgentRunner):
     def run_streamed(self, *args: Any, **options: Any) -> Any:
         # The streamed run inherits this context, and its own inner runs are no tool's.
         with _called_by(None):
-            return self._inner.run_streamed(*args, **options)
+            return self._inner.run_streamed(*args, **_metered(options))
+
+
+def _metered(options: Object) -> Object:
+    """The options of a run that may have begun inside a recorded one, and has no steps that count its requests."""
+    meter, config = current_meter.get(None), options.get("run_config")
+    is_recorded = isinstance(getattr(config, "model_provider", None), RecordedProvider)
+    if not meter or is_recorded or not meter.attempt.is_own_thread():
+        return options
+    return {**options, "hooks": MeteringHooks(meter, options.get("hooks"), config)}

@@ -21,6 +21,7 @@ from pydantic_ai.durable_exec._toolset import (
 
 from ._pydantic_changes import Changes
 from ._pydantic_steps import CALL_RESULT, USAGE
+from ._pydantic_usage import counting_delegates
 from ._values import Object
 
 Work = Callable[[RunContext[Any]], Awaitable[Any]]
@@ -53,9 +54,10 @@ class Call:
         # With a copy, what the function's own agents use can be told from what parallel tools use.
         own = guard_run_context(replace(ctx, usage=copy(usage)), **_NOUNS)
         try:
-            # Only this second guard refuses `submit_output`.
-            with guarding_run_context(own, **_NOUNS):
-                result = await record_tool_call_result(self._work(own))
+            async with counting_delegates(own.usage):
+                # Only this second guard refuses `submit_output`.
+                with guarding_run_context(own, **_NOUNS):
+                    result = await record_tool_call_result(self._work(own))
         except Exception:
             ctx.usage.incr(own.usage - usage)
             raise

@@ -1,5 +1,6 @@
 """Makes a step of each request to a pydantic-ai model."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -13,7 +14,9 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.settings import ModelSettings
 
+from ._model_usage import current_meter
 from ._pydantic_steps import Codec, Steps
+from ._pydantic_usage import report_request
 from ._pydantic_view import View
 from ._values import Object
 
@@ -92,13 +95,20 @@ class _RecordedModel(WrapperModel):
             return sorted({call.tool_name for call in response.tool_calls} & {tool.name for tool in tools})
 
         async def ask() -> Object:
-            if is_streamed := _can_stream(self.wrapped):
-                async with self.wrapped.request_stream(messages, settings, parameters, context) as events:
-                    async for event in events:
-                        await view.write_event(event)
-                response = events.get()
-            else:
-                response = await self.wrapped.request(messages, settings, parameters)
+            await current_meter.get().acquire()
+            events = None
+            try:
+                if is_streamed := _can_stream(self.wrapped):
+                    async with self.wrapped.request_stream(messages, settings, parameters, context) as events:
+                        async for event in events:
+                            await view.write_event(event)
+                    response = events.get()
+                else:
+                    response = await self.wrapped.request(messages, settings, parameters)
+            except (Exception, asyncio.CancelledError) as error:
+                await report_request(self.wrapped, events.get() if events else None, error)
+                raise
+            await report_request(self.wrapped, response, None)
             shown = await view.write_from_model(response, tools, is_streamed)
             return {"response": _RESPONSE.dump(response), "shown": shown, "tools": offered(response)}
 

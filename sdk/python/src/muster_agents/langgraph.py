@@ -15,10 +15,11 @@ from ._langgraph_memory import Graph, Memory
 from ._langgraph_questions import Questions
 from ._langgraph_saver import Saver
 from ._langgraph_view import View
+from ._model_usage import Cost, ModelUsage, metering
 from ._task import Respondent, Task, write_withheld
 from ._values import Object
 
-__all__ = ["Graph", "run"]
+__all__ = ["Graph", "ModelUsage", "run"]
 
 _OWN_OPTIONS = ("stream_mode", "subgraphs", "version")
 _TIME_TRAVEL = ("checkpoint_id", "checkpoint_ns", "checkpoint_map")
@@ -34,20 +35,23 @@ async def run(
     memory: str | EllipsisType | None = ...,
     stream: bool = True,
     approvals: bool = True,
+    cost: Cost | None = None,
     **options: Any,
 ) -> Any:
     """Returns what `graph.ainvoke` would. By default its input is the conversation's new messages, as `messages`.
 
     The task takes the place of the graph's checkpointer, and keeps the state for the next turn under the name `memory`.
     Without `stream`, text is written only once the graph has ended. Without `approvals`, the requests of
-    `HumanInTheLoopMiddleware` are asked as they are. `options` are those of `astream`, such as `context`.
+    `HumanInTheLoopMiddleware` are asked as they are. `cost` gives the cost of a model's request.
+    `options` are those of `astream`, such as `context`.
     """
     config = config or {}
     _refuse_unsupported(graph, input, config, options)
     if node_output.get():
         # Inside another graph this is a subgraph, which that graph's checkpointer records.
         given = {"messages": (await task.history()).openai()} if input is None else input
-        return await graph.ainvoke(given, config, **options)
+        with metering(task._attempt, cost):
+            return await graph.ainvoke(given, config, **options)
 
     conversation = task._attempt.task.get("conversation_id")
     thread = str(_configurable(graph, config).get("thread_id") or conversation or task.id)
@@ -58,7 +62,8 @@ async def run(
     own = Run(task, graph, config, options, saver, View(stream), Memory(task, graph, input, memory))
     questions = Questions(task, own.view, to, approvals)
     try:
-        result, state = await _run_to_end(own, ... if input is None else input, questions)
+        with metering(task._attempt, cost):
+            result, state = await _run_to_end(own, ... if input is None else input, questions)
     except Exception as error:
         await own.memory.give_up(error)
         raise

@@ -19,11 +19,14 @@ from agents import (
 
 from ._errors import make_fatal
 from ._files import File
+from ._model_usage import Cost, ModelUsage, metering
 from ._openai_memory import Memory
 from ._openai_recorder import Recorder
 from ._openai_refusals import refuse_agents, refuse_options
 from ._openai_steps import Steps
 from ._task import Respondent, Task
+
+__all__ = ["ModelUsage", "run"]
 
 # Another try would replay the same verdict of a guardrail, or the same turns.
 _FINAL_ERRORS = (
@@ -43,12 +46,14 @@ async def run(
     input: str | list[TResponseInputItem] | None = None,
     memory: str | EllipsisType | None = ...,
     use_last_agent: bool = True,
+    cost: Cost | None = None,
     **options: Any,
 ) -> Any:
     """Answers the conversation, or else `input`, and returns the final output. `options` are those of `Runner.run`.
 
     `context` is the task by default. A tool that needs approval asks the `approver`. The next turn gets this run's
     items from the state named `memory`, and with `use_last_agent` begins at the agent that has answered.
+    `cost` gives the cost of a model's request.
     """
     options = {"context": task, **options}
     given = options.pop("run_config", None)
@@ -63,7 +68,8 @@ async def run(
         memory = None
     recorder = Recorder(steps, approver, config)
     try:
-        return await _answer(recorder, agent, input, Memory(task, memory, agent), use_last_agent, options)
+        with metering(task._attempt, cost):
+            return await _answer(recorder, agent, input, Memory(task, memory, agent), use_last_agent, options)
     finally:
         # The SDK closes only a provider that it has made itself.
         if not isinstance(given, RunConfig) and "model_provider" not in (given or {}):

@@ -16,15 +16,19 @@ from pydantic_ai.exceptions import (
 )
 
 from ._errors import Fatal, make_fatal
+from ._model_usage import Cost, ModelUsage, metering
 from ._pydantic_memory import input_of, keep_messages, read_conversation
 from ._pydantic_model import RecordModel
 from ._pydantic_output import RecordOutput
 from ._pydantic_run import RecordRun
 from ._pydantic_steps import Steps
 from ._pydantic_tools import RecordTools
+from ._pydantic_usage import counted_by_steps
 from ._pydantic_view import View
 from ._task import Respondent, Task
 from ._values import Object
+
+__all__ = ["ModelUsage", "run"]
 
 Output = TypeVar("Output")
 
@@ -39,12 +43,14 @@ async def run(
     approver: Respondent = "client",
     memory: str | EllipsisType | None = ...,
     prompt: str | Sequence[UserContent] | None = None,
+    cost: Cost | None = None,
     **options: Any,
 ) -> Output:
     """Answers the conversation, and returns the agent's output. `options` are those of `agent.run`.
 
     `deps` is the task by default. A tool that requires approval asks the `approver`. The agent's messages are kept
     for the next turn under the name `memory`. With a `prompt` or a `message_history`, the agent gets only those.
+    `cost` gives the cost of a model's request.
     """
     if "conversation" in options:
         raise Fatal(
@@ -74,7 +80,8 @@ async def run(
     ]
     token = _is_in_run.set(True)
     try:
-        result = await agent.run(**options)
+        with metering(task._attempt, cost), counted_by_steps(options) as counted:
+            result = await agent.run(**counted)
     except (UsageLimitExceeded, ContentFilterError, RunCancelled, UserError) as error:
         make_fatal(error)
         raise

@@ -11,6 +11,9 @@ import { keepMessages, readMessages } from "./memory.js";
 import { answersTo } from "./questions.js";
 import { type Approver, currentRun, Run } from "./run.js";
 import { type Result, type Settings, starterOf } from "./settings.js";
+import type { Cost } from "./usage.js";
+
+export type { ModelUsage } from "./usage.js";
 
 type Context = Record<string, unknown>;
 type Output = ai.Output.Output;
@@ -21,6 +24,8 @@ type OutputOf<OUTPUT extends Output> = [OUTPUT] extends [never] ? string : ai.In
 export interface RunOptions {
   /** Who approves tool calls. `owner` excludes the end user. */
   approver?: Approver;
+  /** Gives the cost of a model's request. The default is that of the `run` around this one. */
+  cost?: Cost;
   /** The name under which the messages are kept for the next turn. With `null`, none are. */
   memory?: string | null;
   /** Shows nothing but its questions. That is the default within another agent, as in a tool. */
@@ -65,10 +70,10 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
   if (!("isStepCount" in ai)) throw new Fatal("muster-agents/ai-sdk needs version 7 of the package 'ai'");
   const isAgent = "stream" in agent;
   const given = (isAgent ? options : { ...agent, ...options }) as Settings & RunOptions;
-  const { approver, quiet, memory, prompt, messages, ...settings } = given;
+  const { approver, cost, quiet, memory, prompt, messages, ...settings } = given;
   const { id, instructions } = isAgent ? ((agent as ai.ToolLoopAgent).settings ?? {}) : { id: undefined, ...settings };
   const input = prompt ?? messages;
-  const own = new Run(task, approver, quiet);
+  const own = new Run(task, approver, quiet, cost);
   const start = starterOf(own, isAgent ? agent : undefined, settings, input === undefined);
 
   const byDefault = input === undefined ? `ai-sdk${id ? `:${id}` : ""}` : null;

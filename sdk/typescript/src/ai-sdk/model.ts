@@ -1,10 +1,12 @@
 // Makes each request to a model a step. The step shows the response while it comes, and the SDK gets the recorded one.
 
 import * as ai from "ai";
+import { acquire } from "../worker/meters.js";
 import { asFinal, ofModel } from "./errors.js";
 import { withUrl } from "./files.js";
 import { type Chunk, type Model, ResponseParts } from "./parts.js";
 import type { Run } from "./run.js";
+import { reportUsage } from "./usage.js";
 
 /** The SDK's own first pause. */
 const BACKOFF_MS = 2_000;
@@ -33,11 +35,17 @@ export function recordedModel(run: Run, given: ai.LanguageModel, { maxRetries, c
   const wrapStream: ai.LanguageModelMiddleware["wrapStream"] = async ({ doStream, params }) => {
     const { chunks, response } = await run.step(
       { name: "model", retries: maxRetries, backoffMs: BACKOFF_MS },
-      async () => {
+      async (): Promise<Recorded> => {
+        await acquire(run.attempt, { requests: 1 });
+        const chunks: Chunk[] = [];
         try {
-          return await read(run, await doStream(), new ResponseParts(run.tools, isComplete), params.abortSignal);
+          const { stream, response } = await doStream();
+          await read(run, stream, new ResponseParts(run.tools, isComplete), chunks, params.abortSignal);
+          return { chunks, response };
         } catch (error) {
           throw params.abortSignal?.aborted ? asFinal(params.abortSignal.reason) : ofModel(error);
+        } finally {
+          await reportUsage(run, model.modelId, chunks);
         }
       },
     );
@@ -52,13 +60,14 @@ export function recordedModel(run: Run, given: ai.LanguageModel, { maxRetries, c
   return ai.wrapLanguageModel({ model, middleware: { wrapStream } });
 }
 
+/** Adds to `chunks`. */
 async function read(
   run: Run,
-  { stream, response }: Response,
+  stream: Response["stream"],
   parts: ResponseParts,
+  chunks: Chunk[],
   signal?: AbortSignal,
-): Promise<Recorded> {
-  const chunks: Chunk[] = [];
+): Promise<void> {
   for await (const chunk of stream.pipeThrough(new TransformStream<Chunk, Chunk>(), signal && { signal })) {
     if (chunk.type === "error") throw chunk.error;
     await run.write(parts.of(chunk));
@@ -69,7 +78,6 @@ async function read(
     throw new ai.NoOutputGeneratedError({
       message: `the model's response broke off (finish reason: ${reason ?? "none"})`,
     });
-  return { chunks, response };
 }
 
 /** Joins tokens, each of which would take some fifty bytes in the record. */

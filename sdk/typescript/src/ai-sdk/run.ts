@@ -9,6 +9,7 @@ import { Fatal } from "../worker/errors.js";
 import { step, type StepOptions } from "../worker/steps.js";
 import { attempts, type WorkerTask } from "../worker/task.js";
 import { asJson, Calls } from "./calls.js";
+import type { Cost } from "./usage.js";
 
 export type Approver = "client" | "owner";
 
@@ -17,6 +18,7 @@ export const currentRun = new AsyncLocalStorage<Run>();
 export class Run {
   readonly attempt: Attempt;
   readonly approver: Approver;
+  readonly cost: Cost | undefined;
   readonly isQuiet: boolean;
   readonly isInStep: boolean;
   readonly signal: AbortSignal;
@@ -31,6 +33,7 @@ export class Run {
     readonly task: WorkerTask<unknown>,
     approver: Approver | undefined,
     quiet: boolean | undefined,
+    cost: Cost | undefined,
   ) {
     const attempt = attempts.get(task.signal);
     if (!attempt) throw new Fatal("run() takes a handler's task as its first argument");
@@ -38,6 +41,7 @@ export class Run {
     const outer = current?.attempt === attempt ? current : undefined;
     this.attempt = attempt;
     this.approver = approver ?? outer?.approver ?? "client";
+    this.cost = cost ?? outer?.cost;
     this.isQuiet = quiet ?? outer !== undefined;
     this.isInStep = attempt.scope() !== attempt.replay.root;
     this.signal = this.isInStep ? task.stepSignal() : task.signal;

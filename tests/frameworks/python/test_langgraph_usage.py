@@ -1,0 +1,71 @@
+"""A graph counts its model calls, and stops between its nodes when a budget is spent."""
+
+import asyncio
+
+from comparison import cost, usage_of
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain_core.runnables import RunnableConfig
+from langgraph_support import answering, calling, model_of, pattern_of, sequence, tool_of
+
+
+def test_an_agent_stops_before_a_tool_and_within_a_subagent(comparison):
+    def script(request):
+        return calling(request.tools[0])(request)
+
+    def build(world):
+        approval = HumanInTheLoopMiddleware({"pay": True})
+        clerk = create_agent(model_of(world), [tool_of(world, "pay")], middleware=[approval])
+
+        async def delegate(what: str, config: RunnableConfig) -> str:
+            """Asks the clerk."""
+            return (await clerk.ainvoke({"messages": [("user", what)]}, config))["messages"][-1].text
+
+        return create_agent(model_of(world), [delegate])
+
+    world = comparison.with_budget(pattern_of(build, script, own={"cost": cost}), cost="0.01")
+    # The last request spends the budget too, but no node follows it.
+    assert world.asked == [("budget", 1), ("budget", 2), ("approval", 2), ("budget", 4)]
+    assert (len(world.requests), world.effects) == (4, [["pay", "one"]])
+    assert (world.outcomes[0].text, world.usage) == ("Result: Result: pay one", usage_of(4, "0.04"))
+
+
+def test_a_node_that_has_begun_ends_before_the_graph_is_parked(comparison):
+    def build(world):
+        model, has_ended = model_of(world), asyncio.Event()
+
+        def twice(state):
+            model.invoke("in a thread")
+            model.invoke("again")
+
+        async def quick(state):
+            model.invoke("blocking")
+
+        async def slow(state):
+            await has_ended.wait()
+            world.effect("slow")
+
+        async def first(state):
+            await asyncio.to_thread(twice, state)
+            has_ended.set()
+
+        inner = sequence(first=first, second=answering(model)).compile()
+        return sequence(quick=quick, inner=inner).add_node("slow", slow).add_edge("quick", "slow").compile()
+
+    world = comparison.with_budget(pattern_of(build, own={"cost": cost}), requests=2)
+    assert world.asked == [("budget", 4)]
+    assert (len(world.requests), world.effects, world.usage) == (4, [["slow"]], usage_of(4, "0.04"))
+
+
+def test_a_fallback_does_not_get_around_a_budget_that_fails(comparison):
+    def build(world):
+        model = model_of(world).with_fallbacks([model_of(world, "other")])
+
+        async def again_and_again(state, config):
+            for _ in range(3):
+                await model.ainvoke("more", config)
+
+        return sequence(loop=again_and_again).compile()
+
+    world = comparison.with_budget(pattern_of(build), if_spent="fail", requests=1)
+    assert (world.results, len(world.requests)) == ([{"failed": "budget_spent"}], 1)

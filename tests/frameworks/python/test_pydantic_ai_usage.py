@@ -1,0 +1,36 @@
+"""An agent of pydantic-ai counts its requests, and stops when a budget is spent."""
+
+from comparison import Pattern, cost, usage_of
+from pydantic_ai import Agent, RunContext
+from pydantic_ai.models.fallback import FallbackModel
+from pydantic_ai_patterns import approved, model, replies
+from scripted_model import Reply, call
+
+from muster_agents.pydantic_ai import run
+
+
+def test_each_request_of_agent_and_delegates_counts_once_over_approvals_and_budgets(comparison):
+    async def handler(world, task):
+        async def with_steps(ctx: RunContext):
+            clerk = Agent(model(world, "clerk"), tools=[approved(world)])
+            return await run(task, clerk, prompt="go", usage=ctx.usage)
+
+        async def plainly(ctx: RunContext):
+            return (await Agent(model(world, "plain")).run("go", usage=ctx.usage)).output
+
+        return await run(task, Agent(model(world), tools=[with_steps, plainly]), cost=cost)
+
+    script = replies(call("with_steps"), call("plainly"), clerk=[call("pay")], plain=[])
+    world = comparison.with_budget(Pattern("", script, None, handler), tokens=45)
+    assert world.asked == [("approval", 2), ("budget", 4)]
+    assert (len(world.requests), len(world.effects), world.usage) == (6, 1, usage_of(6, "0.07"))
+
+
+def test_a_failed_request_before_a_fallback_counts(comparison):
+    async def handler(world, task):
+        agent = Agent(FallbackModel(model(world, "down"), model(world)))
+        return await run(task, agent, cost=lambda name, _: {"main": 2}[name])
+
+    script = replies(down=[Reply("down", status=500)])
+    world = comparison.with_budget(Pattern("", script, None, handler), cost=9)
+    assert world.usage == {**usage_of(1, 2), "requests": "2"}
