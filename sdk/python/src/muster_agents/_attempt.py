@@ -79,8 +79,7 @@ class Attempt:
         self.message_ids: set[str | None] = set()
         # What the turn keeps for later ones, by name.
         self.states: dict[str, Any] = {}
-        # With either, a step asks before it begins.
-        self.has_budget: bool = claim.get("check_budget", False)
+        # What the server has last answered to a report of usage.
         self.is_spent = False
         # The order of the last operation that a retry has taken over.
         self.last_inherited_order = 0
@@ -96,6 +95,7 @@ class Attempt:
         self.fault: Exception | None = None
         # By a step's name, what a test runs in place of its function.
         self.stand_ins: Mapping[str, Callable[..., Any]] = {}
+        self._has_budget: bool = claim.get("check_budget", False)
         self._saved = claim
         self._thread = threading.get_ident()
         self._written = Notifier()
@@ -110,6 +110,11 @@ class Attempt:
         # Those whose error waits for the steps of other branches.
         self._failing: set[Scope] = set()
         self._background: set[asyncio.Task[None]] = set()
+
+    @property
+    def checks_budget(self) -> bool:
+        """Whether a step has to ask before it begins."""
+        return self._has_budget or self.is_spent
 
     async def load(self) -> None:
         """Reads the records that did not fit into the claim."""
