@@ -337,8 +337,7 @@ onNode("the console explains", [], (world) => {
         [await page.locator("img").count(), await page.evaluate(() => document.documentElement.scrollWidth)],
         [0, PHONE.viewport.width],
       );
-      // All pages have one style sheet.
-      if (place % sized(4, 1) === 0) await assertAccessible(page, ["color-contrast"]);
+      await assertAccessible(page, ["color-contrast"]);
     }
     await press(page, "Deny");
     await sees(page, "Answer: no");

@@ -20,8 +20,12 @@ const MINUTES: i64 = 60;
 impl Admin {
     /// The connected workers of all nodes, by normalized capability.
     pub async fn pools(&self, user: Option<UserId>) -> StoreResult<BTreeMap<String, PoolRow>> {
-        let request =
-            Request::List { list: LiveList::Pools, filter: Filter::all(user), below: None, count: POOLS_MAX };
+        let request = Request::List {
+            list: LiveList::Pools,
+            filter: Filter::all(user).into(),
+            below: None,
+            count: POOLS_MAX,
+        };
         let rows = self.survey(request).await?.rows.into_iter();
         Ok(rows
             .filter_map(|(_, row)| {

@@ -79,8 +79,12 @@ impl Admin {
                 (total, owned.filter(|agent| online.contains(*agent)).count())
             }
         };
-        let count =
-            Request::List { list: LiveList::Connections, filter: Filter::all(user), below: None, count: 0 };
+        let count = Request::List {
+            list: LiveList::Connections,
+            filter: Filter::all(user).into(),
+            below: None,
+            count: 0,
+        };
         let connections = self.survey(count).await?.total;
         Ok(Overview {
             agents,
@@ -152,7 +156,7 @@ impl Admin {
     async fn live(&self, list: LiveList, filter: Filter, page: PageRequest) -> StoreResult<Page<Json>> {
         let user = filter.user;
         // One row more shows whether there is another page.
-        let request = Request::List { list, filter, below: page.after, count: page.limit + 1 };
+        let request = Request::List { list, filter: filter.into(), below: page.after, count: page.limit + 1 };
         let Part { total, mut rows } = self.survey(request).await?;
         let has_more = rows.len() > page.limit;
         rows.truncate(page.limit);

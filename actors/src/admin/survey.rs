@@ -30,7 +30,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) enum Request {
     List {
         list: LiveList,
-        filter: Filter,
+        filter: Box<Filter>,
         below: Option<Key>,
         count: usize,
     },

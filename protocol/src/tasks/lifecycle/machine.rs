@@ -168,13 +168,15 @@ impl Step<'_> {
             (Event::Message(note, by), _) => self.take_message(note, *by),
             (&Event::AddChild { child, by }, _) => self.add_child(child, by)?,
             (Event::Signal(signal), _) if !status.is_final() => self.take_signal(signal),
-            (Event::Answer, Some(claim)) if self.work.input_needed => {
-                (self.work.input_needed, self.work.claim) =
-                    (false, Some(Claim { heard_at: self.now, ..claim }));
-            }
+            (Event::Answer, Some(claim)) if self.work.input_needed => self.take_input(claim),
             _ => {}
         }
         Ok(())
+    }
+
+    fn take_input(&mut self, claim: Claim) {
+        self.work.input_needed = false;
+        self.work.claim = Some(Claim { heard_at: self.now, ..claim });
     }
 
     fn confirm(&mut self, claim: Claim, socket: Socket, heard_at: Timestamp) {

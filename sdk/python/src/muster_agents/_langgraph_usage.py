@@ -96,7 +96,8 @@ class Usage:
     async def admit(self, node: Node) -> None:
         """Returns when the node may begin."""
         await self.await_reports()
-        if not self._attempt.checks_budget:
+        attempt = self._attempt
+        if not attempt.is_spent and (not attempt.checks_budget or await has_room(attempt)):
             return
         self._held.add(node.id)
         self._changed.notify()

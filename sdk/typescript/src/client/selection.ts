@@ -67,7 +67,7 @@ export function fieldsOf(filter: object, names: Record<string, string> = FIELDS)
 
 export async function listTasks(api: Api, limit: number, filter: TaskFilter): Promise<TaskView[]> {
   const query = new URLSearchParams({ ...fieldsOf(filter), limit: `${Math.min(limit, PAGE_TASKS)}` });
-  return (await api.pages<TaskView>(`/api/v1/tasks?${query}`, limit)).flat().slice(0, limit);
+  return (await api.pages<TaskView>(`/api/v1/tasks?${query.toString()}`, limit)).flat().slice(0, limit);
 }
 
 export async function bulk(api: Api, action: string, options: BulkOptions): Promise<BulkResult> {

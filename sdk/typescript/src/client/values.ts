@@ -40,6 +40,7 @@ export interface TaskView {
   parent_task_id?: string;
   conversation_id?: string;
   deadline_at?: string;
+  tries?: number;
   questions?: Question[];
 }
 
