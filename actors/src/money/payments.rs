@@ -17,13 +17,13 @@ use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limit;
+use muster_protocol::limits::check_document;
 use muster_protocol::money::ledger::{Entry, Side};
 use muster_protocol::money::payment_channel::machine::{Action, Audience, Command, Periods, Step};
 use muster_protocol::money::payment_channel::request::{OpenRequest, Resolution};
 use muster_protocol::money::payment_channel::{Channel, ChannelStatus};
 use muster_protocol::reports::analytics::Event;
 use muster_protocol::tasks::escrow::RequestHash;
-use muster_protocol::tasks::task::check_document;
 use muster_protocol::wire::topic::{part, payment_topic};
 
 use crate::agents::counterpart::{Acquaintance, counterpart};

@@ -7,7 +7,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::Json;
 use crate::limit;
 use crate::limits::Limits;
-use crate::tasks::task::check_document;
+use crate::limits::check_document;
 
 const FIELD: &str = "input_schemas";
 

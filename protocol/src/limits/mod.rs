@@ -2,6 +2,7 @@
 //! `[limits]`.
 
 mod defaults;
+mod document;
 mod limit;
 pub mod rate_limiter;
 mod tenant;
@@ -9,6 +10,7 @@ mod tenant;
 use serde::{Deserialize, Serialize};
 
 pub use self::defaults::REPEATED_INPUT_BYTES_MAX;
+pub use self::document::check_document;
 pub use self::limit::Limit;
 use self::rate_limiter::Rate;
 pub use self::tenant::Tenant;

@@ -9,8 +9,8 @@ use crate::base::ids::TaskId;
 use crate::base::json::{Json, given};
 use crate::limit;
 use crate::limits::Limits;
+use crate::limits::check_document;
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::task::check_document;
 
 const ID_CHARS_MAX: usize = 128;
 

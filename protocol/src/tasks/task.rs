@@ -7,7 +7,7 @@ mod timeline;
 use serde::{Deserialize, Serialize};
 
 pub use self::ending::Ending;
-pub use self::request::{ChunkRequest, TaskRequest, check_document};
+pub use self::request::{ChunkRequest, TaskRequest};
 pub use self::timeline::TimelineEntry;
 use super::channel::Progress;
 use super::escrow::{Escrow, Payment};

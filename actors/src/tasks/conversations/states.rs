@@ -5,10 +5,10 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::limit;
+use muster_protocol::limits::check_document;
 use muster_protocol::tasks::conversations::state::{
     self, KeepRequest, Keeper, StateView, check_name, check_worker,
 };
-use muster_protocol::tasks::task::check_document;
 
 use super::Conversations;
 use crate::ports::store::StateKey;

@@ -9,10 +9,11 @@ use super::{ChannelChunk, Checkpoint, Checksum, Closing, Direction, Percent, Pro
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::{Json, LossyString, read_object};
 use crate::limits::Limits;
+use crate::limits::check_document;
 use crate::streams::piece;
 use crate::streams::piece::{HighSurrogate, Piece};
 use crate::tasks::outcome::{Completion, Failure, Withdrawal};
-use crate::tasks::task::{Ending, check_document};
+use crate::tasks::task::Ending;
 
 fn misfit(field: &'static str, message: impl Into<String>) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, field, message)

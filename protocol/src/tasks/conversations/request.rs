@@ -9,12 +9,13 @@ use crate::base::ids::{AgentId, TaskId};
 use crate::base::json::{Json, LossyString, given, read_object};
 use crate::limit;
 use crate::limits::Limits;
+use crate::limits::check_document;
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::metering::amounts::Amounts;
 use crate::tasks::metering::budget::IfSpent;
 use crate::tasks::queues::terms::Priority;
 use crate::tasks::tags::Tags;
-use crate::tasks::task::{Task, TaskRequest, check_document};
+use crate::tasks::task::{Task, TaskRequest};
 
 /// Parts of one message, and messages of a context. Each takes far more memory than its JSON.
 const ITEMS_MAX: usize = 10_000;

@@ -11,9 +11,10 @@ use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limit;
 use crate::limits::Limits;
+use crate::limits::check_document;
 use crate::tasks::metering::budget::BudgetWaits;
 use crate::tasks::questions::{Answer, Question, Respondent, invalid_item};
-use crate::tasks::task::{TaskStatus, check_document};
+use crate::tasks::task::TaskStatus;
 
 /// A task's place among others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -172,7 +173,7 @@ impl Waits {
         self.expires_at().is_some()
     }
 
-    /// The rule that the task waits for now.
+    /// The rule that holds the task.
     #[must_use]
     pub fn holding_rule(&self) -> Option<&str> {
         self.rule.as_deref().filter(|_| self.is_withheld)

@@ -21,9 +21,10 @@ const NAME_CHARS_MAX: usize = 64;
 /// Low enough for sums of many.
 const UNITS_MAX: i64 = 100_000_000_000;
 
-/// Amounts by meter, such as `{"tokens": 1840, "cost": "0.012"}`. Each is rounded to six fraction digits.
+/// Amounts by meter, such as `{"tokens": 1840, "cost": "0.012"}`. Each is rounded to six fraction digits. Answers have
+/// them as decimal strings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[schema(as = MeterAmounts)]
+#[schema(as = MeterAmounts, value_type = BTreeMap<String, Json>)]
 pub struct Amounts(BTreeMap<String, Amount>);
 
 /// A cost is often the product of floats, such as `1.25e-05`.

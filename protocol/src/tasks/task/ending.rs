@@ -1,11 +1,12 @@
 //! How a task has ended.
 
-use super::{Task, TaskAction, TaskStatus, check_document};
+use super::{Task, TaskAction, TaskStatus};
 use crate::base::error_code::Refusal;
 use crate::base::fit_error::fit_error;
 use crate::base::json::Json;
 use crate::limit;
 use crate::limits::Limits;
+use crate::limits::check_document;
 
 /// How a task ended: what `stream.done` or `stream.error` tells its readers.
 #[derive(Clone, Debug, PartialEq, Eq)]

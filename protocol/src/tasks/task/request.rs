@@ -10,7 +10,7 @@ use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::{Json, LossyString};
 use crate::base::time::Timestamp;
 use crate::limit;
-use crate::limits::{Limit, Limits};
+use crate::limits::{Limits, check_document};
 use crate::step_records::log::NewLogLine;
 use crate::step_records::record::StepRecord;
 use crate::step_records::writes::StepWrites;
@@ -144,16 +144,6 @@ impl TaskRequest {
         }
         self.tags.iter().try_for_each(|tags| tags.check("tags"))
     }
-}
-
-/// Checks the size of a JSON document.
-pub fn check_document(document: &Json, field: &'static str, limit: Limit) -> Result<(), Refusal> {
-    let bytes = document.as_bytes().len();
-    if bytes <= limit.value {
-        return Ok(());
-    }
-    Err(Refusal::field(ErrorCode::InvalidPayload, field, format!("is too large, with {bytes} bytes of JSON"))
-        .at(&limit))
 }
 
 /// A chunk as its producer sends it, by any of the paths.

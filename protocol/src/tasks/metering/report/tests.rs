@@ -1,3 +1,5 @@
+//! Reports against rates and budgets.
+
 use std::collections::BTreeMap;
 
 use proptest::collection::vec;
