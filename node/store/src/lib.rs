@@ -25,6 +25,7 @@ mod migrations;
 pub mod postgres;
 pub mod sql;
 pub mod sqlite;
+mod state_rows;
 mod tables;
 mod verify;
 

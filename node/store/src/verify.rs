@@ -13,7 +13,7 @@ use crate::logs::reading::Log;
 use crate::logs::segments::{self, Segment};
 use crate::logs::{pending, rows};
 use crate::sql::{Failure, Row, Sql};
-use crate::tables::conversations::states;
+use crate::state_rows;
 
 type Found = BTreeSet<Damage>;
 
@@ -94,14 +94,14 @@ async fn turn_states(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
         return Ok(());
     }
     let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
-        let (state, has_base): (_, bool) = (states::read(row)?, row.take()?);
+        let (state, has_base): (_, bool) = (state_rows::read(row)?, row.take()?);
         if state.delta.is_empty() || state.base.is_some() && !has_base {
             found.insert(Damage::of("turn_states", state.task));
         }
         Ok(())
     };
     let has_base = "EXISTS (SELECT 1 FROM turn_states b WHERE b.task = s.base AND b.name = s.name)";
-    sql.scan(&format!("SELECT {}, {has_base} FROM turn_states s", states::COLUMNS), &mut visit).await
+    sql.scan(&format!("SELECT {}, {has_base} FROM turn_states s", state_rows::COLUMNS), &mut visit).await
 }
 
 async fn other_documents(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {

@@ -6,23 +6,14 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::conversations::state::{NAMES_MAX, StoredState, check_worker};
 
 use crate::damage::Damage;
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Failure, Sql, values};
+use crate::state_rows::{COLUMNS, read};
 use crate::tables::task_sizes;
-
-pub const COLUMNS: &str = "task, number, base, checksum, delta";
 
 /// Whether the turn `path.id` has completed with a state of the name `?2`, for the agent `?3` or the owner `?4`.
 const HAS_STATE: &str =
     "coalesce((SELECT (SELECT status FROM tasks WHERE tasks.id = s.task) FROM turn_states s
     WHERE s.task = path.id AND name = ?2 AND (agent = ?3 OR owner = ?4)), '') = 'completed'";
-
-/// Reads [`COLUMNS`]. A damaged delta is left empty.
-pub fn read(row: &mut Row<'_>) -> Result<StoredState, Failure> {
-    let (task, number, base) = (row.take()?, row.take()?, row.take()?);
-    let (checksum, delta): (u32, _) = (row.take()?, row.cell()?.bytes());
-    let is_intact = crc32fast::hash(delta) == checksum;
-    Ok(StoredState { task, number, base, delta: if is_intact { delta.to_vec() } else { Vec::new() } })
-}
 
 pub(super) async fn chain_before(sql: &Sql<'_>, key: &StateKey) -> Result<Vec<StoredState>, Failure> {
     let StateKey { task, name, keeper } = key;
