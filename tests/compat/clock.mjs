@@ -1,11 +1,10 @@
 // Sets the date of a process. Much of a store ends by itself after hours or days, and an archive is opened months later.
 
-import { execFile } from "node:child_process";
-import { promisify } from "node:util";
+// The `faketime` command would name it too, but fails if a killed process with its pid has left a semaphore behind.
+const LD_PRELOAD = "/usr/$LIB/faketime/libfaketime.so.1";
 
 /** The environment of a process whose wall clock starts at `date`. */
-export async function clockAt(date) {
+export function clockAt(date) {
   const FAKETIME = `@${date.toISOString().slice(0, 19).replace("T", " ")}`;
-  const { stdout } = await promisify(execFile)("faketime", ["-f", FAKETIME, "printenv", "LD_PRELOAD"]);
-  return { TZ: "UTC", FAKETIME, FAKETIME_DONT_FAKE_MONOTONIC: "1", LD_PRELOAD: stdout.trim() };
+  return { TZ: "UTC", FAKETIME, FAKETIME_DONT_FAKE_MONOTONIC: "1", LD_PRELOAD };
 }

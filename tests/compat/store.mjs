@@ -40,7 +40,7 @@ export async function startOn(kind, { url, dataDir }) {
   const who = await read(path.join(kind, "who.json"));
   const told = path.join(kind, "answers.json");
   const answers = await read(told);
-  const env = { MUSTER_ADMIN_TOKEN: who.admin, MUSTER_STORE_URL: url, ...(await clockAt((await stat(told)).mtime)) };
+  const env = { MUSTER_ADMIN_TOKEN: who.admin, MUSTER_STORE_URL: url, ...clockAt((await stat(told)).mtime) };
   const left = path.join(kind, "unfinished.json");
   const unfinished = existsSync(left) ? await read(left) : undefined;
   // A worker's socket has to come back within the grace, however long the comparison takes.

@@ -124,7 +124,7 @@ export async function continueParked(server, { parties: kept, workers, awakeAt }
   for (const task of workers.flatMap(({ tasks }) => tasks)) children.set(task, await endWaits(parties, task));
   await server.advanceClock(SLEEP_MS);
   // A library compares the end of a sleep with its own clock.
-  const env = await clockAt(new Date(awakeAt));
+  const env = clockAt(new Date(awakeAt));
   for (const { language, key, tasks } of workers) {
     const notes = await notesOfWorker({ server, language, libraries, key, env }, async () => {
       for (const task of tasks) await assertFinished(parties, task, children.get(task));
