@@ -197,7 +197,9 @@ onNode("the console", HASTY, (world) => {
     const odd = `"'><img src=x>&amp;{{7*7}} \u200fשלום\u202e 👩‍🔬`;
     const oddFleet = await populate(world, "odd", (name) => `${odd} ${name}`);
     const page = await signIn(t, server.url, oddFleet.user.token);
-    for (const [name, address] of pagesOf(oddFleet).filter(([name]) => !["queues", "channels", "usage", "try"].includes(name))) {
+    for (const [name, address] of pagesOf(oddFleet).filter(
+      ([name]) => !["queues", "channels", "usage", "try"].includes(name),
+    )) {
       await page.goto(address);
       await isLive(page);
       assert.ok(

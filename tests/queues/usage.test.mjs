@@ -143,6 +143,75 @@ describe("usage", () => {
     assert.equal((await worker.next()).task.id, held.id);
   });
 
+  test("under a rule's budget that asks has one task ask for all, and a yes grants the amount again", async () => {
+    const { fleet, worker, rules, claimed, use, acquire, sleep } = await working();
+    await rules.set("monthly", { per: "org", use: { cost: 1 }, every_ms: 30 * DAY_MS, then: "ask" });
+    const terms = { tags: { org: "a" } };
+    const questionsOf = async ({ task }) => (await fleet.show(task)).questions;
+    const answer = async (claim, value) =>
+      fleet.ok(fleet.client, `POST /${claim.task.id}/answers`, answers((await questionsOf(claim))[0].id, value));
+    const [root, other] = [await claimed(terms), await claimed(terms)];
+    await act(worker, "release", root, { tasks: [(await delegate(worker, root)).id] });
+    const child = await worker.next();
+    assert.deepEqual([await acquire(child, { cost: 0.9 }), await acquire(child, { cost: 0.9 })], [GO, SPENT]);
+    for (const claim of [child, child, other]) assert.ok((await acquire(claim, {})).wait_ms > 0);
+    const [{ prompt, to }, ...more] = await questionsOf(root);
+    assert.deepEqual(
+      [prompt, to, more, await questionsOf(other)],
+      ["The rule 'monthly' has reached its budget for org a (cost 1). Go on?", "owner", [], []],
+    );
+    await sleep(child, { wait_ms: 1 });
+    const held = await fleet.give(terms);
+    await becomes(async () => (await fleet.show(child.task)).held_by, "monthly");
+    assert.equal((await fleet.show(held)).held_by, "monthly");
+
+    await answer(root, true);
+    const woken = [await worker.next(), await worker.next()];
+    assert.deepEqual(woken.map(({ task }) => task.id).sort(), [held.id, child.task.id].sort());
+    assert.deepEqual([await acquire(other, {}), await use(other, { cost: 0.2 })], [GO, SPENT]);
+
+    await acquire(child, {});
+    await answer(child, false);
+    assert.deepEqual([(await fleet.show(child.task)).error.type, await questionsOf(root)], ["budget_spent", []]);
+    assert.ok((await acquire(other, {})).wait_ms > 0);
+    assert.deepEqual(await questionsOf(other), []);
+  });
+
+  test("under a rule's budget that asks lets a new task ask, which goes on when the period ends", async () => {
+    const { fleet, worker, rules, claimed, use, acquire, sleep } = await working();
+    await rules.set("hourly", { use: { cost: 1 }, every_ms: 3_600_000, then: "ask" });
+    const spender = await claimed();
+    await use(spender, { cost: 1 });
+    await act(worker, "complete", spender);
+    const asker = await claimed({ deadline_ms: DAY_MS });
+    await sleep(asker, await acquire(asker, {}));
+    assert.equal((await fleet.show(asker.task)).questions.length, 1);
+    await world.advance(3_600_000);
+    const again = await worker.next();
+    assert.deepEqual([again.task.id, await acquire(again, {})], [asker.task.id, GO]);
+    assert.deepEqual((await fleet.show(asker.task)).questions, []);
+  });
+
+  test("of a tree waits until its client raises the budget, which also closes a question", async () => {
+    const { fleet, worker, claimed, use, acquire, sleep } = await working();
+    for (const if_spent of ["wait", "ask"]) {
+      const claim = await claimed({ budget: { cost: 1, tokens: 9 }, if_spent });
+      const path = `PUT /${claim.task.id}/budget`;
+      await use(claim, { cost: 1 });
+      await sleep(claim, await acquire(claim, {}));
+      assert.equal((await fleet.show(claim.task)).questions.length, if_spent === "ask" ? 1 : 0);
+      assert.equal(await fleet.refusal(fleet.client, path, { budget: { images: 1 } }), "VALIDATION_ERROR");
+      assert.deepEqual((await fleet.ok(fleet.client, path, { budget: { cost: 3 } })).budget, {
+        cost: "3",
+        tokens: "9",
+      });
+      const again = await worker.next();
+      assert.deepEqual([await acquire(again, {}), (await fleet.show(claim.task)).questions], [GO, []]);
+      await act(worker, "complete", again);
+      assert.equal(await fleet.refusal(fleet.client, path, { budget: { cost: 4 } }), "TASK_NOT_ACTIVE");
+    }
+  });
+
   test("of a tree asks the end user up to their ceiling, then the owner, and never past a rule", async () => {
     const { fleet, worker, rules, use, acquire, sleep } = await working();
     const app = await appFor(fleet, { task: { budget: { cost: 1 }, if_spent: "ask", user_budget_max: { cost: 2 } } });

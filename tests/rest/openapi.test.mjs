@@ -179,6 +179,8 @@ describe("the OpenAPI document", () => {
     await v1("GET /tasks/{id}/state", working);
     await v1("POST /tasks/{id}/usage", { ...working, body: { id: "1", step: "a", amounts: { cost: 0.5 } } });
     await v1("GET /tasks/{id}/usage", working);
+    const capped = await create({ budget: { cost: 1 } });
+    await v1("PUT /tasks/{id}/budget", { ...as(client), id: capped.id, body: { budget: { cost: 2 } } });
     await v1("GET /usage", { ...as(client), query: { per: "org", every: "day" } });
     await v1("PUT /tasks/{id}/fail", { ...as(provider), id: queued.id, body: { attempt: 2, reason: "no" } });
     const parked = { ...as(provider), id: (await create({ tags: { org: "acme" } })).id };

@@ -1,14 +1,16 @@
-//! Counts what tasks use, and has a spent budget ask.
+//! Counts what tasks use, and stops them at a spent budget.
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::lifecycle::event::{Event, Signal};
-use muster_protocol::tasks::metering::report::{UsageAnswer, UsageReport, Verdict};
+use muster_protocol::tasks::metering::budget::BudgetChange;
+use muster_protocol::tasks::metering::report::{UNTIL_HELD_MS, UsageAnswer, UsageReport, Verdict};
 use muster_protocol::tasks::metering::view::{TaskUsage, UsageQuery, UsageSum};
 use muster_protocol::tasks::task::Task;
 
 use super::Tasks;
+use super::queued::task_of;
 use crate::ports::store::usage::ROW_BYTES;
 use crate::ports::store::{StoreError, StoreResult};
 
@@ -35,31 +37,52 @@ impl Tasks {
         match context.store.report_usage(id, report, context.environment.now()).await? {
             Verdict::Counted { is_spent } => Ok(UsageAnswer { wait_ms: 0, is_spent }),
             Verdict::Wait(wait_ms) => Ok(UsageAnswer { wait_ms, is_spent: true }),
-            Verdict::Ask(root) => {
-                Ok(UsageAnswer { wait_ms: self.ask_for_budget(id, &root).await?, is_spent: true })
+            Verdict::Stop(root) => {
+                Ok(UsageAnswer { wait_ms: self.stop_for_budget(id, &root).await?, is_spent: true })
+            }
+            Verdict::Ask(question, until) => {
+                self.queues
+                    .calls
+                    .apply_and_show(id, Event::Signal(Signal::AskForRule(question, until)))
+                    .await?;
+                Ok(UsageAnswer { wait_ms: UNTIL_HELD_MS, is_spent: true })
             }
             Verdict::Refused(refusal) => Err(refusal),
         }
     }
 
     /// Returns how long the stopped task is to sleep.
-    async fn ask_for_budget(&self, task: TaskId, root: &Task) -> Result<i64, Refusal> {
-        let (budget, grants) = root.budget().ok_or(ErrorCode::Internal)?;
-        let signal = Signal::Stopped { task, grants, question: Box::new(budget.question(root.id, grants)) };
+    async fn stop_for_budget(&self, task: TaskId, root: &Task) -> Result<i64, Refusal> {
+        let (budget, waits) = root.budget().ok_or(ErrorCode::Internal)?;
+        let grants = waits.grants;
+        let signal =
+            Signal::Stopped { task, grants, question: budget.question(root.id, waits).map(Box::new) };
         let (job, _) = self.queues.calls.apply_and_show(root.id, Event::Signal(signal)).await?;
         let waits = &job.work.waits.budget;
         Ok(match waits.stopped.contains(&task) {
             true => UNTIL_WOKEN_MS,
-            false if waits.question.is_some() => POLL_MS,
+            false if waits.grants == grants && !waits.stopped.is_empty() => POLL_MS,
             // The answer or the root's end has come meanwhile.
             false => 1,
         })
     }
 
+    pub async fn change_budget(&self, task: &Task, change: &BudgetChange) -> Result<TaskUsage, Refusal> {
+        let message = "can only be changed for a task that was submitted with one";
+        let (budget, waits) =
+            task.budget().ok_or(Refusal::field(ErrorCode::InvalidPayload, "budget", message))?;
+        if task.status.is_final() {
+            return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, task.status.as_str()));
+        }
+        let signal = Signal::ChangeBudget(budget.changed(waits, change)?);
+        let root = task_of(self.queues.calls.apply_and_show(task.id, Event::Signal(signal)).await?)?;
+        Ok(self.usage(&root).await?)
+    }
+
     pub async fn usage(&self, task: &Task) -> StoreResult<TaskUsage> {
         let has_children = task.queue.as_ref().is_some_and(|record| record.links.has_children);
         let usage = self.context.store.task_usage(task.id, has_children).await?;
-        Ok(TaskUsage { budget: task.budget().map(|(budget, grants)| budget.total(grants)), ..usage })
+        Ok(TaskUsage { budget: task.budget().map(|(budget, waits)| budget.total(waits)), ..usage })
     }
 
     pub async fn usage_sums(

@@ -37,8 +37,8 @@ pub(super) enum RuleCommand {
         /// The zone of a day or month, such as Europe/Berlin.
         #[arg(long, value_name = "NAME")]
         time_zone: Option<String>,
-        /// Make it a budget, whose tasks wait or fail once it is spent.
-        #[arg(long, value_parser = ["wait", "fail"])]
+        /// Make it a budget, whose tasks wait, fail or ask once it is spent.
+        #[arg(long, value_parser = ["wait", "fail", "ask"])]
         then: Option<String>,
         /// Let the values of --per take turns in a queue.
         #[arg(long, requires = "per")]

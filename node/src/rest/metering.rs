@@ -1,6 +1,7 @@
-//! What tasks have used: a worker's reports, and their sums.
+//! What tasks have used: a worker's reports, their sums, and a task's budget.
 
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::tasks::metering::budget::BudgetChange;
 use muster_protocol::tasks::metering::report::{UsageAnswer, UsageReport};
 use muster_protocol::tasks::metering::view::{Interval, TaskUsage, UsageQuery, UsageSum};
 use muster_protocol::tasks::selection::TypedSelection;
@@ -10,6 +11,7 @@ use utoipa::IntoParams;
 
 use super::extract::{Body, Id, Params, State};
 use super::steps::visible;
+use super::tasks::{Role, in_role};
 use super::views::{Envelope, Refusals};
 use crate::app::App;
 use crate::auth::Caller;
@@ -33,6 +35,20 @@ pub async fn report_usage(
     responses((status = 200, body = Envelope<TaskUsage>), Refusals))]
 pub async fn show_task_usage(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
     Answer::ok(&app.core.tasks.usage(&visible(&app, &caller, id).await?).await?)
+}
+
+/// Changes the budget of an open task, as its client. The tasks that it has stopped go on if there is room.
+#[utoipa::path(put, path = "/api/v1/tasks/{id}/budget", request_body = BudgetChange,
+    params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<TaskUsage>), Refusals))]
+pub async fn change_budget(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Body(change): Body<BudgetChange>,
+) -> Handled {
+    let task = in_role(&app, &caller, id, Role::Client).await?;
+    Answer::ok(&Box::pin(app.core.tasks.change_budget(&task, &change)).await?)
 }
 
 /// Which usage, and by what.

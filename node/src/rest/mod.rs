@@ -165,6 +165,7 @@ fn work(routes: Routes) -> Routes {
         .endpoint(endpoints!(steps::replay))
         .endpoint(endpoints!(steps::create_children))
         .endpoint(endpoints!(metering::show_task_usage, metering::report_usage))
+        .endpoint(endpoints!(metering::change_budget))
         .endpoint_with(endpoints!(states::read_state, states::keep_state), STATE)
         .endpoint_with(endpoints!(tasks::list_messages, tasks::add_message), ALSO_END_USER)
         .area("rules", ALSO_OPERATOR)

@@ -472,6 +472,10 @@ export const REQUESTS = {
   "GET /usage": nothing,
   "GET /tasks/{id}/usage": onTask(),
   "POST /tasks/{id}/usage": onTask({ id: "1" }),
+  "PUT /tasks/{id}/budget": async (cast) => ({
+    in: await cast.task({ budget: { cost: 1 } }),
+    body: { budget: { cost: 2 } },
+  }),
   "GET /rules": nothing,
   "GET /rules/{name}": made("rule"),
   "PUT /rules/{name}": made("rule", IDLE_RULE),

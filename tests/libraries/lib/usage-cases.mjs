@@ -92,6 +92,20 @@ export const USAGE_CASES = {
     assert.deepEqual([tree, budget], [{ cost: "7" }, { cost: "8" }]);
   },
 
+  async "a budget that waits goes on when it is raised"(project) {
+    await project.worker();
+    const task = await project.submit([paid("a", 1), paid("b", 1)], { budget: { cost: 1 }, if_spent: "wait" });
+    await until("it is parked", async () => (await project.record(task)).waiting_for?.includes("time"));
+    if (project.language === "hosted") await task.setBudget({ cost: 2 });
+    else
+      await project.caller([
+        ["task", task.id],
+        ["setBudget", { cost: 2 }],
+      ]);
+    await task.result();
+    assert.deepEqual([project.notes(task), (await task.usage()).budget], [["a", "b"], { cost: "2" }]);
+  },
+
   async "a spent budget fails a task even if its handler catches errors, and its end user is told"(project) {
     await project.worker();
     const task = await project.submit([paid("a", 1), ["try", [paid("b", 1)]]], { budget: { cost: 1 } });

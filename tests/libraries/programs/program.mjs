@@ -46,6 +46,7 @@ async function request(instructions) {
       muster.bulk(action, { ...filter, dryRun }).then(({ matching, done }) => [matching, done]),
     rule: async (name, rule) => (await muster.rule(name, rule)).every_ms,
     usage: (query) => muster.usage(query),
+    setBudget: (budget) => task.setBudget(budget),
     treeUsage: async () => (await task.usage()).tree,
     rules: async () => (await muster.rules()).map(({ name }) => name),
     deleteRule: (name) => muster.deleteRule(name),

@@ -217,6 +217,8 @@ class Caller:
                 return self.muster.rule(name, **rule, **every).get("every_ms")
             case "usage", query:
                 return self.muster.usage(**query)
+            case ["setBudget", budget]:
+                return self.task.set_budget(budget)
             case ["treeUsage"]:
                 return self.task.usage()["tree"]
             case ["rules"]:

@@ -11,6 +11,7 @@ use crate::base::time::Timestamp;
 use crate::step_records::writes::StepWrites;
 use crate::streams::chunk::{NewCheckpoint, ServerPart};
 use crate::tasks::channel::Percent;
+use crate::tasks::metering::amounts::Amounts;
 use crate::tasks::questions::{Answer, AnsweredBy, AnswersRequest, Question, Respondent};
 use crate::tasks::queues::Lane;
 use crate::tasks::queues::suspects::Load;
@@ -129,7 +130,11 @@ pub enum Signal {
     /// The rules have room, so the task returns to its lane.
     Admit,
     /// This task of the root's tree has found the budget spent after so many grants.
-    Stopped { task: TaskId, grants: u32, question: Box<Question> },
+    Stopped { task: TaskId, grants: u32, question: Option<Box<Question>> },
+    /// The root's client has given its budget these totals.
+    ChangeBudget(Amounts),
+    /// The task has found a rule's budget spent, and is the one to ask until this time.
+    AskForRule(Box<Question>, Timestamp),
     /// The budget that has stopped the task has changed.
     Resume,
 }

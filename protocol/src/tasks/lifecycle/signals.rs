@@ -22,11 +22,11 @@ pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
             questions.iter().map(|question| question.forwarded(job.id)).collect(),
             *expires_at,
         )),
-        Effect::Answered { answer, by, descendant: None } => {
+        // A task shows the question of a budget as if it were its own descendant.
+        Effect::Answered { answer, by, descendant } if descendant.is_none_or(|task| task == job.id) => {
             to_ancestors(Signal::Answer(renamed(answer, forwarded_id(job.id, &answer.question)), *by))
         }
-        // The question of a root's own budget has no other side.
-        Effect::Answered { answer, by, descendant: Some(task) } if *task != job.id => {
+        Effect::Answered { answer, by, descendant: Some(task) } => {
             vec![(*task, Signal::Answer(renamed(answer, original_id(&answer.question).to_owned()), *by))]
         }
         Effect::Resumed(tasks) => tasks.iter().map(|task| (*task, Signal::Resume)).collect(),

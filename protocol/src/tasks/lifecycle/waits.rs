@@ -154,6 +154,11 @@ impl Waits {
         self.sleeps_until.into_iter().chain(self.first.and_then(|first| first.at)).min()
     }
 
+    #[must_use]
+    pub fn has_asked(&self, id: &str) -> bool {
+        self.question(id).is_some() || self.answered.contains_key(id)
+    }
+
     /// Whether a question that the task has asked is answered.
     #[must_use]
     pub fn is_answered(&self, id: &str) -> bool {
@@ -209,9 +214,7 @@ impl Waits {
     /// The `questions` that were not asked yet.
     #[must_use]
     pub fn unasked(&self, questions: &[Question]) -> Vec<Question> {
-        let is_new =
-            |new: &&Question| self.question(&new.id).is_none() && !self.answered.contains_key(&new.id);
-        questions.iter().filter(is_new).cloned().collect()
+        questions.iter().filter(|new| !self.has_asked(&new.id)).cloned().collect()
     }
 
     /// Checks that more questions fit, whether they are the task's own or a descendant's.

@@ -9,6 +9,8 @@ use crate::base::ids::TaskId;
 use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
 use crate::tasks::questions::{Question, QuestionKind, Respondent};
+use crate::tasks::queues::id_of;
+use crate::tasks::rules::rulebook::Need;
 use crate::tasks::task::{Task, TaskRequest};
 
 /// The error type of a task that a budget has stopped for good.
@@ -23,6 +25,8 @@ pub enum IfSpent {
     Fail,
     /// The tasks wait, and the root asks whether to grant the same amounts again.
     Ask,
+    /// The tasks wait until their client raises the budget.
+    Wait,
 }
 
 /// What a task and its descendants may use together.
@@ -35,15 +39,66 @@ pub struct Budget {
     pub user_max: Option<Amounts>,
 }
 
-/// What a root knows about the tasks that its budget has stopped.
+/// New totals for some meters of a task's budget.
+#[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BudgetChange {
+    pub budget: Amounts,
+}
+
+/// The last question that a task has asked for a rule's budget.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RuleQuestion {
+    /// Its id, and when it expires.
+    Open(String, Timestamp),
+    Granted(String),
+}
+
+/// What a task knows about the budgets that have stopped it, and a root about the tasks that its own has stopped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BudgetWaits {
-    /// How often the budget was granted again.
+    /// How often the budget was granted again, or changed.
     pub grants: u32,
+    /// The totals that the client has set last, and `grants` at that time.
+    pub changed: Option<(Amounts, u32)>,
     pub stopped: Vec<TaskId>,
     /// The id of the open question, and when it expires.
     pub question: Option<(String, Timestamp)>,
+    pub rule_question: Option<RuleQuestion>,
+}
+
+impl BudgetWaits {
+    /// When the first of its open questions expires.
+    #[must_use]
+    pub fn expires_at(&self) -> Option<Timestamp> {
+        let for_rule = if let Some(RuleQuestion::Open(_, at)) = self.rule_question { Some(at) } else { None };
+        self.question.iter().map(|(_, at)| *at).chain(for_rule).min()
+    }
+
+    /// The id of the rule's question that has got a yes.
+    #[must_use]
+    pub fn rule_grant(&self) -> Option<&str> {
+        if let Some(RuleQuestion::Granted(id)) = &self.rule_question { Some(id) } else { None }
+    }
+}
+
+fn approval(id: String, prompt: String, to: Respondent, task: TaskId) -> Question {
+    let question =
+        Question { kind: QuestionKind::Approval, to: Some(to), ..Question::input(id, Some(prompt)) };
+    // The task shows it as a descendant's question, so that its own worker takes no notice.
+    question.forwarded(task)
+}
+
+/// What a task asks its owner for all that share a rule's budget.
+#[must_use]
+pub fn rule_question(task: &Task, need: &Need<'_>, limit: i64, until: Timestamp) -> Question {
+    let id = id_of(&[&need.allowance, &limit.to_be_bytes(), &until.unix_ms().to_be_bytes()]);
+    let value = need.per().and_then(|per| Some(format!(" for {per} {}", task.tag(per)?))).unwrap_or_default();
+    let total = Amounts::from_iter([(need.meter, limit)]);
+    let prompt = format!("The rule '{}' has reached its budget{value} ({total}). Go on?", need.name);
+    approval(format!("rule-{:016x}", u128::from_be_bytes(id) as u64), prompt, Respondent::Owner, task.id)
 }
 
 fn invalid(field: &'static str, message: &str) -> Refusal {
@@ -73,46 +128,56 @@ impl Budget {
         Ok(Some(Self { amounts, if_spent, user_max }))
     }
 
-    /// The amounts after so many grants.
+    /// The amounts with all grants and changes.
     #[must_use]
-    pub fn total(&self, grants: u32) -> Amounts {
-        self.amounts
-            .iter()
-            .map(|(meter, micros)| (meter, micros.saturating_mul(i64::from(grants) + 1)))
-            .collect()
+    pub fn total(&self, waits: &BudgetWaits) -> Amounts {
+        let (base, since) = waits.changed.as_ref().map_or((&self.amounts, 0), |(base, since)| (base, *since));
+        let granted =
+            |(meter, micros): (_, i64)| (meter, micros.saturating_mul((waits.grants - since).into()));
+        base.iter().chain(self.amounts.iter().map(granted)).collect()
+    }
+
+    /// The totals after a change. Other meters were not added up, so they cannot get a limit later.
+    pub fn changed(&self, waits: &BudgetWaits, change: &BudgetChange) -> Result<Amounts, Refusal> {
+        let new = &change.budget;
+        new.check("budget")?;
+        if new.is_empty() || new.iter().any(|(meter, _)| self.amounts.get(meter).is_none()) {
+            return Err(invalid("budget", "needs amounts, and only for meters that the budget has"));
+        }
+        Ok(self.total(waits).iter().map(|(meter, old)| (meter, new.get(meter).unwrap_or(old))).collect())
     }
 
     #[must_use]
-    pub fn is_spent(&self, used: &Amounts, grants: u32) -> bool {
-        self.total(grants).iter().any(|(meter, max)| used.get(meter).is_some_and(|used| used >= max))
+    pub fn is_spent(&self, used: &Amounts, waits: &BudgetWaits) -> bool {
+        self.total(waits).iter().any(|(meter, max)| used.get(meter).is_some_and(|used| used >= max))
     }
 
-    /// The root shows it as a descendant's question, so that its own worker takes no notice.
+    /// `None` unless it asks.
     #[must_use]
-    pub fn question(&self, root: TaskId, grants: u32) -> Question {
-        let fits = |most: &Amounts| {
-            self.total(grants + 1).iter().all(|(meter, total)| Some(total) <= most.get(meter))
-        };
+    pub fn question(&self, root: TaskId, waits: &BudgetWaits) -> Option<Question> {
+        let total = self.total(waits);
+        let after_yes: Amounts = total.iter().chain(self.amounts.iter()).collect();
+        let fits = |most: &Amounts| after_yes.iter().all(|(meter, total)| Some(total) <= most.get(meter));
         let to =
             if self.user_max.as_ref().is_some_and(fits) { Respondent::Client } else { Respondent::Owner };
-        let prompt = format!("This has reached its budget ({}). Go on?", self.total(grants));
-        let question = Question::input(format!("budget-{}", grants + 1), Some(prompt));
-        Question { kind: QuestionKind::Approval, to: Some(to), ..question }.forwarded(root)
+        let prompt = format!("This has reached its budget ({total}). Go on?");
+        (self.if_spent == IfSpent::Ask)
+            .then(|| approval(format!("budget-{}", waits.grants + 1), prompt, to, root))
     }
 }
 
-/// The error of a root whose question got no yes.
+/// The error of a task whose question got no yes.
 #[must_use]
 pub fn declined() -> Json {
     Json::of(&json!({ "type": BUDGET_SPENT, "message": "the budget is spent, and no more was granted" }))
 }
 
 impl Task {
-    /// The budget of a root, and how often it was granted again.
+    /// The budget of a root, with its grants and changes.
     #[must_use]
-    pub fn budget(&self) -> Option<(&Budget, u32)> {
+    pub fn budget(&self) -> Option<(&Budget, &BudgetWaits)> {
         let record = self.queue.as_ref()?;
-        Some((record.terms.budget.as_ref()?, record.waits.budget.grants))
+        Some((record.terms.budget.as_ref()?, &record.waits.budget))
     }
 
     /// The task whose budget covers this one.
@@ -135,8 +200,22 @@ mod tests {
     fn the_end_user_is_asked_only_while_a_yes_stays_within_their_ceiling() {
         let budget = requested(r#""budget":{"cost":0.5},"if_spent":"ask","user_budget_max":{"cost":1.5}"#);
         let budget = budget.unwrap().unwrap();
-        let asked = [0, 1, 2].map(|grants| budget.question(TaskId::from_bytes([1; 16]), grants).to.unwrap());
+        let asked = [0, 1, 2].map(|grants| {
+            let waits = BudgetWaits { grants, ..BudgetWaits::default() };
+            budget.question(TaskId::from_bytes([1; 16]), &waits).unwrap().to.unwrap()
+        });
         assert_eq!(asked, [Respondent::Client, Respondent::Client, Respondent::Owner]);
+    }
+
+    #[test]
+    fn a_change_keeps_the_other_meters_and_a_later_yes_adds_the_first_amounts() {
+        let budget = requested(r#""budget":{"cost":1,"tokens":10}"#).unwrap().unwrap();
+        let waits = BudgetWaits { grants: 1, ..BudgetWaits::default() };
+        let changed = |text| budget.changed(&waits, &serde_json::from_str(text).unwrap());
+        assert!(changed(r#"{"budget":{"images":5}}"#).is_err() && changed(r#"{"budget":{}}"#).is_err());
+        let changed = Some((changed(r#"{"budget":{"cost":5}}"#).unwrap(), 2));
+        let waits = BudgetWaits { grants: 3, changed, ..BudgetWaits::default() };
+        assert_eq!(budget.total(&waits).to_string(), "cost 6, tokens 30");
     }
 
     #[test]

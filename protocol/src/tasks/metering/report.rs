@@ -3,19 +3,20 @@
 use serde::{Deserialize, Serialize};
 
 use super::amounts::Amounts;
-use super::budget::IfSpent;
+use super::budget::{IfSpent, rule_question};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 use crate::base::text::cut_middle;
 use crate::base::time::Timestamp;
+use crate::tasks::questions::Question;
 use crate::tasks::queues::id_of;
-use crate::tasks::rules::allowance::{AllowanceState, Bound, Cap};
+use crate::tasks::rules::allowance::{AllowanceState, Asked, Bound, Cap};
 use crate::tasks::rules::rulebook::Need;
 use crate::tasks::task::Task;
 
 const STEP_CHARS_MAX: usize = 200;
 /// Just long enough for the libraries to park the task. A batch then holds it until the rule has room.
-const UNTIL_HELD_MS: i64 = 2_500;
+pub const UNTIL_HELD_MS: i64 = 2_500;
 /// A worker asks again so soon, in case the rule has changed.
 const WAIT_MS_MAX: i64 = 60_000;
 
@@ -55,8 +56,10 @@ pub enum Verdict {
         is_spent: bool,
     },
     Wait(i64),
-    /// The budget of this root asks.
-    Ask(Box<Task>),
+    /// The budget of this root asks or waits.
+    Stop(Box<Task>),
+    /// The task asks for a rule's budget until this time, and waits meanwhile.
+    Ask(Box<Question>, Timestamp),
     Refused(Refusal),
 }
 
@@ -70,6 +73,19 @@ impl Metered<'_> {
     fn cap(&self) -> Option<Cap> {
         if let Bound::Use(cap) = self.need.bound { Some(cap) } else { None }
     }
+
+    /// The question of a spent budget that asks, unless another task has asked it.
+    fn ask(&mut self, task: &Task, now: Timestamp) -> Option<Verdict> {
+        let limit = self.state.limit(self.cap().filter(|cap| cap.asks)?, now);
+        let asked = self.state.asked(now);
+        let until = asked.map(|asked| asked.until).or_else(|| self.state.opens_at(now))?;
+        let question = rule_question(task, &self.need, limit, until);
+        if asked.is_some_and(|asked| asked.question != question.id) {
+            return None;
+        }
+        self.state.asked = Some(Asked { question: question.id.clone(), limit, until });
+        Some(Verdict::Ask(Box::new(question), until))
+    }
 }
 
 /// The root whose budget covers a task, and what its tree has used of each of that budget's meters.
@@ -80,15 +96,15 @@ pub struct Tree {
 
 impl Tree {
     fn is_spent(&self) -> bool {
-        self.root.budget().is_some_and(|(budget, grants)| budget.is_spent(&self.used, grants))
+        self.root.budget().is_some_and(|(budget, waits)| budget.is_spent(&self.used, waits))
     }
 
     fn verdict(&self) -> Option<Verdict> {
-        let (budget, grants) = self.root.budget().filter(|_| self.is_spent())?;
-        if budget.if_spent == IfSpent::Ask && !self.root.status.is_final() {
-            return Some(Verdict::Ask(Box::new(self.root.clone())));
+        let (budget, waits) = self.root.budget().filter(|_| self.is_spent())?;
+        if budget.if_spent != IfSpent::Fail && !self.root.status.is_final() {
+            return Some(Verdict::Stop(Box::new(self.root.clone())));
         }
-        let message = format!("the budget ({}) is spent", budget.total(grants));
+        let message = format!("the budget ({}) is spent", budget.total(waits));
         Some(Verdict::Refused(Refusal::saying(ErrorCode::BudgetSpent, message)))
     }
 }
@@ -133,7 +149,12 @@ impl UsageReport {
             let ticket = id_of(&[task.id.as_bytes(), self.ticket.as_ref().unwrap_or(&self.id).as_bytes()]);
             let ticket = u128::from_be_bytes(ticket) as u32;
             // The rules come first, so that nobody is asked for a yes that could not help.
-            let stop = self.wait_for_rules(ticket, allowances, now).or_else(|| tree.as_ref()?.verdict());
+            let stop = match self.wait_for_rules(ticket, allowances, now) {
+                Some(wait @ Verdict::Wait(_)) => {
+                    allowances.iter_mut().find_map(|metered| metered.ask(task, now)).or(Some(wait))
+                }
+                other => other.or_else(|| tree.as_ref()?.verdict()),
+            };
             if let Some(verdict) = stop {
                 return verdict;
             }
@@ -148,7 +169,7 @@ impl UsageReport {
                 tree.used.add(meter.to_owned(), micros);
             }
         }
-        let is_spent = allowances.iter().any(|metered| metered.state.room(0, now) == 0);
+        let is_spent = allowances.iter().any(|metered| metered.state.is_spent(now));
         Verdict::Counted { is_spent: is_spent || tree.is_some_and(|tree| tree.is_spent()) }
     }
 
@@ -157,7 +178,8 @@ impl UsageReport {
         let mut longest: Option<(i64, usize, i64)> = None;
         for (place, metered) in allowances.iter().enumerate() {
             let (Metered { need, state }, Some(cap)) = (metered, metered.cap()) else { continue };
-            let wanted = self.amounts.get(need.meter).unwrap_or(0);
+            // A budget that asks stops nothing before it is spent, since nobody would be asked.
+            let wanted = self.amounts.get(need.meter).filter(|_| !cap.asks).unwrap_or(0);
             let opens_at = state.opens_for(ticket, wanted, cap, now);
             if cap.fails && (opens_at.is_some() || wanted > cap.max) {
                 let message = format!("the rule '{}' allows no more {}", need.name, need.meter);
@@ -175,7 +197,7 @@ impl UsageReport {
         for (place, Metered { state, .. }) in allowances.iter_mut().enumerate() {
             match longest.filter(|(_, blocking, _)| *blocking == place) {
                 Some((ms, _, wanted)) => {
-                    let ms = ms.min(if state.room(0, now) == 0 { UNTIL_HELD_MS } else { WAIT_MS_MAX });
+                    let ms = ms.min(if state.is_spent(now) { UNTIL_HELD_MS } else { WAIT_MS_MAX });
                     state.line.join(ticket, wanted, now.plus_ms(ms), now);
                     verdict = Some(Verdict::Wait(ms));
                 }

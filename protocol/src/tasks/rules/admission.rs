@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use super::allowance::{AllowanceId, AllowanceRow, AllowanceState, Bound};
+use super::allowance::{AllowanceId, AllowanceRow, AllowanceState, Asked, Bound};
 use super::rulebook::{Need, Rulebook, wait_lane};
 use crate::base::ids::{TaskId, UserId};
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{Effect, Signal};
 use crate::tasks::lifecycle::job::{Job, Placement};
 use crate::tasks::metering::amounts::ONE;
+use crate::tasks::questions::asking_task;
 use crate::tasks::queues::Lane;
 use crate::tasks::task::TaskStatus;
 
@@ -201,7 +202,24 @@ impl<'a> Admission<'a> {
 
     /// The first of a job's allowances that has no room for its next claim.
     pub fn full_for(&mut self, job: &Job) -> Option<Need<'a>> {
-        self.next_needs(job).into_iter().find(|need| self.room(need.allowance) == 0)
+        let needs = self.next_needs(job);
+        needs.into_iter().find(|need| self.room(need.allowance) == 0 && !self.has_yet_to_ask(job, need))
+    }
+
+    /// Whether a job was chosen to ask for an allowance, and lost its node and its worker before it did.
+    fn has_yet_to_ask(&self, job: &Job, need: &Need<'_>) -> bool {
+        let asked = self.allowances.get(&need.allowance).and_then(|known| known.state.asked(self.now));
+        asked.is_some_and(|Asked { question, .. }| {
+            asking_task(question) == Some(job.id) && !job.work.waits.has_asked(question)
+        })
+    }
+
+    /// Raises the allowance for which a job's question has got a yes.
+    pub fn take_grant(&mut self, job: &Job) {
+        let Some(question) = job.work.waits.budget.rule_grant() else { return };
+        for need in self.next_needs(job) {
+            self.allowances.entry(need.allowance).and_modify(|known| known.state.grant(question, self.now));
+        }
     }
 
     /// Like [`Self::full_for`]. A new job also waits behind those that need the same.

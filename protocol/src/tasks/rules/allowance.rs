@@ -19,6 +19,16 @@ pub struct Cap {
     pub spent_at: i64,
     /// Whether a task fails instead of waiting.
     pub fails: bool,
+    /// Whether the first task that has to wait asks the owner for `max` again.
+    pub asks: bool,
+}
+
+/// The question that one task has asked for an allowance. It counts while the limit is the same.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Asked {
+    pub question: String,
+    pub limit: i64,
+    pub until: Timestamp,
 }
 
 /// The limit of an allowance.
@@ -40,6 +50,11 @@ pub struct AllowanceState {
     pub window: Window,
     #[serde(default, skip_serializing_if = "is_default")]
     pub line: Line,
+    /// What the owner's answers have added to the limit.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub granted: Window,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub asked: Option<Asked>,
 }
 
 /// The row that an allowance has while wait lanes name it, or its window counts something.
@@ -60,7 +75,8 @@ impl AllowanceState {
             Some(Bound::Starts(cap)) => {
                 ((cap.max - self.window.total(cap.period, now)) / ONE).clamp(0, u32::MAX.into()) as u32
             }
-            Some(Bound::Use(cap)) if self.window.total(cap.period, now) >= cap.spent_at => 0,
+            // Until a task has asked, one may go on to the step at which it does.
+            Some(Bound::Use(cap)) if self.is_spent(now) => (cap.asks && self.asked(now).is_none()).into(),
             Some(Bound::Use(_)) | None => u32::MAX,
         }
     }
@@ -69,9 +85,38 @@ impl AllowanceState {
         if let Some(Bound::Starts(cap) | Bound::Use(cap)) = self.bound { Some(cap) } else { None }
     }
 
+    /// The total from which no step begins, with what was granted.
+    #[must_use]
+    pub fn limit(&self, cap: Cap, now: Timestamp) -> i64 {
+        cap.spent_at.saturating_add(if cap.asks { self.granted.total(cap.period, now) } else { 0 })
+    }
+
+    #[must_use]
+    pub fn is_spent(&self, now: Timestamp) -> bool {
+        self.cap().is_some_and(|cap| self.window.total(cap.period, now) >= self.limit(cap, now))
+    }
+
+    #[must_use]
+    pub fn asked(&self, now: Timestamp) -> Option<&Asked> {
+        let cap = self.cap().filter(|cap| cap.asks)?;
+        self.asked.as_ref().filter(|asked| asked.until > now && asked.limit == self.limit(cap, now))
+    }
+
+    /// Takes the yes to a question. It adds nothing a second time, since the limit has changed by then.
+    pub fn grant(&mut self, question: &str, now: Timestamp) {
+        let is_open = self.asked(now).is_some_and(|asked| asked.question == question);
+        if let Some(cap) = self.cap().filter(|_| is_open) {
+            self.granted.add(cap.max, now, cap.period, now);
+            self.asked = None;
+        }
+    }
+
     /// When time alone gives it room.
-    pub(super) fn opens_at(&self, now: Timestamp) -> Option<Timestamp> {
-        self.cap().and_then(|cap| self.window.opens_at(cap.spent_at, cap.period, now))
+    #[must_use]
+    pub fn opens_at(&self, now: Timestamp) -> Option<Timestamp> {
+        let opens_at =
+            self.cap().and_then(|cap| self.window.opens_at(self.limit(cap, now), cap.period, now))?;
+        Some(self.asked(now).map_or(opens_at, |asked| asked.until.min(opens_at)))
     }
 
     /// The earliest time at which a request for an amount can have its turn; `None` if that is now.
@@ -94,6 +139,7 @@ impl AllowanceState {
     /// When it no longer counts anything.
     #[must_use]
     pub fn ends_at(&self, now: Timestamp) -> Option<Timestamp> {
-        self.window.ends_at(self.cap()?.period, now).max(self.line.ends_at(now))
+        let period = self.cap()?.period;
+        self.window.ends_at(period, now).max(self.granted.ends_at(period, now)).max(self.line.ends_at(now))
     }
 }

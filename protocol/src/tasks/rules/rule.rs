@@ -37,6 +37,8 @@ pub enum Every {
 pub enum Then {
     Wait,
     Fail,
+    /// The tasks wait, and the first asks the owner whether to grant the same amount again.
+    Ask,
 }
 
 /// The limits for one value of a rule's `per` tag. Those that are absent are the rule's.
@@ -156,8 +158,8 @@ impl Rule {
         if self.time_zone.is_some() && (self.every.is_none() || self.zone().is_none()) {
             return Err(invalid("time_zone", "needs every, and a name such as Europe/Berlin"));
         }
-        if self.then == Some(Then::Fail) && meters.contains(TASKS) {
-            return Err(invalid("then", "cannot be fail for the meter tasks, whose tasks wait"));
+        if matches!(self.then, Some(Then::Fail | Then::Ask)) && meters.contains(TASKS) {
+            return Err(invalid("then", "can only be wait for the meter tasks"));
         }
         match (meters.len(), self.every_ms, self.every) {
             (0, None, None) if self.then.is_none() && (self.limits_running() || self.is_fair()) => Ok(()),

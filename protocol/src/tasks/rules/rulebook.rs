@@ -61,6 +61,14 @@ pub struct Need<'a> {
     rule: &'a Rule,
 }
 
+impl Need<'_> {
+    /// The tag by whose values its rule counts.
+    #[must_use]
+    pub fn per(&self) -> Option<&str> {
+        self.rule.per.as_deref()
+    }
+}
+
 fn matches(rule: &Rule, task: &Task) -> bool {
     rule.wanted.as_ref().is_none_or(|wanted| task.has_tags(wanted))
 }
@@ -81,6 +89,8 @@ pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task, now: Timestamp) 
             period: period?,
             spent_at: max + i64::from(is_rate),
             fails: rule.then == Some(Then::Fail),
+            // A yes would add nothing to a limit of 0.
+            asks: rule.then == Some(Then::Ask) && max > 0,
         };
         Some((meter, if meter == TASKS { Bound::Starts(cap) } else { Bound::Use(cap) }))
     });

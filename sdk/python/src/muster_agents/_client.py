@@ -16,7 +16,7 @@ from ._encoding import to_json
 from ._errors import NotFound, Restarted, TaskFailed, Unauthorized
 from ._history import History
 from ._inputs import as_message, as_task_input
-from ._options import SubmitOptions, Tags, TurnOptions, warn_of_unknown
+from ._options import Amounts, SubmitOptions, Tags, TurnOptions, warn_of_unknown
 from ._parts import Part
 from ._rules import Rule, UsageQuery
 from ._selection import BulkAction, BulkResult, TaskFilter
@@ -160,6 +160,11 @@ class AsyncTaskHandle(Generic[Output]):
     async def usage(self) -> Object:
         """What it has used: `{own, tree, steps, budget}`, with decimal strings."""
         return dict(await self._api.request("GET", f"{path_of('tasks', self.id)}/usage"))
+
+    async def set_budget(self, budget: Amounts) -> None:
+        """Gives some meters of its budget new totals."""
+        totals = {meter: str(amount) for meter, amount in budget.items()}
+        await self._api.request("PUT", f"{self._path}/budget", {"budget": totals})
 
     async def steps(self) -> list[Object]:
         """Its steps, questions, calls and sleeps so far, without their results."""

@@ -22,7 +22,7 @@ class _Common(TypedDict, total=False):
     deadline_ms: int | None
     delay_ms: int | None
     external_client: str | None
-    if_spent: Literal["fail", "ask"] | None
+    if_spent: Literal["wait", "fail", "ask"] | None
     key: str | None
     lease_ms: int | None
     max_price: str | float | None

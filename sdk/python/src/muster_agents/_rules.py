@@ -24,7 +24,7 @@ class Rule(RuleLimits, total=False):
     # For a day or month, such as "Europe/Berlin".
     time_zone: str
     # Makes `use` a budget.
-    then: Literal["wait", "fail"]
+    then: Literal["wait", "fail", "ask"]
     # Whether the values of `per` take turns in a queue.
     fair: bool
     # Other limits for single values of `per`.

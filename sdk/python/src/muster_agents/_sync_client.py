@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, overload
 
 from ._client import AsyncClient, AsyncConversation, AsyncTaskHandle
 from ._history import History
-from ._options import SubmitOptions, Tags, TurnOptions
+from ._options import Amounts, SubmitOptions, Tags, TurnOptions
 from ._parts import Part
 from ._rules import Rule, UsageQuery
 from ._selection import BulkAction, BulkResult, TaskFilter
@@ -70,6 +70,9 @@ class TaskHandle(Generic[Output]):
 
     def usage(self) -> Object:
         return block_on(_loop(), self._task.usage())
+
+    def set_budget(self, budget: Amounts) -> None:
+        block_on(_loop(), self._task.set_budget(budget))
 
     def steps(self) -> list[Object]:
         return block_on(_loop(), self._task.steps())

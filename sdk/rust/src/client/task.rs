@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -106,6 +107,14 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
     /// What it has used: `{own, tree, steps, budget}`, with decimal strings.
     pub async fn usage(&self) -> Result<Value> {
         self.api.get(&task_path(&self.id, "/usage")).await
+    }
+
+    /// Gives some meters of its budget new totals, such as `json!({ "cost": "2.00" })`.
+    pub async fn set_budget(&self, budget: Value) -> Result {
+        self.api
+            .request(Method::PUT, &task_path(&self.id, "/budget"), &json!({ "budget": budget }))
+            .await
+            .map(drop)
     }
 
     async fn post(&self, action: &str, body: Value) -> Result {

@@ -38,7 +38,7 @@ interface CommonOptions {
   tries_max?: Maybe<number>;
   /** What the task and its descendants may use together. */
   budget?: Maybe<Amounts>;
-  if_spent?: Maybe<OneOf<"fail" | "ask">>;
+  if_spent?: Maybe<OneOf<"wait" | "fail" | "ask">>;
   /** The totals up to which the budget asks the end user instead of the owner. */
   user_budget_max?: Maybe<Amounts>;
 }

@@ -20,7 +20,7 @@ export interface Rule extends RuleLimits {
   /** For `every`, such as `Europe/Berlin`. */
   time_zone?: string;
   /** Makes `use` a budget. */
-  then?: "wait" | "fail";
+  then?: "wait" | "fail" | "ask";
   /** Whether the values of `per` take turns in a queue. */
   fair?: boolean;
   /** Other limits for single values of `per`. */

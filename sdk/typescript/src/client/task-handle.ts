@@ -2,7 +2,7 @@
 
 import { type Api, pathOf } from "./api.js";
 import { NotFound, Restarted, TaskFailed } from "./errors.js";
-import { type TaskOptions, warnOfUnknown } from "./options.js";
+import { type Amounts, type TaskOptions, warnOfUnknown } from "./options.js";
 import { decodeOutput, type TaskType } from "./task-type.js";
 import type { TaskUsage } from "./usage.js";
 import { isAnswerText, type Json, type Part, type Question, randomKey, type StepView } from "./values.js";
@@ -151,6 +151,11 @@ export class TaskHandle<Output = Json> {
 
   usage(): Promise<TaskUsage> {
     return this.#api.request("GET", `${this.#path}/usage`);
+  }
+
+  /** Gives some meters of its budget new totals. */
+  async setBudget(budget: Amounts): Promise<void> {
+    await this.#api.request("PUT", `${this.#path}/budget`, { budget });
   }
 
   #events(afterSeq: number, signal: AbortSignal | undefined): AsyncGenerator<StreamEvent> {

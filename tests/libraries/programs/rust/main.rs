@@ -198,6 +198,7 @@ async fn request(muster: &Client, task: &mut TaskHandle, instruction: &Value) ->
             }
             sleep(Duration::from_millis(50)).await;
         },
+        "setBudget" => task.set_budget(a.clone()).await?.into(),
         "treeUsage" => task.usage().await?["tree"].take(),
         "existed" => task.existed.into(),
         "result" => task.result().await?,

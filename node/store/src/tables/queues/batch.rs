@@ -75,7 +75,7 @@ async fn decide(
         assigner.admission.want_due(rules::batch::due(sql, batch.now).await?);
     }
     load_allowances(sql, &mut assigner).await?;
-    assigner.count_lost_claims();
+    assigner.count_new_room();
     for scan in &batch.scans {
         run_scan(sql, &mut assigner, scan).await?;
     }

@@ -12,6 +12,7 @@ use crate::streams::part::{Part, PartKind};
 use crate::tasks::lifecycle::event::{Act, Effect, Reason, Signal, Wait};
 use crate::tasks::lifecycle::state::{Claim, Hold, Phase};
 use crate::tasks::lifecycle::waits::OpenQuestion;
+use crate::tasks::metering::budget::RuleQuestion;
 use crate::tasks::questions::{Answer, AnsweredBy, AnswersRequest, Question, QuestionKind, Respondent};
 use crate::tasks::queues::Lane;
 use crate::tasks::task::{Ending, Note, TaskStatus};
@@ -172,7 +173,8 @@ impl Step<'_> {
     pub(super) fn end_waits(&mut self) {
         self.resume_stopped();
         let waits = &mut self.work.waits;
-        if waits.is_asking() {
+        let for_rule = waits.budget.rule_question.take_if(|asked| matches!(asked, RuleQuestion::Open(..)));
+        if waits.is_asking() || for_rule.is_some() {
             self.effects.push(Effect::QuestionsWithdrawn);
         }
         waits.open.clear();
@@ -237,6 +239,11 @@ impl Step<'_> {
         }
     }
 
+    pub(super) fn withdraw(&mut self, question: String, reason: &str) {
+        let error = Some(Json::of(reason));
+        self.take_answer(&Answer { question, error, ..Answer::default() }, AnsweredBy::Default);
+    }
+
     /// A client's message answers the first open `input` question, or else steers the worker.
     pub(super) fn take_message(&mut self, note: &Note, by: Respondent) {
         let takes_text = |question: &&Question| question.kind == QuestionKind::Input && question.admits(by);
@@ -274,7 +281,11 @@ impl Step<'_> {
             },
             Signal::Limit { lane, rule } => self.limit(*lane, rule),
             Signal::Admit => self.admit(),
-            Signal::Stopped { task, grants, question } => self.note_stopped(*task, *grants, question),
+            Signal::Stopped { task, grants, question } => {
+                self.note_stopped(*task, *grants, question.as_deref())
+            }
+            Signal::ChangeBudget(totals) => self.change_budget(totals),
+            Signal::AskForRule(question, until) => self.ask_for_rule(question, *until),
             Signal::Resume => self.resume(),
             Signal::ChildEnded(child, has_completed) => self.child_ended(*child, *has_completed),
             Signal::DescendantAsks(task, true) => _ = waits.asking.insert(*task),
@@ -284,8 +295,7 @@ impl Step<'_> {
             Signal::Withdraw(task) => {
                 let asked = waits.questions().filter(|question| question.task_id == Some(*task));
                 for question in asked.map(|question| question.id.clone()).collect::<Vec<_>>() {
-                    let error = Some(Json::of("the task that asked has ended"));
-                    self.take_answer(&Answer { question, error, ..Answer::default() }, AnsweredBy::Default);
+                    self.withdraw(question, "the task that asked has ended");
                 }
             }
         }

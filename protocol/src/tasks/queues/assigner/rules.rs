@@ -33,17 +33,20 @@ impl Assigner<'_> {
         }
     }
 
-    /// Asks for the allowances of the claims that the events have ended, and of the new jobs.
+    /// Asks for the allowances of the claims that the events have ended, of their grants, and of the new jobs.
     pub fn want_allowances_after_events(&mut self) {
         for job in self.jobs.values().chain(&self.batch.new_jobs) {
-            if job.as_created.is_some() || self.admission.has_lost_claim(job) {
+            let has_grant = job.work.waits.budget.rule_grant().is_some();
+            if job.as_created.is_some() || has_grant || self.admission.has_lost_claim(job) {
                 self.admission.want(job);
             }
         }
     }
 
-    pub fn count_lost_claims(&mut self) {
+    /// Counts the room that the events have made.
+    pub fn count_new_room(&mut self) {
         for job in self.jobs.values() {
+            self.admission.take_grant(job);
             if self.admission.has_lost_claim(job) {
                 self.admission.count_lost_claim(job);
             }
