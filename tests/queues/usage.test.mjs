@@ -145,51 +145,76 @@ describe("usage", () => {
 
   test("under a rule's budget that asks has one task ask for all, and a yes grants the amount again", async () => {
     const { fleet, worker, rules, claimed, use, acquire, sleep } = await working();
-    await rules.set("monthly", { per: "org", use: { cost: 1 }, every_ms: 30 * DAY_MS, then: "ask" });
+    await rules.set("monthly", { per: "org", use: { cost: 1 }, every: "month", then: "ask" });
     const terms = { tags: { org: "a" } };
     const questionsOf = async ({ task }) => (await fleet.show(task)).questions;
-    const answer = async (claim, value) =>
-      fleet.ok(fleet.client, `POST /${claim.task.id}/answers`, answers((await questionsOf(claim))[0].id, value));
     const [root, other] = [await claimed(terms), await claimed(terms)];
     await act(worker, "release", root, { tasks: [(await delegate(worker, root)).id] });
     const child = await worker.next();
     assert.deepEqual([await acquire(child, { cost: 0.9 }), await acquire(child, { cost: 0.9 })], [GO, SPENT]);
     for (const claim of [child, child, other]) assert.ok((await acquire(claim, {})).wait_ms > 0);
-    const [{ prompt, to }, ...more] = await questionsOf(root);
+    const [{ id, prompt, to }, ...more] = await questionsOf(root);
     assert.deepEqual(
       [prompt, to, more, await questionsOf(other)],
-      ["The rule 'monthly' has reached its budget for org a (cost 1). Go on?", "owner", [], []],
+      ["This has reached the budget of a rule. Go on?", "owner", [], []],
     );
     await sleep(child, { wait_ms: 1 });
     const held = await fleet.give(terms);
-    await becomes(async () => (await fleet.show(child.task)).held_by, "monthly");
+    const childNow = () => fleet.ok(worker.agent, `GET /${child.task.id}`);
+    await becomes(async () => (await childNow()).held_by, "monthly");
     assert.equal((await fleet.show(held)).held_by, "monthly");
 
-    await answer(root, true);
+    await fleet.ok(fleet.client, `POST /${root.task.id}/answers`, answers(id, true));
     const woken = [await worker.next(), await worker.next()];
     assert.deepEqual(woken.map(({ task }) => task.id).sort(), [held.id, child.task.id].sort());
     assert.deepEqual([await acquire(other, {}), await use(other, { cost: 0.2 })], [GO, SPENT]);
 
     await acquire(child, {});
-    await answer(child, false);
-    assert.deepEqual([(await fleet.show(child.task)).error.type, await questionsOf(root)], ["budget_spent", []]);
+    await fleet.ok(fleet.client, `POST /${root.task.id}/answers`, answers((await questionsOf(root))[0].id, false));
+    await becomes(async () => (await childNow()).error?.type, "budget_spent");
     assert.ok((await acquire(other, {})).wait_ms > 0);
     assert.deepEqual(await questionsOf(other), []);
   });
 
-  test("under a rule's budget that asks lets a new task ask, which goes on when the period ends", async () => {
+  test("under a rule's budget has the next task ask if the first ends, and nobody once there is room", async () => {
     const { fleet, worker, rules, claimed, use, acquire, sleep } = await working();
-    await rules.set("hourly", { use: { cost: 1 }, every_ms: 3_600_000, then: "ask" });
+    const limit = (cost) => rules.set("daily", { use: { cost }, every: "day", then: "ask" });
+    const questions = async ({ task }) => (await fleet.show(task)).questions.length;
+    const asks = async (claim) => {
+      await acquire(claim, {});
+      await sleep(claim, { wait_ms: 1 });
+      await becomes(async () => (await fleet.show(claim.task)).held_by, "daily");
+      assert.equal(await questions(claim), 1);
+      return claim;
+    };
+    await limit(1);
     const spender = await claimed();
     await use(spender, { cost: 1 });
     await act(worker, "complete", spender);
-    const asker = await claimed({ deadline_ms: DAY_MS });
-    await sleep(asker, await acquire(asker, {}));
-    assert.equal((await fleet.show(asker.task)).questions.length, 1);
-    await world.advance(3_600_000);
-    const again = await worker.next();
-    assert.deepEqual([again.task.id, await acquire(again, {})], [asker.task.id, GO]);
-    assert.deepEqual((await fleet.show(asker.task)).questions, []);
+    const first = await asks(await claimed());
+    await fleet.give();
+    await fleet.ok(fleet.client, `POST /${first.task.id}/cancel`);
+    await asks(await worker.next());
+
+    await limit(2);
+    const raised = await worker.next();
+    await becomes(() => questions(raised), 0);
+    await use(raised, { cost: 1 });
+    await asks(raised);
+    await world.advance(DAY_MS);
+    assert.deepEqual(await acquire(await worker.next(), {}), GO);
+    await becomes(() => questions(raised), 0);
+  });
+
+  test("under a rule's budget lets a task ask that is in no queue", async () => {
+    const { fleet, rules } = await working();
+    await rules.set("daily", { use: { cost: 1 }, every: "day", then: "ask" });
+    const provider = await fleet.agent();
+    const task = await fleet.ok(fleet.client, "POST", { provider_agent_id: provider.id, capability: fleet.capability });
+    const acquire = (id) => fleet.ok(provider, `POST /${task.id}/usage`, { id, amounts: { cost: 1 }, acquire: true });
+    assert.deepEqual([await acquire("a"), (await acquire("b")).wait_ms > 0], [SPENT, true]);
+    await fleet.ok(fleet.client, `POST /${task.id}/answers`, answers((await fleet.show(task)).questions[0].id, true));
+    assert.deepEqual(await acquire("b"), SPENT);
   });
 
   test("of a tree waits until its client raises the budget, which also closes a question", async () => {
@@ -199,7 +224,8 @@ describe("usage", () => {
       const path = `PUT /${claim.task.id}/budget`;
       await use(claim, { cost: 1 });
       await sleep(claim, await acquire(claim, {}));
-      assert.equal((await fleet.show(claim.task)).questions.length, if_spent === "ask" ? 1 : 0);
+      const { questions, waiting_for } = await fleet.show(claim.task);
+      assert.deepEqual([questions.length, waiting_for.includes("budget")], [if_spent === "ask" ? 1 : 0, true]);
       assert.equal(await fleet.refusal(fleet.client, path, { budget: { images: 1 } }), "VALIDATION_ERROR");
       assert.deepEqual((await fleet.ok(fleet.client, path, { budget: { cost: 3 } })).budget, {
         cost: "3",
@@ -215,7 +241,7 @@ describe("usage", () => {
   test("of a tree asks the end user up to their ceiling, then the owner, and never past a rule", async () => {
     const { fleet, worker, rules, use, acquire, sleep } = await working();
     const app = await appFor(fleet, { task: { budget: { cost: 1 }, if_spent: "ask", user_budget_max: { cost: 2 } } });
-    const ada = app.user("ada", { exp: Math.floor((Date.now() + 3 * DAY_MS) / 1_000) });
+    const ada = app.user("ada", { exp: Math.floor((Date.now() + 4 * DAY_MS) / 1_000) });
     assert.equal((await new Chat(fleet, "own", ada).trySend("Hi", { budget: { cost: 9 } })).status, 403);
     const turn = await new Chat(fleet, "chat", ada).send("Hi");
     const root = await worker.next();

@@ -40,11 +40,8 @@ impl Tasks {
             Verdict::Stop(root) => {
                 Ok(UsageAnswer { wait_ms: self.stop_for_budget(id, &root).await?, is_spent: true })
             }
-            Verdict::Ask(question, until) => {
-                self.queues
-                    .calls
-                    .apply_and_show(id, Event::Signal(Signal::AskForRule(question, until)))
-                    .await?;
+            Verdict::Ask(asked) => {
+                self.queues.calls.apply_and_show(id, Event::Signal(Signal::AskForRule(asked))).await?;
                 Ok(UsageAnswer { wait_ms: UNTIL_HELD_MS, is_spent: true })
             }
             Verdict::Refused(refusal) => Err(refusal),

@@ -16,6 +16,7 @@ use crate::tasks::questions::{Answer, AnsweredBy, AnswersRequest, Question, Resp
 use crate::tasks::queues::Lane;
 use crate::tasks::queues::suspects::Load;
 use crate::tasks::queues::terms::DAY_MS;
+use crate::tasks::rules::allowance::Asked;
 use crate::tasks::task::{Ending, Note};
 
 /// A worker's connection.
@@ -133,8 +134,10 @@ pub enum Signal {
     Stopped { task: TaskId, grants: u32, question: Option<Box<Question>> },
     /// The root's client has given its budget these totals.
     ChangeBudget(Amounts),
-    /// The task has found a rule's budget spent, and is the one to ask until this time.
-    AskForRule(Box<Question>, Timestamp),
+    /// The task has found a rule's budget spent, and is the one to ask.
+    AskForRule(Asked),
+    /// The rule no longer needs an answer.
+    ExpireRuleQuestion,
     /// The budget that has stopped the task has changed.
     Resume,
 }

@@ -320,7 +320,7 @@ impl Work {
             Phase::Queued | Phase::Limited(_) | Phase::Claimed => self.lease_expires_at(),
             Phase::Held(_) | Phase::Parked => self.waits.wakes_at(),
         };
-        let budget_at = self.waits.budget.expires_at();
+        let budget_at = self.waits.budget.due_at();
         let cancelled_at = self.cancellation.as_ref().map(|(at, _)| *at);
         [own, self.deadline_at(), self.waits.expires_at(), budget_at, cancelled_at]
             .into_iter()

@@ -71,6 +71,8 @@ text_forms! {
         Time = "time",
         /// Room in its owner's rules.
         Rule = "rule",
+        /// A higher budget for its tree.
+        Budget = "budget",
     }
 }
 
@@ -191,6 +193,7 @@ impl Waits {
             (!self.children.is_empty()).then_some(WaitingFor::Tasks),
             self.sleeps_until.map(|_| WaitingFor::Time),
             self.holding_rule().map(|_| WaitingFor::Rule),
+            (!self.budget.stopped.is_empty()).then_some(WaitingFor::Budget),
         ];
         all.into_iter().flatten().collect()
     }

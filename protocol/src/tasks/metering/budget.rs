@@ -9,8 +9,6 @@ use crate::base::ids::TaskId;
 use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
 use crate::tasks::questions::{Question, QuestionKind, Respondent};
-use crate::tasks::queues::id_of;
-use crate::tasks::rules::rulebook::Need;
 use crate::tasks::task::{Task, TaskRequest};
 
 /// The error type of a task that a budget has stopped for good.
@@ -53,6 +51,8 @@ pub enum RuleQuestion {
     /// Its id, and when it expires.
     Open(String, Timestamp),
     Granted(String),
+    /// It got a no at this time. A timer ends the task, since the no may come by its root, as a signal.
+    Declined(Timestamp),
 }
 
 /// What a task knows about the budgets that have stopped it, and a root about the tasks that its own has stopped.
@@ -70,17 +70,14 @@ pub struct BudgetWaits {
 }
 
 impl BudgetWaits {
-    /// When the first of its open questions expires.
+    /// When the first of its questions expires, or has to end the task.
     #[must_use]
-    pub fn expires_at(&self) -> Option<Timestamp> {
-        let for_rule = if let Some(RuleQuestion::Open(_, at)) = self.rule_question { Some(at) } else { None };
+    pub fn due_at(&self) -> Option<Timestamp> {
+        let for_rule = match self.rule_question {
+            Some(RuleQuestion::Open(_, at) | RuleQuestion::Declined(at)) => Some(at),
+            _ => None,
+        };
         self.question.iter().map(|(_, at)| *at).chain(for_rule).min()
-    }
-
-    /// The id of the rule's question that has got a yes.
-    #[must_use]
-    pub fn rule_grant(&self) -> Option<&str> {
-        if let Some(RuleQuestion::Granted(id)) = &self.rule_question { Some(id) } else { None }
     }
 }
 
@@ -91,14 +88,11 @@ fn approval(id: String, prompt: String, to: Respondent, task: TaskId) -> Questio
     question.forwarded(task)
 }
 
-/// What a task asks its owner for all that share a rule's budget.
+/// What a task asks its owner for all that share a rule's budget. End users and hirers can read it, so it names nothing.
 #[must_use]
-pub fn rule_question(task: &Task, need: &Need<'_>, limit: i64, until: Timestamp) -> Question {
-    let id = id_of(&[&need.allowance, &limit.to_be_bytes(), &until.unix_ms().to_be_bytes()]);
-    let value = need.per().and_then(|per| Some(format!(" for {per} {}", task.tag(per)?))).unwrap_or_default();
-    let total = Amounts::from_iter([(need.meter, limit)]);
-    let prompt = format!("The rule '{}' has reached its budget{value} ({total}). Go on?", need.name);
-    approval(format!("rule-{:016x}", u128::from_be_bytes(id) as u64), prompt, Respondent::Owner, task.id)
+pub fn rule_question(task: TaskId, asked_at: Timestamp) -> Question {
+    let prompt = "This has reached the budget of a rule. Go on?".into();
+    approval(format!("rule-{}", asked_at.unix_ms()), prompt, Respondent::Owner, task)
 }
 
 fn invalid(field: &'static str, message: &str) -> Refusal {

@@ -3,12 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 use super::amounts::Amounts;
-use super::budget::{IfSpent, rule_question};
+use super::budget::IfSpent;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 use crate::base::text::cut_middle;
 use crate::base::time::Timestamp;
-use crate::tasks::questions::Question;
 use crate::tasks::queues::id_of;
 use crate::tasks::rules::allowance::{AllowanceState, Asked, Bound, Cap};
 use crate::tasks::rules::rulebook::Need;
@@ -58,8 +57,8 @@ pub enum Verdict {
     Wait(i64),
     /// The budget of this root asks or waits.
     Stop(Box<Task>),
-    /// The task asks for a rule's budget until this time, and waits meanwhile.
-    Ask(Box<Question>, Timestamp),
+    /// The task asks for a rule's budget, and waits meanwhile.
+    Ask(Asked),
     Refused(Refusal),
 }
 
@@ -73,19 +72,13 @@ impl Metered<'_> {
     fn cap(&self) -> Option<Cap> {
         if let Bound::Use(cap) = self.need.bound { Some(cap) } else { None }
     }
+}
 
-    /// The question of a spent budget that asks, unless another task has asked it.
-    fn ask(&mut self, task: &Task, now: Timestamp) -> Option<Verdict> {
-        let limit = self.state.limit(self.cap().filter(|cap| cap.asks)?, now);
-        let asked = self.state.asked(now);
-        let until = asked.map(|asked| asked.until).or_else(|| self.state.opens_at(now))?;
-        let question = rule_question(task, &self.need, limit, until);
-        if asked.is_some_and(|asked| asked.question != question.id) {
-            return None;
-        }
-        self.state.asked = Some(Asked { question: question.id.clone(), limit, until });
-        Some(Verdict::Ask(Box::new(question), until))
-    }
+/// The question that a task has to ask for a rule. It asks one at a time.
+fn ask(task: &Task, allowances: &mut [Metered<'_>], now: Timestamp) -> Option<Asked> {
+    let is_own = |asked: &Asked| asked.task == task.id;
+    let open = allowances.iter().find_map(|metered| metered.state.asked(now).filter(is_own));
+    open.or_else(|| allowances.iter_mut().find_map(|metered| metered.state.ask(task.id, now).filter(is_own)))
 }
 
 /// The root whose budget covers a task, and what its tree has used of each of that budget's meters.
@@ -150,9 +143,7 @@ impl UsageReport {
             let ticket = u128::from_be_bytes(ticket) as u32;
             // The rules come first, so that nobody is asked for a yes that could not help.
             let stop = match self.wait_for_rules(ticket, allowances, now) {
-                Some(wait @ Verdict::Wait(_)) => {
-                    allowances.iter_mut().find_map(|metered| metered.ask(task, now)).or(Some(wait))
-                }
+                Some(wait @ Verdict::Wait(_)) => ask(task, allowances, now).map(Verdict::Ask).or(Some(wait)),
                 other => other.or_else(|| tree.as_ref()?.verdict()),
             };
             if let Some(verdict) = stop {

@@ -18,7 +18,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
 use crate::limits::Limit;
 use crate::tasks::escrow::RequestHash;
-use crate::tasks::lifecycle::event::{Act, Event, Worker};
+use crate::tasks::lifecycle::event::{Act, Event, Signal, Worker};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::state::Phase;
 use crate::tasks::rules::admission::{Admission, RuleChanges};
@@ -391,6 +391,7 @@ impl<'a> Assigner<'a> {
     #[must_use]
     pub fn finish(mut self) -> (Vec<Job>, RuleChanges, BatchResult) {
         self.note_leased_loads();
+        self.expire_needless_questions();
         for job in self.jobs.values_mut() {
             let conversation = job.turn_of().and_then(|id| self.relations.conversations.get(&id));
             job.conversation_name = conversation.map(|conversation| conversation.name.clone());
@@ -414,7 +415,7 @@ fn in_fair_order(mut jobs: Vec<Job>) -> Vec<Job> {
     by_position.into_values().collect()
 }
 
-/// Of all events of a queue, a direct task accepts only those of its provider that need a queue entry.
+/// Of all events of a queue, a direct task accepts only those that its provider causes and that need a queue entry.
 fn check_direct_event(task: &Task, event: &Event) -> Result<(), Refusal> {
     match event {
         Event::Claim(worker, _) if worker.agent == task.provider => {
@@ -429,6 +430,7 @@ fn check_direct_event(task: &Task, event: &Event) -> Result<(), Refusal> {
         {
             task.status.after(TaskAction::Emit).map(drop)
         }
+        Event::Signal(Signal::AskForRule(_)) => task.status.after(TaskAction::Emit).map(drop),
         Event::Call(worker, ..) if worker.agent == task.provider => {
             let message = "the task is in no queue: there is no claim to renew or release";
             Err(Refusal::field(ErrorCode::ClaimRequired, "task_id", message))

@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use super::allowance::{AllowanceId, AllowanceRow, AllowanceState, Asked, Bound};
+use super::allowance::{AllowanceId, AllowanceRow, AllowanceState, Bound};
 use super::rulebook::{Need, Rulebook, wait_lane};
 use crate::base::ids::{TaskId, UserId};
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{Effect, Signal};
 use crate::tasks::lifecycle::job::{Job, Placement};
 use crate::tasks::metering::amounts::ONE;
-use crate::tasks::questions::asking_task;
+use crate::tasks::metering::budget::RuleQuestion;
 use crate::tasks::queues::Lane;
 use crate::tasks::task::TaskStatus;
 
@@ -209,17 +209,30 @@ impl<'a> Admission<'a> {
     /// Whether a job was chosen to ask for an allowance, and lost its node and its worker before it did.
     fn has_yet_to_ask(&self, job: &Job, need: &Need<'_>) -> bool {
         let asked = self.allowances.get(&need.allowance).and_then(|known| known.state.asked(self.now));
-        asked.is_some_and(|Asked { question, .. }| {
-            asking_task(question) == Some(job.id) && !job.work.waits.has_asked(question)
-        })
+        asked.is_some_and(|asked| asked.task == job.id && !job.work.waits.has_asked(&asked.question().id))
     }
 
-    /// Raises the allowance for which a job's question has got a yes.
-    pub fn take_grant(&mut self, job: &Job) {
-        let Some(question) = job.work.waits.budget.rule_grant() else { return };
+    /// Tells a job's allowances if its question has got a yes, or has ended with the job.
+    pub fn close_question(&mut self, job: &Job) {
+        let (question, is_yes) = match &job.work.waits.budget.rule_question {
+            Some(RuleQuestion::Granted(id)) => (id, true),
+            Some(RuleQuestion::Open(id, _)) if job.work.waits.open.is_empty() => (id, false),
+            _ => return,
+        };
         for need in self.next_needs(job) {
-            self.allowances.entry(need.allowance).and_modify(|known| known.state.grant(question, self.now));
+            let known = self.allowances.entry(need.allowance);
+            known.and_modify(|known| known.state.close_question(question, is_yes, self.now));
         }
+    }
+
+    /// Whether a job has an open question whose rule was changed.
+    pub fn asks_needlessly(&mut self, job: &Job) -> bool {
+        let Some(RuleQuestion::Open(id, until)) = &job.work.waits.budget.rule_question else { return false };
+        let needs = self.next_needs(job);
+        let may_await = |need: &Need<'_>| {
+            self.allowances.get(&need.allowance).is_none_or(|known| known.state.awaits(id, self.now))
+        };
+        *until > self.now && !needs.iter().any(may_await)
     }
 
     /// Like [`Self::full_for`]. A new job also waits behind those that need the same.
@@ -365,7 +378,9 @@ impl<'a> Admission<'a> {
         let mut rows = Vec::new();
         for (id, known) in &self.allowances {
             let due_at = self.due_at(*id, known);
-            let row = AllowanceRow { owner: known.owner, state: known.state.clone(), due_at };
+            // An outdated question would count again if the rule were changed back.
+            let state = AllowanceState { asked: known.state.asked(self.now), ..known.state.clone() };
+            let row = AllowanceRow { owner: known.owner, state, due_at };
             let row = (known.has_wait_lanes || due_at.is_some()).then_some(row);
             if row != known.stored {
                 rows.push((*id, row));

@@ -3,10 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 use super::window::{Line, Period, Window};
-use crate::base::ids::UserId;
+use crate::base::ids::{TaskId, UserId};
 use crate::base::json::is_default;
 use crate::base::time::Timestamp;
 use crate::tasks::metering::amounts::ONE;
+use crate::tasks::metering::budget::rule_question;
+use crate::tasks::questions::Question;
 
 pub type AllowanceId = [u8; 16];
 
@@ -24,11 +26,19 @@ pub struct Cap {
 }
 
 /// The question that one task has asked for an allowance. It counts while the limit is the same.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Asked {
-    pub question: String,
+    pub task: TaskId,
+    pub at: Timestamp,
     pub limit: i64,
     pub until: Timestamp,
+}
+
+impl Asked {
+    #[must_use]
+    pub fn question(&self) -> Question {
+        rule_question(self.task, self.at)
+    }
 }
 
 /// The limit of an allowance.
@@ -97,26 +107,36 @@ impl AllowanceState {
     }
 
     #[must_use]
-    pub fn asked(&self, now: Timestamp) -> Option<&Asked> {
+    pub fn asked(&self, now: Timestamp) -> Option<Asked> {
         let cap = self.cap().filter(|cap| cap.asks)?;
-        self.asked.as_ref().filter(|asked| asked.until > now && asked.limit == self.limit(cap, now))
+        self.asked.filter(|asked| asked.until > now && asked.limit == self.limit(cap, now))
     }
 
-    /// Takes the yes to a question. It adds nothing a second time, since the limit has changed by then.
-    pub fn grant(&mut self, question: &str, now: Timestamp) {
-        let is_open = self.asked(now).is_some_and(|asked| asked.question == question);
-        if let Some(cap) = self.cap().filter(|_| is_open) {
+    /// The question of a spent budget that asks. It is this task's, unless another has asked it.
+    pub fn ask(&mut self, task: TaskId, now: Timestamp) -> Option<Asked> {
+        let limit = self.limit(self.cap().filter(|cap| cap.asks)?, now);
+        let first = Asked { task, at: now, limit, until: self.opens_at(now)? };
+        self.asked = self.asked(now).or(Some(first));
+        self.asked
+    }
+
+    #[must_use]
+    pub fn awaits(&self, question: &str, now: Timestamp) -> bool {
+        self.asked(now).is_some_and(|asked| asked.question().id == question)
+    }
+
+    /// Takes the end of its question. Without a yes, the next task asks again.
+    pub fn close_question(&mut self, question: &str, is_yes: bool, now: Timestamp) {
+        let Some(cap) = self.cap().filter(|_| self.awaits(question, now)) else { return };
+        self.asked = None;
+        if is_yes {
             self.granted.add(cap.max, now, cap.period, now);
-            self.asked = None;
         }
     }
 
     /// When time alone gives it room.
-    #[must_use]
-    pub fn opens_at(&self, now: Timestamp) -> Option<Timestamp> {
-        let opens_at =
-            self.cap().and_then(|cap| self.window.opens_at(self.limit(cap, now), cap.period, now))?;
-        Some(self.asked(now).map_or(opens_at, |asked| asked.until.min(opens_at)))
+    pub(super) fn opens_at(&self, now: Timestamp) -> Option<Timestamp> {
+        self.cap().and_then(|cap| self.window.opens_at(self.limit(cap, now), cap.period, now))
     }
 
     /// The earliest time at which a request for an amount can have its turn; `None` if that is now.

@@ -161,6 +161,9 @@ impl Rule {
         if matches!(self.then, Some(Then::Fail | Then::Ask)) && meters.contains(TASKS) {
             return Err(invalid("then", "can only be wait for the meter tasks"));
         }
+        if self.then == Some(Then::Ask) && self.every_ms.is_some() {
+            return Err(invalid("then", "can only be ask if every is day or month, for which a yes counts"));
+        }
         match (meters.len(), self.every_ms, self.every) {
             (0, None, None) if self.then.is_none() && (self.limits_running() || self.is_fair()) => Ok(()),
             (0, None, None) => Err(Refusal::invalid("a rule needs running, use or fair, and then needs use")),
@@ -255,6 +258,7 @@ mod tests {
             (r#"{"use":{"cost":5},"every_ms":1000,"every":"day"}"#, "every_ms"),
             (r#"{"use":{"cost":5},"every":"day","time_zone":"Berlin"}"#, "time_zone"),
             (r#"{"use":{"tasks":5},"every":"day","then":"fail"}"#, "then"),
+            (r#"{"use":{"cost":5},"every_ms":1000,"then":"ask"}"#, "month"),
             (r#"{"running":1,"every_ms":1000}"#, "use"),
             (r#"{"fair":true}"#, "per"),
             (r#"{"running":1,"exceptions":{"a":{"running":2}}}"#, "per"),

@@ -61,14 +61,6 @@ pub struct Need<'a> {
     rule: &'a Rule,
 }
 
-impl Need<'_> {
-    /// The tag by whose values its rule counts.
-    #[must_use]
-    pub fn per(&self) -> Option<&str> {
-        self.rule.per.as_deref()
-    }
-}
-
 fn matches(rule: &Rule, task: &Task) -> bool {
     rule.wanted.as_ref().is_none_or(|wanted| task.has_tags(wanted))
 }

@@ -173,8 +173,7 @@ impl Step<'_> {
     pub(super) fn end_waits(&mut self) {
         self.resume_stopped();
         let waits = &mut self.work.waits;
-        let for_rule = waits.budget.rule_question.take_if(|asked| matches!(asked, RuleQuestion::Open(..)));
-        if waits.is_asking() || for_rule.is_some() {
+        if waits.is_asking() || matches!(waits.budget.rule_question, Some(RuleQuestion::Open(..))) {
             self.effects.push(Effect::QuestionsWithdrawn);
         }
         waits.open.clear();
@@ -285,7 +284,12 @@ impl Step<'_> {
                 self.note_stopped(*task, *grants, question.as_deref())
             }
             Signal::ChangeBudget(totals) => self.change_budget(totals),
-            Signal::AskForRule(question, until) => self.ask_for_rule(question, *until),
+            Signal::AskForRule(asked) => self.ask_for_rule(&asked.question(), asked.until),
+            Signal::ExpireRuleQuestion => {
+                if let Some(RuleQuestion::Open(_, until)) = &mut waits.budget.rule_question {
+                    *until = self.now;
+                }
+            }
             Signal::Resume => self.resume(),
             Signal::ChildEnded(child, has_completed) => self.child_ended(*child, *has_completed),
             Signal::DescendantAsks(task, true) => _ = waits.asking.insert(*task),

@@ -33,11 +33,11 @@ impl Assigner<'_> {
         }
     }
 
-    /// Asks for the allowances of the claims that the events have ended, of their grants, and of the new jobs.
+    /// Asks for the allowances of the claims that the events have ended, of the rules' questions, and of the new jobs.
     pub fn want_allowances_after_events(&mut self) {
         for job in self.jobs.values().chain(&self.batch.new_jobs) {
-            let has_grant = job.work.waits.budget.rule_grant().is_some();
-            if job.as_created.is_some() || has_grant || self.admission.has_lost_claim(job) {
+            let has_asked = job.work.waits.budget.rule_question.is_some();
+            if job.as_created.is_some() || has_asked || self.admission.has_lost_claim(job) {
                 self.admission.want(job);
             }
         }
@@ -46,9 +46,17 @@ impl Assigner<'_> {
     /// Counts the room that the events have made.
     pub fn count_new_room(&mut self) {
         for job in self.jobs.values() {
-            self.admission.take_grant(job);
+            self.admission.close_question(job);
             if self.admission.has_lost_claim(job) {
                 self.admission.count_lost_claim(job);
+            }
+        }
+    }
+
+    pub(super) fn expire_needless_questions(&mut self) {
+        for job in self.jobs.values_mut().filter(|job| !job.work.status().is_final()) {
+            if self.admission.asks_needlessly(job) {
+                job.take_signal(Signal::ExpireRuleQuestion, self.batch.now);
             }
         }
     }
