@@ -31,10 +31,13 @@ fn a_link_that_one_end_has_lost_is_replaced_although_the_other_still_holds_it() 
     // b dials, a decides.
     let (mut a, mut b) = (start("a", &[]), start("b", &["a"]));
     both_up(&mut a, &mut b);
-    // Both may have dialled at once, and the spare connection takes a moment to close.
-    until("one connection", || b.sockets("01").len() == 1);
-    let [(local, _)] = b.sockets("01")[..] else { panic!("one connection") };
-    let local = local.to_string();
+    // Both may dial, and the spare connection takes a moment to close. It may also open only after this look.
+    let mut sockets = Vec::new();
+    until("one connection", || {
+        sockets = b.sockets("01");
+        sockets.len() == 1
+    });
+    let local = sockets[0].0.to_string();
     // Its end is closed by the kernel, and the other end never hears of it.
     space.run(&["iptables", "-A", "INPUT", "-p", "tcp", "--sport", &local, "-j", "DROP"]);
     space.run(&["ss", "-K", "src", &format!("127.0.0.1:{local}")]);
