@@ -28,15 +28,23 @@ async function underRules(system, rules) {
   return taskRate(system);
 }
 
-async function besideHeld(system) {
-  system.terms = () => ({ tags: { org: "small" } });
-  await setRules(system, [{ per: "org", running: 3, exceptions: { large: { running: 0 } } }]);
-  const empty = (await firstToken(system)).firstTokenMs;
+/** The two nodes take turns, since the machine's speed drifts while one of them is filled. */
+async function besideHeld(empty, full) {
+  for (const system of [empty, full]) {
+    system.terms = () => ({ tags: { org: "small" } });
+    await setRules(system, [{ per: "org", running: 3, exceptions: { large: { running: 0 } } }]);
+  }
   await together(100, async () => {
     for (let count = 0; count < HELD / 100; count += 1)
-      await request(system, "/api/v1/tasks", submission({ tags: { org: "large" } }), () => {});
+      await request(full, "/api/v1/tasks", submission({ tags: { org: "large" } }), () => {});
   });
-  return { "first token, empty": empty, [`beside ${HELD} held`]: (await firstToken(system)).firstTokenMs };
+  const rounds = [];
+  while (rounds.length < 3 * ROUNDS)
+    rounds.push({
+      "first token, empty": (await firstToken(empty)).firstTokenMs,
+      [`beside ${HELD} held`]: (await firstToken(full)).firstTokenMs,
+    });
+  return medians(rounds, 2);
 }
 
 for (const store of ["embedded", "postgres"]) {
@@ -48,6 +56,6 @@ for (const store of ["embedded", "postgres"]) {
       rounds.push(await System.measure(start, (system) => underRules(system, RULES[name])));
   console.log(store);
   console.table(Object.fromEntries(figures.map(([name, rounds]) => [name, medians(rounds, 3)])));
-  console.table(medians([await System.measure(start, besideHeld)], 2));
+  console.table(await System.measure(start, (empty) => System.measure(start, (full) => besideHeld(empty, full))));
 }
 process.exit();
