@@ -104,8 +104,8 @@ pub trait StreamStore: Send + Sync + 'static {
     /// or a node runs that knows no such rule.
     async fn set_producer_node(&self, task: TaskId, epoch: u64, node: SmolStr) -> StoreResult<bool>;
     async fn producer_node(&self, task: TaskId) -> StoreResult<Option<SmolStr>>;
-    /// Queues an append, waiting only for queue capacity. `done` is called once the chunks are durable, in submission
-    /// order.
+    /// Queues an append, waiting only for queue capacity. `done` is called once the chunks are durable, for each task in
+    /// submission order.
     async fn append_chunks(&self, append: Append, done: AppendDone);
     /// Chunks with `after < seq <= upto`, oldest first, up to about `bytes_max`. Returns at least one if any exists.
     async fn read_chunks(

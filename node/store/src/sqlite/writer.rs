@@ -4,6 +4,7 @@
 //! Chunks go through the [`Journal`]. Every other write has its own savepoint, so its failure does not affect the rest
 //! of the batch.
 
+use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -51,6 +52,30 @@ impl Write {
             Self::Append { append, .. } => append::weight(append),
             Self::Rows { .. } | Self::ClearJournals(_) => Weight::row(0),
         }
+    }
+}
+
+/// Bytes of large appends that end a transaction's share of them.
+const LARGE_APPENDS_BYTES: usize = 256 * 1024;
+const SMALL_APPEND_BYTES_MAX: usize = 2 * 1024;
+
+/// Says which writes join a batch. Every write waits for the transaction under way and for its own, so a flood of chunks
+/// must neither make these long nor keep other writes out of them.
+fn bounding_large_appends() -> impl FnMut(&Write) -> bool {
+    let (mut bytes, mut deferred) = (0, HashSet::new());
+    move |write| {
+        let append = match write {
+            Write::Append { append, .. } => append,
+            Write::Rows { settled, .. } => return !settled.iter().any(|task| deferred.contains(task)),
+            Write::ClearJournals(_) => return true,
+        };
+        let size = Some(append.weight()).filter(|size| *size > SMALL_APPEND_BYTES_MAX);
+        if size.is_some() && bytes >= LARGE_APPENDS_BYTES || deferred.contains(&append.task) {
+            deferred.insert(append.task);
+            return false;
+        }
+        bytes += size.unwrap_or(0);
+        true
     }
 }
 
@@ -157,7 +182,7 @@ impl Work {
                     }
                 }
             }
-            let batch = timer.block_on(batches.next(|_| true));
+            let batch = timer.block_on(batches.next(bounding_large_appends()));
             // A failed compaction is retried when next due, not immediately.
             compacts_alone &= self.commit(batch);
             self.answer_clearings();
@@ -263,4 +288,47 @@ fn changed_rows(database: &Embedded, run: Run) -> StoreResult<Option<Answer>> {
     }
     execute(connection, "RELEASE write")?;
     Ok(ran.map(|(_, answer)| answer))
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_actors::ports::store::Urgency;
+    use muster_protocol::base::json::Json;
+    use muster_protocol::base::time::Timestamp;
+    use muster_protocol::streams::chunk::Chunk;
+
+    use super::*;
+
+    fn append(task: u8, bytes: usize) -> Write {
+        let append = Append {
+            task: TaskId::from_bytes([task; 16]),
+            epoch: 1,
+            chunks: vec![Chunk { seq: 1, body: Json::of(&"x".repeat(bytes)), idempotency_key: None }],
+            begins_task: false,
+            saved: None,
+            urgency: Urgency::Urgent,
+            now: Timestamp::default(),
+        };
+        Write::Append { append, done: Reply::channel().0 }
+    }
+
+    fn ending(task: u8) -> Write {
+        Write::Rows {
+            settled: vec![TaskId::from_bytes([task; 16])],
+            run: Box::new(|_| (Ok(()), Box::new(|_| ()))),
+        }
+    }
+
+    #[test]
+    fn only_the_writes_of_other_tasks_pass_a_large_append_that_has_to_wait() {
+        let writes = [
+            append(1, LARGE_APPENDS_BYTES),
+            append(2, 4_000),
+            append(2, 1),
+            ending(2),
+            append(3, 1),
+            ending(1),
+        ];
+        assert_eq!(writes.each_ref().map(bounding_large_appends()), [true, false, false, false, true, true]);
+    }
 }
