@@ -28,7 +28,7 @@ from ._pydantic_view import View
 from ._task import Respondent, Task
 from ._values import Object
 
-__all__ = ["ModelUsage", "run"]
+__all__ = ["ModelUsage", "Output", "run"]
 
 Output = TypeVar("Output")
 
