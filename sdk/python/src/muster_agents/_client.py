@@ -163,8 +163,7 @@ class AsyncTaskHandle(Generic[Output]):
 
     async def set_budget(self, budget: Amounts) -> None:
         """Gives some meters of its budget new totals."""
-        totals = {meter: str(amount) for meter, amount in budget.items()}
-        await self._api.request("PUT", f"{self._path}/budget", {"budget": totals})
+        await self._api.request("PUT", f"{self._path}/budget", {"budget": to_json(dict(budget))})
 
     async def steps(self) -> list[Object]:
         """Its steps, questions, calls and sleeps so far, without their results."""
