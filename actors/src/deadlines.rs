@@ -1,4 +1,4 @@
-//! Says when payment channels, negotiations, votes and interventions have to be swept.
+//! Says when payment channels, negotiations, votes, interventions and schedules have to be swept.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +14,12 @@ const WAIT_MS_MIN: i64 = 25;
 
 /// What the last check found.
 #[derive(Default)]
-struct Schedule {
+struct Found {
     overdue: Option<Timestamp>,
     wait_ms: Option<u64>,
 }
 
-impl Schedule {
+impl Found {
     /// Takes the earliest deadline, and returns whether it has passed.
     fn update(&mut self, earliest: Option<Timestamp>, now: Timestamp) -> bool {
         // Ignore a deadline that the last sweep could not end, or the sweep would be retried without a pause.
@@ -32,24 +32,24 @@ impl Schedule {
 
 pub struct Deadlines {
     context: Arc<Context>,
-    schedule: Mutex<Schedule>,
+    found: Mutex<Found>,
 }
 
 impl Deadlines {
     pub(crate) fn new(context: &Arc<Context>) -> Self {
-        Self { context: context.clone(), schedule: Mutex::default() }
+        Self { context: context.clone(), found: Mutex::default() }
     }
 
     /// Reads the earliest deadline, and returns whether it has passed. Call it after a sweep, and every second, because any
     /// node may store an earlier one.
     pub async fn check(&self) -> StoreResult<bool> {
         let earliest = self.context.store.next_deadline().await?;
-        Ok(self.schedule.lock().update(earliest, self.context.environment.now()))
+        Ok(self.found.lock().update(earliest, self.context.environment.now()))
     }
 
     /// Waits for the deadline that the last check found. Call it right after that check.
     pub async fn wait(&self) {
-        let wait_ms = self.schedule.lock().wait_ms.take();
+        let wait_ms = self.found.lock().wait_ms.take();
         match wait_ms {
             Some(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
             None => std::future::pending().await,
@@ -63,10 +63,10 @@ mod tests {
 
     #[test]
     fn each_deadline_is_waited_for_unless_a_sweep_has_failed_to_end_it() {
-        let mut schedule = Schedule::default();
+        let mut found = Found::default();
         let mut check = |earliest: Option<i64>, now| {
-            let is_due = schedule.update(earliest.map(Timestamp::from_unix_ms), Timestamp::from_unix_ms(now));
-            (is_due, schedule.wait_ms)
+            let is_due = found.update(earliest.map(Timestamp::from_unix_ms), Timestamp::from_unix_ms(now));
+            (is_due, found.wait_ms)
         };
         assert_eq!(check(None, 0), (false, None));
         assert_eq!(check(Some(1_300), 1_000), (false, Some(300)));

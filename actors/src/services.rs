@@ -39,6 +39,7 @@ use crate::tasks::conversations::Conversations;
 use crate::tasks::handoffs::Handoffs;
 use crate::tasks::news::News;
 use crate::tasks::queues::Sweeper;
+use crate::tasks::schedules::Schedules;
 use crate::tasks::stalls::Stalls;
 use crate::teams::Teams;
 use crate::webhooks::Webhooks;
@@ -58,6 +59,7 @@ pub struct Core {
     pub news: Arc<News>,
     pub tasks: Arc<Tasks>,
     pub conversations: Arc<Conversations>,
+    pub schedules: Schedules,
     pub sweeper: Sweeper,
     pub handoffs: Arc<Handoffs>,
     pub stalls: Stalls,

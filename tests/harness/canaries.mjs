@@ -90,6 +90,10 @@ export async function plantTurn(fleet, who, word) {
   });
   await fleet.ok(who, `POST /${turn.id}/answers`, answers("t", word("answer")));
   await fleet.ok(who, `POST /${turn.id}/stream-tickets`);
+  await fleet.ok(worker.agent, `PUT /${child.id}/schedules/${word("schedule")}`, {
+    cron: "@yearly",
+    task: { capability: "code", input: word("instruction") },
+  });
   await worker.push("work.ready", { slots: 0 });
   return { chat, tasks: [first, turn, child] };
 }

@@ -13,12 +13,14 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::tasks::conversations::conversation::ConversationOwner;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use self::tasks::Erased;
 use crate::hosted::Hosted;
 use crate::ports::store::erasure::{Subject, TaskSelection, Unsettled};
+use crate::ports::store::schedules::ScheduleSelection;
 use crate::realtime::Realtime;
 use crate::runtime;
 use crate::services::Core;
@@ -102,7 +104,16 @@ impl Erasure {
         let mut erased = Erased::default();
         match subject {
             Subject::EndUser(client, name) => {
-                self.erase_tasks(TaskSelection::OfEndUser(*client, name.clone()), &mut erased).await?
+                let owner = ConversationOwner { client: *client, external_client: Some(name.clone()) };
+                let delete_schedules = || self.core.store.delete_schedules(ScheduleSelection::Of(owner.clone()));
+                delete_schedules().await?;
+                // A schedule starts tasks, and an open task may declare a schedule.
+                loop {
+                    self.erase_tasks(TaskSelection::OfEndUser(*client, name.clone()), &mut erased).await?;
+                    if delete_schedules().await? == 0 {
+                        break;
+                    }
+                }
             }
             Subject::User(_) | Subject::Agent(_) => {
                 Box::pin(self.erase_accounts(subject, &mut erased)).await?

@@ -37,6 +37,7 @@ use crate::tasks::conversations::Conversations;
 use crate::tasks::handoffs::Handoffs;
 use crate::tasks::news::News;
 use crate::tasks::queues::{Queues, Sweeper};
+use crate::tasks::schedules::Schedules;
 use crate::tasks::stalls::Stalls;
 use crate::teams::Teams;
 use crate::webhooks::Webhooks;
@@ -86,6 +87,7 @@ pub(super) fn build(parts: Parts) -> Core {
     let mailboxes = Mailboxes::new(&context, analytics.clone());
     Core {
         conversations: Conversations::new(&tasks, parts.conversations),
+        schedules: Schedules::new(&tasks),
         sweeper: Sweeper::new(&tasks),
         accounts: Accounts::new(&context, notices.clone()),
         agents: Directory::new(&context, notices.clone()),

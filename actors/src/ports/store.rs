@@ -20,6 +20,7 @@ mod negotiations;
 mod news;
 mod payments;
 mod rules;
+pub mod schedules;
 mod stalls;
 mod steps;
 mod stream_tickets;
@@ -426,6 +427,7 @@ pub trait Store:
     + WebhookStore
     + WorkStore
     + RuleStore
+    + schedules::ScheduleStore
     + MeterStore
     + WaitStore
     + StepStore
@@ -437,7 +439,7 @@ pub trait Store:
     async fn count_agents(&self) -> StoreResult<u64>;
     /// Health check: performs a write and a read.
     async fn check(&self, now: Timestamp) -> StoreResult<()>;
-    /// The earliest deadline of any payment channel, negotiation, vote or intervention.
+    /// The earliest deadline of any payment channel, negotiation, vote, intervention or schedule.
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>>;
     /// Releases what this node no longer needs in a shared store. Call it twice a minute.
     async fn clean_up(&self) -> StoreResult<()>;

@@ -20,6 +20,7 @@ mod replies;
 mod retention;
 mod retry;
 mod rules;
+pub mod schedules;
 pub mod stalls;
 pub mod steps;
 pub mod traces;

@@ -1,4 +1,4 @@
-//! The job that ends payment proposals, negotiations, votes and interventions at their deadlines.
+//! The job that ends payment proposals, negotiations, votes and interventions at their deadlines, and fires schedules.
 
 use muster_platform::error::RunError;
 
@@ -24,17 +24,19 @@ pub(super) async fn run(app: &App) -> Result<(), RunError> {
 async fn sweep(app: &App) -> Result<(), RunError> {
     let core = &app.core;
     // Concurrently: a backlog or failure of one kind does not hold up the others.
-    let (payments, negotiations, teams, interventions) = tokio::join!(
+    let (payments, negotiations, teams, interventions, schedules) = tokio::join!(
         core.payments.sweep(),
         core.negotiations.sweep(),
         core.teams.sweep(),
         app.realtime.interventions.end_expired(),
+        Box::pin(core.schedules.sweep()),
     );
     let failures = [
         payments.err().map(|error| format!("payments: {error}")),
         negotiations.err().map(|error| format!("negotiations: {error}")),
         teams.err().map(|error| format!("teams: {error}")),
         interventions.err().map(|error| format!("interventions: {error}")),
+        schedules.err().map(|refusal| format!("schedules: {}", refusal.sentence())),
     ];
     let failures: Vec<String> = failures.into_iter().flatten().collect();
     if failures.is_empty() { Ok(()) } else { Err(failures.join("; ").into()) }

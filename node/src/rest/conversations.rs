@@ -93,7 +93,7 @@ pub async fn update(
     )
 }
 
-/// Stops a conversation, and erases the input, output, chunks and messages of its turns and their children.
+/// Stops a conversation, and erases the input, output, chunks and messages of its turns and their children. Its schedules go too.
 #[utoipa::path(delete, path = "/api/v1/conversations/{name}",
     params(("name" = String, Path, description = "The conversation."), OwnerParams),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
@@ -216,7 +216,7 @@ pub struct StoppedTurns {
     pub cancelled: Vec<TaskId>,
 }
 
-/// Cancels all open turns, and their open children.
+/// Cancels all open turns, and their open children. A turn with an instruction stays if it waits behind another.
 #[utoipa::path(post, path = "/api/v1/conversations/{name}/stop", request_body = Option<Stop>,
     params(("name" = String, Path, description = "The conversation."), OwnerParams),
     responses((status = 200, body = Envelope<StoppedTurns>), Refusals))]

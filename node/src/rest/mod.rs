@@ -42,6 +42,7 @@ pub mod queues;
 pub mod realtime;
 pub mod request_key;
 pub mod rules;
+mod schedules;
 mod states;
 pub mod steps;
 pub mod stream_events;
@@ -80,7 +81,7 @@ const REALTIME: Needs = Needs {
 };
 
 pub fn routes(routes: Routes) -> Routes {
-    [accounts, work, dealings, node].into_iter().fold(routes, |routes, add| add(routes))
+    [accounts, work, scheduling, dealings, node].into_iter().fold(routes, |routes, add| add(routes))
 }
 
 fn accounts(routes: Routes) -> Routes {
@@ -203,6 +204,23 @@ fn work(routes: Routes) -> Routes {
         .endpoint(endpoints!(teams::entries))
         .endpoint(endpoints!(teams::resolve))
         .endpoint(endpoints!(teams::reward))
+}
+
+/// Routes for what starts without a client's request.
+fn scheduling(routes: Routes) -> Routes {
+    routes
+        .area("schedules", API)
+        .endpoint(endpoints!(schedules::list_schedules))
+        .endpoint(endpoints!(
+            schedules::show_schedule,
+            schedules::set_schedule,
+            schedules::pause_schedule,
+            schedules::remove_schedule
+        ))
+        .endpoint(endpoints!(schedules::run_schedule))
+        .endpoint(endpoints!(schedules::list_task_schedules))
+        .endpoint(endpoints!(schedules::set_task_schedule, schedules::remove_task_schedule))
+        .endpoint(endpoints!(schedules::post_turn))
 }
 
 /// Routes for messages, agreements and payments between agents.

@@ -94,6 +94,7 @@ pub const TABLES: &[Table] = &[
     table("rule_claims", &[OF_TASK]),
     table("allowances", &[WithAccount("id", OF_OWNER)]),
     table("wait_lanes", &[WithAccount("lane", OF_OWNER)]),
+    table("schedules", &[ByOwnCode, WithAccount("id", "client = ANY(?1)")]),
 
     table("messages", &[WithAccount("seq", "from_agent = ANY(?1)"), WithAccount("seq", "to_agent = ANY(?1)")]),
     table("messages_swept", &[Never]),

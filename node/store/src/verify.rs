@@ -57,6 +57,7 @@ const OTHER_DOCUMENTS: [(&str, &str); 14] = [
     ("negotiations", "offers"),
     ("payment_channels", "document"),
     ("rule_sets", "document"),
+    ("schedules", "definition"),
     ("teams", "body"),
 ];
 

@@ -112,6 +112,10 @@ record_id!(
     ConversationId
 );
 record_id!(
+    /// A schedule.
+    ScheduleId
+);
+record_id!(
     /// A hiring.
     HiringId
 );

@@ -79,12 +79,13 @@ pub struct Turn {
     pub parts: Vec<Part>,
 }
 
+/// A door's client shows what it gets, also if it has the backend's key. So it gets no instruction.
 impl From<TurnView> for Turn {
     fn from(view: TurnView) -> Self {
         Self {
             id: view.id,
             status: Some(view.status),
-            message: view.message.and_then(|message| message.parse().ok()),
+            message: view.message.filter(|_| !view.is_instruction).and_then(|message| message.parse().ok()),
             context: view.context.and_then(|context| context.parse().ok()),
             options: view.options,
             parts: view.parts.and_then(|parts| parts.parse().ok()).unwrap_or_default(),

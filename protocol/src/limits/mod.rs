@@ -233,6 +233,12 @@ pub struct Limits {
     pub conversations_per_end_user_max: usize,
     /// Conversations of one agent, those of its external clients included.
     pub conversations_per_agent_max: usize,
+    /// Schedules of one end user, or other external client of an agent.
+    pub schedules_per_end_user_max: usize,
+    /// Schedules of one agent, those of its external clients included.
+    pub schedules_per_agent_max: usize,
+    /// Bytes of a schedule's task, as JSON.
+    pub schedule_task_bytes_max: usize,
     /// Bytes of the text and parts that the workers of one turn write.
     pub turn_output_bytes_max: usize,
     /// Bytes of a state that a turn keeps, as JSON. It also bounds the body of that request.

@@ -1,4 +1,4 @@
-//! Tasks: their lifecycle, data channels, escrow, hirings, work queues, rules, usage, questions, conversations and notifications.
+//! Tasks: their lifecycle, data channels, escrow, hirings, work queues, rules, usage, schedules, questions, conversations and notifications.
 
 pub mod bulk;
 pub mod channel;
@@ -14,6 +14,7 @@ pub mod outcome;
 pub mod questions;
 pub mod queues;
 pub mod rules;
+pub mod schedules;
 pub mod selection;
 pub mod steps;
 pub mod tags;

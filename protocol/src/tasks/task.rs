@@ -13,6 +13,7 @@ use super::channel::Progress;
 use super::escrow::{Escrow, Payment};
 use super::queues::NOBODY;
 use super::queues::terms::{Priority, QueueRecord};
+use super::schedules::schedule::ScheduledBy;
 use super::tags::Tags;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -213,6 +214,17 @@ impl Task {
         self.queue.as_ref().is_some_and(|record| record.links.has_message || record.links.turn_of().is_some())
     }
 
+    /// Whether it is a turn that has an instruction in place of a user's message.
+    #[must_use]
+    pub fn is_instruction(&self) -> bool {
+        self.queue.as_ref().is_some_and(|record| record.is_instruction)
+    }
+
+    #[must_use]
+    pub fn schedule(&self) -> Option<&ScheduledBy> {
+        self.queue.as_ref()?.schedule.as_deref()
+    }
+
     /// Whether an end user has set the task's options, and so may read and replace them. Only their tasks have claims.
     #[must_use]
     pub fn has_end_users_options(&self) -> bool {
@@ -310,6 +322,8 @@ impl Task {
             parent_task_id: self.parent(),
             conversation_id: self.turn_of(),
             previous_task_id: self.turn_of().and(queue).map(|queue| queue.links.previous),
+            is_instruction: self.is_instruction(),
+            schedule: self.schedule(),
             retry_of: queue.and_then(|queue| queue.retry_of),
             version: queue.and_then(QueueRecord::version),
             failed_step: error.as_ref().and_then(failed_step),
@@ -392,6 +406,12 @@ pub struct TaskView<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<TaskId>)]
     pub previous_task_id: Option<Option<TaskId>>,
+    /// True on a turn whose message is an instruction, which its end user does not see.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub is_instruction: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<&'a ScheduledBy>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_of: Option<TaskId>,
     /// The version that a worker needs to continue it.

@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::history::{HistoryPage, HistoryParams};
 pub use self::sending::Sender;
 use super::Tasks;
+use crate::ports::store::schedules::ScheduleSelection;
 use crate::ports::store::{ErasedTasks, Page, PageRequest, Store, StoreError, StoreResult, TurnRemoval};
 use crate::runtime::rate_limits::Buckets;
 use crate::settings::ConversationSettings;
@@ -69,10 +70,16 @@ impl Conversations {
         Ok(patched)
     }
 
-    /// Cancels the open turns, and returns them.
+    /// Cancels the open turns, and returns them. A held instruction stays, since nobody has seen it begin.
     pub async fn stop(&self, id: ConversationId) -> Result<Vec<TaskId>, Refusal> {
         let conversation = self.get(id).await?;
-        self.cancel_all(conversation.open, Some(conversation.owner.client)).await
+        let mut stopped = Vec::new();
+        for turn in conversation.open {
+            if stopped.is_empty() || !self.tasks.get_without_input(turn).await?.is_instruction() {
+                stopped.push(turn);
+            }
+        }
+        self.cancel_all(stopped, Some(conversation.owner.client)).await
     }
 
     /// Like [`Self::stop`], and also cancels what earlier turns have left running.
@@ -102,9 +109,17 @@ impl Conversations {
         Ok(cancelled)
     }
 
-    /// Stops a conversation, and erases the content of its turns and their descendants.
+    /// Stops a conversation, and erases its schedules and the content of its turns and their descendants.
     pub async fn delete(&self, id: ConversationId) -> Result<(), Refusal> {
-        self.delete_rows(id).await?;
+        let delete_schedules = || self.store().delete_schedules(ScheduleSelection::InConversation(id));
+        let had_schedules = delete_schedules().await? > 0;
+        match self.delete_rows(id).await {
+            // Its first turn was still to come.
+            Err(refusal) if refusal.code == ErrorCode::NotFound && had_schedules => {}
+            deleted => deleted?,
+        }
+        // One of its turns may have declared another until it was cancelled.
+        delete_schedules().await?;
         Ok(self.tasks.context.journals.clear().await?)
     }
 

@@ -20,9 +20,12 @@ use muster_protocol::tasks::questions::{Respondent, fingerprint};
 use muster_protocol::tasks::task::{Task, TaskRequest};
 
 use super::Conversations;
-use crate::ports::store::StoreError;
 use crate::ports::store::usage::RECORD_BYTES;
+use crate::ports::store::{StoreError, StoreResult};
 use crate::tasks::end_user_shares::Admitted;
+
+/// A year of daily digests.
+const INSTRUCTIONS_PASSED_MAX: usize = 400;
 
 /// The sender of a turn.
 #[derive(Clone, Copy)]
@@ -148,6 +151,11 @@ impl Conversations {
                 .conversation(name)?;
         let (mut input, message_id) =
             request.read(sender.end_user().is_none(), &self.tasks.context.limits)?;
+        let is_instruction = request.instruction.is_some();
+        if is_instruction {
+            // An older node would show it to the end user.
+            self.tasks.context.require_records().await?;
+        }
         if task.capability.is_empty() && task.provider_agent_id.is_none() {
             self.inherit_target(id, request.previous_task_id.flatten(), sender.end_user(), &mut task).await?;
         }
@@ -156,8 +164,11 @@ impl Conversations {
             None => false,
         };
         let mut task = self.build(sender, task, &input, Links::default()).await?;
-        if let Some(record) = task.queue.as_mut().filter(|_| has_backends_options) {
-            record.options_by = Some(Respondent::Owner);
+        if let Some(record) = &mut task.queue {
+            record.is_instruction = is_instruction;
+            if has_backends_options {
+                record.options_by = Some(Respondent::Owner);
+            }
         }
         let admitted = match self.admit_end_user(sender, &task).await {
             Ok(admitted) => self.tasks.admit(&task).await.map(|()| admitted),
@@ -169,9 +180,9 @@ impl Conversations {
             self.store().find_turn(id, names).await?.ok_or_else(|| refusal.clone())?;
         }
         let turn = NewTurn {
-            conversation: Conversation::new(id, name, &task, &input.text),
+            conversation: Conversation::new(id, name, &task, if is_instruction { "" } else { &input.text }),
             previous: request.previous_task_id,
-            if_busy: request.if_busy.unwrap_or_default(),
+            if_busy: request.when_busy(),
             has_context: input.context.is_some(),
             message_fingerprint: request.key.as_ref().and(input.message.as_ref()).map_or(0, fingerprint),
             key: request.key.map(|key| stored_key(id, &key)),
@@ -179,6 +190,18 @@ impl Conversations {
             job: Job::new_task(Arc::new(task)),
         };
         Ok((turn, admitted.ok().flatten()))
+    }
+
+    /// The newest turn up to this one that has no instruction. A reply to a digest is for whom the person has talked to.
+    async fn before_instructions(&self, mut turn: Task) -> StoreResult<Option<Task>> {
+        for _ in 0..INSTRUCTIONS_PASSED_MAX {
+            match turn.queue.as_ref().and_then(|record| record.links.previous) {
+                _ if !turn.is_instruction() => return Ok(Some(turn)),
+                Some(previous) => turn = self.tasks.get_without_input(previous).await?,
+                None => break,
+            }
+        }
+        Ok(None)
     }
 
     /// Gives a turn the target of the previous turn. A new root takes the target of the conversation's head.
@@ -204,7 +227,11 @@ impl Conversations {
         };
         match self.tasks.get_without_input(previous).await {
             Ok(previous) if previous.turn_of() == Some(id) => {
-                task.address_like(previous);
+                let spoken = self.before_instructions(previous.clone()).await?;
+                match (spoken, user.and_then(EndUser::default_target)) {
+                    (None, Some(usual)) => (task.capability, task.provider_agent_id) = usual,
+                    (spoken, _) => task.address_like(spoken.unwrap_or(previous)),
+                }
                 Ok(())
             }
             Ok(_) | Err(StoreError::NotFound) => Err(no_such_turn("previous_task_id")),

@@ -1,4 +1,4 @@
-//! A batch of its own, for a child or a turn that the store may refuse or take long over.
+//! A batch of its own, for schedules, and for a child or a turn that the store may refuse or take long over.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ pub(crate) async fn apply_alone(tasks: &Arc<Tasks>, mut batch: Batch) -> StoreRe
         .additions()
         .map(|job| (job.lane, queues.state.workers.lock().planner.floor(job.lane)))
         .collect();
-    let named: Vec<TaskId> = batch.events.iter().map(|(task, _)| *task).collect();
+    let named: Vec<TaskId> = batch.events.iter().map(|(task, _)| *task).chain(batch.interrupted()).collect();
     let applied = tasks.context.store.apply_batch(Arc::new(batch)).await;
     let result = applied.inspect_err(|_| queues.hints.may_have_changed(named))?;
     let jobs: Vec<_> = result.jobs.values().cloned().collect();

@@ -54,6 +54,18 @@ struct Requeued<'a> {
     message: Option<&'a str>,
 }
 
+/// What a new task is counted as, if only its batch knows whether it was added.
+fn kind_of_addition(task: &Task) -> Option<&'static str> {
+    let is_retry = task.queue.as_ref().is_some_and(|record| record.retry_of.is_some());
+    if task.parent().is_some() {
+        Some("child")
+    } else if task.turn_of().is_some() {
+        Some("turn")
+    } else {
+        (task.schedule().is_some() && !is_retry).then_some("scheduled")
+    }
+}
+
 /// Hands a task to its named provider.
 fn send_to_provider(tasks: &Arc<Tasks>, task: &Task) {
     let publish = |tasks: &Tasks, task: &Task| {
@@ -106,12 +118,13 @@ impl Notifier {
                 // The sweeper would find it too, a moment later.
                 state.send(Command::Apply(job.id, WorkEvent::Tick, Reply::NOBODY));
             }
-            // Only the batch knows whether a turn or a child was added. Other tasks are announced by their submitters.
+            // Only the batch knows whether a turn, a child or a schedule's task was added. Submitters announce the others.
             if let Some(task) =
-                job.as_created.as_ref().filter(|task| task.turn_of().is_some() || task.parent().is_some())
+                job.as_created.as_ref()
+                && let Some(kind) = kind_of_addition(task)
             {
                 state.count("queued");
-                state.count(if task.parent().is_some() { "child" } else { "turn" });
+                state.count(kind);
                 self.tasks.notify_created(task);
             }
             for effect in &job.effects {

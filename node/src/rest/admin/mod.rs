@@ -249,6 +249,8 @@ pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>)
     if app.nodes.is_some() {
         crate::clock_sync::synchronize(&app.core).await;
     }
+    // So that a test finds the runs of the time that it has skipped. The job goes on with a longer backlog.
+    Box::pin(app.core.schedules.sweep()).await?;
     if request.purge {
         app.core.conversations.purge(&app.closing).await?;
         app.core.tasks.purge(&app.closing).await?;

@@ -2,7 +2,7 @@
 
 use muster_protocol::base::ids::{
     AgentId, AgreementId, AppId, AppKeyId, ConversationId, CredentialId, DeliveryId, EntryId, HiringId,
-    InterventionId, LedgerEntryId, MessageId, NegotiationId, PaymentChannelId, TaskId, TeamId, UserId,
+    InterventionId, LedgerEntryId, MessageId, NegotiationId, PaymentChannelId, ScheduleId, TaskId, TeamId, UserId,
     WebhookId,
 };
 
@@ -41,6 +41,7 @@ records!(
     MessageId,
     NegotiationId,
     PaymentChannelId,
+    ScheduleId,
     TaskId,
     TeamId,
     UserId,

@@ -29,6 +29,7 @@ pub(crate) mod payments;
 pub(crate) mod queues;
 pub(crate) mod row_counts;
 pub(crate) mod rules;
+mod schedules;
 pub(crate) mod stalls;
 mod steps;
 pub(crate) mod stream_tickets;

@@ -2,6 +2,7 @@
 //! row, the rules, agents, accounts. A claim for the next available work skips locked rows.
 
 mod batch;
+mod firings;
 mod groups;
 mod keys;
 mod reads;
@@ -44,13 +45,17 @@ impl SqlStore {
 
     async fn try_batch_with(&self, batch: Arc<Batch>, has_stale_rules: bool) -> StoreResult<BatchResult> {
         // The journal checks appends against cached heads, so first settle the streams that may end.
-        let named = batch.events.iter().map(|(task, _)| *task).collect();
-        let may_end =
-            batch.events.iter().filter(|(_, event)| !event.is_upkeep()).map(|(task, _)| *task).collect();
+        let named = batch.events.iter().map(|(task, _)| *task).chain(batch.interrupted()).collect();
+        let ending = batch.events.iter().filter(|(_, event)| !event.is_upkeep());
+        let may_end = ending.map(|(task, _)| *task).chain(batch.interrupted()).collect();
         let cache = self.rules.clone();
         let apply: Transaction<BatchResult> = transaction!(|sql| {
             let rules = if has_stale_rules { Box::pin(cache.refresh(sql)).await? } else { cache.get() };
-            batch::apply(sql, &batch, &rules).await
+            if batch.firings.is_empty() {
+                batch::apply(sql, &batch, &rules).await
+            } else {
+                Box::pin(firings::apply(sql, &batch, &rules)).await
+            }
         });
         let execution = match &self.database {
             Database::Embedded(database) => database.write(named, apply.statements),
@@ -73,7 +78,7 @@ impl WorkStore for SqlStore {
     async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {
         // Each time that another node was first to create a conversation or to use a key, one fewer is new.
         let keyed = batch.new_jobs.iter().filter_map(|job| job.task()?.payment.request).count();
-        for _ in 0..batch.new_turns.len() + keyed.min(KEY_CONFLICTS_MAX) {
+        for _ in 0..batch.new_turns.len() + batch.firings.len() + keyed.min(KEY_CONFLICTS_MAX) {
             match self.try_batch(batch.clone()).await {
                 Err(StoreError::AlreadyExists) => {}
                 result => return result,

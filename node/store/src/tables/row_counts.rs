@@ -12,6 +12,7 @@ pub const WORK_GROUPS: &str = "work_groups";
 pub const LIVE_PAYMENT_CHANNELS: &str = "live_payment_channels";
 pub const STREAM_TICKETS: &str = "stream_tickets";
 pub const HOSTED_TIMERS: &str = "hosted_timers";
+pub const SCHEDULES: &str = "schedules";
 /// Kept by [`add`], since triggers would lock the counts of a batch in no order.
 pub const CONVERSATIONS: &str = "conversations";
 

@@ -262,8 +262,12 @@ impl Conversation {
         let limit = limit!(limits, open_turns_max);
         match turn.if_busy {
             IfBusy::Reject => Err(ErrorCode::ConversationBusy.into()),
-            IfBusy::Queue if previous == self.head && self.open.len() >= limit.value => {
+            IfBusy::Queue | IfBusy::Wait if previous == self.head && self.open.len() >= limit.value => {
                 Err(limit.refusal(ErrorCode::LimitReached))
+            }
+            IfBusy::Wait => Ok(Vec::new()),
+            IfBusy::Interrupt if previous == self.head => {
+                Ok(self.open.iter().map(|open| (*open, Signal::Interrupt(error.clone()))).collect())
             }
             // A person who writes instead of answering has moved on.
             IfBusy::Queue if previous == self.head => Ok(vec![(*running, Signal::CancelIfAsking(error))]),
@@ -285,6 +289,10 @@ impl Conversation {
         job.make_turn(self.id, previous, !self.open.is_empty());
         if !job.work.status().is_final() {
             self.open.push(job.id);
+        }
+        // A conversation that began with an instruction takes its title from the first message.
+        if self.title.is_empty() && self.patched_version == 0 {
+            self.title.clone_from(&turn.conversation.title);
         }
         self.head = Some(position);
         self.last_turn = job.id;

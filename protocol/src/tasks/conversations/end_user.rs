@@ -295,10 +295,13 @@ impl EndUser {
 
 /// A task as end users get it, without what the backend has set for the worker.
 #[must_use]
-pub fn without_backend_fields(task: Task) -> Task {
+pub fn without_backend_fields(mut task: Task) -> Task {
+    if let Some(record) = &mut task.queue {
+        record.schedule = None;
+    }
     let input = if task.has_message() {
         let mut input = TurnInput::of_task(&task);
-        if input.repeats_context() {
+        if input.repeats_context() || task.is_instruction() {
             (input.text, input.message) = (String::new(), None);
         }
         let options = input.options.filter(|_| task.has_end_users_options());

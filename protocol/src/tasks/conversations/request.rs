@@ -32,6 +32,9 @@ pub enum IfBusy {
     Interrupt,
     /// It is refused.
     Reject,
+    /// It runs after the others, and supersedes none. Only an instruction does this.
+    #[serde(skip)]
+    Wait,
 }
 
 /// Declares the request with the fields that it passes on to [`TaskRequest`], which documents them.
@@ -41,8 +44,9 @@ macro_rules! turn_request {
         #[derive(Clone, Debug, Default, Deserialize, utoipa::ToSchema)]
         pub struct TurnRequest {
             /// A string, or `{id?, parts, extra?}` with `text`, `file`, `data` or `raw` parts.
-            #[schema(required)]
             pub message: Option<Json>,
+            /// In place of `message`, and of its form: for the worker alone. The turn follows the head, and waits for all open turns.
+            pub instruction: Option<Json>,
             /// JSON for the worker, such as a model's name.
             pub options: Option<Json>,
             /// Earlier messages from elsewhere, `[{role, parts}]`; only in a turn without a previous one.
@@ -228,14 +232,17 @@ impl TurnRequest {
         if self.key.as_ref().is_some_and(|key| !(1..=limit.value).contains(&key.len())) {
             return Err(limit.missed_by(ErrorCode::InvalidPayload, "key", "bytes"));
         }
-        let sent =
-            self.message.as_ref().ok_or_else(|| invalid("message", "is missing: a string, or {parts}"))?;
+        let (field, sent) = match &self.instruction {
+            Some(_) => ("instruction", self.checked_instruction(is_trusted)?),
+            None => ("message", self.message.as_ref()),
+        };
+        let sent = sent.ok_or_else(|| invalid(field, "is missing: a string, or {parts}"))?;
         let message = match sent.parse::<String>() {
             Ok(text) => Message::of(vec![Part::of_text(text)]),
-            Err(_) => Message { role: None, ..Message::read(sent, "message", PartKind::OF_MESSAGES)? },
+            Err(_) => Message { role: None, ..Message::read(sent, field, PartKind::OF_MESSAGES)? },
         };
         if message.parts.iter().all(|part| part.text.as_ref().is_some_and(String::is_empty)) {
-            return Err(invalid("message", "must not be empty"));
+            return Err(invalid(field, "must not be empty"));
         }
         let context = self.context.as_ref().map(|context| read_context(context, is_trusted)).transpose()?;
         let input = TurnInput {
@@ -244,6 +251,29 @@ impl TurnRequest {
             ..TurnInput::of_message(&message)
         };
         Ok((input, message.id))
+    }
+
+    fn checked_instruction(&self, is_trusted: bool) -> Result<Option<&Json>, Refusal> {
+        if !is_trusted {
+            return Err(Refusal::field(ErrorCode::Forbidden, "instruction", "cannot be set by an end user"));
+        }
+        if self.message.is_some() {
+            return Err(invalid("instruction", "takes the place of message: send only one of them"));
+        }
+        if self.previous_task_id.is_some() || self.if_busy == Some(IfBusy::Interrupt) {
+            let field = if self.previous_task_id.is_some() { "previous_task_id" } else { "if_busy" };
+            return Err(invalid(field, "must not make an instruction supersede other turns"));
+        }
+        Ok(self.instruction.as_ref())
+    }
+
+    /// What the turn does if another is open.
+    #[must_use]
+    pub fn when_busy(&self) -> IfBusy {
+        match self.if_busy.unwrap_or_default() {
+            IfBusy::Queue if self.instruction.is_some() => IfBusy::Wait,
+            if_busy => if_busy,
+        }
     }
 }
 

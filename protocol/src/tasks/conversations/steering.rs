@@ -75,6 +75,8 @@ impl SteeredTurn {
         let input = TurnInput { options: TurnInput::of_task(&old).options, ..TurnInput::of_text(text) };
         let mut record = ended.record()?.for_retry(old.id, old.created_at, now);
         record.retry_of = None;
+        record.is_instruction = false;
+        record.schedule = None;
         let id = TaskId::new(now, id_of(&[old.id.as_bytes()]).first_chunk().copied()?);
         let provider = if record.terms.policy.is_named { old.provider } else { NOBODY };
         let payment = old.payment;

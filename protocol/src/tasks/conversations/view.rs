@@ -75,6 +75,10 @@ pub struct TurnView {
     pub error: Option<Json>,
     /// `{id?, parts, extra?}`
     pub message: Option<Json>,
+    /// True if `message` is an instruction, which an end user gets as `null`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub is_instruction: bool,
     pub options: Option<Json>,
     pub context: Option<Json>,
     /// The answer, folded up to `last_seq`. Events leave it out.
@@ -105,6 +109,7 @@ impl TurnView {
             status: task.status,
             error: task.error.clone(),
             message,
+            is_instruction: task.is_instruction(),
             options,
             context,
             parts: None,

@@ -114,6 +114,8 @@ pub enum Signal {
     Cancel(Json),
     /// Like `Cancel`, but only if the task waits for its end user's answer, and for no other person's.
     CancelIfAsking(Json),
+    /// Like `Cancel`, for the turns that a new one follows. A batch does not deliver it to a held instruction.
+    Interrupt(Json),
     /// All older turns have ended.
     Begin,
     /// This child has ended, and whether it has completed.

@@ -18,6 +18,8 @@ use crate::tasks::lifecycle::event::{Event, Worker};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::state::Serving;
 use crate::tasks::queues::relations::ConversationChanges;
+use crate::tasks::schedules::firing::Firing;
+use crate::tasks::schedules::schedule::Schedule;
 
 /// A worker with free slots.
 #[derive(Clone, Debug)]
@@ -55,6 +57,8 @@ pub struct Batch {
     pub new_jobs: Vec<Job>,
     /// Turns to add to their conversations, in order.
     pub new_turns: Vec<NewTurn>,
+    /// Schedules to fire. A batch with these has no other work.
+    pub firings: Vec<Firing>,
     /// For the lanes of new tasks: workers for which nothing older waits, longest idle first.
     pub idle: HashMap<Lane, Vec<u64>>,
     /// For the lanes of new tasks: a position below which no job waits.
@@ -84,7 +88,13 @@ impl Batch {
 
     /// The batch's new jobs, turns included.
     pub fn additions(&self) -> impl Iterator<Item = &Job> {
-        self.new_jobs.iter().chain(self.new_turns.iter().map(|turn| &turn.job))
+        let turns = self.new_turns.iter().map(|turn| &turn.job);
+        self.new_jobs.iter().chain(turns).chain(self.firings.iter().filter_map(Firing::job))
+    }
+
+    /// The tasks that the batch's firings cancel.
+    pub fn interrupted(&self) -> impl Iterator<Item = TaskId> {
+        self.firings.iter().filter_map(Firing::interrupted)
     }
 
     /// The agents that may claim a job in this batch.
@@ -112,6 +122,8 @@ pub struct BatchResult {
     /// Per new turn.
     pub placed: Vec<Result<Placed, Refusal>>,
     pub conversations: ConversationChanges,
+    /// The schedules that were fired, as they are now.
+    pub fired: Vec<Schedule>,
     /// Per scan: its result, or `None` if no slot was free.
     pub scanned: Vec<Option<Scanned>>,
     /// Pairs of worker id and claimed job.

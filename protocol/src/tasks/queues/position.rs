@@ -62,13 +62,18 @@ pub fn owner_of(task: &Task) -> [u8; 16] {
 }
 
 /// The unit of fairness in a task's lane. Shared lanes use the owner, so that more clients gain no larger share.
+///
+/// Scheduled tasks are a party apart from their end users, so that a chat does not wait for all digests of a morning.
 #[must_use]
 pub fn party_of(task: &Task, audience: QueueAudience, fair_tag: Option<&str>) -> [u8; 16] {
     let lane = audience.lane(&task.capability);
-    match (audience, fair_tag.and_then(|name| task.tag(name)), &task.external_client) {
+    let is_scheduled = task.schedule().is_some();
+    let end_user = task.external_client.as_ref().filter(|_| !is_scheduled);
+    let party = match (audience, fair_tag.and_then(|name| task.tag(name)), end_user) {
         (QueueAudience::Anybody | QueueAudience::Provider(_), ..) => id_of(&[&lane, &owner_of(task)]),
         (_, Some(value), _) => id_of(&[&lane, &owner_of(task), b"tag", value.as_bytes()]),
         (_, None, Some(name)) => id_of(&[&lane, &owner_of(task), name.as_bytes()]),
         (_, None, None) => id_of(&[&lane, task.client.as_bytes()]),
-    }
+    };
+    if is_scheduled { id_of(&[&party, b"schedule"]) } else { party }
 }

@@ -20,7 +20,8 @@ use crate::tasks::conversations::view::TurnChange;
 use crate::tasks::lifecycle::event::{Act, Effect, Event, Signal};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::signals;
-use crate::tasks::task::TaskStatus;
+use crate::tasks::lifecycle::state::Phase;
+use crate::tasks::task::{Task, TaskStatus};
 
 pub(super) type Jobs = BTreeMap<TaskId, Job>;
 
@@ -63,6 +64,13 @@ pub struct Relations {
 
 fn check_below(count: usize, limit: Limit) -> Result<(), Refusal> {
     if count < limit.value { Ok(()) } else { Err(limit.refusal(ErrorCode::LimitReached)) }
+}
+
+/// A person who interrupts a turn does not mean a reminder that waits behind it, and has never seen that.
+fn is_spared(job: &Job, signal: &Signal) -> bool {
+    matches!(signal, Signal::Interrupt(_))
+        && matches!(job.work.phase, Phase::Held(_))
+        && job.task().is_some_and(Task::is_instruction)
 }
 
 impl Relations {
@@ -140,7 +148,7 @@ impl Relations {
                 return Some(missing);
             }
             for (id, signal) in std::mem::take(&mut self.signals) {
-                if let Some(job) = jobs.get_mut(&id) {
+                if let Some(job) = jobs.get_mut(&id).filter(|job| !is_spared(job, &signal)) {
                     let _never_refused = self.apply(job, &Event::Signal(signal), batch);
                 }
             }

@@ -14,6 +14,7 @@ use crate::tasks::lifecycle::state::{Given, Policy};
 use crate::tasks::lifecycle::waits::{Links, Waits};
 use crate::tasks::metering::budget::Budget;
 use crate::tasks::questions::Respondent;
+use crate::tasks::schedules::schedule::ScheduledBy;
 use crate::tasks::steps::versions::Recorded;
 use crate::tasks::task::TaskRequest;
 
@@ -171,6 +172,11 @@ pub struct QueueRecord {
     /// Who has set the options in the task's input. Earlier releases did not note it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub options_by: Option<Respondent>,
+    /// Whether it is a turn whose message is for the worker alone.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_instruction: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<Box<ScheduledBy>>,
 }
 
 impl QueueRecord {
@@ -190,6 +196,8 @@ impl QueueRecord {
             recorded: None,
             continues: Vec::new(),
             options_by: None,
+            is_instruction: false,
+            schedule: None,
         })
     }
 
@@ -278,6 +286,8 @@ impl QueueRecord {
         record.retry_of = Some(task);
         record.links.has_message = self.links.has_message;
         record.options_by = self.options_by;
+        record.is_instruction = self.is_instruction;
+        record.schedule.clone_from(&self.schedule);
         record
     }
 }

@@ -91,6 +91,7 @@ async fn erase(sql: &Sql<'_>, mut task: Task) -> Result<(), Failure> {
         // The name may be used again, and the id with it.
         record.links.conversation = None;
         record.waits.answered.clear();
+        record.schedule = None;
     }
     sql.execute(
         "UPDATE timeline SET message = NULL WHERE task = ?1 AND message IS NOT NULL",

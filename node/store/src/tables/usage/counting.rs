@@ -139,6 +139,7 @@ pub async fn count(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
     bytes += owned("agents", "owner").sum(store, &agent_bytes()).await?;
     let has_sent =
         "coalesce((SELECT 1 FROM messages WHERE from_agent = agents.id ORDER BY from_agent, seq LIMIT 1),
+        (SELECT 1 FROM schedules WHERE client = agents.id ORDER BY client, id LIMIT 1),
         (SELECT 1 FROM negotiations WHERE client = agents.id ORDER BY client, listed_as LIMIT 1)) = 1";
     for agent in owned("agents", "owner").keys_where(store, has_sent).await? {
         bytes += sent_by(store, agent).await?;
@@ -193,10 +194,12 @@ pub async fn of_end_user(store: &SqlStore, client: AgentId, name: &str) -> Store
 async fn sent_by(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
     let messages =
         Rows { table: "messages", by: "from_agent", value: agent.clone(), key: "seq", first: Value::Int(0) };
+    let schedules = Rows { table: "schedules", by: "client", value: agent.clone(), key: "id", first: FIRST_ID };
     let negotiations =
         Rows { table: "negotiations", by: "client", value: agent, key: "listed_as", first: FIRST_ID };
     let agreement = total("document", "agreements WHERE negotiation = negotiations.id");
-    let bytes = messages.sum(store, &format!("{ROW_BYTES} + {}", lengths("payload"))).await?;
+    let mut bytes = messages.sum(store, &format!("{ROW_BYTES} + {}", lengths("payload"))).await?;
+    bytes += schedules.sum(store, &format!("{RECORD_BYTES} + {}", lengths("definition"))).await?;
     Ok(bytes
         + negotiations
             .sum(store, &format!("{RECORD_BYTES} + {agreement} + {}", lengths("terms, offers")))

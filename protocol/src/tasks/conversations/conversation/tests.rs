@@ -97,12 +97,21 @@ fn without_open_turns_every_policy_admits_a_turn_and_supersedes_none() {
 #[test]
 fn interrupt_supersedes_all_open_turns_and_reject_refuses() {
     let conversation = with_open(2);
-    let all = [1, 2].map(|number| (id(number), Signal::Cancel(superseded())));
+    let all = [1, 2].map(|number| (id(number), Signal::Interrupt(superseded())));
     assert_eq!(admit(&conversation, IfBusy::Interrupt, conversation.head).unwrap(), all);
     assert_eq!(
         refusal(admit(&conversation, IfBusy::Reject, conversation.head)).0,
         ErrorCode::ConversationBusy
     );
+}
+
+#[test]
+fn an_instruction_supersedes_no_turn_and_gives_no_title() {
+    let conversation = with_open(2);
+    assert_eq!(admit(&conversation, IfBusy::Wait, conversation.head), Ok(Vec::new()));
+    let mut untitled = Conversation { title: String::new(), ..conversation };
+    append(&mut untitled, task(3));
+    assert_eq!(untitled.title, "hi");
 }
 
 #[test]

@@ -261,7 +261,7 @@ impl Step<'_> {
     pub(super) fn take_signal(&mut self, signal: &Signal) {
         let waits = &mut self.work.waits;
         match signal {
-            Signal::Cancel(error) => {
+            Signal::Cancel(error) | Signal::Interrupt(error) => {
                 self.work.cancellation.get_or_insert((self.now, error.clone()));
             }
             Signal::CancelIfAsking(error) => {

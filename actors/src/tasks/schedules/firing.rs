@@ -1,0 +1,151 @@
+//! Starts the tasks of schedules: those that are due, and one by hand.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::time::Duration;
+
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, ScheduleId};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::lifecycle::waits::Links;
+use muster_protocol::tasks::queues::batch::Batch;
+use muster_protocol::tasks::schedules::firing::{Firing, Start};
+use muster_protocol::tasks::schedules::request::IfBusy;
+use muster_protocol::tasks::schedules::schedule::{Outcome, Run, Schedule};
+use muster_protocol::tasks::task::{Task, TaskRequest};
+
+use super::Schedules;
+use crate::ports::store::schedules::StoredSchedule;
+use crate::ports::store::{StoreError, StoreResult};
+use crate::runtime::pacing::Pacer;
+use crate::tasks::queues::apply_alone;
+
+/// Schedules in one transaction. The embedded store's other writes wait for it.
+const FIRED_AT_ONCE: usize = 32;
+/// A sweep shares its job with other deadlines, which wait for its end.
+const SWEEP_MS_MAX: u64 = 1_000;
+/// A run by hand reads its schedule again if that has changed meanwhile.
+const TRIES_BY_HAND: usize = 20;
+const PAUSE_BETWEEN_TRIES: Duration = Duration::from_millis(25);
+
+/// The clients that one batch has read.
+type Clients = HashMap<AgentId, Agent>;
+
+/// Whether a refusal is the node's own trouble. The time then stays due, and is not shown as refused.
+const fn is_passing(refusal: &Refusal) -> bool {
+    refusal.code.retryable() && !matches!(refusal.code, ErrorCode::AgentUnavailable)
+}
+
+impl Schedules {
+    /// Fires due schedules for about a second. Returns whether more may be due.
+    ///
+    /// Each batch passes over the rest of its last client's schedules for that time, so clients take turns.
+    pub async fn sweep(&self) -> Result<bool, Refusal> {
+        let environment = &self.tasks.context.environment;
+        let end_ms = environment.monotonic_ms() + SWEEP_MS_MAX;
+        let mut pacer = Pacer::new(environment);
+        while environment.monotonic_ms() < end_ms {
+            let after = self.cursor.lock().take();
+            let due = self.store().due_schedules(environment.now(), after, FIRED_AT_ONCE).await?;
+            let is_full = due.len() == FIRED_AT_ONCE;
+            *self.cursor.lock() = due.last().map(|(cursor, _)| *cursor).filter(|_| is_full);
+            if !due.is_empty() {
+                pacer.run(Box::pin(self.fire_due(due.into_iter().map(|(_, stored)| stored).collect()))).await?;
+            }
+            if !is_full && after.is_none() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    async fn fire_due(&self, due: Vec<StoredSchedule>) -> Result<(), Refusal> {
+        let mut clients = Clients::new();
+        let mut firings = Vec::new();
+        for mut stored in due {
+            firings.push(match stored.schedule.advance(self.tasks.context.environment.now()) {
+                Some(due_at) => self.prepare(stored, due_at, &mut clients).await?,
+                None => Firing { schedule: stored.schedule, start: None },
+            });
+        }
+        match self.apply(firings.clone()).await {
+            Ok(_) => Ok(()),
+            Err(error @ StoreError::Unavailable(_)) if firings.len() == 1 => Err(error.into()),
+            // One task that the store refuses, as for its price, fails the whole batch.
+            Err(_) => {
+                for firing in firings {
+                    self.apply_one(firing).await?;
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Runs a schedule now, also if it is paused. Its times stay as they are.
+    pub async fn run(&self, id: ScheduleId) -> Result<Run, Refusal> {
+        for _ in 0..TRIES_BY_HAND {
+            let stored = self.store().schedule(id).await?;
+            let firing = self.prepare(stored, self.tasks.context.environment.now(), &mut Clients::new()).await?;
+            if let Some(run) = self.apply_one(firing).await?.and_then(|fired| fired.runs.into_iter().next()) {
+                return Ok(run);
+            }
+            tokio::time::sleep(PAUSE_BETWEEN_TRIES).await;
+        }
+        Err(Refusal::saying(ErrorCode::Overloaded, "the schedule is changing all the time"))
+    }
+
+    async fn prepare(
+        &self,
+        StoredSchedule { mut schedule, open_task }: StoredSchedule,
+        due_at: Timestamp,
+        clients: &mut Clients,
+    ) -> Result<Firing, Refusal> {
+        let if_busy = schedule.definition.if_busy;
+        let run = match open_task.filter(|_| if_busy == IfBusy::Skip) {
+            Some(task) => Run::without_task(due_at, Outcome::Skipped, format!("the task {task} had not ended")),
+            None => match Box::pin(self.build(&schedule, clients)).await {
+                Ok(task) => {
+                    let interrupted = open_task.filter(|_| if_busy == IfBusy::Interrupt);
+                    return Ok(Firing { start: Some(Start::new(&schedule, due_at, task, interrupted)), schedule });
+                }
+                Err(refusal) if is_passing(&refusal) => return Err(refusal),
+                Err(refusal) => Run::refused(due_at, &refusal),
+            },
+        };
+        schedule.note(run, self.tasks.context.environment.now());
+        Ok(Firing { schedule, start: None })
+    }
+
+    async fn build(&self, schedule: &Schedule, clients: &mut Clients) -> Result<Task, Refusal> {
+        let client = match clients.entry(schedule.owner.client) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => unknown.insert(self.store().agent(schedule.owner.client).await?),
+        };
+        if !client.status.may_connect() {
+            return Err(Refusal::saying(ErrorCode::Forbidden, "its client is suspended or banned"));
+        }
+        let external_client = schedule.owner.external_client.clone();
+        let request = TaskRequest { external_client, ..schedule.definition.task()? };
+        let task = self.tasks.build(client, request, None, Some(Links::default())).await?;
+        self.tasks.admit(&task).await?;
+        Ok(task)
+    }
+
+    /// Returns the schedules that have not changed since they were read, and so were fired.
+    async fn apply(&self, firings: Vec<Firing>) -> StoreResult<Vec<Schedule>> {
+        Ok(Box::pin(apply_alone(&self.tasks, Batch { firings, ..Batch::default() })).await?.fired)
+    }
+
+    /// If the store refuses the task, the run is stored as refused.
+    async fn apply_one(&self, firing: Firing) -> Result<Option<Schedule>, Refusal> {
+        let refusal = match self.apply(vec![firing.clone()]).await {
+            Ok(mut fired) => return Ok(fired.pop()),
+            Err(error) => Refusal::from(error),
+        };
+        let Firing { mut schedule, start } = firing;
+        let Some(start) = start.filter(|_| !is_passing(&refusal)) else { return Err(refusal) };
+        schedule.note(Run::refused(start.due_at(), &refusal), self.tasks.context.environment.now());
+        Ok(self.apply(vec![Firing { schedule, start: None }]).await?.pop())
+    }
+}

@@ -1,0 +1,23 @@
+//! The transaction of a batch that fires schedules: it advances them, and starts their tasks.
+
+use muster_protocol::tasks::queues::batch::{Batch, BatchResult};
+use muster_protocol::tasks::rules::rulebook::Rulebook;
+use muster_protocol::tasks::schedules::firing::{self, Firing};
+
+use super::batch;
+use crate::sql::{Failure, Sql};
+use crate::tables::schedules;
+
+pub async fn apply(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<BatchResult, Failure> {
+    let versions = schedules::try_lock(sql, batch.firings.iter().map(|firing| firing.schedule.id).collect()).await?;
+    let is_current = |firing: &&Firing| versions.get(&firing.schedule.id) == Some(&firing.schedule.version);
+    let firings: Vec<&Firing> = batch.firings.iter().filter(is_current).collect();
+    let starting = firing::batch_of(&firings, batch);
+    let mut result = BatchResult::default();
+    if starting.has_work() {
+        result = Box::pin(batch::apply(sql, &starting, rules)).await?;
+    }
+    result.fired = firing::fired(&firings, &result, batch.now);
+    schedules::save_fired(sql, &result.fired, batch.now).await?;
+    Ok(result)
+}

@@ -1,0 +1,150 @@
+//! Ordinary cron in a time zone. `croner` finds the next time on a wall clock, and this file places it in the zone.
+//!
+//! A time that summer time removes runs when the gap ends. A time that it repeats runs once, unless the expression has
+//! every hour: such a schedule means elapsed time, and must not pause for an hour.
+
+use croner::parser::CronParser;
+use jiff::tz::{Offset, TimeZone};
+
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::time::Timestamp;
+
+const CHARS_MAX: usize = 400;
+/// The calendar repeats after 28 years, or after 40 around the year 2100.
+const YEARS_SEARCHED: i16 = 41;
+
+const NICKNAMES: [(&str, &str); 7] = [
+    ("@hourly", "0 * * * *"),
+    ("@daily", "0 0 * * *"),
+    ("@midnight", "0 0 * * *"),
+    ("@weekly", "0 0 * * 0"),
+    ("@monthly", "0 0 1 * *"),
+    ("@yearly", "0 0 1 1 *"),
+    ("@annually", "0 0 1 1 *"),
+];
+
+const NAMES: &str = "monday tuesday wednesday thursday friday saturday sunday \
+    january february march april may june july august september october november december";
+
+const FIELD_RULES: [&str; 6] = [
+    "seconds must be from 0 to 59",
+    "minutes must be from 0 to 59",
+    "hours must be from 0 to 23",
+    "days of the month must be from 1 to 31, or L for the last",
+    "months must be from 1 to 12, or names",
+    "days of the week must be from 0 to 7, or names",
+];
+const HOURS: usize = 2;
+
+fn invalid(message: impl Into<String>) -> Refusal {
+    Refusal::field(ErrorCode::InvalidPayload, "cron", message)
+}
+
+/// Cuts the names of days and months to the three letters that `croner` knows.
+fn with_short_names(field: &str) -> String {
+    let shorten = |piece: &str| {
+        let word = piece.trim_end_matches(|letter: char| !letter.is_ascii_alphabetic());
+        let is_name = word.len() > 3 && NAMES.split_whitespace().any(|name| name.starts_with(word));
+        if is_name { format!("{}{}", &word[..3], &piece[word.len()..]) } else { piece.to_owned() }
+    };
+    field.split_inclusive(|letter: char| !letter.is_ascii_alphabetic()).map(shorten).collect()
+}
+
+fn parse(fields: &str) -> Option<croner::Cron> {
+    CronParser::builder().sloppy_ranges(true).build().parse(fields).ok()
+}
+
+/// Reads a zone's name as people type it.
+pub(super) fn zone(name: &str) -> Result<TimeZone, Refusal> {
+    let name = name.trim().replace(' ', "_");
+    // These two exist, but have no summer time, which nobody who types them expects.
+    let is_misleading = ["EST", "MST"].iter().any(|fixed| fixed.eq_ignore_ascii_case(&name));
+    if let Some(zone) = TimeZone::get(&name).ok().filter(|zone| !is_misleading && !zone.is_unknown()) {
+        return Ok(zone);
+    }
+    let ending = format!("/{}", name.to_lowercase());
+    let similar = jiff::tz::db().available().find(|known| known.as_str().to_lowercase().ends_with(&ending));
+    let example = similar.as_ref().map_or("Europe/Berlin", |known| known.as_str());
+    let message = format!("must be a zone's whole name, such as {example}, and no abbreviation or offset");
+    Err(Refusal::field(ErrorCode::InvalidPayload, "time_zone", message))
+}
+
+pub(super) struct Cron {
+    /// Six, seconds first.
+    fields: Vec<String>,
+    zone: TimeZone,
+}
+
+impl Cron {
+    pub(super) fn read(expression: &str, zone: TimeZone) -> Result<Self, Refusal> {
+        if expression.len() > CHARS_MAX {
+            return Err(invalid(format!("must have at most {CHARS_MAX} characters")));
+        }
+        let typed = expression.trim().to_lowercase().replace(['–', '—'], "-").replace(", ", ",");
+        if typed.contains("tz=") {
+            return Err(invalid("must not name a zone: put that into time_zone"));
+        }
+        let nickname = NICKNAMES.iter().find(|(name, _)| *name == typed);
+        if nickname.is_none() && typed.starts_with('@') {
+            return Err(invalid("knows @hourly, @daily, @weekly, @monthly and @yearly; every_ms sets an interval"));
+        }
+        let typed = nickname.map_or(typed.as_str(), |(_, fields)| fields);
+        let mut fields: Vec<String> = typed.split_whitespace().map(with_short_names).collect();
+        let note = match fields.len() {
+            5 => {
+                fields.insert(0, "0".into());
+                ""
+            }
+            6 => "; of six fields, the first is the second",
+            _ => {
+                let message = "must have five fields (minute, hour, day, month, day of the week), or six with the second first";
+                return Err(invalid(message));
+            }
+        };
+        for (place, rule) in FIELD_RULES.iter().enumerate() {
+            let mut alone = ["*"; 6];
+            alone[place] = &fields[place];
+            if parse(&alone.join(" ")).is_none() {
+                return Err(invalid(format!("its {rule}, alone or in lists, rising ranges and steps{note}")));
+            }
+        }
+        Ok(Self { fields, zone })
+    }
+
+    /// The first time after `after`; `None` if no day matches.
+    pub(super) fn next_after(&self, after: Timestamp) -> Option<Timestamp> {
+        let instant = |second: i64| jiff::Timestamp::from_second(second).ok();
+        let mut from = after.unix_ms() / 1_000;
+        let year = Offset::UTC.to_datetime(instant(from)?).year();
+        let cron = parse(&format!("{} {}-{}", self.fields.join(" "), (year - 1).max(1970), year + YEARS_SEARCHED))?;
+        let has_every_hour = matches!(self.fields[HOURS].as_str(), "*" | "*/1" | "0/1" | "0-23");
+        let mut offset = self.zone.to_offset(instant(from)?);
+        let mut changes = self.zone.following(instant(from)?).peekable();
+        loop {
+            let clock = chrono::DateTime::from_timestamp(from + i64::from(offset.seconds()), 0)?;
+            let on_clock = cron.find_next_occurrence(&clock, false).ok()?.timestamp();
+            let found = on_clock - i64::from(offset.seconds());
+            if let Some(change) = changes.next_if(|change| change.timestamp().as_second() <= found) {
+                let changed_at = change.timestamp().as_second();
+                offset = change.offset();
+                if on_clock < changed_at + i64::from(offset.seconds()) {
+                    return Some(Timestamp::from_unix_ms(changed_at * 1_000));
+                }
+                from = changed_at - 1;
+            } else if has_every_hour || !self.is_repetition(instant(found)?) {
+                return Some(Timestamp::from_unix_ms(found * 1_000));
+            } else {
+                from = found;
+            }
+        }
+    }
+
+    /// Whether the clock has shown this moment's time before.
+    fn is_repetition(&self, moment: jiff::Timestamp) -> bool {
+        let shown = self.zone.to_datetime(moment);
+        self.zone.to_ambiguous_timestamp(shown).earlier().is_ok_and(|first| first != moment)
+    }
+}
+
+#[cfg(test)]
+mod tests;
