@@ -286,11 +286,15 @@ def _describe(task: Object) -> str:
 
 
 def _comparable(outcome: Outcome) -> Outcome:
-    """Without the parts' places and ids, which differ from task to task."""
-    parts: list[Any] = [
-        {name: value for name, value in part.items() if name not in ("seq", "id", "call")}
-        for part in outcome.parts
-    ]
+    """Without what differs from task to task: the parts' places and ids, and where a step has divided a text."""
+    parts: list[Any] = []
+    for part in outcome.parts:
+        fields: Object = {name: value for name, value in part.items() if name not in ("seq", "id", "call")}
+        is_text = fields["type"] in ("text", "reasoning")
+        if is_text and parts and {**parts[-1], "text": ""} == {**fields, "text": ""}:
+            parts[-1]["text"] += fields["text"]
+        else:
+            parts.append(fields)
     return dataclasses.replace(outcome, parts=parts)
 
 

@@ -56,12 +56,19 @@ function inOrder(answers: unknown[]): (question: Question) => unknown {
   };
 }
 
-/** Without the parts' places and ids, which differ from task to task. */
-const comparable = (outcome: Outcome): object => ({
-  ...outcome,
-  parts: outcome.parts.map((part) => ({ ...part, seq: undefined, id: undefined, call: undefined })),
-  task: undefined,
-});
+/** Without what differs from task to task: the parts' places and ids, and where a step has divided a text. */
+function comparable(outcome: Outcome): object {
+  const parts: Record<string, unknown>[] = [];
+  for (const part of outcome.parts) {
+    const fields: Record<string, unknown> = { ...part, seq: undefined, id: undefined, call: undefined };
+    const last = parts.at(-1);
+    const isText = part.type === "text" || part.type === "reasoning";
+    if (isText && last && isDeepStrictEqual({ ...last, text: "" }, { ...fields, text: "" }))
+      last.text = [last.text, fields.text].join("");
+    else parts.push(fields);
+  }
+  return { ...outcome, parts, task: undefined };
+}
 
 const describe = ({ waiting, capability }: TaskRow): string =>
   `${waiting ? "a worker" : "the handler"} of '${capability}'`;
