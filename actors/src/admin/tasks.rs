@@ -50,6 +50,7 @@ impl Admin {
         let (tasks, inspector) = (&self.core.tasks, user.map_or(Inspector::Operator, Inspector::User));
         let (steps, step_count) =
             tasks.steps(task, StepSelection::Notable { limit: STEPS_MAX }, inspector).await?;
+        let events = Box::pin(tasks.event_previews(task, inspector)).await?;
         Ok(TaskReport {
             steps,
             step_count,
@@ -63,6 +64,8 @@ impl Admin {
             last_seq: answer.as_ref().map_or(0, |answer| answer.last_seq),
             parts: answer.and_then(|answer| answer.parts),
             questions: task.questions().cloned().collect(),
+            awaited_events: task.queue.iter().flat_map(|record| &record.waits.events).cloned().collect(),
+            events,
             error_reason: task.view().error_reason,
         })
     }

@@ -7,6 +7,7 @@ mod app_history;
 mod apps;
 mod conversations;
 pub mod erasure;
+mod events;
 pub mod figures;
 mod handoffs;
 mod hosted;
@@ -59,6 +60,7 @@ pub use self::apps::{AppStore, AppUsage};
 pub use self::conversations::{
     ConversationStore, ErasedTasks, HistoryRequest, StateKey, StoredTurn, TurnRemoval,
 };
+pub use self::events::{EventFilter, EventStore, Recipients};
 pub use self::figures::FigureStore;
 pub use self::handoffs::HandoffStore;
 pub use self::hosted::{AgentClass, ClassOwner, DueTimer, HostedStore, NewTimer};
@@ -431,6 +433,7 @@ pub trait Store:
     + MeterStore
     + WaitStore
     + StepStore
+    + EventStore
     + ConversationStore
     + InputSchemaStore
     + erasure::ErasureStore

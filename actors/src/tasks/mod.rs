@@ -8,6 +8,7 @@ pub mod channel;
 pub mod children;
 pub mod conversations;
 mod end_user_shares;
+mod events;
 pub mod handoffs;
 mod metering;
 pub mod news;

@@ -5,6 +5,7 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::tasks::conversations::request::TurnInput;
 use muster_protocol::tasks::conversations::share::EndUserUsage;
 use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::waits::NOT_OPEN;
 use muster_protocol::tasks::outcome::Withdrawal;
 use muster_protocol::tasks::questions::{
     AnswersRequest, OpenQuestions, QuestionKind, Respondent, asking_task,
@@ -31,11 +32,7 @@ impl Tasks {
         let task = self.as_client(requester, id).await?;
         request.check(&self.context.limits)?;
         if task.queue.is_none() {
-            return Err(Refusal::field(
-                ErrorCode::InvalidPayload,
-                "answers[0].question",
-                "the task has no questions",
-            ));
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "answers[0].question", NOT_OPEN));
         }
         if request.options.is_some() && !task.has_message() {
             return Err(Refusal::field(ErrorCode::InvalidPayload, "options", "are only for a turn"));

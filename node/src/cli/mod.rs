@@ -16,6 +16,7 @@ pub mod documents;
 mod env_file;
 mod init;
 mod lists;
+mod notify;
 pub mod operator_token;
 mod output;
 mod rules;
@@ -79,6 +80,8 @@ enum Command {
     /// Retry, cancel or answer all tasks that match a filter.
     #[command(subcommand)]
     Bulk(bulk::BulkCommand),
+    /// Send an event to a task, or to all tasks with some tags.
+    Notify(notify::Arguments),
     /// Set, show or delete a rule, which limits an owner's tasks.
     #[command(subcommand)]
     Rule(rules::RuleCommand),
@@ -319,6 +322,7 @@ async fn execute(command: Command) -> Result<(), RunError> {
         Command::List(command) => Box::pin(lists::run(command)).await,
         Command::Task(command) => Box::pin(task::run(command)).await,
         Command::Bulk(command) => Box::pin(bulk::run(command)).await,
+        Command::Notify(arguments) => Box::pin(notify::run(arguments)).await,
         Command::Rule(command) => Box::pin(rules::run(command)).await,
         Command::Usage(arguments) => Box::pin(usage::run(arguments)).await,
         Command::Action(command) => Box::pin(actions::run(command)).await,

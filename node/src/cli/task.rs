@@ -60,7 +60,7 @@ pub(super) struct Target {
     server: Server,
 }
 
-fn task_id(text: &str) -> Result<TaskId, &'static str> {
+pub(super) fn task_id(text: &str) -> Result<TaskId, &'static str> {
     text.trim().parse().map_err(|_| "give an id from `muster tasks`")
 }
 

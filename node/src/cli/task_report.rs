@@ -26,6 +26,28 @@ fn step_line(step: &Value) -> String {
     format!("{number:>6}  {status:<10}{:>11}  {kind} {name}{notes}", took(&step["duration_ms"]))
 }
 
+fn event_line(event: &Value) -> String {
+    let [number, at, name] = ["number", "at", "name"].map(|field| text(&event[field]));
+    let state = if event["taken"] == true { "taken" } else { "not taken" };
+    let source = if event["callback"] == true { " (callback)" } else { "" };
+    format!("{number:>6}  {state:<10}{at}  {name}{source}  {}", text(&event["text"]))
+}
+
+/// The lists of a task that are not empty, each under its heading.
+fn lists(task: &Value) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut add = |heading: String, list: &Value, line: fn(&Value) -> String| {
+        if !items(list).is_empty() {
+            lines.extend([String::new(), heading]);
+            lines.extend(items(list).iter().map(line));
+        }
+    };
+    add(format!("Steps ({}):", task["step_count"]), &task["steps"], step_line);
+    add("Events:".into(), &task["events"], event_line);
+    add("Log:".into(), &task["logs"], log_line);
+    lines
+}
+
 fn log_line(line: &Value) -> String {
     let step = line["step"].as_str().map(|name| format!("[{name}] ")).unwrap_or_default();
     format!("{} {:<7} {step}{}", text(&line["at"]), text(&line["level"]), text(&line["message"]))
@@ -35,6 +57,7 @@ pub(super) fn render(task: &Value, now: Timestamp) -> String {
     let facts = [
         ("Task", text(&task["id"])),
         ("Status", task_status(task)),
+        ("Waits for", text(&task["awaited_events"])),
         ("Capability", text(&task["capability"])),
         ("Client", agent_name(&task["client"])),
         ("End user", text(&task["external_client"])),
@@ -70,14 +93,7 @@ pub(super) fn render(task: &Value, now: Timestamp) -> String {
         );
         lines.push(line.trim_end().into());
     }
-    if !items(&task["steps"]).is_empty() {
-        lines.extend([String::new(), format!("Steps ({}):", task["step_count"])]);
-        lines.extend(items(&task["steps"]).iter().map(step_line));
-    }
-    if !items(&task["logs"]).is_empty() {
-        lines.extend([String::new(), "Log:".into()]);
-        lines.extend(items(&task["logs"]).iter().map(log_line));
-    }
+    lines.extend(lists(task));
     // A line break in a user's text would look like another fact.
     for line in &mut lines {
         *line = line.replace('\n', " ");

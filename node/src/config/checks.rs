@@ -19,6 +19,12 @@ const TIMEOUT_MS_MIN: u64 = 100;
 /// Connections to PostgreSQL without which a node cannot work: one for each appender, and one for everything else.
 const STORE_CONNECTIONS_MIN: usize = muster_store::postgres::appends::APPENDERS + 1;
 
+/// Whether a path can be appended to a URL.
+fn is_base_url(text: &str) -> bool {
+    let is_http = |uri: http::Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
+    !text.contains(['?', '#']) && text.parse::<http::Uri>().is_ok_and(is_http)
+}
+
 impl Config {
     /// Checks what the types do not.
     ///
@@ -37,6 +43,12 @@ impl Config {
         Networks::parse(&self.webhooks.allow_private)
             .map_err(|error| named("webhooks.allow_private", error))?;
         self.check_files()?;
+        if self.http.public_url.as_deref().is_some_and(|url| !is_base_url(url)) {
+            return Err(named(
+                "http.public_url",
+                "must be like https://muster.example, without a query".into(),
+            ));
+        }
         if self.http.tls_certificate.is_some() != self.http.tls_key.is_some() {
             return Err(named("http.tls_certificate", "needs http.tls_key, and the other way round".into()));
         }

@@ -215,6 +215,7 @@ fn known_settings() -> Result<BTreeMap<String, Setting>, ConfigError> {
     all.http.tls_certificate = Some(std::path::PathBuf::new());
     all.http.tls_key = Some(std::path::PathBuf::new());
     all.http.metrics_listen = Some(String::new());
+    all.http.public_url = Some(String::new());
     all.store.url = StoreUrl::parse("postgres://").ok();
     all.store.tls_ca = Some(std::path::PathBuf::new());
     all.store.schema = Some(String::new());
@@ -447,6 +448,10 @@ mod tests {
                 "trusted_proxies",
             ),
             (Sources { flags: vec![pair("http.tls_key", "/k")], ..Sources::default() }, "tls_certificate"),
+            (
+                Sources { flags: vec![pair("http.public_url", "muster.example")], ..Sources::default() },
+                "public_url",
+            ),
             (Sources { file: Some("/nowhere.toml".into()), ..Sources::default() }, "/nowhere.toml"),
         ];
         for (sources, part) in cases {

@@ -153,6 +153,9 @@ pub struct HttpConfig {
     pub origins: Vec<String>,
     /// Networks (CIDR) of proxies whose `X-Forwarded-For` is trusted.
     pub trusted_proxies: Vec<String>,
+    /// The address at which other services reach Muster, such as `https://muster.example`. Callback URLs begin with it.
+    /// Without it they begin with the address that the worker has used.
+    pub public_url: Option<String>,
     /// Where metrics are served instead of on `listen`.
     pub metrics_listen: Option<String>,
     /// Send to many WebSockets with one system call, where io_uring is allowed (Linux 6.1 or newer).
@@ -168,6 +171,7 @@ impl Default for HttpConfig {
             allow_plaintext: false,
             origins: Vec::new(),
             trusted_proxies: Vec::new(),
+            public_url: None,
             metrics_listen: None,
             io_uring: true,
         }

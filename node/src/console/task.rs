@@ -29,6 +29,7 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
         "waterfall": waterfall(&report, app.core.environment.now()),
         "other_steps": report.step_count.saturating_sub(report.steps.len() as u64),
         "has_steps": report.step_count > 0, "logs": report.logs,
+        "awaited_events": report.awaited_events, "events": report.events,
         "other_children": report.child_count.saturating_sub(report.children.len() as u64),
         "answer": {
             "id": id, "status": task.status, "last_seq": report.last_seq, "error": report.error_reason,

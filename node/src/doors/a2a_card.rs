@@ -40,15 +40,9 @@ pub async fn show(
         (None, Ok(party)) => Box::pin(schema_for(&app, &party, &target)).await?,
         (None, Err(_)) => None,
     };
-    let trusted = if origin.is_proxied { &headers } else { &HeaderMap::new() };
-    let scheme = if app.config.http.tls_certificate.is_some() || forwarded::is_secure(trusted) {
-        "https"
-    } else {
-        "http"
-    };
-    let host = forwarded::original_host(trusted).unwrap_or_else(|| forwarded::host(&headers, &uri));
-    let url =
-        format!("{scheme}://{host}{}{}/", forwarded::prefix(trusted), uri.path().trim_end_matches(CARD_PATH));
+    let base =
+        forwarded::base_url(&headers, &uri, origin.is_proxied, app.config.http.tls_certificate.is_some());
+    let url = format!("{base}{}/", uri.path().trim_end_matches(CARD_PATH));
     let card = Json::of(&card(&target, &url, agent.as_ref(), schema.as_slice()));
     let tag = format!("\"{:x}\"", fingerprint(&card));
     let is_known = headers

@@ -11,7 +11,7 @@ use percent_encoding::percent_decode_str;
 
 use super::cookies::{as_set, is_own_cookie};
 use crate::app::App;
-use crate::http::credentials::presented_secret;
+use crate::http::credentials::{presented_secret, reveals};
 use crate::http::forwarded;
 
 fn pairs(head: &Parts) -> impl Iterator<Item = &str> {
@@ -34,21 +34,6 @@ pub fn secret(head: &Parts) -> Option<Secret> {
         .into_iter()
         .chain(in_query)
         .min_by_key(|secret| !secret.has_muster_format())
-}
-
-/// Whether a text holds a credential of this server.
-fn reveals(app: &App, text: &str) -> bool {
-    let text = percent_decode_str(text).decode_utf8_lossy();
-    let mut words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-    // The operator's token can be any text. A short one is not filtered, because the filter would be an oracle for
-    // guesses that bypass the lockout.
-    let mut values =
-        [Some(&*text), text.split_once([' ', '=']).map(|(_, value)| value)].into_iter().flatten();
-    words.any(|word| Secret::presented(word).is_some_and(|secret| secret.has_muster_format()))
-        || values.any(|value| {
-            Secret::presented(value)
-                .is_some_and(|secret| !secret.is_guessable() && app.auth.is_the_operators(&secret))
-        })
 }
 
 /// The absolute URL that the client requested.

@@ -2,6 +2,9 @@
 
 use http::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use muster_protocol::agents::account::{Secret, without_wrapping};
+use percent_encoding::percent_decode_str;
+
+use crate::app::App;
 
 /// The secret in a request's headers. An empty value, as sent by scripts with an unset variable, counts as absent.
 #[must_use]
@@ -43,6 +46,22 @@ pub fn shown_bearer(headers: &HeaderMap) -> Option<&str> {
     // Read as UTF-8, because a pasted key may include non-ASCII whitespace.
     let texts = headers.get_all(AUTHORIZATION).into_iter();
     texts.filter_map(|value| std::str::from_utf8(value.as_bytes()).ok()).find_map(bearer)
+}
+
+/// Whether a text holds a credential of this server.
+#[must_use]
+pub fn reveals(app: &App, text: &str) -> bool {
+    let text = percent_decode_str(text).decode_utf8_lossy();
+    let mut words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+    // The operator's token can be any text. A short one is not filtered, because the filter would be an oracle for
+    // guesses that bypass the lockout.
+    let mut values =
+        [Some(&*text), text.split_once([' ', '=']).map(|(_, value)| value)].into_iter().flatten();
+    words.any(|word| Secret::presented(word).is_some_and(|secret| secret.has_muster_format()))
+        || values.any(|value| {
+            Secret::presented(value)
+                .is_some_and(|secret| !secret.is_guessable() && app.auth.is_the_operators(&secret))
+        })
 }
 
 #[cfg(test)]

@@ -42,3 +42,12 @@ pub fn prefix(headers: &HeaderMap) -> String {
     let is_path = prefix.starts_with('/') && !prefix.starts_with("//") && !prefix.contains(['?', '#', '\\']);
     if is_path { prefix.to_owned() } else { String::new() }
 }
+
+/// The server's address as the client has used it, without a slash at its end. Only a trusted proxy may change it.
+#[must_use]
+pub fn base_url(headers: &HeaderMap, uri: &Uri, is_proxied: bool, has_tls: bool) -> String {
+    let trusted = if is_proxied { headers } else { &HeaderMap::new() };
+    let scheme = if has_tls || is_secure(trusted) { "https" } else { "http" };
+    let host = original_host(trusted).unwrap_or_else(|| host(headers, uri));
+    format!("{scheme}://{host}{}", prefix(trusted))
+}

@@ -56,6 +56,8 @@ pub enum BodyLimit {
     WithHistory,
     /// Like `Whole`, but up to `limits.turn_state_bytes_max` if that is more.
     State,
+    /// Like `Whole`, but neither decompressed nor transcoded, since a signature covers its bytes.
+    AsSent,
     /// The handler reads the body as it arrives, and bounds each line.
     PerLine,
 }

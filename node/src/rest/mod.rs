@@ -23,6 +23,7 @@ pub mod description;
 pub mod discovery;
 mod end_users;
 pub mod erasure;
+pub mod events;
 pub mod extract;
 pub mod handoffs;
 pub mod hirings;
@@ -71,6 +72,10 @@ const CLAIM: Needs = Needs { idempotency: Idempotency::StoredAtAnySize, ..API };
 const TASK_OUTPUT: Needs = Needs { output: Some(Output::OfTask), ..API };
 const STATE: Needs = Needs { body: BodyLimit::State, idempotency: Idempotency::None, ..API };
 const OTHER_OUTPUT: Needs = Needs { output: Some(Output::OfAnyClaim), ..API };
+/// A task keeps the keys of its events itself.
+const TASK_EVENTS: Needs = Needs { idempotency: Idempotency::ByHandler, ..ALSO_OPERATOR };
+const CALLBACK_URL: Needs = Needs { idempotency: Idempotency::None, ..API };
+const CALLBACK: Needs = Needs { body: BodyLimit::AsSent, ..CALLBACK_URL };
 const WAITS_FOR_AGENT: Needs = Needs { duration: Duration::ShortWithoutPermit, ..API };
 const PROBE: Needs = Needs { is_probe: true, ..Needs::PLAIN };
 const REALTIME: Needs = Needs {
@@ -169,6 +174,11 @@ fn work(routes: Routes) -> Routes {
         .endpoint(endpoints!(metering::change_budget))
         .endpoint_with(endpoints!(states::read_state, states::keep_state), STATE)
         .endpoint_with(endpoints!(tasks::list_messages, tasks::add_message), ALSO_END_USER)
+        .area("events", TASK_EVENTS)
+        .endpoint(endpoints!(events::send_event, events::list_events))
+        .endpoint(endpoints!(events::notify))
+        .endpoint_with(endpoints!(events::callback_url), CALLBACK_URL)
+        .endpoint_with(endpoints!(events::call_back), CALLBACK)
         .area("rules", ALSO_OPERATOR)
         .endpoint(endpoints!(metering::sum_usage))
         .endpoint(endpoints!(rules::list_rules))

@@ -1,6 +1,6 @@
 //! The operator's read access. A GET runs as the resource's owner, found from the resource itself or from `X-Agent-ID`
 //! or `X-User-ID`; a list without an owner covers everybody. Each endpoint thus needs only one visibility rule. The
-//! only writes that this grants are erasures, bulk actions, and those to apps, rules and agents' keys; for others the
+//! only writes that this grants are erasures, bulk actions, events, and those to apps, rules and agents' keys; for others the
 //! operator has separate endpoints.
 
 use std::net::IpAddr;

@@ -320,6 +320,8 @@ async fn prepare(
     let (body, share) = if needs.body == BodyLimit::PerLine && !claims_packing(&head.headers) {
         head.extensions.insert(Handover::new(body));
         (Bytes::new(), None)
+    } else if needs.body == BodyLimit::AsSent {
+        Box::pin(incoming::read_as_sent(app, body, &peer.small_bodies, tenant)).await?
     } else {
         incoming::read(app, &mut head, body, &peer.small_bodies, tenant, needs.body).await?
     };

@@ -74,6 +74,8 @@ pub const TABLES: &[Table] = &[
     table("steps", &[OF_TASK]),
     table("task_logs", &[OF_TASK, WithAccount("task, id", OF_AGENT)]),
     table("answered_questions", &[OF_TASK]),
+    table("task_events", &[OF_TASK]),
+    table("callbacks", &[OF_TASK]),
     table("task_channel_streams", &[OF_TASK]),
     table("task_channel_chunks", &[OF_TASK]),
     table("stalls", &[OF_TASK]),

@@ -20,7 +20,7 @@ type Found = BTreeSet<Damage>;
 /// A column of JSON: its table, its name, what selects the id of its task, and whether its bytes are intact.
 type Document = (&'static str, &'static str, &'static str, fn(&[u8]) -> bool);
 
-const DOCUMENTS: [Document; 19] = [
+const DOCUMENTS: [Document; 20] = [
     ("tasks", "queue", "id", |bytes| serde_json::from_slice::<QueueRecord>(bytes).is_ok()),
     ("work", "state", "id", |bytes| serde_json::from_slice::<Work>(bytes).is_ok()),
     ("conversations", "open_turns", "last_turn", |ids| serde_json::from_slice::<Vec<TaskId>>(ids).is_ok()),
@@ -34,6 +34,7 @@ const DOCUMENTS: [Document; 19] = [
     ("steps", "state", "task", is_json),
     ("steps", "output", "task", is_json),
     ("steps", "result", "task", is_json),
+    ("task_events", "headers", "task", is_json),
     ("tasks", "metadata", "id", is_json),
     ("tasks", "claims", "id", is_json),
     ("tasks", "tags", "id", is_json),

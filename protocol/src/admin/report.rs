@@ -7,6 +7,7 @@ use super::AgentRef;
 use super::stored::TaskRow;
 use crate::base::json::Json;
 use crate::step_records::log::LogLine;
+use crate::tasks::events::view::TaskEvent;
 use crate::tasks::lifecycle::periods::Period;
 use crate::tasks::metering::view::TaskUsage;
 use crate::tasks::questions::Question;
@@ -49,6 +50,10 @@ pub struct TaskReport {
     pub last_seq: u64,
     /// Those that are open.
     pub questions: Vec<Question>,
+    /// The names of the events that it is parked for.
+    pub awaited_events: Vec<String>,
+    /// The newest 100, oldest first, each with the beginning of its body.
+    pub events: Vec<TaskEvent>,
     pub error_reason: Option<String>,
 }
 

@@ -208,6 +208,12 @@ impl Secret {
         Self(format!("st_{}", base62(entropy)))
     }
 
+    /// The secret of a new callback URL from 32 random bytes.
+    #[must_use]
+    pub fn generate_callback(entropy: [u8; 32]) -> Self {
+        Self(format!("cb_{}", base62(entropy)))
+    }
+
     /// Parses a secret from a client; `None` if empty or too long. Strips a `Bearer` prefix, and the whitespace and
     /// quotes that files and copying add.
     #[must_use]

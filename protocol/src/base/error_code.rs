@@ -86,6 +86,7 @@ error_codes! {
     HeldByRule = "held_by_rule", "HELD_BY_RULE", 409, false, "The task may not begin now, because the `rule` of its owner has no room for it.";
     BudgetSpent = "budget_spent", "BUDGET_SPENT", 409, false, "The task may use no more, because its budget or that of a `rule` is spent.";
     TaskNotActive = "task_not_active", "TASK_NOT_ACTIVE", 409, false, "The task is not in a state that allows this; `status` says which it is in.";
+    TaskEnded = "task_ended", "TASK_ENDED", 410, false, "The task has completed or was cancelled, so it takes no more events.";
     HiringNotActive = "hiring_not_active", "HIRING_NOT_ACTIVE", 409, false, "The hiring is not in a state that allows this; `status` says which it is in.";
     SessionExpired = "session_expired", "SESSION_EXPIRED", 409, false, "The negotiation has timed out or reached its limit of offers.";
     SessionNotOpen = "session_not_open", "SESSION_NOT_OPEN", 409, false, "The negotiation has ended; `status` says how.";

@@ -213,6 +213,12 @@ pub struct Limits {
     pub note_chars_max: usize,
     /// Messages about one task or hiring.
     pub notes_per_task_max: usize,
+    /// Bytes of one event's body, together with a callback's headers.
+    pub event_bytes_max: usize,
+    /// Events of one task, with those of the tasks that it retries.
+    pub events_per_task_max: usize,
+    /// Callback URLs of one task.
+    pub callbacks_per_task_max: usize,
     /// Bytes of the metadata of a task or a conversation, as JSON.
     pub task_metadata_bytes_max: usize,
     /// Questions that a worker asks at once.

@@ -24,6 +24,8 @@ text_forms! {
         Sleep = "sleep",
         /// A steering message that the handler took.
         Message = "message",
+        /// A wait for an event from outside.
+        Event = "event",
         /// A wait for the first of several branches.
         Race = "race",
         /// One branch of a race.
@@ -106,6 +108,9 @@ pub struct StepRecord {
     /// The child that it calls.
     #[serde(default, skip_serializing_if = "is_default")]
     pub child: Option<TaskId>,
+    /// The number of the event that it has taken.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub event: Option<u32>,
     /// Whether a replay has passed it over.
     #[serde(default, skip_serializing_if = "is_default")]
     pub left_behind: bool,

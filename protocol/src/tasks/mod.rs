@@ -4,6 +4,7 @@ pub mod bulk;
 pub mod channel;
 pub mod conversations;
 pub mod escrow;
+pub mod events;
 #[doc(hidden)]
 pub mod fixture;
 pub mod hiring;

@@ -253,6 +253,8 @@ pub mod event {
     pub const TASK_REVOKED: &str = "task.revoked";
     /// Tells a worker that has kept its claim of an answer.
     pub const TASK_ANSWERED: &str = "task.answered";
+    /// Tells a task's provider that the task has a new event.
+    pub const TASK_EVENT: &str = "task.event";
     /// Tells the client that a worker claimed its task.
     pub const TASK_CLAIMED: &str = "task.claimed";
     pub const TASK_REQUEUED: &str = "task.requeued";

@@ -15,7 +15,7 @@ use crate::sql::{Failure, Sql, Value, values};
 pub const OUTLINE: &str = "number, revision, kind, status, parent, tries, attempt, started_at, ended_at, began, end_order, child, \
     left_behind, cleanup, name, question";
 /// The columns that follow those in a whole record.
-pub const DOCUMENTS: &str = "error, key, digest, marks, state, output, result";
+pub const DOCUMENTS: &str = "error, key, digest, marks, state, output, result, event";
 
 static UPSERT: LazyLock<String> = LazyLock::new(|| {
     let columns = format!("task, {OUTLINE}, {DOCUMENTS}, bytes");
@@ -55,6 +55,7 @@ fn row_of(task: TaskId, record: &StepRecord) -> Vec<Value<'_>> {
         record.state.as_ref(),
         record.output.as_ref(),
         record.result.as_ref(),
+        record.event,
         record.bytes(),
     ])
 }

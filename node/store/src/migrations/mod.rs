@@ -99,6 +99,7 @@ const STORE: &[Step] = &[
     step!("46_conversation_versions"),
     step!("47_turn_states"),
     step!("48_rules"),
+    step!("49_events"),
     step!("50_schedules"),
 ];
 

@@ -20,7 +20,7 @@ use muster_protocol::tasks::tags::{error_tag_ids, tag_id};
 use muster_protocol::tasks::task::Task;
 use muster_protocol::webhooks::WebhookEvent;
 
-use super::{ledger, outcomes, rules, steps, task_columns, webhooks};
+use super::{events, ledger, outcomes, rules, steps, task_columns, webhooks};
 use crate::logs::journals;
 use crate::sql::{Dialect, Failure, Sql, Writes, values};
 
@@ -152,9 +152,16 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
             if let Some(inheritance) = &job.inheritance {
                 Box::pin(steps::retry::copy(sql, job.id, inheritance)).await?;
             }
+            if let Some(old) = retry_of {
+                Box::pin(events::handover::to_retry(sql, old, job.id)).await?;
+            }
             retried.extend(retry_of.map(|old| Vec::from(values![task.client, old])));
         } else {
             hirings.extend(task.hiring.map(|hiring| Vec::from(values![hiring, task.provider, now])));
+        }
+        let keeps_steps = job.record().is_some_and(|record| record.recorded.is_some());
+        if !keeps_steps && job.effects.iter().any(|effect| matches!(effect, Effect::Reassigned { .. })) {
+            Box::pin(events::handover::drop_callbacks(sql, job.id)).await?;
         }
         if job.effects.contains(&Effect::DeadLetter) {
             dead.push(Vec::from(values![task.client, task.id]));

@@ -11,6 +11,7 @@ pub(crate) mod apps;
 pub mod conversations;
 pub(crate) mod deadlines;
 mod erasure;
+mod events;
 pub(crate) mod figures;
 pub(crate) mod handoffs;
 pub(crate) mod hosted;

@@ -68,6 +68,7 @@ fn read_whole(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
         state: row.cell()?.json_or(SUBSTITUTE, damage),
         output: row.cell()?.json_or(SUBSTITUTE, damage),
         result: row.cell()?.json_or(SUBSTITUTE, damage),
+        event: row.take()?,
         ..outline
     })
 }

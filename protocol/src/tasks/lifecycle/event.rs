@@ -11,6 +11,7 @@ use crate::base::time::Timestamp;
 use crate::step_records::writes::StepWrites;
 use crate::streams::chunk::{NewCheckpoint, ServerPart};
 use crate::tasks::channel::Percent;
+use crate::tasks::events::event::{AwaitedEvents, NewEvent};
 use crate::tasks::metering::amounts::Amounts;
 use crate::tasks::questions::{Answer, AnsweredBy, AnswersRequest, Question, Respondent};
 use crate::tasks::queues::Lane;
@@ -75,6 +76,7 @@ pub struct Wait {
     pub expires_ms: i64,
     pub children: Option<Vec<TaskId>>,
     pub sleep_ms: Option<i64>,
+    pub events: AwaitedEvents,
     pub checkpoint: Option<NewCheckpoint>,
     pub steps: Option<Arc<StepWrites>>,
     /// The time that the task needs from now on.
@@ -93,6 +95,7 @@ impl Wait {
             expires_ms: 7 * DAY_MS,
             children: None,
             sleep_ms: None,
+            events: AwaitedEvents::new(),
             checkpoint: None,
             steps: None,
             needs_ms: None,
@@ -102,8 +105,11 @@ impl Wait {
 
     /// Whether a node that knows no step records would misread it.
     #[must_use]
-    pub const fn needs_records(&self) -> bool {
-        self.steps.is_some() || self.needs_ms.is_some() || self.until_first.is_some()
+    pub fn needs_records(&self) -> bool {
+        self.steps.is_some()
+            || self.needs_ms.is_some()
+            || self.until_first.is_some()
+            || !self.events.is_empty()
     }
 }
 
@@ -142,6 +148,8 @@ pub enum Signal {
     ExpireRuleQuestion,
     /// The budget that has stopped the task has changed.
     Resume,
+    /// The task has a new event of this name.
+    Event(String),
 }
 
 impl Act {
@@ -227,6 +235,8 @@ pub enum Event {
         child: TaskId,
         by: AgentId,
     },
+    /// An event from outside reaches the task. A batch stores it, and the job gets only a [`Signal::Event`].
+    Deliver(Arc<NewEvent>),
     Signal(Signal),
 }
 
@@ -235,6 +245,13 @@ impl Event {
     #[must_use]
     pub fn questions(&self) -> &[Question] {
         if let Self::Call(_, _, Act::Wait(wait)) = self { &wait.questions } else { &[] }
+    }
+
+    /// The events that it parks the task for, if any.
+    #[must_use]
+    pub fn awaited_events(&self) -> Option<&AwaitedEvents> {
+        let Self::Call(_, _, Act::Wait(wait)) = self else { return None };
+        Some(&wait.events).filter(|events| !events.is_empty())
     }
 
     /// The ids of the questions that it asks or answers.
@@ -256,7 +273,9 @@ impl Event {
                 Act::Complete(document) | Act::Fail { error: document, .. } | Act::GiveUp(document),
             ) => document.as_bytes().len(),
             Self::Call(_, _, Act::Wait(wait)) => {
-                Json::of(&(&wait.questions, &wait.checkpoint, &wait.until_first)).as_bytes().len()
+                Json::of(&(&wait.questions, &wait.checkpoint, &wait.until_first, &wait.events))
+                    .as_bytes()
+                    .len()
                     + wait.steps.as_ref().map_or(0, |writes| writes.bytes())
             }
             Self::Answers(request, _) => request.bytes(),
@@ -264,7 +283,7 @@ impl Event {
         }
     }
 
-    /// Whether the event only keeps a claim alive or checks timeouts, which usually leaves the task as it is.
+    /// Whether the event only keeps a claim alive, checks timeouts or is stored beside the task, which usually stays as it is.
     #[must_use]
     pub fn is_upkeep(&self) -> bool {
         match self {
@@ -272,7 +291,8 @@ impl Event {
             | Self::Confirm(..)
             | Self::SocketLost { .. }
             | Self::HolderLost { .. }
-            | Self::Refused(..) => true,
+            | Self::Refused(..)
+            | Self::Deliver(_) => true,
             Self::Call(_, _, Act::Renew(report)) => *report == Report::default(),
             _ => false,
         }

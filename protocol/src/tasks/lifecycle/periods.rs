@@ -61,6 +61,7 @@ impl Period {
             "retry" => "for the next try",
             "input" => "for an answer",
             "tasks" => "for its children",
+            "event" => "for an event",
             "time" => "for its sleep to end",
             "rule" => "for a rule",
             "lease" => "was lost",

@@ -16,6 +16,10 @@ use crate::tasks::metering::budget::BudgetWaits;
 use crate::tasks::questions::{Answer, Question, Respondent, invalid_item};
 use crate::tasks::task::TaskStatus;
 
+/// Why an answer is refused whose question the task has not asked.
+pub const NOT_OPEN: &str = "must be the id of one of the task's questions, and this one is not open yet. \
+    For data that may come before the task waits for it, send an event: POST /api/v1/tasks/{id}/events";
+
 /// A task's place among others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -73,6 +77,8 @@ text_forms! {
         Rule = "rule",
         /// A higher budget for its tree.
         Budget = "budget",
+        /// An event from outside.
+        Event = "event",
     }
 }
 
@@ -116,6 +122,9 @@ pub struct Waits {
     /// The open children that it is parked for.
     pub(super) children: Vec<TaskId>,
     pub(super) sleeps_until: Option<Timestamp>,
+    /// The names of the events that it is parked for.
+    #[serde(skip_serializing_if = "is_default")]
+    pub events: BTreeSet<String>,
     /// Set while the task is parked until any one of its waits has ended.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) first: Option<FirstWake>,
@@ -191,6 +200,7 @@ impl Waits {
         let all = [
             (!self.open.is_empty()).then_some(WaitingFor::Input),
             (!self.children.is_empty()).then_some(WaitingFor::Tasks),
+            (!self.events.is_empty()).then_some(WaitingFor::Event),
             self.sleeps_until.map(|_| WaitingFor::Time),
             self.holding_rule().map(|_| WaitingFor::Rule),
             (!self.budget.stopped.is_empty()).then_some(WaitingFor::Budget),
@@ -246,7 +256,7 @@ impl Waits {
                 _ if status.is_final() => {
                     return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, status.as_str()));
                 }
-                (None, _) => return invalid("question", "must be the id of one of the task's questions"),
+                (None, _) => return invalid("question", NOT_OPEN),
                 (Some(question), _) if !question.admits(by) => {
                     return Err(Refusal::saying(
                         ErrorCode::Forbidden,

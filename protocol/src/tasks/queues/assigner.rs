@@ -1,6 +1,7 @@
 //! Decides a batch: applies its events and assigns jobs to free workers. The store locks and reads the rows that the
 //! assigner asks for, and writes the jobs that it returns.
 
+mod events;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -18,6 +19,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
 use crate::limits::Limit;
 use crate::tasks::escrow::RequestHash;
+use crate::tasks::events::inbox::Inbox;
 use crate::tasks::lifecycle::event::{Act, Event, Signal, Worker};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::state::Phase;
@@ -68,6 +70,8 @@ pub struct Assigner<'a> {
     /// By lane: the workers for which no stored job is left.
     idle: HashMap<Lane, Rotation>,
     pub relations: Relations,
+    /// Of the tasks that get an event from outside, or are parked for one. The store fills it in.
+    pub inboxes: HashMap<TaskId, Inbox>,
     pub admission: Admission<'a>,
     result: BatchResult,
 }
@@ -93,6 +97,7 @@ impl<'a> Assigner<'a> {
             loads: sockets.map(|free| (key(free.worker), free.load)).collect(),
             idle: batch.idle.iter().map(|(lane, workers)| (*lane, rotation(workers))).collect(),
             relations: Relations::default(),
+            inboxes: HashMap::new(),
             admission: Admission::new(rules, batch.now),
             result: BatchResult::default(),
         }
@@ -138,6 +143,9 @@ impl<'a> Assigner<'a> {
     }
 
     fn apply(&mut self, id: TaskId, event: &Event) -> Result<u32, Refusal> {
+        if let Event::Deliver(new) = event {
+            return self.deliver(id, new);
+        }
         if matches!(event, Event::AddChild { child, .. } if self.result.repeated.contains(child)) {
             return Err(ErrorCode::IdempotencyMismatch.into());
         }
@@ -158,7 +166,9 @@ impl<'a> Assigner<'a> {
         job.work.resume(self.batch.serving);
         self.relations.apply(job, event, self.batch)?;
         self.admission.count_claim(job);
-        Ok(job.work.attempt)
+        let attempt = job.work.attempt;
+        self.wake_if_unseen(id, event);
+        Ok(attempt)
     }
 
     /// Checks and counts a claim on a task that the worker has chosen itself.

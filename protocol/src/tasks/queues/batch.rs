@@ -14,6 +14,7 @@ use crate::base::ids::{AgentId, TaskId};
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
 use crate::tasks::conversations::conversation::{NewTurn, Placed};
+use crate::tasks::events::inbox::Delivery;
 use crate::tasks::lifecycle::event::{Event, Worker};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::state::Serving;
@@ -122,6 +123,8 @@ pub struct BatchResult {
     /// Per new turn.
     pub placed: Vec<Result<Placed, Refusal>>,
     pub conversations: ConversationChanges,
+    /// The events from outside that were not refused, in order.
+    pub deliveries: Vec<Delivery>,
     /// The schedules that were fired, as they are now.
     pub fired: Vec<Schedule>,
     /// Per scan: its result, or `None` if no slot was free.

@@ -19,6 +19,7 @@ use crate::step_records::record::StepRecord;
 use crate::step_records::writes::StepWrites;
 use crate::streams::chunk::NewCheckpoint;
 use crate::tasks::channel::Percent;
+use crate::tasks::events::event::{AwaitedEvents, check_awaited};
 use crate::tasks::lifecycle::event::{Act, Report, Wait};
 use crate::tasks::questions::{Question, check_questions};
 use crate::tasks::steps::versions::RecordReader;
@@ -181,6 +182,10 @@ pub struct Release {
     pub tasks: Option<Vec<TaskId>>,
     /// Parks the task for this long, up to 30 days.
     pub sleep_ms: Option<i64>,
+    /// Parks the task until an event of one of these names has come. Each name has the highest number of its events that
+    /// the worker knows of, or 0. If the task has a later one, it wakes at once.
+    #[schema(value_type = Option<Object>)]
+    pub events: Option<AwaitedEvents>,
     /// How long the questions stay open, up to 30 days; 7 days when absent.
     pub expires_ms: Option<i64>,
     /// Any JSON. It arrives with the next claim, as `checkpoint.state`, and the client never sees it.
@@ -208,11 +213,15 @@ impl Release {
         if self.unanswered.as_ref().is_some_and(|ids| ids.len() > limits.questions_per_task_max()) {
             return Err(misfit("unanswered", format!("at most {} ids", limits.questions_per_task_max())));
         }
+        let events = self.events.unwrap_or_default();
+        check_awaited(&events)?;
         // Beside another reason to wait, an empty list means that there are no children to wait for.
-        let is_only_reason = self.sleep_ms.is_none() && self.questions.as_ref().is_none_or(Vec::is_empty);
+        let is_only_reason =
+            self.sleep_ms.is_none() && events.is_empty() && self.questions.as_ref().is_none_or(Vec::is_empty);
         let wait = Wait {
             children: self.tasks.filter(|tasks| is_only_reason || !tasks.is_empty()),
             sleep_ms: within("sleep_ms", self.sleep_ms, DELAY_MS)?,
+            events,
             steps: StepWrites::read(self.records, self.logs, limits)?.map(Arc::new),
             until_first: (self.wake_at_first == Some(true)).then(|| self.unanswered.unwrap_or_default()),
             ..Wait::new(Act::Release { delay_ms: within("delay_ms", self.delay_ms, DELAY_MS)?, message })

@@ -26,8 +26,8 @@ pub(super) const TASK_RENEW: EventEntry = asked(
 );
 pub(super) const TASK_RELEASE: EventEntry = asked(
     event::TASK_RELEASE,
-    "Releases a task without using up a retry. With questions, tasks or sleep_ms it parks the task.",
-    r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"delay_ms":{"type":"integer"},"reason":{"type":"string"},"tasks":{"type":"array","items":{"type":"string","format":"uuid"}},"sleep_ms":{"type":"integer"},"questions":{"type":"array","items":{"type":"object","required":["id","kind"]}},"expires_ms":{"type":"integer"},"checkpoint":{},"records":{"type":"array","items":{"type":"object","required":["number","revision","key","kind","name","status"]}},"logs":{"type":"array","items":{"type":"object","required":["id","at_ms","level","message"]}},"wake_at_first":{"type":"boolean"},"unanswered":{"type":"array","items":{"type":"string"}}}}"#,
+    "Releases a task without using up a retry. With questions, tasks, events or sleep_ms it parks the task.",
+    r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"delay_ms":{"type":"integer"},"reason":{"type":"string"},"tasks":{"type":"array","items":{"type":"string","format":"uuid"}},"sleep_ms":{"type":"integer"},"events":{"type":"object","additionalProperties":{"type":"integer"}},"questions":{"type":"array","items":{"type":"object","required":["id","kind"]}},"expires_ms":{"type":"integer"},"checkpoint":{},"records":{"type":"array","items":{"type":"object","required":["number","revision","key","kind","name","status"]}},"logs":{"type":"array","items":{"type":"object","required":["id","at_ms","level","message"]}},"wake_at_first":{"type":"boolean"},"unanswered":{"type":"array","items":{"type":"string"}}}}"#,
     NOTHING,
 );
 pub(super) const TASK_COMPLETE: EventEntry = asked(
@@ -58,6 +58,11 @@ pub(super) const TASK_ANSWERED: EventEntry = pushed(
     event::TASK_ANSWERED,
     "A question of a task that the agent holds was answered. `answer` is the part in the task's stream, unless that has over 64 KiB.",
     r#"{"type":"object","required":["task_id","question"],"properties":{"task_id":{"type":"string","format":"uuid"},"question":{"type":"string"},"answer":{"type":"object"}}}"#,
+);
+pub(super) const TASK_EVENT: EventEntry = pushed(
+    event::TASK_EVENT,
+    "A task that the agent works on has a new event. `GET /tasks/{id}/events` has it.",
+    r#"{"type":"object","required":["task_id","name"],"properties":{"task_id":{"type":"string","format":"uuid"},"name":{"type":"string"}}}"#,
 );
 pub(super) const TASK_CLAIMED: EventEntry =
     pushed(event::TASK_CLAIMED, "A worker claimed the client's task.", TASK);

@@ -69,6 +69,7 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
         queues::TASK_OFFERED,
         queues::TASK_REVOKED,
         queues::TASK_ANSWERED,
+        queues::TASK_EVENT,
         queues::TASK_CLAIMED,
         queues::TASK_REQUEUED,
         queues::TASK_INPUT_NEEDED,

@@ -158,6 +158,7 @@ pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>
     lock(sql, tasks).await?;
     let weighed = "SELECT id, client_owner, capability, has_chunks, (octet_length(input) + coalesce(octet_length(output), 0)) / 1024
             + coalesce((SELECT sum(1 + bytes / 1024)::bigint FROM steps WHERE task = tasks.id), 0)
+            + coalesce((SELECT sum(1 + coalesce(octet_length(body), 0) / 1024)::bigint FROM task_events WHERE task = tasks.id), 0)
             + CASE WHEN has_chunks THEN coalesce((SELECT last_seq + 1 - first_seq FROM streams WHERE task = tasks.id), 0)
                 + coalesce((SELECT sum(chunks + bytes / 1024)::bigint FROM task_channel_streams WHERE task = tasks.id), 0) ELSE 0 END
         FROM tasks WHERE id = ANY(?1)";

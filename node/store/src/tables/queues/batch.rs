@@ -16,7 +16,7 @@ use super::{keys, workers};
 use crate::logs::journals;
 use crate::sql::{Failure, Sql};
 use crate::tables::jobs::{self, QueueChanges, locks, positions};
-use crate::tables::{conversations, rules, steps, waits};
+use crate::tables::{conversations, events, rules, steps, waits};
 
 /// Fails with `Conflict` if the rules are no longer the stored ones.
 pub async fn apply(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<BatchResult, Failure> {
@@ -28,6 +28,7 @@ pub async fn apply(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bat
     let with_parts = with_parts.map(|job| job.id).collect();
     Box::pin(journals::detach(sql, with_parts)).await?;
     Box::pin(steps::batch::write(sql, batch, &mut jobs)).await?;
+    Box::pin(events::batch::write(sql, &result.deliveries, batch.now)).await?;
     for job in &mut jobs {
         waits::save(sql, job, batch.now).await?;
     }
@@ -67,8 +68,10 @@ async fn decide(
     )
     .await?;
     Box::pin(steps::batch::read(sql, batch, &mut jobs)).await?;
+    let inboxes = Box::pin(events::batch::read(sql, batch, &jobs)).await?;
     let mut assigner = Assigner::new(batch, rules, candidates, claims);
     assigner.skip_repeated(taken_keys);
+    assigner.inboxes = inboxes;
     apply_events(sql, batch, &mut assigner, jobs).await?;
     assigner.want_allowances_after_events();
     if batch.has_due_allowances {

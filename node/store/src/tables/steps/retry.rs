@@ -7,7 +7,7 @@ use muster_protocol::tasks::steps::retry::Inheritance;
 use crate::sql::{Failure, Sql, Value};
 
 const COPIED: &str = "number, revision, kind, status, parent, tries, started_at, ended_at, began, end_order, child, former_child, \
-    left_behind, cleanup, bytes, name, question, key, error, digest, state, output, result";
+    left_behind, cleanup, bytes, name, question, key, error, digest, state, output, result, event";
 
 fn numbers(list: &[u32]) -> Value<'static> {
     Value::Ints(list.iter().copied().map(i64::from).collect())
@@ -26,7 +26,7 @@ pub async fn copy(sql: &Sql<'_>, task: TaskId, inheritance: &Inheritance) -> Res
     let reopen = "UPDATE steps SET status = 'pending', tries = 0, ended_at = NULL, end_order = NULL, output = NULL, result = NULL,
             former_child = CASE WHEN child IS NULL OR child = former_child THEN former_child
                 WHEN NOT EXISTS (SELECT 1 FROM tasks c WHERE c.id = steps.child AND coalesce(c.parent, c.id) <> ?2) THEN child END,
-            child = NULL
+            child = NULL, event = NULL
         WHERE task = ?1 AND number = ANY(?3)";
     sql.execute(reopen, &[task.into(), (*from).into(), numbers(reopened)]).await.map(drop)
 }

@@ -41,6 +41,8 @@ fn task_bytes() -> String {
         ("state", "worker_checkpoints"),
         ("message", "task_logs"),
         ("step", "task_usage"),
+        ("headers, body", "task_events"),
+        ("name", "callbacks"),
         ("parts", "turn_parts"),
         ("delta", "turn_states"),
         ("context", "handoffs"),
@@ -194,7 +196,8 @@ pub async fn of_end_user(store: &SqlStore, client: AgentId, name: &str) -> Store
 async fn sent_by(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
     let messages =
         Rows { table: "messages", by: "from_agent", value: agent.clone(), key: "seq", first: Value::Int(0) };
-    let schedules = Rows { table: "schedules", by: "client", value: agent.clone(), key: "id", first: FIRST_ID };
+    let schedules =
+        Rows { table: "schedules", by: "client", value: agent.clone(), key: "id", first: FIRST_ID };
     let negotiations =
         Rows { table: "negotiations", by: "client", value: agent, key: "listed_as", first: FIRST_ID };
     let agreement = total("document", "agreements WHERE negotiation = negotiations.id");

@@ -67,10 +67,12 @@ impl Step<'_> {
         let waits = &mut self.work.waits;
         waits.children = self.work.children.iter().copied().filter(|child| awaited.contains(child)).collect();
         waits.sleeps_until = wait.sleep_ms.map(|ms| self.now.plus_ms(ms));
+        waits.events = wait.events.keys().cloned().collect();
         waits.first = Some(FirstWake { children: awaited.len(), at: None });
         let has_ended =
             waits.children.len() < awaited.len() || questions.iter().any(|id| waits.question(id).is_none());
-        let is_endless = awaited.is_empty() && wait.sleep_ms.is_none() && !waits.is_asking();
+        let is_endless =
+            awaited.is_empty() && wait.sleep_ms.is_none() && wait.events.is_empty() && !waits.is_asking();
         if has_ended || is_endless || waits.is_resumed || wait.sleep_ms == Some(0) {
             self.wake();
         }

@@ -76,7 +76,10 @@ impl Step<'_> {
             self.withdraw_questions(writes);
         }
         self.make_time(wait);
-        let has_reason = !wait.questions.is_empty() || wait.children.is_some() || wait.sleep_ms.is_some();
+        let has_reason = !wait.questions.is_empty()
+            || wait.children.is_some()
+            || wait.sleep_ms.is_some()
+            || !wait.events.is_empty();
         let parks = has_reason && matches!(wait.act, Act::Release { .. });
         if parks && wait.until_first.is_none() {
             self.write_step();
@@ -97,6 +100,7 @@ impl Step<'_> {
             |child: &TaskId| wait.children.as_ref().is_some_and(|awaited| awaited.contains(child));
         self.work.waits.children = self.work.children.iter().copied().filter(is_awaited).collect();
         self.work.waits.sleeps_until = wait.sleep_ms.map(|ms| self.now.plus_ms(ms));
+        self.work.waits.events = wait.events.keys().cloned().collect();
         if was_answered
             || wait.sleep_ms == Some(0)
             || wait.children.is_some() && self.work.waits.children.is_empty()
@@ -149,6 +153,7 @@ impl Step<'_> {
         if self.work.phase == Phase::Parked {
             self.work.phase = Phase::Queued;
             self.work.waits.children.clear();
+            self.work.waits.events.clear();
             self.work.waits.sleeps_until = None;
             self.work.waits.first = None;
             self.effects.push(Effect::Woken);
@@ -179,6 +184,7 @@ impl Step<'_> {
         waits.open.clear();
         waits.asking.clear();
         waits.children.clear();
+        waits.events.clear();
         waits.sleeps_until = None;
         waits.first = None;
     }
@@ -291,6 +297,11 @@ impl Step<'_> {
                 }
             }
             Signal::Resume => self.resume(),
+            Signal::Event(name) => {
+                if waits.events.contains(name) {
+                    self.wake();
+                }
+            }
             Signal::ChildEnded(child, has_completed) => self.child_ended(*child, *has_completed),
             Signal::DescendantAsks(task, true) => _ = waits.asking.insert(*task),
             Signal::DescendantAsks(task, false) => _ = waits.asking.remove(task),

@@ -1,0 +1,72 @@
+//! `muster notify`: sends an event to one task, or to all with some tags.
+
+use clap::{ArgGroup, Args};
+use http::Method;
+use muster_platform::system_clock;
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::text::hex;
+use serde_json::{Value, json};
+
+use super::lists::tags_of;
+use super::{RunError, Server, name_and_value, output, print, task};
+
+#[derive(Args)]
+#[command(group(ArgGroup::new("recipients").required(true)))]
+pub(super) struct Arguments {
+    /// Name of the event.
+    name: String,
+    /// JSON, or a text.
+    body: Option<String>,
+    /// Id of the task that gets it.
+    #[arg(long, group = "recipients", value_name = "ID", value_parser = task::task_id)]
+    task: Option<TaskId>,
+    /// Sends it to the open and the failed tasks with this tag. With several, a task needs all.
+    #[arg(long, group = "recipients", value_name = "NAME=VALUE", value_parser = name_and_value)]
+    tag: Vec<(String, String)>,
+    /// A task takes one event of this name under each key, so the command is safe to repeat.
+    #[arg(long)]
+    key: Option<String>,
+    #[command(flatten)]
+    server: Server,
+}
+
+fn read_body(typed: String) -> Result<Value, RunError> {
+    match serde_json::from_str(&typed) {
+        Ok(body) => Ok(body),
+        Err(error) if typed.trim_start().starts_with(['{', '[']) => {
+            Err(format!("the body is not valid JSON: {error}").into())
+        }
+        Err(_) => Ok(Value::String(typed)),
+    }
+}
+
+pub(super) async fn run(Arguments { name, body, task, tag, key, server }: Arguments) -> Result<(), RunError> {
+    let body = body.map(read_body).transpose()?;
+    let key = key.unwrap_or_else(|| hex(&system_clock::environment().random::<16>()));
+    let mut request = json!({ "name": name, "body": body, "key": key });
+    let client = server.client()?;
+    if let Some(task) = task {
+        let receipt =
+            client.send(Method::POST, &format!("/api/v1/tasks/{task}/events"), Some(&request)).await?;
+        let done = if receipt["existed"] == true { "Already sent" } else { "Sent" };
+        print(&format!("{done} to task {}", output::text(&receipt["task_id"])));
+        return Ok(());
+    }
+    request["tags"] = Value::Object(tags_of(&tag)?);
+    let (mut reached, mut refused) = (0, 0);
+    loop {
+        let mut result = client.send(Method::POST, "/api/v1/events", Some(&request)).await?;
+        for refusal in result["refused"].as_array().into_iter().flatten() {
+            let [task, message] = ["task_id", "message"].map(|field| output::text(&refusal[field]));
+            output::note(&format!("{task}: {message}"));
+            refused += 1;
+        }
+        reached += result["tasks"].as_u64().unwrap_or(0);
+        request["cursor"] = result["cursor"].take();
+        if request["cursor"].is_null() {
+            break;
+        }
+    }
+    print(&format!("Tasks that have the event: {reached}"));
+    if refused == 0 { Ok(()) } else { Err(format!("tasks that have refused it: {refused}").into()) }
+}

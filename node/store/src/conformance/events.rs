@@ -1,0 +1,158 @@
+//! Tasks' events and callback URLs.
+
+use std::sync::Arc;
+
+use futures_util::future::{join, join_all};
+use muster_actors::ports::store::{EventFilter, Recipients, Store, StoreError};
+use muster_protocol::agents::account::Secret;
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
+use muster_protocol::limits::Limits;
+use muster_protocol::step_records::record::{StepKind, StepRecord};
+use muster_protocol::step_records::writes::StepWrites;
+use muster_protocol::tasks::events::event::{Callback, NewEvent};
+use muster_protocol::tasks::events::inbox::Arrival;
+use muster_protocol::tasks::fixture::TaskBuilder;
+use muster_protocol::tasks::lifecycle::event::{Act, Event, Report, Wait, Worker};
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::queues::batch::{Batch, BatchResult};
+use muster_protocol::tasks::queues::position::START;
+use muster_protocol::tasks::queues::request::Release;
+use muster_protocol::tasks::tags::Tags;
+use muster_protocol::tasks::task::{Task, TaskRequest};
+
+use super::{add_agent, at, entropy, user};
+
+/// A client and a worker of one owner.
+struct Orders<'a> {
+    store: &'a dyn Store,
+    client: Agent,
+    worker: Worker,
+}
+
+fn id(n: u8) -> TaskId {
+    TaskId::new(at(n.into()), entropy(n))
+}
+
+fn tags() -> Tags {
+    Tags::from_iter([("order".to_owned(), "7".to_owned())])
+}
+
+fn paid(key: &str) -> NewEvent {
+    NewEvent::sent("paid".into(), Some(Json::of(key)), Some(key), &Limits::default()).unwrap()
+}
+
+impl<'a> Orders<'a> {
+    async fn new(store: &'a dyn Store) -> Self {
+        store.create_user(user(1)).await.unwrap();
+        let client = add_agent(store, 1, Some(user(1).id)).await;
+        let worker = Worker { agent: add_agent(store, 2, Some(user(1).id)).await.id, socket: None };
+        Self { store, client, worker }
+    }
+
+    async fn apply(&self, n: u8, event: Event) -> BatchResult {
+        let batch =
+            Batch { now: at(1_000), claims_max: 100, events: vec![(id(n), event)], ..Batch::default() };
+        let result = self.store.apply_batch(Arc::new(batch)).await.unwrap();
+        assert!(result.answers[0].is_ok(), "{:?}", result.answers);
+        result
+    }
+
+    async fn add_claimed(&self, n: u8, retry_of: Option<u8>) {
+        let builder = TaskBuilder::new(id(n), self.client.id).owned_by(self.client.owner).created_at(at(0));
+        let mut task = Task { tags: tags(), ..builder.queued(&TaskRequest::default()).unwrap() };
+        task.queue.as_mut().unwrap().retry_of = retry_of.map(id);
+        self.store.queue_task(Box::new(Job::new_task(Arc::new(task))), START.0).await.unwrap();
+        self.apply(n, Event::Claim(self.worker, None)).await;
+    }
+
+    async fn release(&self, n: u8, release: Release) {
+        let (_, act) = release.read(&Limits::default()).unwrap();
+        self.apply(n, Event::Call(self.worker, Some(1), act)).await;
+    }
+
+    async fn fail(&self, n: u8) {
+        self.apply(n, Event::Call(self.worker, Some(1), Act::GiveUp(Json::empty_object()))).await;
+    }
+
+    async fn deliver(&self, n: u8, event: NewEvent) -> Arrival {
+        self.apply(n, Event::Deliver(Arc::new(event))).await.deliveries[0].arrival
+    }
+
+    async fn untaken(&self, n: u8) -> Vec<(u32, Vec<u8>)> {
+        let filter = EventFilter { name: Some("paid".into()), after: 0, only_untaken: true };
+        let events = self.store.task_events(id(n), filter).await.unwrap();
+        events.into_iter().map(|event| (event.number, event.body)).collect()
+    }
+}
+
+pub async fn an_event_wakes_its_task_whichever_of_it_and_the_parking_is_first(store: &dyn Store) {
+    let orders = Orders::new(store).await;
+    for n in 1..=12 {
+        orders.add_claimed(n, None).await;
+        let events = Some([("paid".to_owned(), 0)].into());
+        let parking = orders.release(n, Release { events, wake_at_first: Some(true), ..Release::default() });
+        let delivering = orders.deliver(n, paid("a"));
+        match n {
+            1 => {
+                parking.await;
+                assert!(store.task(id(n)).await.unwrap().is_withheld());
+                delivering.await;
+            }
+            2 => {
+                delivering.await;
+                parking.await;
+            }
+            _ => _ = join(parking, delivering).await,
+        }
+        assert!(!store.task(id(n)).await.unwrap().is_withheld(), "{n}");
+    }
+}
+
+pub async fn events_at_once_are_numbered_without_a_gap_and_once_for_each_key(store: &dyn Store) {
+    let orders = Orders::new(store).await;
+    orders.add_claimed(1, None).await;
+    let arrivals = join_all((0..12).map(|n| orders.deliver(1, paid(&(n % 4).to_string())))).await;
+    assert_eq!(arrivals.iter().filter(|arrival| matches!(arrival, Arrival::New(_))).count(), 4);
+    for body in [Vec::new(), vec![0xFF, 0, 0xFE]] {
+        let callback = Callback { body: body.clone(), ..Callback::default() };
+        orders.deliver(1, NewEvent::callback("paid".into(), callback, &Limits::default()).unwrap()).await;
+        assert_eq!(orders.untaken(1).await.pop().unwrap().1, body);
+        assert_eq!(store.event_previews(id(1), 1).await.unwrap()[0].body, body);
+    }
+    let all = store.task_events(id(1), EventFilter::default()).await.unwrap();
+    assert_eq!(all.iter().map(|event| event.number).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6]);
+}
+
+pub async fn urls_keys_and_untaken_events_follow_a_retry(store: &dyn Store) {
+    let orders = Orders::new(store).await;
+    orders.add_claimed(1, None).await;
+    let secret_of = |n, name: &str, random: u8| {
+        store.callback_secret(id(n), name.into(), Secret::generate_callback([random; 32]), 1)
+    };
+    let secret = secret_of(1, "paid", 1).await.unwrap();
+    assert_eq!(secret_of(1, "shipped", 2).await, Err(StoreError::LimitReached));
+    orders.deliver(1, paid("a")).await;
+    let taking =
+        StepRecord { number: 1, revision: 1, kind: StepKind::Event, event: Some(1), ..StepRecord::default() };
+    let steps = Some(Arc::new(StepWrites { records: vec![taking], logs: Vec::new() }));
+    let renewal = Wait { steps, ..Wait::new(Act::Renew(Report::default())) };
+    orders.apply(1, Event::Call(orders.worker, Some(1), Act::Wait(Box::new(renewal)))).await;
+    orders.fail(1).await;
+    assert_eq!(orders.deliver(1, paid("b")).await, Arrival::New(2));
+
+    orders.add_claimed(2, Some(1)).await;
+    orders.fail(2).await;
+    assert_eq!(orders.deliver(2, paid("c")).await, Arrival::New(3));
+    // A second retry of the first task takes over from the one that has failed.
+    orders.add_claimed(3, Some(1)).await;
+    assert_eq!(orders.untaken(3).await, [(2, br#""b""#.to_vec()), (3, br#""c""#.to_vec())]);
+    assert_eq!(orders.deliver(1, paid("d")).await, Arrival::ForRetry(id(3)));
+    assert_eq!(orders.deliver(3, paid("a")).await, Arrival::Repeated(1));
+    assert_eq!(secret_of(3, "paid", 3).await.as_ref(), Ok(&secret));
+    assert_eq!(store.callback_target(secret).await, Ok((id(3), "paid".to_owned())));
+    let owner = orders.client.owner;
+    let recipients = Recipients { client: Some(orders.client.id), owner, tags: tags() };
+    assert_eq!(store.event_recipients(recipients, [0; 16], 10).await, Ok(vec![(id(3), owner)]));
+}

@@ -1,0 +1,183 @@
+//! One event, and the requests that bring one.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::limit;
+use crate::limits::{Limits, check_document};
+use crate::tasks::queues::id_of;
+use crate::tasks::tags::Tags;
+
+const NAME_CHARS_MAX: usize = 128;
+/// The names that a parked task waits for. Its record holds them.
+const AWAITED_MAX: usize = 1_000;
+
+/// They concern one hop of a request, or belong to this server's origin.
+const DROPPED_HEADERS: [&str; 11] = [
+    "connection",
+    "cookie",
+    "expect",
+    "http2-settings",
+    "keep-alive",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
+
+/// What is kept of the key by which a repeated event is recognised.
+pub type EventKey = [u8; 16];
+
+/// By an event's name, the highest number of that name which a worker knows of.
+pub type AwaitedEvents = BTreeMap<String, u32>;
+
+pub fn check_name(name: &str, field: &'static str) -> Result<(), Refusal> {
+    let is_plain = !name.contains(char::is_control) && name == name.trim();
+    if is_plain && (1..=NAME_CHARS_MAX).contains(&name.chars().count()) {
+        return Ok(());
+    }
+    let message = format!(
+        "an event's name has 1 to {NAME_CHARS_MAX} characters, no control character and no blank at its ends"
+    );
+    Err(Refusal::field(ErrorCode::InvalidPayload, field, message))
+}
+
+pub fn check_awaited(awaited: &AwaitedEvents) -> Result<(), Refusal> {
+    if awaited.len() > AWAITED_MAX {
+        let message = format!("must have at most {AWAITED_MAX} names");
+        return Err(Refusal::field(ErrorCode::InvalidPayload, "events", message));
+    }
+    awaited.keys().try_for_each(|name| check_name(name, "events"))
+}
+
+/// An event on its way to one task or many.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewEvent {
+    pub name: String,
+    pub key: Option<EventKey>,
+    /// A client's JSON, or the bytes that came to a callback URL.
+    pub body: Vec<u8>,
+    /// Only of a callback: an object of texts.
+    pub headers: Option<Json>,
+}
+
+/// A callback's sender cannot use up the keys of the task's client, nor one name those of another.
+fn key_of(source: &[u8], name: &str, key: Option<&str>) -> Option<EventKey> {
+    let name = id_of(&[name.as_bytes()]);
+    key.filter(|key| !key.is_empty()).map(|key| id_of(&[source, &name, key.as_bytes()]))
+}
+
+impl NewEvent {
+    /// An event from a task's client.
+    pub fn sent(
+        name: String,
+        body: Option<Json>,
+        key: Option<&str>,
+        limits: &Limits,
+    ) -> Result<Self, Refusal> {
+        check_name(&name, "name")?;
+        let body = body.unwrap_or_else(Json::null);
+        check_document(&body, "body", limit!(limits, event_bytes_max))?;
+        Ok(Self { key: key_of(b"sent", &name, key), name, body: body.as_bytes().to_vec(), headers: None })
+    }
+
+    /// A request to a callback URL. The names of `headers` are in lower case.
+    pub fn callback(
+        name: String,
+        Callback { body, headers, key }: Callback,
+        limits: &Limits,
+    ) -> Result<Self, Refusal> {
+        let mut kept: BTreeMap<String, String> = BTreeMap::new();
+        for (header, value) in headers {
+            if !DROPPED_HEADERS.contains(&header.as_str()) {
+                kept.entry(header).and_modify(|all| *all = format!("{all}, {value}")).or_insert(value);
+            }
+        }
+        // The sender's own id comes first: a proxy may give each try another `Idempotency-Key`.
+        let own_id = kept.get("webhook-id").filter(|id| !id.is_empty());
+        let key = key_of(b"callback", &name, own_id.or(key.as_ref()).map(String::as_str));
+        let event = Self { name, key, body, headers: Some(Json::of(&kept)) };
+        let limit = limit!(limits, event_bytes_max);
+        if event.bytes() > limit.value {
+            return Err(limit.refusal(ErrorCode::PayloadTooLarge));
+        }
+        Ok(event)
+    }
+
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.body.len() + self.headers.as_ref().map_or(0, |headers| headers.as_bytes().len())
+    }
+}
+
+/// What a request to a callback URL has brought.
+#[derive(Default)]
+pub struct Callback {
+    pub body: Vec<u8>,
+    pub headers: Vec<(String, String)>,
+    /// Its `Idempotency-Key`.
+    pub key: Option<String>,
+}
+
+/// An event as its task has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredEvent {
+    /// From 1, across all names.
+    pub number: u32,
+    pub name: String,
+    pub at: Timestamp,
+    /// Whether a step record has taken it.
+    pub is_taken: bool,
+    pub headers: Option<Json>,
+    pub body: Vec<u8>,
+}
+
+/// An event for one task.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+pub struct EventRequest {
+    pub name: String,
+    /// Any JSON.
+    pub body: Option<Json>,
+    /// A task takes one event of a name under each key. `Idempotency-Key` does the same.
+    pub key: Option<String>,
+}
+
+/// An event for all tasks with some tags.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+pub struct NotifyRequest {
+    /// A task needs all of them. They may include `capability`, `user` and `conversation`.
+    pub tags: Tags,
+    pub name: String,
+    /// Any JSON.
+    pub body: Option<Json>,
+    /// A task takes one event of a name under each key. `Idempotency-Key` does the same.
+    pub key: Option<String>,
+    /// The `cursor` of the previous answer.
+    pub cursor: Option<String>,
+}
+
+impl NotifyRequest {
+    pub fn check_tags(&self) -> Result<(), Refusal> {
+        if self.tags.is_empty() {
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "tags",
+                "is empty: this would reach all tasks",
+            ));
+        }
+        self.tags.check_wanted("tags")
+    }
+}
+
+/// Asks for a task's callback URL.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+pub struct CallbackUrlRequest {
+    /// The name of the events that requests to the URL become.
+    pub name: String,
+}

@@ -1,0 +1,13 @@
+//! Events: named data from outside, which is kept for a task and wakes it if it waits for that name.
+//!
+//! The server numbers a task's events and keeps them. Its worker decides which operation takes which event, and notes that
+//! number in the operation's step record. So an event is taken exactly if that record is stored.
+//!
+//! # Layout
+//! * [`event`]: one event, and the requests that bring one; [`inbox`]: whether a task takes it; [`view`]: what callers see
+
+pub mod event;
+pub mod inbox;
+#[cfg(test)]
+mod tests;
+pub mod view;

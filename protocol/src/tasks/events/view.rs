@@ -1,0 +1,86 @@
+//! Events as their senders, their workers and people see them.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::Serialize;
+
+use super::event::StoredEvent;
+use crate::base::ids::TaskId;
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::tasks::bulk::BulkRefusal;
+
+/// An event of a task.
+#[derive(Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub struct TaskEvent {
+    /// From 1, across all names.
+    pub number: u32,
+    pub name: String,
+    pub at: Timestamp,
+    /// Whether a step record has taken it.
+    pub taken: bool,
+    /// Whether it came to a callback URL. Its body and headers are then only for the worker's side.
+    pub callback: bool,
+    /// The body, if it is UTF-8. That of a client's event is JSON.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
+    /// Any other body.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub base64: Option<String>,
+    /// A callback's headers, by their names in lower case.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub headers: Option<Json>,
+}
+
+impl TaskEvent {
+    /// A callback may hold the worker's secrets, as a step's result may.
+    #[must_use]
+    pub fn of(event: StoredEvent, may_see_callbacks: bool) -> Self {
+        let StoredEvent { number, name, at, is_taken, headers, body } = event;
+        let callback = headers.is_some();
+        let is_shown = may_see_callbacks || !callback;
+        let (text, base64) = match String::from_utf8(body) {
+            _ if !is_shown => (None, None),
+            Ok(text) => (Some(text), None),
+            Err(binary) => (None, Some(STANDARD.encode(binary.as_bytes()))),
+        };
+        Self {
+            number,
+            name,
+            at,
+            taken: is_taken,
+            callback,
+            text,
+            base64,
+            headers: headers.filter(|_| is_shown),
+        }
+    }
+
+    /// For people: the beginning of a body as text, which may end within a character, and no headers.
+    #[must_use]
+    pub fn preview(event: StoredEvent, may_see_callbacks: bool) -> Self {
+        let body = String::from_utf8_lossy(&event.body).into_owned().into_bytes();
+        Self { headers: None, ..Self::of(StoredEvent { body, ..event }, may_see_callbacks) }
+    }
+}
+
+/// Says that an event is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub struct EventReceipt {
+    /// The task that has it, which is the retry of a task that has one.
+    pub task_id: TaskId,
+    pub number: u32,
+    /// True if its key was known. The event is the earlier one, whatever the request says.
+    pub existed: bool,
+}
+
+/// What one request has done.
+#[derive(Debug, Default, Serialize, utoipa::ToSchema)]
+pub struct NotifyResult {
+    /// The tasks that have the event now, also from an earlier request with its key.
+    pub tasks: usize,
+    pub refused: Vec<BulkRefusal>,
+    /// Send the request again with it, until it is null.
+    pub cursor: Option<String>,
+}
