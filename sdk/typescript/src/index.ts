@@ -32,6 +32,7 @@ export { SqlError } from "./hosted/sql/database.js";
 export type { CallOptions, MapOptions, MapResult } from "./worker/calls.js";
 export type { Handler, HandlerOptions, TypedHandler } from "./worker/consumer.js";
 export { Fatal, Interrupted, Retry, RetryLater, TimedOut } from "./worker/errors.js";
+export type { TaskEvent } from "./worker/events.js";
 export type { StepOptions } from "./worker/steps.js";
 export type { QuestionOptions, WorkerTask } from "./worker/task.js";
 export { Worker, type WorkerOptions } from "./worker/worker.js";

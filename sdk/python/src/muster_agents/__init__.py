@@ -16,6 +16,7 @@ from ._errors import (
     Unauthorized,
     Unavailable,
 )
+from ._events import Event
 from ._history import History
 from ._options import SubmitOptions, TaskOptions, TurnOptions
 from ._parts import (
@@ -55,6 +56,7 @@ __all__ = [
     "Conflict",
     "Conversation",
     "DataPart",
+    "Event",
     "Fatal",
     "FilePart",
     "History",

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from ._api import Api, path_of
 from ._children import Children
 from ._errors import Fatal, MusterError, ReplayDiverged
+from ._inboxes import Inboxes
 from ._notifier import Notifier
 from ._outcomes import Outcomes
 from ._records import Record, state_of
@@ -73,6 +74,7 @@ class Attempt:
         self.replay = Replay([], None, self.number, now_ms)
         self.outcomes = Outcomes(self)
         self.children = Children(self)
+        self.inboxes = Inboxes()
         self.question_ids: set[str | None] = set()
         # By a question's name, the number that its newest id ends with.
         self.last_suffixes: dict[str, int] = {}
@@ -123,6 +125,7 @@ class Attempt:
         if first or checkpoint:
             records = await self.outcomes.read_records(first) if first else []
             self.replay = Replay(records, checkpoint and checkpoint["state"], self.number, now_ms)
+            self.inboxes.restore(self.replay.records)
             for record in self.replay.records.all():
                 self.question_ids |= {record.get("question"), *state_of(record).get("former_ids", ())}
                 self.message_ids.add(state_of(record).get("message"))
@@ -221,7 +224,11 @@ class Attempt:
 
     def aborted(self, scopes: Iterable[Scope]) -> None:
         """Ends operations that have lost a race or whose try is over."""
-        self.wake(*scopes)
+        for scope in scopes:
+            # At once, so that an event is given back in the commit of the race's winner.
+            if scope.operation.kind == "event":
+                self.wake(*self.inboxes.withdraw(scope, self.replay.records))
+            self.wake(scope)
         self._let_others_go_on()
 
     async def until(self, scope: Scope, condition: Callable[[], object]) -> None:

@@ -129,7 +129,7 @@ class CheckAttempt(Attempt):
         try:
             async with super().operation(operation, within) as (scope, record):
                 # Questions and calls go on as far as `wait`, since they first compare themselves with their records.
-                needs_stop = has_function(scope) or operation.kind == "sleep"
+                needs_stop = has_function(scope) or operation.kind in ("sleep", "event")
                 if needs_stop and not is_finished(record) and not self._may_pass(scope):
                     await self._stop(scope, Wait())
                 yield scope, record

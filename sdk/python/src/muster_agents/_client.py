@@ -146,6 +146,10 @@ class AsyncTaskHandle(Generic[Output]):
         body = {"content": text, "idempotency_key": uuid.uuid4().hex}
         await self._api.request("POST", f"{self._path}/messages", body)
 
+    async def notify(self, name: str, body: Any = None, *, key: str | None = None) -> None:
+        """Sends it an event, which is kept until its handler receives it. It takes one of a name under each `key`."""
+        await self._api.request("POST", f"{self._path}/events", _selection.event_request(name, body, key))
+
     async def cancel(self, *, descendants: bool = False) -> None:
         """With `descendants`, also every open task below a child that has completed."""
         body = without_none(descendants=descendants or None, idempotency_key=uuid.uuid4().hex)
@@ -318,6 +322,13 @@ class AsyncClient:
         """
         request = {"action": action, "question": question, **({} if value is ... else {"value": value})}
         return await _selection.bulk(self._api, request, filter, dry_run, on_progress)
+
+    async def notify(self, tags: Tags, name: str, body: Any = None, *, key: str | None = None) -> int:
+        """Sends an event to this client's tasks with these tags that are open or await a retry, and counts them.
+
+        With a `key` it is safe to repeat. Raises `Conflict` at its end if a task has refused the event.
+        """
+        return await _selection.notify(self._api, tags, _selection.event_request(name, body, key))
 
     async def rule(self, name: str, **rule: Unpack[Rule]) -> Object:
         """Creates or replaces a rule of this client's owner. Returns it with its use."""

@@ -86,6 +86,7 @@ class Consumer:
         for attempt in held:
             attempt.outcomes.note_messages()
             attempt.outcomes.refresh_soon()
+            attempt.wake(*attempt.inboxes.note_news())
             if attempt.task["id"] in lost:
                 attempt.end(is_lost=True)
 
@@ -116,6 +117,9 @@ class Consumer:
                 self._revoke(task_id, number)
             case "task.answered", {"task_id": task_id, "question": question} if task_id in self._by_task:
                 self._by_task[task_id].outcomes.answered(question, payload.get("answer"))
+            case "task.event", {"task_id": task_id, "name": name} if task_id in self._by_task:
+                attempt = self._by_task[task_id]
+                attempt.wake(*attempt.inboxes.note_news(name))
             case "task.completed" | "task.failed" | "task.cancelled", {
                 "task": {"parent_task_id": parent} as child
             } if parent in self._by_task:

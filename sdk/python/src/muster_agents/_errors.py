@@ -77,7 +77,7 @@ class RetryLater(Retry):
 
 
 class TimedOut(TimeoutError):
-    """A try of a step, or an attempt of the handler, took longer than its timeout."""
+    """A try of a step, an attempt of the handler or the wait for an event took longer than its timeout."""
 
 
 class ReplayDiverged(Fatal):
@@ -118,4 +118,6 @@ def error_class(status: int, code: str) -> type[MusterError]:
         status in (408, 429) or status >= 500 or code == "idempotency_pending"
     ) and code != "agent_unavailable":
         return Unavailable
+    if code == "task_ended":
+        return Conflict
     return {401: Unauthorized, 403: Unauthorized, 404: NotFound, 409: Conflict}.get(status, InvalidRequest)

@@ -61,6 +61,7 @@ async def race(attempt: Attempt, id: str | None, branches: Mapping[str, Work]) -
         async def withdraw() -> None:
             attempt.raise_if_ended(scope)
             if is_new:
+                attempt.wake(*attempt.inboxes.withdraw_inside(scope.key, replay.records))
                 replay.withdraw_inside(scope.key)
             if is_new and replay.records.has_pending:
                 await attempt.save(scope)

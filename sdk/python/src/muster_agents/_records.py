@@ -4,7 +4,7 @@ The server's manual describes a record's fields. Only the library reads its `sta
 
     tagged, as_text       how `result` is encoded
     unordered, repeated   what `Namesakes` knew when the record was written
-    until                 the end of a sleep or a backoff
+    until                 the end of a sleep, a backoff or the wait for an event
     failures, exhausted   the tries that count against a step's own retries, and whether those are used up
     thrown                the copy of a step's exception, as JSON text
     final                 how many items of a failed step's `output` a `step` part had made final

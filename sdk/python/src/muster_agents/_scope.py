@@ -14,6 +14,8 @@ class Wait:
     """What an operation waits for. One with no field waits for its child to be created."""
 
     question: str | None = None
+    # The name of an event.
+    event: str | None = None
     children: Iterable[str] = ()
     until: int | None = None
     is_backoff: bool = False

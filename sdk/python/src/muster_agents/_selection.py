@@ -1,11 +1,14 @@
-"""Finds tasks by a filter, and retries, cancels or answers all of them."""
+"""Finds tasks by a filter, and retries, cancels, answers or notifies all of them."""
 
+import uuid
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal, TypedDict
 
 from ._api import Api
+from ._encoding import to_json
+from ._errors import Conflict
 from ._options import Tags
 from ._values import Object, as_text
 
@@ -72,3 +75,24 @@ async def bulk(
         request["cursor"] = page["cursor"]
         if not page["cursor"]:
             return result
+
+
+def event_request(name: str, body: Any, key: str | None) -> Object:
+    """Without a key of the caller's, a random one makes the library's own repeats safe."""
+    return {"name": name, "body": to_json(body), "key": key or uuid.uuid4().hex}
+
+
+async def notify(api: Api, tags: Tags, event: Object) -> int:
+    request = {**event, "tags": to_json(dict(tags))}
+    count, refused = 0, []
+    while True:
+        page = await api.request("POST", "/api/v1/events", request)
+        count += int(page["tasks"])
+        refused += page["refused"]
+        request["cursor"] = page["cursor"]
+        if not page["cursor"]:
+            break
+    if refused:
+        message = f"{count} tasks have the event, and {len(refused)} have refused it: {refused[0]['message']}"
+        raise Conflict(message, refused[0]["code"], {"refused": refused})
+    return count

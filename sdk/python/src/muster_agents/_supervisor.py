@@ -142,7 +142,7 @@ async def _changes_while_held(attempt: Attempt) -> bool:
         return False
     if _first_end_ms(waits) <= _HOLD_MS:
         return await changed.wait()
-    if all(wait.until is not None for wait in waits):
+    if all(wait.until is not None and wait.event is None for wait in waits):
         return False
     for hold in range(min(_HOLDS_MAX, len(attempt.replay.records) // _RECORDS_PER_HOLD + 1)):
         if attempt.transport.needs_slot():
@@ -165,11 +165,19 @@ async def _park(attempt: Attempt, waits: list[Wait]) -> None:
     attempt.replay.check_waits()
     tasks = [child for wait in waits for child in wait.children]
     unanswered = [wait.question for wait in waits if wait.question]
+    events = {wait.event: attempt.inboxes.known_number(wait.event) for wait in waits if wait.event}
     await _flush(attempt)
-    lacks_room = not tasks and any(not wait.question and wait.until is None for wait in waits)
+    lacks_room = not tasks and any(not (wait.question or wait.event) and wait.until is None for wait in waits)
     ms = min(_first_end_ms(waits), _ROOM_POLL_MS if lacks_room else math.inf)
     sleep_ms = None if ms == math.inf else _as_delay(ms)
-    await attempt.send("release", wake_at_first=True, tasks=tasks, unanswered=unanswered, sleep_ms=sleep_ms)
+    await attempt.send(
+        "release",
+        wake_at_first=True,
+        tasks=tasks,
+        unanswered=unanswered,
+        events=events or None,
+        sleep_ms=sleep_ms,
+    )
 
 
 async def _complete(attempt: Attempt, output: Any) -> None:

@@ -62,6 +62,9 @@ class TaskHandle(Generic[Output]):
     def send(self, text: str) -> None:
         block_on(_loop(), self._task.send(text))
 
+    def notify(self, name: str, body: Any = None, *, key: str | None = None) -> None:
+        block_on(_loop(), self._task.notify(name, body, key=key))
+
     def cancel(self, *, descendants: bool = False) -> None:
         block_on(_loop(), self._task.cancel(descendants=descendants))
 
@@ -178,6 +181,9 @@ class Client:
             action, question=question, value=value, dry_run=dry_run, on_progress=on_progress, **filter
         )
         return block_on(_loop(), acting)
+
+    def notify(self, tags: Tags, name: str, body: Any = None, *, key: str | None = None) -> int:
+        return block_on(_loop(), self._client.notify(tags, name, body, key=key))
 
     def rule(self, name: str, **rule: Unpack[Rule]) -> Object:
         return block_on(_loop(), self._client.rule(name, **rule))

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, overload
 
 from ._attempt import Attempt
 from ._calls import MapResult
+from ._events import Event, receive
 from ._history import History
 from ._options import Amount, TaskOptions
 from ._parts import UntypedPart, WorkerPart
@@ -164,6 +165,18 @@ class SyncTask(TaskFields):
 
     def sleep(self, duration: Duration) -> None:
         block_on(self._loop, self._task.sleep(duration))
+
+    @overload
+    def receive(self, name: str, *, timeout: Duration | None = None) -> Event: ...
+
+    @overload
+    def receive(self, name: str, *, timeout: Duration, default: T) -> Event | T: ...
+
+    def receive(self, name: str, *, timeout: Duration | None = None, default: Any = ...) -> Any:
+        return block_on(self._loop, receive(self._attempt, name, timeout, default))
+
+    def url(self, name: str) -> str:
+        return block_on(self._loop, self._task.url(name))
 
     def messages(self, *, wait: bool = True) -> Iterator[str]:
         return iterate_on(self._loop, self._task.messages(wait=wait))

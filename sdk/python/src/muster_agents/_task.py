@@ -7,7 +7,7 @@ import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 
-from . import _calls, _meters, _questions, _races, _states, _waits
+from . import _calls, _events, _meters, _questions, _races, _states, _waits
 from ._annotations import declared_by
 from ._api import path_of
 from ._attempt import Attempt
@@ -227,6 +227,20 @@ class Task(TaskFields):
     async def sleep(self, duration: Duration) -> None:
         """Waits for so many seconds, or a timedelta. A long sleep holds no worker."""
         await _waits.sleep(self._attempt, duration)
+
+    @overload
+    async def receive(self, name: str, *, timeout: Duration | None = None) -> _events.Event: ...
+
+    @overload
+    async def receive(self, name: str, *, timeout: Duration, default: T) -> _events.Event | T: ...
+
+    async def receive(self, name: str, *, timeout: Duration | None = None, default: Any = ...) -> Any:
+        """The next event of this name, whenever it came. After `timeout` it is `default`, or else raises `TimedOut`."""
+        return await _events.receive(self._attempt, name, timeout, default)
+
+    async def url(self, name: str) -> str:
+        """A secret URL. Each POST to it becomes an event of this name."""
+        return await _events.url(self._attempt, name)
 
     def messages(self, *, wait: bool = True) -> AsyncGenerator[str, None]:
         """Steering messages as they come, or with `wait=False` only those that have come."""

@@ -26,12 +26,15 @@ class Controls:
         self.crashed_at = ""
         # When the tasks wake that are parked for a time or a retry, by their ids.
         self.wakes_ms: dict[str, int] = {}
+        # The names of the events that the parked tasks wait for, by their ids.
+        self.awaited_events: dict[str, list[str]] = {}
         # When questions time out, by their tasks' and their own ids.
         self._timeouts_ms: dict[tuple[str, str], int] = {}
 
     def note_times(self, payload: Object) -> None:
-        """Learns from a worker's request when its task goes on by itself."""
+        """Learns from a worker's request when its task goes on by itself, and for which events."""
         task = payload["task_id"]
+        self.awaited_events[task] = list(payload.get("events") or ())
         for question in payload["questions"] if payload.get("expires_ms") else ():
             self._timeouts_ms[task, question["id"]] = now_ms() + payload["expires_ms"]
         times = [self._timeouts_ms.get((task, question)) for question in payload.get("unanswered", ())]
@@ -51,6 +54,8 @@ class Controls:
         """Whether a task of the operator's list goes on only after an answer, or once time has passed."""
         wake_ms = self.wakes_ms.get(task["id"])
         waits = bool(task["waiting_for"]) if wake_ms is None else wake_ms > now_ms()
+        if self.awaited_events.get(task["id"]) and "event" not in task["waiting_for"]:
+            return False
         return waits and task["status"] == "pending" and not task["waiting"]
 
 

@@ -13,16 +13,17 @@ import subprocess
 import sysconfig
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, overload
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, cast, overload
 
 from . import _values
 from ._api import Api
 from ._check import Check
 from ._check_attempt import ReadOnlyApi
+from ._encoding import to_json
 from ._errors import MusterError, TaskFailed
 from ._handler import Handler
 from ._options import SubmitOptions
@@ -50,6 +51,7 @@ _SERVERS_PARTS = ("step", "wait", "answer", "task")
 class RunOptions(SubmitOptions, total=False):
     conversation: str | None
     user: str | None
+    events: Mapping[str, Sequence[Any]]
 
 
 @dataclass(frozen=True)
@@ -142,13 +144,17 @@ class TestServer:
     ) -> Outcome:
         """Runs a task to its end, and skips its sleeps. Raises `TaskFailed`.
 
-        `answers` are for its questions in their order, or a function of the question.
+        `answers` are for its questions in their order, or a function of the question. `events` has the bodies for each
+        name. The next is sent when the task or a child waits for that name; if none is left, the wait times out.
         """
-        task = self.client.submit(target, input, **options)
+        events = {name: _bodies(name, bodies) for name, bodies in options.pop("events", {}).items()}
+        task = self.client.submit(target, input, **cast(SubmitOptions, options))
         answer_to = answers if callable(answers) else _in_order(answers)
         while task.id in (parked := self._settle()).waits:
             if questions := task.questions():
                 task.answer(questions[0]["id"], answer_to(questions[0]))
+            elif self._send_event(task, parked, events):
+                continue
             elif parked.first_wake_ms < math.inf:
                 self._advance_to(parked.first_wake_ms)
             else:
@@ -273,6 +279,17 @@ class TestServer:
         first_wake_ms = min((wakes_ms.get(task["id"], math.inf) for task in tasks), default=math.inf)
         return _Parked({task["id"]: task["waiting_for"] for task in tasks}, first_wake_ms)
 
+    def _send_event(self, root: TaskHandle, parked: _Parked, events: dict[str, list[Any]]) -> bool:
+        """Sends one event that a task of this run waits for. Returns whether there was one."""
+        # Ids begin with their time, so an older task belongs to an earlier run.
+        for id in sorted(id for id in parked.waits if id >= root.id):
+            for name in self._controls.awaited_events.get(id, ()):
+                if events.get(name):
+                    event = {"name": name, "body": to_json(events[name].pop(0))}
+                    block_on(_loop(), self._operator.request("POST", f"/api/v1/tasks/{id}/events", event))
+                    return True
+        return False
+
     def _advance_to(self, ms: float) -> None:
         step_ms = max(0, round(ms) - now_ms())
         _values.skipped_ms += step_ms
@@ -296,6 +313,12 @@ def _comparable(outcome: Outcome) -> Outcome:
         else:
             parts.append(fields)
     return dataclasses.replace(outcome, parts=parts)
+
+
+def _bodies(name: str, bodies: Sequence[Any]) -> list[Any]:
+    if not isinstance(bodies, list | tuple):
+        raise TypeError(f"events[{name!r}] must be a list of bodies")
+    return list(bodies)
 
 
 def _in_order(answers: Iterable[Any]) -> Callable[[Object], Any]:

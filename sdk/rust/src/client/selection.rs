@@ -1,9 +1,10 @@
-//! Finds tasks by a filter, and retries, cancels or answers all of them.
+//! Finds tasks by a filter, and retries, cancels, answers or notifies all of them.
 
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::api::escaped;
-use super::{Client, as_text, items};
+use super::{Client, as_text, items, random_key, text};
 use crate::error::{Error, Result};
 
 const PAGE_TASKS: usize = 100;
@@ -26,6 +27,12 @@ pub(super) fn query_of(filter: &Value) -> Result<String> {
         fields.ok_or_else(|| Error::coded("invalid_payload", "a filter is an object without null"))?;
     let pairs = fields.iter().map(|(name, value)| format!("{}={}", escaped(name), escaped(&as_text(value))));
     Ok(pairs.collect::<Vec<_>>().join("&"))
+}
+
+pub(super) fn event_request(name: &str, body: impl Serialize, key: &str) -> Result<Value> {
+    // Without a key of the caller's, a random one makes the library's own repeats safe.
+    let key = if key.is_empty() { random_key() } else { key.to_owned() };
+    Ok(json!({ "name": name, "body": serde_json::to_value(body)?, "key": key }))
 }
 
 impl Client {
@@ -54,5 +61,37 @@ impl Client {
             let Some(cursor) = page["cursor"].as_str() else { return Ok(result) };
             request["cursor"] = json!(cursor);
         }
+    }
+
+    /// Sends an event to this client's tasks with tags such as `json!({"order": "7"})` that are open or await a retry, and
+    /// counts them. It fails at its end if a task has refused the event.
+    pub async fn notify(&self, tags: Value, name: &str, body: impl Serialize) -> Result<u64> {
+        self.notify_with_key(tags, name, body, "").await
+    }
+
+    /// Like [`Self::notify`], and safe to repeat: a task takes one event of a name under each key.
+    pub async fn notify_with_key(
+        &self,
+        tags: Value,
+        name: &str,
+        body: impl Serialize,
+        key: &str,
+    ) -> Result<u64> {
+        let mut request = event_request(name, body, key)?;
+        request["tags"] = tags;
+        let (mut count, mut refused) = (0, Vec::new());
+        loop {
+            let mut page = self.api.post("/api/v1/events", &request).await?;
+            count += page["tasks"].as_u64().unwrap_or(0);
+            refused.extend_from_slice(items(&page["refused"]));
+            request["cursor"] = page["cursor"].take();
+            if request["cursor"].is_null() {
+                break;
+            }
+        }
+        let Some(first) = refused.first() else { return Ok(count) };
+        let why = text(&first["message"]);
+        let message = format!("{count} tasks have the event, and {} have refused it: {why}", refused.len());
+        Err(Error::coded(text(&first["code"]), message).with_details(json!({ "refused": refused })))
     }
 }

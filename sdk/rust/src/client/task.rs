@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::api::{Api, EventStream, task_path};
 use super::history::is_answer_text;
+use super::selection::event_request;
 use super::{items, random_key, text};
 use crate::error::{Error, Result};
 use crate::sse::Event;
@@ -75,6 +76,17 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
     /// Steers the task, or answers its first open `ask`.
     pub async fn send(&self, text: &str) -> Result {
         self.post("/messages", json!({ "content": text, "idempotency_key": random_key() })).await
+    }
+
+    /// Sends it an event, which is kept until its handler receives it.
+    pub async fn notify(&self, name: &str, body: impl Serialize) -> Result {
+        self.notify_with_key(name, body, "").await
+    }
+
+    /// Like [`Self::notify`], and safe to repeat: the task takes one event of a name under each key.
+    pub async fn notify_with_key(&self, name: &str, body: impl Serialize, key: &str) -> Result {
+        let request = event_request(name, body, key)?;
+        self.post("/events", request).await
     }
 
     /// Cancels it and its open children.

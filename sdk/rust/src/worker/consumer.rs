@@ -114,6 +114,7 @@ impl Consumer {
         for attempt in held {
             attempt.change(|state| {
                 state.outcomes.has_new_messages = true;
+                state.note_events(None);
                 state.outcomes.refresh_soon();
             });
             if items(&reply["lost"]).contains(&attempt.task["id"]) {
@@ -135,6 +136,9 @@ impl Consumer {
             "task.answered" => self.announce(&payload["task_id"], |state| {
                 state.answered(text(&payload["question"]), payload["answer"].clone())
             }),
+            "task.event" => {
+                self.announce(&payload["task_id"], |state| state.note_events(payload["name"].as_str()))
+            }
             "task.completed" | "task.failed" | "task.cancelled" => {
                 self.announce(&task["parent_task_id"], |state| state.child_ended(task));
             }

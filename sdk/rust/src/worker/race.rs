@@ -128,7 +128,7 @@ async fn record_end(race: &Operation, outcome: &Result<(String, Value)>) -> Resu
         }
         return Ok(());
     }
-    attempt.state.lock().replay.withdraw_inside(key);
+    attempt.state.lock().withdraw_losers(key);
     if attempt.state.lock().replay.records.has_pending() {
         race.save().await?;
     }

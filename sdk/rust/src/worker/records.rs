@@ -20,6 +20,7 @@ pub enum Kind {
     Call,
     Sleep,
     Message,
+    Event,
     Race,
     Branch,
     Handler,
@@ -63,7 +64,7 @@ pub struct RecordState {
     /// What `Namesakes` knew when the record was written.
     #[serde(skip_serializing_if = "is_default")]
     pub unordered: bool,
-    /// The end of a sleep or a backoff.
+    /// The end of a sleep, a backoff or the wait for an event.
     #[serde(skip_serializing_if = "is_default")]
     pub until: u64,
     /// The tries that count against a step's own retries, and whether those are used up.
@@ -128,6 +129,8 @@ pub struct Record {
     pub question: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub child: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub event: Option<u64>,
     #[serde(skip_serializing_if = "is_default")]
     pub left_behind: bool,
     #[serde(skip_serializing_if = "is_default")]

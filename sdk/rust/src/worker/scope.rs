@@ -15,6 +15,11 @@ pub enum Wait {
     Children(String),
     /// Until this Unix time, in milliseconds.
     Sleep(u64),
+    /// For an event of this name, until a time if it has a timeout.
+    Event {
+        name: String,
+        until: Option<u64>,
+    },
     /// `needs_new_attempt`: the stream has output of a failed try, or the function cannot be called again.
     Backoff {
         until: u64,
@@ -26,6 +31,7 @@ impl Wait {
     pub fn until(&self) -> Option<u64> {
         match self {
             Self::Sleep(until) | Self::Backoff { until, .. } => Some(*until),
+            Self::Event { until, .. } => *until,
             Self::Question(_) | Self::Children(_) => None,
         }
     }

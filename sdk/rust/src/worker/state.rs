@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::children::Children;
+use super::inboxes::EventInboxes;
 use super::outcomes::{Outcomes, child_outcome};
 use super::records::Record;
 use super::replay::Replay;
@@ -21,6 +22,7 @@ pub struct State {
     pub replay: Replay,
     pub outcomes: Outcomes,
     pub children: Children,
+    pub events: EventInboxes,
     pub question_ids: HashSet<String>,
     /// By a question's name, the number that its newest id ends with.
     pub last_suffixes: HashMap<String, u32>,
@@ -53,6 +55,7 @@ impl State {
             replay: Replay::new(Vec::new(), &Value::Null, attempt, now_ms),
             outcomes: Outcomes::default(),
             children: Children::default(),
+            events: EventInboxes::default(),
             question_ids: HashSet::new(),
             last_suffixes: HashMap::new(),
             message_ids: HashSet::new(),
@@ -73,6 +76,7 @@ impl State {
     pub fn restore(&mut self, records: Vec<Record>, checkpoint: &Value, attempt: u64) {
         self.replay = Replay::new(records, checkpoint, attempt, now_ms);
         let all = self.replay.records.all();
+        self.events.restore(all);
         self.question_ids.extend(
             all.iter().flat_map(|record| record.state.former_ids.iter().chain(&record.question)).cloned(),
         );
@@ -98,6 +102,28 @@ impl State {
         let replay = &self.replay;
         let free = self.blocked.extract_if(|key| replay.may_commit(key));
         for key in free.chain(replay.next_to_leave().map(str::to_owned)).collect::<Vec<_>>() {
+            self.wake(&key);
+        }
+    }
+
+    /// An event from outside may have come: of this name, or of any.
+    pub fn note_events(&mut self, name: Option<&str>) {
+        for key in self.events.note_news(name) {
+            self.wake(&key);
+        }
+    }
+
+    /// Withdraws all that a race's losers have left open.
+    pub fn withdraw_losers(&mut self, race: &str) {
+        for key in self.events.withdraw_inside(race, &mut self.replay.records) {
+            self.wake(&key);
+        }
+        self.replay.withdraw_inside(race);
+    }
+
+    /// After the line or the events of a name have changed.
+    pub fn wake_receivers(&mut self, name: &str) {
+        for key in self.events.of(name).receivers.clone() {
             self.wake(&key);
         }
     }

@@ -1,6 +1,6 @@
 //! Accompanies a handler: sends its output, renews its claim, and completes, fails, parks or releases its task.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -126,7 +126,7 @@ impl Supervisor<'_> {
         if shortest_sleep_ms(&waits).is_some_and(|ms| ms <= HOLD_MS) {
             std::future::pending::<()>().await;
         }
-        let is_in_vain = waits.iter().all(|wait| wait.until().is_some());
+        let is_in_vain = waits.iter().all(|wait| matches!(wait, Wait::Sleep(_) | Wait::Backoff { .. }));
         for hold in (0..HOLDS_MAX.min(records / RECORDS_PER_HOLD + 1))
             .take_while(|_| !is_in_vain && !self.consumer.needs_slot())
         {
@@ -221,20 +221,23 @@ impl Supervisor<'_> {
     }
 }
 
-fn release_of(State { replay, outcomes, .. }: &State) -> Value {
+fn release_of(State { replay, outcomes, events, .. }: &State) -> Value {
     let waits = replay.waits();
     let (mut unanswered, mut listeners) = (Vec::new(), HashSet::new());
+    let mut awaited = BTreeMap::new();
     for wait in &waits {
         match wait {
             Wait::Question(id) => unanswered.push(id),
             Wait::Children(listener) => drop(listeners.insert(listener.as_str())),
+            Wait::Event { name, .. } => _ = awaited.insert(name, events.known_number(name)),
             Wait::Sleep(_) | Wait::Backoff { .. } => {}
         }
     }
     let tasks = outcomes.awaited_children(|listener| listeners.contains(listener));
     let room_poll_ms = (tasks.is_empty() && !listeners.is_empty()).then_some(ROOM_POLL_MS);
     let sleep_ms = shortest_sleep_ms(&waits).into_iter().chain(room_poll_ms).min();
-    json!({ "wake_at_first": true, "tasks": tasks, "unanswered": unanswered, "sleep_ms": sleep_ms })
+    let awaited = Some(awaited).filter(|awaited| !awaited.is_empty());
+    json!({ "wake_at_first": true, "tasks": tasks, "unanswered": unanswered, "events": awaited, "sleep_ms": sleep_ms })
 }
 
 fn shortest_sleep_ms(waits: &[Wait]) -> Option<u64> {

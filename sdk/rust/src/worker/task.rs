@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::attempt::Attempt;
 use super::call::Call;
+use super::events::{self, Receive};
 use super::map::Map;
 use super::question::Question;
 use super::race::Race;
@@ -222,6 +223,16 @@ impl Task {
     /// Waits. A long sleep holds no worker.
     pub async fn sleep(&self, duration: Duration) -> Result {
         waits::sleep(&self.0, duration).await
+    }
+
+    /// The next event of this name, whenever it came.
+    pub fn receive(&self, name: &str) -> Receive {
+        Receive { attempt: self.0.clone(), name: name.to_owned(), timeout: None }
+    }
+
+    /// A secret URL. Each POST to it becomes an event of this name.
+    pub async fn url(&self, name: &str) -> Result<String> {
+        Box::pin(events::url(&self.0, name)).await
     }
 
     /// Steering messages as they come.

@@ -102,7 +102,7 @@ export class CheckAttempt extends Attempt {
   ): Promise<T> {
     const workOrStop: typeof work = (scope, record) => {
       // Questions and calls go on as far as `wait`, since they first compare themselves with their records.
-      const needsStop = hasFunction(scope) || operation.kind === "sleep";
+      const needsStop = hasFunction(scope) || operation.kind === "sleep" || operation.kind === "event";
       return needsStop && !isFinished(record) && !this.#mayPass(scope) ? this.#stop(scope, {}) : work(scope, record);
     };
     const running = super.operation(operation, workOrStop, within);

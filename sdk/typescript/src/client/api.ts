@@ -226,7 +226,7 @@ export class Api {
     const mayPass =
       (status === 408 || status === 429 || status >= 500 || code === "idempotency_pending") &&
       code !== "agent_unavailable";
-    const Class = mayPass ? Unavailable : (ERROR_CLASSES[status] ?? InvalidRequest);
+    const Class = mayPass ? Unavailable : (ERROR_CLASSES[code === "task_ended" ? 409 : status] ?? InvalidRequest);
     return new Class(advice[code] ?? message ?? code, code, details);
   }
 }

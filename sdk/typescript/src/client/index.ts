@@ -6,7 +6,17 @@ import { NotFound, Unauthorized } from "./errors.js";
 import type { Tags, TaskOptions, TurnOptions } from "./options.js";
 import type { Rule, RuleView } from "./rules.js";
 import type { Accepted, Parsed, Schema } from "./schema.js";
-import { bulk, type BulkOptions, type BulkResult, listTasks, type TaskFilter, wantedTags } from "./selection.js";
+import {
+  bulk,
+  type BulkOptions,
+  type BulkResult,
+  eventRequest,
+  listTasks,
+  notify,
+  type NotifyOptions,
+  type TaskFilter,
+  wantedTags,
+} from "./selection.js";
 import { taskRequest } from "./submission.js";
 import { TaskHandle } from "./task-handle.js";
 import { resolve, type TaskType } from "./task-type.js";
@@ -23,7 +33,7 @@ export type { Question, StepView, Turn } from "./values.js";
 export type { ConnectionOptions, Conversation, TaskHandle, TaskOptions, TaskType, TurnOptions };
 export type { Amounts } from "./options.js";
 export type { TaskUsage, UsageQuery, UsageSum } from "./usage.js";
-export type { BulkOptions, BulkResult, Rule, RuleView, Tags, TaskFilter, TaskView };
+export type { BulkOptions, BulkResult, NotifyOptions, Rule, RuleView, Tags, TaskFilter, TaskView };
 
 /** Those of a turn need a `conversation`. */
 export interface SubmitOptions extends TaskOptions, TurnOptions {
@@ -87,6 +97,14 @@ export class Client {
   /** Acts on all of this client's tasks that match, and is safe to repeat. */
   bulk(action: "retry" | "cancel" | "answer", options: BulkOptions): Promise<BulkResult> {
     return bulk(this.#api, action, options);
+  }
+
+  /**
+   * Sends an event to this client's tasks with these tags that are open or await a retry, and counts them. With a `key` it
+   * is safe to repeat. Throws `Conflict` at its end if a task has refused the event.
+   */
+  notify(tags: Tags, name: string, body?: unknown, options: NotifyOptions = {}): Promise<number> {
+    return notify(this.#api, tags, eventRequest(name, body, options));
   }
 
   /** Creates or replaces a rule of this client's owner. */

@@ -1,8 +1,9 @@
-// Finds tasks by a filter, and retries, cancels or answers all of them.
+// Finds tasks by a filter, and retries, cancels, answers or notifies all of them.
 
 import type { Api } from "./api.js";
+import { Conflict } from "./errors.js";
 import type { Tags } from "./options.js";
-import type { Fields, TaskView } from "./values.js";
+import { type Fields, randomKey, type TaskView } from "./values.js";
 
 const PAGE_TASKS = 100;
 
@@ -86,4 +87,39 @@ export async function bulk(api: Api, action: string, options: BulkOptions): Prom
     cursor = page.cursor;
   } while (cursor);
   return result;
+}
+
+export interface NotifyOptions {
+  /** A task takes one event of a name under each key. */
+  key?: string | undefined;
+}
+
+/** Without a key of the caller's, a random one makes the library's own repeats safe. */
+export const eventRequest = (name: string, body: unknown, { key }: NotifyOptions): Fields => ({
+  name,
+  body,
+  key: key || randomKey(),
+});
+
+export async function notify(api: Api, tags: Tags, event: Fields): Promise<number> {
+  const refused: BulkResult["refused"] = [];
+  let count = 0;
+  let cursor: string | null = null;
+  do {
+    const page: { tasks: number; refused: typeof refused; cursor: string | null } = await api.request(
+      "POST",
+      "/api/v1/events",
+      { ...event, tags: wantedTags(tags), cursor },
+    );
+    count += page.tasks;
+    refused.push(...page.refused);
+    cursor = page.cursor;
+  } while (cursor);
+  const [first] = refused;
+  if (!first) return count;
+  throw new Conflict(
+    `${count} tasks have the event, and ${refused.length} have refused it: ${first.message}`,
+    first.code,
+    { refused },
+  );
 }

@@ -3,6 +3,7 @@
 import { type Api, pathOf } from "./api.js";
 import { NotFound, Restarted, TaskFailed } from "./errors.js";
 import { type Amounts, type TaskOptions, warnOfUnknown } from "./options.js";
+import { eventRequest, type NotifyOptions } from "./selection.js";
 import { decodeOutput, type TaskType } from "./task-type.js";
 import type { TaskUsage } from "./usage.js";
 import { isAnswerText, type Json, type Part, type Question, randomKey, type StepView } from "./values.js";
@@ -127,6 +128,11 @@ export class TaskHandle<Output = Json> {
   /** Steers the task, or answers its first open `ask`. */
   async send(text: string): Promise<void> {
     await this.#api.request("POST", `${this.#path}/messages`, { content: text, idempotency_key: randomKey() });
+  }
+
+  /** Sends it an event, which is kept until its handler receives it. */
+  async notify(name: string, body?: unknown, options: NotifyOptions = {}): Promise<void> {
+    await this.#api.request("POST", `${this.#path}/events`, eventRequest(name, body, options));
   }
 
   /** With `descendants`, also every open task below a child that has completed. */

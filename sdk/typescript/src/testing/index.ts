@@ -38,6 +38,11 @@ export interface ServeOptions {
 export interface RunOptions extends SubmitOptions {
   /** For its questions in their order, or a function of the question. */
   answers?: unknown[] | ((question: Question) => unknown);
+  /**
+   * The bodies for each name. The next is sent when the task or a child waits for that name; if none is left, the wait
+   * times out.
+   */
+  events?: Record<string, unknown[]>;
 }
 
 /** A completed task: what its handler has returned, and written. */
@@ -46,6 +51,11 @@ export interface Outcome<Output = Json> {
   text: string;
   parts: Part[];
   task: TaskHandle<Output>;
+}
+
+function bodiesOf(name: string, bodies: unknown[]): unknown[] {
+  if (!Array.isArray(bodies)) throw new TypeError(`events['${name}'] must be a list of bodies`);
+  return [...bodies];
 }
 
 function inOrder(answers: unknown[]): (question: Question) => unknown {
@@ -155,8 +165,9 @@ export class TestServer {
   async run(
     target: string | TaskType,
     input?: unknown,
-    { answers = [], ...options }: RunOptions = {},
+    { answers = [], events = {}, ...options }: RunOptions = {},
   ): Promise<Outcome> {
+    const unsent = new Map(Object.entries(events).map(([name, bodies]) => [name, bodiesOf(name, bodies)]));
     const task = await this.client.submit(target as TaskType, input, options);
     const answerTo = typeof answers === "function" ? answers : inOrder(answers);
     for (;;) {
@@ -165,6 +176,7 @@ export class TestServer {
       if (!own) return this.#outcomeOf(task);
       const [question] = await task.questions();
       if (question) await task.answer(question.id, await answerTo(question));
+      else if (await this.#sendEvent(task, tasks, unsent)) continue;
       else if (firstWakeMs < Infinity) await this.#advanceTo(firstWakeMs);
       else throw new Error(`the task waits for ${own.waiting_for.join(" and ")}, which will not come`);
     }
@@ -247,6 +259,19 @@ export class TestServer {
     await until(this.#node, this.#timeoutMs, hasSettled, () => busy().map(describe).join(", "));
     const firstWakeMs = tasks.reduce((first, { id }) => Math.min(first, wakesMs.get(id) ?? Infinity), Infinity);
     return { tasks, firstWakeMs };
+  }
+
+  /** Sends one event that a task of this run waits for. Returns whether there was one. */
+  async #sendEvent(root: TaskHandle, parked: TaskRow[], unsent: Map<string, unknown[]>): Promise<boolean> {
+    // Ids begin with their time, so an older task belongs to an earlier run.
+    const ids = parked.map(({ id }) => id).filter((id) => id >= root.id);
+    for (const id of ids.sort()) {
+      const name = this.#controls.awaitedEvents.get(id)?.find((awaited) => unsent.get(awaited)?.length);
+      if (name === undefined) continue;
+      await this.#operator.request("POST", `/api/v1/tasks/${id}/events`, { name, body: unsent.get(name)?.shift() });
+      return true;
+    }
+    return false;
   }
 
   async #advanceTo(ms: number): Promise<void> {

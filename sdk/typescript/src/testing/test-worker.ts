@@ -25,6 +25,7 @@ interface Timing {
   questions?: { id: string }[];
   expires_ms?: number;
   unanswered?: string[];
+  events?: Record<string, number>;
   sleep_ms?: number;
   retry_in_ms?: number;
 }
@@ -36,6 +37,8 @@ export class Controls {
   crashedAt = "";
   /** When the tasks wake that are parked for a time or a retry, by their ids. */
   readonly wakesMs = new Map<string | undefined, number>();
+  /** The names of the events that the parked tasks wait for, by their ids. */
+  readonly awaitedEvents = new Map<string | undefined, string[]>();
   /** When questions time out, by their tasks' and their own ids. */
   readonly #timeoutsMs = new Map<string, number>();
   /** @internal */
@@ -62,8 +65,17 @@ export class Controls {
     return this.crashedAt ? `after a crash at ${this.crashedAt}` : "in another run without a crash";
   }
 
-  /** Learns from a worker's request when its task goes on by itself. */
-  noteTimes({ task_id, questions = [], expires_ms, unanswered = [], sleep_ms, retry_in_ms }: Timing): void {
+  /** Learns from a worker's request when its task goes on by itself, and for which events. */
+  noteTimes({
+    task_id,
+    questions = [],
+    expires_ms,
+    unanswered = [],
+    events = {},
+    sleep_ms,
+    retry_in_ms,
+  }: Timing): void {
+    this.awaitedEvents.set(task_id, Object.keys(events));
     for (const { id } of questions) this.#timeoutsMs.set(`${task_id} ${id}`, now() + (expires_ms ?? Infinity));
     const timeouts = unanswered.map((id) => this.#timeoutsMs.get(`${task_id} ${id}`) ?? Infinity);
     const first = Math.min(now() + (sleep_ms ?? retry_in_ms ?? Infinity), ...timeouts);
@@ -73,6 +85,7 @@ export class Controls {
   /** Whether a task goes on only after an answer, or once time has passed. */
   isParked({ id, status, waiting, waiting_for }: TaskRow): boolean {
     const wakeMs = this.wakesMs.get(id);
+    if (this.awaitedEvents.get(id)?.length && !waiting_for.includes("event")) return false;
     return status === "pending" && !waiting && (wakeMs === undefined ? waiting_for.length > 0 : wakeMs > now());
   }
 }

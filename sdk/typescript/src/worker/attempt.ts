@@ -9,6 +9,7 @@ import type { Checkpoint } from "./checkpoint.js";
 import { Children } from "./children.js";
 import { now } from "./clock.js";
 import { awaitedLater, Interrupted, ReplayDiverged } from "./errors.js";
+import { Inboxes } from "./inboxes.js";
 import { Notifier } from "./notifier.js";
 import type { Output } from "./outbox.js";
 import { type News, Outcomes, type RecordPage } from "./outcomes.js";
@@ -81,6 +82,7 @@ export class Attempt {
   readonly hasEarlierOutput: boolean;
   readonly outcomes: Outcomes;
   readonly children = new Children(this);
+  readonly inboxes = new Inboxes();
   readonly questionIds = new Set<string | undefined>();
   /** By a question's name, the number that its newest id ends with. */
   readonly lastSuffixes = new Map<string, number>();
@@ -147,6 +149,7 @@ export class Attempt {
     if (!first && !checkpoint) return;
     const records = first ? await this.outcomes.readRecords(first) : [];
     this.replay = new Replay({ records, checkpoint: checkpoint?.state }, this.replay.attempt, now);
+    this.inboxes.restore(this.replay.records);
     for (const { question, state, attempt, order } of this.replay.records.all()) {
       if (!attempt) this.lastInheritedOrder = Math.max(this.lastInheritedOrder, order ?? 0);
       for (const id of [question, ...(state?.former_ids ?? [])]) this.questionIds.add(id);
@@ -161,7 +164,7 @@ export class Attempt {
   /** From now on the task's methods throw. */
   end(): void {
     this.hasEnded = true;
-    this.#wake([...this.#wakers.keys()]);
+    this.wakeAll([...this.#wakers.keys()]);
     this.changed.notify();
   }
 
@@ -238,8 +241,10 @@ export class Attempt {
     for (const scope of scopes) {
       this.#stepControllers.get(scope)?.abort(reason);
       this.#stepControllers.delete(scope);
+      // At once, so that an event is given back in the commit of the race's winner.
+      if (scope.operation.kind === "event") this.wakeAll(this.inboxes.withdraw(scope, this.replay.records));
     }
-    this.#wake(scopes);
+    this.wakeAll(scopes);
     this.#afterLeaving();
   }
 
@@ -255,7 +260,14 @@ export class Attempt {
   }
 
   wake(scope: Scope): void {
-    this.#wake([scope]);
+    this.wakeAll([scope]);
+  }
+
+  wakeAll(scopes: Scope[]): void {
+    for (const scope of scopes) {
+      this.#wakers.get(scope)?.();
+      this.#wakers.delete(scope);
+    }
   }
 
   /** Like `until`, but meanwhile the task may be parked. */
@@ -383,7 +395,7 @@ export class Attempt {
         await this.send(...next);
         outbox.acknowledge();
         const stored = this.#committing.findIndex(([number]) => number > outbox.storedCommits);
-        this.#wake(this.#committing.splice(0, stored === -1 ? Infinity : stored).map(([, scope]) => scope));
+        this.wakeAll(this.#committing.splice(0, stored === -1 ? Infinity : stored).map(([, scope]) => scope));
         this.changed.notify();
       }
     } catch (error) {
@@ -431,18 +443,11 @@ export class Attempt {
   #wakeBlocked(): void {
     const free = [...this.#blocked].filter((scope) => scope.isAborted || this.replay.mayCommit(scope));
     for (const scope of free) this.#blocked.delete(scope);
-    this.#wake(free);
+    this.wakeAll(free);
   }
 
   #woken(scope: Scope): Promise<void> {
     return new Promise((resolve) => this.#wakers.set(scope, resolve));
-  }
-
-  #wake(scopes: Scope[]): void {
-    for (const scope of scopes) {
-      this.#wakers.get(scope)?.();
-      this.#wakers.delete(scope);
-    }
   }
 }
 

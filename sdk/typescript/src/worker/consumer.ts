@@ -162,6 +162,7 @@ export class Consumer implements Transport, Listener {
     const { lost } = (await this.channel.pushOnce("work.ready", JSON.stringify(ready))) as { lost: string[] };
     for (const attempt of held) {
       attempt.outcomes.noteMessages();
+      attempt.outcomes.noteEvents();
       attempt.outcomes.refreshSoon();
       if (lost.includes(attempt.task.id)) attempt.interrupt({ isLost: true });
     }

@@ -39,7 +39,7 @@ export class RetryLater extends Retry {
   }
 }
 
-/** A try of a step, or an attempt of the handler, took longer than its timeout. */
+/** A try of a step, an attempt of the handler or the wait for an event took longer than its timeout. */
 export class TimedOut extends Error {
   override name = "TimedOut";
 }

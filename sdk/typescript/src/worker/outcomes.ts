@@ -17,6 +17,7 @@ type Outcome = Part | Child;
 export interface News {
   task_id?: string;
   question?: string;
+  name?: string;
   answer?: Part;
   task?: TaskView;
   payload?: { task_id?: string } | null;
@@ -26,7 +27,7 @@ const CHILD_ENDS = new Set(["task.completed", "task.failed", "task.cancelled"]);
 
 /** The id of the task whose attempt has to hear of an event. */
 export function addresseeOf(event: string, { task_id, task, payload }: News): string | undefined {
-  if (event === "task.answered") return task_id;
+  if (event === "task.answered" || event === "task.event") return task_id;
   if (CHILD_ENDS.has(event)) return task?.parent_task_id;
   return event === "new_message" ? payload?.task_id : undefined;
 }
@@ -60,6 +61,7 @@ export class Outcomes {
   onEvent(event: string, news: News): void {
     if (addresseeOf(event, news) !== this.#attempt.task.id) return;
     if (event === "new_message") this.noteMessages();
+    else if (event === "task.event") this.noteEvents(news.name);
     else if (news.task) this.childEnded(news.task);
     else if (news.answer) this.#announce(`question:${news.question}`, news.answer);
     else this.refreshSoon();
@@ -73,6 +75,11 @@ export class Outcomes {
   noteMessages(): void {
     this.hasNewMessages = true;
     this.#attempt.changed.notify();
+  }
+
+  /** An event from outside may have come: of this name, or of any. */
+  noteEvents(name?: string): void {
+    this.#attempt.wakeAll(this.#attempt.inboxes.noteNews(name));
   }
 
   /** Asks the server for what no event has brought. */

@@ -43,6 +43,7 @@ export function race(attempt: Attempt, branches: Branches, id: string | undefine
     async function withdraw(): Promise<void> {
       attempt.throwIfEnded(scope);
       if (!isNew) return;
+      attempt.wakeAll(attempt.inboxes.withdrawInside(scope.key, replay.records));
       replay.withdrawInside(scope.key);
       if (replay.records.hasPending) await attempt.save(scope);
     }

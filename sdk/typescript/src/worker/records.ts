@@ -6,7 +6,8 @@ import type { Output } from "./outbox.js";
 /** The key of the handler's own scope. */
 export const ROOT = "";
 
-export type Kind = "step" | "question" | "approval" | "call" | "sleep" | "message" | "race" | "branch" | "handler";
+export type Kind =
+  "step" | "question" | "approval" | "call" | "sleep" | "message" | "event" | "race" | "branch" | "handler";
 export type Status = "pending" | "running" | "waiting" | "completed" | "caught" | "failed" | "withdrawn";
 
 /** What only the library reads of a record. */
@@ -17,7 +18,7 @@ export interface State {
   /** What `Namesakes` knew when the record was written. */
   unordered?: boolean;
   repeated?: boolean;
-  /** The end of a sleep or a backoff. */
+  /** The end of a sleep, a backoff or the wait for an event. */
   until?: number;
   /** The tries that count against a step's own retries, and whether those are used up. */
   failures?: number;
@@ -56,6 +57,7 @@ export interface StepRecord {
   order?: number | undefined;
   question?: string;
   child?: string | undefined;
+  event?: number | undefined;
   left_behind?: boolean;
   cleanup?: boolean;
   error?: unknown;

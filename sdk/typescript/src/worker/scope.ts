@@ -7,6 +7,8 @@ import type { Kind, State } from "./records.js";
 /** What an operation waits for. One with no field waits for its child to be created. */
 export interface Wait {
   question?: string;
+  /** The name of an event. */
+  event?: string;
   children?: Iterable<string>;
   until?: number;
   isBackoff?: boolean;

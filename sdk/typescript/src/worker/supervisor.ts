@@ -127,7 +127,7 @@ async function changesWhileHeld({ replay, changed, transport, outcomes }: Attemp
   const { waits } = replay;
   if (waits.some(({ needsNewAttempt }) => needsNewAttempt)) return false;
   if (firstEndMs(waits) <= HOLD_MS) return hasChanged();
-  if (waits.every(({ until }) => until !== undefined)) return false;
+  if (waits.every(({ until, event }) => until !== undefined && event === undefined)) return false;
   const holds = Math.min(HOLDS_MAX, Math.ceil((replay.records.size + 1) / RECORDS_PER_HOLD));
   for (let hold = 0; hold < holds && !transport.needsSlot; hold += 1) {
     // Only the agent that has created a child is told of its end.
@@ -140,12 +140,15 @@ async function changesWhileHeld({ replay, changed, transport, outcomes }: Attemp
 function park(attempt: Attempt, waits: Wait[]): Promise<void> {
   const tasks = waits.flatMap(({ children = [] }) => [...children]);
   const unanswered = waits.flatMap(({ question }) => question ?? []);
-  const lacksRoom = tasks.length === 0 && waits.some(({ question, until }) => !question && until === undefined);
+  const events = waits.flatMap(({ event }) => event ?? []).map((name) => [name, attempt.inboxes.of(name).knownNumber]);
+  const lacksRoom =
+    tasks.length === 0 && waits.some(({ question, event, until }) => !question && !event && until === undefined);
   const sleepMs = Math.min(firstEndMs(waits), lacksRoom ? ROOM_POLL_MS : Infinity);
   return attempt.send("release", {
     wake_at_first: true,
     tasks,
     unanswered,
+    events: events.length > 0 ? Object.fromEntries(events) : undefined,
     sleep_ms: sleepMs === Infinity ? undefined : asDelay(sleepMs),
   });
 }

@@ -10,6 +10,7 @@ import type { Attempt } from "./attempt.js";
 import { call, type CallOptions, map, type MapOptions, type MapResult } from "./calls.js";
 import { checkedJson } from "./encoding.js";
 import { awaitedLater, Fatal } from "./errors.js";
+import { receive, type ReceiveOptions, type TaskEvent, url } from "./events.js";
 import { ask } from "./questions.js";
 import { acquire, use, type UsedAmounts } from "./meters.js";
 import { race } from "./races.js";
@@ -133,6 +134,16 @@ export interface WorkerTask<Input = Json> {
   >;
   /** A long sleep holds no worker. */
   sleep: (ms: number) => Promise<void>;
+  /** The next event of this name, whenever it came. After `timeoutMs` it is `default`, or else throws `TimedOut`. */
+  receive: {
+    <Body = Json, Default = null>(
+      name: string,
+      options: { timeoutMs: number; default: Default },
+    ): Promise<TaskEvent<Body> | Default>;
+    <Body = Json>(name: string, options?: { timeoutMs?: number }): Promise<TaskEvent<Body>>;
+  };
+  /** A secret URL. Each POST to it becomes an event of this name. */
+  url: (name: string) => Promise<string>;
   /** Steering messages as they come, or with `wait: false` only those that have come. */
   messages: (options?: { wait?: boolean }) => AsyncGenerator<string, void>;
 }
@@ -206,6 +217,8 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
       map(attempt, target, inputs, options),
     race: (branches, options) => awaitedLater(race(attempt, branches, options?.id)),
     sleep: (ms) => awaitedLater(sleep(attempt, ms)),
+    receive: (name: string, options: ReceiveOptions = {}) => awaitedLater<never>(receive(attempt, name, options)),
+    url: (name) => awaitedLater(url(attempt, name)),
     messages: ({ wait = true } = {}) => messages(attempt, wait),
   };
 }

@@ -8,7 +8,7 @@ import { now } from "./clock.js";
 import { Fatal } from "./errors.js";
 import type { Scope, Wait } from "./scope.js";
 
-const TIMER_MS_MAX = 2 ** 31 - 1;
+export const TIMER_MS_MAX = 2 ** 31 - 1;
 const DAY_MS = 86_400_000;
 /** A shorter sleep keeps its slot, and is worth no request unless it passes the deadline. */
 const SHORT_SLEEP_MS = 2_000;

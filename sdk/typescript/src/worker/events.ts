@@ -1,0 +1,170 @@
+// Waits for events from outside, and gets the callback URLs at which other services send them.
+
+import { setImmediate as nextTurn } from "node:timers/promises";
+import { pathOf } from "../client/api.js";
+import { InvalidRequest, MusterError } from "../client/errors.js";
+import type { Json } from "../client/values.js";
+import type { Attempt } from "./attempt.js";
+import { now } from "./clock.js";
+import { describe, Fatal, TimedOut } from "./errors.js";
+import type { Inbox, StoredEvent } from "./inboxes.js";
+import { isFinished, type StepRecord } from "./records.js";
+import type { Scope } from "./scope.js";
+import { step } from "./steps.js";
+import { makeTime, TIMER_MS_MAX } from "./waits.js";
+
+/** What a task's client has sent, or what has come to its callback URL. */
+export interface TaskEvent<Body = Json> {
+  name: string;
+  /** Its JSON; null if it is no JSON. */
+  body: Body;
+  /** The body byte for byte, which a signature covers. */
+  raw: Uint8Array;
+  /** A callback's headers, by their names in lower case. */
+  headers: Record<string, string>;
+}
+
+export interface ReceiveOptions {
+  timeoutMs?: number;
+  /** What is returned after `timeoutMs`. Without it `TimedOut` is thrown. */
+  default?: unknown;
+}
+
+function parsed(text: string | undefined): unknown {
+  try {
+    return JSON.parse(text ?? "null");
+  } catch {
+    return null;
+  }
+}
+
+function eventOf({ name, text, base64 = "", headers }: StoredEvent): TaskEvent {
+  const raw = new Uint8Array(text === undefined ? Buffer.from(base64, "base64") : Buffer.from(text));
+  return { name, body: parsed(text), raw, headers: { ...headers } };
+}
+
+const timedOut = (name: string): TimedOut => new TimedOut(`the event '${name}' has not come in time`);
+
+export async function receive(attempt: Attempt, name: string, options: ReceiveOptions): Promise<unknown> {
+  if (!Number.isFinite(options.timeoutMs ?? 0)) throw new Fatal("timeoutMs is a number of milliseconds");
+  const { inboxes, replay } = attempt;
+  let own: Scope | undefined;
+  async function work(scope: Scope, record: StepRecord | undefined): Promise<StoredEvent | undefined> {
+    own = scope;
+    if (!isFinished(record)) await run(attempt, scope, record, options);
+    else if (record.event) inboxes.held.set(scope, record.result as StoredEvent);
+    else if (record.status === "caught") {
+      const error = timedOut(name);
+      replay.noteFailure(scope, error);
+      throw error;
+    }
+    // A race must have its winner before another branch gets its event, and acts on it.
+    if (scope.path.some(({ operation }) => operation.kind === "race")) await nextTurn();
+    return inboxes.held.get(scope);
+  }
+  try {
+    const event = await attempt.operation({ kind: "event", name: `event:${name}`, label: name }, work);
+    // An operation that has lost its race while it waited to leave has given its event back.
+    attempt.throwIfEnded(own);
+    if (own) inboxes.held.delete(own);
+    return event ? eventOf(event) : options.default;
+  } finally {
+    if (own && !attempt.hasEnded) attempt.wakeAll(inboxes.withdraw(own, replay.records));
+  }
+}
+
+async function run(
+  attempt: Attempt,
+  scope: Scope,
+  record: StepRecord | undefined,
+  options: ReceiveOptions,
+): Promise<void> {
+  const inbox = attempt.inboxes.of(scope.label);
+  inbox.receivers.push(scope);
+  let until = record?.status === "waiting" ? record.state?.until : undefined;
+  if (record?.status !== "waiting") {
+    if (options.timeoutMs !== undefined) {
+      const ms = Math.max(0, Math.round(options.timeoutMs));
+      until = now() + ms;
+      await makeTime(attempt, ms);
+    }
+    await attempt.begin(scope, until === undefined ? {} : { state: { until } });
+  }
+  await awaitEvent(attempt, scope, inbox, until);
+  attempt.throwIfEnded(scope);
+  const event = inbox.eventFor(scope);
+  inbox.leave(scope, event);
+  if (event) {
+    attempt.inboxes.held.set(scope, event);
+    await attempt.finish(scope, { status: "completed", event: event.number, result: event });
+  } else if ("default" in options) {
+    await attempt.finish(scope, { status: "completed" });
+  } else {
+    // Another try would only wait as long again.
+    const error = timedOut(scope.label);
+    attempt.replay.noteFailure(scope, error, { error: describe(error), state: { exhausted: true } });
+    // Stored before the handler acts on it, or a replay could get the event instead.
+    await attempt.save(scope);
+    throw error;
+  }
+}
+
+/** Returns once the operation has its event, or its time is over. */
+async function awaitEvent(attempt: Attempt, scope: Scope, inbox: Inbox, until: number | undefined): Promise<void> {
+  for (;;) {
+    const leftMs = (until ?? Infinity) - now();
+    // An event that was stored in time wins, even if its announcement is still on its way.
+    if (leftMs <= 0) inbox.isCurrent = false;
+    while (inbox.reading || (!inbox.isCurrent && !inbox.eventFor(scope))) {
+      await (inbox.reading ??= read(attempt, scope.label, inbox).finally(() => (inbox.reading = undefined)));
+      attempt.throwIfEnded(scope);
+    }
+    if (leftMs <= 0 || inbox.eventFor(scope)) return;
+    let isOver = false;
+    const end = (): void => {
+      isOver = true;
+      attempt.wake(scope);
+    };
+    const timer = setTimeout(end, Math.min(Math.max(0, (until ?? Infinity) - now()), TIMER_MS_MAX));
+    const wait = { event: scope.label, ...(until !== undefined && { until }) };
+    await attempt
+      .wait(scope, wait, () => isOver || !inbox.isCurrent || inbox.eventFor(scope))
+      .finally(() => clearTimeout(timer));
+  }
+}
+
+async function read(attempt: Attempt, name: string, inbox: Inbox): Promise<void> {
+  const query = new URLSearchParams({ name, after: `${inbox.readTo}`, untaken: "true" });
+  let events: StoredEvent[] | undefined;
+  inbox.isCurrent = true;
+  try {
+    events = await attempt.api.request<StoredEvent[]>(
+      "GET",
+      `${pathOf("tasks", attempt.task.id)}/events?${query.toString()}`,
+    );
+  } catch (error) {
+    if (!(error instanceof InvalidRequest)) throw error;
+    throw new Fatal(`the event '${name}' cannot be received: ${error.message}`, { cause: error });
+  } finally {
+    inbox.isCurrent &&= events?.length === 0;
+  }
+  for (const event of events) {
+    inbox.readTo = event.number;
+    if (!inbox.givenBack.has(event.number)) inbox.add(event);
+  }
+  attempt.wakeAll(inbox.receivers);
+}
+
+/** It is a step, since another worker may reach the server at another address. */
+export function url(attempt: Attempt, name: string): Promise<string> {
+  async function ask(): Promise<string | undefined> {
+    const path = `${pathOf("tasks", attempt.task.id)}/callbacks`;
+    try {
+      return (await attempt.endingIfLost(attempt.api.request<{ url: string }>("POST", path, { name })))?.url;
+    } catch (error) {
+      if (!(error instanceof MusterError && ["invalid_payload", "limit_reached"].includes(error.code))) throw error;
+      throw new Fatal(`the event '${name}' gets no URL: ${error.message}`, { cause: error });
+    }
+  }
+  return step(attempt, { name: `url of ${name}`, id: "url" }, ask, []) as Promise<string>;
+}
