@@ -121,6 +121,12 @@ export async function plantTask(fleet, provider, word, { ok }) {
     amounts: { [word("meter")]: 1 },
   });
   await ok(client, `POST /tasks/${task.id}/messages`, { content: word("note") });
+  await ok(client, `POST /tasks/${task.id}/events`, { name: word("eventname"), body: word("eventbody") });
+  const { url } = await fleet.ok(provider, `POST /${task.id}/callbacks`, { name: word("callbackname") });
+  await fleet.node.ok("POST", new URL(url).pathname, {
+    body: word("callbackbody"),
+    headers: { "x-signature": word("callbackheader") },
+  });
   await ok(provider, `PUT /tasks/${task.id}/complete`, { output: word("output") });
   for (const path of ["", "/messages", "/stream?after=0"]) await ok(provider, `GET /tasks/${task.id}${path}`);
   return task;

@@ -12,7 +12,7 @@ files_of() {
       ;;
     postgres)
       lines postgres:tests/{tasks/tasks,tasks/report,tasks/steps,libraries/steps-typescript}.test.mjs
-      lines postgres:tests/queues/{matching,tags,rules,usage}.test.mjs
+      lines postgres:tests/queues/{events,matching,tags,rules,schedules,usage}.test.mjs
       lines postgres:tests/streams/{streams,crashes,parts,packed}.test.mjs pooled:tests/streams/{parts,packed}.test.mjs
       lines postgres:tests/store/{damage,damage-outside-tasks,erasure,retention,quotas}.test.mjs
       lines postgres:tests/compat/{releases,copy}.test.mjs

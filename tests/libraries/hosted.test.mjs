@@ -1,7 +1,8 @@
 // The task of a hosted agent has the members of a worker's.
 
+import { EVENT_CASES } from "./lib/event-cases.mjs";
 import { HANDLER_CASES } from "./lib/handler-cases.mjs";
 import { runTable } from "./lib/table.mjs";
 import { USAGE_CASES } from "./lib/usage-cases.mjs";
 
-runTable("hosted", { ...HANDLER_CASES, ...USAGE_CASES });
+runTable("hosted", { ...HANDLER_CASES, ...USAGE_CASES, ...EVENT_CASES });

@@ -73,6 +73,19 @@ test("an answer wins against a sleep", async (t) => {
   assert.equal((await muster.run("job", null, { answers: [1] })).result.name, "answer");
 });
 
+test("events are sent as they are awaited, through every crash, and a check knows their waits", async (t) => {
+  const awaiting = (name) => async (task) => {
+    await task.url("paid");
+    const [first, second] = await Promise.all([task.receive(name), task.receive(name)]);
+    return [first.body, second.body, await task.receive(name, { timeoutMs: DAY_MS, default: "none" })];
+  };
+  const muster = await serving(t, awaiting("paid"));
+  assert.deepEqual((await muster.runWithCrashes("job", null, { events: { paid: [1, 2] } })).result, [1, 2, "none"]);
+  await assert.rejects(muster.run("job", null, { events: { paid: [1] } }), /waits for event, which will not come/);
+  const verdictOf = async (name) => (await muster.check(new Worker().task("job", awaiting(name))))[0].verdict;
+  assert.deepEqual([await verdictOf("paid"), await verdictOf("sent")], ["ok", "diverges"]);
+});
+
 test("a retry is not waited for, and a failure is thrown", async (t) => {
   t.mock.method(console, "error", () => {});
   const muster = await serving(t, () => Promise.reject(new Retry(DAY_MS, "busy")));

@@ -470,6 +470,14 @@ export const REQUESTS = {
   "GET /queues": nothing,
   "POST /tasks/bulk": () => ({ body: { action: "cancel", capability: "none" } }),
   "GET /usage": nothing,
+  "POST /tasks/{id}/events": onTask({ name: "paid" }),
+  "GET /tasks/{id}/events": onTask(),
+  "POST /events": () => ({ body: { tags: { org: "none" }, name: "paid" } }),
+  "POST /tasks/{id}/callbacks": onTask({ name: "paid" }),
+  "POST /callbacks/{secret}": async (cast) => {
+    const { url } = await cast.ok(`POST /tasks/${(await cast.task()).id}/callbacks`, cast.provider, { name: "paid" });
+    return { in: { secret: url.split("/").at(-1) }, body: {} };
+  },
   "GET /tasks/{id}/usage": onTask(),
   "POST /tasks/{id}/usage": onTask({ id: "1" }),
   "PUT /tasks/{id}/budget": async (cast) => ({

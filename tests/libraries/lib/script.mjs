@@ -41,6 +41,14 @@ const INSTRUCTIONS = {
   ask: (task, prompt, answer, timeoutMs) => task.ask(prompt, { default: answer, timeoutMs }),
   call: (task, target, script) => task.call(target, { options: script }),
   sleep: (task, ms) => task.sleep(ms),
+  /** The event's body, or `otherwise` after the timeout. */
+  async receive(task, name, timeoutMs, otherwise) {
+    const event = await task.receive(name, { timeoutMs, ...(otherwise && { default: null }) });
+    return event ? event.body : otherwise;
+  },
+  callback: (task, name) =>
+    task.receive(name).then(({ raw, headers, body }) => [[...raw], headers["x-signature"], body]),
+  url: async (task, name) => note(task, await task.url(name)),
   message: async (task) => (await task.messages().next()).value,
   async pending(task) {
     const all = [];

@@ -1,12 +1,13 @@
 // Runs the table of cases against one library.
 
 import { describe, test } from "node:test";
+import { EVENT_CASES } from "./event-cases.mjs";
 import { HANDLER_CASES } from "./handler-cases.mjs";
 import { PROCESS_CASES } from "./process-cases.mjs";
 import { onNode } from "./project.mjs";
 import { USAGE_CASES } from "./usage-cases.mjs";
 
-export function runTable(language, cases = { ...HANDLER_CASES, ...USAGE_CASES, ...PROCESS_CASES }) {
+export function runTable(language, cases = { ...HANDLER_CASES, ...USAGE_CASES, ...EVENT_CASES, ...PROCESS_CASES }) {
   describe(`the library: ${language}`, { concurrency: 3 }, () => {
     const open = onNode();
     for (const [name, check] of Object.entries(cases))

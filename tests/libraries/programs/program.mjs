@@ -32,6 +32,8 @@ async function request(instructions) {
     result: () => task.result(),
     answer: (id, value) => task.answer(id, value),
     send: (text) => task.send(text),
+    event: (name, body, once) => task.notify(name, body, { key: once }),
+    notify: (tags, name, body, once) => muster.notify(tags, name, body, { key: once }),
     cancel: () => task.cancel(),
     retry: async (from) => (task = await task.retry({ from })).id,
     steps: async () => (await task.steps()).map(({ name, status }) => `${name} ${status}`),

@@ -81,6 +81,18 @@ async def execute(task, instruction):
             return await anext(task.messages())
         case ["pending"]:
             return [message async for message in task.messages(wait=False)]
+        case "receive", name:
+            return (await task.receive(name)).body
+        case "receive", name, ms:
+            return (await task.receive(name, timeout=ms / 1000)).body
+        case "receive", name, ms, otherwise:
+            event = await task.receive(name, timeout=ms / 1000, default=None)
+            return event.body if event else otherwise
+        case "callback", name:
+            event = await task.receive(name)
+            return [list(event.raw), event.headers["x-signature"], event.body]
+        case "url", name:
+            note(task, await task.url(name))
         case ["history"]:
             history = await task.history()
             lists = {"openai": history.openai(), "anthropic": history.anthropic(), "aiSdk": history.ai_sdk()}
@@ -209,6 +221,10 @@ class Caller:
                 return self.muster.user_token(user, targets=[target], tags=tags)
             case "tasks", filter, limit:
                 return [task["input"]["n"] for task in self.muster.tasks(limit=limit, **filter)]
+            case "event", name, body, key:
+                self.task.notify(name, body, key=key)
+            case "notify", tags, name, body, key:
+                return self.muster.notify(tags, name, body, key=key)
             case "bulk", action, filter, dry_run:
                 result = self.muster.bulk(action, dry_run=dry_run, **filter)
                 return [result.matching, result.done]

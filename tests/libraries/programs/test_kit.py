@@ -1,5 +1,6 @@
 """The test kit's own tests, for pytest. test-kit.test.mjs has the same for JavaScript."""
 
+import asyncio
 import itertools
 from datetime import timedelta
 
@@ -65,6 +66,24 @@ def test_skipped_time_ends_sleeps_and_questions_in_their_turn(muster):
     assert reminders == [0, 1]
     muster.skip(3 * DAY)
     assert task.result(30) == ["silence", "silence"]
+
+
+def test_events_are_sent_as_they_are_awaited_through_every_crash_and_a_check_knows_their_waits(muster):
+    def awaiting(name):
+        async def handler(task):
+            await task.url("paid")
+            first, second = await asyncio.gather(task.receive(name), task.receive(name))
+            return [first.body, second.body, await task.receive(name, timeout=DAY, default="none")]
+
+        worker = Worker()
+        worker.task("job")(handler)
+        return worker
+
+    muster.serve(awaiting("paid"))
+    assert muster.run_with_crashes("job", events={"paid": [1, 2]}).result == [1, 2, "none"]
+    with pytest.raises(AssertionError, match="waits for event, which will not come"):
+        muster.run("job", events={"paid": [1]})
+    assert [muster.check(awaiting(name))[0]["verdict"] for name in ("paid", "sent")] == ["ok", "diverges"]
 
 
 def test_an_answer_wins_against_a_sleep(muster):

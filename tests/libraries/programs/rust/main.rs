@@ -81,6 +81,21 @@ fn run<'a>(task: &'a Task, script: &'a Value) -> BoxFuture<'a, Result<Value>> {
     })
 }
 
+async fn event(task: &Task, instruction: &Value) -> Result<Value> {
+    let [kind, name, timeout, otherwise] = [0, 1, 2, 3].map(|place| &instruction[place]);
+    let receive = task.receive(text(name));
+    Ok(match text(kind) {
+        "url" => note(task, &task.url(text(name)).await?).into(),
+        "callback" => {
+            let event = receive.await?;
+            json!([event.raw, event.headers["x-signature"], event.body])
+        }
+        _ if timeout.is_null() => receive.await?.body,
+        _ if otherwise.is_null() => receive.timeout(ms(timeout)).await?.body,
+        _ => receive.within(ms(timeout)).await?.map_or(otherwise.clone(), |event| event.body),
+    })
+}
+
 async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
     let [name, a, b, c] = [0, 1, 2, 3].map(|place| &instruction[place]);
     Ok(match text(name) {
@@ -117,6 +132,7 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "keep" => task.keep(json!({ "n": a }))?.into(),
         "recent" => shown(&recent(task, a).await?)["texts"].take(),
         "place" => json!([task.conversation(), task.metadata()["org"]]),
+        "receive" | "callback" | "url" => Box::pin(event(task, instruction)).await?,
         "use" => task.report(a.clone()).await?.into(),
         "acquire" => task.acquire(a.clone()).await?.into(),
         "sorry" => return Err(Error::for_user(text(a))),
@@ -204,6 +220,8 @@ async fn request(muster: &Client, task: &mut TaskHandle, instruction: &Value) ->
         "result" => task.result().await?,
         "answer" => task.answer(text(a), b).await?.into(),
         "send" => task.send(text(a)).await?.into(),
+        "event" => task.notify_with_key(text(a), b, text(c)).await?.into(),
+        "notify" => muster.notify_with_key(a.clone(), text(b), c, text(&instruction[4])).await?.into(),
         "cancel" => task.cancel().await?.into(),
         "retry" => {
             *task = task.retry_from(a.clone()).await?;

@@ -1,0 +1,253 @@
+// Events and callback URLs, as a worker without a library meets them.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { gzipSync } from "node:zlib";
+import { cookieOf } from "../harness/admin.mjs";
+import { muster } from "../harness/cli.mjs";
+import { act, answers, appFor, Chat, chunksOf, DAY_MS, delegate } from "../harness/conversations.mjs";
+import { onQueues } from "../harness/queues.mjs";
+import { credentialOf } from "../harness/rest.mjs";
+
+const PUBLIC_URL = "https://muster.example/base";
+const [BYTES_MAX, EVENTS_MAX] = [4_096, 6];
+
+const taking = (number, event) => ({
+  number,
+  revision: number,
+  key: `/event:paid#${number}`,
+  kind: "event",
+  name: "paid",
+  status: "completed",
+  event,
+});
+
+describe("events", () => {
+  const world = onQueues([
+    `http.public_url="${PUBLIC_URL}/"`,
+    `limits.event_bytes_max=${BYTES_MAX}`,
+    `limits.events_per_task_max=${EVENTS_MAX}`,
+    "limits.callbacks_per_task_max=2",
+  ]);
+
+  async function working(options) {
+    const fleet = await world.fleet();
+    const agent = await fleet.agent(options);
+    const worker = await fleet.worker({ agent, slots: 9, records: {} });
+    const list = ({ id }, query = {}, who = agent) => fleet.ok(who, `GET /${id}/events?${new URLSearchParams(query)}`);
+    return {
+      fleet,
+      worker,
+      list,
+      claimed: (terms) => fleet.give(terms).then(() => worker.next()),
+      send: ({ id }, name, body, key) => fleet.ask(fleet.client, `POST /${id}/events`, { name, body, key }),
+      park: (claim, events, more) => act(worker, "release", claim, { wake_at_first: true, events, ...more }),
+      untaken: async (task) => (await list(task, { name: "paid", untaken: true })).map(({ text }) => text),
+      waits: async (task) => (await fleet.show(task)).waiting_for,
+      async urlOf({ id }, name) {
+        const { url } = await fleet.ok(agent, `POST /${id}/callbacks`, { name });
+        assert.ok(url.startsWith(`${PUBLIC_URL}/api/v1/callbacks/`), url);
+        return world.server.url + url.slice(PUBLIC_URL.length);
+      },
+    };
+  }
+
+  async function post(url, body, headers, method = "POST") {
+    const response = await fetch(url, { method, body, headers });
+    await response.arrayBuffer();
+    return response.status;
+  }
+
+  test("wake their task whether they come before, during or after its parking, and only by their name", async () => {
+    const { fleet, worker, send, park, untaken, waits, list } = await working();
+    const task = await fleet.give({ delay_ms: DAY_MS });
+    assert.deepEqual((await send(task, "paid", 1)).data, { task_id: task.id, number: 1, existed: false });
+    await world.advance(DAY_MS);
+    const first = await worker.next();
+    assert.deepEqual(await untaken(task), ["1"]);
+
+    await send(task, "paid", 2);
+    assert.deepEqual(await worker.next("task.event"), { task_id: task.id, name: "paid" });
+    await park(first, { paid: 1 }, { records: [taking(1, 1)] });
+    const second = await worker.next();
+    assert.deepEqual([second.records.records[0].event, await untaken(task)], [1, ["2"]]);
+
+    await park(second, { paid: 2, lost: 0 }, { records: [taking(2, 2)] });
+    await send(task, "shipped", 3);
+    assert.deepEqual(await waits(task), ["event"]);
+    await send(task, "paid", 4);
+    assert.equal((await worker.next()).attempt, 3);
+    assert.deepEqual(
+      (await list(task, { after: 1 })).map(({ number, name, taken }) => [number, name, taken]),
+      [
+        [2, "paid", true],
+        [3, "shipped", false],
+        [4, "paid", false],
+      ],
+    );
+  });
+
+  test("that come after a timeout are kept, and a direct task stays one", async () => {
+    const { fleet, worker, claimed, send, park, untaken, waits } = await working();
+    const claim = await claimed();
+    await park(claim, { paid: 0 }, { sleep_ms: DAY_MS });
+    assert.deepEqual(await waits(claim.task), ["event", "time"]);
+    await world.advance(DAY_MS);
+    await worker.next();
+    await send(claim.task, "paid", { late: true });
+    assert.deepEqual(await untaken(claim.task), ['{"late":true}']);
+
+    const provider = await fleet.agent();
+    const direct = await fleet.give({ provider_agent_id: provider.id });
+    await send(direct, "paid");
+    assert.deepEqual(await fleet.show(direct).then(({ status, attempt }) => [status, attempt]), ["pending", undefined]);
+    await fleet.ok(provider, `POST /${direct.id}/release`, { events: { paid: 1 } });
+    assert.deepEqual(await waits(direct), ["event"]);
+    await send(direct, "paid");
+    assert.deepEqual(await waits(direct), []);
+  });
+
+  test("do not steer, answer or become a turn, and end users neither send nor see them", async () => {
+    const { fleet, worker, send, waits } = await working();
+    const user = (await appFor(fleet)).user("ada");
+    const chat = new Chat(fleet, "chat", user);
+    const turn = await chat.send("Hello");
+    const first = await worker.next();
+    const early = await fleet.ask(fleet.client, `POST /${turn.id}/answers`, answers("q", true));
+    assert.equal(early.error.code, "VALIDATION_ERROR");
+    assert.match(early.error.message, /not open yet.*send an event/);
+
+    await act(worker, "release", first, { questions: [{ id: "q", kind: "input", prompt: "Which?" }] });
+    await send(turn, "q", "private");
+    assert.deepEqual([await waits(turn), await fleet.ok(fleet.client, `GET /${turn.id}/messages`)], [["input"], []]);
+    for (const route of ["GET", "POST"])
+      assert.equal(await fleet.refusal(user, `${route} /${turn.id}/events`, { name: "q" }), "FORBIDDEN");
+    await fleet.ok(user, `POST /${turn.id}/answers`, answers("q", "yes"));
+    await act(worker, "complete", await worker.next());
+    const turns = await chat.turns();
+    assert.equal(turns.length, 1);
+    assert.doesNotMatch(JSON.stringify([turns, await chunksOf(fleet, turn)]), /private/);
+  });
+
+  test("reach the caller's tasks with some tags, their children and failed ones, once for each key", async () => {
+    const [{ fleet, worker, claimed, untaken, send }, other] = [await working(), await working()];
+    const tags = { order: "7" };
+    const [open, failed, done] = [await claimed({ tags }), await claimed({ tags }), await claimed({ tags })];
+    const [untagged, foreign] = [await claimed({ tags: { order: "8" } }), await other.claimed({ tags })];
+    await delegate(worker, open);
+    const child = await worker.next();
+    await act(worker, "fail", failed, { error: { type: "no" }, retry: false });
+    await act(worker, "complete", done);
+    const notify = (body, headers) =>
+      world.server.request("POST", "/api/v1/events", { ...credentialOf(fleet.client), body, headers });
+    const result = { tasks: 3, refused: [], cursor: null };
+    assert.deepEqual((await notify({ tags, name: "paid", body: 1, key: "k" })).data, result);
+    assert.deepEqual((await notify({ tags, name: "paid", body: 1 }, { "idempotency-key": "k" })).data, result);
+    const all = await Promise.all([open, child, failed, done, untagged].map(({ task }) => untaken(task)));
+    assert.deepEqual([...all, await other.untaken(foreign.task)], [["1"], ["1"], ["1"], [], [], []]);
+
+    for (let n = 1; n < EVENTS_MAX; n += 1) await send(open.task, "filler");
+    const { tasks, refused } = (await notify({ tags, name: "paid" })).data;
+    assert.deepEqual(
+      [tasks, refused.map(({ task_id, code }) => [task_id, code])],
+      [2, [[open.task.id, "limit_reached"]]],
+    );
+    for (const body of [
+      { tags: {}, name: "paid" },
+      { tags: { order: null }, name: "paid" },
+      { tags, name: "" },
+    ])
+      assert.equal((await notify(body)).status, 422);
+  });
+
+  test("come by POST to a callback URL, byte for byte with their headers, and once for each id", async () => {
+    const { fleet, worker, claimed, park, list, urlOf, waits } = await working({ owner: await world.server.user() });
+    const claim = await claimed({ audience: "anybody" });
+    const { task } = claim;
+    const url = await urlOf(task, "paid");
+    assert.deepEqual([await urlOf(task, "paid"), (await urlOf(task, "video")) === url], [url, false]);
+    assert.equal(await fleet.refusal(worker.agent, `POST /${task.id}/callbacks`, { name: "third" }), "LIMIT_REACHED");
+    await park(claim, { paid: 0 });
+    for (const method of ["GET", "HEAD", "PUT"]) assert.equal(await post(url, undefined, {}, method), 405);
+    assert.equal(await post(`${url.slice(0, -1)}${url.endsWith("0") ? 1 : 0}`, "{}"), 404);
+    assert.equal(await post(url, "x".repeat(BYTES_MAX)), 413);
+    assert.deepEqual(await waits(task), ["event"]);
+
+    const [packed, marked] = [gzipSync("{}"), '\ufeff{ "a":\r\n1.0 }'];
+    const own = { cookie: "a=b", "x-api-key": fleet.client.key };
+    const signed = {
+      "webhook-id": "1",
+      "X-Signature": "s",
+      authorization: "Bearer theirs",
+      "content-encoding": "gzip",
+    };
+    for (const [body, headers] of [
+      [packed, { ...signed, ...own }],
+      [packed, signed],
+      [Buffer.from(marked), { "idempotency-key": "2" }],
+      ["again", { "idempotency-key": "2" }],
+      [undefined, {}],
+    ])
+      assert.equal(await post(url, body, headers), 200);
+    await worker.next();
+    const events = await list(task);
+    assert.deepEqual(
+      events.map(({ text, base64 }) => text ?? base64),
+      [packed.toString("base64"), marked, ""],
+    );
+    assert.deepEqual(
+      ["x-signature", "authorization", ...Object.keys(own), "connection"].map((name) => events[0].headers[name]),
+      ["s", "Bearer theirs", undefined, undefined, undefined],
+    );
+    // What came to the URL of another owner's worker is not the client's to read.
+    const [seen] = await list(task, {}, fleet.client);
+    assert.deepEqual(seen, { number: 1, name: "paid", at: events[0].at, taken: false, callback: true });
+  });
+
+  test("follow a retry with their URLs and keys, unless they were taken; other ended tasks answer 410", async () => {
+    const { fleet, worker, claimed, send, park, untaken, urlOf, waits } = await working();
+    const claim = await claimed();
+    const { task } = claim;
+    const url = await urlOf(task, "paid");
+    await post(url, "taken", { "webhook-id": "1" });
+    await act(worker, "renew", claim, { records: [taking(1, 1)] });
+    await act(worker, "fail", claim, { error: { type: "no" }, retry: false });
+    assert.equal(await post(url, "while failed"), 200);
+
+    const retry = await fleet.ok(fleet.client, `POST /${task.id}/retry`, { from: "start" });
+    const again = await worker.next();
+    assert.deepEqual([await urlOf(retry, "paid"), await untaken(retry)], [url, ["while failed"]]);
+    await park(again, { paid: 2 });
+    await post(url, "taken", { "webhook-id": "1" });
+    assert.deepEqual(await waits(retry), ["event"]);
+    assert.deepEqual((await send(task, "paid", 3, "k")).data, { task_id: retry.id, number: 3, existed: false });
+    await act(worker, "complete", await worker.next());
+
+    assert.deepEqual([await post(url, "late"), await post(url, "taken", { "webhook-id": "1" })], [410, 200]);
+    assert.equal((await send(retry, "paid", 3, "k")).data.existed, true);
+    const cancelled = await fleet.give({ delay_ms: DAY_MS });
+    await fleet.ok(fleet.client, `POST /${cancelled.id}/cancel`);
+    for (const ended of [task, cancelled]) assert.equal((await send(ended, "paid")).error.code, "TASK_ENDED");
+    await fleet.ok(fleet.client, `DELETE /${retry.id}`);
+    assert.equal(await post(url, "deleted"), 404);
+  });
+
+  test("are sent by the command, and shown as text by it and by the console", async () => {
+    const [{ fleet, claimed, park, untaken }, { server }] = [await working(), world];
+    const claim = await claimed({ tags: { order: fleet.capability } });
+    const { id } = claim.task;
+    await park(claim, { "<i>": 0 });
+    const run = (...args) => muster(args, { env: { MUSTER_URL: server.url, MUSTER_ADMIN_TOKEN: server.adminToken } });
+    assert.match((await run("notify", "paid", "<b>", "--task", id)).stdout, /^Sent to task/);
+    assert.match((await run("notify", "paid", '{"n": 2}', "--tag", `order=${fleet.capability}`)).stdout, /: 1\n/);
+    assert.match((await run("notify", "paid", "{n: 2}", "--task", id)).stderr, /not valid JSON/);
+    assert.deepEqual(await untaken(claim.task), ['"<b>"', '{"n":2}']);
+    assert.match(
+      (await run("task", "show", id)).stdout,
+      /Waits for +<i>\n[^]*Events:\n +1 +not taken .* paid +"<b>"\n/,
+    );
+    const headers = { cookie: await cookieOf(server, fleet.owner.token) };
+    const page = await server.request("GET", `/console/tasks/${id}`, { headers });
+    assert.match(page.text, /Waits for[^]*&lt;i&gt;[^]*paid[^]*not taken[^]*&lt;b&gt;/);
+  });
+});
