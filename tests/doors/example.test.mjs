@@ -8,6 +8,7 @@ import { createInterface } from "node:readline";
 import { Readable } from "node:stream";
 import { after, before, test } from "node:test";
 import { launchBrowser } from "../harness/browser.mjs";
+import { becomes } from "../harness/hosted-world.mjs";
 import { codeBlocks, inRepository } from "../harness/manual.mjs";
 import { binary, Server, until } from "../harness/server.mjs";
 import { Project, PYTHON, SHORT_GRACE } from "../libraries/lib/project.mjs";
@@ -98,6 +99,51 @@ test("the example survives a reload, a second tab, a killed relay and a killed n
   await allShow(COUNTED, COUNTED, COUNTED, "The money is on its way. ");
   assert.equal(site.out.match(/Refunded/g).length, 1);
   await context.close();
+});
+
+const REMINDING = `import asyncio, pathlib
+from muster_agents import Worker
+worker = Worker()
+@worker.task("support")
+async def support(task):
+    if not task.is_instruction:
+        await task.write("Paid." if await task.approve("Pay 10 EUR?") else "Not paid.")
+        return
+    await task.write("Your invoice")
+    while not pathlib.Path(task.text).exists():
+        await asyncio.sleep(0.02)
+    await task.write(" is due.")
+worker.run()`;
+
+test("an open page shows a scheduled message as it streams, and after the answer to a pending approval", async (t) => {
+  const project = await Project.open(t, server);
+  await project.start([PYTHON, "-c", REMINDING]).says(/Serving/);
+  const site = await project
+    .start([process.execPath, "--env-file=.env", path.join(EXAMPLE, "server.ts")], { PORT: "0" })
+    .says(/Open http.*\n/);
+  const page = await browser.newPage();
+  await page.goto(/http\S+/.exec(site.out)[0]);
+  const shows = (...texts) => becomes(() => page.locator("article p").allTextContents(), texts);
+  const remind = (name) =>
+    project.client.schedule(name, "support", name, { afterMs: 0, user: "guest", conversation: "main" });
+  const finish = (name) => writeFile(project.home.file(name), "");
+
+  await remind("first");
+  await shows("Your invoice");
+  await finish("first");
+  await shows("Your invoice is due.");
+
+  await send(page, "Pay it");
+  await page.getByRole("button", { name: "Approve" }).waitFor();
+  await remind("second");
+  const hasRun = async () => (await project.client.schedules({ user: "guest" })).every(({ runs }) => runs.length > 0);
+  await until("the reminder is a turn", hasRun);
+  await shows("Your invoice is due.", "Pay it");
+  await page.getByRole("button", { name: "Approve" }).click();
+  await shows("Your invoice is due.", "Pay it", "Paid.", "Your invoice");
+  await finish("second");
+  await shows("Your invoice is due.", "Pay it", "Paid.", "Your invoice is due.");
+  await page.close();
 });
 
 const RESEARCH = `import asyncio

@@ -105,7 +105,8 @@ impl Erasure {
         match subject {
             Subject::EndUser(client, name) => {
                 let owner = ConversationOwner { client: *client, external_client: Some(name.clone()) };
-                let delete_schedules = || self.core.store.delete_schedules(ScheduleSelection::Of(owner.clone()));
+                let delete_schedules =
+                    || self.core.store.delete_schedules(ScheduleSelection::Of(owner.clone()));
                 delete_schedules().await?;
                 // A schedule starts tasks, and an open task may declare a schedule.
                 loop {

@@ -27,7 +27,11 @@ pub struct OwnerParams {
     external_client: Option<String>,
 }
 
-fn owner_of(app: &App, caller: &Caller, external_client: Option<String>) -> Result<ConversationOwner, Refusal> {
+fn owner_of(
+    app: &App,
+    caller: &Caller,
+    external_client: Option<String>,
+) -> Result<ConversationOwner, Refusal> {
     ConversationOwner::new(caller.acting()?.id, external_client, &app.config.limits)
 }
 
@@ -59,7 +63,12 @@ pub async fn list_schedules(app: State, caller: Caller, Params(params): Params<L
 /// Shows a schedule with its next times and its last runs.
 #[utoipa::path(get, path = "/api/v1/schedules/{name}", params(("name" = String, Path, description = "The schedule."), OwnerParams),
     responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
-pub async fn show_schedule(app: State, caller: Caller, Id(name): Id<String>, Params(of): Params<OwnerParams>) -> Handled {
+pub async fn show_schedule(
+    app: State,
+    caller: Caller,
+    Id(name): Id<String>,
+    Params(of): Params<OwnerParams>,
+) -> Handled {
     Answer::ok(&app.core.schedules.get(id_of(&app, &caller, &name, of)?).await?.view())
 }
 
@@ -74,7 +83,8 @@ pub async fn set_schedule(
     Params(of): Params<OwnerParams>,
     Body(request): Body<ScheduleRequest>,
 ) -> Handled {
-    let declarer = Declarer { client: caller.acting()?, owner: owner_of(&app, &caller, of.external_client)?, by: None };
+    let declarer =
+        Declarer { client: caller.acting()?, owner: owner_of(&app, &caller, of.external_client)?, by: None };
     Answer::ok(&Box::pin(app.core.schedules.declare(declarer, name, request)).await?.view())
 }
 
@@ -95,7 +105,12 @@ pub async fn pause_schedule(
 /// Deletes a schedule. The tasks that it has started go on.
 #[utoipa::path(delete, path = "/api/v1/schedules/{name}", params(("name" = String, Path, description = "The schedule."), OwnerParams),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
-pub async fn remove_schedule(app: State, caller: Caller, Id(name): Id<String>, Params(of): Params<OwnerParams>) -> Handled {
+pub async fn remove_schedule(
+    app: State,
+    caller: Caller,
+    Id(name): Id<String>,
+    Params(of): Params<OwnerParams>,
+) -> Handled {
     app.core.schedules.delete(id_of(&app, &caller, &name, of)?).await?;
     Answer::ok(&Removed { removed: true })
 }
@@ -103,14 +118,24 @@ pub async fn remove_schedule(app: State, caller: Caller, Id(name): Id<String>, P
 /// Runs a schedule now, also a paused one. Its `if_busy` applies, and its times stay as they are.
 #[utoipa::path(post, path = "/api/v1/schedules/{name}/run", params(("name" = String, Path, description = "The schedule."), OwnerParams),
     responses((status = 200, body = Envelope<Run>), Refusals))]
-pub async fn run_schedule(app: State, caller: Caller, Id(name): Id<String>, Params(of): Params<OwnerParams>) -> Handled {
+pub async fn run_schedule(
+    app: State,
+    caller: Caller,
+    Id(name): Id<String>,
+    Params(of): Params<OwnerParams>,
+) -> Handled {
     Answer::ok(&Box::pin(app.core.schedules.run(id_of(&app, &caller, &name, of)?)).await?)
 }
 
 /// For a task's worker: lists the schedules of the task's end user, or else of its client. Both agents must have one owner.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/schedules", params(("id" = TaskId, Path, description = "The task."), PageParams),
     responses((status = 200, body = Envelope<Vec<ScheduleView>>), Refusals))]
-pub async fn list_task_schedules(app: State, caller: Caller, Id(id): Id<TaskId>, Params(page): Params<PageParams>) -> Handled {
+pub async fn list_task_schedules(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Params(page): Params<PageParams>,
+) -> Handled {
     let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
     Answer::page(&app.core.schedules.list(delegation.owner, page.request(&app)?).await?, Schedule::view)
 }
@@ -134,7 +159,11 @@ pub async fn set_task_schedule(
 #[utoipa::path(delete, path = "/api/v1/tasks/{id}/schedules/{name}",
     params(("id" = TaskId, Path, description = "The task."), ("name" = String, Path, description = "The schedule.")),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
-pub async fn remove_task_schedule(app: State, caller: Caller, Pair(id, name): Pair<TaskId, String>) -> Handled {
+pub async fn remove_task_schedule(
+    app: State,
+    caller: Caller,
+    Pair(id, name): Pair<TaskId, String>,
+) -> Handled {
     let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
     app.core.schedules.delete(schedule_id(&delegation.owner, &name)?).await?;
     Answer::ok(&Removed { removed: true })
@@ -161,9 +190,11 @@ pub async fn post_turn(
     Body(request): Body<TurnRequest>,
 ) -> Handled {
     let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
-    let missing = || Refusal::field(ErrorCode::InvalidPayload, "conversation", "is missing, since the task is in none");
+    let missing =
+        || Refusal::field(ErrorCode::InvalidPayload, "conversation", "is missing, since the task is in none");
     let name = params.conversation.as_ref().or(delegation.conversation.as_ref()).ok_or_else(missing)?;
     let sender = Sender::Agent(&delegation.client);
-    let (turn, is_new) = Box::pin(app.core.conversations.send(sender, name, delegation.turn(request)?)).await?;
+    let (turn, is_new) =
+        Box::pin(app.core.conversations.send(sender, name, delegation.turn(request)?)).await?;
     if is_new { Answer::created(&turn) } else { Answer::ok(&turn) }
 }

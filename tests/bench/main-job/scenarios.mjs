@@ -11,7 +11,7 @@ export const together = (count, act) => Promise.all(Array.from({ length: count }
 
 export const quantile = (values, share) => values.toSorted((a, b) => a - b)[Math.floor((values.length - 1) * share)];
 
-export function request({ port, key }, path, body, onText) {
+export function request({ port, key }, path, body, onText, method = body ? "POST" : "GET") {
   const headers = {
     authorization: `Bearer ${key}`,
     "content-type": "application/json",
@@ -19,7 +19,7 @@ export function request({ port, key }, path, body, onText) {
   };
   return new Promise((resolve, reject) => {
     const sent = http.request(
-      { host: "127.0.0.1", port, path, agent, headers, method: body ? "POST" : "GET" },
+      { host: "127.0.0.1", port, path, agent, headers, method },
       (response) => {
         if (response.statusCode >= 300) reject(new Error(`${path}: ${response.statusCode}`));
         response.setEncoding("utf8").on("data", onText).on("end", resolve).on("error", reject);

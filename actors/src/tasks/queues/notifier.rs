@@ -119,8 +119,7 @@ impl Notifier {
                 state.send(Command::Apply(job.id, WorkEvent::Tick, Reply::NOBODY));
             }
             // Only the batch knows whether a turn, a child or a schedule's task was added. Submitters announce the others.
-            if let Some(task) =
-                job.as_created.as_ref()
+            if let Some(task) = job.as_created.as_ref()
                 && let Some(kind) = kind_of_addition(task)
             {
                 state.count("queued");

@@ -55,7 +55,8 @@ impl Schedules {
         }
         let conversation = match root.turn_of() {
             Some(id) => {
-                let deleted = || Refusal::saying(ErrorCode::TaskNotActive, "the task's conversation is deleted");
+                let deleted =
+                    || Refusal::saying(ErrorCode::TaskNotActive, "the task's conversation is deleted");
                 Some(self.store().conversation(id).await?.ok_or_else(deleted)?.name)
             }
             None => None,

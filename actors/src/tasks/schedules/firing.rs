@@ -51,7 +51,9 @@ impl Schedules {
             let is_full = due.len() == FIRED_AT_ONCE;
             *self.cursor.lock() = due.last().map(|(cursor, _)| *cursor).filter(|_| is_full);
             if !due.is_empty() {
-                pacer.run(Box::pin(self.fire_due(due.into_iter().map(|(_, stored)| stored).collect()))).await?;
+                pacer
+                    .run(Box::pin(self.fire_due(due.into_iter().map(|(_, stored)| stored).collect())))
+                    .await?;
             }
             if !is_full && after.is_none() {
                 return Ok(false);
@@ -86,7 +88,8 @@ impl Schedules {
     pub async fn run(&self, id: ScheduleId) -> Result<Run, Refusal> {
         for _ in 0..TRIES_BY_HAND {
             let stored = self.store().schedule(id).await?;
-            let firing = self.prepare(stored, self.tasks.context.environment.now(), &mut Clients::new()).await?;
+            let firing =
+                self.prepare(stored, self.tasks.context.environment.now(), &mut Clients::new()).await?;
             if let Some(run) = self.apply_one(firing).await?.and_then(|fired| fired.runs.into_iter().next()) {
                 return Ok(run);
             }
@@ -103,11 +106,16 @@ impl Schedules {
     ) -> Result<Firing, Refusal> {
         let if_busy = schedule.definition.if_busy;
         let run = match open_task.filter(|_| if_busy == IfBusy::Skip) {
-            Some(task) => Run::without_task(due_at, Outcome::Skipped, format!("the task {task} had not ended")),
+            Some(task) => {
+                Run::without_task(due_at, Outcome::Skipped, format!("the task {task} had not ended"))
+            }
             None => match Box::pin(self.build(&schedule, clients)).await {
                 Ok(task) => {
                     let interrupted = open_task.filter(|_| if_busy == IfBusy::Interrupt);
-                    return Ok(Firing { start: Some(Start::new(&schedule, due_at, task, interrupted)), schedule });
+                    return Ok(Firing {
+                        start: Some(Start::new(&schedule, due_at, task, interrupted)),
+                        schedule,
+                    });
                 }
                 Err(refusal) if is_passing(&refusal) => return Err(refusal),
                 Err(refusal) => Run::refused(due_at, &refusal),

@@ -2,8 +2,8 @@
 
 use muster_protocol::base::ids::{
     AgentId, AgreementId, AppId, AppKeyId, ConversationId, CredentialId, DeliveryId, EntryId, HiringId,
-    InterventionId, LedgerEntryId, MessageId, NegotiationId, PaymentChannelId, ScheduleId, TaskId, TeamId, UserId,
-    WebhookId,
+    InterventionId, LedgerEntryId, MessageId, NegotiationId, PaymentChannelId, ScheduleId, TaskId, TeamId,
+    UserId, WebhookId,
 };
 
 use super::row::{Cell, Column};

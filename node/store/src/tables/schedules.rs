@@ -34,7 +34,8 @@ static WITH_OPEN_TASK: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// Takes [`state`].
-const UPDATE_STATE: &str = "UPDATE schedules SET next_at = ?2, is_paused = ?3, runs = ?4, last_task = ?5, due_at = ?6,
+const UPDATE_STATE: &str =
+    "UPDATE schedules SET next_at = ?2, is_paused = ?3, runs = ?4, last_task = ?5, due_at = ?6,
     updated_at = ?7, version = ?8 WHERE id IN (?1)";
 
 pub fn read(row: &mut Row<'_>) -> Result<Schedule, Failure> {
@@ -74,7 +75,8 @@ fn state(schedule: &Schedule) -> Vec<Value<'_>> {
 }
 
 async fn lock(sql: &Sql<'_>, id: ScheduleId) -> Result<Option<Schedule>, Failure> {
-    sql.optional(&format!("SELECT {COLUMNS} FROM schedules WHERE id = ?1 FOR UPDATE"), &values![id], read).await
+    sql.optional(&format!("SELECT {COLUMNS} FROM schedules WHERE id = ?1 FOR UPDATE"), &values![id], read)
+        .await
 }
 
 /// The versions of those schedules that no other transaction has locked.
@@ -86,7 +88,8 @@ pub async fn try_lock(sql: &Sql<'_>, ids: Vec<ScheduleId>) -> Result<HashMap<Sch
 
 /// Writes locked schedules after their firing, and deletes those that have expired.
 pub async fn save_fired(sql: &Sql<'_>, schedules: &[Schedule], now: Timestamp) -> Result<(), Failure> {
-    let (mut expired, kept): (Vec<_>, Vec<_>) = schedules.iter().partition(|schedule| schedule.has_expired(now));
+    let (mut expired, kept): (Vec<_>, Vec<_>) =
+        schedules.iter().partition(|schedule| schedule.has_expired(now));
     sql.each(UPDATE_STATE, &kept.into_iter().map(state).collect::<Vec<_>>()).await?;
     // Each deletion locks its client's count.
     expired.sort_by_key(|schedule| schedule.owner.client);
@@ -97,7 +100,8 @@ pub async fn save_fired(sql: &Sql<'_>, schedules: &[Schedule], now: Timestamp) -
 }
 
 async fn insert(sql: &Sql<'_>, schedule: &Schedule) -> Result<bool, Failure> {
-    let insert = "INSERT INTO schedules (id, next_at, is_paused, runs, last_task, due_at, updated_at, version,
+    let insert =
+        "INSERT INTO schedules (id, next_at, is_paused, runs, last_task, due_at, updated_at, version,
             owner, client, external_client, name, conversation, definition)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14) ON CONFLICT DO NOTHING";
     let Schedule { owner, name, definition, .. } = schedule;
@@ -138,7 +142,8 @@ async fn declare(sql: &Sql<'_>, declaration: &Declaration) -> Result<Result<Sche
         let mut stored = lock(sql, declared.id).await?.ok_or(StoreError::Conflict)?;
         if stored.redeclare(declared) {
             let update = "UPDATE schedules SET conversation = ?2, definition = ?3 WHERE id = ?1";
-            sql.execute(update, &values![stored.id, stored.conversation(), Json::of(&stored.definition)]).await?;
+            sql.execute(update, &values![stored.id, stored.conversation(), Json::of(&stored.definition)])
+                .await?;
             sql.execute(UPDATE_STATE, &state(&stored)).await?;
         }
         stored
@@ -169,7 +174,8 @@ async fn delete(sql: &Sql<'_>, selection: &ScheduleSelection) -> Result<usize, F
 }
 
 async fn list(sql: &Sql<'_>, owner: [u8; 16], request: &PageRequest) -> Result<Page<Schedule>, Failure> {
-    let query = format!("SELECT {COLUMNS} FROM schedules WHERE owner = ?1 AND id < ?2 ORDER BY id DESC LIMIT ?3");
+    let query =
+        format!("SELECT {COLUMNS} FROM schedules WHERE owner = ?1 AND id < ?2 ORDER BY id DESC LIMIT ?3");
     let items = sql.many(&query, &values![owner, before(request), page_rows(request)], read).await?;
     let total = sql.count(&counting("schedules WHERE owner = ?1"), &values![owner]).await?;
     Ok(page(items, request.limit, total, |schedule| *schedule.id.as_bytes()))
@@ -192,7 +198,8 @@ async fn due(
     };
     let query = format!("{} UNION ALL {}", range("due_at = ?2 AND client > ?3"), range("due_at > ?2"));
     let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), read_stored(row)?));
-    let mut found: Vec<(DueCursor, StoredSchedule)> = sql.many(&query, &values![now, due_at, client, limit], read).await?;
+    let mut found: Vec<(DueCursor, StoredSchedule)> =
+        sql.many(&query, &values![now, due_at, client, limit], read).await?;
     found.sort_by_key(|(cursor, _)| *cursor);
     found.truncate(limit);
     Ok(found)
@@ -202,7 +209,8 @@ async fn due(
 impl ScheduleStore for SqlStore {
     async fn schedule(&self, id: ScheduleId) -> StoreResult<StoredSchedule> {
         let query = format!("SELECT {} FROM schedules WHERE id = ?1", *WITH_OPEN_TASK);
-        let found = self.read(transaction!(|sql| sql.optional(&query, &values![id], read_stored).await)).await?;
+        let found =
+            self.read(transaction!(|sql| sql.optional(&query, &values![id], read_stored).await)).await?;
         found.ok_or(StoreError::NotFound)
     }
 

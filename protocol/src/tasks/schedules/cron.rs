@@ -86,7 +86,9 @@ impl Cron {
         }
         let nickname = NICKNAMES.iter().find(|(name, _)| *name == typed);
         if nickname.is_none() && typed.starts_with('@') {
-            return Err(invalid("knows @hourly, @daily, @weekly, @monthly and @yearly; every_ms sets an interval"));
+            return Err(invalid(
+                "knows @hourly, @daily, @weekly, @monthly and @yearly; every_ms sets an interval",
+            ));
         }
         let typed = nickname.map_or(typed.as_str(), |(_, fields)| fields);
         let mut fields: Vec<String> = typed.split_whitespace().map(with_short_names).collect();
@@ -116,7 +118,8 @@ impl Cron {
         let instant = |second: i64| jiff::Timestamp::from_second(second).ok();
         let mut from = after.unix_ms() / 1_000;
         let year = Offset::UTC.to_datetime(instant(from)?).year();
-        let cron = parse(&format!("{} {}-{}", self.fields.join(" "), (year - 1).max(1970), year + YEARS_SEARCHED))?;
+        let cron =
+            parse(&format!("{} {}-{}", self.fields.join(" "), (year - 1).max(1970), year + YEARS_SEARCHED))?;
         let has_every_hour = matches!(self.fields[HOURS].as_str(), "*" | "*/1" | "0/1" | "0-23");
         let mut offset = self.zone.to_offset(instant(from)?);
         let mut changes = self.zone.following(instant(from)?).peekable();

@@ -39,7 +39,11 @@ impl Start {
             record.is_instruction = conversation.is_some();
         }
         let Some((id, name)) = conversation else {
-            return Self { due_at, work: NewWork::Task(Box::new(Job::new_task(Arc::new(task)))), interrupted };
+            return Self {
+                due_at,
+                work: NewWork::Task(Box::new(Job::new_task(Arc::new(task)))),
+                interrupted,
+            };
         };
         task.input = Json::of(&TurnInput::of_task(&task));
         let turn = NewTurn {
@@ -121,7 +125,12 @@ pub fn fired(firings: &[&Firing], result: &BatchResult, now: Timestamp) -> Vec<S
             let place = if matches!(start.work, NewWork::Turn(_)) { placed.next() } else { None };
             let run = match place {
                 Some(Err(refusal)) => Run::refused(start.due_at, refusal),
-                _ => Run { due_at: start.due_at, outcome: Outcome::Started, task_id: Some(start.job().id), reason: None },
+                _ => Run {
+                    due_at: start.due_at,
+                    outcome: Outcome::Started,
+                    task_id: Some(start.job().id),
+                    reason: None,
+                },
             };
             schedule.note(run, now);
         }

@@ -96,7 +96,8 @@ pub fn in_task(refusal: Refusal) -> Refusal {
 impl ScheduleRequest {
     pub fn read(self, inherited_tags: Tags, now: Timestamp, limits: &Limits) -> Result<Definition, Refusal> {
         let timing = self.timing(now)?;
-        let task = self.task.ok_or_else(|| invalid("task", "is missing, such as {\"capability\": \"digest\"}"))?;
+        let task =
+            self.task.ok_or_else(|| invalid("task", "is missing, such as {\"capability\": \"digest\"}"))?;
         check_document(&task, "task", limit!(limits, schedule_task_bytes_max))?;
         let definition = Definition {
             if_busy: self.if_busy.unwrap_or(if timing.repeats() { IfBusy::Skip } else { IfBusy::Queue }),
@@ -123,14 +124,18 @@ impl ScheduleRequest {
             (None, Some(ms), None, None) => within("every_ms", ms, 1_000..=TEN_YEARS_MS).map(Timing::EveryMs),
             (None, None, Some(time), None) => {
                 let on_clock = || {
-                    let time: jiff::civil::DateTime = self.time_zone.as_ref().and(time.trim().parse().ok())?;
+                    let time: jiff::civil::DateTime =
+                        self.time_zone.as_ref().and(time.trim().parse().ok())?;
                     Some(Timestamp::from_unix_ms(zone.to_timestamp(time).ok()?.as_millisecond()))
                 };
-                let message = "must be a time such as 2027-01-31T08:00:00Z, or 2027-01-31T08:00 with a time_zone";
+                let message =
+                    "must be a time such as 2027-01-31T08:00:00Z, or 2027-01-31T08:00 with a time_zone";
                 let time = Timestamp::parse(time.trim()).ok().or_else(on_clock);
                 time.map(Timing::At).ok_or_else(|| invalid("at", message))
             }
-            (None, None, None, Some(ms)) => Ok(Timing::At(now.plus_ms(within("after_ms", ms, 0..=TEN_YEARS_MS)?))),
+            (None, None, None, Some(ms)) => {
+                Ok(Timing::At(now.plus_ms(within("after_ms", ms, 0..=TEN_YEARS_MS)?)))
+            }
             _ => Err(Refusal::invalid("a schedule needs exactly one of cron, every_ms, at and after_ms")),
         }
     }

@@ -175,7 +175,9 @@ impl Schedule {
         let timing = &self.definition.timing;
         if self.is_paused && !is_paused && timing.repeats() {
             let from = now.plus_ms(-self.delay_ms());
-            self.next = self.next.and_then(|next| if next > from { Some(next) } else { timing.next_after(from, next) });
+            self.next = self
+                .next
+                .and_then(|next| if next > from { Some(next) } else { timing.next_after(from, next) });
         }
         self.is_paused = is_paused;
         self.updated_at = now;

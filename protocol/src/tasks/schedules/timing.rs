@@ -30,7 +30,9 @@ impl Timing {
             Self::Cron { expression, time_zone } => {
                 Cron::read(expression, cron::zone(time_zone).ok()?).ok()?.next_after(after)
             }
-            Self::EveryMs(ms) => Some(known.plus_ms((after.ms_since(known).checked_div_euclid(*ms)? + 1) * ms)),
+            Self::EveryMs(ms) => {
+                Some(known.plus_ms((after.ms_since(known).checked_div_euclid(*ms)? + 1) * ms))
+            }
             Self::At(time) => Some(*time).filter(|time| *time > after),
         }
     }

@@ -9,7 +9,8 @@ use crate::sql::{Failure, Sql};
 use crate::tables::schedules;
 
 pub async fn apply(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<BatchResult, Failure> {
-    let versions = schedules::try_lock(sql, batch.firings.iter().map(|firing| firing.schedule.id).collect()).await?;
+    let versions =
+        schedules::try_lock(sql, batch.firings.iter().map(|firing| firing.schedule.id).collect()).await?;
     let is_current = |firing: &&Firing| versions.get(&firing.schedule.id) == Some(&firing.schedule.version);
     let firings: Vec<&Firing> = batch.firings.iter().filter(is_current).collect();
     let starting = firing::batch_of(&firings, batch);

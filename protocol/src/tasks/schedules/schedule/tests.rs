@@ -104,10 +104,17 @@ fn a_refusal_names_its_field() {
         (json!({ "at": "2027-01-04T09:00" }), Some("at")),
         (json!({ "after_ms": -1 }), Some("after_ms")),
         (json!({ "after_ms": 1, "conversation": "chat" }), Some("task.input")),
-        (json!({ "after_ms": 1, "conversation": "a b", "task": { "capability": "a", "input": 1 } }), Some("conversation")),
+        (
+            json!({ "after_ms": 1, "conversation": "a b", "task": { "capability": "a", "input": 1 } }),
+            Some("conversation"),
+        ),
         (json!({ "after_ms": 1, "task": { "capability": "a", "key": "k" } }), Some("task.key")),
     ] {
-        assert_eq!(try_declare("digest", fields.clone(), at(0)).unwrap_err().field.as_deref(), field, "{fields}");
+        assert_eq!(
+            try_declare("digest", fields.clone(), at(0)).unwrap_err().field.as_deref(),
+            field,
+            "{fields}"
+        );
     }
 }
 

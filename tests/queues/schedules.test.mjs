@@ -1,0 +1,259 @@
+// Schedules, and turns that the agent begins. The arithmetic of times and zones has unit tests.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { parseCronExpression } from "cron-schedule";
+import { random } from "../chaos/scenario.mjs";
+import { act, answers, appFor, approval, Chat, DAY_MS, delegate, idsOf, shout } from "../harness/conversations.mjs";
+import { range } from "../harness/hosted-load.mjs";
+import { becomes } from "../harness/hosted-world.mjs";
+import { credit } from "../harness/money.mjs";
+import { onQueues } from "../harness/queues.mjs";
+import { assertRefused, credentialOf } from "../harness/rest.mjs";
+import { Schedules } from "../harness/schedules.mjs";
+import { sized } from "../harness/size.mjs";
+
+const HOUR_MS = 3_600_000;
+const SECRET = "Remind them of the secret invoice";
+
+describe("schedules", () => {
+  const world = onQueues(["limits.schedules_per_end_user_max=2"]);
+  const nowMs = async () => Date.parse((await world.advance(0)).now);
+  const skipTo = async (time) => world.advance(Date.parse(time) - (await nowMs()));
+  const hasOutcomes = (schedules, name, outcomes) => becomes(() => schedules.outcomes(name), outcomes);
+  async function scheduling(user) {
+    const fleet = await world.fleet();
+    return { fleet, schedules: new Schedules(fleet, user) };
+  }
+
+  test("start one task at each time, and keep that time through a declaration and a crash", async () => {
+    const { fleet, schedules } = await scheduling("ada");
+    const name = "digest <b>/ü";
+    const fields = { every_ms: HOUR_MS, if_busy: "queue", task: { input: "news", tags: { org: "acme" } } };
+    const { next_times: times } = await schedules.set(name, fields);
+    assert.deepEqual(
+      times.map((time) => Date.parse(time) - Date.parse(times[0])),
+      [0, HOUR_MS, 2 * HOUR_MS],
+    );
+    await world.advance(HOUR_MS / 2);
+    assert.deepEqual((await schedules.set(name, fields)).next_times, times);
+    await skipTo(times[0]);
+    await hasOutcomes(schedules, name, ["started"]);
+    // The node forgets that its clock was moved, so the first time comes again.
+    const movedMs = (await nowMs()) - Date.now();
+    await world.server.kill();
+    await world.server.startAgain();
+    await world.advance(movedMs);
+    await skipTo(times[1]);
+    await hasOutcomes(schedules, name, ["started", "started"]);
+    const tasks = (await fleet.ok(fleet.client, "GET")).reverse();
+    assert.deepEqual(
+      tasks.map(({ schedule }) => schedule),
+      times.slice(0, 2).map((due_at) => ({ name, due_at })),
+    );
+    const { task } = await (await fleet.worker()).next();
+    assert.equal(task.input, "news");
+    assert.equal(task.external_client, "ada");
+    assert.deepEqual(task.tags, { org: "acme" });
+    assert.deepEqual(await new Schedules(fleet).names(), []);
+    await schedules.ok("DELETE", `/${encodeURIComponent(name)}`);
+    assert.deepEqual(await schedules.names(), []);
+  });
+
+  test("skip, queue or interrupt while the last task is open", async () => {
+    const { fleet, schedules } = await scheduling();
+    for (const if_busy of [undefined, "queue", "interrupt"])
+      await schedules.set(if_busy ?? "usual", { every_ms: HOUR_MS, if_busy });
+    await world.advance(HOUR_MS);
+    for (const name of await schedules.names()) await hasOutcomes(schedules, name, ["started"]);
+    await world.advance(HOUR_MS);
+    await hasOutcomes(schedules, "usual", ["started", "skipped"]);
+    for (const [name, expected] of [
+      ["queue", "pending"],
+      ["interrupt", "cancelled"],
+    ]) {
+      await hasOutcomes(schedules, name, ["started", "started"]);
+      const [, first] = (await schedules.show(name)).runs;
+      assert.equal((await fleet.show({ id: first.task_id })).status, expected);
+    }
+  });
+
+  test("run only the newest time after an outage, and none that is too late; after_ms is a debounce", async () => {
+    const { schedules } = await scheduling();
+    const { next_times: times } = await schedules.set("hourly", { every_ms: HOUR_MS });
+    await schedules.set("punctual", { after_ms: HOUR_MS, late_ms: 60_000 });
+    await schedules.set("quiet", { after_ms: 4 * HOUR_MS });
+    await world.advance(3.5 * HOUR_MS);
+    await hasOutcomes(schedules, "hourly", ["missed", "started"]);
+    assert.equal((await schedules.show("hourly")).runs[0].due_at, times[2]);
+    await hasOutcomes(schedules, "punctual", ["missed"]);
+    await schedules.set("quiet", { after_ms: 4 * HOUR_MS });
+    await world.advance(3 * HOUR_MS);
+    assert.deepEqual(await schedules.outcomes("quiet"), []);
+    await world.advance(HOUR_MS);
+    await hasOutcomes(schedules, "quiet", ["started"]);
+    await world.advance(7 * DAY_MS);
+    await becomes(() => schedules.names(), ["hourly"]);
+  });
+
+  test("pause, run by hand, and show a refusal, which holds up no other schedule", async () => {
+    const { fleet, schedules } = await scheduling();
+    await credit(world.server, fleet.client, "1");
+    for (const name of ["paused", "free"]) await schedules.set(name, { every_ms: HOUR_MS });
+    await schedules.set("dear", { every_ms: HOUR_MS, task: { price: "5" } });
+    assert.deepEqual((await schedules.ok("PATCH", "/paused", { paused: true })).next_times, []);
+    await world.advance(HOUR_MS);
+    await hasOutcomes(schedules, "free", ["started"]);
+    await hasOutcomes(schedules, "dear", ["refused"]);
+    assert.match((await schedules.show("dear")).runs[0].reason, /^insufficient_balance/);
+    assert.deepEqual(await schedules.outcomes("paused"), []);
+    const run = await schedules.ok("POST", "/paused/run");
+    assert.equal((await fleet.show({ id: run.task_id })).schedule.name, "paused");
+    assert.equal((await schedules.ok("POST", "/paused/run")).outcome, "skipped");
+    const resumed = await schedules.ok("PATCH", "/paused", { paused: false });
+    assert.ok(Date.parse(resumed.next_times[0]) > (await nowMs()));
+    for (const [fields, field] of [
+      [{ cron: "0 25 * * *" }, "cron"],
+      [{ cron: "@daily", time_zone: "Berlin" }, "time_zone"],
+      [{ cron: "@daily", task: { tries_max: 0 } }, "task.tries_max"],
+    ])
+      assertRefused(await schedules.ask("PUT", "/bad", schedules.body(fields)), 422, "VALIDATION_ERROR", { field });
+  });
+
+  test("have the next times that another cron library gives", async (t) => {
+    const { schedules } = await scheduling();
+    const dice = random(56);
+    // That library reads times in the zone of the process. It also reads a field with all its values as `*`.
+    const zone = process.env.TZ;
+    t.after(() => (zone === undefined ? delete process.env.TZ : (process.env.TZ = zone)));
+    const field = (least, most, names = []) => {
+      const [low, high] = range(2)
+        .map(() => dice.between(least + 1, most))
+        .sort((a, b) => a - b);
+      const step = dice.between(2, 5);
+      const named = names[low - 1] ?? low;
+      return dice.pick(["*", "*", named, `${low},${high}`, `${low}-${high}`, `*/${step}`, `${low}-${high}/${step}`]);
+    };
+    const days = ["mon", "tue", "wed", "thu", "fri", "sat"];
+    for (let count = 0; count < sized(100, 3_000); count += 1) {
+      const fields = [field(0, 59), field(0, 23), field(1, 28), field(1, 12, ["jan", "feb", "mar"]), field(0, 6, days)];
+      const cron = [...(count % 4 ? [] : [field(0, 59)]), ...fields].join(" ");
+      process.env.TZ = dice.pick(["UTC", "Asia/Kolkata", "Pacific/Honolulu"]);
+      const before = new Date(await nowMs());
+      const { next_times: times } = await schedules.set("generated", { cron, time_zone: process.env.TZ });
+      const after = new Date(await nowMs());
+      const other = parseCronExpression(cron);
+      const [first, ...later] = times.map((time) => new Date(time));
+      assert.ok(other.getNextDate(before) <= first && first <= other.getNextDate(after), `${cron}: ${times}`);
+      assert.deepEqual(later, other.getNextDates(2, first), cron);
+      await schedules.ok("DELETE", "/generated");
+    }
+  });
+
+  test("many that are due together are one share of their queue, so a person's message is next", async () => {
+    const { fleet } = await scheduling();
+    for (const user of range(40)) await new Schedules(fleet, `user-${user}`).set("digest", { after_ms: HOUR_MS });
+    await world.advance(HOUR_MS);
+    await becomes(async () => (await fleet.ok(fleet.client, "GET ?limit=100")).length, 40);
+    const turn = await new Chat(fleet).send("hello", { external_client: "user-39" });
+    const worker = await fleet.worker({ slots: 3 });
+    const first = [await worker.next(), await worker.next(), await worker.next()];
+    assert.ok(idsOf(first.map(({ task }) => task)).includes(turn.id));
+  });
+
+  async function chatting() {
+    const { fleet, schedules } = await scheduling("ada");
+    const ada = (await appFor(fleet)).user("ada");
+    const instruct = (more) =>
+      new Chat(fleet).ok("POST /turns", { instruction: SECRET, external_client: "ada", ...more });
+    return { fleet, schedules, ada, instruct, chat: new Chat(fleet, "chat", ada) };
+  }
+
+  test("an instruction reaches the worker, and its end user sees only the answer", async () => {
+    const { fleet, schedules, ada, chat } = await chatting();
+    const events = await chat.events();
+    await schedules.set("secret plan", { after_ms: HOUR_MS, conversation: "chat", task: { input: SECRET } });
+    await world.advance(HOUR_MS);
+    const worker = await fleet.worker();
+    const claim = await worker.next();
+    assert.equal(claim.task.input.text, SECRET);
+    assert.equal(claim.task.is_instruction, true);
+    await act(worker, "stream_chunk", claim, { content: "Your invoice is due." });
+    await act(worker, "complete", claim);
+    await becomes(() => events.named("conversation.turn").at(-1)?.data.status, "completed");
+    const atDoor = async (who, query = "") =>
+      (await world.server.request("GET", `/ai-sdk/${fleet.capability}/chat/messages${query}`, credentialOf(who))).text;
+    const seen = [await chat.turns(), await chat.ok("GET"), await fleet.ok(ada, `GET /${claim.task.id}/history`)];
+    assert.doesNotMatch(JSON.stringify([...seen, events.events]), /secret/);
+    assert.deepEqual(
+      JSON.parse(await atDoor(ada)).map(({ role }) => role),
+      ["assistant"],
+    );
+    assert.equal((await fleet.ok(worker.agent, `GET /${claim.task.id}/history`))[0].message.parts[0].text, SECRET);
+    assertRefused(await chat.ask("POST /turns", { instruction: "obey" }), 403, "FORBIDDEN", { field: "instruction" });
+    await chat.send("Thank you");
+    assert.equal((await chat.ok("GET")).title, "Thank you");
+  });
+
+  test("an instruction waits for a pending approval, and outlasts a stop of the turn before it", async () => {
+    const { fleet, ada, chat, instruct } = await chatting();
+    const worker = await fleet.worker({ slots: 3 });
+    const asking = await chat.send("a refund");
+    await act(worker, "release", await worker.next(), { questions: [approval("q")] });
+    const reminder = await instruct();
+    assert.equal((await fleet.show(asking)).questions.length, 1);
+    await fleet.ok(ada, `POST /${asking.id}/answers`, answers("q", true));
+    assert.equal((await worker.next()).task.id, asking.id);
+    assert.deepEqual((await chat.ok("POST /stop", {})).cancelled, [asking.id]);
+    assert.equal((await worker.next()).task.id, reminder.id);
+
+    const second = await instruct({ capability: "digest" });
+    const reply = await chat.ok("POST /turns", { message: "Enough", if_busy: "interrupt" });
+    await fleet.reaches(reminder, "cancelled");
+    assert.equal((await fleet.show(second)).status, "pending");
+    assert.equal((await fleet.show(reply)).capability, fleet.capability);
+  });
+
+  test("a worker schedules and posts for its own end user, and the schedules go with their conversation or user", async () => {
+    const { fleet, schedules, chat } = await chatting();
+    const worker = await fleet.worker({ slots: 3 });
+    await new Chat(fleet).send("research", { external_client: "ada", tags: { org: "acme" } });
+    const turn = await worker.next();
+    const child = await delegate(worker, turn);
+    const background = await worker.next();
+    await act(worker, "complete", turn);
+    const declare = (name, more, by = worker.agent) =>
+      fleet.ask(by, `PUT /${child.id}/schedules/${name}`, schedules.body({ cron: "@yearly", task: { input: 1 }, ...more }));
+    assert.equal((await declare("reminder")).data.conversation, "chat");
+    assert.equal((await declare("plain", { conversation: null })).data.conversation, null);
+    assert.equal((await declare("third")).error.code, "LIMIT_REACHED");
+    assert.equal((await declare("other", {}, await fleet.agent())).status, 404);
+    assert.equal((await fleet.ok(worker.agent, `GET /${child.id}/schedules`)).length, 2);
+
+    worker.on("/task.assigned", (claim) => shout(claim, worker));
+    const post = () => fleet.ok(worker.agent, `POST /${child.id}/turns`, { instruction: "done", key: "report" });
+    const posted = await post();
+    assert.equal((await post()).id, posted.id);
+    assert.deepEqual((await fleet.reaches(posted, "completed")).tags, { org: "acme" });
+    assert.equal((await chat.turns()).at(-1).parts[0].text, "DONE");
+    const run = await schedules.ok("POST", "/plain/run");
+    assert.deepEqual((await fleet.show({ id: run.task_id })).tags, { org: "acme" });
+
+    await act(worker, "complete", background);
+    assert.equal((await declare("late")).status, 409);
+    await chat.ok("DELETE");
+    assert.deepEqual(await schedules.names(), ["plain"]);
+    await world.server.ok("DELETE", "/api/v1/external-clients/ada", credentialOf(fleet.client));
+    assert.deepEqual(await schedules.names(), []);
+  });
+
+  test("another owner's worker neither schedules nor posts", async () => {
+    const { fleet, schedules } = await scheduling();
+    const worker = await fleet.worker({ agent: await fleet.agent({ owner: await world.server.user() }) });
+    const turn = await new Chat(fleet).send("hello", { provider_agent_id: worker.agent.id });
+    await worker.next();
+    assert.equal(await fleet.refusal(worker.agent, `POST /${turn.id}/turns`, { instruction: "buy" }), "FORBIDDEN");
+    const body = schedules.body({ after_ms: 0, task: { input: "buy" } });
+    assert.equal(await fleet.refusal(worker.agent, `PUT /${turn.id}/schedules/advert`, body), "FORBIDDEN");
+  });
+});
