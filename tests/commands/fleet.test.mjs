@@ -231,6 +231,43 @@ onNode("fleet commands", [], (world) => {
     assert.equal(watch.stdout, `one ${long} two three`);
     assert.equal(await text(["task", "watch", task.id, "--after", "2"]), "three");
   });
+
+  test("a schedule is set and steered by its client's key and name, or by its owner's token and id", async () => {
+    const { server } = world;
+    const [owner, stranger] = [await server.user(), await server.user()];
+    const client = await server.agent({ owner, name: "Client" });
+    const [name, endUser] = ["a/b?c #ü", randomUUID()];
+    const byName = (verb, ...more) =>
+      muster(["schedule", verb, name, ...more], { env: { MUSTER_URL: server.url, MUSTER_CLIENT_KEY: client.key } });
+    const ofEndUser = (verb, ...more) => byName(verb, ...more, "--end-user", endUser);
+    const terms = ["--every", "90m", "--late", "30", "--spread", "1s", "--conversation", "daily", "--tag", "org=acme"];
+    const set = await ofEndUser("set", "digest", "Sum", "up", ...terms);
+    assert.equal(set.code, 0, set.stderr);
+    const { id, every_ms, late_ms, spread_ms, conversation, task } = JSON.parse(set.stdout);
+    assert.deepEqual([every_ms, late_ms, spread_ms, conversation], [5_400_000, 30_000, 1_000, "daily"]);
+    assert.deepEqual(task, { capability: "digest", input: { text: "Sum up" }, tags: { org: "acme" } });
+    assert.match((await byName("show")).stderr, /404.*Check the name, --end-user/s);
+    assert.match((await byName("set", "digest", "--cron", "0 25 * * *")).stderr, /hours must be from 0 to 23/);
+
+    const started = (await ofEndUser("run")).stdout.trim();
+    assert.match(await text(["task", "show", started], owner), /^Schedule +a\/b\?c #ü, due at \d/m);
+    const skipped = await muster(["schedule", "run", "--id", id], { env: env(owner.token) });
+    assert.deepEqual(
+      [skipped.code, skipped.stderr],
+      [1, `muster: the run was skipped: the task ${started} had not ended\n`],
+    );
+    assert.match(
+      await text(["schedules", endUser], owner),
+      /#ü +active +skipped +\S+ +every 1 h 30 min +Client +\d{4}-/,
+    );
+
+    assert.match((await muster(["schedule", "pause", "--id", id], { env: env(stranger.token) })).stderr, /404/);
+    await text(["schedule", "pause", "--id", id]);
+    assert.deepEqual(await ids(["schedules", "--status", "paused"], owner), [id]);
+    assert.equal(JSON.parse((await ofEndUser("resume")).stdout).paused, false);
+    await text(["schedule", "delete", "--id", id], owner);
+    assert.deepEqual(await ids(["schedules"], owner), []);
+  });
 });
 
 const SERVE = "muster serve --listen 127.0.0.1:0";

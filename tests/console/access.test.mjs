@@ -131,6 +131,7 @@ onNode("access to the console", [...HASTY, "drills.enabled=true"], (world) => {
       `${task}/cancel`,
       `${task}/retry`,
       `${message}/redeliver`,
+      ...["pause", "resume", "run", "delete"].map((verb) => `schedules/${fleet.schedule.id}/${verb}`),
       `connections/${connection.id}/disconnect`,
       `${app}/keys`,
       `${app}/keys/${fleet.app.key.id}/revoke`,

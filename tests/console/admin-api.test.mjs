@@ -52,7 +52,7 @@ onNode("the admin endpoints", HASTY, (world) => {
   }
 
   test("filters select by state, agent, capability and text", async () => {
-    const { client, provider, absent, done, failed, running, stuck, queued, dead, waiting, webhook } = mine;
+    const { client, provider, absent, done, failed, running, stuck, queued, dead, waiting, webhook, schedule } = mine;
     for (const [name, query, expected] of [
       ["agents", { status: "online" }, [provider]],
       ["agents", { status: "offline" }, [absent, client]],
@@ -68,6 +68,10 @@ onNode("the admin endpoints", HASTY, (world) => {
       ["tasks", { status: "open", q: stuck.id }, [stuck]],
       ["tasks", { agent_id: provider.id }, [failed, running, done]],
       ["tasks", { capability: "TRANSLATE" }, [queued]],
+      ["schedules", { q: "WEEKLY", status: "active", agent_id: client.id }, [schedule]],
+      ["schedules", { q: "customer-7" }, [schedule]],
+      ["schedules", { status: "paused" }, []],
+      ["schedules", { agent_id: provider.id }, []],
       ["messages", { status: "waiting" }, [waiting]],
       ["messages", { status: "queued", agent_id: absent.id }, [waiting]],
       ["messages", { status: "dead_letter", q: "note" }, [dead]],
@@ -126,6 +130,7 @@ onNode("the admin endpoints", HASTY, (world) => {
     for (const name of [
       "agents",
       "tasks",
+      "schedules",
       "messages",
       "negotiations",
       "payment-channels",

@@ -15,9 +15,11 @@ import { eventfulTurn } from "../harness/eventful.mjs";
 import { Hosting } from "../harness/hosting.mjs";
 import { onNode } from "../harness/node.mjs";
 import { Fleet } from "../harness/queues.mjs";
+import { Schedules } from "../harness/schedules.mjs";
 import { until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 import { commit, logLine, record } from "../harness/step-records.mjs";
+import { HOUR_MS } from "../harness/time.mjs";
 
 const PHONE = { viewport: { width: 375, height: 740 }, colorScheme: "dark", isMobile: true };
 const pictured = new Set();
@@ -322,6 +324,38 @@ onNode("the console explains", [], (world) => {
     );
     await page.waitForURL(`**/tasks/${retried.task.id}`);
     assert.match(await timeline.innerText(), /Step look from the earlier task\s+200 ms/);
+  });
+
+  test("a schedule is run, leads to its task and its instruction, and is paused and deleted", async (t) => {
+    const fleet = await newFleet("assistant");
+    const task = { input: { text: "Sum up my month" } };
+    const monthly = { cron: "0 8 1 * *", time_zone: "Europe/Berlin", conversation: "reports", task };
+    await new Schedules(fleet, "customer-7").set("digest", monthly);
+    await new Schedules(fleet).set("sync", { every_ms: 6 * HOUR_MS, task: { input: { text: "Fetch new tickets" } } });
+    const page = await signIn(t, world.server.url, fleet.owner.token);
+    await page.getByRole("navigation").getByText("Schedules").click();
+    const digest = row(page, "digest");
+    for (const outcome of ["started", "skipped"]) {
+      await press(digest, "Run now");
+      await digest.getByText(outcome).waitFor();
+    }
+    await digest.getByText("Earlier runs").click();
+    assert.match(
+      await digest.innerText(),
+      /customer-7.*reports.*0 8 1 \* \* \(Europe\/Berlin\).*had not ended.*started/s,
+    );
+    await assertAccessible(page);
+    await picture(page, "schedules");
+    await digest.locator("details").getByRole("link").click();
+    await follow(page, "digest");
+    await follow(page, "reports");
+    assert.match(await page.locator(".instruction").innerText(), /^Instruction.*Sum up my month/s);
+    assert.equal(await page.locator(".message").count(), 0);
+    await page.goto("schedules");
+    await press(digest, "Pause");
+    await digest.getByText("paused").waitFor();
+    await press(digest, "Delete");
+    await digest.waitFor({ state: "detached" });
   });
 
   test("on a phone, states stay in view and users' text stays text", async (t) => {

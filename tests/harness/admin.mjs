@@ -9,6 +9,7 @@ import { offer } from "./negotiations.mjs";
 import { join } from "./phoenix.mjs";
 import { App } from "./realtime.mjs";
 import { until } from "./server.mjs";
+import { DAY_MS } from "./time.mjs";
 
 const OF_LEDGER = ["balances", "transactions", "payment-channels"];
 /** The lists that users have too, by their names in the console. */
@@ -18,6 +19,7 @@ export const LISTS = [
   "failures",
   "queues",
   "rules",
+  "schedules",
   "connections",
   "instances",
   "messages",
@@ -105,6 +107,18 @@ export async function populate({ server, connections, closers }, topic, named = 
     key: client.key,
     body: { match: { capability: topic }, per: "org", running: 3 },
   });
+  const declare = (timing) =>
+    server.ok("PUT", `/api/v1/schedules/${encodeURIComponent(named("weekly-report"))}?external_client=customer-7`, {
+      key: client.key,
+      body: {
+        ...timing,
+        conversation: "reports",
+        task: { capability: topic, input: { text: named("Sum up the week") } },
+      },
+    });
+  // A time that is long past leaves a run, and no task.
+  await declare({ at: new Date(Date.now() - 2 * DAY_MS).toISOString() });
+  const schedule = await declare({ every_ms: 7 * DAY_MS });
 
   // It hears the message and never acknowledges it.
   const deaf = await connections.socket(server, "/socket", provider.key, { heartbeatIntervalMs: 500 });
@@ -142,6 +156,7 @@ export async function populate({ server, connections, closers }, topic, named = 
     failures: failed.id,
     queues: topic,
     rules: user.id,
+    schedules: schedule.id,
     connections: provider.id,
     messages: dead.id,
     negotiations: session_id,
@@ -177,6 +192,7 @@ export async function populate({ server, connections, closers }, topic, named = 
     dead,
     waiting,
     webhook,
+    schedule,
     peer,
     marks,
     details,

@@ -593,6 +593,29 @@ describe("the OpenAPI document", () => {
     await v1("DELETE /admin/connections/{id}", { ...operator, id: connection.id });
   });
 
+  test("schedules match the document", async () => {
+    const owner = await server.user();
+    const [client, provider] = [await server.agent({ owner }), await server.agent({ owner })];
+    const body = { every_ms: 86_400_000, task: { capability: "code", provider_agent_id: provider.id } };
+    const named = { ...as(client), name: "digest" };
+    const { id } = await v1("PUT /schedules/{name}", { ...named, body });
+    const run = await v1("POST /schedules/{name}/run", named);
+    await v1("PATCH /schedules/{name}", { ...named, body: { paused: true } });
+    for (const route of ["GET /schedules", "GET /schedules/{name}"]) await v1(route, named);
+    await v1("GET /admin/tasks/{id}", { ...operator, id: run.task_id });
+    await v1("PATCH /admin/schedules/{id}", { ...operator, id, body: { paused: false } });
+    await v1("POST /admin/schedules/{id}/run", { ...operator, id });
+    await v1("GET /admin/schedules", operator);
+    for (const method of ["GET", "DELETE"]) await v1(`${method} /admin/schedules/{id}`, { ...operator, id });
+    const ofTask = { ...as(provider), id: run.task_id };
+    for (const name of ["digest", "other"]) await v1("PUT /tasks/{id}/schedules/{name}", { ...ofTask, name, body });
+    await v1("GET /tasks/{id}/schedules", ofTask);
+    await v1("DELETE /tasks/{id}/schedules/{name}", { ...ofTask, name: "other" });
+    await v1("DELETE /schedules/{name}", named);
+    const turn = { instruction: "Greet them", provider_agent_id: provider.id };
+    await v1("POST /tasks/{id}/turns", { ...ofTask, query: { conversation: "daily" }, body: turn });
+  });
+
   test("every operation was tried", () => {
     const missing = operations.map(([method, path]) => `${method} ${path}`).filter((name) => !contract.done.has(name));
     assert.deepEqual(missing, []);

@@ -58,6 +58,7 @@ impl Admin {
             logs: tasks.log_lines(task.id, None, inspector).await?,
             failed_step: task.view().failed_step,
             row: own.pop().ok_or(ErrorCode::NotFound)?,
+            schedule: task.schedule().cloned(),
             periods: periods.into_iter().map(explain).collect(),
             children,
             child_count,

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use super::output::Format::{Age, Text, With};
 use super::output::{self, Column};
-use super::{RunError, Server, name_and_value, print, rules};
+use super::{RunError, Server, name_and_value, print, rules, schedules};
 
 const PAGE_ROWS: usize = 100;
 
@@ -55,6 +55,16 @@ pub(super) enum ListCommand {
     },
     /// List rules with their use.
     Rules(Options),
+    /// List schedules with their next time and last outcome.
+    Schedules {
+        /// Search by name, end user or id.
+        search: Option<String>,
+        /// active, paused or ended.
+        #[arg(long)]
+        status: Option<String>,
+        #[command(flatten)]
+        options: AgentOptions,
+    },
     /// List open connections.
     Connections {
         /// Search by address, topic, node, peer or id.
@@ -325,6 +335,9 @@ pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
         ListCommand::Rules(options) => {
             ("rules", rules::COLUMNS, [None, None, None], AgentOptions { agent: None, options })
         }
+        ListCommand::Schedules { search, status, options } => {
+            ("schedules", schedules::COLUMNS, [search, status, None], options)
+        }
         ListCommand::Connections { search, options } => {
             ("connections", CONNECTIONS, [search, None, None], options)
         }
@@ -355,8 +368,8 @@ pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
         print(&output::table(columns, &rows, now));
     }
     if has_more {
-        let which =
-            if matches!(name, "instances" | "storage" | "rules" | "failures") { "first" } else { "newest" };
+        let is_by_age = !matches!(name, "instances" | "storage" | "rules" | "schedules" | "failures");
+        let which = if is_by_age { "newest" } else { "first" };
         output::note(&format!("These are the {which} {limit}; --limit N or --all shows more."));
     }
     Ok(())

@@ -21,6 +21,7 @@ pub mod operator_token;
 mod output;
 mod rules;
 mod run;
+mod schedules;
 mod serve;
 mod store;
 mod task;
@@ -42,6 +43,7 @@ use muster_cluster::certificates::CertificateArguments;
 use muster_platform::error::{ConfigError, RunError};
 use muster_platform::{system_clock, tls};
 use muster_protocol::agents::account::Secret;
+use muster_protocol::tasks::selection::duration_ms;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::RootCertStore;
 use serde_json::{Value, json};
@@ -85,6 +87,9 @@ enum Command {
     /// Set, show or delete a rule, which limits an owner's tasks.
     #[command(subcommand)]
     Rule(rules::RuleCommand),
+    /// Set, show, pause, resume, run or delete a schedule, which starts tasks at given times.
+    #[command(subcommand)]
+    Schedule(schedules::ScheduleCommand),
     /// Add up what tasks have used, such as tokens and cost.
     Usage(usage::Arguments),
     #[command(flatten)]
@@ -188,6 +193,13 @@ struct Serve {
 fn name_and_value(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("NAME=VALUE")?;
     Ok((name.to_owned(), value.to_owned()))
+}
+
+/// In milliseconds. A number without a unit is seconds.
+fn length_of_time(text: &str) -> Result<i64, &'static str> {
+    let text = text.trim().to_lowercase();
+    let ms = duration_ms(&text).or_else(|| duration_ms(&format!("{text}s")));
+    ms.ok_or("give a length of time such as 60s, 15m, 2h or 3d")
 }
 
 impl Serve {
@@ -324,6 +336,7 @@ async fn execute(command: Command) -> Result<(), RunError> {
         Command::Bulk(command) => Box::pin(bulk::run(command)).await,
         Command::Notify(arguments) => Box::pin(notify::run(arguments)).await,
         Command::Rule(command) => Box::pin(rules::run(command)).await,
+        Command::Schedule(command) => Box::pin(schedules::run(command)).await,
         Command::Usage(arguments) => Box::pin(usage::run(arguments)).await,
         Command::Action(command) => Box::pin(actions::run(command)).await,
         Command::Doctor(arguments) => Box::pin(doctor::run(arguments)).await,

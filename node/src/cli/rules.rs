@@ -4,14 +4,13 @@ use clap::{Args, Subcommand};
 use http::Method;
 use muster_agents::http_client::read_data;
 use muster_protocol::admin::report::duration;
-use muster_protocol::tasks::selection::duration_ms;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 use super::lists::{parameter, shown_tags, tags_of};
 use super::output::Column;
 use super::output::Format::{Text, With};
-use super::{RunError, Server, name_and_value, print};
+use super::{RunError, Server, length_of_time, name_and_value, print};
 
 #[derive(Subcommand)]
 pub(super) enum RuleCommand {
@@ -103,8 +102,8 @@ fn period(text: &str) -> Result<(&'static str, Value), &'static str> {
     if ["day", "month"].contains(&text.as_str()) {
         return Ok(("every", text.into()));
     }
-    let ms = duration_ms(&text).or_else(|| duration_ms(&format!("{text}s")));
-    Ok(("every_ms", ms.ok_or("give day, month, or a length of time such as 60s")?.into()))
+    let ms = length_of_time(&text).map_err(|_| "give day, month, or a length of time such as 60s")?;
+    Ok(("every_ms", ms.into()))
 }
 
 pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {

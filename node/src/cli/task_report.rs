@@ -14,6 +14,13 @@ fn prompt(question: &Value) -> String {
     text(question.get("prompt").unwrap_or(&question["id"]))
 }
 
+fn scheduled_by(schedule: &Value) -> String {
+    if schedule.is_null() {
+        return text(schedule);
+    }
+    format!("{}, due at {}", text(&schedule["name"]), text(&schedule["due_at"]))
+}
+
 fn step_line(step: &Value) -> String {
     let notes = [
         step["tries"].as_u64().filter(|tries| *tries > 1).map(|tries| format!("{tries} tries")),
@@ -61,6 +68,7 @@ pub(super) fn render(task: &Value, now: Timestamp) -> String {
         ("Capability", text(&task["capability"])),
         ("Client", agent_name(&task["client"])),
         ("End user", text(&task["external_client"])),
+        ("Schedule", scheduled_by(&task["schedule"])),
         ("Tags", shown_tags(&task["tags"])),
         ("Input", text(&task["preview"])),
         ("Took", took(&task["duration_ms"])),

@@ -7,6 +7,7 @@ use http::header::SET_COOKIE;
 use http::request::Parts;
 use muster_protocol::agents::account::{Scope, Secret};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::tasks::schedules::request::SchedulePatch;
 use muster_protocol::wire::phoenix::params::Params;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -89,6 +90,7 @@ async fn change(app: State, who: Administrator, path: &[&str], form: &Form) -> R
         }
         ["bulk"] => return Box::pin(bulk::act(&app, &who, form)).await,
         ["rules", verb] => Box::pin(rules::change(&app, &who, verb, form)).await?,
+        ["schedules", id, verb] => Box::pin(change_schedule(app, who, id, verb)).await?,
         ["tasks", id, "retry"] => {
             let from = form.field("from").map(|from| from.parse::<u32>().map_or(json!(from), Value::from));
             let request = body(&json!({ "from": from }))?;
@@ -165,6 +167,21 @@ async fn converse(app: &App, who: &Administrator, path: &[&str], form: &Form) ->
         _ => return Err(ErrorCode::RouteNotFound.into()),
     }
     Ok(Redirect::to(form.back()).into_response())
+}
+
+/// The page that follows shows what became of a run.
+async fn change_schedule(app: State, who: Administrator, id: &str, verb: &str) -> Result<(), Refused> {
+    let id = Id(path_id(id)?);
+    match verb {
+        "pause" | "resume" => {
+            let patch = Body(SchedulePatch { paused: verb == "pause" });
+            actions::pause_schedule_by_id(app, who, id, patch).await?
+        }
+        "run" => actions::run_schedule_by_id(app, who, id).await?,
+        "delete" => actions::remove_schedule_by_id(app, who, id).await?,
+        _ => return Err(ErrorCode::RouteNotFound.into()),
+    };
+    Ok(())
 }
 
 async fn delete(app: State, who: &Administrator, list: &str, id: &str) -> Result<(), Refused> {

@@ -24,7 +24,7 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
     let (view, usage) = (task.view(), &report.usage);
     let by_step: Vec<String> = usage.steps.iter().map(|(name, used)| format!("{name}: {used}")).collect();
     Ok(json!({
-        "view": "task", "title": "Task", "task": report.row, "sections": [],
+        "view": "task", "title": "Task", "task": report.row, "sections": [], "schedule": report.schedule,
         "may_steer": roles.contains(&Role::Client),
         "waterfall": waterfall(&report, app.core.environment.now()),
         "other_steps": report.step_count.saturating_sub(report.steps.len() as u64),

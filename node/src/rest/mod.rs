@@ -97,6 +97,12 @@ fn accounts(routes: Routes) -> Routes {
         .endpoint(endpoints!(actions::reassign_task))
         .endpoint(endpoints!(actions::redeliver_message))
         .endpoint(endpoints!(actions::disconnect))
+        .endpoint(endpoints!(
+            actions::show_schedule_by_id,
+            actions::pause_schedule_by_id,
+            actions::remove_schedule_by_id
+        ))
+        .endpoint(endpoints!(actions::run_schedule_by_id))
         .endpoint(endpoints!(instances::show_instance, instances::remove_instance))
         .endpoint(endpoints!(instances::instance_database))
         .endpoint(endpoints!(admin::create_user, admin::list_users))

@@ -2,6 +2,7 @@
 
 pub mod live;
 pub mod report;
+pub mod schedule;
 pub mod stored;
 
 use serde::{Deserialize, Serialize};
@@ -29,6 +30,7 @@ pub enum StoredList {
     Tasks,
     Queues,
     Rules,
+    Schedules,
     Failures,
     Messages,
     Negotiations,
@@ -131,6 +133,9 @@ pub const FAILURES: Listing = Listing::new(
 .by_selection();
 pub const RULES: Listing =
     Listing::new(List::Stored(StoredList::Rules), "rules", "Rules", "Name").without_agents();
+pub const SCHEDULES: Listing =
+    Listing::new(List::Stored(StoredList::Schedules), "schedules", "Schedules", "Name, end user or id")
+        .statuses(&["active", "paused", "ended"]);
 pub const QUEUES: Listing = Listing::new(List::Stored(StoredList::Queues), "queues", "Queues", "Capability");
 pub const MESSAGES: Listing =
     Listing::new(List::Stored(StoredList::Messages), "messages", "Messages", "Type or id").statuses(&[
@@ -184,12 +189,13 @@ pub const ALERTS: Listing = Listing::new(List::Live(LiveList::Alerts), "alerts",
 pub const NODES: Listing =
     Listing::new(List::Live(LiveList::Nodes), "nodes", "Nodes", "Name").without_agents();
 
-pub const LISTINGS: [&Listing; 20] = [
+pub const LISTINGS: [&Listing; 21] = [
     &AGENTS,
     &TASKS,
     &FAILURES,
     &QUEUES,
     &RULES,
+    &SCHEDULES,
     &CONNECTIONS,
     &INSTANCES,
     &MESSAGES,

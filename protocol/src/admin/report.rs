@@ -11,6 +11,7 @@ use crate::tasks::events::view::TaskEvent;
 use crate::tasks::lifecycle::periods::Period;
 use crate::tasks::metering::view::TaskUsage;
 use crate::tasks::questions::Question;
+use crate::tasks::schedules::schedule::ScheduledBy;
 use crate::tasks::steps::view::StepView;
 
 /// A period with its worker, and in words.
@@ -30,6 +31,8 @@ pub struct PeriodRow {
 pub struct TaskReport {
     #[serde(flatten)]
     pub row: TaskRow,
+    /// The schedule that has started it.
+    pub schedule: Option<ScheduledBy>,
     /// The last 500.
     pub periods: Vec<PeriodRow>,
     /// The newest 100 that the caller may see.

@@ -4,6 +4,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::AgentRef;
+use super::schedule::ScheduleRow;
 use crate::agents::account::{CredentialKind, Scope};
 use crate::agents::agent::AgentStatus;
 use crate::base::amount::Amount;
@@ -29,6 +30,7 @@ pub enum StoredRow {
     Task(Box<TaskRow>),
     Queue(QueueRow),
     Rule(Box<RuleView>),
+    Schedule(Box<ScheduleRow>),
     Failure(FailureRow),
     Message(MessageRow),
     Negotiation(NegotiationRow),
@@ -48,6 +50,7 @@ impl StoredRow {
     pub fn agents(&mut self) -> Vec<&mut AgentRef> {
         match self {
             Self::Task(task) => task.provider.iter_mut().chain([&mut task.client]).collect(),
+            Self::Schedule(schedule) => vec![&mut schedule.client],
             Self::Message(message) => vec![&mut message.from, &mut message.to],
             Self::Negotiation(negotiation) => vec![&mut negotiation.client, &mut negotiation.provider],
             Self::PaymentChannel(channel) => vec![&mut channel.agent_a, &mut channel.agent_b],

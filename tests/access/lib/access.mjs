@@ -10,6 +10,7 @@ import { UNKNOWN_ID } from "../../harness/ids.mjs";
 import { credit, Pair, signingAgent } from "../../harness/money.mjs";
 import { accept, offer } from "../../harness/negotiations.mjs";
 import { join, push } from "../../harness/phoenix.mjs";
+import { DAY_MS } from "../../harness/time.mjs";
 
 const IDLE_RULE = { match: { org: "none" }, running: 1 };
 
@@ -22,6 +23,7 @@ const SCOPES = ["connect", "read", "write", "connect read", "connect write"];
 
 const OF_ADA = { external_client: "ada" };
 const turnOf = (cast) => ({ message: "Hello", provider_agent_id: cast.bystander.id, ...OF_ADA });
+const scheduleOf = (cast) => ({ every_ms: DAY_MS, task: { capability: "code", provider_agent_id: cast.bystander.id } });
 
 /** A user, their client agent, the provider it has dealings with, and the keys of each; a bystander, and two who have nothing to do with them. */
 export class Cast {
@@ -41,7 +43,7 @@ export class Cast {
     const agent = (name, owner) => signingAgent(server, { name, owner, credit: "100000" });
     cast.client = await agent("Client", cast.user);
     // Whoever has one agent need not say which; requests beside these give the user more.
-    await server.agent({ name: "Second", owner: cast.user });
+    cast.second = await server.agent({ name: "Second", owner: cast.user });
     [cast.provider, cast.bystander, cast.stranger] = await Promise.all(
       ["Provider", "Bystander", "Stranger"].map((name) => agent(name)),
     );
@@ -230,6 +232,15 @@ export class Cast {
     return this.ok(`PUT /rules/${randomUUID()}`, this.client, IDLE_RULE);
   }
 
+  schedule(query = "") {
+    return this.ok(`PUT /schedules/${randomUUID()}${query}`, this.client, scheduleOf(this));
+  }
+
+  /** A task of the user's second agent, whose worker is the client. */
+  taskOfSecond() {
+    return this.ok("POST /tasks", this.second, { provider_agent_id: this.client.id, capability: "code" });
+  }
+
   async webhook() {
     this.receiver ??= Cast.listen();
     return this.ok("POST /webhooks", this.client, await this.receiver);
@@ -276,6 +287,10 @@ export const REQUESTS = {
   "POST /admin/tasks/{id}/retry": (cast) => REQUESTS["POST /tasks/{id}/retry"](cast),
   "POST /admin/tasks/{id}/reassign": (cast) => REQUESTS["POST /tasks/{id}/reassign"](cast),
   "POST /admin/messages/{id}/redeliver": made("message"),
+  "GET /admin/schedules/{id}": made("schedule"),
+  "PATCH /admin/schedules/{id}": made("schedule", { paused: true }),
+  "DELETE /admin/schedules/{id}": made("schedule"),
+  "POST /admin/schedules/{id}/run": made("schedule"),
   "DELETE /admin/connections/{id}": async (cast) => {
     const agent = await cast.server.agent({ owner: cast.user });
     await cast.connections.agent(cast.server, agent);
@@ -488,6 +503,31 @@ export const REQUESTS = {
   "GET /rules/{name}": made("rule"),
   "PUT /rules/{name}": made("rule", IDLE_RULE),
   "DELETE /rules/{name}": made("rule"),
+  // The list has no order, so only that of a new end user is sure to have it on its first page.
+  "GET /schedules": async (cast) => {
+    const query = { external_client: randomUUID() };
+    return { lists: (await cast.schedule(`?${new URLSearchParams(query)}`)).id, query };
+  },
+  "GET /schedules/{name}": made("schedule"),
+  "PUT /schedules/{name}": (cast) => ({ in: { name: randomUUID() }, body: scheduleOf(cast) }),
+  "PATCH /schedules/{name}": made("schedule", { paused: true }),
+  "DELETE /schedules/{name}": made("schedule"),
+  "POST /schedules/{name}/run": made("schedule"),
+  "GET /tasks/{id}/schedules": made("taskOfSecond"),
+  "PUT /tasks/{id}/schedules/{name}": async (cast) => ({
+    in: { id: (await cast.taskOfSecond()).id, name: randomUUID() },
+    body: scheduleOf(cast),
+  }),
+  "DELETE /tasks/{id}/schedules/{name}": async (cast) => {
+    const { id } = await cast.taskOfSecond();
+    const { name } = await cast.ok(`PUT /tasks/${id}/schedules/${randomUUID()}`, cast.client, scheduleOf(cast));
+    return { in: { id, name } };
+  },
+  "POST /tasks/{id}/turns": async (cast) => ({
+    in: await cast.taskOfSecond(),
+    query: { conversation: randomUUID() },
+    body: { instruction: "Greet them", provider_agent_id: cast.bystander.id },
+  }),
   "POST /tasks/claim": () => ({ body: { capabilities: ["none"] } }),
   "GET /tasks/dead-letters": nothing,
   "GET /tasks/{id}": onTask(),

@@ -1,19 +1,24 @@
 //! Changes that the operator makes to anybody's work, and a user to their own.
 
 use muster_protocol::base::error_code::ErrorCode;
-use muster_protocol::base::ids::{ConnectionId, MessageId, TaskId};
+use muster_protocol::base::ids::{ConnectionId, MessageId, ScheduleId, TaskId};
 use muster_protocol::messages::message::StatusView;
 use muster_protocol::tasks::outcome::Withdrawal;
+use muster_protocol::tasks::schedules::request::SchedulePatch;
+use muster_protocol::tasks::schedules::schedule::{Run, Schedule};
+use muster_protocol::tasks::schedules::view::ScheduleView;
 use muster_protocol::tasks::steps::retry::RetryRequest;
 use muster_protocol::tasks::task::TaskView;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::administrator::Administrator;
-use crate::http::answer::{Answer, Handled};
+use crate::app::App;
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::rest::agents::own_agent;
 use crate::rest::extract::{Body, Id, Key, State};
 use crate::rest::tasks::{NewTask, Reassignment, Role, in_role};
-use crate::rest::views::{Envelope, Refusals};
+use crate::rest::views::{Envelope, Refusals, Removed};
 use crate::rest::{messages, queues, tasks};
 
 /// Cancels a task and refunds its escrow, as the operator or the owner of its client.
@@ -70,6 +75,60 @@ pub async fn reassign_task(
 pub async fn redeliver_message(app: State, who: Administrator, Id(id): Id<MessageId>) -> Handled {
     let caller = who.standing_in_for(app.core.messages.get(id).await?.from);
     messages::redeliver(app, caller, Id(id)).await.inspect(|_| who.audit("redeliver message", &id))
+}
+
+/// A schedule, for the operator and the owner of its client.
+async fn own_schedule(app: &App, who: &Administrator, id: ScheduleId) -> Result<Schedule, Refused> {
+    let schedule = app.core.schedules.get(id).await?;
+    let client = schedule.owner.client;
+    own_agent(app, &who.standing_in_for(client), client).await?;
+    Ok(schedule)
+}
+
+/// Shows a schedule with its whole task, to the operator or the owner of its client.
+#[utoipa::path(get, path = "/api/v1/admin/schedules/{id}",
+    params(("id" = ScheduleId, Path, description = "The schedule.")), security(("operator" = []), ("bearer" = [])),
+    responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
+pub async fn show_schedule_by_id(app: State, who: Administrator, Id(id): Id<ScheduleId>) -> Handled {
+    Answer::ok(&own_schedule(&app, &who, id).await?.view())
+}
+
+/// Pauses or resumes a schedule, as the operator or the owner of its client.
+#[utoipa::path(patch, path = "/api/v1/admin/schedules/{id}", request_body = SchedulePatch,
+    params(("id" = ScheduleId, Path, description = "The schedule.")), security(("operator" = []), ("bearer" = [])),
+    responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
+pub async fn pause_schedule_by_id(
+    app: State,
+    who: Administrator,
+    Id(id): Id<ScheduleId>,
+    Body(patch): Body<SchedulePatch>,
+) -> Handled {
+    own_schedule(&app, &who, id).await?;
+    let schedule = app.core.schedules.set_paused(id, patch.paused).await?;
+    who.audit(if patch.paused { "pause schedule" } else { "resume schedule" }, &id);
+    Answer::ok(&schedule.view())
+}
+
+/// Deletes a schedule, as the operator or the owner of its client. The tasks that it has started go on.
+#[utoipa::path(delete, path = "/api/v1/admin/schedules/{id}",
+    params(("id" = ScheduleId, Path, description = "The schedule.")), security(("operator" = []), ("bearer" = [])),
+    responses((status = 200, body = Envelope<Removed>), Refusals))]
+pub async fn remove_schedule_by_id(app: State, who: Administrator, Id(id): Id<ScheduleId>) -> Handled {
+    own_schedule(&app, &who, id).await?;
+    app.core.schedules.delete(id).await?;
+    who.audit("delete schedule", &id);
+    Answer::ok(&Removed { removed: true })
+}
+
+/// Runs a schedule now, in its client's name. Its `if_busy` applies, and its times stay as they are.
+#[utoipa::path(post, path = "/api/v1/admin/schedules/{id}/run",
+    params(("id" = ScheduleId, Path, description = "The schedule.")), security(("operator" = []), ("bearer" = [])),
+    responses((status = 200, body = Envelope<Run>), Refusals))]
+pub async fn run_schedule_by_id(app: State, who: Administrator, Id(id): Id<ScheduleId>) -> Handled {
+    own_schedule(&app, &who, id).await?;
+    let run = Box::pin(app.core.schedules.run(id)).await?;
+    who.audit("run schedule", &id);
+    Answer::ok(&run)
 }
 
 /// Confirms that a connection was closed.

@@ -2,6 +2,7 @@
 
 use muster_actors::ports::store::{Page, PageRequest};
 use muster_protocol::admin::live::{AlertRow, ChannelRow, ConnectionRow, NodeRow};
+use muster_protocol::admin::schedule::ScheduleRow;
 use muster_protocol::admin::stored::{
     AgentRow, AppKeyRow, AppRow, BalanceRow, FailureRow, InstanceRow, KeyRow, MessageRow, NegotiationRow,
     PaymentChannelRow, QueueRow, StorageRow, TaskRow, TransactionRow, WebhookRow,
@@ -134,6 +135,8 @@ lists! {
     failures: "/api/v1/admin/failures", FAILURES, FailureRow;
     /// Lists the rules of all owners with their use. A user's token lists their own.
     rules: "/api/v1/admin/rules", RULES, RuleView;
+    /// Lists schedules with their next times and last runs, in no particular order. A user's token lists those of their agents.
+    schedules: "/api/v1/admin/schedules", SCHEDULES, ScheduleRow;
     /// Counts queued tasks by capability. A user's token counts those of their agents.
     queues: "/api/v1/admin/queues", QUEUES, QueueRow;
     /// Lists the connections of all nodes, newest first. A user's token lists those of their tokens, agents and apps.

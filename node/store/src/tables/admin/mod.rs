@@ -6,6 +6,7 @@ mod failures;
 mod hosted;
 mod money;
 mod rules;
+mod schedules;
 mod select;
 mod storage;
 mod work;
@@ -36,6 +37,7 @@ async fn rows(sql: &Sql<'_>, list: StoredList, query: &AdminQuery) -> Rows {
         StoredList::Tasks => work::tasks(sql, query).await,
         StoredList::Queues => work::queues(sql, query).await,
         StoredList::Rules => Box::pin(rules::rules(sql, query)).await,
+        StoredList::Schedules => Box::pin(schedules::schedules(sql, query)).await,
         StoredList::Failures => Box::pin(failures::failures(sql, query)).await,
         StoredList::Messages => work::messages(sql, query).await,
         StoredList::Webhooks => work::webhooks(sql, query).await,
@@ -47,7 +49,8 @@ async fn rows(sql: &Sql<'_>, list: StoredList, query: &AdminQuery) -> Rows {
 }
 
 /// Tables, and the lists that have nothing to show while they are empty.
-const OPTIONAL_LISTS: [(&str, &[&str]); 7] = [
+const OPTIONAL_LISTS: [(&str, &[&str]); 8] = [
+    ("schedules", &["schedules"]),
     ("hosted_classes", &["instances"]),
     ("messages", &["messages"]),
     ("negotiations", &["negotiations"]),

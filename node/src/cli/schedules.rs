@@ -1,0 +1,221 @@
+//! `muster schedule`: sets, shows, pauses, resumes, runs or deletes one schedule.
+//!
+//! A name belongs to a client, so it takes that client's key, as `muster run` does. An id takes an administrator's token.
+
+use std::path::{Path, PathBuf};
+
+use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgGroup, Args, Subcommand};
+use http::Method;
+use muster_agents::http_client::{HttpClient, RequestError};
+use muster_agents::settings;
+use muster_protocol::base::ids::{AgentId, ScheduleId};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
+
+use super::lists::{agent_id, agent_name, tags_of};
+use super::output::Format::{Text, With};
+use super::output::{self, Column};
+use super::{RunError, Server, bare_token, length_of_time, name_and_value, print, roots};
+
+#[derive(Subcommand)]
+pub(super) enum ScheduleCommand {
+    /// Create or replace a schedule, as the client of MUSTER_CLIENT_KEY.
+    Set(Box<Declaration>),
+    /// Show a schedule with its next times and its last runs.
+    Show(Target),
+    /// Stop a schedule from running until it is resumed.
+    Pause(Target),
+    /// Let a paused schedule run again.
+    Resume(Target),
+    /// Run a schedule now and print its task's id; fails if the run is skipped or refused.
+    Run(Target),
+    /// Delete a schedule. The tasks that it has started go on.
+    #[command(alias = "remove")]
+    Delete(Target),
+}
+
+#[derive(Args)]
+#[command(group(ArgGroup::new("timing").required(true)))]
+pub(super) struct Declaration {
+    /// Name of the schedule.
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    name: String,
+    /// The capability that a worker serves.
+    target: String,
+    /// What to tell it; `-` reads standard input.
+    #[arg(allow_negative_numbers = true)]
+    text: Vec<String>,
+    /// Run at these times, such as '0 8 * * 1-5' or @daily.
+    #[arg(long, group = "timing", value_name = "EXPRESSION")]
+    cron: Option<String>,
+    /// Run at this interval, such as 15m.
+    #[arg(long, group = "timing", value_name = "TIME", value_parser = length_of_time)]
+    every: Option<i64>,
+    /// Run once at this time, such as 2027-01-31T08:00Z. With --time-zone it needs no offset.
+    #[arg(long, group = "timing", value_name = "TIME")]
+    at: Option<String>,
+    /// Run once, so long from now, such as 3d.
+    #[arg(long, group = "timing", value_name = "TIME", value_parser = length_of_time)]
+    after: Option<i64>,
+    /// The zone of --cron or --at, such as Europe/Berlin. By default UTC.
+    #[arg(long, alias = "timezone", value_name = "NAME")]
+    time_zone: Option<String>,
+    /// What to do if the last run's task is still open. By default skip, or queue for a single time.
+    #[arg(long, value_parser = ["skip", "queue", "interrupt"])]
+    if_busy: Option<String>,
+    /// How late a run may begin, as after an outage. By default 1d.
+    #[arg(long, value_name = "TIME", value_parser = length_of_time)]
+    late: Option<i64>,
+    /// Delay each run by a part of this time that is fixed for the name.
+    #[arg(long, value_name = "TIME", value_parser = length_of_time)]
+    spread: Option<i64>,
+    /// Make each run a turn of this conversation, with the text as its instruction.
+    #[arg(long, short, value_name = "NAME")]
+    conversation: Option<String>,
+    /// A tag for its tasks. It may be repeated.
+    #[arg(long = "tag", value_name = "NAME=VALUE", value_parser = name_and_value)]
+    tags: Vec<(String, String)>,
+    /// Give its tasks to this agent, and not to any worker.
+    #[arg(long, value_name = "ID", value_parser = agent_id)]
+    provider: Option<AgentId>,
+    /// The end user that it is for.
+    #[arg(long, alias = "user", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    end_user: Option<String>,
+    /// Address of the server. By default MUSTER_URL, from the environment or ./.env.
+    #[arg(long)]
+    url: Option<String>,
+    /// PEM file with the certificates to trust; the system's when absent.
+    #[arg(long)]
+    ca: Option<PathBuf>,
+}
+
+#[derive(Args)]
+pub(super) struct Target {
+    /// Name of a schedule of the client of MUSTER_CLIENT_KEY.
+    #[arg(required_unless_present = "id", value_parser = NonEmptyStringValueParser::new())]
+    name: Option<String>,
+    /// The end user whose schedule has that name.
+    #[arg(long, alias = "user", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    end_user: Option<String>,
+    /// In place of a name: an id from `muster schedules`. Only this uses --token.
+    #[arg(long, conflicts_with_all = ["name", "end_user"], value_parser = schedule_id)]
+    id: Option<ScheduleId>,
+    #[command(flatten)]
+    server: Server,
+}
+
+pub(super) const COLUMNS: &[Column] = &[
+    ("ID", "/id", Text),
+    ("NAME", "/name", Text),
+    ("STATUS", "/status", Text),
+    ("LAST RUN", "/runs/0/outcome", Text),
+    ("END USER", "/external_client", Text),
+    ("TIMING", "/timing", Text),
+    ("CLIENT", "/client", With(agent_name)),
+    ("NEXT", "/next_times/0", Text),
+];
+
+fn schedule_id(text: &str) -> Result<ScheduleId, &'static str> {
+    text.trim().parse().map_err(|_| "give an id from `muster schedules`")
+}
+
+/// A schedule by its name, and the client that it belongs to.
+struct Named {
+    client: HttpClient,
+    name: String,
+    end_user: Option<String>,
+}
+
+fn as_client(url: Option<String>, ca: Option<&Path>) -> Result<HttpClient, RunError> {
+    let (url, key) = (url.unwrap_or_else(settings::url), settings::key("MUSTER_CLIENT_KEY")?);
+    Ok(HttpClient::new(&url, bare_token(key), roots(&url, ca)?).waiting())
+}
+
+impl Named {
+    async fn send(&self, method: Method, suffix: &str, body: Option<&Value>) -> Result<Value, RunError> {
+        let escaped = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
+        let query = self.end_user.as_deref().map(|user| format!("?external_client={}", escaped(user)));
+        let path = format!("/api/v1/schedules/{}{suffix}{}", escaped(&self.name), query.unwrap_or_default());
+        let error = match self.client.send(method, &path, body).await {
+            Ok(answer) => return Ok(answer),
+            Err(error) => error,
+        };
+        // The usual advice is about --token and ids.
+        let advice = match &error {
+            RequestError::Refused { status: 401 | 403, .. } => {
+                "Set MUSTER_CLIENT_KEY to the key of the schedule's client, with the needed scope."
+            }
+            RequestError::Refused { status: 404, message } if message.starts_with("NOT_FOUND") => {
+                "Check the name, --end-user and MUSTER_CLIENT_KEY; `muster schedules` lists all, each with an id for --id."
+            }
+            _ => return Err(error.into()),
+        };
+        Err(format!("{error}\n{advice}").into())
+    }
+}
+
+impl Target {
+    async fn send(self, method: Method, suffix: &str, body: Option<&Value>) -> Result<Value, RunError> {
+        let Self { name, end_user, id, server } = self;
+        if let Some(id) = id {
+            let client = server.client()?;
+            return Ok(client.send(method, &format!("/api/v1/admin/schedules/{id}{suffix}"), body).await?);
+        }
+        let client = as_client(server.url, server.ca.as_deref())
+            .map_err(|error| format!("{error} With an owner's or the operator's token, use --id."))?;
+        let named = Named { client, name: name.ok_or("give a name or --id")?, end_user };
+        named.send(method, suffix, body).await
+    }
+}
+
+async fn set(declared: Declaration) -> Result<Value, RunError> {
+    let client = as_client(declared.url, declared.ca.as_deref())?;
+    let mut task = json!({ "capability": declared.target });
+    if declared.text == ["-"] {
+        task["input"] = json!({ "text": std::io::read_to_string(std::io::stdin())? });
+    } else if !declared.text.is_empty() {
+        task["input"] = json!({ "text": declared.text.join(" ") });
+    }
+    if !declared.tags.is_empty() {
+        task["tags"] = Value::Object(tags_of(&declared.tags)?);
+    }
+    if let Some(provider) = declared.provider {
+        task["provider_agent_id"] = json!(provider);
+    }
+    let request = json!({
+        "cron": declared.cron, "every_ms": declared.every, "at": declared.at, "after_ms": declared.after,
+        "time_zone": declared.time_zone, "if_busy": declared.if_busy, "late_ms": declared.late,
+        "spread_ms": declared.spread, "conversation": declared.conversation, "task": task,
+    });
+    let named = Named { client, name: declared.name, end_user: declared.end_user };
+    named.send(Method::PUT, "", Some(&request)).await
+}
+
+fn report(run: &Value) -> Result<(), RunError> {
+    let [outcome, task, reason] = ["outcome", "task_id", "reason"].map(|field| output::text(&run[field]));
+    if outcome != "started" {
+        return Err(format!("the run was {outcome}: {reason}").into());
+    }
+    print(&output::printable(&task));
+    Ok(())
+}
+
+pub(super) async fn run(command: ScheduleCommand) -> Result<(), RunError> {
+    let (target, method, body) = match command {
+        ScheduleCommand::Set(declared) => return print_json(&Box::pin(set(*declared)).await?),
+        ScheduleCommand::Run(target) => {
+            return report(&Box::pin(target.send(Method::POST, "/run", None)).await?);
+        }
+        ScheduleCommand::Show(target) => (target, Method::GET, None),
+        ScheduleCommand::Pause(target) => (target, Method::PATCH, Some(json!({ "paused": true }))),
+        ScheduleCommand::Resume(target) => (target, Method::PATCH, Some(json!({ "paused": false }))),
+        ScheduleCommand::Delete(target) => (target, Method::DELETE, None),
+    };
+    print_json(&Box::pin(target.send(method, "", body.as_ref())).await?)
+}
+
+fn print_json(answer: &Value) -> Result<(), RunError> {
+    print(&output::printable(&serde_json::to_string_pretty(answer)?));
+    Ok(())
+}

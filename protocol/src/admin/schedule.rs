@@ -1,0 +1,108 @@
+//! A schedule as the admin list shows it.
+
+use serde::Serialize;
+use serde_json::json;
+use utoipa::ToSchema;
+
+use super::AgentRef;
+use crate::base::ids::ConversationId;
+use crate::base::json::Json;
+use crate::base::json_display::first_words;
+use crate::tasks::schedules::schedule::Schedule;
+use crate::tasks::schedules::timing::Timing;
+use crate::tasks::schedules::view::ScheduleView;
+
+const PREVIEW_CHARS: usize = 80;
+
+/// A schedule, whose `task` has only its `capability` and `provider_agent_id`.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct ScheduleRow {
+    #[serde(flatten)]
+    pub view: ScheduleView,
+    pub client: AgentRef,
+    /// `active`, `paused`, or `ended` if it has no time left.
+    pub status: String,
+    /// Its timing in words.
+    pub timing: String,
+    /// The first words of its task's input.
+    pub preview: String,
+    /// Null until its conversation exists.
+    pub conversation_id: Option<ConversationId>,
+}
+
+impl ScheduleRow {
+    #[must_use]
+    pub fn new(schedule: &Schedule, conversation_id: Option<ConversationId>) -> Self {
+        // A damaged schedule is listed too, so that it can be deleted.
+        let task = schedule.definition.task().unwrap_or_default();
+        let target = json!({ "capability": task.capability, "provider_agent_id": task.provider_agent_id });
+        let status = match schedule.next {
+            _ if schedule.is_paused => "paused",
+            Some(_) => "active",
+            None => "ended",
+        };
+        Self {
+            view: ScheduleView { task: Json::of(&target), ..schedule.view() },
+            client: schedule.owner.client.into(),
+            status: status.into(),
+            timing: in_words(&schedule.definition.timing),
+            preview: task.input.map(|input| first_words(input.as_str(), PREVIEW_CHARS)).unwrap_or_default(),
+            conversation_id,
+        }
+    }
+}
+
+fn in_words(timing: &Timing) -> String {
+    match timing {
+        Timing::Cron { expression, time_zone } => {
+            let times = time_of_day(expression).unwrap_or_else(|| format!("cron {expression}"));
+            format!("{times} ({time_zone})")
+        }
+        Timing::EveryMs(ms) => format!("every {}", exact_duration(*ms)),
+        Timing::At(time) => format!("once at {time}"),
+    }
+}
+
+/// Words for an expression that names one time on every day or weekday. Others are clearer as they were typed.
+fn time_of_day(expression: &str) -> Option<String> {
+    let expression = expression.to_lowercase();
+    let fields: Vec<&str> = expression.split_whitespace().collect();
+    let (minute, hour, days) = match fields[..] {
+        [minute, hour, "*", "*", "*"] => (minute, hour, "daily"),
+        [minute, hour, "*", "*", "1-5" | "mon-fri"] => (minute, hour, "Monday to Friday"),
+        _ => return None,
+    };
+    Some(format!("{days} at {:02}:{:02}", hour.parse::<u8>().ok()?, minute.parse::<u8>().ok()?))
+}
+
+fn exact_duration(mut ms: i64) -> String {
+    let mut parts = Vec::new();
+    for (unit, unit_ms) in [("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000), ("ms", 1)] {
+        if ms >= unit_ms {
+            parts.push(format!("{} {unit}", ms / unit_ms));
+            ms %= unit_ms;
+        }
+    }
+    parts.join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timing_is_put_into_words_only_where_they_are_exact() {
+        let cron = |expression: &str| Timing::Cron { expression: expression.into(), time_zone: "UTC".into() };
+        for (timing, words) in [
+            (cron("5 8 * * *"), "daily at 08:05 (UTC)"),
+            (cron("30 17 * * MON-FRI"), "Monday to Friday at 17:30 (UTC)"),
+            (cron("0 8,20 * * *"), "cron 0 8,20 * * * (UTC)"),
+            (cron("0 8 1 * 1-5"), "cron 0 8 1 * 1-5 (UTC)"),
+            (cron("0 8 * * * *"), "cron 0 8 * * * * (UTC)"),
+            (Timing::EveryMs(3_600_000), "every 1 h"),
+            (Timing::EveryMs(86_490_500), "every 1 d 1 min 30 s 500 ms"),
+        ] {
+            assert_eq!(in_words(&timing), words);
+        }
+    }
+}
