@@ -6,9 +6,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::client::{Client, Submission, items, text};
+use crate::client::{Client, Conversation, Scheduling, Submission, items, text};
 use crate::error::{Error, Result};
-use crate::worker::{Call, Task};
+use crate::worker::{Call, Post, Start, Task};
 
 /// Names a capability that takes an `Input` and returns an `Output`.
 ///
@@ -54,6 +54,31 @@ impl<Input: Serialize, Output> TaskType<Input, Output> {
     /// Like [`Task::call`].
     pub fn call(self, task: &Task, input: &Input) -> Call<Output> {
         task.call(self.capability, input).typed()
+    }
+
+    /// Like [`Task::start`].
+    pub fn start(self, task: &Task, input: &Input) -> Start {
+        task.start(self.capability, input).typed()
+    }
+
+    /// Like [`Conversation::instruct`].
+    pub fn instruct(self, conversation: &Conversation, input: &Input) -> Submission<Output> {
+        conversation.instruct(input).target(self.capability).typed()
+    }
+
+    /// Like [`Task::post`].
+    pub fn post(self, task: &Task, input: &Input) -> Post {
+        task.post(input).target(self.capability).typed()
+    }
+
+    /// Like [`Client::schedule`].
+    pub fn schedule(self, client: &Client, name: &str, input: &Input) -> Scheduling {
+        client.schedule(name, self.capability, input).typed()
+    }
+
+    /// Like [`Task::schedule`].
+    pub fn schedule_from(self, task: &Task, name: &str, input: &Input) -> Scheduling {
+        task.schedule(name, self.capability, input).typed()
     }
 }
 
@@ -105,6 +130,19 @@ pub(crate) fn as_message(input: Value) -> Value {
 pub(crate) fn as_task_input(input: Value, has_options: bool) -> Value {
     let is_ambiguous = is_message(&input) || is_text(&input) && json_in(text(&input["text"])).is_some();
     if is_ambiguous || has_options { json!({ "message": as_message(input) }) } else { input }
+}
+
+/// A form that is read alike in a plain task and in a schedule's turn, where only a text keeps its options.
+pub(crate) fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool) -> Result<Value> {
+    let is_document = input.is_object() || input.is_array();
+    if is_typed && is_document && (has_options || is_message(&input) || is_text(&input)) {
+        return Ok(Value::String(input.to_string()));
+    }
+    if has_options && !input.is_string() && !is_text(&input) {
+        let message = "options need a text or a typed object as the input, unless there is no conversation";
+        return Err(Error::coded("invalid_payload", message));
+    }
+    Ok(input)
 }
 
 /// Reads a typed input. A turn has it in its first `data` part, and a person may have typed it as text.

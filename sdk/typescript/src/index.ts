@@ -29,6 +29,7 @@ export type { RetryOptions } from "./hosted/retry.js";
 export type { QueueItem, Schedule, ScheduleCriteria, ScheduleOptions } from "./hosted/schedule.js";
 export type { SqlCursor, SqlRow, SqlValue } from "./hosted/sql/cursor.js";
 export { SqlError } from "./hosted/sql/database.js";
+export type { PostOptions } from "./worker/background.js";
 export type { CallOptions, MapOptions, MapResult } from "./worker/calls.js";
 export type { Handler, HandlerOptions, TypedHandler } from "./worker/consumer.js";
 export { Fatal, Interrupted, Retry, RetryLater, TimedOut } from "./worker/errors.js";

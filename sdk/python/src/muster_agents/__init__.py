@@ -18,7 +18,7 @@ from ._errors import (
 )
 from ._events import Event
 from ._history import History
-from ._options import SubmitOptions, TaskOptions, TurnOptions
+from ._options import ScheduleOptions, SubmitOptions, TaskOptions, TurnOptions
 from ._parts import (
     AnswerPart,
     DataPart,
@@ -38,6 +38,7 @@ from ._parts import (
 )
 from ._races import Winner
 from ._rules import Rule
+from ._schedules import ScheduledBy
 from ._selection import BulkResult, TaskFilter
 from ._steps import Step
 from ._sync_client import Client, Conversation, TaskHandle
@@ -73,6 +74,8 @@ __all__ = [
     "Retry",
     "RetryLater",
     "Rule",
+    "ScheduleOptions",
+    "ScheduledBy",
     "Step",
     "StepPart",
     "SubmitOptions",

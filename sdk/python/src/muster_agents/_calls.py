@@ -9,12 +9,12 @@ from typing import Any, Generic
 from ._api import path_of
 from ._attempt import Attempt
 from ._children import Creation, has_ended
-from ._client import task_request
 from ._encoding import checked_json, decode_result, encode_result
 from ._errors import ChildFailed, Fatal, MusterError, ReplayDiverged, TaskFailed, TypeMismatch
 from ._history import text_of
 from ._records import Record, state_of
 from ._scope import Operation, Scope, Wait
+from ._submissions import task_request
 from ._task_type import Input, Output, TaskType, Typed, decode_output, encode_input, resolve
 from ._values import Object, digest, encode
 

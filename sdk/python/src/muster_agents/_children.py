@@ -27,6 +27,11 @@ def has_ended(child: Object) -> bool:
     return child["status"] not in ("pending", "in_progress")
 
 
+def refusal_error(refusal: Object) -> MusterError:
+    code: str = refusal["reason"]
+    return error_class(_STATUSES.get(code, 400), code)(refusal.get("message", code), code, refusal)
+
+
 @dataclass
 class Creation:
     request: Object
@@ -93,10 +98,7 @@ class Children:
                 deferred.append(creation)
             elif not child:
                 self._room += 1
-                code = refusal["reason"]
-                creation.done(
-                    error_class(_STATUSES.get(code, 400), code)(refusal.get("message", code), code, refusal)
-                )
+                creation.done(refusal_error(refusal))
             elif child["status"] == "cancelled" and child["error"].get("message") == _UNWANTED:
                 self._room += 1
                 creation.request["task"]["key"] += "+"

@@ -4,54 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import math
-import re
 import uuid
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Generic, cast, overload
 
-from . import _selection
+from . import _schedules, _selection
 from ._api import Api, path_of
 from ._encoding import to_json
 from ._errors import NotFound, Restarted, TaskFailed, Unauthorized
 from ._history import History
-from ._inputs import as_message, as_task_input
-from ._options import Amounts, SubmitOptions, Tags, TurnOptions, warn_of_unknown
+from ._options import Amounts, ScheduleOptions, SubmitOptions, Tags, TurnOptions
 from ._parts import Part
 from ._rules import Rule, UsageQuery
 from ._selection import BulkAction, BulkResult, TaskFilter
 from ._settings import KeyFunction
+from ._submissions import task_request, turn_request
 from ._task_type import Input, Output, TaskType, Typed, decode_output, encode_input, resolve
-from ._tracing import with_trace
 from ._values import Duration, Object, milliseconds, without_none
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-_AGENT_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 # A reader that resumes here gets only the stream's end.
 _AFTER_ALL_CHUNKS = str(2**53 - 1)
-
-
-def _submission(target: str | None, fields: Object) -> Object:
-    body = {"provider_agent_id" if _AGENT_ID.fullmatch(target or "") else "capability": target, **fields}
-    body["key"] = body.get("key") or uuid.uuid4().hex
-    body["metadata"] = with_trace(body.get("metadata"))
-    body |= {name: to_json(body.get(name)) for name in ("budget", "user_budget_max")}
-    # Only there does null differ from a missing field: it starts a conversation over.
-    return {name: value for name, value in body.items() if value is not None or name == "previous_task_id"}
-
-
-def task_request(target: str, input: Any, given: Mapping[str, Any], *, is_typed: bool) -> Object:
-    warn_of_unknown("task", given)
-    fields = dict(given)
-    if is_typed:
-        input = as_task_input(input, fields.get("options") is not None)
-    elif isinstance(input, str):
-        input = {"text": input}
-    if (options := fields.pop("options", None)) is not None:
-        input = {**(input or {}), "options": options}
-    return _submission(target, {**fields, "input": input})
 
 
 class AsyncTaskHandle(Generic[Output]):
@@ -211,15 +187,30 @@ class AsyncConversation:
         self, message: Any, target: str | Typed | None = None, **options: Unpack[TurnOptions]
     ) -> AsyncTaskHandle:
         """Adds a turn: a text, `{"parts": [...]}` or a typed input. Without a target it goes where the last went."""
-        warn_of_unknown("turn", options)
-        name, task_type = (None, None) if target is None else resolve(target)
-        if task_type:
-            message = as_message(encode_input(task_type, message))
-        elif isinstance(message, dict) and message.keys() == {"text"}:
-            message = message["text"]
-        body = _submission(name, {**options, "message": message})
+        return await self._add_turn("message", message, target, options)
+
+    @overload
+    async def instruct(
+        self, instruction: Input, target: Typed[Input, Output], **options: Unpack[TurnOptions]
+    ) -> AsyncTaskHandle[Output]: ...
+
+    @overload
+    async def instruct(
+        self, instruction: Any, target: str | None = None, **options: Unpack[TurnOptions]
+    ) -> AsyncTaskHandle[Any]: ...
+
+    async def instruct(
+        self, instruction: Any, target: str | Typed | None = None, **options: Unpack[TurnOptions]
+    ) -> AsyncTaskHandle:
+        """Like `send`, but the end user sees only the answer. The turn waits for all open ones."""
+        return await self._add_turn("instruction", instruction, target, options)
+
+    async def _add_turn(
+        self, field: str, message: Any, target: str | Typed | None, options: Mapping[str, Any]
+    ) -> AsyncTaskHandle:
+        body = turn_request(field, message, target, options)
         turn = await self._api.request("POST", f"{self._path}/turns", body, external_client=self._user)
-        return _handle_of(self._api, turn, options, task_type)
+        return _handle_of(self._api, turn, options, None if target is None else resolve(target)[1])
 
     async def turns(self) -> list[Object]:
         """All turns, oldest first; none before the first was sent."""
@@ -231,7 +222,11 @@ class AsyncConversation:
             return []
 
     async def history(self) -> History:
-        return History.of(await self.turns())
+        """The chat as its end user sees it: of a turn with an instruction, only the answer."""
+        turns = await self.turns()
+        return History.of(
+            [{**turn, "message": None} if turn.get("is_instruction") else turn for turn in turns]
+        )
 
     async def stop(self, *, descendants: bool = False) -> None:
         """Cancels the open turns; with `descendants`, also all that its turns have left running."""
@@ -348,6 +343,50 @@ class AsyncClient:
         except NotFound as error:
             if error.code != "not_found":
                 raise
+
+    async def schedule(
+        self,
+        name: str,
+        target: str | Typed,
+        input: Any = None,
+        *,
+        conversation: str | None = None,
+        user: str | None = None,
+        **options: Unpack[ScheduleOptions],
+    ) -> Object:
+        """Creates or replaces a schedule, and returns it with its `next_times`. The same timing keeps its next time.
+
+        With a `conversation`, each run is a turn there, and the input is its instruction.
+        """
+        body = _schedules.schedule_request(target, input, conversation, options)
+        return dict(await self._api.request("PUT", path_of("schedules", name), body, external_client=user))
+
+    async def schedules(self, *, user: str | None = None) -> list[Object]:
+        """Those of an end user, or else the client's own, by name. Each has its `next_times` and last `runs`."""
+        return await _schedules.list_schedules(self._api, "/api/v1/schedules", user)
+
+    async def get_schedule(self, name: str, *, user: str | None = None) -> Object:
+        return dict(await self._api.request("GET", path_of("schedules", name), external_client=user))
+
+    async def pause_schedule(self, name: str, *, user: str | None = None) -> Object:
+        """It stays paused when it is declared again."""
+        return await self._set_paused(name, user, {"paused": True})
+
+    async def resume_schedule(self, name: str, *, user: str | None = None) -> Object:
+        return await self._set_paused(name, user, {"paused": False})
+
+    async def _set_paused(self, name: str, user: str | None, patch: Object) -> Object:
+        return dict(await self._api.request("PATCH", path_of("schedules", name), patch, external_client=user))
+
+    async def run_schedule(self, name: str, *, user: str | None = None) -> Object:
+        """Runs it now, also if it is paused. Returns the run: its `outcome`, and its `task_id` or a `reason`."""
+        return dict(
+            await self._api.request("POST", f"{path_of('schedules', name)}/run", external_client=user)
+        )
+
+    async def delete_schedule(self, name: str, *, user: str | None = None) -> bool:
+        """Returns whether there was one. The tasks that it has started go on."""
+        return await _schedules.delete_schedule(self._api, path_of("schedules", name), user)
 
     async def usage(self, **query: Unpack[UsageQuery]) -> list[Object]:
         """Sums of what the owner's tasks have used, each as `{at, value, amounts}`."""

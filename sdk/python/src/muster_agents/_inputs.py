@@ -5,6 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from ._errors import InvalidRequest
 from ._shapes import Misfit
 from ._values import Object
 
@@ -17,6 +18,16 @@ def as_task_input(input: Any, has_options: bool) -> Any:
     """The input itself, or a message with it if it would be misread or would get the options among its fields."""
     is_ambiguous = _is_message(input) or (_is_text(input) and _json_in(input["text"]) is not None)
     return {"message": as_message(input)} if is_ambiguous or has_options else input
+
+
+def as_scheduled_input(input: Any, *, is_typed: bool, has_options: bool) -> Any:
+    """A form that is read alike in a plain task and in a schedule's turn, where only a text keeps its options."""
+    if is_typed and isinstance(input, dict | list) and (has_options or _is_message(input) or _is_text(input)):
+        return json.dumps(input, ensure_ascii=False)
+    if has_options and not (isinstance(input, str) or _is_text(input)):
+        message = "options need a text or a typed object as the input, unless conversation is None"
+        raise InvalidRequest(message, "invalid_payload")
+    return input
 
 
 def find_input(given: Any, read: Callable[[Any], Any]) -> Any:

@@ -4,10 +4,11 @@ import difflib
 import functools
 import logging
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
 from decimal import Decimal
 from typing import Any, Literal, TypedDict
 
-from ._values import Object
+from ._values import Duration, Object
 
 Tags = Mapping[str, str | int]
 Amount = int | float | str | Decimal
@@ -52,6 +53,26 @@ class TurnOptions(_Common, total=False):
 
 class SubmitOptions(TaskOptions, TurnOptions):
     """Those of a turn need a `conversation`."""
+
+
+class ScheduleOptions(_Common, total=False):
+    """One of `cron`, `every`, `at` and `after`, and the options of each run's task."""
+
+    cron: str | None
+    every: Duration | None
+    # A naive datetime needs a `time_zone`.
+    at: datetime | str | None
+    # Each further declaration moves it.
+    after: Duration | None
+    # Such as "Europe/Berlin". `timezone` is the same.
+    time_zone: str | None
+    timezone: str | None
+    # If the last run's task is still open.
+    if_busy: Literal["skip", "queue", "interrupt"] | None
+    # How late a run may begin, as after an outage.
+    late: Duration | None
+    # Delays each run by a part of this time that is fixed for the name.
+    spread: Duration | None
 
 
 _NAMES = {"task": TaskOptions.__optional_keys__, "turn": TurnOptions.__optional_keys__}

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, overload
 
 from ._client import AsyncClient, AsyncConversation, AsyncTaskHandle
 from ._history import History
-from ._options import Amounts, SubmitOptions, Tags, TurnOptions
+from ._options import Amounts, ScheduleOptions, SubmitOptions, Tags, TurnOptions
 from ._parts import Part
 from ._rules import Rule, UsageQuery
 from ._selection import BulkAction, BulkResult, TaskFilter
@@ -103,6 +103,21 @@ class Conversation:
     ) -> TaskHandle:
         return TaskHandle(block_on(_loop(), self._conversation.send(message, target, **options)))
 
+    @overload
+    def instruct(
+        self, instruction: Input, target: Typed[Input, Output], **options: Unpack[TurnOptions]
+    ) -> TaskHandle[Output]: ...
+
+    @overload
+    def instruct(
+        self, instruction: Any, target: str | None = None, **options: Unpack[TurnOptions]
+    ) -> TaskHandle[Any]: ...
+
+    def instruct(
+        self, instruction: Any, target: str | Typed | None = None, **options: Unpack[TurnOptions]
+    ) -> TaskHandle:
+        return TaskHandle(block_on(_loop(), self._conversation.instruct(instruction, target, **options)))
+
     def turns(self) -> list[Object]:
         return block_on(_loop(), self._conversation.turns())
 
@@ -193,6 +208,39 @@ class Client:
 
     def delete_rule(self, name: str) -> None:
         block_on(_loop(), self._client.delete_rule(name))
+
+    def schedule(
+        self,
+        name: str,
+        target: str | Typed,
+        input: Any = None,
+        *,
+        conversation: str | None = None,
+        user: str | None = None,
+        **options: Unpack[ScheduleOptions],
+    ) -> Object:
+        declaring = self._client.schedule(
+            name, target, input, conversation=conversation, user=user, **options
+        )
+        return block_on(_loop(), declaring)
+
+    def schedules(self, *, user: str | None = None) -> list[Object]:
+        return block_on(_loop(), self._client.schedules(user=user))
+
+    def get_schedule(self, name: str, *, user: str | None = None) -> Object:
+        return block_on(_loop(), self._client.get_schedule(name, user=user))
+
+    def pause_schedule(self, name: str, *, user: str | None = None) -> Object:
+        return block_on(_loop(), self._client.pause_schedule(name, user=user))
+
+    def resume_schedule(self, name: str, *, user: str | None = None) -> Object:
+        return block_on(_loop(), self._client.resume_schedule(name, user=user))
+
+    def run_schedule(self, name: str, *, user: str | None = None) -> Object:
+        return block_on(_loop(), self._client.run_schedule(name, user=user))
+
+    def delete_schedule(self, name: str, *, user: str | None = None) -> bool:
+        return block_on(_loop(), self._client.delete_schedule(name, user=user))
 
     def usage(self, **query: Unpack[UsageQuery]) -> list[Object]:
         return block_on(_loop(), self._client.usage(**query))

@@ -8,13 +8,14 @@ import functools
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from queue import SimpleQueue
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any, overload
 
 from ._attempt import Attempt
 from ._calls import MapResult
 from ._events import Event, receive
 from ._history import History
-from ._options import Amount, TaskOptions
+from ._options import Amount, ScheduleOptions, TaskOptions, TurnOptions
 from ._parts import UntypedPart, WorkerPart
 from ._races import Winner
 from ._steps import Step
@@ -158,6 +159,42 @@ class SyncTask(TaskFields):
         **options: Unpack[TaskOptions],
     ) -> Iterator[MapResult]:
         return iterate_on(self._loop, self._task.map(target, list(inputs), limit=limit, id=id, **options))
+
+    def start(
+        self, target: str | Typed, input: Any = None, *, id: str | None = None, **options: Unpack[TaskOptions]
+    ) -> str:
+        return block_on(self._loop, self._task.start(target, input, id=id, **options))
+
+    def post(
+        self,
+        instruction: Any,
+        *,
+        target: str | Typed | None = None,
+        conversation: str | None = None,
+        **options: Unpack[TurnOptions],
+    ) -> None:
+        block_on(
+            self._loop, self._task.post(instruction, target=target, conversation=conversation, **options)
+        )
+
+    def schedule(
+        self,
+        name: str,
+        target: str | Typed,
+        input: Any = None,
+        *,
+        conversation: str | EllipsisType | None = ...,
+        **options: Unpack[ScheduleOptions],
+    ) -> Object:
+        return block_on(
+            self._loop, self._task.schedule(name, target, input, conversation=conversation, **options)
+        )
+
+    def schedules(self) -> list[Object]:
+        return block_on(self._loop, self._task.schedules())
+
+    def delete_schedule(self, name: str) -> bool:
+        return block_on(self._loop, self._task.delete_schedule(name))
 
     def race(self, id: str | None = None, /, **branches: Callable[[], Any]) -> Winner:
         """Each branch runs in a thread of its own."""

@@ -5,9 +5,10 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 
-from . import _calls, _events, _meters, _questions, _races, _states, _waits
+from . import _background, _calls, _events, _meters, _questions, _races, _states, _waits
 from ._annotations import declared_by
 from ._api import path_of
 from ._attempt import Attempt
@@ -16,8 +17,9 @@ from ._encoding import checked_json
 from ._errors import Fatal
 from ._history import History
 from ._namesakes import PARTIAL
-from ._options import Amount, TaskOptions
+from ._options import Amount, ScheduleOptions, TaskOptions, TurnOptions
 from ._parts import UntypedPart, WorkerPart
+from ._schedules import ScheduledBy, time_of
 from ._steps import Step, StepRun, idempotency_key
 from ._task_type import Input, Output, Typed
 from ._threads import in_thread
@@ -55,6 +57,11 @@ class TaskFields:
         """Those that its client, its parent or its end user's token has given it."""
         self.conversation: str | None = attempt.conversation
         """The name of the conversation that this task is a turn of."""
+        self.is_instruction: bool = attempt.task.get("is_instruction", False)
+        """Whether its message is an instruction, which the end user has neither written nor seen."""
+        by = attempt.task.get("schedule")
+        self.scheduled_by: ScheduledBy | None = ScheduledBy(by["name"], time_of(by["due_at"])) if by else None
+        """The schedule that has started it."""
 
     @property
     def cancelled(self) -> bool:
@@ -204,6 +211,43 @@ class Task(TaskFields):
     ) -> AsyncGenerator[_calls.MapResult, None]:
         """Runs a child for each input, `limit` at a time, and yields their results or errors as they end."""
         return _calls.map_calls(self._attempt, target, inputs, limit, id, options)
+
+    async def start(
+        self, target: str | Typed, input: Any = None, *, id: str | None = None, **options: Unpack[TaskOptions]
+    ) -> str:
+        """Starts a child as `call` does, and returns its id at once. It goes on after this task has completed."""
+        return await _background.start(self._attempt, target, input, id, options)
+
+    async def post(
+        self,
+        instruction: Any,
+        *,
+        target: str | Typed | None = None,
+        conversation: str | None = None,
+        **options: Unpack[TurnOptions],
+    ) -> None:
+        """Adds a turn with this instruction to the conversation of this task or its root, or to the named one."""
+        await _background.post(self._attempt, instruction, target, conversation, options)
+
+    async def schedule(
+        self,
+        name: str,
+        target: str | Typed,
+        input: Any = None,
+        *,
+        conversation: str | EllipsisType | None = ...,
+        **options: Unpack[ScheduleOptions],
+    ) -> Object:
+        """Declares a schedule for this task's end user, in its conversation. With `None`, runs are plain tasks."""
+        return await _background.schedule(self._attempt, name, target, input, conversation, options)
+
+    async def schedules(self) -> list[Object]:
+        """Those of this task's end user, by name."""
+        return await _background.schedules(self._attempt)
+
+    async def delete_schedule(self, name: str) -> bool:
+        """Returns whether there was one."""
+        return await _background.delete_schedule(self._attempt, name)
 
     async def race(
         self, id: str | None = None, /, **branches: Coroutine[Any, Any, Any] | Callable[[], Any]

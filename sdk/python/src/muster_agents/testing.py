@@ -24,10 +24,11 @@ from ._api import Api
 from ._check import Check
 from ._check_attempt import ReadOnlyApi
 from ._encoding import to_json
-from ._errors import MusterError, TaskFailed
+from ._errors import MusterError, NotFound, TaskFailed
 from ._handler import Handler
 from ._options import SubmitOptions
 from ._parts import Part
+from ._schedules import time_of
 from ._settings import read_env_file
 from ._sync_client import Client, TaskHandle, _loop
 from ._task_type import Input, Output, Typed
@@ -148,7 +149,11 @@ class TestServer:
         name. The next is sent when the task or a child waits for that name; if none is left, the wait times out.
         """
         events = {name: _bodies(name, bodies) for name, bodies in options.pop("events", {}).items()}
-        task = self.client.submit(target, input, **cast(SubmitOptions, options))
+        return self._finish(
+            self.client.submit(target, input, **cast(SubmitOptions, options)), answers, events
+        )
+
+    def _finish(self, task: TaskHandle, answers: Answers, events: dict[str, list[Any]]) -> Outcome:
         answer_to = answers if callable(answers) else _in_order(answers)
         while task.id in (parked := self._settle()).waits:
             if questions := task.questions():
@@ -210,13 +215,34 @@ class TestServer:
             return thread.submit(asyncio.run, checking).result()
 
     def skip(self, duration: Duration) -> None:
-        """Lets time pass, for the node and the handlers. Sleeps and timeouts in that time end in their turn."""
+        """Lets time pass, for the node and the handlers. Sleeps, timeouts and schedules come in their turn."""
         parked = self._settle()
-        end_ms = now_ms() + milliseconds(duration)
-        while parked.first_wake_ms <= end_ms:
-            self._advance_to(parked.first_wake_ms)
-            parked = self._settle()
-        self._advance_to(end_ms)
+        self._skip_until(now_ms() + milliseconds(duration), parked)
+
+    def skip_to(
+        self,
+        name: str,
+        user: str | None = None,
+        *,
+        answers: Answers = (),
+        events: Mapping[str, Sequence[Any]] | None = None,
+    ) -> Outcome[Any]:
+        """Skips to the next time of a schedule, and runs that time's task to its end as `run` does."""
+        unsent = {event: _bodies(event, bodies) for event, bodies in (events or {}).items()}
+        parked = self._settle()
+        schedule = self.client.get_schedule(name, user=user)
+        if not schedule["next_times"]:
+            fault = "is paused" if schedule["paused"] else "has no next time"
+            raise AssertionError(f"the schedule {name!r} {fault}")
+        due_at = schedule["next_times"][0]
+        self._skip_until(_ms_of(due_at), parked)
+        # Not the newest run, since a short interval may have come again.
+        runs = [run for run in self.client.get_schedule(name, user=user)["runs"] if run["due_at"] == due_at]
+        if not runs:
+            raise AssertionError(f"the schedule {name!r} was changed before {due_at}")
+        if not runs[0]["task_id"]:
+            raise AssertionError(f"the run of {name!r} was {runs[0]['outcome']}: {runs[0]['reason']}")
+        return self._finish(self.client.task(runs[0]["task_id"]), answers, unsent)
 
     def close(self) -> None:
         atexit.unregister(self.close)
@@ -290,12 +316,33 @@ class TestServer:
                     return True
         return False
 
+    def _schedules(self) -> list[Object]:
+        """Those of all clients and end users."""
+        try:
+            pages = block_on(_loop(), self._operator.pages("/api/v1/admin/schedules", limit=100))
+        except NotFound:
+            # An older server has no schedules.
+            return []
+        return [schedule for page in pages for schedule in page]
+
+    def _skip_until(self, end_ms: int, parked: _Parked) -> None:
+        while True:
+            due_ms = [_ms_of(time) for schedule in self._schedules() for time in schedule["next_times"]]
+            if (next_ms := min([parked.first_wake_ms, *due_ms])) > end_ms:
+                return self._advance_to(end_ms)
+            self._advance_to(next_ms)
+            parked = self._settle()
+
     def _advance_to(self, ms: float) -> None:
         step_ms = max(0, round(ms) - now_ms())
         _values.skipped_ms += step_ms
         block_on(
             _loop(), self._operator.request("POST", "/api/v1/admin/drills/clock", {"advance_ms": step_ms})
         )
+
+
+def _ms_of(text: str) -> int:
+    return round(time_of(text).timestamp() * 1000)
 
 
 def _describe(task: Object) -> str:

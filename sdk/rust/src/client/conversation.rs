@@ -31,6 +31,11 @@ impl Conversation {
         self.user.iter().fold(turn, |turn, user| turn.user(user))
     }
 
+    /// Like [`Self::send`], but the end user sees only the answer. The turn waits for all open ones.
+    pub fn instruct(&self, instruction: impl Serialize) -> Submission {
+        self.send(instruction).instruction()
+    }
+
     /// All turns, oldest first; none before the first was sent.
     pub async fn turns(&self) -> Result<Vec<Value>> {
         match self.api.turns(&self.path("/turns")).await {
@@ -39,9 +44,13 @@ impl Conversation {
         }
     }
 
-    /// The same as messages.
+    /// The same as messages, as its end user sees them: of a turn with an instruction, only the answer.
     pub async fn history(&self) -> Result<History> {
-        Ok(History::of(&self.turns().await?))
+        let mut turns = self.turns().await?;
+        for turn in turns.iter_mut().filter(|turn| turn["is_instruction"] == true) {
+            turn["message"] = Value::Null;
+        }
+        Ok(History::of(&turns))
     }
 
     /// Cancels the open turns.

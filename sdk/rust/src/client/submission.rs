@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::api::{Api, escaped};
 use super::{TaskHandle, random_key, text};
 use crate::error::Result;
-use crate::task_type::{as_message, as_task_input};
+use crate::task_type::{as_message, as_scheduled_input, as_task_input};
 
 /// Submits its task when it is awaited.
 #[must_use = "nothing is submitted until this is awaited"]
@@ -21,13 +21,22 @@ pub struct Submission<Output = Value> {
     conversation: Option<String>,
     /// Whether the input is a value of the handler's type, even if it looks like a text or a message.
     is_typed: bool,
+    is_instruction: bool,
     output: PhantomData<fn() -> Output>,
 }
 
 impl Submission {
     pub(crate) fn new(api: Arc<Api>, input: impl Serialize) -> Self {
         let input = serde_json::to_value(input).map_err(Into::into);
-        Self { api, input, fields: json!({}), conversation: None, is_typed: false, output: PhantomData }
+        Self {
+            api,
+            input,
+            fields: json!({}),
+            conversation: None,
+            is_typed: false,
+            is_instruction: false,
+            output: PhantomData,
+        }
     }
 }
 
@@ -37,8 +46,16 @@ impl<Output> Submission<Output> {
     }
 
     fn with_output<Other>(self) -> Submission<Other> {
-        let Self { api, input, fields, conversation, is_typed, .. } = self;
-        Submission { api, input, fields, conversation, is_typed, output: PhantomData }
+        let Self { api, input, fields, conversation, is_typed, is_instruction, .. } = self;
+        Submission { api, input, fields, conversation, is_typed, is_instruction, output: PhantomData }
+    }
+
+    pub(crate) fn instruction(self) -> Self {
+        Self { is_instruction: true, ..self }
+    }
+
+    pub(crate) fn has_own_key(&self) -> bool {
+        !self.fields["key"].is_null()
     }
 
     /// A capability or an agent's id.
@@ -84,22 +101,39 @@ impl Submission {
     }
 
     pub(crate) fn into_request(self) -> Result<Value> {
-        let mut body = self.fields;
+        let mut body = self.into_body()?;
         if body["key"].is_null() {
             body["key"] = random_key().into();
         }
         #[cfg(feature = "opentelemetry")]
         crate::trace::inject(&mut body);
+        Ok(body)
+    }
+
+    /// A schedule's task. A run has no random key, and is no part of the trace that has declared it.
+    pub(crate) fn into_scheduled(mut self, may_be_turn: bool) -> Result<Value> {
+        if may_be_turn {
+            let has_options = !self.fields["options"].is_null();
+            self.input = as_scheduled_input(self.input.clone()?, self.is_typed, has_options);
+            self.is_typed = false;
+        }
+        self.into_body()
+    }
+
+    fn into_body(self) -> Result<Value> {
+        let is_turn = self.conversation.is_some() || self.is_instruction;
+        let mut body = self.fields;
         let mut input = match self.input? {
-            typed if self.is_typed && self.conversation.is_some() => as_message(typed),
+            typed if self.is_typed && is_turn => as_message(typed),
             typed if self.is_typed => as_task_input(typed, !body["options"].is_null()),
             Value::String(text) => json!({ "text": text }),
             other => other,
         };
-        if self.conversation.is_some() {
+        if is_turn {
             let is_text =
                 input["text"].is_string() && input.as_object().is_some_and(|fields| fields.len() == 1);
-            body["message"] = if is_text { input["text"].take() } else { input };
+            let field = if self.is_instruction { "instruction" } else { "message" };
+            body[field] = if is_text { input["text"].take() } else { input };
             return Ok(body);
         }
         if (input.is_object() || input.is_null())
@@ -119,7 +153,7 @@ impl<Output: 'static> IntoFuture for Submission<Output> {
     fn into_future(self) -> Self::IntoFuture {
         let api = self.api.clone();
         // Muster knows a random key only from an earlier try of this very submission.
-        let has_own_key = !self.fields["key"].is_null();
+        let has_own_key = self.has_own_key();
         Box::pin(async move {
             let task = self.with_output().create().await?;
             let existed = has_own_key && task["existed"] == true;

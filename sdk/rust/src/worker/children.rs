@@ -65,7 +65,7 @@ pub fn has_ended(child: &Value) -> bool {
     !matches!(text(&child["status"]), "pending" | "in_progress")
 }
 
-fn child_of(answer: &Value) -> Result<Value> {
+pub fn child_of(answer: &Value) -> Result<Value> {
     let (code, refusal) = (text(&answer["refusal"]["reason"]), &answer["refusal"]);
     let refused =
         || Error::coded(code, refusal["message"].as_str().unwrap_or(code)).with_details(refusal.clone());

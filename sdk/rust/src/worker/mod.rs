@@ -18,6 +18,7 @@
 //! ```
 
 mod attempt;
+mod background;
 mod call;
 mod channel;
 mod checkpoint;
@@ -63,6 +64,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+pub use self::background::{Post, ScheduledBy, Start};
 pub use self::call::Call;
 use self::channel::Channel;
 use self::consumer::Consumer;

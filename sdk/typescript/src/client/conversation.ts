@@ -3,13 +3,12 @@
 import { type Api, pathOf } from "./api.js";
 import { NotFound } from "./errors.js";
 import { type History, historyOf } from "./history.js";
-import { asMessage } from "./inputs.js";
-import { OWN_OPTIONS, TURN_OPTIONS, type TurnOptions, warnOfUnknown } from "./options.js";
+import type { TurnOptions } from "./options.js";
 import type { Accepted, Parsed, Schema } from "./schema.js";
-import { submission } from "./submission.js";
+import { turnRequest } from "./submission.js";
 import { TaskHandle } from "./task-handle.js";
 import { resolve, type TaskType } from "./task-type.js";
-import { isFields, type Turn } from "./values.js";
+import type { Turn } from "./values.js";
 
 export class Conversation {
   readonly name: string;
@@ -36,14 +35,29 @@ export class Conversation {
     return this.addTurn(message, target, options);
   }
 
+  /** Like `send`, but the end user sees only the answer. The turn waits for all open ones. */
+  instruct<In extends Schema, Out extends Schema>(
+    input: Accepted<In>,
+    options: TurnOptions & { target: TaskType<In, Out> },
+  ): Promise<TaskHandle<Parsed<Out>>>;
+  instruct(instruction: unknown, options?: TurnOptions & { target?: string }): Promise<TaskHandle>;
+  async instruct(
+    instruction: unknown,
+    { target, ...options }: TurnOptions & { target?: string | TaskType } = {},
+  ): Promise<TaskHandle> {
+    return this.addTurn(instruction, target, options, "instruction");
+  }
+
   /** @internal */
-  async addTurn(message: unknown, target: string | TaskType | undefined, options: TurnOptions): Promise<TaskHandle> {
-    warnOfUnknown("a turn", options, TURN_OPTIONS, OWN_OPTIONS);
-    const [name, type] = resolve(target);
-    if (type) message = asMessage(message);
-    else if (isFields(message) && Object.keys(message).join() === "text") message = message.text;
-    const turn = await this.#api.request<Turn>("POST", this.#path("/turns"), submission(name, { ...options, message }));
-    return TaskHandle.submitted(this.#api, turn, options, type);
+  async addTurn(
+    message: unknown,
+    target: string | TaskType | undefined,
+    options: TurnOptions,
+    field: "message" | "instruction" = "message",
+  ): Promise<TaskHandle> {
+    const request = turnRequest(field, message, target, options);
+    const turn = await this.#api.request<Turn>("POST", this.#path("/turns"), request);
+    return TaskHandle.submitted(this.#api, turn, options, resolve(target)[1]);
   }
 
   /** All turns, oldest first; none before the first was sent. */
@@ -56,8 +70,9 @@ export class Conversation {
     }
   }
 
+  /** The chat as its end user sees it: of a turn with an instruction, only the answer. */
   async history(): Promise<History> {
-    return historyOf(await this.turns());
+    return historyOf((await this.turns()).map((turn) => (turn.is_instruction ? { ...turn, message: null } : turn)));
   }
 
   /** Cancels the open turns; with `descendants`, also all that its turns have left running. */

@@ -5,6 +5,16 @@ import { Conversation } from "./conversation.js";
 import { NotFound, Unauthorized } from "./errors.js";
 import type { Tags, TaskOptions, TurnOptions } from "./options.js";
 import type { Rule, RuleView } from "./rules.js";
+import {
+  deleteSchedule,
+  listSchedules,
+  queryOf,
+  type ScheduleOwner,
+  scheduleRequest,
+  type ScheduleRun,
+  type ScheduleTerms,
+  type ScheduleView,
+} from "./schedules.js";
 import type { Accepted, Parsed, Schema } from "./schema.js";
 import {
   bulk,
@@ -32,6 +42,7 @@ export { type TaskSchemas, taskType } from "./task-type.js";
 export type { Question, StepView, Turn } from "./values.js";
 export type { ConnectionOptions, Conversation, TaskHandle, TaskOptions, TaskType, TurnOptions };
 export type { Amounts } from "./options.js";
+export type { ScheduleOwner, ScheduleRun, ScheduleTerms, ScheduleView };
 export type { TaskUsage, UsageQuery, UsageSum } from "./usage.js";
 export type { BulkOptions, BulkResult, NotifyOptions, Rule, RuleView, Tags, TaskFilter, TaskView };
 
@@ -123,6 +134,52 @@ export class Client {
     } catch (error) {
       if (!(error instanceof NotFound) || error.code !== "not_found") throw error;
     }
+  }
+
+  /** Creates or replaces a schedule. The same timing keeps its next time. */
+  schedule<In extends Schema, Out extends Schema>(
+    name: string,
+    target: TaskType<In, Out>,
+    input: Accepted<In>,
+    terms: ScheduleTerms & ScheduleOwner,
+  ): Promise<ScheduleView>;
+  schedule(name: string, target: string, input: unknown, terms: ScheduleTerms & ScheduleOwner): Promise<ScheduleView>;
+  async schedule(
+    name: string,
+    target: string | TaskType,
+    input: unknown,
+    { user, conversation = null, ...terms }: ScheduleTerms & ScheduleOwner = {},
+  ): Promise<ScheduleView> {
+    const request = scheduleRequest(target, input, { ...terms, conversation });
+    return this.#api.request("PUT", pathOf("schedules", name) + queryOf({ user }), request);
+  }
+
+  /** Those of an end user, or else the client's own, by name. */
+  schedules(owner: ScheduleOwner = {}): Promise<ScheduleView[]> {
+    return listSchedules(this.#api, `/api/v1/schedules${queryOf(owner)}`);
+  }
+
+  async getSchedule(name: string, owner: ScheduleOwner = {}): Promise<ScheduleView> {
+    return this.#api.request("GET", pathOf("schedules", name) + queryOf(owner));
+  }
+
+  /** It stays paused when it is declared again. */
+  async pauseSchedule(name: string, owner: ScheduleOwner = {}): Promise<ScheduleView> {
+    return this.#api.request("PATCH", pathOf("schedules", name) + queryOf(owner), { paused: true });
+  }
+
+  async resumeSchedule(name: string, owner: ScheduleOwner = {}): Promise<ScheduleView> {
+    return this.#api.request("PATCH", pathOf("schedules", name) + queryOf(owner), { paused: false });
+  }
+
+  /** Runs it now, also if it is paused. */
+  async runSchedule(name: string, owner: ScheduleOwner = {}): Promise<ScheduleRun> {
+    return this.#api.request("POST", `${pathOf("schedules", name)}/run${queryOf(owner)}`);
+  }
+
+  /** Returns whether there was one. The tasks that it has started go on. */
+  async deleteSchedule(name: string, owner: ScheduleOwner = {}): Promise<boolean> {
+    return deleteSchedule(this.#api, pathOf("schedules", name) + queryOf(owner));
   }
 
   /** Sums of what the owner's tasks have used. */

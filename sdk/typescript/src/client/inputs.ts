@@ -1,5 +1,6 @@
 // Where a typed input is among what a worker gets. The three libraries have the same rules.
 
+import { InvalidRequest } from "./errors.js";
 import type { Checked } from "./schema.js";
 import { type Fields, isFields } from "./values.js";
 
@@ -28,12 +29,27 @@ export const asMessage = (input: unknown): Fields => ({
   parts: [{ type: "data", name: "input", data: input ?? null }],
 });
 
+/** The worker will not see the fields that are undefined. */
+const asSent = (input: unknown): unknown =>
+  isFields(input) ? Object.fromEntries(Object.entries(input).filter(([, it]) => it !== undefined)) : input;
+
 /** The input itself, or a message with it if it would be misread or would get the options among its fields. */
 export function asTaskInput(input: unknown, hasOptions: boolean): unknown {
-  // The worker will not see the fields that are undefined.
-  const sent = isFields(input) ? Object.fromEntries(Object.entries(input).filter(([, it]) => it !== undefined)) : input;
+  const sent = asSent(input);
   const isAmbiguous = isMessage(sent) || (isText(sent) && jsonIn(sent.text) !== undefined);
   return isAmbiguous || hasOptions ? { message: asMessage(input) } : input;
+}
+
+/** A form that is read alike in a plain task and in a schedule's turn, where only a text keeps its options. */
+export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: boolean): unknown {
+  const sent = asSent(input);
+  const isDocument = typeof input === "object" && input !== null;
+  if (isTyped && isDocument && (hasOptions || isMessage(sent) || isText(sent))) return JSON.stringify(input);
+  if (hasOptions && typeof input !== "string" && !isText(sent)) {
+    const message = "options need a text or a typed object as the input, unless conversation is null";
+    throw new InvalidRequest(message, "invalid_payload");
+  }
+  return input;
 }
 
 /** A turn has its input in its first `data` part, and a person may have typed it as text. */

@@ -1,15 +1,37 @@
 // The request that creates a task or a turn.
 
-import { asTaskInput } from "./inputs.js";
-import { OWN_OPTIONS, TASK_OPTIONS, type TaskOptions, warnOfUnknown } from "./options.js";
+import { asMessage, asTaskInput } from "./inputs.js";
+import {
+  OWN_OPTIONS,
+  TASK_OPTIONS,
+  type TaskOptions,
+  TURN_OPTIONS,
+  type TurnOptions,
+  warnOfUnknown,
+} from "./options.js";
+import { resolve, type TaskType } from "./task-type.js";
 import { withTrace } from "./tracing.js";
 import { type Fields, isFields, randomKey } from "./values.js";
 
 const AGENT_ID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 
-export function submission(target: string | undefined, fields: Fields): Fields {
+function submission(target: string | undefined, fields: Fields): Fields {
   const name = AGENT_ID.test(target ?? "") ? "provider_agent_id" : "capability";
   return { [name]: target, ...fields, key: fields.key ?? randomKey(), metadata: withTrace(fields.metadata) };
+}
+
+export function turnRequest(
+  field: "message" | "instruction",
+  given: unknown,
+  target: string | TaskType | undefined,
+  options: TurnOptions,
+): Fields {
+  warnOfUnknown("a turn", options, TURN_OPTIONS, OWN_OPTIONS);
+  const [name, type] = resolve(target);
+  let message = given;
+  if (type) message = asMessage(given);
+  else if (isFields(given) && Object.keys(given).join() === "text") message = given.text;
+  return submission(name, { ...options, [field]: message });
 }
 
 export function taskRequest(

@@ -19,6 +19,8 @@ export interface Turn extends Fields {
   id: string;
   status: string;
   message: { parts: Part[] } | null;
+  /** An end user then gets `message` as `null`. */
+  is_instruction?: boolean;
   context: { role: string; parts: Part[] }[] | null;
   parts: Part[];
   questions: Question[];
@@ -39,6 +41,9 @@ export interface TaskView {
   external_client?: string | null;
   parent_task_id?: string;
   conversation_id?: string;
+  is_instruction?: boolean;
+  /** The schedule that has started it. */
+  schedule?: { name: string; due_at: string };
   deadline_at?: string;
   tries?: number;
   questions?: Question[];

@@ -82,9 +82,12 @@ export async function handleTask(
     last_seq: (saved.checkpoint ?? saved.records?.records.some(({ attempt }) => attempt)) ? 1 : 0,
   };
   const attempt = new Attempt(new TaskTransport(reply, instance), claim);
+  const members = taskOf(attempt);
   const task: Task = {
-    ...taskOf(attempt),
+    ...members,
     ...record,
+    // The record of a scheduled task has a field of this name, which is `scheduledBy` here.
+    schedule: members.schedule,
     again,
     send: (content, options) => sendChunk(attempt, content, options),
   };

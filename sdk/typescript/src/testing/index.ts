@@ -5,7 +5,14 @@ import { isDeepStrictEqual } from "node:util";
 import { ReadOnlyApi } from "../check/attempt.js";
 import { Check, type CheckedTask } from "../check/index.js";
 import { Api } from "../client/api.js";
-import { Client, type SubmitOptions, type TaskHandle } from "../client/index.js";
+import {
+  Client,
+  NotFound,
+  type ScheduleOwner,
+  type ScheduleView,
+  type SubmitOptions,
+  type TaskHandle,
+} from "../client/index.js";
 import type { Accepted, Parsed, Schema } from "../client/schema.js";
 import type { TaskType } from "../client/task-type.js";
 import type { Json, Part, Question } from "../client/values.js";
@@ -52,6 +59,9 @@ export interface Outcome<Output = Json> {
   parts: Part[];
   task: TaskHandle<Output>;
 }
+
+const unsentOf = (events: Record<string, unknown[]>): Map<string, unknown[]> =>
+  new Map(Object.entries(events).map(([name, bodies]) => [name, bodiesOf(name, bodies)]));
 
 function bodiesOf(name: string, bodies: unknown[]): unknown[] {
   if (!Array.isArray(bodies)) throw new TypeError(`events['${name}'] must be a list of bodies`);
@@ -167,8 +177,15 @@ export class TestServer {
     input?: unknown,
     { answers = [], events = {}, ...options }: RunOptions = {},
   ): Promise<Outcome> {
-    const unsent = new Map(Object.entries(events).map(([name, bodies]) => [name, bodiesOf(name, bodies)]));
-    const task = await this.client.submit(target as TaskType, input, options);
+    const unsent = unsentOf(events);
+    return this.#finish(await this.client.submit(target as TaskType, input, options), answers, unsent);
+  }
+
+  async #finish(
+    task: TaskHandle,
+    answers: NonNullable<RunOptions["answers"]>,
+    unsent: Map<string, unknown[]>,
+  ): Promise<Outcome> {
     const answerTo = typeof answers === "function" ? answers : inOrder(answers);
     for (;;) {
       const { tasks, firstWakeMs } = await this.#settle();
@@ -214,15 +231,28 @@ export class TestServer {
     return check.run([new ReadOnlyApi({ url: this.url, key: this.#workerKey }, "MUSTER_KEY")]);
   }
 
-  /** Lets time pass, for the node and the handlers. Sleeps and timeouts in that time end in their turn. */
+  /** Lets time pass, for the node and the handlers. Sleeps, timeouts and schedules come in their turn. */
   async skip(ms: number): Promise<void> {
-    let parked = await this.#settle();
-    const endMs = now() + ms;
-    while (parked.firstWakeMs <= endMs) {
-      await this.#advanceTo(parked.firstWakeMs);
-      parked = await this.#settle();
-    }
-    await this.#advanceTo(endMs);
+    const { firstWakeMs } = await this.#settle();
+    await this.#skipUntil(now() + ms, firstWakeMs);
+  }
+
+  /** Skips to the next time of a schedule, and runs that time's task to its end as `run` does. */
+  async skipTo(
+    name: string,
+    { user, answers = [], events = {} }: ScheduleOwner & Pick<RunOptions, "answers" | "events"> = {},
+  ): Promise<Outcome> {
+    const unsent = unsentOf(events);
+    const { firstWakeMs } = await this.#settle();
+    const { next_times: times, paused } = await this.client.getSchedule(name, { user });
+    const [dueAt] = times;
+    if (!dueAt) throw new Error(`the schedule '${name}' ${paused ? "is paused" : "has no next time"}`);
+    await this.#skipUntil(Date.parse(dueAt), firstWakeMs);
+    // Not the newest run, since a short interval may have come again.
+    const run = (await this.client.getSchedule(name, { user })).runs.find(({ due_at }) => due_at === dueAt);
+    if (!run) throw new Error(`the schedule '${name}' was changed before ${dueAt}`);
+    if (!run.task_id) throw new Error(`the run of '${name}' was ${run.outcome}: ${run.reason}`);
+    return this.#finish(this.client.task(run.task_id), answers, unsent);
   }
 
   async close(): Promise<void> {
@@ -272,6 +302,26 @@ export class TestServer {
       return true;
     }
     return false;
+  }
+
+  /** Those of all clients and end users. */
+  async #schedules(): Promise<ScheduleView[]> {
+    try {
+      return (await this.#operator.pages<ScheduleView>("/api/v1/admin/schedules?limit=100")).flat();
+    } catch (error) {
+      // An older server has no schedules.
+      if (error instanceof NotFound) return [];
+      throw error;
+    }
+  }
+
+  async #skipUntil(endMs: number, firstWakeMs: number): Promise<void> {
+    for (let wakeMs = firstWakeMs; ; wakeMs = (await this.#settle()).firstWakeMs) {
+      const times = (await this.#schedules()).flatMap(({ next_times }) => next_times);
+      const nextMs = times.reduce((first, time) => Math.min(first, Date.parse(time)), wakeMs);
+      await this.#advanceTo(Math.min(nextMs, endMs));
+      if (nextMs > endMs) return;
+    }
   }
 
   async #advanceTo(ms: number): Promise<void> {

@@ -19,10 +19,13 @@ export interface Creation {
   done(outcome: Child | Error): void;
 }
 
-interface Created {
+export interface Created {
   child?: Child;
   refusal?: Fields & { reason: string; message?: string };
 }
+
+export const refusalError = (refusal: Created["refusal"] = { reason: "internal_error" }): MusterError =>
+  new MusterError(refusal.message ?? refusal.reason, refusal.reason, refusal);
 
 export const hasEnded = ({ status }: Child): boolean => status !== "pending" && status !== "in_progress";
 
@@ -85,12 +88,12 @@ export class Children {
     const answers = await api.request<Created[]>("POST", `${pathOf("tasks", task.id)}/children`, { children });
     const deferred: Creation[] = [];
     for (const [place, creation] of batch.entries()) {
-      const { child, refusal = { reason: "internal_error" } } = answers[place] ?? {};
-      if (refusal.setting === "limits.open_children_max" && refusal.limit !== 0) {
+      const { child, refusal } = answers[place] ?? {};
+      if (refusal?.setting === "limits.open_children_max" && refusal.limit !== 0) {
         deferred.push(creation);
       } else if (!child) {
         this.#room += 1;
-        creation.done(new MusterError(refusal.message ?? refusal.reason, refusal.reason, refusal));
+        creation.done(refusalError(refusal));
       } else if (child.status === "cancelled" && (child.error as Fields | null)?.message === UNWANTED) {
         this.#room += 1;
         creation.request.task.key = `${String(creation.request.task.key)}+`;

@@ -3,10 +3,12 @@
 import { pathOf } from "../client/api.js";
 import { type History, historyOf } from "../client/history.js";
 import type { WorkerPart } from "../client/parts.js";
+import type { ScheduleTerms, ScheduleView } from "../client/schedules.js";
 import type { Accepted, Parsed, Schema } from "../client/schema.js";
 import type { TaskType } from "../client/task-type.js";
 import { asText, type Fields, isFields, type Json, type Part } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
+import { deleteSchedule, post, type PostOptions, schedule, schedules, start } from "./background.js";
 import { call, type CallOptions, map, type MapOptions, type MapResult } from "./calls.js";
 import { checkedJson } from "./encoding.js";
 import { awaitedLater, Fatal } from "./errors.js";
@@ -61,6 +63,10 @@ export interface WorkerTask<Input = Json> {
   tags: Record<string, string>;
   /** The name of the conversation that this task is a turn of. */
   conversation: string | null;
+  /** Whether its message is an instruction, which the end user has neither written nor seen. */
+  isInstruction: boolean;
+  /** The schedule that has started it, and the time that it is for. */
+  scheduledBy: { name: string; dueAt: Date } | null;
   /** Aborted when the task is cancelled, parked or taken over. */
   signal: AbortSignal;
   /** Adds text to the answer. It waits only if much is unsent. */
@@ -125,6 +131,37 @@ export interface WorkerTask<Input = Json> {
       options?: MapOptions,
     ): AsyncGenerator<MapResult<Item, Output>, void>;
   };
+  /** Starts a child as `call` does, and returns its id at once. It goes on after this task has completed. */
+  start: {
+    <In extends Schema, Out extends Schema>(
+      target: TaskType<In, Out>,
+      input: Accepted<In>,
+      options?: CallOptions,
+    ): Promise<string>;
+    (target: string, input?: unknown, options?: CallOptions): Promise<string>;
+  };
+  /** Adds a turn with this instruction to the conversation of this task or its root. */
+  post: {
+    <In extends Schema, Out extends Schema>(
+      input: Accepted<In>,
+      options: PostOptions & { target: TaskType<In, Out> },
+    ): Promise<void>;
+    (instruction: unknown, options?: PostOptions & { target?: string }): Promise<void>;
+  };
+  /** Declares a schedule for this task's end user, in its conversation. With `conversation: null`, runs are plain tasks. */
+  schedule: {
+    <In extends Schema, Out extends Schema>(
+      name: string,
+      target: TaskType<In, Out>,
+      input: Accepted<In>,
+      terms: ScheduleTerms,
+    ): Promise<ScheduleView>;
+    (name: string, target: string, input: unknown, terms: ScheduleTerms): Promise<ScheduleView>;
+  };
+  /** Those of this task's end user, by name. */
+  schedules: () => Promise<ScheduleView[]>;
+  /** Returns whether there was one. */
+  deleteSchedule: (name: string) => Promise<boolean>;
   /** Waits for the first of several branches, and withdraws the questions, children and sleeps of the others. */
   race: <Branches extends Record<string, () => unknown>>(
     branches: Branches,
@@ -173,7 +210,7 @@ export const attempts = new WeakMap<object, Attempt>();
 export function taskOf(attempt: Attempt): WorkerTask<unknown> {
   // By its signal, which a copy of the task has too.
   attempts.set(attempt.signal, attempt);
-  const { id, input, external_client, claims, metadata, tags } = attempt.task;
+  const { id, input, external_client, claims, metadata, tags, is_instruction, schedule: by } = attempt.task;
   const fields = isFields(input) ? input : { text: input };
   return {
     id,
@@ -186,6 +223,8 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
     metadata: metadata ?? {},
     tags: tags ?? {},
     conversation: attempt.conversation,
+    isInstruction: is_instruction ?? false,
+    scheduledBy: by ? { name: by.name, dueAt: new Date(by.due_at) } : null,
     signal: attempt.signal,
     write: (text) =>
       (text ?? "") === "" ? Promise.resolve() : attempt.write({ type: "text", text: checkedText(text) }),
@@ -215,6 +254,14 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
       awaitedLater<never>(call(attempt, target, given, options)),
     map: (target: string | TaskType, inputs: Iterable<unknown>, options: MapOptions = {}) =>
       map(attempt, target, inputs, options),
+    start: (target: string | TaskType, given?: unknown, options: CallOptions = {}) =>
+      awaitedLater<string>(start(attempt, target, given, options)),
+    post: (instruction: unknown, options: Parameters<typeof post>[2] = {}) =>
+      awaitedLater<void>(post(attempt, instruction, options)),
+    schedule: (name: string, target: string | TaskType, given: unknown, terms: ScheduleTerms = {}) =>
+      awaitedLater<ScheduleView>(schedule(attempt, name, target, given, terms)),
+    schedules: () => awaitedLater(schedules(attempt)),
+    deleteSchedule: (name) => awaitedLater(deleteSchedule(attempt, name)),
     race: (branches, options) => awaitedLater(race(attempt, branches, options?.id)),
     sleep: (ms) => awaitedLater(sleep(attempt, ms)),
     receive: (name: string, options: ReceiveOptions = {}) => awaitedLater<never>(receive(attempt, name, options)),

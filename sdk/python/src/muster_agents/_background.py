@@ -1,0 +1,119 @@
+"""The steps with which a handler leaves work for later: children that it does not await, instructions and schedules."""
+
+import functools
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from types import EllipsisType
+from typing import Any
+
+from . import _schedules
+from ._api import path_of
+from ._attempt import Attempt, node_output
+from ._children import refusal_error
+from ._digests import digest_of_arguments
+from ._encoding import UNDECLARED, checked_json
+from ._errors import Fatal, MusterError, NotFound, Unauthorized
+from ._steps import Step, StepRun, idempotency_key
+from ._submissions import task_request, turn_request
+from ._task_type import Typed, encode_input, resolve
+from ._values import Object, digest
+
+
+async def _once(attempt: Attempt, step: Step, work: Callable[[], Awaitable[Any]], *arguments: Any) -> Any:
+    # A graph's node can have no steps, but a finished one never runs again.
+    if node_output.get():
+        attempt.raise_if_ended()
+        return await work()
+    operation = step.operation(digest_of_arguments(arguments, {}))
+    return await StepRun(attempt, step, work, UNDECLARED).run(operation)
+
+
+async def _key(attempt: Attempt, *arguments: Any) -> str:
+    """All calls in a graph's node have one idempotency key, so their arguments tell them apart."""
+    key = await idempotency_key(attempt)
+    return digest([key, arguments]) if node_output.get() else key
+
+
+def _task_path(attempt: Attempt) -> str:
+    return path_of("tasks", attempt.task["id"])
+
+
+def _schedule_path(attempt: Attempt, name: str) -> str:
+    return _task_path(attempt) + path_of("schedules", name).removeprefix("/api/v1")
+
+
+async def start(
+    attempt: Attempt, callee: "str | Typed", given: Any, id: str | None, options: Mapping[str, Any]
+) -> str:
+    target, task_type = resolve(callee)
+    input = encode_input(task_type, given) if task_type else checked_json("a child's input", given)
+    task = task_request(target, input, options, is_typed=bool(task_type))
+
+    async def create(key: str | None = None) -> Object:
+        key = key or await _key(attempt, target, id or input)
+        body = {"children": [{"task": {**task, "key": key}}]}
+        [answer] = await attempt.api.request("POST", f"{_task_path(attempt)}/children", body)
+        if not answer.get("child"):
+            raise refusal_error(answer["refusal"])
+        return {"child": answer["child"]["id"], "key": key, "parent": attempt.task["id"]}
+
+    async def resume(former: Object) -> Object:
+        with suppress(NotFound, Unauthorized):
+            if (await attempt.api.request("GET", path_of("tasks", former["child"])))["status"] == "completed":
+                return {**former, "parent": attempt.task["id"]}
+        return await create(former["key"])
+
+    started = await _once(attempt, Step(f"start {target}", id=id or digest(input)), create)
+    # A retry has the record of the failed task, whose end has cancelled the child. The same key continues that.
+    while started["parent"] != attempt.task["id"]:
+        step = Step(f"continue {target}", id=started["child"])
+        started = await _once(attempt, step, functools.partial(resume, started))
+    return str(started["child"])
+
+
+async def post(
+    attempt: Attempt,
+    instruction: Any,
+    target: "str | Typed | None",
+    conversation: str | None,
+    options: Mapping[str, Any],
+) -> None:
+    turn = checked_json("an instruction", turn_request("instruction", instruction, target, options))
+    arguments = [turn["instruction"], turn.get("capability"), turn.get("provider_agent_id"), conversation]
+
+    async def send() -> None:
+        body = {**turn, "key": options.get("key") or await _key(attempt, *arguments)}
+        try:
+            await attempt.api.request("POST", f"{_task_path(attempt)}/turns", body, conversation=conversation)
+        except MusterError as error:
+            # An attempt that was lost before its record has posted this, in other words.
+            if error.code != "idempotency_mismatch" or options.get("key"):
+                raise
+
+    await _once(attempt, Step("post an instruction"), send, *arguments)
+
+
+async def schedule(
+    attempt: Attempt,
+    name: str,
+    target: "str | Typed",
+    input: Any,
+    conversation: str | EllipsisType | None,
+    options: Mapping[str, Any],
+) -> Object:
+    if "user" in options:
+        raise Fatal("a handler's schedule is for its task's end user, and takes no user")
+    request = checked_json("a schedule", _schedules.schedule_request(target, input, conversation, options))
+    declare = functools.partial(attempt.api.request, "PUT", _schedule_path(attempt, name), request)
+    return dict(await _once(attempt, Step(f"schedule {name}"), declare, request))
+
+
+async def schedules(attempt: Attempt) -> list[Object]:
+    read = functools.partial(_schedules.list_schedules, attempt.api, f"{_task_path(attempt)}/schedules")
+    # With an id, parallel lists are only numbered.
+    return list(await _once(attempt, Step("list schedules", id="schedules"), read))
+
+
+async def delete_schedule(attempt: Attempt, name: str) -> bool:
+    delete = functools.partial(_schedules.delete_schedule, attempt.api, _schedule_path(attempt, name))
+    return bool(await _once(attempt, Step(f"delete schedule {name}"), delete, name))

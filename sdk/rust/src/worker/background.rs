@@ -1,0 +1,233 @@
+//! The steps with which a handler leaves work for later: children that it does not await, instructions and schedules.
+
+use futures_util::future::BoxFuture;
+use http::Method;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::children::child_of;
+use super::steps::Step;
+use super::task::Task;
+use super::waits::digest;
+use crate::client::api::{escaped, task_path};
+use crate::client::schedules::{self, Declare};
+use crate::client::{Scheduling, Submission, text};
+use crate::error::{Error, Result};
+
+/// The schedule that has started a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ScheduledBy<'a> {
+    /// Its name.
+    pub name: &'a str,
+    /// The time that the task is for, in the form of RFC 3339.
+    pub due_at: &'a str,
+}
+
+/// A child that nobody waits for. Awaiting this creates it, and gives its id.
+#[must_use = "no child is created until this is awaited"]
+pub struct Start {
+    task: Task,
+    target: String,
+    id: Option<String>,
+    submission: Submission,
+}
+
+/// Adds a turn with an instruction when it is awaited.
+#[must_use = "nothing is posted until this is awaited"]
+pub struct Post {
+    task: Task,
+    conversation: Option<String>,
+    submission: Submission,
+}
+
+fn once<'a>(
+    task: &'a Task,
+    step: Step,
+    work: impl Future<Output = Result<Value>> + Send + 'a,
+) -> BoxFuture<'a, Result<Value>> {
+    let mut work = Some(work);
+    Box::pin(async move { step.run(&task.0, || work.take()).await })
+}
+
+fn schedule_path(task: &Task, name: &str) -> String {
+    task_path(task.id(), &format!("/schedules/{}", escaped(name)))
+}
+
+impl Task {
+    /// Whether its message is an instruction, which the end user has neither written nor seen.
+    #[must_use]
+    pub fn is_instruction(&self) -> bool {
+        self.0.task["is_instruction"] == true
+    }
+
+    /// The schedule that has started it.
+    #[must_use]
+    pub fn scheduled_by(&self) -> Option<ScheduledBy<'_>> {
+        let by = &self.0.task["schedule"];
+        Some(ScheduledBy { name: by["name"].as_str()?, due_at: by["due_at"].as_str()? })
+    }
+
+    /// Starts a child as [`Self::call`] does, but does not wait for it. It goes on after this task has completed.
+    pub fn start(&self, target: &str, input: impl Serialize) -> Start {
+        let submission = Submission::new(self.0.api.clone(), input).target(target);
+        Start { task: self.clone(), target: target.to_owned(), id: None, submission }
+    }
+
+    /// A turn with this instruction, for the conversation of this task or its root.
+    pub fn post(&self, instruction: impl Serialize) -> Post {
+        let submission = Submission::new(self.0.api.clone(), instruction).instruction();
+        Post { task: self.clone(), conversation: None, submission }
+    }
+
+    /// A schedule for this task's end user, in its conversation if it has one.
+    pub fn schedule(&self, name: &str, target: &str, input: impl Serialize) -> Scheduling {
+        let (task, name) = (self.clone(), name.to_owned());
+        let declare: Declare = Box::new(move |user: Option<String>, request: Value| {
+            Box::pin(async move {
+                if user.is_some() {
+                    return Err(Error::fatal(
+                        "a handler's schedule is for its task's end user, and takes no user",
+                    ));
+                }
+                let path = schedule_path(&task, &name);
+                let declaring = task.0.api.request(Method::PUT, &path, &request);
+                once(&task, Step::new(&format!("schedule {name}")), declaring).await
+            })
+        });
+        Scheduling::new(Submission::new(self.0.api.clone(), input).target(target), declare)
+    }
+
+    /// The schedules of this task's end user, by name.
+    pub async fn schedules(&self) -> Result<Vec<Value>> {
+        let path = task_path(self.id(), "/schedules");
+        let listing = async { schedules::list(&self.0.api, &path).await.map(Value::Array) };
+        // With an id, parallel lists are only numbered.
+        let listed = once(self, Step::new("list schedules").id("schedules"), listing).await?;
+        Ok(serde_json::from_value(listed)?)
+    }
+
+    /// Deletes a schedule of this task's end user. Returns whether there was one.
+    pub async fn delete_schedule(&self, name: &str) -> Result<bool> {
+        let path = schedule_path(self, name);
+        let deleting = async { schedules::delete(&self.0.api, &path).await.map(Value::Bool) };
+        let deleted = once(self, Step::new(&format!("delete schedule {name}")), deleting).await?;
+        Ok(deleted == true)
+    }
+}
+
+impl Start {
+    /// Names it for replays, which otherwise recognise it by its target and input.
+    pub fn id(self, id: &str) -> Self {
+        Self { id: Some(id.to_owned()), ..self }
+    }
+
+    /// Sets any field of the API's request, such as `deadline_ms`.
+    pub fn field(self, name: &str, value: impl Into<Value>) -> Self {
+        Self { submission: self.submission.field(name, value), ..self }
+    }
+
+    pub(crate) fn typed(self) -> Self {
+        Self { submission: self.submission.typed(), ..self }
+    }
+
+    async fn run(self) -> Result<String> {
+        let Self { task, target, id, submission } = self;
+        let input = submission.input.clone()?;
+        let request = submission.into_request()?;
+        let step = Step::new(&format!("start {target}")).id(id.unwrap_or_else(|| digest(input)));
+        let mut started = once(&task, step, create(&task, &request, None)).await?;
+        // A retry has the record of the failed task, whose end has cancelled the child. The same key continues that.
+        while started["parent"] != task.id() {
+            let step = Step::new(&format!("continue {target}")).id(text(&started["child"]).to_owned());
+            started = once(&task, step, resume(&task, &request, started)).await?;
+        }
+        Ok(text(&started["child"]).to_owned())
+    }
+}
+
+async fn create(task: &Task, request: &Value, former_key: Option<String>) -> Result<Value> {
+    let key = match former_key {
+        Some(key) => key,
+        None => task.idempotency_key().await?,
+    };
+    let mut body = json!({ "children": [{ "task": request }] });
+    body["children"][0]["task"]["key"] = key.as_str().into();
+    let answers = task.0.api.post(&task_path(task.id(), "/children"), &body).await?;
+    let child = child_of(&answers[0])?;
+    Ok(json!({ "child": child["id"], "key": key, "parent": task.id() }))
+}
+
+async fn resume(task: &Task, request: &Value, mut former: Value) -> Result<Value> {
+    let path = task_path(text(&former["child"]), "");
+    let has_completed = match task.0.api.get(&path).await {
+        Err(error) if matches!(error.code(), Some("not_found" | "forbidden")) => false,
+        child => child?["status"] == "completed",
+    };
+    if has_completed {
+        former["parent"] = task.id().into();
+        return Ok(former);
+    }
+    let key = text(&former["key"]).to_owned();
+    create(task, request, Some(key)).await
+}
+
+impl IntoFuture for Start {
+    type Output = Result<String>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+impl Post {
+    /// A capability or an agent's id. Default: the one that the person has last talked to.
+    pub fn target(self, target: &str) -> Self {
+        Self { submission: self.submission.target(target), ..self }
+    }
+
+    /// Another conversation of the task's end user.
+    pub fn conversation(self, name: &str) -> Self {
+        Self { conversation: Some(name.to_owned()), ..self }
+    }
+
+    /// Sets any field of the API's request, such as `options`.
+    pub fn field(self, name: &str, value: impl Into<Value>) -> Self {
+        Self { submission: self.submission.field(name, value), ..self }
+    }
+
+    pub(crate) fn typed(self) -> Self {
+        Self { submission: self.submission.typed(), ..self }
+    }
+
+    async fn run(self) -> Result {
+        let Self { task, conversation, submission } = self;
+        let query = conversation.map(|name| format!("?conversation={}", escaped(&name)));
+        let path = task_path(task.id(), &format!("/turns{}", query.unwrap_or_default()));
+        let has_own_key = submission.has_own_key();
+        let sending = send(&task, &path, submission.into_request()?, has_own_key);
+        once(&task, Step::new("post an instruction"), sending).await.map(drop)
+    }
+}
+
+async fn send(task: &Task, path: &str, mut turn: Value, has_own_key: bool) -> Result<Value> {
+    if !has_own_key {
+        let key = task.idempotency_key().await?;
+        turn["key"] = key.into();
+    }
+    match task.0.api.post(path, &turn).await {
+        // An attempt that was lost before its record has posted this, in other words.
+        Err(error) if error.code() == Some("idempotency_mismatch") && !has_own_key => Ok(Value::Null),
+        posted => posted.map(|_| Value::Null),
+    }
+}
+
+impl IntoFuture for Post {
+    type Output = Result;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}

@@ -1,0 +1,117 @@
+// Declares, lists and deletes schedules, for a client and for a handler.
+
+import type { Api } from "./api.js";
+import { NotFound } from "./errors.js";
+import { asScheduledInput } from "./inputs.js";
+import { type TaskOptions, TASK_OPTIONS, warnOfUnknown } from "./options.js";
+import { taskRequest } from "./submission.js";
+import { resolve, type TaskType } from "./task-type.js";
+import type { Fields } from "./values.js";
+
+const PAGE_SCHEDULES = 100;
+const OWN_OPTIONS = ["cron", "everyMs", "at", "afterMs", "timeZone", "ifBusy", "lateMs", "spreadMs", "conversation"];
+
+/** One of `cron`, `everyMs`, `at` and `afterMs`, and the options of each run's task. */
+export interface ScheduleTerms extends Omit<TaskOptions, "key" | "parent_task_id" | "external_client"> {
+  /** Five fields, or six with the second first, or a name such as `@daily`. */
+  cron?: string | undefined;
+  everyMs?: number | undefined;
+  /** With a `timeZone`, a text needs no offset. */
+  at?: Date | string | undefined;
+  /** Each further declaration moves it. */
+  afterMs?: number | undefined;
+  /** Such as `Europe/Berlin`. */
+  timeZone?: string | undefined;
+  /** If the last run's task is still open. */
+  ifBusy?: "skip" | "queue" | "interrupt" | undefined;
+  /** How late a run may begin, as after an outage. */
+  lateMs?: number | undefined;
+  /** Delays each run by a part of this time that is fixed for the name. */
+  spreadMs?: number | undefined;
+  /** Makes each run a turn there, with the input as its instruction. In a handler the default is its task's. */
+  conversation?: string | null | undefined;
+}
+
+/** The end user whose schedule it is. Without one it is the client's own. */
+export interface ScheduleOwner {
+  user?: string | null | undefined;
+}
+
+/** One of a schedule's times, or a run by hand. */
+export interface ScheduleRun {
+  due_at: string;
+  outcome: "started" | "skipped" | "missed" | "refused";
+  task_id: string | null;
+  /** Why it has no task. */
+  reason: string | null;
+}
+
+/** The server's manual has the other fields. */
+export interface ScheduleView extends Fields {
+  name: string;
+  external_client: string | null;
+  conversation: string | null;
+  task: Fields;
+  paused: boolean;
+  /** Up to three; none while it is paused. */
+  next_times: string[];
+  /** The last ten, newest first. */
+  runs: ScheduleRun[];
+}
+
+export const queryOf = ({ user }: ScheduleOwner): string =>
+  user === undefined || user === null ? "" : `?external_client=${encodeURIComponent(user)}`;
+
+function whole(name: string, ms: number | undefined): number | undefined {
+  if (ms === undefined) return undefined;
+  // JSON would make it null, which stands for the default.
+  if (!Number.isFinite(ms)) throw new TypeError(`${name} must be a number of milliseconds`);
+  return Math.max(0, Math.round(ms));
+}
+
+/** An undefined `conversation` is that of a handler's task. */
+export function scheduleRequest(
+  target: string | TaskType,
+  given: unknown,
+  { cron, everyMs, at, afterMs, timeZone, ifBusy, lateMs, spreadMs, conversation, ...rest }: ScheduleTerms,
+): Fields {
+  // Passed on to the task, a misspelt `timezone` would leave the schedule in UTC.
+  const meant = Object.keys(rest).flatMap((name) =>
+    OWN_OPTIONS.filter((own) => own.toLowerCase() === name.replaceAll("_", "").toLowerCase()),
+  );
+  if (meant.length > 0) throw new TypeError(`a schedule's option is spelt "${meant.join('" and "')}"`);
+  warnOfUnknown("a task", rest, TASK_OPTIONS, OWN_OPTIONS);
+  const terms: TaskOptions = rest;
+  const [name, type] = resolve(target);
+  const isPlain = conversation === null;
+  const input = isPlain ? given : asScheduledInput(given, Boolean(type), terms.options !== undefined);
+  const task = taskRequest(name, input, terms, Boolean(type) && isPlain);
+  return {
+    cron,
+    every_ms: whole("everyMs", everyMs),
+    at: at instanceof Date ? at.toISOString() : at,
+    after_ms: whole("afterMs", afterMs),
+    time_zone: timeZone,
+    if_busy: ifBusy,
+    late_ms: whole("lateMs", lateMs),
+    spread_ms: whole("spreadMs", spreadMs),
+    conversation,
+    // A run has no random key, and is no part of the trace that has declared it.
+    task: { ...task, key: terms.key, metadata: terms.metadata },
+  };
+}
+
+export async function listSchedules(api: Api, path: string): Promise<ScheduleView[]> {
+  const pages = await api.pages<ScheduleView>(`${path}${path.includes("?") ? "&" : "?"}limit=${PAGE_SCHEDULES}`);
+  return pages.flat().sort((a, b) => (a.name < b.name ? -1 : 1));
+}
+
+export async function deleteSchedule(api: Api, path: string): Promise<boolean> {
+  try {
+    await api.request("DELETE", path);
+    return true;
+  } catch (error) {
+    if (error instanceof NotFound && error.code === "not_found") return false;
+    throw error;
+  }
+}

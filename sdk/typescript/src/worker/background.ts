@@ -1,0 +1,122 @@
+// The steps with which a handler leaves work for later: children that it does not await, instructions and schedules.
+
+import { pathOf } from "../client/api.js";
+import { MusterError, NotFound, Unauthorized } from "../client/errors.js";
+import type { TurnOptions } from "../client/options.js";
+import * as ofSchedules from "../client/schedules.js";
+import { taskRequest, turnRequest } from "../client/submission.js";
+import { resolve, type TaskType } from "../client/task-type.js";
+import type { Fields, TaskView } from "../client/values.js";
+import type { Attempt } from "./attempt.js";
+import type { CallOptions } from "./calls.js";
+import { type Created, refusalError } from "./children.js";
+import { digest } from "./digests.js";
+import { checkedJson } from "./encoding.js";
+import { Fatal } from "./errors.js";
+import { idempotencyKey, step } from "./steps.js";
+
+export interface PostOptions extends TurnOptions {
+  /** Another conversation of the task's end user. */
+  conversation?: string | undefined;
+}
+
+interface Started {
+  child: string;
+  key: string;
+  parent: string;
+}
+
+const taskPath = ({ task }: Attempt): string => pathOf("tasks", task.id);
+
+const schedulePath = (attempt: Attempt, name: string): string =>
+  pathOf("schedules", name).replace("/api/v1", taskPath(attempt));
+
+export async function start(
+  attempt: Attempt,
+  callee: string | TaskType,
+  given: unknown,
+  { id, ...options }: CallOptions,
+): Promise<string> {
+  const [target, type] = resolve(callee);
+  const input = checkedJson("a child's input", given);
+  const task = taskRequest(target, input, options, Boolean(type));
+  const parent = attempt.task.id;
+
+  async function create(key: string): Promise<Started> {
+    const children = [{ task: { ...task, key } }];
+    const [answer] = await attempt.api.request<Created[]>("POST", `${taskPath(attempt)}/children`, { children });
+    if (!answer?.child) throw refusalError(answer?.refusal);
+    return { child: answer.child.id, key, parent };
+  }
+
+  async function resume(former: Started): Promise<Started> {
+    try {
+      const { status } = await attempt.api.request<TaskView>("GET", pathOf("tasks", former.child));
+      if (status === "completed") return { ...former, parent };
+    } catch (error) {
+      if (!(error instanceof NotFound || error instanceof Unauthorized)) throw error;
+    }
+    return create(former.key);
+  }
+
+  const first = { name: `start ${target}`, id: id || digest(input) };
+  let started = (await step(attempt, first, async () => create(await idempotencyKey(attempt)), [])) as Started;
+  // A retry has the record of the failed task, whose end has cancelled the child. The same key continues that.
+  while (started.parent !== parent) {
+    const former = started;
+    started = (await step(
+      attempt,
+      { name: `continue ${target}`, id: former.child },
+      () => resume(former),
+      [],
+    )) as Started;
+  }
+  return started.child;
+}
+
+export async function post(
+  attempt: Attempt,
+  instruction: unknown,
+  { target, conversation, ...options }: PostOptions & { target?: string | TaskType | undefined },
+): Promise<void> {
+  const turn = turnRequest("instruction", checkedJson("an instruction", instruction), target, options);
+  const query = conversation === undefined ? "" : `?conversation=${encodeURIComponent(conversation)}`;
+
+  async function send(): Promise<void> {
+    const key = options.key ?? (await idempotencyKey(attempt));
+    try {
+      await attempt.api.request("POST", `${taskPath(attempt)}/turns${query}`, { ...turn, key });
+    } catch (error) {
+      // An attempt that was lost before its record has posted this, in other words.
+      if (!(error instanceof MusterError && error.code === "idempotency_mismatch") || options.key) throw error;
+    }
+  }
+
+  await step(attempt, { name: "post an instruction" }, send, [turn.instruction, resolve(target)[0], conversation]);
+}
+
+export async function schedule(
+  attempt: Attempt,
+  name: string,
+  target: string | TaskType,
+  input: unknown,
+  terms: ofSchedules.ScheduleTerms,
+): Promise<unknown> {
+  if ("user" in terms) throw new Fatal("a handler's schedule is for its task's end user, and takes no user");
+  const request: Fields = ofSchedules.scheduleRequest(target, checkedJson("a schedule's input", input), terms);
+  const path = schedulePath(attempt, name);
+  return step(attempt, { name: `schedule ${name}` }, () => attempt.api.request("PUT", path, request), [request]);
+}
+
+export function schedules(attempt: Attempt): Promise<unknown> {
+  const read = (): Promise<unknown> => ofSchedules.listSchedules(attempt.api, `${taskPath(attempt)}/schedules`);
+  // With an id, parallel lists are only numbered.
+  return step(attempt, { name: "list schedules", id: "schedules" }, read, []);
+}
+
+export async function deleteSchedule(attempt: Attempt, name: string): Promise<unknown> {
+  const path = schedulePath(attempt, name);
+  return step(attempt, { name: `delete schedule ${name}` }, () => ofSchedules.deleteSchedule(attempt.api, path), [
+    name,
+  ]);
+}
