@@ -2,7 +2,8 @@
 
 import { EVENT_CASES } from "./lib/event-cases.mjs";
 import { HANDLER_CASES } from "./lib/handler-cases.mjs";
+import { SCHEDULE_CASES } from "./lib/schedule-cases.mjs";
 import { runTable } from "./lib/table.mjs";
 import { USAGE_CASES } from "./lib/usage-cases.mjs";
 
-runTable("hosted", { ...HANDLER_CASES, ...USAGE_CASES, ...EVENT_CASES });
+runTable("hosted", { ...HANDLER_CASES, ...USAGE_CASES, ...EVENT_CASES, ...SCHEDULE_CASES });

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import path from "node:path";
 import { test } from "node:test";
-import { Retry, Worker } from "muster-agents";
+import { Retry, taskType, Worker } from "muster-agents";
 import { TestServer } from "muster-agents/testing";
 import { pytest } from "../frameworks/lib/pytest.mjs";
 import { binary } from "../harness/server.mjs";
@@ -86,6 +86,36 @@ test("events are sent as they are awaited, through every crash, and a check know
   assert.deepEqual([await verdictOf("paid"), await verdictOf("sent")], ["ok", "diverges"]);
 });
 
+test("schedules come in their turn, and a crash neither starts nor posts twice", async (t) => {
+  const [notes, parents, children] = [[], new Set(), new Set()];
+  const note = taskType("note", {});
+  const muster = await serving(t, async (task) => {
+    if (task.scheduledBy) return task.ask("Well?");
+    parents.add(task.id);
+    await task.start("child");
+    await task.post({ text: "posted" }, { target: note, conversation: "c" });
+  });
+  const others = new Worker()
+    .task("child", ({ id }) => void children.add(id))
+    .task(note, (task, { text }) => (notes.push(text), [text, task.options, task.isInstruction]));
+  muster.serve(others);
+  await muster.runWithCrashes("job");
+  assert.deepEqual(
+    [(await muster.client.conversation("c").turns()).length, children.size],
+    [parents.size, parents.size],
+  );
+
+  const text = '{"text": "inner"}';
+  const terms = { everyMs: DAY_MS, user: "u", conversation: "c", options: { n: 1 } };
+  await muster.client.schedule("daily", note, { text }, terms);
+  assert.deepEqual((await muster.skipTo("daily", { user: "u" })).result, [text, { n: 1 }, true]);
+  await muster.client.schedule("busy", "job", null, { everyMs: DAY_MS });
+  await muster.skip(1.5 * DAY_MS);
+  await assert.rejects(muster.skipTo("busy"), /the run of 'busy' was skipped/);
+  assert.equal(notes.filter((noted) => noted === text).length, 3);
+  await assert.rejects(muster.client.schedule("a", "job", null, { timezone: "UTC" }), /is spelt "timeZone"/);
+});
+
 test("a retry is not waited for, and a failure is thrown", async (t) => {
   t.mock.method(console, "error", () => {});
   const muster = await serving(t, () => Promise.reject(new Retry(DAY_MS, "busy")));
@@ -119,5 +149,5 @@ test("it says what is missing", async (t) => {
 });
 
 test("the same holds under pytest", async (t) => {
-  assert.equal(await pytest(t, ["tests/libraries/programs/test_kit.py"]), 7);
+  assert.equal(await pytest(t, ["tests/libraries/programs/test_kit.py"]), 9);
 });

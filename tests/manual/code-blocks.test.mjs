@@ -103,6 +103,9 @@ const CLAIMS = {
     "Pause during an incident",
     "Find and retry many tasks",
   ].map((heading) => [heading, "python", "tests/manual/rules.test.mjs"]),
+  "docs/schedules.md": ["Run something every day", "Speak first", "Wait for an event", "Let a service call back"].map(
+    (heading) => [heading, "python", "tests/manual/schedules.test.mjs"],
+  ),
   "docs/signing.md": [
     ["", "js", EXAMPLES],
     ...VECTORS.map((purpose) => [`\`${purpose}\``, "text", "protocol/src/signing/statement/tests.rs"]),

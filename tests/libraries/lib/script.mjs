@@ -49,6 +49,14 @@ const INSTRUCTIONS = {
   callback: (task, name) =>
     task.receive(name).then(({ raw, headers, body }) => [[...raw], headers["x-signature"], body]),
   url: async (task, name) => note(task, await task.url(name)),
+  /** Why the task exists, and whether its schedule's time is known. It also shows that `schedule` is still a method. */
+  cause: ({ isInstruction, text, scheduledBy, schedule }) =>
+    schedule.call && [isInstruction, text, scheduledBy?.name, scheduledBy?.dueAt > 0],
+  start: (task, script) => task.start("script", { options: script }),
+  post: (task, text, script) => task.post(text, { options: script }),
+  schedule: (task, name, text, terms) => task.schedule(name, "script", text, terms),
+  schedules: async (task) => (await task.schedules()).map(({ name }) => name),
+  deleteSchedule: (task, name) => task.deleteSchedule(name),
   message: async (task) => (await task.messages().next()).value,
   async pending(task) {
     const all = [];

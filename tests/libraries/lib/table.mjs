@@ -5,9 +5,12 @@ import { EVENT_CASES } from "./event-cases.mjs";
 import { HANDLER_CASES } from "./handler-cases.mjs";
 import { PROCESS_CASES } from "./process-cases.mjs";
 import { onNode } from "./project.mjs";
+import { SCHEDULE_CASES } from "./schedule-cases.mjs";
 import { USAGE_CASES } from "./usage-cases.mjs";
 
-export function runTable(language, cases = { ...HANDLER_CASES, ...USAGE_CASES, ...EVENT_CASES, ...PROCESS_CASES }) {
+const CASES = { ...HANDLER_CASES, ...USAGE_CASES, ...EVENT_CASES, ...SCHEDULE_CASES, ...PROCESS_CASES };
+
+export function runTable(language, cases = CASES) {
   describe(`the library: ${language}`, { concurrency: 3 }, () => {
     const open = onNode();
     for (const [name, check] of Object.entries(cases))

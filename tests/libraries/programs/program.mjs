@@ -51,6 +51,11 @@ async function request(instructions) {
     setBudget: (budget) => task.setBudget(budget),
     treeUsage: async () => (await task.usage()).tree,
     rules: async () => (await muster.rules()).map(({ name }) => name),
+    schedule: (name, text, terms) => muster.schedule(name, "script", text, terms),
+    schedules: (user) => muster.schedules({ user }),
+    onSchedule: (action, name, user) => muster[`${action}Schedule`](name, { user }),
+    instruct: async (name, user, text, options) =>
+      void (task = await muster.conversation(name, { user }).instruct(text, { options })),
     deleteRule: (name) => muster.deleteRule(name),
   };
   for (const [name, ...values] of instructions) {

@@ -6,6 +6,7 @@ import logging
 import os
 import sys
 import time
+from datetime import datetime
 from pathlib import Path
 
 from opentelemetry import trace
@@ -30,6 +31,12 @@ def in_seconds(options):
         name.removesuffix("Ms"): value / 1000 if name.endswith("Ms") else value
         for name, value in options.items()
     }
+
+
+def terms_of(given):
+    names = {"timeZone": "timezone", "ifBusy": "if_busy"}
+    terms = {names.get(name, name): value for name, value in in_seconds(given).items()}
+    return {**terms, "at": datetime.fromisoformat(terms["at"])} if "at" in terms else terms
 
 
 def is_first(name):
@@ -93,6 +100,19 @@ async def execute(task, instruction):
             return [list(event.raw), event.headers["x-signature"], event.body]
         case "url", name:
             note(task, await task.url(name))
+        case ["cause"]:
+            by = task.scheduled_by
+            return [task.is_instruction, task.text, by and by.name, bool(by and by.due_at.tzinfo)]
+        case "start", script:
+            return await task.start("script", {"options": script})
+        case "post", text, script:
+            await task.post(text, options=script)
+        case "schedule", name, text, terms:
+            return await task.schedule(name, "script", text, **terms_of(terms))
+        case ["schedules"]:
+            return [schedule["name"] for schedule in await task.schedules()]
+        case "deleteSchedule", name:
+            return await task.delete_schedule(name)
         case ["history"]:
             history = await task.history()
             lists = {"openai": history.openai(), "anthropic": history.anthropic(), "aiSdk": history.ai_sdk()}
@@ -241,6 +261,14 @@ class Caller:
                 return [rule["name"] for rule in self.muster.rules()]
             case "deleteRule", name:
                 self.muster.delete_rule(name)
+            case "schedule", name, text, terms:
+                return self.muster.schedule(name, "script", text, **terms_of(terms))
+            case "schedules", user:
+                return self.muster.schedules(user=user)
+            case "onSchedule", action, name, user:
+                return getattr(self.muster, f"{action}_schedule")(name, user=user)
+            case "instruct", name, user, text, script:
+                self.task = self.muster.conversation(name, user).instruct(text, options=script)
             case method, *values:
                 return getattr(self.task, method)(*values)
 

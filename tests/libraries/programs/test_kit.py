@@ -2,14 +2,20 @@
 
 import asyncio
 import itertools
-from datetime import timedelta
+from dataclasses import dataclass
+from datetime import datetime, timedelta
 
 import pytest
 
-from muster_agents import MusterError, Retry, TaskFailed, Worker
+from muster_agents import InvalidRequest, MusterError, Retry, TaskFailed, Worker
 from muster_agents.testing import TestServer
 
 DAY = timedelta(days=1)
+
+
+@dataclass
+class Note:
+    text: str
 
 
 def serve(muster, handler, **stand_ins):
@@ -84,6 +90,41 @@ def test_events_are_sent_as_they_are_awaited_through_every_crash_and_a_check_kno
     with pytest.raises(AssertionError, match="waits for event, which will not come"):
         muster.run("job", events={"paid": [1]})
     assert [muster.check(awaiting(name))[0]["verdict"] for name in ("paid", "sent")] == ["ok", "diverges"]
+
+
+def test_schedules_come_in_their_turn_and_a_crash_neither_starts_nor_posts_twice(muster):
+    worker, notes, parents, children = Worker(), [], set(), set()
+
+    @worker.task("note")
+    async def note(task, given: Note):
+        notes.append(given.text)
+        return [given.text, task.options, task.is_instruction]
+
+    worker.task("child")(lambda task: children.add(task.id))
+
+    @worker.task("job")
+    def job(task):
+        parents.add(task.id)
+        task.start("child")
+        task.post(Note("posted"), target=note, conversation="c")
+
+    muster.serve(worker)
+    muster.run_with_crashes("job")
+    assert len(muster.client.conversation("c").turns()) == len(parents)
+    assert len(children) == len(parents)
+
+    inner = '{"text": "inner"}'
+    muster.client.schedule(
+        "daily", note, Note(inner), every=DAY, user="u", conversation="c", options={"n": 1}
+    )
+    assert muster.skip_to("daily", "u").result == [inner, {"n": 1}, True]
+    muster.skip(2.5 * DAY)
+    assert notes.count(inner) == 3
+    muster.client.pause_schedule("daily", user="u")
+    with pytest.raises(AssertionError, match="'daily' is paused"):
+        muster.skip_to("daily", "u")
+    with pytest.raises(InvalidRequest, match="naive"):
+        muster.client.schedule("once", note, Note("x"), at=datetime(2099, 1, 1))
 
 
 def test_an_answer_wins_against_a_sleep(muster):

@@ -7,6 +7,7 @@
     reason = "a test's program"
 )]
 
+mod schedules;
 mod typed;
 
 use std::time::Duration;
@@ -169,7 +170,7 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "pause" => sleep(ms(a)).await.into(),
         "block" => std::thread::sleep(ms(a)).into(),
         "trace" => opentelemetry::Context::current().span().span_context().trace_id().to_string().into(),
-        other => panic!("{other}"),
+        other => Box::pin(schedules::execute(task, other, [a, b, c])).await?,
     })
 }
 
@@ -235,6 +236,10 @@ async fn request(muster: &Client, task: &mut TaskHandle, instruction: &Value) ->
             .collect(),
         "history" => shown(&conversation().history().await?)["texts"].take(),
         "lists" => shown(&conversation().history().await?),
+        "instruct" => {
+            *task = conversation().instruct(c).field("options", instruction[4].clone()).await?;
+            Value::Null
+        }
         "stop" => conversation().stop().await?.into(),
         "delete" => conversation().delete().await?.into(),
         "discover" => muster.discover(text(a)).await?.iter().map(|agent| agent["online"].clone()).collect(),
@@ -265,7 +270,7 @@ async fn control(muster: &Client, name: &str, [a, b, c]: [&Value; 3]) -> Result<
         "usage" => muster.usage(a.clone()).await?.into(),
         "rules" => muster.rules().await?.iter().map(|rule| rule["name"].clone()).collect(),
         "deleteRule" => muster.delete_rule(text(a)).await?.into(),
-        other => panic!("{other}"),
+        other => Box::pin(schedules::request(muster, other, [a, b, c])).await?,
     })
 }
 
