@@ -25,7 +25,7 @@ const taking = (number, event) => ({
 describe("events", () => {
   const world = onQueues([
     `http.public_url="${PUBLIC_URL}/"`,
-    `limits.event_bytes_max=${BYTES_MAX}`,
+    `limits.task_event_bytes_max=${BYTES_MAX}`,
     `limits.events_per_task_max=${EVENTS_MAX}`,
     "limits.callbacks_per_task_max=2",
   ]);

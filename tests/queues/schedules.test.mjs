@@ -5,7 +5,7 @@ import { describe, test } from "node:test";
 import { parseCronExpression } from "cron-schedule";
 import { random } from "../chaos/scenario.mjs";
 import { act, answers, appFor, approval, Chat, DAY_MS, delegate, idsOf, shout } from "../harness/conversations.mjs";
-import { range } from "../harness/hosted-load.mjs";
+import { inBatches, range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { credit } from "../harness/money.mjs";
 import { onQueues } from "../harness/queues.mjs";
@@ -14,10 +14,11 @@ import { Schedules } from "../harness/schedules.mjs";
 import { sized } from "../harness/size.mjs";
 
 const HOUR_MS = 3_600_000;
+const OPEN_MAX = 50;
 const SECRET = "Remind them of the secret invoice";
 
 describe("schedules", () => {
-  const world = onQueues(["limits.schedules_per_end_user_max=2"]);
+  const world = onQueues(["limits.schedules_per_end_user_max=2", `queue.open_per_owner_max=${OPEN_MAX}`]);
   const nowMs = async () => Date.parse((await world.advance(0)).now);
   const skipTo = async (time) => world.advance(Date.parse(time) - (await nowMs()));
   const hasOutcomes = (schedules, name, outcomes) => becomes(() => schedules.outcomes(name), outcomes);
@@ -150,15 +151,24 @@ describe("schedules", () => {
     }
   });
 
-  test("many that are due together are one share of their queue, so a person's message is next", async () => {
+  test("many that are due together leave room in their queue, and a person waits for none but their own", async () => {
     const { fleet } = await scheduling();
-    for (const user of range(40)) await new Schedules(fleet, `user-${user}`).set("digest", { after_ms: HOUR_MS });
+    const digest = { after_ms: HOUR_MS, conversation: "daily", task: { input: "digest" } };
+    for (const user of range(OPEN_MAX)) await new Schedules(fleet, `user-${user}`).set("digest", digest);
     await world.advance(HOUR_MS);
-    await becomes(async () => (await fleet.ok(fleet.client, "GET ?limit=100")).length, 40);
-    const turn = await new Chat(fleet).send("hello", { external_client: "user-39" });
-    const worker = await fleet.worker({ slots: 3 });
-    const first = [await worker.next(), await worker.next(), await worker.next()];
-    assert.ok(idsOf(first.map(({ task }) => task)).includes(turn.id));
+    const tasks = () => fleet.ok(fleet.client, "GET ?limit=100");
+    await becomes(async () => (await tasks()).length, 0.9 * OPEN_MAX);
+    const [last] = (await tasks()).toSorted((a, b) => b.created_at.localeCompare(a.created_at));
+    const reply = await new Chat(fleet, "daily").send("hello", { external_client: last.external_client });
+    const other = await new Chat(fleet).send("hello");
+    const worker = await fleet.worker({ slots: 4 });
+    const claims = await inBatches(4, () => worker.next());
+    const claimed = idsOf(claims.map(({ task }) => task));
+    assert.ok(claimed.includes(last.id) && claimed.includes(other.id));
+    assert.equal(reply.previous_task_id, last.id);
+    worker.on("/task.assigned", (claim) => shout(claim, worker));
+    for (const claim of claims) await shout(claim, worker);
+    await becomes(async () => (await tasks()).length, OPEN_MAX + 2);
   });
 
   async function chatting() {

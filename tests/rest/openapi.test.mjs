@@ -616,6 +616,18 @@ describe("the OpenAPI document", () => {
     await v1("POST /tasks/{id}/turns", { ...ofTask, query: { conversation: "daily" }, body: turn });
   });
 
+  test("events and callbacks match the document", async () => {
+    const [client, provider] = [await server.agent(), await server.agent()];
+    const tags = { order: "7" };
+    const body = { capability: "code", provider_agent_id: provider.id, tags, tries_max: 2 };
+    const { id } = await v1("POST /tasks", { ...as(client), body });
+    await v1("POST /tasks/{id}/events", { ...as(client), id, body: { name: "paid", body: { amount: 1 } } });
+    await v1("POST /events", { ...as(client), body: { tags, name: "paid" } });
+    const { url } = await v1("POST /tasks/{id}/callbacks", { ...as(provider), id, body: { name: "video" } });
+    await v1("POST /callbacks/{secret}", { secret: url.split("/").at(-1), body: { done: true } });
+    await v1("GET /tasks/{id}/events", { ...as(provider), id });
+  });
+
   test("every operation was tried", () => {
     const missing = operations.map(([method, path]) => `${method} ${path}`).filter((name) => !contract.done.has(name));
     assert.deepEqual(missing, []);
@@ -637,6 +649,7 @@ describe("the OpenAPI document", () => {
         channel: "room",
         peer: "somebody",
         name: ".none",
+        secret: "none",
       },
     };
     for (const [method, target, { security, requestBody }] of operations) {

@@ -44,7 +44,7 @@ const DOCUMENTS: [Document; 20] = [
 ];
 
 /// The tables and columns of JSON that belongs to no task.
-const OTHER_DOCUMENTS: [(&str, &str); 14] = [
+const OTHER_DOCUMENTS: [(&str, &str); 15] = [
     ("agents", "capabilities"),
     ("agents", "metadata"),
     ("allowances", "state"),

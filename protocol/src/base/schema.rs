@@ -7,8 +7,8 @@ use utoipa::{PartialSchema, ToSchema};
 use super::amount::Amount;
 use super::ids::{
     AgentId, AgreementId, AppId, ConnectionId, ConversationId, CredentialId, DeliveryId, EntryId, HiringId,
-    InterventionId, LedgerEntryId, MessageId, NegotiationId, PaymentChannelId, TaskId, TeamId, UserId,
-    VoteId, WebhookId,
+    InterventionId, LedgerEntryId, MessageId, NegotiationId, PaymentChannelId, ScheduleId, TaskId, TeamId,
+    UserId, VoteId, WebhookId,
 };
 use super::json::{Json, LossyString};
 use super::time::Timestamp;
@@ -40,6 +40,7 @@ text_schema! {
     HiringId: Some(KnownFormat::Uuid), "A hiring's id.";
     CredentialId: Some(KnownFormat::Uuid), "A credential's id; never its secret.";
     ConversationId: Some(KnownFormat::Uuid), "A conversation's id.";
+    ScheduleId: Some(KnownFormat::Uuid), "A schedule's id.";
     NegotiationId: Some(KnownFormat::Uuid), "A negotiation's id.";
     AgreementId: Some(KnownFormat::Uuid), "An agreement's id.";
     AppId: Some(KnownFormat::Uuid), "The id of an app of the realtime channels.";

@@ -214,7 +214,7 @@ pub struct Limits {
     /// Messages about one task or hiring.
     pub notes_per_task_max: usize,
     /// Bytes of one event's body, together with a callback's headers.
-    pub event_bytes_max: usize,
+    pub task_event_bytes_max: usize,
     /// Events of one task, with those of the tasks that it retries.
     pub events_per_task_max: usize,
     /// Callback URLs of one task.

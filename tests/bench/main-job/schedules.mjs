@@ -59,7 +59,7 @@ async function whileDue(system, due) {
 }
 
 for (const store of ["embedded", "postgres"]) {
-  const more = [`queue.open_per_owner_max=${2 * COUNT}`, "drills.enabled=true"];
+  const more = ["drills.enabled=true"];
   const start = (system) => system.startMuster({ onPostgres: store === "postgres", more });
   const due = new Date((Math.floor(Date.now() / HOUR_MS) + 2) * HOUR_MS);
   console.log(store);

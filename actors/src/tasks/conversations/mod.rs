@@ -73,13 +73,18 @@ impl Conversations {
     /// Cancels the open turns, and returns them. A held instruction stays, since nobody has seen it begin.
     pub async fn stop(&self, id: ConversationId) -> Result<Vec<TaskId>, Refusal> {
         let conversation = self.get(id).await?;
-        let mut stopped = Vec::new();
-        for turn in conversation.open {
-            if stopped.is_empty() || !self.tasks.get_without_input(turn).await?.is_instruction() {
-                stopped.push(turn);
+        self.cancel_all(self.visible_turns(conversation.open).await?, Some(conversation.owner.client)).await
+    }
+
+    /// The open turns without the held instructions, of which a page shows nothing.
+    async fn visible_turns(&self, open: Vec<TaskId>) -> StoreResult<Vec<TaskId>> {
+        let mut visible = Vec::new();
+        for turn in open {
+            if visible.is_empty() || !self.tasks.get_without_input(turn).await?.is_instruction() {
+                visible.push(turn);
             }
         }
-        self.cancel_all(stopped, Some(conversation.owner.client)).await
+        Ok(visible)
     }
 
     /// Like [`Self::stop`], and also cancels what earlier turns have left running.

@@ -55,6 +55,7 @@ impl Conversations {
             return Ok(true);
         }
         let shown = self.find_turn(conversation.id, new.same.iter().chain(&new.earlier).cloned()).await?;
-        Ok(shown.is_some_and(|shown| conversation.open.last() != Some(&shown.position.task)))
+        let Some(shown) = shown else { return Ok(false) };
+        Ok(self.visible_turns(conversation.open.clone()).await?.last() != Some(&shown.position.task))
     }
 }

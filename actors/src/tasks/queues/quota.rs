@@ -61,6 +61,23 @@ impl Quota {
         self.owners.lock().get(&owner).is_some_and(|open| open.counted + open.added > self.open_max / 2)
     }
 
+    /// Whether work that can wait may add a task. It leaves the last tenth of the limit to requests, which cannot.
+    pub(crate) async fn has_spare_room(&self, owner: [u8; 16]) -> Result<bool, Refusal> {
+        let has_room = |open: &Open| open.counted + open.added < self.open_max - self.open_max / 10;
+        let now_ms = self.context.environment.monotonic_ms();
+        let is_stale = match self.owners.lock().get_mut(&owner) {
+            Some(open) if !has_room(open) && open.at_ms.is_none_or(|at_ms| now_ms >= at_ms + RECOUNT_MS) => {
+                *open = Open { counted: open.counted + open.added, added: 0, at_ms: Some(now_ms) };
+                true
+            }
+            _ => false,
+        };
+        if is_stale || self.wants_count(owner) {
+            self.recount(owner).await?;
+        }
+        Ok(self.owners.lock().get(&owner).is_none_or(has_room))
+    }
+
     /// Adds `more` to an owner's open work, or returns `false` if it is already at its limit.
     pub(super) fn try_add(&self, owner: [u8; 16], more: u64) -> bool {
         let mut owners = self.owners.lock();

@@ -38,50 +38,72 @@ const fn is_passing(refusal: &Refusal) -> bool {
 }
 
 impl Schedules {
-    /// Fires due schedules for about a second. Returns whether more may be due.
+    /// Fires due schedules for about a second.
     ///
     /// Each batch passes over the rest of its last client's schedules for that time, so clients take turns.
-    pub async fn sweep(&self) -> Result<bool, Refusal> {
+    pub async fn sweep(&self) -> Result<(), Refusal> {
         let environment = &self.tasks.context.environment;
         let end_ms = environment.monotonic_ms() + SWEEP_MS_MAX;
         let mut pacer = Pacer::new(environment);
+        // A round that the last sweep has begun has not seen all that is due.
+        let mut may_be_more = self.cursor.lock().is_some();
         while environment.monotonic_ms() < end_ms {
             let after = self.cursor.lock().take();
             let due = self.store().due_schedules(environment.now(), after, FIRED_AT_ONCE).await?;
-            let is_full = due.len() == FIRED_AT_ONCE;
-            *self.cursor.lock() = due.last().map(|(cursor, _)| *cursor).filter(|_| is_full);
-            if !due.is_empty() {
-                pacer
-                    .run(Box::pin(self.fire_due(due.into_iter().map(|(_, stored)| stored).collect())))
-                    .await?;
-            }
-            if !is_full && after.is_none() {
-                return Ok(false);
+            let next = due.last().map(|(cursor, _)| *cursor).filter(|_| due.len() == FIRED_AT_ONCE);
+            *self.cursor.lock() = next;
+            let schedules = due.into_iter().map(|(_, stored)| stored).collect();
+            let has_fired = pacer.run(Box::pin(self.fire_due(schedules))).await?;
+            may_be_more |= has_fired && next.is_some();
+            if next.is_none() && !std::mem::take(&mut may_be_more) {
+                break;
             }
         }
-        Ok(true)
+        Ok(())
     }
 
-    async fn fire_due(&self, due: Vec<StoredSchedule>) -> Result<(), Refusal> {
+    /// Returns whether it has fired any. A schedule stays due while its owner's queues are nearly full.
+    async fn fire_due(&self, due: Vec<StoredSchedule>) -> Result<bool, Refusal> {
         let mut clients = Clients::new();
         let mut firings = Vec::new();
         for mut stored in due {
-            firings.push(match stored.schedule.advance(self.tasks.context.environment.now()) {
-                Some(due_at) => self.prepare(stored, due_at, &mut clients).await?,
-                None => Firing { schedule: stored.schedule, start: None },
-            });
+            match stored.schedule.advance(self.tasks.context.environment.now()) {
+                Some(_) if !self.has_room(&stored.schedule, &mut clients).await? => {}
+                Some(due_at) => firings.push(self.prepare(stored, due_at, &mut clients).await?),
+                None => firings.push(Firing { schedule: stored.schedule, start: None }),
+            }
+        }
+        if firings.is_empty() {
+            return Ok(false);
         }
         match self.apply(firings.clone()).await {
-            Ok(_) => Ok(()),
-            Err(error @ StoreError::Unavailable(_)) if firings.len() == 1 => Err(error.into()),
+            Ok(fired) => Ok(!fired.is_empty()),
             // One task that the store refuses, as for its price, fails the whole batch.
             Err(_) => {
                 for firing in firings {
                     self.apply_one(firing).await?;
                 }
-                Ok(())
+                Ok(true)
             }
         }
+    }
+
+    async fn client<'a>(&self, schedule: &Schedule, clients: &'a mut Clients) -> StoreResult<&'a Agent> {
+        Ok(match clients.entry(schedule.owner.client) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => unknown.insert(self.store().agent(schedule.owner.client).await?),
+        })
+    }
+
+    async fn has_room(&self, schedule: &Schedule, clients: &mut Clients) -> Result<bool, Refusal> {
+        let owner = match self.client(schedule, clients).await {
+            // The run is then stored as refused.
+            Err(StoreError::NotFound) => return Ok(true),
+            found => {
+                found.map(|client| client.owner.map_or(*client.id.as_bytes(), |owner| *owner.as_bytes()))?
+            }
+        };
+        self.tasks.queues.quota.has_spare_room(owner).await
     }
 
     /// Runs a schedule now, also if it is paused. Its times stay as they are.
@@ -126,10 +148,7 @@ impl Schedules {
     }
 
     async fn build(&self, schedule: &Schedule, clients: &mut Clients) -> Result<Task, Refusal> {
-        let client = match clients.entry(schedule.owner.client) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(unknown) => unknown.insert(self.store().agent(schedule.owner.client).await?),
-        };
+        let client = self.client(schedule, clients).await?;
         if !client.status.may_connect() {
             return Err(Refusal::saying(ErrorCode::Forbidden, "its client is suspended or banned"));
         }

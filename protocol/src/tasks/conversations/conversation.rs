@@ -262,7 +262,11 @@ impl Conversation {
         let limit = limit!(limits, open_turns_max);
         match turn.if_busy {
             IfBusy::Reject => Err(ErrorCode::ConversationBusy.into()),
-            IfBusy::Queue | IfBusy::Wait if previous == self.head && self.open.len() >= limit.value => {
+            IfBusy::Queue if previous == self.head && self.open.len() >= limit.value => {
+                Err(limit.refusal(ErrorCode::LimitReached))
+            }
+            // Instructions leave room for the person's own messages.
+            IfBusy::Wait if self.open.len() >= limit.value - limit.value / 4 => {
                 Err(limit.refusal(ErrorCode::LimitReached))
             }
             IfBusy::Wait => Ok(Vec::new()),

@@ -83,7 +83,7 @@ impl NewEvent {
     ) -> Result<Self, Refusal> {
         check_name(&name, "name")?;
         let body = body.unwrap_or_else(Json::null);
-        check_document(&body, "body", limit!(limits, event_bytes_max))?;
+        check_document(&body, "body", limit!(limits, task_event_bytes_max))?;
         Ok(Self { key: key_of(b"sent", &name, key), name, body: body.as_bytes().to_vec(), headers: None })
     }
 
@@ -103,7 +103,7 @@ impl NewEvent {
         let own_id = kept.get("webhook-id").filter(|id| !id.is_empty());
         let key = key_of(b"callback", &name, own_id.or(key.as_ref()).map(String::as_str));
         let event = Self { name, key, body, headers: Some(Json::of(&kept)) };
-        let limit = limit!(limits, event_bytes_max);
+        let limit = limit!(limits, task_event_bytes_max);
         if event.bytes() > limit.value {
             return Err(limit.refusal(ErrorCode::PayloadTooLarge));
         }

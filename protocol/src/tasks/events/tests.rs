@@ -72,7 +72,7 @@ fn a_callback_keeps_its_bytes_and_the_headers_that_are_for_its_handler() {
     let hidden = TaskEvent::of(stored, false);
     assert_eq!((hidden.text, hidden.base64, hidden.headers), (None, None, None));
 
-    let limits = Limits { event_bytes_max: 4, ..Limits::default() };
+    let limits = Limits { task_event_bytes_max: 4, ..Limits::default() };
     let large = Callback { body: vec![0; 3], ..Callback::default() };
     let refusal = NewEvent::callback("paid".into(), large, &limits).unwrap_err();
     assert_eq!(refusal.code, ErrorCode::PayloadTooLarge, "its headers count too");

@@ -73,6 +73,11 @@ fn is_spared(job: &Job, signal: &Signal) -> bool {
         && job.task().is_some_and(Task::is_instruction)
 }
 
+/// Whether a person's turn has come to wait behind a scheduled one, which may be far back among a morning's digests.
+fn delays_person(job: &Job, signal: &Signal) -> bool {
+    matches!(signal, Signal::CancelIfAsking(_)) && job.task().and_then(Task::schedule).is_some()
+}
+
 impl Relations {
     /// Asks once for the jobs among `ids` that are not loaded.
     fn request(&mut self, jobs: &Jobs, mut ids: Vec<TaskId>) -> Option<Missing> {
@@ -149,6 +154,9 @@ impl Relations {
             }
             for (id, signal) in std::mem::take(&mut self.signals) {
                 if let Some(job) = jobs.get_mut(&id).filter(|job| !is_spared(job, &signal)) {
+                    if delays_person(job, &signal) {
+                        job.move_to_front();
+                    }
                     let _never_refused = self.apply(job, &Event::Signal(signal), batch);
                 }
             }

@@ -1,7 +1,7 @@
 //! Ordinary cron in a time zone. `croner` finds the next time on a wall clock, and this file places it in the zone.
 //!
-//! A time that summer time removes runs when the gap ends. A time that it repeats runs once, unless the expression has
-//! every hour: such a schedule means elapsed time, and must not pause for an hour.
+//! A time that summer time removes runs when the gap ends, and a time that it repeats runs once. An expression with
+//! every hour means elapsed time instead, so it neither gains a run nor pauses for an hour.
 
 use croner::parser::CronParser;
 use jiff::tz::{Offset, TimeZone};
@@ -130,7 +130,7 @@ impl Cron {
             if let Some(change) = changes.next_if(|change| change.timestamp().as_second() <= found) {
                 let changed_at = change.timestamp().as_second();
                 offset = change.offset();
-                if on_clock < changed_at + i64::from(offset.seconds()) {
+                if !has_every_hour && on_clock < changed_at + i64::from(offset.seconds()) {
                     return Some(Timestamp::from_unix_ms(changed_at * 1_000));
                 }
                 from = changed_at - 1;

@@ -84,7 +84,9 @@ async fn erase(sql: &Sql<'_>, mut task: Task) -> Result<(), Failure> {
     tasks::lock(sql, &[task.id]).await?;
     tasks::erase_copies(sql, &[task.id]).await?;
     let saved = ["worker_checkpoints", "task_checkpoints", "steps", "task_logs", "answered_questions"];
-    for table in ["turns", "turn_parts", "turn_states", "notes"].into_iter().chain(saved) {
+    for table in
+        ["turns", "turn_parts", "turn_states", "notes", "task_events", "callbacks"].into_iter().chain(saved)
+    {
         sql.execute(&format!("DELETE FROM {table} WHERE task = ?1"), &values![task.id]).await?;
     }
     if let Some(record) = &mut task.queue {

@@ -36,7 +36,9 @@ impl Job {
         match &self.placement {
             Placement::Direct => false,
             Placement::Absent { .. } => true,
-            Placement::Stored(entry) => entry.work != self.work || entry.lane != self.entry_lane(),
+            Placement::Stored(entry) => {
+                entry.work != self.work || entry.lane != self.entry_lane() || self.needs_position()
+            }
         }
     }
 
@@ -55,6 +57,16 @@ impl Job {
     #[must_use]
     pub fn needs_position(&self) -> bool {
         self.is_in_line() && !self.is_direct() && self.position().is_none()
+    }
+
+    /// Gives up a stored position in its lane for one at the front.
+    pub(crate) fn move_to_front(&mut self) {
+        if let Placement::Stored(entry) = &mut self.placement
+            && self.work.phase == Phase::Queued
+        {
+            entry.position = None;
+            self.goes_first = true;
+        }
     }
 
     /// The job's unit of fairness: within a lane, parties alternate.

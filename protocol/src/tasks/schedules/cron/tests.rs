@@ -42,6 +42,12 @@ fn an_expression_with_every_hour_keeps_its_pace_through_both_changes() {
     assert_times("*/30 * * * *", "Europe/Berlin", "2027-10-31T00:00Z", &back);
     let forward = ["2027-03-28T00:30Z", "2027-03-28T01:00Z", "2027-03-28T01:30Z"];
     assert_times("*/30 * * * *", "Europe/Berlin", "2027-03-28T00:00Z", &forward);
+    assert_times(
+        "30 * * * *",
+        "Europe/Berlin",
+        "2027-03-28T00:00Z",
+        &["2027-03-28T00:30Z", "2027-03-28T01:30Z"],
+    );
 }
 
 #[test]
