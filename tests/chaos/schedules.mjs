@@ -41,7 +41,9 @@ describe("schedules in chaos", () => {
         task: { tries_max: 20, input: { ms: 1 } },
       });
     const singles = range((DURATION_MS / 1_000) * SINGLE_PER_SECOND);
-    await inBatches(singles.length, (n) => declare(`single-${n}`, n, { after_ms: 5_000 + (n * 1_000) / SINGLE_PER_SECOND }));
+    await inBatches(singles.length, (n) =>
+      declare(`single-${n}`, n, { after_ms: 5_000 + (n * 1_000) / SINGLE_PER_SECOND }),
+    );
     await inBatches(REPEATING, (n) => declare(`repeating-${n}`, 0, { every_ms: EVERY_MS }));
     await world.two.moveClock(APART_MS);
     await world.three.moveClock(2 * APART_MS);
@@ -56,7 +58,8 @@ describe("schedules in chaos", () => {
     await failover(cluster.postgres, cluster.network);
     await cluster.launchService("postgres");
     await pool.breakUntil(Date.now() + DURATION_MS / 3, SEED + 2);
-    const waiting = () => sleep(1_000).then(() => query("SELECT count(next_at) FROM schedules WHERE name LIKE 'single-%'"));
+    const waiting = () =>
+      sleep(1_000).then(() => query("SELECT count(next_at) FROM schedules WHERE name LIKE 'single-%'"));
     await becomes(waiting, [["0"]], DURATION_MS + 120_000);
     await inBatches(REPEATING, (n) => schedules.ok("PATCH", `/repeating-${n}`, { paused: true }));
     isOver = true;

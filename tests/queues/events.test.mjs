@@ -109,7 +109,9 @@ describe("events", () => {
 
   test("do not steer, answer or become a turn, and end users neither send nor see them", async () => {
     const { fleet, worker, send, waits } = await working();
-    const user = (await appFor(fleet)).user("ada");
+    const user = (await appFor(fleet)).user("ada", {
+      exp: Math.floor(Date.parse((await world.advance(0)).now) / 1_000) + 3_600,
+    });
     const chat = new Chat(fleet, "chat", user);
     const turn = await chat.send("Hello");
     const first = await worker.next();

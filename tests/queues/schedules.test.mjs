@@ -173,7 +173,7 @@ describe("schedules", () => {
 
   async function chatting() {
     const { fleet, schedules } = await scheduling("ada");
-    const ada = (await appFor(fleet)).user("ada");
+    const ada = (await appFor(fleet)).user("ada", { exp: Math.floor((await nowMs()) / 1_000) + 7_200 });
     const instruct = (more) =>
       new Chat(fleet).ok("POST /turns", { instruction: SECRET, external_client: "ada", ...more });
     return { fleet, schedules, ada, instruct, chat: new Chat(fleet, "chat", ada) };
@@ -233,7 +233,11 @@ describe("schedules", () => {
     const background = await worker.next();
     await act(worker, "complete", turn);
     const declare = (name, more, by = worker.agent) =>
-      fleet.ask(by, `PUT /${child.id}/schedules/${name}`, schedules.body({ cron: "@yearly", task: { input: 1 }, ...more }));
+      fleet.ask(
+        by,
+        `PUT /${child.id}/schedules/${name}`,
+        schedules.body({ cron: "@yearly", task: { input: 1 }, ...more }),
+      );
     assert.equal((await declare("reminder")).data.conversation, "chat");
     assert.equal((await declare("plain", { conversation: null })).data.conversation, null);
     assert.equal((await declare("third")).error.code, "LIMIT_REACHED");

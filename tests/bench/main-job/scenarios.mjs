@@ -18,13 +18,10 @@ export function request({ port, key }, path, body, onText, method = body ? "POST
     accept: body ? "application/json" : "text/event-stream",
   };
   return new Promise((resolve, reject) => {
-    const sent = http.request(
-      { host: "127.0.0.1", port, path, agent, headers, method },
-      (response) => {
-        if (response.statusCode >= 300) reject(new Error(`${path}: ${response.statusCode}`));
-        response.setEncoding("utf8").on("data", onText).on("end", resolve).on("error", reject);
-      },
-    );
+    const sent = http.request({ host: "127.0.0.1", port, path, agent, headers, method }, (response) => {
+      if (response.statusCode >= 300) reject(new Error(`${path}: ${response.statusCode}`));
+      response.setEncoding("utf8").on("data", onText).on("end", resolve).on("error", reject);
+    });
     sent.on("error", reject).end(body && JSON.stringify(body));
   });
 }

@@ -11,6 +11,8 @@ use crate::context::Context;
 
 /// Minimum interval between recounts for an owner at its limit.
 const RECOUNT_MS: u64 = 250;
+/// A count misses the tasks that are not stored yet, so less room than this is counted anew.
+const ESTIMATED_ROOM_MIN: u64 = 128;
 const KEPT_MS: u64 = 60_000;
 
 #[derive(Default)]
@@ -61,21 +63,28 @@ impl Quota {
         self.owners.lock().get(&owner).is_some_and(|open| open.counted + open.added > self.open_max / 2)
     }
 
-    /// Whether work that can wait may add a task. It leaves the last tenth of the limit to requests, which cannot.
-    pub(crate) async fn has_spare_room(&self, owner: [u8; 16]) -> Result<bool, Refusal> {
-        let has_room = |open: &Open| open.counted + open.added < self.open_max - self.open_max / 10;
+    /// How many tasks may be added by work that can wait. It leaves the last tenth of the limit to requests, which cannot.
+    pub(crate) async fn spare_room(&self, owner: [u8; 16]) -> Result<u64, Refusal> {
+        let room_of =
+            |open: &Open| (self.open_max - self.open_max / 10).saturating_sub(open.counted + open.added);
         let now_ms = self.context.environment.monotonic_ms();
-        let is_stale = match self.owners.lock().get_mut(&owner) {
-            Some(open) if !has_room(open) && open.at_ms.is_none_or(|at_ms| now_ms >= at_ms + RECOUNT_MS) => {
+        let needs_count = {
+            let mut owners = self.owners.lock();
+            let open = owners.entry(owner).or_default();
+            let needs_count = match (open.at_ms, room_of(open)) {
+                (None, _) => true,
+                (Some(at_ms), 0) => now_ms >= at_ms + RECOUNT_MS,
+                (Some(_), room) => room < ESTIMATED_ROOM_MIN,
+            };
+            if needs_count {
                 *open = Open { counted: open.counted + open.added, added: 0, at_ms: Some(now_ms) };
-                true
             }
-            _ => false,
+            needs_count
         };
-        if is_stale || self.wants_count(owner) {
+        if needs_count {
             self.recount(owner).await?;
         }
-        Ok(self.owners.lock().get(&owner).is_none_or(has_room))
+        Ok(self.owners.lock().get(&owner).map_or(0, room_of))
     }
 
     /// Adds `more` to an owner's open work, or returns `false` if it is already at its limit.

@@ -31,6 +31,8 @@ const PAUSE_BETWEEN_TRIES: Duration = Duration::from_millis(25);
 
 /// The clients that one batch has read.
 type Clients = HashMap<AgentId, Agent>;
+/// By owner: how many more tasks one batch may start.
+type Rooms = HashMap<[u8; 16], u64>;
 
 /// Whether a refusal is the node's own trouble. The time then stays due, and is not shown as refused.
 const fn is_passing(refusal: &Refusal) -> bool {
@@ -65,10 +67,11 @@ impl Schedules {
     /// Returns whether it has fired any. A schedule stays due while its owner's queues are nearly full.
     async fn fire_due(&self, due: Vec<StoredSchedule>) -> Result<bool, Refusal> {
         let mut clients = Clients::new();
+        let mut rooms = Rooms::new();
         let mut firings = Vec::new();
         for mut stored in due {
             match stored.schedule.advance(self.tasks.context.environment.now()) {
-                Some(_) if !self.has_room(&stored.schedule, &mut clients).await? => {}
+                Some(_) if !self.take_room(&stored.schedule, &mut clients, &mut rooms).await? => {}
                 Some(due_at) => firings.push(self.prepare(stored, due_at, &mut clients).await?),
                 None => firings.push(Firing { schedule: stored.schedule, start: None }),
             }
@@ -95,15 +98,26 @@ impl Schedules {
         })
     }
 
-    async fn has_room(&self, schedule: &Schedule, clients: &mut Clients) -> Result<bool, Refusal> {
-        let owner = match self.client(schedule, clients).await {
+    /// Takes a place in the queues of the schedule's owner, if there is one to spare.
+    async fn take_room(
+        &self,
+        schedule: &Schedule,
+        clients: &mut Clients,
+        rooms: &mut Rooms,
+    ) -> Result<bool, Refusal> {
+        let client = match self.client(schedule, clients).await {
             // The run is then stored as refused.
             Err(StoreError::NotFound) => return Ok(true),
-            found => {
-                found.map(|client| client.owner.map_or(*client.id.as_bytes(), |owner| *owner.as_bytes()))?
-            }
+            found => found?,
         };
-        self.tasks.queues.quota.has_spare_room(owner).await
+        let owner = client.owner.map_or(*client.id.as_bytes(), |owner| *owner.as_bytes());
+        let room = match rooms.entry(owner) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => unknown.insert(self.tasks.queues.quota.spare_room(owner).await?),
+        };
+        let has_room = *room > 0;
+        *room = room.saturating_sub(1);
+        Ok(has_room)
     }
 
     /// Runs a schedule now, also if it is paused. Its times stay as they are.

@@ -1,3 +1,5 @@
+//! Expressions, zones and changes of the clocks.
+
 use super::*;
 
 fn at(text: &str) -> Timestamp {

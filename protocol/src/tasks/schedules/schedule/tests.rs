@@ -1,3 +1,5 @@
+//! Declaring, pausing and advancing a schedule.
+
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::json;
@@ -37,9 +39,9 @@ fn the_same_timing_keeps_its_next_time_and_after_ms_moves_it() {
     assert!(!schedule.redeclare(&declare(json!({ "every_ms": HOUR_MS }), at(5_000))));
     assert!(schedule.redeclare(&declare(json!({ "every_ms": HOUR_MS, "if_busy": "queue" }), at(5_000))));
     assert_eq!(schedule.due_at(), Some(at(HOUR_MS)));
-    for now_ms in [6_000, 7_000] {
-        schedule.redeclare(&declare(json!({ "after_ms": 2_000 }), at(now_ms)));
-        assert_eq!(schedule.due_at(), Some(at(now_ms + 2_000)));
+    for sent_ms in [6_000, 7_000] {
+        schedule.redeclare(&declare(json!({ "after_ms": 2_000 }), at(sent_ms)));
+        assert_eq!(schedule.due_at(), Some(at(sent_ms + 2_000)));
     }
 }
 
