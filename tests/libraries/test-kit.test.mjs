@@ -149,5 +149,5 @@ test("it says what is missing", async (t) => {
 });
 
 test("the same holds under pytest", async (t) => {
-  assert.equal(await pytest(t, ["tests/libraries/programs/test_kit.py"]), 9);
+  assert.equal(await pytest(t, ["tests/libraries/programs/test_kit.py"]), 11);
 });

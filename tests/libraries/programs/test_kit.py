@@ -5,6 +5,7 @@ import itertools
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
+import httpx
 import pytest
 
 from muster_agents import InvalidRequest, MusterError, Retry, TaskFailed, Worker
@@ -170,3 +171,40 @@ def test_new_code_is_checked_against_the_tasks_that_old_code_has_parked(muster):
     muster.client.submit("Job")
     assert [task["reason"] for task in muster.check(with_steps("b", "a"))] == ["new_step"]
     assert [task["verdict"] for task in muster.check(with_steps("b", "a"), added={"b": 0})] == ["ok"]
+
+
+def test_a_receive_that_asyncio_has_timed_out_takes_no_event_in_a_replay(muster):
+    async def handler(task):
+        try:
+            first = (await asyncio.wait_for(task.receive("paid"), 0.05)).body
+        except asyncio.TimeoutError:
+            first = "timed out"
+        await task.sleep(60)
+        return [first, (await task.receive("paid", timeout=1)).body, task.attempt > 1]
+
+    serve(muster, handler)
+    task = muster.client.submit("job", "")
+    muster.skip(1)
+    task.notify("paid", 7)
+    muster.skip(120)
+    assert task.result() == ["timed out", 7, True]
+
+
+def test_a_schedule_takes_milliseconds_and_runs_once_if_the_answer_is_lost(muster, monkeypatch):
+    client, request, lost = muster.client, httpx.AsyncClient.request, []
+
+    async def lose_first_run(self, method, path, **options):
+        answer = await request(self, method, path, **options)
+        if str(path).endswith("/run") and not lost:
+            lost.append(answer)
+            raise httpx.ReadError("lost")
+        return answer
+
+    serve(muster, lambda task: None)
+    timing = {"every_ms": 86_400_000, "late_ms": 5_000, "spread_ms": 1_000}
+    assert timing.items() <= client.schedule("daily", "job", "", **timing).items()
+    with pytest.raises(InvalidRequest, match="only one"):
+        client.schedule("daily", "job", "", after=1, after_ms=1_000)
+    monkeypatch.setattr(httpx.AsyncClient, "request", lose_first_run)
+    assert client.run_schedule("daily") == lost[0].json()["data"]
+    assert len(client.get_schedule("daily")["runs"]) == 1

@@ -380,9 +380,8 @@ class AsyncClient:
 
     async def run_schedule(self, name: str, *, user: str | None = None) -> Object:
         """Runs it now, also if it is paused. Returns the run: its `outcome`, and its `task_id` or a `reason`."""
-        return dict(
-            await self._api.request("POST", f"{path_of('schedules', name)}/run", external_client=user)
-        )
+        path, body = f"{path_of('schedules', name)}/run", {"idempotency_key": uuid.uuid4().hex}
+        return dict(await self._api.request("POST", path, body, external_client=user))
 
     async def delete_schedule(self, name: str, *, user: str | None = None) -> bool:
         """Returns whether there was one. The tasks that it has started go on."""

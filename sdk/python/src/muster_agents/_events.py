@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import json
+import time
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,7 +14,7 @@ from ._errors import Fatal, InvalidRequest, MusterError, TimedOut, describe
 from ._inboxes import Inbox
 from ._records import Record, is_finished, state_of
 from ._scope import Operation, Scope, Wait
-from ._steps import Step, StepRun
+from ._steps import Step, StepRun, await_same_cancellation
 from ._values import Duration, Object, milliseconds, now_ms, without_none
 from ._waits import make_time
 
@@ -42,17 +43,31 @@ def _event_of(stored: Object) -> Event:
 
 async def receive(attempt: Attempt, name: str, timeout: Duration | None, default: Any) -> Any:
     """`default` is `...` if there is none."""
-    inboxes, own = attempt.inboxes, None
+    inboxes, own, began = attempt.inboxes, None, time.monotonic()
     try:
         async with attempt.operation(Operation(f"event:{name}", "event", name)) as (own, record):
             if not is_finished(record):
-                record = await _run(attempt, own, record, timeout, has_default=default is not ...)
+                try:
+                    await await_same_cancellation(record)
+                    attempt.raise_if_ended(own)
+                    record = await _run(attempt, own, record, timeout, has_default=default is not ...)
+                except asyncio.CancelledError as cancellation:
+                    attempt.raise_if_ended(own)
+                    # If the cancellation ends the try, the next try waits anew.
+                    attempt.replay.failures.add(own, cancellation)
+                    raise
             elif "event" in record:
                 inboxes.held[own] = record["result"]
             elif record["status"] == "caught":
                 attempt.replay.note_failure(own, error := _timed_out(name))
                 raise error
         inboxes.held.pop(own, None)
+    except asyncio.CancelledError:
+        if own and not attempt.has_ended and not own.is_aborted:
+            # Without this record a replay would take a later event, and go another way.
+            state = {"cancelled_after": time.monotonic() - began}
+            attempt.replay.record(own, {"status": "withdrawn", "event": None, "state": state})
+        raise
     finally:
         if own and not attempt.has_ended:
             attempt.wake(*inboxes.withdraw(own, attempt.replay.records))

@@ -73,6 +73,11 @@ class ScheduleOptions(_Common, total=False):
     late: Duration | None
     # Delays each run by a part of this time that is fixed for the name.
     spread: Duration | None
+    # The same four in milliseconds, as the API names them.
+    every_ms: int | None
+    after_ms: int | None
+    late_ms: int | None
+    spread_ms: int | None
 
 
 _NAMES = {"task": TaskOptions.__optional_keys__, "turn": TurnOptions.__optional_keys__}

@@ -8,7 +8,7 @@ The server's manual describes a record's fields. Only the library reads its `sta
     failures, exhausted   the tries that count against a step's own retries, and whether those are used up
     thrown                the copy of a step's exception, as JSON text
     final                 how many items of a failed step's `output` a `step` part had made final
-    cancelled_after       the seconds after which a step was cancelled from outside
+    cancelled_after       the seconds after which a step or the wait for an event was cancelled from outside
     former_ids            the ids under which a question was withdrawn, which the server knows as answered
     message               the id of a steering message
     pull                  the pull of a `map` that has yielded the child

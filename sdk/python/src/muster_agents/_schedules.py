@@ -47,8 +47,10 @@ def _take_timing(given: Object) -> Object:
             raise _invalid("at is a naive datetime: give it a tzinfo, or give the schedule a time_zone")
         timing["at"] = at.isoformat()
     for name in ("every", "after", "late", "spread"):
-        if (duration := given.pop(name, None)) is not None:
-            timing[f"{name}_ms"] = milliseconds(duration)
+        duration, ms = given.pop(name, None), given.pop(f"{name}_ms", None)
+        if duration is not None and ms is not None:
+            raise _invalid(f"{name}_ms is {name} in milliseconds: give only one of them")
+        timing[f"{name}_ms"] = ms if duration is None else milliseconds(duration)
     return without_none(**timing)
 
 

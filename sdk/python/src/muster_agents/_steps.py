@@ -93,9 +93,7 @@ class StepRun:
         try:
             if status == "waiting":
                 await self._back_off(scope, state.get("until", 0), needs_new_attempt=False)
-            elif status == "withdrawn" and "cancelled_after" in state:
-                # The timeout that cancelled the step will do so again.
-                await asyncio.sleep(state["cancelled_after"] + _TIMEOUT_MARGIN_SECONDS)
+            await await_same_cancellation(record)
             while True:
                 if scope.operation.kind == "step":
                     await check_budget(self.attempt, scope)
@@ -164,6 +162,12 @@ class StepRun:
         )
         scope.tries += 1
         scope.is_recorded = False
+
+
+async def await_same_cancellation(record: Record) -> None:
+    """A timeout that has cancelled an operation in an earlier attempt will do so again."""
+    if record.get("status") == "withdrawn" and "cancelled_after" in (state := state_of(record)):
+        await asyncio.sleep(state["cancelled_after"] + _TIMEOUT_MARGIN_SECONDS)
 
 
 async def idempotency_key(attempt: Attempt) -> str:

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::api::{Api, escaped};
-use super::{Client, Submission, text};
+use super::{Client, Submission, random_key, text};
 use crate::error::Result;
 use crate::worker::waits::milliseconds;
 
@@ -175,7 +175,8 @@ impl Client {
 
     /// Runs it now, also if it is paused. Returns the run: its `outcome`, and its `task_id` or a `reason`.
     pub async fn run_schedule(&self, name: &str, user: Option<&str>) -> Result<Value> {
-        self.api.post(&path_of(name, "/run", user), &Value::Null).await
+        let body = json!({ "idempotency_key": random_key() });
+        self.api.post(&path_of(name, "/run", user), &body).await
     }
 
     /// Returns whether there was one. The tasks that it has started go on.

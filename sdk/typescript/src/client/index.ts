@@ -31,7 +31,7 @@ import { taskRequest } from "./submission.js";
 import { TaskHandle } from "./task-handle.js";
 import { resolve, type TaskType } from "./task-type.js";
 import { type UsageQuery, type UsageSum, usageSums } from "./usage.js";
-import type { Fields, TaskView } from "./values.js";
+import { type Fields, randomKey, type TaskView } from "./values.js";
 
 export * from "./errors.js";
 export type { History, HistoryMessage } from "./history.js";
@@ -174,7 +174,8 @@ export class Client {
 
   /** Runs it now, also if it is paused. */
   async runSchedule(name: string, owner: ScheduleOwner = {}): Promise<ScheduleRun> {
-    return this.#api.request("POST", `${pathOf("schedules", name)}/run${queryOf(owner)}`);
+    const path = `${pathOf("schedules", name)}/run${queryOf(owner)}`;
+    return this.#api.request("POST", path, { idempotency_key: randomKey() });
   }
 
   /** Returns whether there was one. The tasks that it has started go on. */
