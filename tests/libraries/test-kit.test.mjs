@@ -86,6 +86,15 @@ test("events are sent as they are awaited, through every crash, and a check know
   assert.deepEqual([await verdictOf("paid"), await verdictOf("sent")], ["ok", "diverges"]);
 });
 
+test("output before a receive that has timed out is written once", async (t) => {
+  const muster = await serving(t, async (task) => {
+    await task.write("Hi");
+    await assert.rejects(task.receive("paid", { timeoutMs: 10 }), /has not come in time/);
+    for (const name of "ab") await task.step(name, () => 1);
+  });
+  assert.equal((await muster.runWithCrashes("job")).text, "Hi");
+});
+
 test("schedules come in their turn, and a crash neither starts nor posts twice", async (t) => {
   const [notes, parents, children] = [[], new Set(), new Set()];
   const note = taskType("note", {});
@@ -149,5 +158,5 @@ test("it says what is missing", async (t) => {
 });
 
 test("the same holds under pytest", async (t) => {
-  assert.equal(await pytest(t, ["tests/libraries/programs/test_kit.py"]), 11);
+  assert.equal(await pytest(t, ["tests/libraries/programs/test_kit.py"]), 12);
 });

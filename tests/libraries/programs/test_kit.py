@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 import httpx
 import pytest
 
-from muster_agents import InvalidRequest, MusterError, Retry, TaskFailed, Worker
+from muster_agents import InvalidRequest, MusterError, Retry, TaskFailed, TimedOut, Worker
 from muster_agents.testing import TestServer
 
 DAY = timedelta(days=1)
@@ -175,19 +175,36 @@ def test_new_code_is_checked_against_the_tasks_that_old_code_has_parked(muster):
 
 def test_a_receive_that_asyncio_has_timed_out_takes_no_event_in_a_replay(muster):
     async def handler(task):
-        try:
-            first = (await asyncio.wait_for(task.receive("paid"), 0.05)).body
-        except asyncio.TimeoutError:
-            first = "timed out"
+        first = asyncio.create_task(asyncio.wait_for(task.receive("paid"), 0.2))
+
+        # A running step keeps the task from being parked before the timeout.
+        async def outlast():
+            await asyncio.wait([first])
+
+        await task.step("outlast", outlast)
+        with pytest.raises(asyncio.TimeoutError):
+            await first
         await task.sleep(60)
-        return [first, (await task.receive("paid", timeout=1)).body, task.attempt > 1]
+        return [(await task.receive("paid", timeout=1)).body, task.attempt > 1]
 
     serve(muster, handler)
     task = muster.client.submit("job", "")
     muster.skip(1)
     task.notify("paid", 7)
     muster.skip(120)
-    assert task.result() == ["timed out", 7, True]
+    assert task.result() == [7, True]
+
+
+def test_output_before_a_receive_that_has_timed_out_is_written_once(muster):
+    async def handler(task):
+        await task.write("Hi")
+        with pytest.raises(TimedOut):
+            await task.receive("paid", timeout=0.01)
+        await task.step("a", lambda: 1)
+        await task.step("b", lambda: 1)
+
+    serve(muster, handler)
+    assert muster.run_with_crashes("job").text == "Hi"
 
 
 def test_a_schedule_takes_milliseconds_and_runs_once_if_the_answer_is_lost(muster, monkeypatch):

@@ -312,6 +312,9 @@ class Replay:
             # Not joined, so that a replay can write what is not final.
             output = [*scope.final, *scope.unfinished] if "output" in record else None
             marks = None if scope.unfinished else self.records.marks_of()
+            if scope.operation.kind == "event":
+                # The beginning of the wait has made output final, which only these marks tell a replay.
+                marks = record.get("marks", marks)
             state = {**state_of(record), "final": len(scope.final)}
             self.records.put(scope.key, {"output": output, "marks": marks, "state": state})
             if scope.unfinished:

@@ -303,8 +303,10 @@ export class Replay {
       const { output } = this.finish(scope, { ...changes, status: "caught" });
       // Not joined, so that a replay can write what is not final.
       const parts = output && [...scope.final, ...unfinished];
-      const { state } = this.records.get(scope.key) ?? {};
-      const marks = unfinished.length > 0 ? undefined : this.records.marksOf([]);
+      const { state, marks: earlier } = this.records.get(scope.key) ?? {};
+      // The beginning of the wait for an event has made output final, which only its marks tell a replay.
+      const kept = scope.operation.kind === "event" ? earlier : undefined;
+      const marks = kept ?? (unfinished.length > 0 ? undefined : this.records.marksOf([]));
       this.records.put(scope.key, { output: parts, marks, state: { ...state, final } });
       if (unfinished.length > 0) this.#unfinishedRecords.add(scope.key);
     }

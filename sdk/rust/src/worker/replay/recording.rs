@@ -97,8 +97,12 @@ impl Replay {
             // Not joined, so that a replay can write what is not final.
             record.output = [&scope.final_parts[..], &scope.unfinished].concat();
         }
-        (record.state.final_parts, record.marks) = (scope.final_parts.len(), None);
-        if scope.unfinished.is_empty() {
+        record.state.final_parts = scope.final_parts.len();
+        // The beginning of the wait for an event has made output final, which only its marks tell a replay.
+        let kept = record.marks.take().filter(|_| scope.identity.kind == Kind::Event);
+        if kept.is_some() {
+            record.marks = kept;
+        } else if scope.unfinished.is_empty() {
             self.records.set_marks(key, &[]);
         } else {
             self.unfinished_records.insert(key.to_owned());
