@@ -2,7 +2,18 @@
 
 import { execFile } from "node:child_process";
 import { randomBytes } from "node:crypto";
-import { chownSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import {
+  chownSync,
+  existsSync,
+  mkdirSync,
+  readdirSync,
+  readFileSync,
+  readlinkSync,
+  renameSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
 import net from "node:net";
 import os from "node:os";
 import path from "node:path";
@@ -35,7 +46,7 @@ const missing = (program, packages) =>
   new Error(`${program} is not installed (Debian: apt-get install --no-install-recommends ${packages})`);
 
 /** Where Debian and others keep PostgreSQL's programs. */
-function postgresPlaces() {
+export function postgresPlaces() {
   const base = "/usr/lib/postgresql";
   try {
     return readdirSync(base)
@@ -49,6 +60,36 @@ function postgresPlaces() {
 /** PostgreSQL refuses to be root's. */
 const POSTGRES_USER = "postgres";
 
+/** A folder that run.mjs keeps for one run. `initdb` takes a second of CPU, so later servers copy the first one's data. */
+const TEMPLATE = process.env.TEST_POSTGRES_TEMPLATE;
+
+/** The password of all servers that share the template. Of several processes that draw one at once, the first wins. */
+function templatePassword() {
+  mkdirSync(TEMPLATE, { recursive: true });
+  const link = path.join(TEMPLATE, "password");
+  try {
+    // Unlike a file, a link appears together with its content.
+    symlinkSync(secret(), link);
+  } catch (error) {
+    if (error.code !== "EEXIST") throw error;
+  }
+  return readlinkSync(link);
+}
+
+/** Keeps owners and modes, which the server checks. */
+const copyFolder = (from, to) => run("cp", ["-a", from, to]);
+
+/** The template's data appears whole, by a rename, and the first stays. */
+async function keepAsTemplate(data) {
+  const staged = path.join(TEMPLATE, secret());
+  await copyFolder(data, staged);
+  try {
+    renameSync(staged, path.join(TEMPLATE, "data"));
+  } catch (error) {
+    if (!["ENOTEMPTY", "EEXIST"].includes(error.code)) throw error;
+  }
+}
+
 export class Postgres {
   static async start({ host, network, folder }) {
     const postgres = new Postgres();
@@ -56,7 +97,7 @@ export class Postgres {
     if (!initdb || !server || !psql) throw missing("PostgreSQL", "postgresql");
     Object.assign(postgres, { host, server, psql, log: path.join(folder, "postgres.log"), address: host.address });
     postgres.port = await network.port(5432);
-    postgres.password = secret();
+    postgres.password = TEMPLATE ? templatePassword() : secret();
     postgres.user = process.getuid() === 0 ? POSTGRES_USER : null;
     postgres.place = path.join(os.tmpdir(), `${ownName("postgres")}-${secret().slice(0, 8)}`);
     postgres.data = path.join(postgres.place, "data");
@@ -67,32 +108,31 @@ export class Postgres {
       const { stdout } = await run("id", ["-u", POSTGRES_USER]);
       for (const file of [postgres.place, passwordFile]) chownSync(file, Number(stdout), Number(stdout));
     }
-    const make = new Child({
-      name: "initdb",
-      command: initdb,
-      user: postgres.user,
-      cwd: postgres.place,
-      log: postgres.log,
-      args: [
-        "-D",
-        postgres.data,
-        "-U",
-        "muster",
-        "-E",
-        "UTF8",
-        "--locale=C",
-        "--no-sync",
-        "-A",
-        "scram-sha-256",
-        `--pwfile=${passwordFile}`,
-      ],
-    });
-    const { code } = await make.exited;
-    if (code !== 0) throw new Error(`initdb failed; see ${postgres.log}`);
+    await postgres.#makeData(initdb, passwordFile);
     const rules = ["local all all reject", "host all,replication all all scram-sha-256"];
     writeFileSync(path.join(postgres.data, "pg_hba.conf"), `${rules.join("\n")}\n`);
     await postgres.launch();
     return postgres;
+  }
+
+  async #makeData(initdb, passwordFile) {
+    const kept = TEMPLATE && path.join(TEMPLATE, "data");
+    if (kept && existsSync(kept)) {
+      await copyFolder(kept, this.data);
+      return;
+    }
+    const options = ["-U", "muster", "-E", "UTF8", "--locale=C", "--no-sync", "-A", "scram-sha-256"];
+    const make = new Child({
+      name: "initdb",
+      command: initdb,
+      user: this.user,
+      cwd: this.place,
+      log: this.log,
+      args: ["-D", this.data, ...options, `--pwfile=${passwordFile}`],
+    });
+    const { code } = await make.exited;
+    if (code !== 0) throw new Error(`initdb failed; see ${this.log}`);
+    if (TEMPLATE) await keepAsTemplate(this.data);
   }
 
   get url() {

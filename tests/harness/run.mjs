@@ -11,6 +11,7 @@ import os from "node:os";
 import path from "node:path";
 import { text } from "node:stream/consumers";
 import { parseArgs } from "node:util";
+import { postgresPlaces } from "../chaos/services.mjs";
 import { binary } from "./server.mjs";
 import { sized } from "./size.mjs";
 
@@ -26,11 +27,13 @@ const ON_POSTGRES = /^(postgres|pooled):/;
 const NODE_22 = path.join(path.dirname(binary()), "../node-22/bin/node");
 /** Node cannot read the CPU time of a child, and a shell can. */
 const TIMED = '"$@" 2>&1; status=$?; times >&2; exit $status';
+/** The files that may install from a registry. */
+const INSTALLS = /package|^tests\/(deploy|manual)\//;
 /** What is expected of a file that times.txt does not list. */
 const SHORT_FILE = { seconds: 5, cpu: 3 };
 
-const outcomesFolder = mkdtempSync(path.join(os.tmpdir(), "muster-outcomes-"));
-const outcomesFile = (name) => path.join(outcomesFolder, encodeURIComponent(name));
+const runFolder = mkdtempSync(path.join(os.tmpdir(), "muster-run-"));
+const outcomesFile = (name) => path.join(runFolder, encodeURIComponent(name));
 
 const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
 
@@ -56,6 +59,19 @@ function commandOf(name) {
   if (name.startsWith("pooled:")) command.unshift(process.execPath, path.join(import.meta.dirname, "pooled.mjs"));
   if (ON_POSTGRES.test(name)) command.unshift(path.join(path.dirname(binary()), "muster-test-postgres"));
   return command;
+}
+
+function environmentOf(name, range) {
+  const env = {
+    ...process.env,
+    // Debian's psql and pg_dump on the PATH are wrappers in Perl, which cost five times what a query does.
+    PATH: [...postgresPlaces(), process.env.PATH].join(path.delimiter),
+    TEST_PORT_RANGE: `${range}/${FILES_AT_ONCE_MAX}`,
+    TEST_POSTGRES_TEMPLATE: path.join(runFolder, "postgres-template"),
+  };
+  // Reading these certificates triples the start of every Node.js process.
+  if (!INSTALLS.test(name)) delete env.NODE_EXTRA_CA_CERTS;
+  return env;
 }
 
 /** What became of each test of a file: `{ title, verdict, reason }`. */
@@ -91,10 +107,9 @@ const running = new Map();
 function start({ name, seconds, cpu }) {
   let range = 0;
   while (running.has(range)) range++;
-  const env = { ...process.env, TEST_PORT_RANGE: `${range}/${FILES_AT_ONCE_MAX}` };
   // Linux can share the cores by session, and then a file with many threads does not starve one with few.
   const child = spawn("bash", ["-c", TIMED, "bash", ...commandOf(name)], {
-    env,
+    env: environmentOf(name, range),
     detached: true,
     stdio: ["ignore", "pipe", "pipe"],
   });
@@ -146,7 +161,7 @@ process.on("exit", () => {
       // The file has just ended.
     }
   }
-  rmSync(outcomesFolder, { recursive: true, force: true });
+  rmSync(runFolder, { recursive: true, force: true });
 });
 
 if (positionals.length === 0) throw new Error("no files of tests were named");

@@ -10,6 +10,14 @@ import { storedCopies } from "./packed.mjs";
 const run = async (command, args) =>
   (await promisify(execFile)(command, args, { maxBuffer: 1 << 28, encoding: "latin1" })).stdout;
 
+let interpreter;
+
+/** `python3` may be the shim of a version manager, which costs several times what these scripts do. */
+async function runPython(script, ...args) {
+  interpreter ??= promisify(execFile)("python3", ["-c", "import sys; print(sys.executable)"]);
+  return run((await interpreter).stdout.trim(), ["-S", "-c", script, ...args]);
+}
+
 /** A value that spans pages is in pieces in the file. */
 const PRINT_VALUES = `
 import sqlite3, sys, zlib
@@ -46,10 +54,7 @@ export async function dump(server) {
   try {
     const { code, stderr } = await muster(["backup", folder.file("backup"), "--data-dir", server.dataDir]);
     if (code !== 0) throw new Error(stderr);
-    return (
-      (await run("python3", ["-c", PRINT_VALUES, folder.file("backup")])) +
-      (await readFile(folder.file("backup"), "latin1"))
-    );
+    return (await runPython(PRINT_VALUES, folder.file("backup"))) + (await readFile(folder.file("backup"), "latin1"));
   } finally {
     await folder.remove();
   }
@@ -58,7 +63,7 @@ export async function dump(server) {
 export async function query(server, sql) {
   const rows = urlOf(server)
     ? run("psql", ["--no-psqlrc", "-Atc", sql, urlOf(server)])
-    : run("python3", ["-c", PRINT_ROWS, fileOf(server), sql]);
+    : runPython(PRINT_ROWS, fileOf(server), sql);
   return (await rows).trim();
 }
 
