@@ -47,7 +47,7 @@ export async function until(what, check, ms = PATIENCE_MS, pauseMaxMs = 100) {
     const waited = Date.now() - begun;
     if (waited > ms) throw new Error(`timed out after ${ms} ms: ${what}`);
     // A hundred requests a second would take half a core from what is waited for.
-    await sleep(checking instanceof Promise ? Math.min(10 + waited / 20, pauseMaxMs) : 10);
+    await sleep(checking instanceof Promise ? Math.min(10 + waited / 5, pauseMaxMs) : 10);
   }
 }
 
