@@ -23,7 +23,11 @@ const run = promisify(execFile);
 describe("a managed PostgreSQL", () => {
   const [folder, network] = [runFolder("providers"), new Loopback()];
   let [postgres, databases] = [null, 0];
-  before(async () => (postgres = await Postgres.start({ host: await network.host("postgres"), network, folder })));
+  before(async () => {
+    postgres = await Postgres.start({ host: await network.host("postgres"), network, folder });
+    // Otherwise each restart first flushes every file of a dozen databases, for 20 s on a busy disk.
+    await postgres.query("ALTER SYSTEM SET fsync = off");
+  });
   after(() => postgres.close().then(() => forget(folder)));
 
   /** A database with an owner who is no superuser. */
