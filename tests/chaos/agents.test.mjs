@@ -14,7 +14,7 @@ import { random } from "./scenario.mjs";
 const IS_WHOLE = process.env.TEST_AGENTS_MS !== undefined;
 const DURATION_MS = Number(process.env.TEST_AGENTS_MS ?? 12_000);
 const SEED = Number(process.env.TEST_AGENTS_SEED ?? 1);
-const CLIENTS = IS_WHOLE ? 200 : 40;
+const CLIENTS = IS_WHOLE ? 200 : 20;
 const ROOMS = CLIENTS / 10;
 
 const PROJECT = path.join(import.meta.dirname, "../projects/room");

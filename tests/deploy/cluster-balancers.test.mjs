@@ -112,7 +112,8 @@ for (const [name, start] of Object.entries(BALANCERS)) {
     }
 
     test("chunks by REST at any node, read at all nodes by sockets, fetch and curl: one seq, one order, one answer for each", async () => {
-      for (const owner of world.nodes) {
+      // Whichever node owns the stream, requests and readers are at all three.
+      for (const owner of sized([world.one], world.nodes)) {
         const { user, client, provider, task } = await castFor(owner);
         const readers = [];
         for (const n of range(1, 6)) {

@@ -124,14 +124,17 @@ describe("cut links, slow hosts and slow clients", () => {
     await world.host(FILE, { env: { MUSTER_URL: proxy.url } });
     const room = await world.ready("room", "one");
     const { start } = await room.call("about");
-    const stream = streamed(room, [10_000, 10, 30]);
+    // The stream lasts equally long at both sizes.
+    const [perRound, burst] = sized([100, 6], [500, 30]);
+    const total = 20 * perRound;
+    const stream = streamed(room, [total, 10, burst]);
     for (const round of range(20)) {
-      for (const n of range(500)) room.send(String(round * 500 + n));
-      await until("the link carries this round", () => messages(room).length > round * 500);
+      for (const n of range(perRound)) room.send(String(round * perRound + n));
+      await until("the link carries this round", () => messages(room).length > round * perRound);
       proxy.cut();
     }
-    await until("all has come", () => stream.ended && messages(room).length >= 10_000);
-    assert.deepEqual([stream.chunks, messages(room).map(Number)], [range(10_000), range(10_000)]);
+    await until("all has come", () => stream.ended && messages(room).length >= total);
+    assert.deepEqual([stream.chunks, messages(room).map(Number)], [range(total), range(total)]);
     assert.deepEqual([(await room.call("about")).start, room.closes], [start, []]);
   });
 

@@ -1,4 +1,4 @@
-// The task of a hosted agent has the members of a worker's.
+// The task of a hosted agent has the members of a worker's. Some cases have two sizes (harness/size.mjs).
 
 import { EVENT_CASES } from "./lib/event-cases.mjs";
 import { HANDLER_CASES } from "./lib/handler-cases.mjs";

@@ -1,4 +1,4 @@
-// The table of cases in lib/, against the Python library.
+// The table of cases in lib/, against the Python library. Some have two sizes (harness/size.mjs).
 
 import { runTable } from "./lib/table.mjs";
 

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { promised } from "../../harness/exact-times.mjs";
 import { until } from "../../harness/server.mjs";
+import { sized } from "../../harness/size.mjs";
 import { answer, collect, failureOf, partsOf, questionOf, textOf } from "./project.mjs";
 
 const APPROVE = ["approve", "Refund 40 EUR?", "refund"];
@@ -75,9 +76,9 @@ export const HANDLER_CASES = {
     assert.equal(await (await project.submit([["ask", "Size?", "M", 100]])).result(), "M");
   },
 
-  async "50 approvals wait on one slot, a 51st task is served, and another worker finishes all"(project) {
+  async "many approvals wait on one slot, a further task is served, and another worker finishes all"(project) {
     const first = await project.worker({ slots: 1 });
-    const tasks = await Promise.all(Array.from({ length: 50 }, () => project.submit([APPROVE, PAY])));
+    const tasks = await Promise.all(Array.from({ length: sized(12, 50) }, () => project.submit([APPROVE, PAY])));
     for (const task of tasks) await project.parked(task);
     assert.equal(
       await (await project.submit([["value", 51]])).result({ signal: AbortSignal.timeout(promised(1_000)) }),

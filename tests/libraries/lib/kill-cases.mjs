@@ -76,13 +76,13 @@ export const KILL_CASES = {
     let worker = await project.worker({ slots: 30 });
     const seen = await compareWithUndisturbed(
       project,
-      Array.from({ length: 16 }, (_, n) => first + n),
+      Array.from({ length: sized(8, 16) }, (_, n) => first + n),
       async (noteRecorded, kills) => {
         await afterSteps(worker, 3 + below(20));
         await worker.kill();
         await noteRecorded();
         worker = await project.worker({ slots: [4, 30][kills % 2] });
-        return kills < 8;
+        return kills < sized(5, 8);
       },
     );
     project.t.diagnostic(JSON.stringify(seen));

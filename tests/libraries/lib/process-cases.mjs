@@ -8,6 +8,7 @@ import { pipeline } from "node:stream";
 import tls from "node:tls";
 import { Client } from "muster-agents/client";
 import { freePort, until } from "../../harness/server.mjs";
+import { sized } from "../../harness/size.mjs";
 import { failureOf, partsOf, textOf } from "./project.mjs";
 
 export const PROCESS_CASES = {
@@ -89,7 +90,7 @@ export const PROCESS_CASES = {
     ]);
     await project.noted(long, "began");
     const tasks = await Promise.all(
-      Array.from({ length: 100 }, () =>
+      Array.from({ length: sized(30, 100) }, () =>
         project.submit([
           ["note", "began"],
           ["write", "a"],
