@@ -22,6 +22,8 @@ const COLUMNS = {
   Pushes: ["owner", "party", "other", "connect", ...WITH_CONNECT],
   Tools: [...KINDS, ...WITH_CONNECT, "end user"],
 };
+/** Where these are refused, it is for their credential and changes nothing, so they can ask about the same thing. */
+const SHARING = ["revoked", "expired", ...SCOPES, "none", "end user", "other end user"];
 /** How many rows are asked about at once. */
 const AT_ONCE = 8;
 
@@ -147,9 +149,15 @@ describe("who is let in", () => {
     );
     const wrong = [];
     await each(all, async (row) => {
+      let shared;
+      const subjectFor = (kind, expected) => {
+        if (kind === "suspended") return prepared.get(row.name);
+        if (!SHARING.includes(kind) || ["yes", "named"].includes(expected)) return make(row.name, cast);
+        return (shared ??= make(row.name, cast));
+      };
       for (const [kind, expected] of Object.entries(row.expected)) {
         const there = kind === "suspended" ? suspended : cast;
-        const subject = kind === "suspended" ? prepared.get(row.name) : await make(row.name, there);
+        const subject = await subjectFor(kind, expected);
         const complain = (what) => wrong.push(`${row.name}, ${kind}: ${what}`);
         const answer = await ask({ row, kind, subject, there, complain, ...asking(there, row.whose, kind) });
         if (answer !== expected) complain(`${answer}, not ${expected}`);
