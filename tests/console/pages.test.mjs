@@ -6,7 +6,7 @@ import assert from "node:assert/strict";
 import { readdirSync } from "node:fs";
 import path from "node:path";
 import { after, before, describe, test } from "node:test";
-import axe from "axe-core";
+import axe from "axe-core/axe.min.js";
 import { HASTY, LISTS, list, populate } from "../harness/admin.mjs";
 import { launchBrowser } from "../harness/browser.mjs";
 import { onCluster } from "../harness/cluster.mjs";
