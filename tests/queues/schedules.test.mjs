@@ -236,7 +236,7 @@ describe("schedules", () => {
       fleet.ask(
         by,
         `PUT /${child.id}/schedules/${name}`,
-        schedules.body({ cron: "@yearly", task: { input: 1 }, ...more }),
+        schedules.body({ cron: "@yearly", task: { input: { text: "remind" } }, ...more }),
       );
     assert.equal((await declare("reminder")).data.conversation, "chat");
     assert.equal((await declare("plain", { conversation: null })).data.conversation, null);

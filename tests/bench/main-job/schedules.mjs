@@ -8,9 +8,9 @@ import { chat, firstToken, quantile, request, together } from "./scenarios.mjs";
 import { System } from "./systems.mjs";
 
 const COUNT = Number(process.env.BENCH_SCHEDULES ?? 100_000);
-const IDLE_MS = 30_000;
-/** The store's upkeep after so many new rows is no cost of idling. */
-const SETTLE_MS = 15_000;
+const IDLE_MS = 60_000;
+/** PostgreSQL vacuums new rows within a minute, and the node counts their bytes. Neither is a cost of idling. */
+const SETTLE_MS = 90_000;
 const SWEEP_MS_MAX = 900_000;
 const HOUR_MS = 3_600_000;
 

@@ -44,16 +44,17 @@ impl Schedules {
     ///
     /// Each batch passes over the rest of its last client's schedules for that time, so clients take turns.
     pub async fn sweep(&self) -> Result<(), Refusal> {
+        let mut cursor = self.cursor.lock().await;
         let environment = &self.tasks.context.environment;
         let end_ms = environment.monotonic_ms() + SWEEP_MS_MAX;
         let mut pacer = Pacer::new(environment);
         // A round that the last sweep has begun has not seen all that is due.
-        let mut may_be_more = self.cursor.lock().is_some();
+        let mut may_be_more = cursor.is_some();
         while environment.monotonic_ms() < end_ms {
-            let after = self.cursor.lock().take();
+            let after = cursor.take();
             let due = self.store().due_schedules(environment.now(), after, FIRED_AT_ONCE).await?;
-            let next = due.last().map(|(cursor, _)| *cursor).filter(|_| due.len() == FIRED_AT_ONCE);
-            *self.cursor.lock() = next;
+            let next = due.last().map(|(place, _)| *place).filter(|_| due.len() == FIRED_AT_ONCE);
+            *cursor = next;
             let schedules = due.into_iter().map(|(_, stored)| stored).collect();
             let has_fired = pacer.run(Box::pin(self.fire_due(schedules))).await?;
             may_be_more |= has_fired && next.is_some();

@@ -17,7 +17,7 @@ use muster_protocol::tasks::queues::terms::QueueRecord;
 use muster_protocol::tasks::schedules::request::{ScheduleRequest, in_task};
 use muster_protocol::tasks::schedules::schedule::Schedule;
 use muster_protocol::tasks::tags::Tags;
-use parking_lot::Mutex;
+use tokio::sync::Mutex;
 
 use super::Tasks;
 use crate::ports::store::schedules::{Declaration, DueCursor, ScheduleSelection};
@@ -26,7 +26,7 @@ use crate::ports::store::{Page, PageRequest, Store, StoreError, StoreResult};
 
 pub struct Schedules {
     tasks: Arc<Tasks>,
-    /// Where the last sweep has stopped.
+    /// Where the last sweep has stopped. A sweep holds it, since two at once would each take all spare room.
     cursor: Mutex<Option<DueCursor>>,
 }
 
