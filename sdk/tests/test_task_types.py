@@ -267,4 +267,6 @@ class Handlers(unittest.TestCase):
         self.assertEqual(
             {*TaskOptions.__annotations__, "input"}, {*schemas["TaskRequest"]["properties"], "options"}
         )
-        self.assertEqual({*TurnOptions.__annotations__, "message"}, {*schemas["TurnRequest"]["properties"]})
+        self.assertEqual(
+            {*TurnOptions.__annotations__, "message", "instruction"}, {*schemas["TurnRequest"]["properties"]}
+        )

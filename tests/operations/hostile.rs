@@ -9,7 +9,7 @@ use http::Method;
 use muster_protocol::limits::{Limits, OUTBOUND_RESERVE_BYTES};
 use muster_tests::raw::{CONTINUATION, PING, Raw, TEXT, frame, text};
 use muster_tests::siege::{
-    KIB, MIB, NODE_BYTES, SOCKET_BYTES, Siege, metric, resident, until, while_beating,
+    KIB, MIB, NODE_BYTES, SOCKET_BYTES, Siege, allocated, metric, until, while_beating,
 };
 use muster_tests::sized;
 use serde_json::json;
@@ -455,13 +455,13 @@ async fn all_clients_rejoin_after_a_restart_within_bounded_memory() {
         open
     };
     let before = join_all(&siege);
-    let held = resident(siege.node.pid());
+    let held = allocated(siege.node.pid());
     siege.node.kill();
     drop(before);
     siege.node.launch().await;
-    let fresh = resident(siege.node.pid());
+    let fresh = allocated(siege.node.pid());
     let back = while_beating(&siege.node, &innocent.key, || join_all(&siege));
-    let grown = resident(siege.node.pid()).saturating_sub(fresh);
+    let grown = allocated(siege.node.pid()).saturating_sub(fresh);
     let bound = CLIENTS * SOCKET_BYTES + NODE_BYTES;
     println!(
         "reconnect storm after a restart: {CLIENTS} back; grew by {} KiB of {} allowed; {} KiB in all, {} KiB before the kill",

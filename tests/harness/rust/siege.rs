@@ -40,6 +40,12 @@ pub fn resident(pid: u32) -> u64 {
     memory(pid, "VmRSS")
 }
 
+/// Resident bytes without the program's code, which is paged in whenever a path runs for the first time.
+#[must_use]
+pub fn allocated(pid: u32) -> u64 {
+    memory(pid, "RssAnon")
+}
+
 /// The most resident bytes a process ever had.
 #[must_use]
 pub fn peak(pid: u32) -> u64 {
@@ -85,7 +91,8 @@ const BEATS_AFTER: usize = 40;
 /// How long nine of ten of those heartbeats may take.
 const INNOCENT_P90: Duration = Duration::from_secs(2);
 
-/// Descriptors that may be there after a siege which were not before.
+/// Descriptors that may be there after a siege which were not before. There may be any number fewer, since the test's own
+/// clients close their idle connections after some seconds.
 const DESCRIPTORS_KEPT: i64 = 4;
 
 /// Looks at something again and again, in a thread of its own.
@@ -149,8 +156,9 @@ impl Siege {
     /// Starts a node with an attacker and an innocent agent.
     pub async fn lay(name: &'static str, settings: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        // The allocator gives back at once what was freed, so resident memory does not depend on how fast a test runs.
-        let wrapper = ["env", "_RJEM_MALLOC_CONF=dirty_decay_ms:0"];
+        // The allocator gives back at once what was freed, and keeps none of it for a thread. So resident memory depends
+        // neither on how fast a test runs, nor on which threads have had its work.
+        let wrapper = ["env", "_RJEM_MALLOC_CONF=dirty_decay_ms:0,tcache:false"];
         let settings = [&LONG_TIMEOUTS[..], settings].concat();
         let node = Node::start_under(&wrapper, &folder.path().join("data"), &settings).await;
         let (agent, innocent) = (node.agent("attacker").await, node.agent("innocent").await);
@@ -189,14 +197,14 @@ impl Siege {
     pub async fn attack<T>(&self, bound: u64, mut attack: impl FnMut(&Self) -> T) {
         let pid = self.node.pid();
         until(&self.node, "muster_sockets", 0).await;
-        let (idle, open) = (resident(pid), descriptors(pid));
+        let (idle, open) = (allocated(pid), descriptors(pid));
         let mut grown: Vec<u64> = Vec::new();
         for _ in 0..2 {
             let peak = Arc::new(AtomicU64::new(0));
             let highest = peak.clone();
             let watching = Sampler::start(move |stop| {
                 while !stop.load(Ordering::Relaxed) {
-                    highest.fetch_max(resident(pid), Ordering::Relaxed);
+                    highest.fetch_max(allocated(pid), Ordering::Relaxed);
                     std::thread::sleep(Duration::from_millis(5));
                 }
             });
@@ -217,7 +225,7 @@ impl Siege {
             kept / KIB,
         );
         assert!(grown.iter().all(|grown| *grown <= bound), "{}: grew by {grown:?}, bound {bound}", self.name);
-        assert!(open.abs() <= DESCRIPTORS_KEPT, "{open} more descriptors than before");
+        assert!(open <= DESCRIPTORS_KEPT, "{open} more descriptors than before");
         assert!(!self.node.log().contains("\"panic\""), "{}", self.node.log());
     }
 
@@ -249,7 +257,7 @@ impl Siege {
         let end = Instant::now() + PATIENCE;
         loop {
             let more = i64::try_from(descriptors(pid)).unwrap() - i64::try_from(before).unwrap();
-            if more.abs() <= DESCRIPTORS_KEPT || Instant::now() > end {
+            if more <= DESCRIPTORS_KEPT || Instant::now() > end {
                 return more;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -260,7 +268,7 @@ impl Siege {
     async fn after(&self, pid: u32, idle: u64, grown: u64) -> u64 {
         let end = Instant::now() + RETURN_TIME;
         loop {
-            let kept = resident(pid).saturating_sub(idle);
+            let kept = allocated(pid).saturating_sub(idle);
             if kept <= KEPT_BYTES.max(grown / 2) {
                 return kept;
             }
