@@ -4,13 +4,11 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { nowMs } from "./model.mjs";
-import { chat, firstToken, quantile, request, together } from "./scenarios.mjs";
+import { chat, firstToken, medians, quantile, request, together } from "./scenarios.mjs";
 import { System } from "./systems.mjs";
 
 const COUNT = Number(process.env.BENCH_SCHEDULES ?? 100_000);
-const IDLE_MS = 60_000;
-/** PostgreSQL vacuums new rows within a minute, and the node counts their bytes. Neither is a cost of idling. */
-const SETTLE_MS = 90_000;
+const [IDLE_MS, IDLE_ROUNDS] = [30_000, 7];
 const SWEEP_MS_MAX = 900_000;
 const HOUR_MS = 3_600_000;
 
@@ -25,12 +23,15 @@ function declare(system, due) {
   });
 }
 
+/** Rounds, since the node counts the new rows' bytes once more, and PostgreSQL vacuums them. Neither is a cost of idling. */
 async function idle(empty, full) {
-  await sleep(SETTLE_MS);
-  const before = [empty.cpuMs(), full.cpuMs()];
-  await sleep(IDLE_MS);
-  const [none, many] = [empty.cpuMs() - before[0], full.cpuMs() - before[1]];
-  return { "idle CPU ms, none": none, [`with ${COUNT}`]: many, ratio: Number((many / none).toFixed(2)) };
+  const rounds = [];
+  while (rounds.length < IDLE_ROUNDS) {
+    const before = [empty.cpuMs(), full.cpuMs()];
+    await sleep(IDLE_MS);
+    rounds.push({ "idle CPU ms, none": empty.cpuMs() - before[0], [`with ${COUNT}`]: full.cpuMs() - before[1] });
+  }
+  return { ...rounds, median: medians(rounds, 0) };
 }
 
 async function whileDue(system, due) {
