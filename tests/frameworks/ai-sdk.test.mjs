@@ -241,6 +241,59 @@ test("the state has references to files, and the model gets those within the bud
   assert.ok(states[2].includes(note) && states[2].length < 2_000);
 });
 
+test("a summary rolls on unseen, is counted, keeps system messages, and is written once through a replay", async () => {
+  const textsOf = ({ prompt }) =>
+    prompt.map(({ content }) => content.map?.(({ text, type }) => text ?? type).join("") ?? content);
+  const summaries = ["first", "", "second"];
+  const world = comparison.open({
+    script(request) {
+      if (request.text === "Sum up.") return say(summaries.shift());
+      return request.text.endsWith("\nc") ? calling("pay")(request) : say("ok");
+    },
+    turn: () =>
+      world.run(agentWith(world, { pay: acting(world, "pay", { needsApproval: true }) }), {
+        summary: { afterTurns: 2, keepTurns: 1, prompt: "Sum up." },
+      }),
+  });
+  const context = [{ role: "system", parts: [{ type: "text", text: "Given." }] }];
+  const outcomes = [];
+  for (const text of "abcdef") {
+    const options = { conversation: world.name, answers: () => true, ...(text === "a" && { context }) };
+    outcomes.push(await comparison.server.run("agent", text, options));
+  }
+  const noted = (summary, text) => `[A summary of the conversation before this message: ${summary}]\n\n${text}`;
+  const asked = world.requests.map(textsOf);
+  const older = ["Given.", noted("first", "c"), "tool-call", "tool-result", outcomes[2].text, "d", "ok"];
+  assert.deepEqual(asked.slice(2), [
+    ["Given.", "a", "ok", "b", "ok", "Sum up."],
+    older.slice(0, 2),
+    older.slice(0, 4),
+    older.slice(0, 6),
+    // An empty summary replaces nothing.
+    [...older, "Sum up."],
+    [...older, "e"],
+    [...older, "e", "ok", "Sum up."],
+    ["Given.", noted("second", "f")],
+  ]);
+  assert.deepEqual([outcomes[5].text, (await outcomes[5].task.usage()).own.requests], ["ok", "2"]);
+});
+
+test("a summary can have a model of its own, and is refused without a memory or with wrong numbers", async () => {
+  const own = await oneTurn({
+    turns: ["one", "two"],
+    turn: (world) => world.run(plainly(world), { summary: { afterTurns: 1, model: world.modelNamed("small") } }),
+  });
+  assert.deepEqual(
+    own.requests.map(({ modelId }) => modelId),
+    ["scripted", "small", "scripted"],
+  );
+  for (const [options, message] of [
+    [{ summary: true, memory: null }, /needs a memory/],
+    [{ summary: { keepTurns: 13 } }, /keepTurns <= afterTurns/],
+  ])
+    assert.match((await oneTurn({ turn: (world) => world.run(plainly(world), options) })).failure.message, message);
+});
+
 test("a message that was refused is not joined with the next", async () => {
   const world = await comparison.onMuster({
     turns: ["secret", "two", "three"],

@@ -4,6 +4,7 @@
 
 import * as ai from "ai";
 import type { Json } from "../client/values.js";
+import { warn } from "../worker/attempt.js";
 import { Fatal } from "../worker/errors.js";
 import type { WorkerTask } from "../worker/task.js";
 import { finalIfOfSdk } from "./errors.js";
@@ -11,8 +12,10 @@ import { readMessages } from "./memory.js";
 import { answersTo } from "./questions.js";
 import { type Approver, currentRun, Run } from "./run.js";
 import { type Result, type Settings, starterOf } from "./settings.js";
+import { checkedSummary, summarise, type Summary, type SummaryOptions } from "./summary.js";
 import type { Cost } from "./usage.js";
 
+export type { SummaryOptions };
 export type { ModelUsage } from "./usage.js";
 
 /** The AI SDK's `runtimeContext`. */
@@ -34,6 +37,8 @@ export interface RunOptions {
   memory?: string | null;
   /** Shows nothing but its questions. That is the default within another agent, as in a tool. */
   quiet?: boolean;
+  /** Replaces the older turns of a long conversation with a rolling summary, in the prompt and in the memory. */
+  summary?: boolean | SummaryOptions;
 }
 
 /** What the model gets instead of the conversation. */
@@ -76,7 +81,7 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
   if (!("isStepCount" in ai)) throw new Fatal("muster-agents/ai-sdk needs version 7 of the package 'ai'");
   const isAgent = "stream" in agent;
   const given = (isAgent ? options : { ...agent, ...options }) as Settings & RunOptions;
-  const { approver, cost, quiet, memory, prompt, messages, ...settings } = given;
+  const { approver, cost, quiet, memory, summary, prompt, messages, ...settings } = given;
   const { id, instructions } = isAgent ? ((agent as ai.ToolLoopAgent).settings ?? {}) : { id: undefined, ...settings };
   const input = prompt ?? messages;
   const own = new Run(task, approver, quiet, cost);
@@ -84,8 +89,14 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
 
   const byDefault = input === undefined ? `ai-sdk${id ? `:${id}` : ""}` : null;
   const name = own.isInStep || memory === null ? null : (memory ?? byDefault);
+  const shortening = summary ? checkedSummary(summary, name !== null) : undefined;
   const identity = [id, instructions ?? settings.system, input, settings.options];
   const [, { said, keep }] = await Promise.all([own.begin(identity), readMessages(task, name, input)]);
+
+  if (shortening) {
+    const ofAgent = { ...(isAgent && (agent as { settings?: Settings }).settings), ...settings };
+    await summarise(said, shortening, (older) => writeSummary(own, identity, shortening, ofAgent, older));
+  }
 
   // An agent's `prepareCall` may read `prompt`.
   const first = name === null && prompt !== undefined ? { prompt } : { messages: [...said] };
@@ -109,6 +120,26 @@ export function currentTask<Input = Json>(): WorkerTask<Input> {
   const task = currentRun.getStore()?.task;
   if (!task) throw new Fatal("currentTask() is for the tools and callbacks of an agent that run() runs");
   return task as WorkerTask<Input>;
+}
+
+/** In a quiet run of its own, so that the request is recorded and counted like any other. */
+async function writeSummary(
+  outer: Run,
+  identity: unknown[],
+  summary: Summary,
+  { model, headers, providerOptions, maxRetries, timeout, abortSignal }: Settings,
+  messages: ai.ModelMessage[],
+): Promise<string | undefined> {
+  const own = new Run(outer.task, outer.approver, true, outer.cost);
+  await own.begin(["summary", ...identity]);
+  // The agent's headers may have a key that is only for its own provider.
+  const ofModel = summary.model ? { model: summary.model } : { model, headers, providerOptions };
+  const start = starterOf(own, undefined, { ...ofModel, maxRetries, timeout, abortSignal } as Settings, true);
+  const result = await currentRun.run(own, async () => finish(own, await start({ messages })));
+  const [text, reason] = [(await result.text).trim(), await result.finishReason];
+  if (text && reason !== "length" && reason !== "content-filter") return text;
+  warn(`the summary is empty or cut short (finish reason: ${reason}), so all messages stay until the next turn`);
+  return undefined;
 }
 
 /** Reads a call of the SDK to its end. The SDK only reports errors in its stream, and this throws them. */

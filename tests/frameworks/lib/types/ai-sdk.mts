@@ -14,6 +14,7 @@ const tools = { add: tool({ inputSchema: schema, execute: ({ count }) => count +
 (await run(task, { model, tools })) satisfies string;
 (await run(task, new ToolLoopAgent({ model, tools }), { approver: "owner", prompt: "Add." })) satisfies string;
 (await run(task, { model, output }, { memory: null })).count satisfies number;
+await run(task, new ToolLoopAgent({ model }), { summary: { afterTurns: 20, model } });
 // @ts-expect-error: the output has no such field.
 (await run(task, new ToolLoopAgent({ model, output }))).total satisfies unknown;
 
