@@ -1,6 +1,7 @@
 // The parts of `muster-agents/react` that need no page. example.test.mjs has the hooks in a browser.
 
 import assert from "node:assert/strict";
+import { registerHooks } from "node:module";
 import { test } from "node:test";
 import { Progress } from "../../sdk/typescript/dist/react/progress.js";
 import { Token } from "../../sdk/typescript/dist/react/token.js";
@@ -88,6 +89,38 @@ test("a token is asked for once, and again shortly before its end or after a ref
 test("a token's function that fails is an outage, and one that gives nothing is a refusal", async () => {
   await assert.rejects(new Token(() => Promise.reject(new Error("down"))).current(), { code: "token_unavailable" });
   await assert.rejects(new Token(() => null).current(), { code: "unauthenticated" });
+});
+
+test("a list of tasks outlasts its backend's outage, takes no refusal for a list, and drops a late answer", async (t) => {
+  // React is the library's peer, so the library's own folder has none.
+  const hooks = registerHooks({
+    resolve: (name, context, next) => next(name, name === "react" ? { parentURL: import.meta.url } : context),
+  });
+  const { followTasks } = await import("../../sdk/typescript/dist/react/tasks.js");
+  hooks.deregister();
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const mounted = new AbortController();
+  const replies = [
+    () => [{ id: "a" }],
+    () => Promise.reject(new Error("down")),
+    () => ({ error: "sign in" }),
+    () => [{ id: "b" }],
+    () => mounted.abort() ?? [{ id: "late" }],
+  ];
+  const updates = [];
+  const following = followTasks(
+    () => replies.shift()(),
+    mounted.signal,
+    ({ tasks, error, isReconnecting }) => updates.push([tasks?.[0].id ?? error.code, isReconnecting]),
+  );
+  for (let round = 0; round < 6; round += 1) await new Promise(setImmediate).then(() => t.mock.timers.tick(60_000));
+  await following;
+  assert.deepEqual(updates, [
+    ["a", false],
+    ["list_unavailable", true],
+    ["invalid_payload", false],
+    ["b", false],
+  ]);
 });
 
 const answer = (...states) => ({

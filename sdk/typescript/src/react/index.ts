@@ -11,4 +11,5 @@ export { type FileUrl, useFileUrl } from "./file-url.js";
 export type { LiveStatus } from "./live.js";
 export type { ChildProgress, TaskProgress } from "./progress.js";
 export { type LiveTask, useTask } from "./task.js";
+export { type LiveTasks, type TasksOptions, useTasks } from "./tasks.js";
 export { UserClient, type UserClientOptions } from "./user-client.js";

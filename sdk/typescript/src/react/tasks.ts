@@ -1,0 +1,80 @@
+// A list of the user's tasks. An end user's token may list none, so the app's backend is asked for it.
+
+import { useCallback, useEffect, useRef, useState } from "react";
+import { InvalidRequest, Unavailable } from "../client/errors.js";
+import {
+  asError,
+  type LiveStatus,
+  LOADED,
+  LOADING,
+  pause,
+  repeat,
+  type Update,
+  useLive,
+  whileVisible,
+} from "./live.js";
+import type { UserClient } from "./user-client.js";
+
+const POLL_MS = 3_000;
+
+/** The result of `useTasks`. */
+export interface LiveTasks<Task> extends LiveStatus {
+  /** What `list` has given last. */
+  tasks: Task[];
+  /** Asks at once, as after the user has started a task. */
+  refresh: () => void;
+}
+
+/** The options of `useTasks`. */
+export interface TasksOptions<Task> {
+  /** Asks your backend for the user's tasks. If it throws, it is called again within seconds. */
+  list: (signal: AbortSignal) => Promise<Task[]>;
+}
+
+type State<Task> = Omit<LiveTasks<Task>, "refresh">;
+
+async function read<Task>(list: TasksOptions<Task>["list"], signal: AbortSignal): Promise<Task[]> {
+  let tasks: unknown;
+  try {
+    tasks = await list(signal);
+  } catch (error) {
+    throw new Unavailable(`The list of tasks could not be read: ${asError(error).message}`, "list_unavailable");
+  }
+  // Such as the body of the backend's refusal.
+  if (!Array.isArray(tasks)) throw new InvalidRequest("The function `list` has given no array.", "invalid_payload");
+  return tasks as Task[];
+}
+
+/** @internal */
+export function followTasks<Task>(
+  list: TasksOptions<Task>["list"],
+  signal: AbortSignal,
+  update: Update<State<Task>>,
+): Promise<void> {
+  return repeat(signal, update, async () => {
+    const tasks = await read(list, signal);
+    if (!signal.aborted) update({ ...LOADED, tasks });
+    await pause(POLL_MS, signal);
+    return false;
+  });
+}
+
+/** The user's tasks as your backend lists them, read every three seconds while the page is visible. */
+export function useTasks<Task extends { id: string }>(
+  client: UserClient,
+  { list }: TasksOptions<Task>,
+): LiveTasks<Task> {
+  // A function that is written inline is another in each render, which must not cause a request.
+  const latest = useRef(list);
+  useEffect(() => {
+    latest.current = list;
+  });
+  const [refreshes, setRefreshes] = useState(0);
+  const follow = useCallback(
+    (signal: AbortSignal, update: Update<State<Task>>) =>
+      whileVisible(signal, (visible) => followTasks((reading) => latest.current(reading), visible, update)),
+    [refreshes],
+  );
+  const state = useLive<State<Task>>(client, { ...LOADING, tasks: [] }, follow);
+  return { ...state, refresh: useCallback(() => setRefreshes((count) => count + 1), []) };
+}
