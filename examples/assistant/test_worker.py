@@ -1,5 +1,7 @@
 """Tests the worker on a temporary node, with the stand-ins. Run it with `pytest`."""
 
+import os
+import time
 import uuid
 from datetime import timedelta
 
@@ -57,6 +59,17 @@ def test_a_paid_order_is_shipped_even_if_its_webhook_is_lost(chat):
     chat.start_job("Buy a kettle")
     chat.orders()[0].state = "paid"
     assert "is shipped" in chat.last_answer(after=timedelta(days=1, minutes=1))
+
+
+def test_a_payment_for_a_cancelled_order_is_returned(muster, chat):
+    muster.client.task(chat.start_job("Buy a kettle")).cancel()
+    [order] = chat.orders()
+    httpx.post(f"{os.environ['SHOP_URL']}/pay/{order.id}").raise_for_status()
+    # The shop sends its webhook after it has answered.
+    deadline = time.monotonic() + 30
+    while order.state == "paid" and time.monotonic() < deadline:
+        time.sleep(0.01)
+    assert order.state == "returned"
 
 
 def test_a_refund_that_is_approved_twice_is_paid_once(muster, chat, capsys):
