@@ -115,14 +115,14 @@ test("schedules come in their turn, and a crash neither starts nor posts twice",
   );
 
   const text = '{"text": "inner"}';
-  const terms = { everyMs: DAY_MS, user: "u", conversation: "c", options: { n: 1 } };
+  const terms = { every_ms: DAY_MS, user: "u", conversation: "c", options: { n: 1 } };
   await muster.client.schedule("daily", note, { text }, terms);
   assert.deepEqual((await muster.skipTo("daily", { user: "u" })).result, [text, { n: 1 }, true]);
-  await muster.client.schedule("busy", "job", null, { everyMs: DAY_MS });
+  await muster.client.schedule("busy", "job", null, { every_ms: DAY_MS });
   await muster.skip(1.5 * DAY_MS);
   await assert.rejects(muster.skipTo("busy"), /the run of 'busy' was skipped/);
   assert.equal(notes.filter((noted) => noted === text).length, 3);
-  await assert.rejects(muster.client.schedule("a", "job", null, { timezone: "UTC" }), /is spelt "timeZone"/);
+  await assert.rejects(muster.client.schedule("a", "job", null, { timeZone: "UTC" }), /is spelt "time_zone"/);
 });
 
 test("a turn that posts has a conversation of its own in each crash", async (t) => {
@@ -135,6 +135,7 @@ test("a turn that posts has a conversation of its own in each crash", async (t) 
   assert.equal((await muster.runWithCrashes("job", "Hi", { conversation: "c" })).result, 1);
   const conversations = await muster.client.conversations({ search: "greeting" });
   assert.ok(conversations.length > 2);
+  assert.deepEqual(await muster.client.conversations({ search: "greeting", limit: 2 }), conversations.slice(0, 2));
   for (const { name } of conversations) assert.equal((await muster.client.conversation(name).turns()).length, 2);
 });
 

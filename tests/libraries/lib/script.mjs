@@ -8,6 +8,12 @@ import * as muster from "muster-agents";
 export const print = (line) => void writeSync(1, `${JSON.stringify(line)}\n`);
 export const note = (task, what) => print({ task: task.id, note: what });
 
+/** The cases spell a schedule's terms in camel case. */
+export const inSnakeCase = (terms) =>
+  Object.fromEntries(
+    Object.entries(terms).map(([name, value]) => [name.replace(/[A-Z]/g, "_$&").toLowerCase(), value]),
+  );
+
 /** A file that differs in each attempt, in its name too. */
 const made = ({ attempt }, name, text) => [`${text} ${attempt}`, { name: `${name}-${attempt}.txt` }];
 const readText = async (task, file) => Buffer.from(await task.read(file)).toString();
@@ -59,7 +65,7 @@ const INSTRUCTIONS = {
   start: (task, script) => task.start("script", { options: script }),
   post: (task, text, script) => task.post(text, { options: script }),
   setTitle: (task, title) => task.setTitle(title),
-  schedule: (task, name, text, terms) => task.schedule(name, "script", text, terms),
+  schedule: (task, name, text, terms) => task.schedule(name, "script", text, inSnakeCase(terms)),
   schedules: async (task) => (await task.schedules()).map(({ name }) => name),
   deleteSchedule: (task, name) => task.deleteSchedule(name),
   message: async (task) => (await task.messages().next()).value,

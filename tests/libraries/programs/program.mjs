@@ -4,7 +4,7 @@ import { createReadStream, readFileSync } from "node:fs";
 import { readFile } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Agent, Client, host, Worker } from "muster-agents";
-import { note, print, run } from "../lib/script.mjs";
+import { inSnakeCase, note, print, run } from "../lib/script.mjs";
 
 const settings = JSON.parse(process.argv[2]);
 const { KEY_FILE, SHOW_MESSAGES } = process.env;
@@ -56,7 +56,7 @@ async function request(instructions) {
     setBudget: (budget) => task.setBudget(budget),
     treeUsage: async () => (await task.usage()).tree,
     rules: async () => (await muster.rules()).map(({ name }) => name),
-    schedule: (name, text, terms) => muster.schedule(name, "script", text, terms),
+    schedule: (name, text, terms) => muster.schedule(name, "script", text, inSnakeCase(terms)),
     schedules: (user) => muster.schedules({ user }),
     onSchedule: (action, name, user) => muster[`${action}Schedule`](name, { user }),
     instruct: async (name, user, text, options) =>

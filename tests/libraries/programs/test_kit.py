@@ -140,6 +140,7 @@ def test_a_turn_that_posts_has_a_conversation_of_its_own_in_each_crash(muster):
     assert muster.run_with_crashes("job", "Hi", conversation="c").result == 1
     names = [conversation["name"] for conversation in muster.client.conversations(search="greeting")]
     assert len(names) > 2
+    assert [found["name"] for found in muster.client.conversations(search="greeting", limit=2)] == names[:2]
     assert {len(muster.client.conversation(name).turns()) for name in names} == {2}
 
 

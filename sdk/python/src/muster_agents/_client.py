@@ -321,13 +321,17 @@ class AsyncClient:
         """The conversation of this name, an end user's or else the client's own. Its first turn creates it."""
         return AsyncConversation(self._api, name, user)
 
-    async def conversations(self, user: str | None = None, search: str | None = None) -> list[Object]:
+    async def conversations(
+        self, user: str | None = None, search: str | None = None, *, limit: int = 100
+    ) -> list[Object]:
         """An end user's conversations, or else the client's own, the one with the newest turn first.
 
-        With `search`, only those whose title has all its words.
+        With `search`, only those whose title has all its words. It gives at most `limit`.
         """
-        pages = await self._api.pages("/api/v1/conversations", external_client=user, search=search, limit=100)
-        return [conversation for page in pages for conversation in page]
+        pages = await self._api.pages(
+            "/api/v1/conversations", limit, external_client=user, search=search, limit=min(limit, 100)
+        )
+        return [conversation for page in pages for conversation in page][:limit]
 
     async def upload(
         self, data: FileData, name: str | None = None, media_type: str | None = None

@@ -194,8 +194,10 @@ class Client:
     def conversation(self, name: str, user: str | None = None) -> Conversation:
         return Conversation(self._client.conversation(name, user))
 
-    def conversations(self, user: str | None = None, search: str | None = None) -> list[Object]:
-        return block_on(_loop(), self._client.conversations(user, search))
+    def conversations(
+        self, user: str | None = None, search: str | None = None, *, limit: int = 100
+    ) -> list[Object]:
+        return block_on(_loop(), self._client.conversations(user, search, limit=limit))
 
     def upload(self, data: FileData, name: str | None = None, media_type: str | None = None) -> StoredFile:
         return block_on(_loop(), self._client.upload(data, name, media_type))

@@ -55,6 +55,8 @@ export type { ScheduleOwner, ScheduleRun, ScheduleTerms, ScheduleView };
 export type { TaskUsage, UsageQuery, UsageSum } from "./usage.js";
 export type { BulkOptions, BulkResult, NotifyOptions, Rule, RuleView, Tags, TaskFilter, TaskView };
 
+const PAGE_CONVERSATIONS = 100;
+
 /** The options of `submit`. Those of a turn need a `conversation`. */
 export interface SubmitOptions extends TaskOptions, TurnOptions {
   /** Makes the task a turn of the conversation with this name. */
@@ -117,19 +119,22 @@ export class Client {
 
   /**
    * An end user's conversations, or else the client's own, the one with the newest turn first. With `search`, only those
-   * whose title has all its words.
+   * whose title has all its words. It gives 100 unless `limit` says otherwise.
    */
   async conversations({
     user,
     search,
+    limit = 100,
   }: {
     user?: string | null | undefined;
     search?: string | undefined;
+    limit?: number | undefined;
   } = {}): Promise<ConversationView[]> {
-    const query = new URLSearchParams({ limit: "100" });
+    const query = new URLSearchParams({ limit: `${Math.min(limit, PAGE_CONVERSATIONS)}` });
     if (user !== undefined && user !== null) query.set("external_client", user);
     if (search) query.set("search", search);
-    return (await this.#api.pages<ConversationView>(`/api/v1/conversations?${query.toString()}`)).flat();
+    const pages = await this.#api.pages<ConversationView>(`/api/v1/conversations?${query.toString()}`, limit);
+    return pages.flat().slice(0, limit);
   }
 
   /** Stores a file, for a message's `files` or for an input. It expires after a day unless a task gets it. */

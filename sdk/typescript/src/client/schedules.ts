@@ -9,26 +9,36 @@ import { resolve, type TaskType } from "./task-type.js";
 import type { Fields } from "./values.js";
 
 const PAGE_SCHEDULES = 100;
-const OWN_OPTIONS = ["cron", "everyMs", "at", "afterMs", "timeZone", "ifBusy", "lateMs", "spreadMs", "conversation"];
+const OWN_OPTIONS = [
+  "cron",
+  "every_ms",
+  "at",
+  "after_ms",
+  "time_zone",
+  "if_busy",
+  "late_ms",
+  "spread_ms",
+  "conversation",
+];
 
-/** A schedule's timing (one of `cron`, `everyMs`, `at` and `afterMs`), and the options of each run's task. */
+/** A schedule's timing (one of `cron`, `every_ms`, `at` and `after_ms`), and the options of each run's task. */
 export interface ScheduleTerms extends Omit<TaskOptions, "files" | "key" | "parent_task_id" | "external_client"> {
   /** Five fields, or six with the second first, or a name such as `@daily`. */
   cron?: string | undefined;
   /** An interval of a second or more. */
-  everyMs?: number | undefined;
-  /** One time. With a `timeZone`, a text needs no offset. */
+  every_ms?: number | undefined;
+  /** One time. With a `time_zone`, a text needs no offset. */
   at?: Date | string | undefined;
   /** One time, so long from now. Each further declaration moves it. */
-  afterMs?: number | undefined;
+  after_ms?: number | undefined;
   /** Such as `Europe/Berlin`. */
-  timeZone?: string | undefined;
+  time_zone?: string | undefined;
   /** What a run does if the last run's task is still open. */
-  ifBusy?: "skip" | "queue" | "interrupt" | undefined;
+  if_busy?: "skip" | "queue" | "interrupt" | undefined;
   /** How late a run may begin, as after an outage. */
-  lateMs?: number | undefined;
+  late_ms?: number | undefined;
   /** Delays each run by a part of this time that is fixed for the name. */
-  spreadMs?: number | undefined;
+  spread_ms?: number | undefined;
   /**
    * Makes each run a turn of this conversation, with the input as its instruction. In a handler the default is its
    * task's.
@@ -77,12 +87,11 @@ function whole(name: string, ms: number | undefined): number | undefined {
 export function scheduleRequest(
   target: string | TaskType,
   given: unknown,
-  { cron, everyMs, at, afterMs, timeZone, ifBusy, lateMs, spreadMs, conversation, ...rest }: ScheduleTerms,
+  { cron, every_ms, at, after_ms, time_zone, if_busy, late_ms, spread_ms, conversation, ...rest }: ScheduleTerms,
 ): Fields {
   // Passed on to the task, a misspelt `timezone` would leave the schedule in UTC.
-  const meant = Object.keys(rest).flatMap((name) =>
-    OWN_OPTIONS.filter((own) => own.toLowerCase() === name.replaceAll("_", "").toLowerCase()),
-  );
+  const lettersOf = (name: string): string => name.replaceAll("_", "").toLowerCase();
+  const meant = Object.keys(rest).flatMap((name) => OWN_OPTIONS.filter((own) => lettersOf(own) === lettersOf(name)));
   if (meant.length > 0) throw new TypeError(`a schedule's option is spelt "${meant.join('" and "')}"`);
   warnOfUnknown("a task", rest, TASK_OPTIONS, OWN_OPTIONS);
   const terms: TaskOptions = rest;
@@ -92,13 +101,13 @@ export function scheduleRequest(
   const task = taskRequest(name, input, terms, Boolean(type) && isPlain);
   return {
     cron,
-    every_ms: whole("everyMs", everyMs),
+    every_ms: whole("every_ms", every_ms),
     at: at instanceof Date ? at.toISOString() : at,
-    after_ms: whole("afterMs", afterMs),
-    time_zone: timeZone,
-    if_busy: ifBusy,
-    late_ms: whole("lateMs", lateMs),
-    spread_ms: whole("spreadMs", spreadMs),
+    after_ms: whole("after_ms", after_ms),
+    time_zone,
+    if_busy,
+    late_ms: whole("late_ms", late_ms),
+    spread_ms: whole("spread_ms", spread_ms),
     conversation,
     // A run has no random key, and is no part of the trace that has declared it.
     task: { ...task, key: terms.key, metadata: terms.metadata },
