@@ -44,24 +44,16 @@ const CLAIMS = {
   "docs/cluster.md": [
     ["From one node to a cluster", "sh", EXAMPLES],
     ["Setup", "sh", EXAMPLES],
-    [
-      "Trying it locally",
-      "sh",
-      { cannotRun: "it takes over ten minutes and an older binary; tests/chaos tests these tools" },
-    ],
   ],
   "docs/configuration.md": [["The defaults as a file", "toml", EXAMPLES]],
   "docs/connect.md": [
-    ["Start a node", "sh sh", CONNECT],
     ["Python", "python python sh", CONNECT],
     ["Browser", "html sh", CONNECT],
-    ["TypeScript", "ts sh", CONNECT],
-    ["curl", "sh", CONNECT],
     ["Frames", "text", CONNECT],
   ],
   "docs/conversations.md": [
-    ["Try it", "sh", REST],
     ["State across turns", "python", "tests/manual/states.test.mjs"],
+    ["Without a library", "sh", REST],
   ],
   "docs/data.md": [["Continuous backup", "sh sh", "tests/store/files.test.mjs"]],
   "docs/doors/ai-sdk.md": [["", "jsx", DOORS]],
@@ -82,14 +74,14 @@ const CLAIMS = {
     ["A list of threads", "jsx", FRONT_ENDS],
   ],
   "docs/relay.md": [["", "sh", DOORS]],
-  "docs/end-users.md": [["Try it", "sh", REST]],
+  "docs/end-users.md": [["Without a library", "sh", REST]],
   "docs/waiting.md": [["Try it", "sh", REST]],
   "docs/libraries.md": [
     ["The first minute", "js rust", PACKAGES],
     ["A worker", "python js rust", PACKAGES],
     ["A caller", "python js rust", PACKAGES],
   ],
-  "docs/rest.md": [["Walkthrough", "sh python ts html sh", REST]],
+  "docs/rest.md": [["Walkthrough", "sh python sh ts", REST]],
   "docs/messages.md": [
     ["Sending and receiving", "sh", REST],
     ["Handoffs", "text", { cannotRun: "it lists a payload's fields and is not code" }],
@@ -124,7 +116,6 @@ const CLAIMS = {
     ...VECTORS.map((purpose) => [`\`${purpose}\``, "text", "protocol/src/signing/statement/tests.rs"]),
   ],
   "docs/streams.md": [
-    ["A task with curl", "sh", REST],
     ["Many chunks in one request", "sh", REST],
     ["Two-way streams", "js", "tests/phoenix/rejoining.test.mjs"],
   ],

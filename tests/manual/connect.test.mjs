@@ -21,20 +21,13 @@ describe(PAGE, () => {
   const api = (method, path, body) => terminal.node.ok(method, `/api/v1${path}`, { key, body });
   const ask = (text) => terminal.paste(`venv/bin/python ask.py "${text}" 2> ask.log`);
 
-  async function assertBadInputFails(reason) {
-    const { id } = await api("POST", "/tasks", { capability: "shout", input: {}, tries_max: 1 });
-    await until("the task fails", async () => (await api("GET", `/tasks/${id}`)).status === "failed");
-    assert.match(JSON.stringify(await api("GET", `/tasks/${id}`)), reason);
-    assert.match(await ask("next"), /NEXT \n/);
-  }
-
   before(async () => {
     terminal = await Terminal.open({
       PIP_CONSTRAINT: inRepository("tests/harness/python/requirements.txt"),
       MUSTER_QUEUE_GRACE_MS: "1000",
     });
     [proxy, browser] = [await Proxy.before(terminal), await launchBrowser()];
-    setup = (await examples("Start a node")).join("");
+    [setup] = await terminal.examples("docs/rest.md", "Walkthrough");
     await terminal.paste(`${setup}NODE_PID=$!`);
     key = await terminal.variable("CLIENT_KEY");
   });
@@ -56,11 +49,16 @@ describe(PAGE, () => {
     const online = await terminal.node.ok("GET", "/api/v1/admin/agents?status=online", { token });
     assert.deepEqual(
       online.map(({ name }) => name),
-      ["Shouter"],
+      ["Coder"],
     );
   });
 
-  test("the Python agent fails a task with bad input and takes the next", () => assertBadInputFails(/KeyError/));
+  test("the Python agent fails a task with bad input and takes the next", async () => {
+    const { id } = await api("POST", "/tasks", { capability: "code", input: {}, tries_max: 1 });
+    await until("the task fails", async () => (await api("GET", `/tasks/${id}`)).status === "failed");
+    assert.match(JSON.stringify(await api("GET", `/tasks/${id}`)), /KeyError/);
+    assert.match(await ask("next"), /NEXT \n/);
+  });
 
   test("the Python client resumes without a gap or a repeat", async () => {
     const [printed] = await Promise.all([ask("a b c d e f g h"), terminal.prints("A B ").then(() => proxy.cut())]);
@@ -69,7 +67,7 @@ describe(PAGE, () => {
   });
 
   test("the Python client reads characters that Python takes for line ends", async () => {
-    await terminal.paste("sed s/shout/lines/ ask.py > lines.py");
+    await terminal.paste(`sed 's/"code"/"lines"/' ask.py > lines.py`);
     const provider = await terminal.node.agent({
       owner: { token: await terminal.variable("USER_TOKEN") },
       capabilities: ["lines"],
@@ -126,29 +124,6 @@ describe(PAGE, () => {
   });
 
   test("the Python agent goes on after that cancellation", async () => assert.match(await ask("again"), /AGAIN \n/));
-
-  test("the TypeScript agent type-checks, streams an answer and survives bad input", async () => {
-    const [agent, commands] = await examples("TypeScript");
-    // npm keeps the versions that it finds here, so new releases cannot change the result.
-    const dependencies = {
-      phoenix: "1.8.16",
-      ws: "8.23.0",
-      typescript: "5.9.3",
-      "@types/phoenix": "1.6.7",
-      "@types/ws": "8.18.2",
-      "@types/node": "20.19.43",
-    };
-    await save("package.json", JSON.stringify({ dependencies }));
-    await save("agent.mts", agent);
-    assert.match(await terminal.paste(commands, INSTALL_MS), /HELLO FROM TYPESCRIPT \n/);
-    await assertBadInputFails(/toUpperCase/);
-  });
-
-  test("curl takes a task and streams an answer", async () => {
-    const printed = await terminal.paste((await examples("curl"))[0]);
-    assert.match(printed, /event: stream\.chunk\n.*"HELLO".*event: stream\.done\n/s);
-    assert.doesNotMatch(printed, /"errors":\[\{/);
-  });
 
   test("the frames get the replies that are shown", async (t) => {
     const [transcript] = await examples("Frames");

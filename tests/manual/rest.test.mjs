@@ -8,7 +8,6 @@ import path from "node:path";
 import { after, before, describe, test } from "node:test";
 import { promisify } from "node:util";
 import { transform } from "esbuild";
-import { launchBrowser } from "../harness/browser.mjs";
 import { scratch } from "../harness/cli.mjs";
 import { codeBlocks } from "../harness/manual.mjs";
 import { python } from "../harness/python.mjs";
@@ -55,40 +54,33 @@ describe("the REST walkthrough", () => {
     await home.remove();
   });
 
-  test("Python streams the task; TypeScript and a browser read it, live and after its end", async (t) => {
+  test("Python streams the task; curl and TypeScript read it, live and after its end", async () => {
     await writeFile(home.file("work.py"), (await walkthrough("python"))[0]);
-    await writeFile(home.file("read.html"), (await walkthrough("html"))[0]);
     await writeFile(home.file("read.mjs"), (await transform((await walkthrough("ts"))[0], { loader: "ts" })).code);
     await mkdir(home.file("node_modules"));
     for (const [name, installed] of Object.entries({ phoenix: "phoenix-1.8.16", ws: "ws" })) {
       await symlink(path.join(import.meta.dirname, "../node_modules", installed), home.file(`node_modules/${name}`));
     }
-    const browser = await launchBrowser();
-    t.after(() => browser.close());
 
-    async function openPage() {
-      const page = await browser.newPage();
-      await page.goto((await paste((await walkthrough("sh"))[1])).trim());
-      return page;
-    }
-    async function assertRead(page) {
-      assert.equal(await run(process.execPath, ["read.mjs"]), "HELLO \nFROM \nMUSTER \n");
-      assert.equal(await page.getByText("MUSTER").textContent(), "HELLO FROM MUSTER ");
+    async function assertRead() {
+      const [, curl] = await walkthrough("sh");
+      const [events, printed] = await Promise.all([paste(curl), run(process.execPath, ["read.mjs"])]);
+      assert.match(events, /event: ?stream\.chunk\n.*"HELLO ".*"FROM ".*"MUSTER ".*event: ?stream\.done\n/s);
+      assert.equal(printed, "HELLO \nFROM \nMUSTER \n");
     }
     async function work() {
       const { code, err } = await python(home.file("work.py"), [], { env });
       assert.equal(code, 0, err);
     }
-    await Promise.all([assertRead(await openPage()), work()]);
-    await assertRead(await openPage());
+    await Promise.all([assertRead(), work()]);
+    await assertRead();
   });
 
   for (const [page, heading, expected] of [
-    ["docs/streams.md", "A task with curl", /event: ?stream\.chunk\n.*"Hello".*event: ?stream\.done\n/s],
     ["docs/streams.md", "Many chunks in one request", /"data":\{"accepted":3,"seq":3\}/],
-    ["docs/conversations.md", "Try it", /"type":"text","text":"To Lisbon\.".*And when\?/],
+    ["docs/conversations.md", "Without a library", /"type":"text","text":"To Lisbon\.".*And when\?/],
     ["docs/waiting.md", "Try it", /"state":\{"order":7\}.*"type":"answer".*"status":"completed"/],
-    ["docs/end-users.md", "Try it", /"external_client":"user-17","title":"Where is my order\?"/],
+    ["docs/end-users.md", "Without a library", /"external_client":"user-17","title":"Where is my order\?"/],
     ["docs/messages.md", "Sending and receiving", /"deduplicated_by":"note-7"/],
     ["docs/money.md", "Ledger", /"available":"100\b/],
     ["docs/node.md", "Backup and restore", /restored/],
