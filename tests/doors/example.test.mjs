@@ -158,7 +158,7 @@ test("an open page shows a scheduled message as it streams, and after the answer
   await page.goto(site.url);
   const shows = (...expected) => texts(page, "article p", ...expected);
   const remind = (name) =>
-    project.client.schedule(name, "support", name, { afterMs: 0, user: "guest", conversation: "main" });
+    project.client.schedule(name, "support", name, { after_ms: 0, user: "guest", conversation: "main" });
   const finish = (name) => writeFile(project.home.file(name), "");
 
   await remind("first");
