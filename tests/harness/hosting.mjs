@@ -5,6 +5,7 @@ import path from "node:path";
 import { fileURLToPath } from "node:url";
 import { AgentClient } from "agents/client";
 import WebSocket from "ws";
+import { NODE } from "./javascript.mjs";
 import { until } from "./server.mjs";
 
 const here = path.dirname(fileURLToPath(import.meta.url));
@@ -18,7 +19,7 @@ export class Hosting {
   static async start(server, agent, { file = "agents.mjs", args = [], env = {}, command, cwd } = {}) {
     const hosting = new Hosting();
     hosting.logs = "";
-    const [program, ...first] = command ?? [process.execPath, library, path.resolve(here, "../hosted/programs", file)];
+    const [program, ...first] = command ?? [...NODE, library, path.resolve(here, "../hosted/programs", file)];
     hosting.process = spawn(program, [...first, ...args], {
       cwd,
       env: { PATH: process.env.PATH, MUSTER_URL: server.url, MUSTER_KEY: agent.key, ...env },

@@ -12,6 +12,7 @@ import path from "node:path";
 import { text } from "node:stream/consumers";
 import { parseArgs } from "node:util";
 import { postgresPlaces } from "../chaos/services.mjs";
+import { NODE_FLAGS } from "./javascript.mjs";
 import { binary } from "./server.mjs";
 import { sized } from "./size.mjs";
 
@@ -46,6 +47,7 @@ function commandOf(name) {
   const file = name.replace(ON_POSTGRES, "");
   const command = [
     /^tests\/(doors\/|front-ends\/|projects\/|frameworks\/ai-sdk)/.test(file) ? NODE_22 : process.execPath,
+    ...NODE_FLAGS,
     "--test",
     // A socket that a failed test left open must not keep its file from ending.
     "--test-force-exit",

@@ -8,6 +8,7 @@ import path from "node:path";
 import { after, before } from "node:test";
 import { Client } from "muster-agents/client";
 import { muster, scratch } from "../../harness/cli.mjs";
+import { NODE } from "../../harness/javascript.mjs";
 import { inRepository } from "../../harness/manual.mjs";
 import { interpreter } from "../../harness/python.mjs";
 import { binary, Server, until } from "../../harness/server.mjs";
@@ -16,8 +17,8 @@ export const PYTHON = interpreter("library");
 const here = (name) => path.join(import.meta.dirname, name);
 const COMMANDS = {
   python: [PYTHON, here("../programs/program.py")],
-  typescript: [process.execPath, here("../programs/program.mjs")],
-  hosted: [process.execPath, here("../programs/program.mjs")],
+  typescript: [...NODE, here("../programs/program.mjs")],
+  hosted: [...NODE, here("../programs/program.mjs")],
   rust: [path.join(process.env.TEST_RUST_AGENTS ?? path.join(path.dirname(binary()), "examples"), "test_library")],
 };
 /** So that a killed worker's tasks move on at once. */
@@ -130,7 +131,7 @@ export class Project {
   async startFile(name, source) {
     this.linked ??= symlink(here("../../node_modules"), this.home.file("node_modules"));
     await Promise.all([this.linked, writeFile(this.home.file(name), source)]);
-    return this.start([name.endsWith(".py") ? PYTHON : process.execPath, name]);
+    return this.start(name.endsWith(".py") ? [PYTHON, name] : [...NODE, name]);
   }
 
   startWorker({ env, language = this.language, ...settings } = {}) {
