@@ -4,7 +4,7 @@
 import assert from "node:assert/strict";
 import net from "node:net";
 import path from "node:path";
-import { after, before, describe, test } from "node:test";
+import { after, afterEach, before, describe, test } from "node:test";
 import { query, tokenProtocol } from "../harness/bare.mjs";
 import { line, openLines } from "../harness/chunk-lines.mjs";
 import { scratch } from "../harness/cli.mjs";
@@ -150,7 +150,7 @@ for (const [name, start] of Object.entries(BALANCERS)) {
         const open = await onEach(fleet, "muster_longpoll_sessions");
         assert.equal(sum(open), known.agents.length, "a session for each, and none begun twice");
         assert.ok(open.filter((count) => count > 0).length > 1, `all on one node: ${open}`);
-        for (let round = 0; round < 5; round++) {
+        for (let round = 0; round < sized(2, 5); round++) {
           const replies = await Promise.all(
             sockets.map(({ channel }) => push(channel, "announce", { capabilities: [`round ${round}`] })),
           );
@@ -261,7 +261,7 @@ for (const [name, start] of Object.entries(BALANCERS)) {
       const open = await onEach(fleet, "muster_mcp_sessions");
       assert.equal(sum(open), known.agents.length);
       assert.ok(open.filter((count) => count > 0).length > 1, `all on one node: ${open}`);
-      for (let round = 0; round < 5; round++) {
+      for (let round = 0; round < sized(2, 5); round++) {
         const tools = await Promise.all(clients.map((client) => client.listTools()));
         assert.ok(tools.every((listed) => listed.tools.length > 0));
       }
@@ -398,89 +398,102 @@ const DRAINS = [
   { name: "nginx", kinds: ["GET", "POST", "handshake"], told: true },
 ];
 
-for (const { name, kinds, told } of DRAINS) {
-  test(`a node is drained behind ${name}${told ? ", which was told" : ""}: no ${kinds.join(", no ")} is lost, and its sockets come back elsewhere`, async () => {
-    const fleet = await Fleet.start({ nodes: NODES, set: SET, seed });
-    const balancer = await BALANCERS[name](fleet.servers);
-    const { seed: known } = fleet;
-    const sockets = [];
-    let load;
-    try {
-      for (const agent of known.agents.slice(0, 2 * NODES)) {
-        const socket = await connect(
-          "1.8.16",
-          balancer,
-          "/socket/agent",
-          { api_key: agent.key },
-          { reconnectAfterMs: () => 50, rejoinAfterMs: () => 50 },
-        );
-        const channel = socket.channel(`agent:${agent.id}`, {});
-        assert.equal((await join(channel)).status, "ok");
-        sockets.push({ socket, channel });
-      }
-      const [going, ...staying] = fleet.servers;
-      const held = await metric(going, "muster_sockets");
-      assert.ok(held >= 1);
-      load = new Load(balancer, known, kinds, sized(30, 5));
-      await until("requests are under way", () => load.answered > 50);
-      if (told) await balancer.takeOut(going);
-      assert.deepEqual(await going.stop(), { code: 0, signal: null });
-      const atEnd = load.answered;
-      await until("requests go on", () => load.answered > atEnd + 100);
-      await load.stop();
-      assert.deepEqual(load.failures, []);
-      const closes = sockets.flatMap(({ socket }) => socket.recorded.closes);
-      assert.equal(closes.length, held, "those of the node, and no others");
-      assert.ok(closes.every((close) => close.code === 1012));
-      await until("all are back", () =>
-        sockets.every(({ socket, channel }) => socket.isConnected() && channel.state === "joined"),
-      );
-      const open = () => Promise.all(staying.map((server) => metric(server, "muster_sockets")));
-      await until("they alone are open", async () => sum(await open()) === sockets.length);
-      if (told) return;
-      // And when it is back, it has work again.
-      await going.startAgain();
-      const back = new Load(balancer, known, ["GET"]);
-      await until("it is given requests", async () => (await metric(going, "muster_http_requests_total")) > 20, 60_000);
-      await back.stop();
-      assert.deepEqual(back.failures, []);
-    } finally {
-      await load?.stop();
-      sockets.forEach(({ socket }) => socket.disconnect());
-      await balancer.end();
-      await fleet.end();
-    }
+describe("nodes that go away", () => {
+  let fleet;
+  before(async () => {
+    fleet = await Fleet.start({ nodes: NODES, set: SET, seed });
   });
-}
+  afterEach(async () => {
+    const hasEnded = ({ process }) => process.exitCode !== null || process.signalCode !== null;
+    for (const server of fleet.servers.filter(hasEnded)) await server.startAgain();
+    await until("all sockets are closed", async () => sum(await onEach(fleet, "muster_sockets")) === 0);
+  });
+  after(() => fleet?.end());
 
-for (const [name, start] of Object.entries(BALANCERS)) {
-  test(`a node is killed behind ${name}: no more is lost than was under way with it, and the rest goes elsewhere`, async () => {
-    const fleet = await Fleet.start({ nodes: NODES, set: SET, seed });
-    const balancer = await start(fleet.servers);
-    let load;
-    try {
-      load = new Load(balancer, fleet.seed, ["GET", "POST", "handshake"]);
-      await until("requests are under way", () => load.answered > 50);
-      await fleet.servers[0].kill();
-      const atEnd = load.answered;
-      await until("requests go on", () => load.answered > atEnd + 300);
-      await load.stop();
-      assert.ok(load.failures.length <= LINES, `${load.failures}`);
-      // What may be sent again is not lost, unless HAProxy is connecting it at the moment it closes the node's sessions.
-      const lost = load.failures.filter((failure) => !failure.startsWith("POST"));
-      assert.deepEqual(
-        lost.filter((failure) => !/socket hang up|ECONNRESET/.test(failure)),
-        [],
-      );
-      const closedWhileConnecting = async () => (await balancer.logged()).match(/"method":"GET".*"end":"DC/g) ?? [];
-      await until(`the log explains ${lost}`, async () => (await closedWhileConnecting()).length >= lost.length);
-    } finally {
-      await load?.stop();
-      await balancer.end();
-      await fleet.end();
-    }
-  });
-}
+  for (const { name, kinds, told } of DRAINS) {
+    test(`a node is drained behind ${name}${told ? ", which was told" : ""}: no ${kinds.join(", no ")} is lost, and its sockets come back elsewhere`, async () => {
+      const balancer = await BALANCERS[name](fleet.servers);
+      const { seed: known } = fleet;
+      const sockets = [];
+      let load;
+      try {
+        for (const agent of known.agents.slice(0, 2 * NODES)) {
+          const socket = await connect(
+            "1.8.16",
+            balancer,
+            "/socket/agent",
+            { api_key: agent.key },
+            { reconnectAfterMs: () => 50, rejoinAfterMs: () => 50 },
+          );
+          const channel = socket.channel(`agent:${agent.id}`, {});
+          assert.equal((await join(channel)).status, "ok");
+          sockets.push({ socket, channel });
+        }
+        const [going, ...staying] = fleet.servers;
+        const held = await metric(going, "muster_sockets");
+        assert.ok(held >= 1);
+        load = new Load(balancer, known, kinds, sized(30, 5));
+        await until("requests are under way", () => load.answered > 50);
+        if (told) await balancer.takeOut(going);
+        assert.deepEqual(await going.stop(), { code: 0, signal: null });
+        const atEnd = load.answered;
+        await until("requests go on", () => load.answered > atEnd + sized(40, 100));
+        await load.stop();
+        assert.deepEqual(load.failures, []);
+        const closes = sockets.flatMap(({ socket }) => socket.recorded.closes);
+        assert.equal(closes.length, held, "those of the node, and no others");
+        assert.ok(closes.every((close) => close.code === 1012));
+        await until("all are back", () =>
+          sockets.every(({ socket, channel }) => socket.isConnected() && channel.state === "joined"),
+        );
+        const open = () => Promise.all(staying.map((server) => metric(server, "muster_sockets")));
+        await until("they alone are open", async () => sum(await open()) === sockets.length);
+        if (told) return;
+        // And when it is back, it has work again.
+        await going.startAgain();
+        const back = new Load(balancer, known, ["GET"], sized(100, 5));
+        await until(
+          "it is given requests",
+          async () => (await metric(going, "muster_http_requests_total")) > 20,
+          60_000,
+        );
+        await back.stop();
+        assert.deepEqual(back.failures, []);
+      } finally {
+        await load?.stop();
+        sockets.forEach(({ socket }) => socket.disconnect());
+        await balancer.end();
+      }
+    });
+  }
+
+  for (const [name, start] of Object.entries(BALANCERS)) {
+    test(`a node is killed behind ${name}: no more is lost than was under way with it, and the rest goes elsewhere`, async () => {
+      const balancer = await start(fleet.servers);
+      let load;
+      try {
+        load = new Load(balancer, fleet.seed, ["GET", "POST", "handshake"]);
+        await until("requests are under way", () => load.answered > 50);
+        await fleet.servers[0].kill();
+        const atEnd = load.answered;
+        await until("requests go on", () => load.answered > atEnd + sized(100, 300));
+        await load.stop();
+        assert.ok(load.failures.length <= LINES, `${load.failures}`);
+        // What may be sent again is not lost, unless HAProxy is connecting it at the moment it closes the node's sessions.
+        const lost = load.failures.filter((failure) => !failure.startsWith("POST"));
+        assert.deepEqual(
+          lost.filter((failure) => !/socket hang up|ECONNRESET/.test(failure)),
+          [],
+        );
+        const closedWhileConnecting = async () => (await balancer.logged()).match(/"method":"GET".*"end":"DC/g) ?? [];
+        await until(`the log explains ${lost}`, async () => (await closedWhileConnecting()).length >= lost.length);
+      } finally {
+        await load?.stop();
+        await balancer.end();
+      }
+    });
+  }
+});
 
 test("haproxy says how it is to those inside, and that there is nobody when no node is ready", async () => {
   const fleet = await Fleet.start({ nodes: 1 });
