@@ -23,7 +23,7 @@ test("nodes are killed, paused, cut off and restarted, and what was acknowledged
     scenario,
     folder,
     ...scenario,
-    ...sized({ clients: 36, rate: 60 }, {}),
+    ...sized({ clients: 24, rate: 24, deals: { messages: 8, negotiations: 2, transfers: 2 } }, {}),
     bounds: BOUNDS,
     say: (line) => context.diagnostic(line),
   });
@@ -33,6 +33,9 @@ test("nodes are killed, paused, cut off and restarted, and what was acknowledged
     await context.test(`the step "${step}"`, { skip: run.cluster.without ?? "this run has no such service" }, () => {});
   assert.ok(result.ok, `${result.text}\nHistories and logs: ${folder}`);
   // The load was there: a run in which nothing happens proves nothing.
-  assert.ok(result.figures.acknowledged > 1_000 && result.figures.thrownOut > 10, JSON.stringify(result.figures));
+  assert.ok(
+    result.figures.acknowledged > sized(400, 1_000) && result.figures.thrownOut > 10,
+    JSON.stringify(result.figures),
+  );
   forget(folder);
 });

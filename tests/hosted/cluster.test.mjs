@@ -7,10 +7,21 @@ import { range, rawClient, streamed } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { messages } from "../harness/hosting.mjs";
 import { until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { NAMES, onThreeNodes, served } from "./lib/three-nodes.mjs";
 
+/** The short run has a quarter of the default limits of a message and of a link between nodes. */
+const { set, largestBytes, mediumBytes } = sized(
+  {
+    set: ["limits.hosted_message_bytes_max=4MiB", "limits.cluster_outbox_bytes_max=16MiB"],
+    largestBytes: 4e6,
+    mediumBytes: 250_000,
+  },
+  { set: [], largestBytes: 16e6, mediumBytes: 500_000 },
+);
+
 describe("hosted agents on a cluster", () => {
-  const world = onThreeNodes();
+  const world = onThreeNodes({ set });
   const { host, room, connect } = world;
   let agent, edge, owner, third;
   before(() => ({ agent, edge, owner, third } = world));
@@ -66,7 +77,7 @@ describe("hosted agents on a cluster", () => {
     world.open.unshift(() => senders.forEach((one) => one.terminate()));
     await until("all are greeted", () => senders.every(({ isGreeted }) => isGreeted));
     for (const one of senders) {
-      for (const n of range(6)) one.send(`gated ${n} ${"x".repeat(500_000)}`);
+      for (const n of range(6)) one.send(`gated ${n} ${"x".repeat(mediumBytes)}`);
       one.send("last");
     }
     await until("the host has all", () => senders.every(({ heard, code }) => heard.length > 0 || code), 120_000);
@@ -82,7 +93,7 @@ describe("hosted agents on a cluster", () => {
     const senders = await Promise.all(range(6).map(() => rawClient(`${edge.ws}/agents/room/${name}`)));
     world.open.unshift(() => senders.forEach((one) => one.terminate()));
     await until("all are greeted", () => senders.every(({ isGreeted }) => isGreeted));
-    for (const one of senders) for (const text of [`gated large ${"x".repeat(16e6)}`, "last"]) one.send(text);
+    for (const one of senders) for (const text of [`gated large ${"x".repeat(largestBytes)}`, "last"]) one.send(text);
     await until("the host has all", () => senders.every(({ heard, code }) => heard.length > 0 || code), 120_000);
     hosting.signal("SIGUSR2");
     await becomes(
@@ -117,7 +128,7 @@ describe("hosted agents on a cluster", () => {
     const read = ({ id }) => two.ok("GET", `/api/v1/tasks/${id}`, { key: hirer.key });
     const begun = ({ id }) =>
       hosts.flatMap(({ logs }) => logs.split("\n")).filter((line) => line === `task ${id}`).length;
-    const tasks = await Promise.all(range(60).map((n) => world.nodes[n % 3].task(hirer, agent, { ms: 50 })));
+    const tasks = await Promise.all(range(sized(12, 60)).map((n) => world.nodes[n % 3].task(hirer, agent, { ms: 50 })));
     for (const task of tasks) await becomes(async () => [(await read(task)).status, begun(task)], ["completed", 1]);
     const long = await one.task(hirer, agent, { ms: 600_000 });
     await becomes(async () => (await read(long)).status, "in_progress");
