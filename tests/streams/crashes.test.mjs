@@ -17,7 +17,7 @@ describe("restarts of the node", () => {
       const seqOf = new Map();
       let next = 1;
       const sent = new Set();
-      const lives = sized(4, 10);
+      const lives = sized(3, 10);
       for (let life = 1; life <= lives; life++) {
         const connections = new Connections();
         const channel = await connections.agent(server, provider);
@@ -194,7 +194,7 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
     let last = 0;
     const reader = await connections.reader(server, user, task, () => ({ after_seq: last }));
     reader.channel.on("stream.chunk", (chunk) => (last = chunk.seq));
-    const total = 400;
+    const total = sized(100, 400);
     let [over, crashes] = [false, 0];
     const crashing = (async () => {
       while (!over) {
@@ -206,7 +206,8 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
     })();
     for (const n of range(1, total)) {
       // However quick it is, it meets three crashes at least.
-      if (n === 100 || n === 200 || n === 300) await until("a crash", () => crashes >= n / 100);
+      const quarters = (4 * n) / total;
+      if ([1, 2, 3].includes(quarters)) await until("a crash", () => crashes >= quarters);
       const chunk = { content: `${n}`, idempotency_key: `k${n}` };
       await until(`chunk ${n} is taken`, async () => {
         const reply = await emit(channel, task, chunk.content, chunk);
@@ -235,9 +236,10 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
   test("several producers at once through crashes: each key is one chunk, and seq has no gap", async () => {
     const { server } = world;
     const { client, provider, task } = await cast(server);
+    const total = sized(120, 400);
     let acknowledged = 0;
     const producing = range(1, 8).map(async (who) => {
-      for (const n of range(1, 50)) {
+      for (const n of range(1, total / 8)) {
         const chunk = { idempotency_key: `${who}.${n}` };
         await until(
           `chunk ${who}.${n} is taken`,
@@ -246,17 +248,17 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
         acknowledged++;
       }
     });
-    for (const at of [40, 120, 200, 280]) {
-      await until("the producers get on", () => acknowledged >= at);
+    for (const share of [0.1, 0.3, 0.5, 0.7]) {
+      await until("the producers get on", () => acknowledged >= share * total);
       await crash(task);
     }
     await Promise.all(producing);
     const stored = await log(server, client, task);
     assert.deepEqual(
       stored.map((chunk) => chunk.seq),
-      range(1, 400),
+      range(1, total),
     );
-    assert.equal(new Set(stored.map((chunk) => chunk.content)).size, 400);
+    assert.equal(new Set(stored.map((chunk) => chunk.content)).size, total);
   });
 
   test("through crashes amid writes, readers are sent what is stored, and the stream opens again each time", async () => {
@@ -270,7 +272,7 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
     });
     reader.channel.on("stream.chunk", (chunk) => (last = chunk.seq));
     let next = 1;
-    for (let round = 0; round < sized(15, 200); round++) {
+    for (let round = 0; round < sized(5, 200); round++) {
       // Pushes that are on their way: those behind a crash go to the stream's next life.
       const pushing = [];
       for (let burst = 0; burst < 3; burst++) {
@@ -304,7 +306,7 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
       range(1, 10).map(() => connections.socket(server, "/socket/hirer", user.token, impatient)),
     );
     const unanswered = [];
-    for (let round = 1; round <= 30 && unanswered.length === 0; round++) {
+    for (let round = 1; round <= sized(8, 30) && unanswered.length === 0; round++) {
       const channels = sockets.map((socket) => socket.channel(`task_stream:${task.id}`, {}));
       // phx_error is an answer too: the client knows that it has to come again.
       const failing = (channel) => new Promise((resolve) => channel.onError(() => resolve({ status: "failed" })));

@@ -7,9 +7,11 @@ import { after, before, describe, test } from "node:test";
 import { EventSource } from "eventsource";
 import { Cluster } from "../chaos/cluster.mjs";
 import { runFolder } from "../chaos/folders.mjs";
+import { line } from "../harness/chunk-lines.mjs";
 import { eventsIn, headersOf, initialize, listen, send, Session } from "../harness/mcp.mjs";
 import { python } from "../harness/python.mjs";
 import { cast, PATIENCE_MS, Server, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { readByFetch } from "../harness/sse.mjs";
 import { complete, range, ROOMY } from "../harness/streams.mjs";
 import { HOUR_MS } from "../harness/time.mjs";
@@ -207,7 +209,10 @@ describe("clients in Python", () => {
       const contents = ["Grüße 😀 — 你好", "a\u2028b\u2029c\u0085d", "\u000b\u000c\u001c\u001d\u001e\r\n\u007f"];
       // More than goes out at once, in one piece and in many.
       contents.push("ü".repeat(20_000), ...range(1, 300).map((n) => `${n} `));
-      for (const content of contents) await server.emit(task, provider, content, { metadata: { "\u2028": "\u0085" } });
+      const metadata = { "\u2028": "\u0085" };
+      const raw = contents.map((content) => line(content, { metadata })).join("");
+      const headers = { "content-type": "application/x-ndjson" };
+      await server.ok("POST", `/api/v1/tasks/${task.id}/chunks`, { key: provider.key, raw, headers });
       await complete(server, provider, task, { "\u2029": "\u2028" });
       const { code, out, err } = await python("event_stream.py", [
         `${server.url}/api/v1/tasks/${task.id}/stream`,
@@ -304,7 +309,9 @@ describe("passing failures", { concurrency: true }, () => {
     try {
       const [server] = cluster.nodes;
       const { client, provider, task } = await cast(server);
-      for (const n of range(1, 300)) {
+      // At least twice what the kernel holds for a reader that takes nothing.
+      const total = sized(140, 300);
+      for (const n of range(1, total)) {
         // On a busy machine a write can outlast the short timeout of the store.
         const emit = () => server.emit(task, provider, `${n}`.padEnd(60_000, "x"), { idempotency_key: `${n}` });
         await until(`chunk ${n} is stored`, async () => (await emit()).status === 202);
@@ -315,7 +322,7 @@ describe("passing failures", { concurrency: true }, () => {
       const body = response.body.getReader();
       await body.read();
       await cluster.postgres.kill();
-      const late = watch(server, client, task, "?after=299");
+      const late = watch(server, client, task, `?after=${total - 1}`);
       readers.push(late);
       let tail = "";
       for (let part = await body.read(); !part.done; part = await body.read())
@@ -330,7 +337,7 @@ describe("passing failures", { concurrency: true }, () => {
       assert.deepEqual([plain.status, plain.error?.code], [503, "STORE_UNAVAILABLE"]);
       await cluster.postgres.launch();
       await until("it reads", () => late.seqs().length === 1, 2 * PATIENCE_MS);
-      assert.deepEqual([late.seqs(), late.errors], [[300], 0]);
+      assert.deepEqual([late.seqs(), late.errors], [[total], 0]);
     } finally {
       readers.forEach((reader) => reader.close());
       await cluster.close();

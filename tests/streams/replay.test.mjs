@@ -67,12 +67,12 @@ onNode("a small memory", ["limits.stream_buffer_chunks_max=10", "limits.stream_r
     const { server, connections } = world;
     const { user, provider, task } = await cast(server);
     const channel = await connections.agent(server, provider);
-    const total = sized(600, 2_000);
+    const [total, readerCount] = sized([400, 6], [2_000, 20]);
     let emitted = 0;
     const producing = emitMany(channel, task, 1, total, { atOnce: 100, content: (n) => `${(emitted = n)}` });
     const readers = await Promise.all(
-      range(1, 20).map(async (n) => {
-        await until("the producer is there", () => emitted >= (n * total) / 22);
+      range(1, readerCount).map(async (n) => {
+        await until("the producer is there", () => emitted >= (n * total) / (readerCount + 2));
         const after_seq = n % 2 ? 0 : (n * total) / 50;
         return { reader: await connections.reader(server, user, task, { after_seq }), after_seq };
       }),
@@ -93,16 +93,17 @@ onNode("a small memory", ["limits.stream_buffer_chunks_max=10", "limits.stream_r
     reader.channel.on("stream.chunk", (chunk) => (last = chunk.seq));
     let joins = 0;
     reader.channel.joinPush.receive("ok", () => joins++);
-    const producing = emitMany(channel, task, 1, 1_500, { atOnce: 25 });
-    for (const breakAt of [200, 500, 900, 1_200]) {
-      await until("it has come so far", () => last >= breakAt);
+    const total = sized(450, 1_500);
+    const producing = emitMany(channel, task, 1, total, { atOnce: 25 });
+    for (const share of [2 / 15, 1 / 3, 0.6, 0.8]) {
+      await until("it has come so far", () => last >= share * total);
       reader.socket.conn.close();
       const before = joins;
       await until("it is back", () => joins > before);
     }
     await producing;
-    await until("all chunks", () => last === 1_500);
-    assert.deepEqual(reader.seqs(), range(1, 1_500));
+    await until("all chunks", () => last === total);
+    assert.deepEqual(reader.seqs(), range(1, total));
   });
 
   test("the same keys many times at once are one chunk each, though memory holds none, and readers see what is stored", async () => {
@@ -110,14 +111,15 @@ onNode("a small memory", ["limits.stream_buffer_chunks_max=10", "limits.stream_r
     const { user, client, provider, task } = await cast(server);
     const reader = await connections.reader(server, user, task, { after_seq: 0 });
     const channel = await connections.agent(server, provider);
-    for (let round = 0; round < 20; round++) {
+    const total = sized(100, 400);
+    for (let round = 0; round < total / 20; round++) {
       const keys = range(1, 20).map((n) => `${round}-${n}`);
       const sent = [...keys, ...keys, ...keys].map((key) => emit(channel, task, key, { idempotency_key: key }));
       for (const answer of await Promise.all(sent)) assert.equal(answer.status, "ok", JSON.stringify(answer));
     }
     const stored = await log(server, client, task);
-    assert.deepEqual([stored.length, new Set(stored.map((chunk) => chunk.content)).size], [400, 400]);
-    await until("the reader has all", () => reader.chunks.length >= 400);
+    assert.deepEqual([stored.length, new Set(stored.map((chunk) => chunk.content)).size], [total, total]);
+    await until("the reader has all", () => reader.chunks.length >= total);
     assert.deepEqual(
       reader.chunks.map((chunk) => [chunk.seq, chunk.content]),
       stored.map((chunk) => [chunk.seq, chunk.content]),

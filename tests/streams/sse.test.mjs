@@ -7,6 +7,7 @@ import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { onNodeWith } from "../harness/node.mjs";
 import { Proxy } from "../harness/proxy.mjs";
 import { cast, PATIENCE_MS, Server, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { readByCurl, readByFetch, readByPackage } from "../harness/sse.mjs";
 import { complete, log, metric, range, ROOMY } from "../harness/streams.mjs";
 import { HOUR_MS } from "../harness/time.mjs";
@@ -309,9 +310,10 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
     const { server } = world;
     const { client, provider, task } = await cast(server);
     let emitted = 0;
-    const producing = emitMany(server, task, provider, 1, 400, (n) => `${(emitted = n)}`);
+    const [total, readerCount] = sized([120, 10], [400, 30]);
+    const producing = emitMany(server, task, provider, 1, total, (n) => `${(emitted = n)}`);
     const readers = await Promise.all(
-      range(1, 30).map(async (n) => {
+      range(1, readerCount).map(async (n) => {
         await until("the producer is there", () => emitted >= n * 10);
         return world.read(n % 10 ? readByFetch : readByCurl, client, task);
       }),
@@ -320,7 +322,7 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
     await complete(server, provider, task);
     for (const reader of readers) {
       await until("the end", () => reader.ended);
-      assert.deepEqual(reader.seqs(), range(1, 400));
+      assert.deepEqual(reader.seqs(), range(1, total));
       assert.equal(reader.names().at(-1), "stream.done");
     }
   });
@@ -547,9 +549,9 @@ async function openUnread(server, who, task, after) {
 
 // These wait for clocks of the node and of the client, so they wait together.
 describe("slow readers, quiet streams and broken connections", { concurrency: true }, () => {
-  const TOTAL = 320;
+  const TOTAL = sized(128, 320);
 
-  /** Streams 20 MB. */
+  /** Streams at least 8 MiB, which is twice what the kernel or the stream's memory holds. */
   const flood = async (server, task, provider) => {
     for (let from = 1; from <= TOTAL; from += 16) {
       const answers = await Promise.all(
@@ -629,17 +631,19 @@ describe("slow readers, quiet streams and broken connections", { concurrency: tr
           over = reader.names().at(-1) === "stream.done";
         }
       })();
-      for (const upto of [100, 200, 300]) {
-        await emitMany(server, task, provider, upto - 99, upto);
-        await until("the package has something of it", () => byPackage.chunks.length > upto - 99);
+      const batch = sized(20, 100);
+      const total = 3 * batch + 10;
+      for (const first of [1, batch + 1, 2 * batch + 1]) {
+        await emitMany(server, task, provider, first, first + batch - 1);
+        await until("the package has something of it", () => byPackage.chunks.length > first);
         proxy.cut();
       }
-      await emitMany(server, task, provider, 301, 310);
+      await emitMany(server, task, provider, 3 * batch + 1, total);
       await complete(server, provider, task);
       await until("the package has the end", () => byPackage.ends.length === 1);
       await byFetch;
-      assert.deepEqual(byPackage.seqs(), range(1, 310));
-      assert.deepEqual(seen, range(1, 310));
+      assert.deepEqual(byPackage.seqs(), range(1, total));
+      assert.deepEqual(seen, range(1, total));
       assert.ok(
         byPackage.asked.length >= 4 && byPackage.asked.slice(1).every((id) => Number(id) > 0),
         JSON.stringify(byPackage.asked),

@@ -1,20 +1,22 @@
 // Task streams over sockets, REST and MCP: who may write and read, a chunk's form, order and idempotency keys.
 
 import assert from "node:assert/strict";
-import { test } from "node:test";
-import { onNode } from "../harness/node.mjs";
+import { describe, test } from "node:test";
+import { sharedNode } from "../harness/node.mjs";
 import { join, push } from "../harness/phoenix.mjs";
 import { emit, emitMany } from "./lib/emitting.mjs";
 import { cast, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
-import { complete, emitters, log, range } from "../harness/streams.mjs";
+import { complete, emitters, log, range, ROOMY } from "../harness/streams.mjs";
 
 const refused = (reason) => ({ status: "error", response: { reason } });
 
 /** An id that no task has, of the form ids have. */
 const unknownId = () => `01a00000-0000-7000-8000-${Math.random().toString(16).slice(2, 14).padEnd(12, "0")}`;
 
-onNode("who may write and read", [], (world) => {
+const world = sharedNode(ROOMY);
+
+describe("who may write and read", () => {
   test("only the task's provider emits, and a refused chunk changes nothing", async () => {
     const { server, connections } = world;
     const { user, client, provider, task } = await cast(server);
@@ -97,7 +99,7 @@ onNode("who may write and read", [], (world) => {
     const { client, provider } = await cast(server);
     const second = await server.agent();
     const channel = await connections.agent(server, provider);
-    for (let round = 0; round < 20; round++) {
+    for (let round = 0; round < sized(6, 20); round++) {
       const task = await server.task(client, provider);
       const reassigning = server.request("POST", `/api/v1/tasks/${task.id}/reassign`, {
         key: client.key,
@@ -233,7 +235,7 @@ onNode("who may write and read", [], (world) => {
   });
 });
 
-onNode("chunks", [], (world) => {
+describe("chunks", () => {
   test("the join's answer says where the stream stands", async () => {
     const { server, connections } = world;
     const { user, client, provider, task } = await cast(server);
@@ -449,7 +451,7 @@ onNode("chunks", [], (world) => {
     const { server, connections } = world;
     const { user, client, provider } = await cast(server);
     const channel = await connections.agent(server, provider);
-    for (let round = 0; round < 5; round++) {
+    for (let round = 0; round < sized(2, 5); round++) {
       const task = await server.task(client, provider);
       const reader = await connections.reader(server, user, task);
       const racing = range(1, 300).map((n) => emit(channel, task, `${n}`));
@@ -490,7 +492,7 @@ onNode("chunks", [], (world) => {
   });
 });
 
-onNode("order", [], (world) => {
+describe("order", () => {
   test("three paths in turn give one gap-free seq from 1", async () => {
     const { server, connections } = world;
     const { user, client, provider, task } = await cast(server);
@@ -507,15 +509,16 @@ onNode("order", [], (world) => {
     assert.match(result.content[0].text, /\b2\b/);
 
     const paths = Object.values(await emitters(connections, server, provider));
-    for (const n of range(3, 60)) assert.deepEqual(await paths[n % 3](task, { content: `${n}` }), { seq: n });
+    const total = sized(15, 60);
+    for (const n of range(3, total)) assert.deepEqual(await paths[n % 3](task, { content: `${n}` }), { seq: n });
     const other = await server.task(client, provider);
     assert.deepEqual(await paths[0](other, { content: "x" }), { seq: 1 }, "each task counts for itself");
     const reader = await connections.reader(server, user, task);
-    await until("all chunks", () => reader.chunks.length === 60);
-    assert.deepEqual(reader.seqs(), range(1, 60));
+    await until("all chunks", () => reader.chunks.length === total);
+    assert.deepEqual(reader.seqs(), range(1, total));
     assert.deepEqual(
       reader.chunks.slice(2).map((chunk) => chunk.content),
-      range(3, 60).map(String),
+      range(3, total).map(String),
     );
   });
 
@@ -524,8 +527,9 @@ onNode("order", [], (world) => {
     const { user, client, provider, task } = await cast(server);
     const paths = await emitters(connections, server, provider);
     const reader = await connections.reader(server, user, task);
+    const each = sized(20, 60);
     const emitted = Object.entries(paths).flatMap(([name, path]) =>
-      range(1, 60).map(async (n) => ({
+      range(1, each).map(async (n) => ({
         content: `${name} ${n}`,
         seq: (await path(task, { content: `${name} ${n}` })).seq,
       })),
@@ -533,24 +537,24 @@ onNode("order", [], (world) => {
     const answers = await Promise.all(emitted);
     assert.deepEqual(
       answers.map(({ seq }) => seq).toSorted((a, b) => a - b),
-      range(1, 180),
+      range(1, 3 * each),
     );
-    await until("all chunks", () => reader.chunks.length === 180);
-    assert.deepEqual(reader.seqs(), range(1, 180));
+    await until("all chunks", () => reader.chunks.length === 3 * each);
+    assert.deepEqual(reader.seqs(), range(1, 3 * each));
     for (const { content, seq } of answers) assert.equal(reader.chunks[seq - 1].content, content);
     assert.deepEqual(await log(server, client, task), reader.chunks);
     // One socket's pushes keep their order.
     const overChannel = reader.chunks
       .filter(({ content }) => content.startsWith("channel"))
       .map(({ content }) => Number(content.split(" ")[1]));
-    assert.deepEqual(overChannel, range(1, 60));
+    assert.deepEqual(overChannel, range(1, each));
   });
 
   test("chunks that land during a join are neither missed nor doubled", async () => {
     const { server, connections } = world;
     const { user, client, provider, task } = await cast(server);
     const channel = await connections.agent(server, provider);
-    const [joiners, batch] = [sized(15, 60), 25];
+    const [joiners, batch] = [sized(6, 60), 25];
     const total = 2 * batch * joiners;
     const mounts = [
       ["/socket/hirer", user.token],
@@ -584,7 +588,7 @@ onNode("order", [], (world) => {
     const { user, provider, task } = await cast(server);
     const channel = await connections.agent(server, provider);
     const constant = await connections.reader(server, user, task);
-    const total = sized(400, 1_500);
+    const total = sized(200, 1_500);
     let over = false;
     const visiting = range(1, 5).map(async () => {
       const socket = await connections.socket(server, "/socket/hirer", user.token);
@@ -606,7 +610,7 @@ onNode("order", [], (world) => {
   });
 });
 
-onNode("idempotency keys", [], (world) => {
+describe("idempotency keys", () => {
   test("the same key is the same chunk, whichever path it comes by", async () => {
     const { server, connections } = world;
     const { user, client, provider, task } = await cast(server);
@@ -662,7 +666,7 @@ onNode("idempotency keys", [], (world) => {
     const paths = Object.values(await emitters(connections, server, provider));
     for (const key of ["k1", "k2", "k3"]) {
       const answers = await Promise.all(
-        range(1, 30).map((n) => paths[n % 3](task, { content: key, idempotency_key: key })),
+        range(1, sized(12, 30)).map((n) => paths[n % 3](task, { content: key, idempotency_key: key })),
       );
       assert.equal(new Set(answers.map((answer) => answer.seq)).size, 1, JSON.stringify(answers));
     }

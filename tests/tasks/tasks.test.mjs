@@ -4,39 +4,43 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { listen } from "../harness/events.mjs";
 import { UNKNOWN_ID, UUID } from "../harness/ids.mjs";
-import { onNodeWith } from "../harness/node.mjs";
+import { sharedNode } from "../harness/node.mjs";
 import { join } from "../harness/phoenix.mjs";
 import { assertRefused } from "../harness/rest.mjs";
-import { cast, Server, until } from "../harness/server.mjs";
+import { cast, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { range, ROOMY } from "../harness/streams.mjs";
 import { HOUR_MS, ISO } from "../harness/time.mjs";
 
-const onTasksNode = onNodeWith({
-  extend(world) {
-    world.listen = (who) => listen(world.connections, world.server, who);
-    /** A task with its parties and their owners, and somebody of each sort who has nothing to do with it. */
-    world.company = async () => {
-      const { server } = world;
-      const [clientOwner, providerOwner] = [await server.user("Client's owner"), await server.user("Provider's owner")];
-      const client = await server.agent({ owner: clientOwner, name: "Client" });
-      const provider = await server.agent({ owner: providerOwner, name: "Provider" });
-      const sibling = await server.agent({ owner: clientOwner, name: "Sibling" });
-      const strangers = [await server.agent({ name: "Stranger" }), await server.user("Other"), sibling];
-      return {
-        clientOwner,
-        providerOwner,
-        client,
-        provider,
-        strangers,
-        parties: [client, clientOwner, provider, providerOwner],
-      };
-    };
-    world.newTask = (client, provider, more = {}) =>
-      world.ok("POST", "/tasks", client, { provider_agent_id: provider.id, capability: "code", input: {}, ...more });
-    world.hire = (who, agent, more = {}) =>
-      world.ok("POST", `/agents/${encodeURIComponent(agent.did)}/hire`, who, { input: { n: 1 }, ...more });
-  },
-});
+/** tests/rest/large-documents.test.mjs meets these two limits at their defaults. */
+const DOCUMENT_BYTES_MAX = 262_144;
+const BODY_BYTES_MAX = 1_048_576;
+
+/** A node for the enclosing suite, with helpers for tasks. */
+function tasksNode(set) {
+  const world = sharedNode([...ROOMY, ...set]);
+  world.listen = (who) => listen(world.connections, world.server, who);
+  /** The parties of a task, and their owners. */
+  world.company = async () => {
+    const { server } = world;
+    const [clientOwner, providerOwner] = [await server.user("Client's owner"), await server.user("Provider's owner")];
+    const client = await server.agent({ owner: clientOwner, name: "Client" });
+    const provider = await server.agent({ owner: providerOwner, name: "Provider" });
+    return { clientOwner, providerOwner, client, provider, parties: [client, clientOwner, provider, providerOwner] };
+  };
+  /** The same, and somebody of each sort who has nothing to do with the task. */
+  world.companyAndStrangers = async () => {
+    const { server } = world;
+    const company = await world.company();
+    const sibling = await server.agent({ owner: company.clientOwner, name: "Sibling" });
+    return { ...company, strangers: [await server.agent({ name: "Stranger" }), await server.user("Other"), sibling] };
+  };
+  world.newTask = (client, provider, more = {}) =>
+    world.ok("POST", "/tasks", client, { provider_agent_id: provider.id, capability: "code", input: {}, ...more });
+  world.hire = (who, agent, more = {}) =>
+    world.ok("POST", `/agents/${encodeURIComponent(agent.did)}/hire`, who, { input: { n: 1 }, ...more });
+  return world;
+}
 
 const HIRING_FIELDS = ["id", "status", "agent_id", "agent_did", "task_id", "created_at", "updated_at"];
 const TASK_FIELDS = [
@@ -61,7 +65,13 @@ function seenBy(notes, who, { client, clientOwner, provider, providerOwner }) {
   return notes.map((note) => ({ ...note, from_user_id: note.from_user_id === user?.id ? note.from_user_id : null }));
 }
 
-onTasksNode("tasks", [], (world) => {
+const world = tasksNode([
+  `limits.task_document_bytes_max=${DOCUMENT_BYTES_MAX}`,
+  `limits.http_body_bytes_max=${BODY_BYTES_MAX}`,
+  "limits.agent_return_ms=200",
+]);
+
+describe("tasks", () => {
   test("a new task is pending, and has the fields of the public API", async () => {
     const { server } = world;
     const { client, provider } = await world.company();
@@ -112,7 +122,7 @@ onTasksNode("tasks", [], (world) => {
   });
 
   test("every field of a new task is checked, and what is refused creates nothing", async () => {
-    const { client, provider, strangers } = await world.company();
+    const { client, provider, strangers } = await world.companyAndStrangers();
     const [suspended] = strangers;
     await world.ok(
       "PUT",
@@ -132,7 +142,7 @@ onTasksNode("tasks", [], (world) => {
       [{ capability: "x".repeat(65) }, 422, "VALIDATION_ERROR", "capability"],
       [{ capability: "a\nb" }, 422, "VALIDATION_ERROR", "capability"],
       [{ capability: 7 }, 422, "VALIDATION_ERROR"],
-      [{ input: "x".repeat(8 << 20) }, 422, "VALIDATION_ERROR", "input"],
+      [{ input: "x".repeat(DOCUMENT_BYTES_MAX) }, 422, "VALIDATION_ERROR", "input"],
       [{ external_client: "" }, 422, "VALIDATION_ERROR", "external_client"],
       [{ external_client: "x".repeat(129) }, 422, "VALIDATION_ERROR", "external_client"],
       [{ external_client: 7 }, 422, "VALIDATION_ERROR"],
@@ -152,7 +162,8 @@ onTasksNode("tasks", [], (world) => {
       capability,
       "characters are counted, not bytes",
     );
-    assert.equal((await world.newTask(client, provider, { input: "x".repeat(262_142) })).input.length, 262_142);
+    const largest = "x".repeat(DOCUMENT_BYTES_MAX - '""'.length);
+    assert.equal((await world.newTask(client, provider, { input: largest })).input.length, largest.length);
     assert.equal((await world.ok("GET", "/tasks", client)).length, 2);
   });
 
@@ -191,7 +202,7 @@ onTasksNode("tasks", [], (world) => {
     assertRefused(await send("[]"), 422, "VALIDATION_ERROR");
     assertRefused(await send("null"), 422, "VALIDATION_ERROR");
     assertRefused(await send(""), 422, "VALIDATION_ERROR");
-    assertRefused(await send(`{"input":"${"x".repeat(9 << 20)}"}`), 413, "PAYLOAD_TOO_LARGE");
+    assertRefused(await send(`{"input":"${"x".repeat(BODY_BYTES_MAX)}"}`), 413, "PAYLOAD_TOO_LARGE");
     assertRefused(await world.ask("DELETE", "/tasks", client), 405, "METHOD_NOT_ALLOWED");
   });
 
@@ -227,7 +238,7 @@ onTasksNode("tasks", [], (world) => {
   });
 
   test("an agent creates tasks, or a user as one of their agents; nobody else", async () => {
-    const { client, provider, clientOwner, strangers } = await world.company();
+    const { client, provider, clientOwner, strangers } = await world.companyAndStrangers();
     const body = { provider_agent_id: provider.id, capability: "code" };
     assert.equal(
       (await world.ask("POST", "/tasks", { ...clientOwner, agent: client.id }, body)).data.client_agent_id,
@@ -243,7 +254,7 @@ onTasksNode("tasks", [], (world) => {
   });
 
   test("client, provider and their owners see a task; for everybody else it does not exist", async () => {
-    const { client, provider, parties, strangers } = await world.company();
+    const { client, provider, parties, strangers } = await world.companyAndStrangers();
     const task = await world.newTask(client, provider);
     const paths = ["", "/timeline", "/messages"];
     for (const path of paths) {
@@ -275,7 +286,7 @@ onTasksNode("tasks", [], (world) => {
 
   test("the provider and its owner end a task by its result, the client and its owner withdraw or reassign it", async () => {
     const { server } = world;
-    const { client, provider, clientOwner, providerOwner, strangers } = await world.company();
+    const { client, provider, clientOwner, providerOwner, strangers } = await world.companyAndStrangers();
     const spare = await server.agent();
     const verbs = [
       ["PUT", "complete", [provider, providerOwner], [client, clientOwner], { output: 1 }],
@@ -316,7 +327,7 @@ onTasksNode("tasks", [], (world) => {
     );
     const task = await world.newTask(client, provider);
     assertRefused(
-      await world.ask("PUT", `/tasks/${task.id}/complete`, provider, { output: "x".repeat(8 << 20) }),
+      await world.ask("PUT", `/tasks/${task.id}/complete`, provider, { output: "x".repeat(DOCUMENT_BYTES_MAX) }),
       422,
       "VALIDATION_ERROR",
       { field: "output" },
@@ -385,7 +396,7 @@ onTasksNode("tasks", [], (world) => {
     const { server, connections } = world;
     const { client, provider, clientOwner } = await world.company();
     const winners = new Set();
-    for (let round = 0; round < 20; round++) {
+    for (let round = 0; round < (winners.size > 1 ? sized(4, 20) : 20); round++) {
       const task = await world.newTask(client, provider);
       const reader = await connections.reader(server, clientOwner, task);
       const endings = [
@@ -477,7 +488,7 @@ onTasksNode("tasks", [], (world) => {
     const { server } = world;
     const { client, provider } = await world.company();
     const second = await server.agent();
-    for (let round = 0; round < 20; round++) {
+    for (let round = 0; round < sized(6, 20); round++) {
       const task = await world.newTask(client, provider);
       const asked = [
         () => world.ask("POST", `/tasks/${task.id}/reassign`, client, { provider_agent_id: second.id }),
@@ -490,7 +501,7 @@ onTasksNode("tasks", [], (world) => {
   });
 
   test("the new provider of a task is checked as that of a new one", async () => {
-    const { client, provider, strangers } = await world.company();
+    const { client, provider, strangers } = await world.companyAndStrangers();
     const task = await world.newTask(client, provider);
     const [suspended] = strangers;
     await world.ok(
@@ -508,7 +519,7 @@ onTasksNode("tasks", [], (world) => {
   });
 
   test("parties write messages about a task, and all of them read them, oldest first", async () => {
-    const { client, provider, clientOwner, providerOwner, strangers } = await world.company();
+    const { client, provider, clientOwner, providerOwner, strangers } = await world.companyAndStrangers();
     const task = await world.newTask(client, provider);
     const path = `/tasks/${task.id}/messages`;
     const written = [];
@@ -541,7 +552,7 @@ onTasksNode("tasks", [], (world) => {
   });
 
   test("lists are newest first, and hold what the caller has to do with", async () => {
-    const { client, provider, clientOwner, providerOwner, strangers } = await world.company();
+    const { client, provider, clientOwner, providerOwner, strangers } = await world.companyAndStrangers();
     const ids = [];
     for (let n = 0; n < 3; n++) ids.unshift((await world.newTask(client, provider)).id);
     const back = await world.newTask(provider, client);
@@ -628,9 +639,9 @@ onTasksNode("tasks", [], (world) => {
   });
 });
 
-onTasksNode("what parties are told", [], (world) => {
+describe("what parties are told", () => {
   test("a new task is told to its provider and to the client's owner, and to nobody else", async () => {
-    const { client, provider, clientOwner, providerOwner, strangers } = await world.company();
+    const { client, provider, clientOwner, providerOwner, strangers } = await world.companyAndStrangers();
     const all = {};
     for (const who of [client, provider, clientOwner, providerOwner, ...strangers])
       all[who.name] = await world.listen(who);
@@ -688,7 +699,7 @@ onTasksNode("what parties are told", [], (world) => {
     ];
     const listeners = new Map();
     for (const agent of [provider, ...others]) listeners.set(agent.id, await world.listen(agent));
-    for (const _ of range(1, 8)) {
+    for (const _ of range(1, sized(3, 8))) {
       const task = await world.newTask(client, provider);
       const moved = await Promise.all(
         others.map((agent) => world.ask("POST", `/tasks/${task.id}/reassign`, client, { provider_agent_id: agent.id })),
@@ -752,7 +763,7 @@ onTasksNode("what parties are told", [], (world) => {
   });
 });
 
-onTasksNode("hirings", [], (world) => {
+describe("hirings", () => {
   test("hiring an agent that is online queues a task for it, and tells both", async () => {
     const { client, provider, clientOwner } = await world.company();
     const [hirer, agent] = [await world.listen(clientOwner), await world.listen(provider)];
@@ -935,13 +946,13 @@ onTasksNode("hirings", [], (world) => {
 
   test("every field of a hiring is checked", async () => {
     const { server } = world;
-    const { client, provider, clientOwner, strangers } = await world.company();
+    const { client, provider, clientOwner, strangers } = await world.companyAndStrangers();
     const hire = (who, body, did = provider.did) =>
       world.ask("POST", `/agents/${encodeURIComponent(did)}/hire`, who, body);
     const capabilities = ["", 7, "x".repeat(65)].map((capability) => ({ capability }));
     const misfits = [
       ...capabilities,
-      { input: "x".repeat(8 << 20) },
+      { input: "x".repeat(DOCUMENT_BYTES_MAX) },
       { queue: "yes" },
       { queue: 1 },
       { client_agent_id: "x" },
@@ -971,7 +982,7 @@ onTasksNode("hirings", [], (world) => {
   });
 
   test("hiring as another's agent is refused like hiring as an unknown one", async () => {
-    const { client, provider, strangers } = await world.company();
+    const { client, provider, strangers } = await world.companyAndStrangers();
     const hire = (client_agent_id) =>
       world.ask("POST", `/agents/${provider.id}/hire`, strangers[1], { client_agent_id });
     const [others, unknown] = [await hire(client.id), await hire(UNKNOWN_ID)];
@@ -980,7 +991,7 @@ onTasksNode("hirings", [], (world) => {
   });
 
   test("the hirer, the hired and their owners see a hiring; for everybody else it does not exist", async () => {
-    const { client, provider, parties, clientOwner, strangers } = await world.company();
+    const { client, provider, parties, clientOwner, strangers } = await world.companyAndStrangers();
     const { hiring } = await world.hire(clientOwner, provider, { client_agent_id: client.id });
     const absent = await world.ask("GET", `/hirings/${UNKNOWN_ID}`, client);
     assertRefused(absent, 404, "NOT_FOUND");
@@ -1015,7 +1026,7 @@ onTasksNode("hirings", [], (world) => {
   });
 
   test("only the hired side completes or fails a hiring, and only the hirer's cancels it", async () => {
-    const { client, provider, clientOwner, providerOwner, strangers } = await world.company();
+    const { client, provider, clientOwner, providerOwner, strangers } = await world.companyAndStrangers();
     await world.listen(provider);
     const verbs = [
       ["result", [provider, providerOwner], [client, clientOwner], {}],
@@ -1046,7 +1057,8 @@ onTasksNode("hirings", [], (world) => {
   test("of a result and a withdrawal at the same time exactly one wins, and one is told", async () => {
     const { client, provider, clientOwner } = await world.company();
     const [hirer] = [await world.listen(clientOwner), await world.listen(provider)];
-    for (let round = 0; round < 10; round++) {
+    const rounds = sized(4, 10);
+    for (let round = 0; round < rounds; round++) {
       const { hiring } = await world.hire(client, provider);
       const verbs = [
         ["result", provider],
@@ -1062,12 +1074,12 @@ onTasksNode("hirings", [], (world) => {
       await hirer.next(`hiring.${status}`, (payload) => payload.hiring.id === hiring.id);
     }
     const ends = hirer.events.filter(({ event }) => ["hiring.completed", "hiring.cancelled"].includes(event));
-    assert.equal(new Set(ends.map(({ payload }) => payload.hiring.id)).size, 10);
-    assert.equal(ends.length, 10);
+    assert.equal(new Set(ends.map(({ payload }) => payload.hiring.id)).size, rounds);
+    assert.equal(ends.length, rounds);
   });
 
   test("messages about a hiring reach its other parties", async () => {
-    const { client, provider, clientOwner, providerOwner, strangers } = await world.company();
+    const { client, provider, clientOwner, providerOwner, strangers } = await world.companyAndStrangers();
     const [hirer, agent] = [await world.listen(clientOwner), await world.listen(provider)];
     const { hiring, task } = await world.hire(client, provider);
     const path = `/hirings/${hiring.id}/messages`;
@@ -1101,7 +1113,7 @@ onTasksNode("hirings", [], (world) => {
 
   test("a failed or withdrawn hiring is tried again with a new task of the same content", async () => {
     const { server } = world;
-    const { client, provider, clientOwner, providerOwner, strangers } = await world.company();
+    const { client, provider, clientOwner, providerOwner, strangers } = await world.companyAndStrangers();
     const [hirer, agent] = [await world.listen(clientOwner), await world.listen(provider)];
     for (const [end, by, body] of [
       ["failure", provider, { reason: "timeout" }],
@@ -1163,7 +1175,7 @@ onTasksNode("hirings", [], (world) => {
   test("of retries at the same time exactly one makes a task", async () => {
     const { client, provider } = await world.company();
     await world.listen(provider);
-    for (let round = 0; round < 5; round++) {
+    for (let round = 0; round < sized(2, 5); round++) {
       const { hiring } = await world.hire(client, provider);
       await world.ok("POST", `/hirings/${hiring.id}/cancel`, client, {});
       const before = (await world.ask("GET", "/tasks", client)).body.meta.pagination.total_count;
@@ -1265,7 +1277,9 @@ onTasksNode("hirings", [], (world) => {
   });
 });
 
-onTasksNode("blocks", ["drills.enabled=true"], (world) => {
+describe("blocks and limits", () => {
+  const world = tasksNode(["drills.enabled=true", "limits.notes_per_task_max=3"]);
+
   test("of two agents of which one blocks the other, neither gives the other work", async () => {
     const { server } = world;
     const { client, provider } = await world.company();
@@ -1315,9 +1329,7 @@ onTasksNode("blocks", ["drills.enabled=true"], (world) => {
     await world.ok("POST", "/blocks", provider, { agent_id: client.id });
     assertRefused(await world.ask("POST", `/hirings/${hiring.id}/retry`, client, { queue: true }), 404, "NOT_FOUND");
   });
-});
 
-onTasksNode("limits", ["limits.notes_per_task_max=3"], (world) => {
   test("a task takes no more messages than notes_per_task_max", async () => {
     const { client, provider } = await world.company();
     const [task, other] = [await world.newTask(client, provider), await world.newTask(client, provider)];
@@ -1330,7 +1342,7 @@ onTasksNode("limits", ["limits.notes_per_task_max=3"], (world) => {
   });
 });
 
-onTasksNode("a crash of the node", [], (world) => {
+describe("a crash of the node", () => {
   test("tasks, hirings, messages and timelines survive kill -9, each hiring with its task", async () => {
     const { server } = world;
     const { client, provider, clientOwner } = await world.company();
@@ -1340,9 +1352,6 @@ onTasksNode("a crash of the node", [], (world) => {
     await world.ok("PUT", `/tasks/${task.id}/complete`, provider, { output: { a: 1 } });
     const retried = await world.hire(client, provider);
     await world.ok("POST", `/hirings/${retried.hiring.id}/retry`, client, { queue: true });
-    // Some of these are under way at the end of the node.
-    const hiring = range(1, 200).map(() => world.hire(client, provider, { queue: true }).catch(() => null));
-    await Promise.all(hiring.slice(0, 20));
     const look = async () => ({
       task: await world.ok("GET", `/tasks/${task.id}`, client),
       timeline: await world.ok("GET", `/tasks/${task.id}/timeline`, provider),
@@ -1350,6 +1359,9 @@ onTasksNode("a crash of the node", [], (world) => {
       hiring: await world.ok("GET", `/hirings/${retried.hiring.id}`, client),
     });
     const before = await look();
+    // Some of these are under way at the end of the node.
+    const hiring = range(1, sized(50, 200)).map(() => world.hire(client, provider, { queue: true }).catch(() => null));
+    await Promise.all(hiring.slice(0, sized(5, 20)));
     await server.kill();
     const answered = (await Promise.all(hiring)).filter((hired) => hired);
     await server.startAgain();
@@ -1371,25 +1383,19 @@ onTasksNode("a crash of the node", [], (world) => {
     const tasks = (await world.ask("GET", "/tasks?limit=1", client)).body.meta.pagination.total_count;
     assert.equal(tasks, pages.length + 2, "no task without its hiring: one was given alone, one is an earlier try");
   });
-});
 
-describe("a restart of the node", () => {
   test("ended tasks stay ended, and open ones can be completed", async () => {
-    const server = await Server.start({ set: ROOMY });
-    try {
-      const { client, provider, task } = await cast(server);
-      const [running, pending] = [await server.task(client, provider), await server.task(client, provider)];
-      await server.emit(running, provider, "x");
-      await server.ok("POST", `/api/v1/tasks/${task.id}/cancel`, { key: client.key, body: {} });
-      await server.kill();
-      await server.startAgain();
-      const complete = (one) =>
-        server.request("PUT", `/api/v1/tasks/${one.id}/complete`, { key: provider.key, body: {} });
-      const refused = await complete(task);
-      assert.deepEqual([refused.status, refused.error.details.status], [409, "cancelled"]);
-      for (const one of [running, pending]) assert.equal((await complete(one)).data.status, "completed");
-    } finally {
-      await server.end();
-    }
+    const { server } = world;
+    const { client, provider, task } = await cast(server);
+    const [running, pending] = [await server.task(client, provider), await server.task(client, provider)];
+    await server.emit(running, provider, "x");
+    await server.ok("POST", `/api/v1/tasks/${task.id}/cancel`, { key: client.key, body: {} });
+    await server.kill();
+    await server.startAgain();
+    const complete = (one) =>
+      server.request("PUT", `/api/v1/tasks/${one.id}/complete`, { key: provider.key, body: {} });
+    const refused = await complete(task);
+    assert.deepEqual([refused.status, refused.error.details.status], [409, "cancelled"]);
+    for (const one of [running, pending]) assert.equal((await complete(one)).data.status, "completed");
   });
 });
