@@ -312,7 +312,7 @@ describe("presence", () => {
   });
 
   test("a newcomer's own join is in its state or in a diff, once", async () => {
-    for (let round = 0; round < 10; round++) {
+    for (let round = 0; round < sized(3, 10); round++) {
       const agent = await server.agent();
       const wire = await watch(server, agent);
       await settle(server, wire);
@@ -382,7 +382,7 @@ describe("presence", () => {
     timeout: 300_000,
   }, async () => {
     const agents = [];
-    for (let n = 0; n < 60; n++) agents.push(await server.agent({ name: `Churn ${n}` }));
+    for (let n = 0; n < sized(15, 60); n++) agents.push(await server.agent({ name: `Churn ${n}` }));
     const live = new Map(agents.map((agent) => [agent.id, []]));
     // A fixed sequence, so that a failure can be looked at again.
     let seed = 42;
@@ -399,7 +399,8 @@ describe("presence", () => {
     };
     // On a slow machine longer, until there are watchers enough.
     const churn = (async () => {
-      for (let n = 0; n < 80 || watchers.length < 10; n++) await Promise.all(Array.from({ length: 10 }, step));
+      for (let n = 0; n < sized(15, 80) || watchers.length < 10; n++)
+        await Promise.all(Array.from({ length: 10 }, step));
     })();
     let churning = true;
     churn.finally(() => (churning = false));
@@ -427,7 +428,7 @@ describe("presence", () => {
     const watcher = await watch(server, user);
     const agent = await server.agent();
     const speaker = await watch(server, agent);
-    for (let round = 0; round < sized(20, 60); round++) {
+    for (let round = 0; round < sized(6, 60); round++) {
       const capabilities = [`c${round}`];
       const [, joined] = await Promise.all([say(speaker, "announce", { capabilities }), appear(server, agent)]);
       const current = () => sync(watcher).of(agent.id);
@@ -566,7 +567,7 @@ describe("agents:discovery", () => {
 
   test("a hundred agents at most, the online ones first", async () => {
     const capability = "crowd";
-    for (let n = 0; n < 120; n++) await server.agent({ name: `Crowd ${n}`, capabilities: [capability] });
+    for (let n = 0; n < 100; n++) await server.agent({ name: `Crowd ${n}`, capabilities: [capability] });
     const [late, later] = [
       await server.agent({ capabilities: [capability] }),
       await server.agent({ capabilities: [capability] }),
@@ -950,7 +951,7 @@ describe("who sees whom", () => {
   });
 
   test("a block made while a watcher joins holds", async () => {
-    for (let round = 0; round < 20; round++) {
+    for (let round = 0; round < sized(6, 20); round++) {
       const [one, two] = [await server.agent({ name: "One" }), await server.agent({ name: "Two" })];
       await appear(server, two);
       const wire = afterwards(await Wire.open(urlOf(server, "/socket", one)));
@@ -1024,7 +1025,7 @@ describe("who sees whom", () => {
 
   test("an agent that is stopped while it joins is not left behind", async () => {
     const watcher = await watch(server, user);
-    for (let round = 0; round < 20; round++) {
+    for (let round = 0; round < sized(5, 20); round++) {
       const agent = await server.agent({ name: `Stopped ${round}` });
       const wire = afterwards(await Wire.open(urlOf(server, "/socket/agent", agent)));
       const stopping = server.ok("PUT", `/api/v1/admin/agents/${agent.id}/status`, {

@@ -18,7 +18,7 @@ const { start } = trackServers();
 describe("long-polling under load", () => {
   test("a peer that reads no answers, however small, is cut off, without a credential too", async () => {
     const limited = await Server.start({ set: ["limits.reader_stall_timeout_ms=1500"] });
-    const peers = sized(3, 10);
+    const peers = sized(1, 10);
     const deaf = [];
     try {
       for (let n = 0; n < peers; n++) {
@@ -31,9 +31,10 @@ describe("long-polling under load", () => {
         );
         deaf.push(socket);
       }
-      await until("some are held", async () => (await metric(limited, "muster_connections")) >= peers);
-      // The one that asks is left.
-      await until("they are cut off", async () => (await metric(limited, "muster_connections")) <= 2, 90_000);
+      // One connection is that of this question.
+      const held = async () => (await metric(limited, "muster_connections")) - 1;
+      await until("they are held", async () => (await held()) >= peers);
+      await until("they are cut off", async () => (await held()) === 0, 90_000);
     } finally {
       for (const socket of deaf) socket.destroy();
       await limited.end();
@@ -71,7 +72,7 @@ describe("long-polling under load", () => {
     const topic = `task_stream:${task.id}`;
     const poller = await Poller.open(server, "/socket/hirer/longpoll", { api_key: user.token });
     await poller.join(topic);
-    const sizes = range(1, 200).map((n) => (n * 37) % 5_000);
+    const sizes = range(1, sized(50, 200)).map((n) => (n * 37) % 5_000);
     for (const [at, size] of sizes.entries())
       await server.emit(task, provider, `${at}:\u{1F980}"\\\n${"x".repeat(size)}`);
     const answers = [];
@@ -220,14 +221,15 @@ describe("long-polling under load", () => {
       set: [
         LONG,
         "limits.outbound_queue_bytes_max=8192",
-        "limits.longpoll_body_bytes_max=1000000",
-        "limits.longpoll_bodies_bytes_max=1000000",
+        "limits.longpoll_body_bytes_max=150000",
+        "limits.longpoll_bodies_bytes_max=150000",
       ],
     });
     const agent = await server.agent();
     const open = () => Poller.open(server, AGENT, { api_key: agent.key });
     const [one, two] = [await open(), await open()];
-    const large = range(1, 20_000).map((ref) => heartbeat(String(ref)));
+    // About 100 KB: more than the 64 KiB from which a body counts, and more than half of the bound.
+    const large = range(1, 2_500).map((ref) => heartbeat(String(ref)));
     const taken = () => metric(server, "muster_messages_received_total");
     const before = await taken();
     const waits = one.post(large);

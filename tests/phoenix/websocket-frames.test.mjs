@@ -426,9 +426,9 @@ describe("how bytes come", () => {
     await works(tcp);
   });
 
-  test("a bystander is answered between any two bytes of twenty slow senders", async () => {
+  test("a bystander is answered between any two bytes of slow senders", async () => {
     const bytes = composition();
-    const slow = await Promise.all(Array.from({ length: 20 }, () => upgraded()));
+    const slow = await Promise.all(Array.from({ length: sized(3, 20) }, () => upgraded()));
     for (const byte of bytes) {
       await bystander.silence();
       await Promise.all(slow.map((tcp) => tcp.write(Buffer.from([byte]))));
@@ -438,7 +438,7 @@ describe("how bytes come", () => {
 
   test("thousands of frames in one segment are each answered, in order", async () => {
     const tcp = await upgraded();
-    const count = 5_000;
+    const count = sized(2_000, 5_000);
     tcp.write(Buffer.concat(Array.from({ length: count }, (_, n) => beat(n))));
     for (let n = 0; n < count; n++) assert.deepEqual(await tcp.message(), answer(n));
     tcp.write(Buffer.concat(Array.from({ length: 300 }, (_, n) => frame(OP.ping, `${n}`))));
@@ -601,7 +601,7 @@ describe("closing", () => {
   test("a peer that hangs up while its pushes are in work is gone too", async () => {
     const guest = await server.agent();
     const before = await online();
-    for (let round = 0; round < 10; round++) {
+    for (let round = 0; round < sized(2, 10); round++) {
       const tcp = kept(await Tcp.upgraded(server, `/socket/agent/websocket?api_key=${guest.key}&vsn=2.0.0`));
       const name = `agent:${guest.id}`;
       const pushes = Array.from({ length: 3_000 }, (_, n) => text(["1", `${n}`, name, "nonsense", {}]));
@@ -671,7 +671,7 @@ describe("noise", () => {
   test("random bytes end with a code of the protocol, or wait for more", async () => {
     let seed = 7;
     const random = () => (seed = (seed * 1_103_515_245 + 12_345) % 2_147_483_648);
-    for (let round = 0; round < 300; round++) {
+    for (let round = 0; round < sized(60, 300); round++) {
       const tcp = await upgraded();
       const bytes = Buffer.from(Array.from({ length: 1 + (random() % 200) }, () => (random() >> 8) & 255));
       await tcp.write(bytes);
@@ -689,7 +689,7 @@ describe("noise", () => {
   test("random payloads in good frames end with 1007 or 1011, and good frames bent in one bit never with a fault", async () => {
     let seed = 11;
     const random = () => (seed = (seed * 1_103_515_245 + 12_345) % 2_147_483_648) >> 8;
-    for (let round = 0; round < 200; round++) {
+    for (let round = 0; round < sized(40, 200); round++) {
       const tcp = await upgraded();
       const payload = Buffer.from(Array.from({ length: 1 + (random() % 60) }, () => random() & 255));
       tcp.write(frame(round % 2 ? OP.text : OP.binary, payload));
@@ -730,7 +730,8 @@ describe("noise", () => {
     const pouring = floods.map(async (tcp, n) => {
       tcp.socket.removeAllListeners("data");
       tcp.socket.resume();
-      for (let round = 0; going && round < 400; round++) await Promise.race([tcp.write(burst[n]), tcp.ended]);
+      for (let round = 0; going && round < sized(15, 400); round++)
+        await Promise.race([tcp.write(burst[n]), tcp.ended]);
     });
     const flooded = await p90();
     going = false;
