@@ -10,6 +10,7 @@ import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { Poller } from "../harness/longpoll.mjs";
 import { headersOf, initialize, LEGACY, modern, said, send } from "../harness/mcp.mjs";
 import { Server } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { Connections, ROOMY } from "../harness/streams.mjs";
 
 const SCOPES = ["connect", "read", "write"];
@@ -26,6 +27,11 @@ const COLUMNS = {
 const SHARING = ["revoked", "expired", ...SCOPES, "none", "end user", "other end user"];
 /** How many rows are asked about at once. */
 const AT_ONCE = 8;
+
+/** Of the endpoints and tools, the short run asks only each eighth for the refusals that all have in common. */
+const COMMON_REFUSALS_EVERY = sized(8, 1);
+
+const isLetIn = (cell) => ["yes", "named"].includes(cell);
 
 /** The table under a heading: what is asked, whose that is, and what each kind of credential is answered. */
 function table(heading) {
@@ -47,6 +53,20 @@ function table(heading) {
     expected: Object.fromEntries(COLUMNS[heading].map((kind, n) => [kind, cells[n]])),
   }));
 }
+
+/** Whether a cell is a refusal by authentication alone: of a credential that has ended, or of every end user. */
+function isCommonRefusal({ name, expected }, kind) {
+  if (isLetIn(expected[kind]) || name.includes(" /auth/")) return false;
+  if (kind === "other end user") return expected[kind] === "403" && expected["end user"] === "403";
+  return ["revoked", "expired", "suspended"].includes(kind);
+}
+
+/** The rows with the cells that this run asks about. */
+const sampled = (rows) =>
+  rows.map((row, at) => {
+    const isAsked = ([kind]) => at % COMMON_REFUSALS_EVERY === 0 || !isCommonRefusal(row, kind);
+    return { ...row, expected: Object.fromEntries(Object.entries(row.expected).filter(isAsked)) };
+  });
 
 /** What has no row, and rows of what there is not. */
 function assertWhole(rows, names) {
@@ -98,10 +118,10 @@ describe("who is let in", () => {
   const prepared = new Map();
   const connections = new Connections();
   const rows = {
-    endpoints: table("Endpoints"),
+    endpoints: sampled(table("Endpoints")),
     topics: table("Topics"),
     pushes: table("Pushes"),
-    tools: table("Tools"),
+    tools: sampled(table("Tools")),
   };
   const makers = { ...REQUESTS, ...PUSHES, ...TOOLS };
   const maker = (name) => makers[name] ?? TOPICS[name.split(" at ")[0]];
@@ -150,10 +170,12 @@ describe("who is let in", () => {
     const wrong = [];
     await each(all, async (row) => {
       let shared;
+      // Reading one thing changes nothing. A list needs something new, which is still on its first page.
+      const readsOne = /^GET .*\{/.test(row.name);
       const subjectFor = (kind, expected) => {
         if (kind === "suspended") return prepared.get(row.name);
-        if (!SHARING.includes(kind) || ["yes", "named"].includes(expected)) return make(row.name, cast);
-        return (shared ??= make(row.name, cast));
+        const isUnchanged = readsOne || (SHARING.includes(kind) && !isLetIn(expected));
+        return isUnchanged ? (shared ??= make(row.name, cast)) : make(row.name, cast);
       };
       for (const [kind, expected] of Object.entries(row.expected)) {
         const there = kind === "suspended" ? suspended : cast;

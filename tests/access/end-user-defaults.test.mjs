@@ -1,4 +1,5 @@
 // With every limit at its default, one end user sends and opens all that they may. Another of that app is served whole.
+// The short run lowers the limits that the user reaches, and the load with them.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -6,11 +7,14 @@ import { act, appFor, write } from "../harness/conversations.mjs";
 import { range } from "../harness/hosted-load.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { Server } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { HEADERS, rpc, SENDS } from "./lib/end-users.mjs";
 
-const MESSAGE = "x".repeat(200_000);
-/** More than the defaults of `turns_per_minute` and `requests_max`. */
-const [TURNS, READERS] = [21, 520];
+const NODE_LIMITS = sized(["limits.large_bytes_max=16MiB"], []);
+const APP_LIMITS = sized({ turns_per_minute: 4, requests_max: 80 }, {});
+const MESSAGE = "x".repeat(sized(100_000, 200_000));
+/** More than `turns_per_minute` and `requests_max`. */
+const [TURNS, READERS] = sized([5, 100], [21, 520]);
 /** Readers that get the large message again reach the user's share of memory before `requests_max`. */
 const REFUSAL = /turns_per_minute|requests_max|RATE_LIMITED|stream_interrupted/;
 
@@ -24,7 +28,7 @@ const FOLLOWS = {
 
 for (const [door, send] of Object.entries(SENDS)) {
   test(`${door}: an end user at their limits costs another no refusal and no interruption`, async (t) => {
-    const server = await Server.start();
+    const server = await Server.start({ set: NODE_LIMITS });
     const [closing, open] = [new AbortController(), []];
     t.after(async () => {
       closing.abort();
@@ -32,7 +36,7 @@ for (const [door, send] of Object.entries(SENDS)) {
       await server.end();
     });
     const fleet = await Fleet.make(server, open);
-    const app = await appFor(fleet);
+    const app = await appFor(fleet, APP_LIMITS);
     const worker = await fleet.worker({ slots: 2 * TURNS + 2 });
     const request = (sub, [route, body]) =>
       fetch(server.url + route, {
@@ -65,7 +69,7 @@ for (const [door, send] of Object.entries(SENDS)) {
       held.push(request("hog", send(fleet.capability, `chat-${n}`, MESSAGE)).catch(() => {}));
       claims.push(await worker.next());
     }
-    // The rate gives a turn back every three seconds, so on a busy machine the first of these are taken.
+    // The rate gives turns back as time passes, so on a busy machine the first of these are taken.
     const isRefused = async (n) =>
       assert.match(await (await request("hog", send(fleet.capability, `more-${n}`, "more"))).text(), REFUSAL);
     await Promise.any(range(TURNS).map(isRefused));
