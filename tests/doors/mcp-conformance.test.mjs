@@ -1,14 +1,15 @@
 // MCP's own conformance suite for the Tasks extension, against the MCP door.
 
+import assert from "node:assert/strict";
 import path from "node:path";
-import { test } from "node:test";
+import { after, before, test } from "node:test";
+import { NODE } from "../harness/javascript.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { sleep, until } from "../harness/server.mjs";
+import { Program } from "../libraries/lib/project.mjs";
 import { inspecting } from "./lib/http.mjs";
 import { scriptedWorker } from "./lib/worker.mjs";
-import { doorsOf, start } from "./lib/world.mjs";
 
-const SUITE = path.join(import.meta.dirname, "node_modules/.bin/conformance");
 const SCENARIOS = [
   "tasks-lifecycle",
   "tasks-capability-negotiation",
@@ -19,6 +20,9 @@ const SCENARIOS = [
   "tasks-dispatch-and-envelope",
 ];
 const world = onQueues();
+let suite;
+before(() => (suite = new Program([...NODE, path.join(import.meta.dirname, "lib/conformance.mjs")])));
+after(() => suite.kill());
 
 const argumentsOf = ({ input }) => input.message.parts.at(-1).data;
 const asking =
@@ -59,10 +63,13 @@ for (const scenario of SCENARIOS) {
     const capabilities = Object.keys(scripts);
     const agent = await fleet.agent({ capabilities });
     await scriptedWorker(fleet, { scripts, choose: ({ capability }) => capability, agent });
-    const { headers } = await doorsOf(fleet);
+    const headers = { authorization: `Bearer ${fleet.client.key}` };
     const origin = await inspecting(world.open, world.server.url, { headers, replies, rewrite: withoutTasksForGreet });
     const url = `${origin}/mcp/tools/${capabilities}`;
-    const suite = start(world.open, [process.execPath, SUITE, "server", "--scenario", scenario, "--url", url]);
-    await suite.says(/Passed: ([1-9]\d*)\/\1, 0 failed/);
+    suite.out = "";
+    suite.process.stdin.write(`server --scenario ${scenario} --url ${url}\n`);
+    await suite.says(/The command has ended with \d+\n/);
+    assert.ok(suite.out.includes(scenario), suite.out);
+    assert.match(suite.out, /Passed: ([1-9]\d*)\/\1, 0 failed/);
   });
 }
