@@ -11,7 +11,9 @@ import { idIn, query } from "../harness/stored.mjs";
 import { a2aMessage, contents, readA2a, say, uiText } from "./lib/doors.mjs";
 import { doorsOf } from "./lib/world.mjs";
 
-const [COUNT, BYTES] = [sized(3, 20), sized(3_200_000, 5_000_000)];
+const [COUNT, BYTES] = [sized(3, 20), sized(400_000, 5_000_000)];
+/** The short size has an eighth of the default limits, which its attachments exceed together. */
+const LIMITS = sized(["limits.http_body_bytes_max=1152KiB", "limits.task_document_bytes_max=1MiB"], []);
 const PDF = "application/pdf";
 
 /** For each door: a chat, as a function that attaches some bytes and gives the answer. */
@@ -64,7 +66,7 @@ const CHATS = {
 };
 
 describe("attachments", () => {
-  const world = onQueues();
+  const world = onQueues(LIMITS);
 
   /** A worker as a release has it: it reads its turn's file from the claim, and answers with the hash. */
   async function hashing(options) {
