@@ -15,6 +15,7 @@ const IS_WHOLE = process.env.TEST_AGENTS_MS !== undefined;
 const DURATION_MS = Number(process.env.TEST_AGENTS_MS ?? 12_000);
 const SEED = Number(process.env.TEST_AGENTS_SEED ?? 1);
 const CLIENTS = IS_WHOLE ? 200 : 20;
+const HOSTS = IS_WHOLE ? 3 : 2;
 const ROOMS = CLIENTS / 10;
 
 const PROJECT = path.join(import.meta.dirname, "../projects/room");
@@ -27,15 +28,15 @@ for (const isProject of [false, true])
       t.diagnostic(`seed ${SEED}`);
       const dice = random(SEED);
       const agent = await world.one.agent({ owner: await world.one.user() });
-      const ports = [await freePort(), await freePort(), await freePort()];
+      const ports = await Promise.all(range(HOSTS).map(freePort));
       const startHost = (at) =>
         isProject
           ? Hosting.startProject(world.front, agent, PROJECT, { port: ports[at] })
           : Hosting.start(world.front, agent, { file: "failing.mjs" });
       // Half of a project's clients come by the hosts' own ports.
       const entry = (n) =>
-        isProject && n >= CLIENTS / 2 ? { name: `host ${n % 3}`, port: ports[n % 3] } : world.nodes[n % 3];
-      const hosts = await Promise.all(range(3).map(startHost));
+        isProject && n >= CLIENTS / 2 ? { name: `host ${n % HOSTS}`, port: ports[n % HOSTS] } : world.nodes[n % 3];
+      const hosts = await Promise.all(range(HOSTS).map(startHost));
       // Each stays with one node, so that it is known whose socket a kill may end.
       const visitors = range(CLIENTS).map(
         (n) => new Visitor(entry(n), n % ROOMS, Math.floor(n / ROOMS), random(SEED + 1 + n), isProject),
@@ -74,7 +75,7 @@ for (const isProject of [false, true])
 
       // New processes know only what is stored.
       await Promise.all(hosts.map((hosting) => hosting.stop()));
-      hosts.push(...(await Promise.all(range(isProject ? 3 : 1).map(startHost))));
+      hosts.push(...(await Promise.all(range(isProject ? HOSTS : 1).map(startHost))));
       for (const room of range(ROOMS)) {
         const own = visitors.filter((one) => one.room === room);
         let stored;

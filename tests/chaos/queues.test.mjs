@@ -15,7 +15,8 @@ import { Pool } from "./pool.mjs";
 const IS_WHOLE = process.env.TEST_QUEUES_MS !== undefined;
 const DURATION_MS = Number(process.env.TEST_QUEUES_MS ?? 12_000);
 const SEED = Number(process.env.TEST_QUEUES_SEED ?? 1);
-const PER_SECOND = IS_WHOLE ? 50 : 15;
+/** The short run's tasks are few and therefore longer, so that a worker that is killed has some. */
+const [PER_SECOND, WORK_MS_MAX] = IS_WHOLE ? [50, 800] : [7, 1_700];
 const DEADLINE_MS = 240_000;
 const FUNDS = 1_000_000;
 
@@ -41,7 +42,7 @@ describe("queues in chaos", () => {
         price: "1",
         tries_max: 20,
         deadline_ms: DEADLINE_MS,
-        input: { ms: (n * 37) % 800, streams: n % 4 === 0 },
+        input: { ms: (n * 137) % WORK_MS_MAX, streams: n % 4 === 0 },
       };
       if (n % 5 === 0) body.provider_agent_id = agents[n % 3].id;
       for (let turn = n; ; turn += 1) {
@@ -141,7 +142,7 @@ describe("queues through outages", () => {
       // Each runs until well after the outage, when a wrong expiry would have happened.
       const give = () =>
         fleet.give({ tries_max: 1, lease_ms: LEASE_MS, input: { ms: LEASE_MS + 3_000 + 2 * GRACE_MS } });
-      const leased = await inBatches(6, give);
+      const leased = await inBatches(IS_WHOLE ? 6 : 3, give);
       const claims = await fleet.ok(byRest, "POST /claim", { max: leased.length });
       let isOver = false;
       const renewing = claims.map(async ({ task, attempt }, n) => {
@@ -166,9 +167,12 @@ describe("queues through outages", () => {
           ({ status, attempt, tries }) => [status, attempt, tries],
         );
       const completed = (tasks) => tasks.map(() => ["completed", 1, 0]);
-      await becomes(() => sleep(500).then(() => endings(held)), completed(held), DEADLINE_MS / 2).finally(
-        () => (isOver = true),
-      );
+      const areCompleted = (tasks) =>
+        becomes(() => sleep(500).then(() => endings(tasks)), completed(tasks), DEADLINE_MS / 2);
+      // They end at about the same time, so only one is asked for until then.
+      await areCompleted(held.slice(-1))
+        .then(() => areCompleted(held))
+        .finally(() => (isOver = true));
       assert.deepEqual(
         [await Promise.all(renewing), await endings(leased)],
         [leased.map(() => 200), completed(leased)],

@@ -14,12 +14,15 @@ import * as mcp from "../harness/mcp.mjs";
 import { join, resuming, VERSIONS } from "../harness/phoenix.mjs";
 import { Proxy } from "../harness/proxy.mjs";
 import { freePort, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { complete, emitters, log, range } from "../harness/streams.mjs";
 
 const PATHS = ["rest", "channel", "mcp"];
 const UNAUTHORIZED = { reason: "unauthorized" };
 
 const world = onCluster({ set: [FIXED_OWNERS] });
+/** The nodes that take a role in turn, while clients are at all three. Nodes are alike, so the short run has one. */
+const inTurn = () => sized([world.two], world.nodes);
 
 describe("streams on several nodes", () => {
   /** All ways to emit at each node and at the balancer: [{ name, emit(task, chunk) }]. */
@@ -36,8 +39,8 @@ describe("streams on several nodes", () => {
     assert.equal(score("muster-0", "00000000-0000-0000-0000-000000000000"), 11375039162614763010n);
   });
 
-  test("whichever node takes a chunk and whichever owns the stream, one seq, and the same to readers everywhere", async () => {
-    for (const owner of world.nodes) {
+  test("whichever node takes a chunk, the stream's owner or another, one seq, and the same to readers everywhere", async () => {
+    for (const owner of inTurn()) {
       const { client, provider, task } = await world.cast(owner);
       const readers = await world.readers(client, task);
       const ways = await everyWay(provider);
@@ -100,10 +103,11 @@ describe("streams on several nodes", () => {
     const { client, provider, task } = await world.cast(world.three);
     const readers = await world.readers(client, task);
     const ways = await everyWay(provider);
+    const perWay = sized(6, 20);
     const answers = await Promise.all(
       ways.map(async ({ name, emit }) => {
         const mine = [];
-        for (const n of range(1, 20))
+        for (const n of range(1, perWay))
           mine.push({ content: `${name} ${n}`, ...(await emit(task, { content: `${name} ${n}` })) });
         return mine;
       }),
@@ -117,7 +121,7 @@ describe("streams on several nodes", () => {
     const bySeq = answers.flat().toSorted((a, b) => a.seq - b.seq);
     assert.deepEqual(
       bySeq.map(({ seq }) => seq),
-      range(1, ways.length * 20),
+      range(1, ways.length * perWay),
     );
     await allHave(readers, range(1, bySeq.length));
     for (const reader of readers)
@@ -125,7 +129,7 @@ describe("streams on several nodes", () => {
   });
 
   test("who reads at a node that has passed on a chunk and heard nothing since gets all there is", async () => {
-    for (const n of range(1, 5)) {
+    for (const n of range(1, sized(2, 5))) {
       const { client, provider, task } = await world.cast(world.one);
       assert.equal((await world.two.emit(task, provider, "first")).status, 202);
       // More than one message between nodes takes.
@@ -193,7 +197,7 @@ describe("streams on several nodes", () => {
   });
 
   test("of endings at the same time at all nodes exactly one wins", async () => {
-    for (const owner of world.nodes) {
+    for (const owner of inTurn()) {
       const { client, provider, task } = await world.cast(owner);
       const readers = await world.readers(client, task);
       const wins = await Promise.all(
@@ -213,7 +217,7 @@ describe("streams on several nodes", () => {
   });
 
   test("a task that is given to another provider at any node is theirs everywhere, and closed to the first", async () => {
-    for (const owner of world.nodes) {
+    for (const owner of inTurn()) {
       const { client, provider, task } = await world.cast(owner);
       const [near, far] = world.others(owner);
       const second = await near.agent({ name: "Second" });
@@ -285,10 +289,10 @@ describe("events and presence on several nodes", () => {
     const client = await world.one.agent({ name: "Client" });
     const missed = [];
     await Promise.all(
-      range(1, 10).map(async (n) => {
+      range(1, sized(5, 10)).map(async (n) => {
         const provider = await world.one.agent({ name: `Provider ${n}` });
         const task = await world.one.task(client, provider);
-        for (const round of range(1, 10)) {
+        for (const round of range(1, sized(6, 10))) {
           const at = (n + round) % 3;
           const wire = await world.appear(world.nodes[at], provider);
           const elsewhere = world.nodes[(at + 1 + (round % 2)) % 3];
@@ -355,7 +359,7 @@ describe("events and presence on several nodes", () => {
 
   test("an agent that is online at one node is hired at every other, and at none once it is gone", async () => {
     const client = await world.one.agent({ name: "Client" });
-    for (const node of world.nodes) {
+    for (const node of inTurn()) {
       const agent = await world.one.agent({ name: "Hired" });
       const hire = (at) =>
         at.request("POST", `/api/v1/agents/${agent.id}/hire`, { key: client.key, body: { input: {} } });

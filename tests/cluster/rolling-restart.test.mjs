@@ -9,6 +9,9 @@ import { sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 import { range } from "../harness/streams.mjs";
 
+/** Each producer's pause after a chunk, and how many it has acknowledged between two steps of the restart. */
+const [PAUSE_MS, CHUNKS_BETWEEN] = sized([300, 3], [20, 10]);
+
 // Drains that tests wait for are short; the balancer has to see them all the same.
 const world = onCluster({ set: [FIXED_OWNERS, "drain.unready_ms=2500", "drain.timeout_ms=3000"] });
 
@@ -37,8 +40,8 @@ describe("nodes that are drained", () => {
         return status === "ok" ? response : { why: `${status} ${JSON.stringify(response)}` };
       };
       const producers = [
-        new Producer("rest", [(chunk) => tryRest(world.front, provider, task, chunk)], sized(100, 20)),
-        new Producer("channel", [byChannel], sized(100, 20)),
+        new Producer("rest", [(chunk) => tryRest(world.front, provider, task, chunk)], PAUSE_MS),
+        new Producer("channel", [byChannel], PAUSE_MS),
       ];
       const hirer = await viaBalancer(user, "/socket/hirer", user.token);
       const back = resuming(hirer.socket, task);
@@ -48,7 +51,7 @@ describe("nodes that are drained", () => {
     }
     const all = streams.flatMap(({ producers }) => producers);
     for (const node of world.nodes) {
-      await Promise.all(all.map((producer) => producer.more(10)));
+      await Promise.all(all.map((producer) => producer.more(CHUNKS_BETWEEN)));
       const begun = Date.now();
       assert.equal(await node.stop(60_000), true, `${node.name} ended in order`);
       context.diagnostic(`${node.name} drained in ${Date.now() - begun} ms`);
@@ -58,13 +61,13 @@ describe("nodes that are drained", () => {
         const others = readers.filter((reader) => reader.node !== node && reader.node.launches === 1);
         for (const reader of others) assert.deepEqual(reader.errors, [], `${reader.name}, while ${node.name} drained`);
       }
-      await Promise.all(all.map((producer) => producer.more(10)));
+      await Promise.all(all.map((producer) => producer.more(CHUNKS_BETWEEN)));
       await world.cluster.restart(node.name);
       await world.cluster.seen();
       // Both checks of the balancer, before the next one goes.
       await sleep(2_500);
     }
-    await Promise.all(all.map((producer) => producer.more(10)));
+    await Promise.all(all.map((producer) => producer.more(CHUNKS_BETWEEN)));
     await Promise.all(all.map((producer) => producer.stop()));
     context.diagnostic(`the longest wait was ${Math.max(...all.map(({ longestMs }) => longestMs))} ms`);
     for (const { parties, producers, back } of streams) {

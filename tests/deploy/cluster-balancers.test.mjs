@@ -48,7 +48,7 @@ class Follower {
         // An answer that is none of a node's is no opening.
         await until("it opens", () => reader.names().includes("stream.joined") || reader.ended);
         if (reader.names().includes("stream.joined")) this.openings++;
-        while (!reader.ended && !this.#closed) await sleep(5);
+        while (!reader.ended && !this.#closed) await sleep(25);
         reader.close();
       }
       await sleep(20);
@@ -303,19 +303,19 @@ for (const [name, start] of Object.entries(BALANCERS)) {
           stream.producer = new Producer(
             `${stream.owner.name}-`,
             [(chunk) => tryRest(front, provider, task, chunk)],
-            sized(80, 20),
+            sized(200, 20),
           );
         }
         const producers = streams.map(({ producer }) => producer);
-        const more = (count) => Promise.all(producers.map((producer) => producer.more(count)));
-        await more(20);
+        const more = () => Promise.all(producers.map((producer) => producer.more(sized(6, 20))));
+        await more();
         const held = {
           sockets: await metric(going, "muster_sockets"),
           streams: await metric(going, "muster_event_streams"),
         };
         assert.ok(held.sockets + held.streams >= 2, `${JSON.stringify(held)}: hardly anything would come back`);
         await end(going);
-        await more(20);
+        await more();
         assert.ok(!going.alive || going.paused);
         // They are all there again, on the nodes that stay, and those that were there have noticed nothing.
         const openNow = async (name) => sum(await Promise.all(staying.map((node) => metric(node, name))));
@@ -347,7 +347,7 @@ for (const [name, start] of Object.entries(BALANCERS)) {
         checkReturns();
         await restart(going);
         await world.cluster.seen();
-        await more(20);
+        await more();
         await Promise.all(producers.map((producer) => producer.stop()));
         checkReturns();
         const longest = Math.max(...producers.map(({ longestMs }) => longestMs));
