@@ -12,8 +12,10 @@ import { sized } from "../harness/size.mjs";
 import { plain, readA2a, uiText, uiTools, uuid } from "./lib/doors.mjs";
 import { doorsOf } from "./lib/world.mjs";
 
-const SEEDS =
-  process.env.TEST_SEEDS?.split(",").map(Number) ?? Array.from({ length: sized(12, 300) }, (_, index) => index + 1);
+/** Together these write every type of part, wait in every way, restart, stop and complete. */
+const FEW_SEEDS = [1, 3, 4, 5, 7, 9];
+const ALL_SEEDS = Array.from({ length: 300 }, (_, index) => index + 1);
+const SEEDS = process.env.TEST_SEEDS?.split(",").map(Number) ?? sized(FEW_SEEDS, ALL_SEEDS);
 const MOVES = 16;
 const world = onQueues();
 

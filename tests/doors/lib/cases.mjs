@@ -324,8 +324,10 @@ const MCP = {
   },
 };
 
-/** `setUp(isEndUser)` gives { doors, worker, fleet }. */
-export function testDoors(setUp) {
+const CALLERS = ["an agent", "an end user"];
+
+/** `setUp(isEndUser)` gives { doors, worker, fleet }. Each case runs for both callers, unless `alternates` is set. */
+export function testDoors(setUp, { alternates = false } = {}) {
   for (const [door, cases] of Object.entries({
     "AI SDK": AI_SDK,
     "AG-UI": AG_UI,
@@ -334,11 +336,12 @@ export function testDoors(setUp) {
     Responses: RESPONSES,
     MCP,
   })) {
-    for (const [title, run] of Object.entries(cases)) {
+    for (const [place, [title, run]] of Object.entries(cases).entries()) {
+      const callers = alternates ? [CALLERS[place % 2]] : CALLERS;
       const runAs = async (isEndUser) =>
         run({ ...(await setUp(isEndUser)), failure: isEndUser ? "The answer could not be completed." : "It broke." });
-      test(`${door}, for an agent and for an end user: ${title}`, { timeout: 60_000 }, () =>
-        Promise.all([false, true].map(runAs)),
+      test(`${door}, for ${callers.join(" and for ")}: ${title}`, { timeout: 60_000 }, () =>
+        Promise.all(callers.map((caller) => runAs(caller === "an end user"))),
       );
     }
   }
