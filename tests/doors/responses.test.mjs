@@ -1,14 +1,12 @@
-// The Responses door beyond the cases of all doors: joining, Python's clients, and the relay's side.
+// The Responses door beyond the cases of all doors: joining, and the relay's side.
 
 import assert from "node:assert/strict";
-import path from "node:path";
 import { describe, test } from "node:test";
 import { act, answers } from "../harness/conversations.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
 import { DAY_MS } from "../harness/time.mjs";
-import { PYTHON } from "../libraries/lib/project.mjs";
-import { connect, doorsOf, start, withWorker } from "./lib/world.mjs";
+import { connect, doorsOf, withWorker } from "./lib/world.mjs";
 import { openAiServer } from "./servers/openai.mjs";
 import { REASONING, responsesServer } from "./servers/responses.mjs";
 
@@ -114,19 +112,6 @@ describe("the door", () => {
     await assert.rejects(create("hi", { tools: [{ type: "web_search" }] }), { status: 400, message: /web_search/ });
     await assert.rejects(responses.compact({ model: doors.target }), { status: 400, message: /compaction/ });
     await assert.rejects(doors.openai().conversations.items.create("c", { items: [] }), /editing items/);
-  });
-
-  test("Python's client, the Agents SDK and pydantic-ai work with their defaults", async () => {
-    const { doors, worker } = await setUp();
-    const program = [PYTHON, path.join(import.meta.dirname, "responses_clients.py"), doors.target];
-    const env = { OPENAI_BASE_URL: `${doors.url}/openai/v1`, OPENAI_API_KEY: doors.token };
-    const paid = "got 10 paid";
-    assert.deepEqual((await start(world.open, program, env).succeeds()).lines, [
-      ["got Oslo", "kept again", true],
-      [paid, "3: all", paid, paid, "2: named", "got true", paid, "kept again"],
-      [paid, "3: all", paid, "2: new", "kept again", paid, true],
-    ]);
-    assert.ok(worker.claims.some(({ task }) => task.input.options?.responses.instructions === "Help."));
   });
 });
 

@@ -1,0 +1,9 @@
+// The environment of a Python program that imports a framework.
+
+import path from "node:path";
+import { inRepository } from "../../harness/manual.mjs";
+
+/** Python runs site/sitecustomize.py first, which saves a third of such a program's start. */
+export const FRAMEWORK_ENV = {
+  PYTHONPATH: [inRepository("sdk/python/src"), path.join(import.meta.dirname, "site")].join(path.delimiter),
+};
