@@ -51,6 +51,8 @@ class World {
   /** On Muster: the kit's outcome of each completed turn, and the questions. */
   outcomes = [];
   questions = [];
+  /** What there was at each turn's end: natively the number of events, on Muster those of outcomes and commits. */
+  counts = [];
 
   constructor(pattern) {
     this.pattern = { ...DEFAULTS, ...pattern };
@@ -95,6 +97,7 @@ export async function natively(pattern) {
     };
     const result = await world.pattern.turn(world, text).catch((error) => ({ failed: error.name }));
     world.results.push(JSON.parse(comparable(result)));
+    world.counts.push({ events: world.events.length });
   }
   return world;
 }
@@ -139,8 +142,9 @@ export class Comparison {
         world.results.push({ failed: error.code });
         world.failure = error;
       }
+      world.counts.push({ outcomes: world.outcomes.length, commits: NEVER - controls.countdown });
     }
-    Object.assign(world, { commits: NEVER - controls.countdown, crashedAt: controls.crashedAt });
+    world.crashedAt = controls.crashedAt;
     controls.crashAt(0);
     this.#worlds.delete(world.name);
     return world;
@@ -150,21 +154,25 @@ export class Comparison {
     const [native, plain] = [await natively(pattern), await this.onMuster(pattern)];
     const { isParallel, repeatsMax, check } = plain.pattern;
     const ordered = (items) => (isParallel ? items.toSorted() : items);
-    const shown = ({ outcomes }) =>
+    const shown = (outcomes) =>
       outcomes.map(({ parts }) => ordered(parts.map(({ seq, id, call, ...part }) => comparable(part))));
     assert.ok(native.events.length > 0, "the pattern has done nothing");
     assert.deepEqual(plain.results, native.results, plain.failure?.details.traceback);
     assert.deepEqual(ordered(plain.events), ordered(native.events));
     await check(plain);
 
-    const all = Array.from({ length: plain.commits }, (_, place) => place + 1);
+    // The short size has one crash, in the first two turns.
+    const turns = plain.pattern.turns.slice(0, sized(2, Infinity));
+    const counts = { ...native.counts[turns.length - 1], ...plain.counts[turns.length - 1] };
+    const [results, events] = [native.results.slice(0, turns.length), native.events.slice(0, counts.events)];
+    const all = Array.from({ length: counts.commits }, (_, place) => place + 1);
     for (const number of sized([all[crc32(name) % all.length]], all)) {
-      const crashed = await this.onMuster(pattern, number);
+      const crashed = await this.onMuster({ ...pattern, turns }, number);
       try {
-        assert.deepEqual(crashed.results, native.results, crashed.failure?.details.traceback);
-        assert.deepEqual(shown(crashed), shown(plain));
-        assert.deepEqual(new Set(crashed.events), new Set(native.events));
-        const repeats = native.events.reduce(without, crashed.events);
+        assert.deepEqual(crashed.results, results, crashed.failure?.details.traceback);
+        assert.deepEqual(shown(crashed.outcomes), shown(plain.outcomes.slice(0, counts.outcomes)));
+        assert.deepEqual(new Set(crashed.events), new Set(events));
+        const repeats = events.reduce(without, crashed.events);
         assert.ok(repeats.length <= repeatsMax, `it repeated ${repeats.join("\n")}`);
       } catch (cause) {
         throw new Error(`after a crash at commit ${number}, ${crashed.crashedAt}: ${cause.message}`, { cause });
