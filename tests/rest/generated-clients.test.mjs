@@ -2,18 +2,33 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { copyFile, mkdtemp, rm, symlink, writeFile } from "node:fs/promises";
+import { copyFile, mkdtemp, rm, writeFile } from "node:fs/promises";
 import os from "node:os";
 import path from "node:path";
 import { after, before, describe, test } from "node:test";
 import { promisify } from "node:util";
 import { python } from "../harness/python.mjs";
 import { Server } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 
 const run = promisify(execFile);
 const here = import.meta.dirname;
 /** These tools take seconds of a processor, which may have much else to do. */
 const SLOW_MS = 300_000;
+
+/** Half of the document repeats the same few refusals. This leaves each operation its first, and those that are new. */
+function withoutRepeatedRefusals(text) {
+  const [document, seen] = [JSON.parse(text), new Set()];
+  for (const { responses } of Object.values(document.paths).flatMap(Object.values)) {
+    const refusals = Object.entries(responses).filter(([status]) => status >= 400);
+    for (const [status, response] of refusals.slice(1)) {
+      const refusal = JSON.stringify([status, response]);
+      if (seen.has(refusal)) delete responses[status];
+      seen.add(refusal);
+    }
+  }
+  return JSON.stringify(document);
+}
 
 describe("clients that are made from the OpenAPI document", () => {
   let server;
@@ -23,7 +38,8 @@ describe("clients that are made from the OpenAPI document", () => {
     server = await Server.start();
     folder = await mkdtemp(path.join(os.tmpdir(), "muster-generated-"));
     file = path.join(folder, "openapi.json");
-    await writeFile(file, (await server.request("GET", "/api/v1/openapi.json")).text);
+    const { text } = await server.request("GET", "/api/v1/openapi.json");
+    await writeFile(file, sized(withoutRepeatedRefusals(text), text));
   });
   after(async () => {
     await server?.end();
@@ -49,7 +65,6 @@ describe("clients that are made from the OpenAPI document", () => {
     await run(tool("openapi-typescript"), [file, "--output", path.join(folder, "openapi.d.ts")]);
     await copyFile(path.join(here, "generated-client.ts"), path.join(folder, "main.ts"));
     await writeFile(path.join(folder, "package.json"), '{"type":"module"}');
-    await symlink(path.join(here, "../node_modules"), path.join(folder, "node_modules"));
     const options = [
       "--strict",
       "--skipDefaultLibCheck",
