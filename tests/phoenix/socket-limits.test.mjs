@@ -129,7 +129,13 @@ describe("floods and unread answers", () => {
     }
   });
 
-  const SMALL_QUEUE = ["limits.outbound_queue_bytes_max=65536", `limits.messages_per_socket=${MANY}`];
+  /** A reply repeats its ref, so few heartbeats with this one fill the kernel's buffers. */
+  const LONG_REF = "r".repeat(2_000);
+  const SMALL_QUEUE = [
+    "limits.outbound_queue_bytes_max=65536",
+    `limits.messages_per_socket=${MANY}`,
+    "limits.ref_bytes_max=2048",
+  ];
   const gauge = async (server, name) =>
     Number(new RegExp(`^${name}\\S* (\\d+)`, "m").exec((await server.request("GET", "/metrics")).text)?.[1] ?? 0);
 
@@ -144,16 +150,17 @@ describe("floods and unread answers", () => {
   }
 
   /** Sends so much for which answers are due, without reading one, that the server has to stop somewhere. */
-  async function clog(server, tcp, message) {
+  async function clog(server, tcp) {
     tcp.socket.pause();
     const taken = () => metric(server, "muster_messages_received_total");
-    const burst = Buffer.concat(Array.from({ length: 500 }, (_, n) => text(message(n))));
+    const count = 60;
+    const burst = Buffer.concat(Array(count).fill(text([null, LONG_REF, "phoenix", "heartbeat", {}])));
     let sent = 0;
     for (let stuck = false; !stuck; ) {
-      assert.ok(sent < 400 * 500, "it reads and reads");
+      assert.ok(sent < 400 * count, "it reads and reads");
       let isSent = false;
       const sending = tcp.write(burst).then(() => (isSent = true));
-      sent += 500;
+      sent += count;
       await Promise.race([sending, sleep(400)]);
       // A server that is only slow goes on taking messages meanwhile.
       await until("the burst is sent, or the server stops", async () => isSent || (stuck = await standsStill(taken)));
@@ -168,11 +175,10 @@ describe("floods and unread answers", () => {
       const agent = await server.agent();
       const bystander = await open(socketUrl(server, "/socket/agent", agent.key));
       const tcp = await Tcp.upgraded(server, `/socket/agent/websocket?api_key=${agent.key}&vsn=2.0.0`);
-      const padding = "r".repeat(200);
-      const sent = await clog(server, tcp, (n) => [null, padding, "phoenix", "heartbeat", { n }]);
+      const sent = await clog(server, tcp);
       await bystander.silence();
       tcp.socket.resume();
-      for (let n = 0; n < sent; n++) assert.deepEqual(await tcp.message(), ok(null, padding, "phoenix"));
+      for (let n = 0; n < sent; n++) assert.deepEqual(await tcp.message(), ok(null, LONG_REF, "phoenix"));
       tcp.destroy();
       await bystander.silence();
     } finally {
@@ -252,7 +258,7 @@ describe("floods and unread answers", () => {
       const tcp = await Tcp.upgraded(server, `/socket/agent/websocket?api_key=${agent.key}&vsn=2.0.0`);
       tcp.write(text(["1", "1", `agent:${agent.id}`, "phx_join", {}]));
       await tcp.message();
-      await clog(server, tcp, () => [null, "r".repeat(200), "phoenix", "heartbeat", {}]);
+      await clog(server, tcp);
       await until("the agent is offline", async () => (await gauge(server, "muster_agents_online")) === 0);
       await until("the socket is gone", async () => (await gauge(server, "muster_sockets")) === 0);
       assert.ok((await gauge(server, "muster_socket_closes_total")) <= 1, "a close is counted once");
@@ -269,7 +275,7 @@ describe("floods and unread answers", () => {
       const tcp = await Tcp.upgraded(server, `/socket/websocket?api_key=${agent.key}&vsn=2.0.0`);
       tcp.write(text(["1", "1", DISCOVERY, "phx_join", {}]));
       await tcp.message();
-      await clog(server, tcp, () => [null, "r".repeat(200), "phoenix", "heartbeat", {}]);
+      await clog(server, tcp);
       const wire = await open(socketUrl(server, "/socket", speaker.key));
       wire.send(["1", "1", DISCOVERY, "phx_join", {}]);
       await wire.next();
@@ -293,7 +299,7 @@ describe("floods and unread answers", () => {
       const tcp = await Tcp.upgraded(server, `/socket/agent/websocket?api_key=${agent.key}&vsn=2.0.0`);
       tcp.write(text(["1", "1", `agent:${agent.id}`, "phx_join", {}]));
       await tcp.message();
-      await clog(server, tcp, () => [null, "r".repeat(200), "phoenix", "heartbeat", {}]);
+      await clog(server, tcp);
       await server.ok("POST", "/api/v1/auth/rotate-key", { key: agent.key, body: {} });
       await until("the agent is offline", async () => (await gauge(server, "muster_agents_online")) === 0);
       tcp.destroy();
