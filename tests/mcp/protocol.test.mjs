@@ -20,6 +20,7 @@ import {
   TOOLS,
 } from "../harness/mcp.mjs";
 import { cast, leniently, sleep, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { readByFetch } from "../harness/sse.mjs";
 import { log, metric, range, rate } from "../harness/streams.mjs";
 
@@ -131,14 +132,17 @@ onMcpNode("real clients", [], (world) => {
     );
   });
 
-  for (const [where, transport] of [
-    ["/mcp", "http"],
-    ["/mcp/sse", "sse"],
-  ]) {
-    test(`the inspector's command line over ${transport} lists the tools and emits`, async () => {
-      const { server } = world;
-      const { client, provider, task } = await cast(server);
-      const listed = await inspect(server, where, transport, provider, ["--method", "tools/list"]);
+  const INSPECTED = { http: "/mcp", sse: "/mcp/sse" };
+  const inspectOver = (transport, agent, args) => inspect(world.server, INSPECTED[transport], transport, agent, args);
+  const emit = (id) => [
+    ...["--method", "tools/call", "--tool-name", "task_emit_chunk"],
+    ...["--tool-arg", `task_id=${id}`, "content=by the inspector", "kind=chat"],
+  ];
+
+  // Each start of the inspector takes more than a second of CPU, so the short run gives each case one transport.
+  for (const transport of sized(["sse"], ["http", "sse"])) {
+    test(`the inspector's command line over ${transport} lists the tools`, async () => {
+      const listed = await inspectOver(transport, await world.server.agent(), ["--method", "tools/list"]);
       assert.equal(listed.code, 0, listed.stderr);
       assert.deepEqual(
         JSON.parse(listed.stdout)
@@ -146,26 +150,25 @@ onMcpNode("real clients", [], (world) => {
           .sort(),
         TOOLS,
       );
-      const emit = (id) => [
-        "--method",
-        "tools/call",
-        "--tool-name",
-        "task_emit_chunk",
-        "--tool-arg",
-        `task_id=${id}`,
-        "content=by the inspector",
-        "kind=chat",
-      ];
-      const emitted = await inspect(server, where, transport, provider, emit(task.id));
+    });
+
+    test(`the inspector's command line over ${transport} fails when its chunk is refused`, async () => {
+      const refused = await inspectOver(transport, await world.server.agent(), emit(UNKNOWN_ID));
+      assert.notEqual(refused.code, 0);
+      assert.equal(said(JSON.parse(refused.stdout)).failed, true);
+    });
+  }
+
+  for (const transport of sized(["http"], ["http", "sse"])) {
+    test(`the inspector's command line over ${transport} emits`, async () => {
+      const { client, provider, task } = await cast(world.server);
+      const emitted = await inspectOver(transport, provider, emit(task.id));
       assert.equal(emitted.code, 0, emitted.stderr);
       assert.deepEqual(said(JSON.parse(emitted.stdout)), { failed: false, seq: 1 });
       assert.deepEqual(
-        (await log(server, client, task)).map(({ content, kind }) => [content, kind]),
+        (await log(world.server, client, task)).map(({ content, kind }) => [content, kind]),
         [["by the inspector", "chat"]],
       );
-      const refused = await inspect(server, where, transport, provider, emit(UNKNOWN_ID));
-      assert.notEqual(refused.code, 0);
-      assert.equal(said(JSON.parse(refused.stdout)).failed, true);
     });
   }
 });
@@ -357,8 +360,10 @@ onMcpNode("the older transport", [], (world) => {
     const { client, provider, task } = await cast(world.server);
     const session = await world.old(provider);
     await session.initialize();
+    // More than the 64 that a session queues.
+    const ids = range(1, sized(100, 300));
     const posts = await Promise.all(
-      range(1, 300).map((n) =>
+      ids.map((n) =>
         session.post({
           jsonrpc: "2.0",
           id: n,
@@ -367,7 +372,7 @@ onMcpNode("the older transport", [], (world) => {
         }),
       ),
     );
-    const taken = range(1, 300).filter((n) => posts[n - 1].status === 202);
+    const taken = ids.filter((n) => posts[n - 1].status === 202);
     assert.ok(posts.every(({ status }) => [202, 503].includes(status)) && taken.length > 0);
     await until(
       "all answers",
@@ -899,18 +904,19 @@ onMcpNode("emitting", [], (world) => {
   test("chunks of all transports at one time get one gap-free seq, and each its own", async () => {
     const { client, provider, task } = await cast(world.server);
     const emits = await emitters(provider);
-    const answers = await Promise.all(range(1, 120).map((n) => emits[n % 3](task, { content: `${n}` })));
+    const count = sized(30, 120);
+    const answers = await Promise.all(range(1, count).map((n) => emits[n % 3](task, { content: `${n}` })));
     assert.deepEqual(
       answers.map(({ seq }) => seq).sort((a, b) => a - b),
-      range(1, 120),
+      range(1, count),
     );
     const chunks = await log(world.server, client, task);
     assert.deepEqual(
       chunks.map(({ seq }) => seq),
-      range(1, 120),
+      range(1, count),
     );
     for (const [n, { seq }] of answers.entries()) assert.equal(chunks[seq - 1].content, `${n + 1}`);
-    for (const n of range(121, 150))
+    for (const n of range(count + 1, count + sized(6, 30)))
       assert.deepEqual(await emits[n % 3](task, { content: `${n}` }), { failed: false, seq: n });
   });
 

@@ -823,7 +823,7 @@ onNegotiationsNode("negotiations", [], (world) => {
   });
 
   test("of an acceptance and an offer at the same instant the one that comes first counts, and the books agree", async () => {
-    for (let n = 0; n < 20; n++) {
+    for (let n = 0; n < sized(6, 20); n++) {
       const [client, provider] = await world.pair();
       const { id } = await world.open(client, provider, "80");
       await world.ok("POST", `/negotiations/${id}/counter`, provider, offer(id, provider, 1, "100"));
@@ -933,10 +933,10 @@ onNegotiationsNode("time and crashes", [], (world) => {
   });
 
   test("killed in the midst of acceptances, each negotiation has its agreement, the one that was answered, or goes on", async () => {
-    for (let round = 0; round < 3; round++) {
+    for (let round = 0; round < sized(2, 3); round++) {
       const [client, provider] = await world.pair();
       const ids = [];
-      for (let n = 0; n < sized(16, 30); n++) {
+      for (let n = 0; n < sized(10, 30); n++) {
         const { id } = await world.open(client, provider, "80");
         await world.ok("POST", `/negotiations/${id}/counter`, provider, offer(id, provider, 1, "100"));
         ids.push(id);
@@ -999,7 +999,8 @@ describe("negotiations on several nodes", () => {
   const cluster = onCluster({ balancer: false, set: ["drills.enabled=true"] });
 
   test("many negotiations that expire at once do so once each, and their parties are told at their nodes", async () => {
-    const MANY = 200;
+    // More than the 64 that a node ends at once.
+    const MANY = sized(80, 200);
     const { one, two, three, connections } = cluster;
     const at = [one, two, three].map((node) => helpers(connections, node));
     const [client, provider] = await at[0].pair();
@@ -1034,7 +1035,7 @@ describe("negotiations on several nodes", () => {
   test("an offer by REST at one node reaches the channel at another; acceptances at two nodes make one agreement", async () => {
     const { one, two, three, connections } = cluster;
     const at = [one, two, three].map((node) => helpers(connections, node));
-    for (let round = 0; round < 5; round++) {
+    for (let round = 0; round < sized(2, 5); round++) {
       const [client, provider] = await at[0].pair();
       const started = await listen(connections, three, provider);
       const { id } = await at[0].open(client, provider, "80");
