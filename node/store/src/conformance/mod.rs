@@ -26,6 +26,7 @@ pub mod streams;
 mod task_channels;
 mod tasks;
 mod teams;
+pub mod template;
 mod webhooks;
 
 use std::sync::Arc;
@@ -305,6 +306,7 @@ macro_rules! conformance_of {
 
 async fn sqlite_with(limits: Limits) -> Fixture {
     let folder = tempfile::tempdir().unwrap();
+    template::copy_to(folder.path());
     Fixture::of(Box::new(move || {
         let store = SqlStore::embedded(folder.path(), &limits).unwrap();
         Box::pin(std::future::ready(Arc::new(store) as Arc<dyn Store>))

@@ -250,11 +250,9 @@ pub(crate) mod tests {
 
     /// What a statement goes over in an empty store, as SQLite says it.
     pub fn plan(sql: &str, parameters: usize) -> Vec<String> {
-        let connection = Connection::open_in_memory().unwrap();
-        configure(&connection).unwrap();
-        let database = Embedded::new(connection);
-        migrations::sqlite(&database).unwrap();
+        let database = crate::conformance::template::in_memory();
         let connection = database.lock();
+        configure(&connection).unwrap();
         let values = vec![rusqlite::types::Value::Integer(1); parameters];
         let mut statement = connection.prepare(&format!("EXPLAIN QUERY PLAN {}", for_sqlite(sql))).unwrap();
         let rows = statement.query_map(rusqlite::params_from_iter(values), |row| row.get(3)).unwrap();

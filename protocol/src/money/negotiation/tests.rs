@@ -578,8 +578,8 @@ impl World {
     }
 
     /// Delivers a letter; `None` when it changes nothing. A crash before the commit stores nothing, as if the letter
-    /// had not come. After a crash behind the commit, the author does not learn of the change.
-    fn bring(&self, command: &Command, author: Option<usize>) -> Option<Self> {
+    /// had not come.
+    fn bring(&self, command: &Command) -> Option<Self> {
         let step = self.stored.decide(command, &MODEL, &server(), self.now());
         let change = step.change?;
         let before = &self.stored;
@@ -596,9 +596,6 @@ impl World {
         assert!(after.agreements <= 1, "two agreements");
         assert_eq!(after.agreements == 1, change.after.status == Status::Accepted);
         after.stored = change.after;
-        if let Some(author) = author {
-            after.seen[author] = after.stored.clone();
-        }
         Some(after)
     }
 
@@ -648,10 +645,13 @@ impl World {
                 }
                 Command::Expire => continue,
             };
-            worlds.extend(self.bring(&letter.command, Some(author)));
-            worlds.extend(self.bring(&letter.command, None));
+            // After a crash behind the commit, the author does not learn of the change.
+            let Some(unanswered) = self.bring(&letter.command) else { continue };
+            let mut answered = unanswered.clone();
+            answered.seen[author] = answered.stored.clone();
+            worlds.extend([answered, unanswered]);
         }
-        worlds.extend(self.bring(&Command::Expire, None));
+        worlds.extend(self.bring(&Command::Expire));
         if !self.is_late {
             worlds.push(Self { is_late: true, ..self.clone() });
         }

@@ -12,10 +12,10 @@ use muster_protocol::limits::Limits;
 use proptest::prelude::*;
 
 use super::*;
-use crate::conformance::append;
+use crate::SqlStore;
+use crate::conformance::{append, template};
 use crate::sql::{Sql, ready, transaction, values};
 use crate::tables::tasks::begin_streaming;
-use crate::{SqlStore, migrations};
 
 fn task(number: u8) -> TaskId {
     TaskId::from_bytes([number; 16])
@@ -117,8 +117,7 @@ struct Subject {
 
 impl Subject {
     fn new(bytes_max: usize) -> Self {
-        let connection = Embedded::new(Connection::open_in_memory().unwrap());
-        migrations::sqlite(&connection).unwrap();
+        let connection = template::in_memory();
         // Tasks without their agents' rows.
         connection.lock().pragma_update(None, "foreign_keys", false).unwrap();
         let journal = Journal::load(&connection.lock(), bytes_max, begin_streaming).unwrap();

@@ -1,0 +1,41 @@
+//! An empty embedded store. Migrating takes longer than most tests, so it is done once and tests copy its result.
+
+use std::path::{Path, PathBuf};
+
+use rusqlite::backup::Progress;
+use rusqlite::{Connection, MAIN_DB};
+
+use crate::migrations;
+use crate::sql::sqlite::Embedded;
+use crate::sqlite::{folder, vacuum};
+
+/// Makes `target` the folder of an empty store.
+pub fn copy_to(target: &Path) {
+    std::fs::copy(up_to_date(), target.join(folder::STORE)).unwrap();
+}
+
+pub fn in_memory() -> Embedded {
+    let mut connection = Connection::open_in_memory().unwrap();
+    connection.restore(MAIN_DB, up_to_date(), None::<fn(Progress)>).unwrap();
+    Embedded::new(connection)
+}
+
+/// The template's path, beside the running program. A newer program may have other migrations.
+fn up_to_date() -> PathBuf {
+    let program = std::env::current_exe().unwrap();
+    let template = program.with_extension("db");
+    let modified = |path: &Path| path.metadata().and_then(|file| file.modified()).ok();
+    if modified(&template) <= modified(&program) {
+        create(&template);
+    }
+    template
+}
+
+/// Tests run in several processes at once, so the file gets its name only when it is whole.
+fn create(template: &Path) {
+    let draft = tempfile::NamedTempFile::new_in(template.parent().unwrap()).unwrap();
+    let connection = Connection::open(draft.path()).unwrap();
+    vacuum::configure(&connection).unwrap();
+    migrations::sqlite(&Embedded::new(connection)).unwrap();
+    draft.persist(template).unwrap();
+}
