@@ -95,11 +95,17 @@ impl Client {
     }
 
     /// An end user's conversations, or else the client's own, the one with the newest turn first. With `search`, only
-    /// those whose title has all its words.
-    pub async fn conversations(&self, user: Option<&str>, search: Option<&str>) -> Result<Vec<Value>> {
+    /// those whose title has all its words. Returns at most `limit`.
+    pub async fn conversations(
+        &self,
+        user: Option<&str>,
+        search: Option<&str>,
+        limit: usize,
+    ) -> Result<Vec<Value>> {
         let user = user.map(|user| format!("&external_client={}", escaped(user))).unwrap_or_default();
         let search = search.map(|search| format!("&search={}", escaped(search))).unwrap_or_default();
-        self.api.list(&format!("/api/v1/conversations?limit=100{user}{search}")).await
+        let path = format!("/api/v1/conversations?limit={}{user}{search}", limit.min(100));
+        self.api.list_up_to(&path, limit).await
     }
 
     /// Agents with this capability; each says whether it is `online`.

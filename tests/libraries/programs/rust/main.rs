@@ -268,7 +268,7 @@ async fn control(muster: &Client, name: &str, [a, b, c]: [&Value; 3]) -> Result<
         "openQuestions" => json!(muster.questions(a.clone()).await?),
         "rename" => muster.conversation(text(a)).user(text(b)).rename(text(c)).await?.into(),
         "titles" => {
-            let conversations = muster.conversations(a.as_str(), b.as_str()).await?;
+            let conversations = muster.conversations(a.as_str(), b.as_str(), 100).await?;
             conversations.iter().map(|conversation| conversation["title"].clone()).collect()
         }
         "bulk" => {
