@@ -123,10 +123,17 @@ impl Tasks {
         if roles == [Role::Provider] { Err(ErrorCode::Forbidden.into()) } else { Ok(task) }
     }
 
+    /// A descendant's root without its input, or else the task itself.
+    pub(super) async fn root_of(&self, task: Task) -> Result<Task, StoreError> {
+        match task.root() {
+            Some(root) => self.get_without_input(root).await,
+            None => Ok(task),
+        }
+    }
+
     /// A descendant's root, if the clients of both have the same owner.
     async fn own_root(&self, task: &Task) -> Result<Option<Task>, Refusal> {
-        let root = task.queue.as_ref().and_then(|record| record.links.root());
-        let Some(root) = root.filter(|_| task.client_owner.is_some()) else { return Ok(None) };
+        let Some(root) = task.root().filter(|_| task.client_owner.is_some()) else { return Ok(None) };
         match self.get_without_input(root).await {
             Err(StoreError::NotFound) => Ok(None),
             root => Ok(Some(root?).filter(|root| root.client_owner == task.client_owner)),
@@ -153,10 +160,7 @@ impl Tasks {
             Requester::Account(principal) => return self.streams.authorize(principal, id).await,
             Requester::EndUser(user) => user,
         };
-        let mut task = self.get_without_input(id).await?;
-        if let Some(root) = task.queue.as_ref().and_then(|record| record.links.root()) {
-            task = self.get_without_input(root).await?;
-        }
-        if user.owns(&task) { Ok(ReaderIdentity::GRANTED) } else { Err(ErrorCode::NotFound.into()) }
+        let root = self.root_of(self.get_without_input(id).await?).await?;
+        if user.owns(&root) { Ok(ReaderIdentity::GRANTED) } else { Err(ErrorCode::NotFound.into()) }
     }
 }

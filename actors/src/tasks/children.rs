@@ -203,8 +203,7 @@ impl Tasks {
             return Err(limit.refusal(ErrorCode::LimitReached).named(FIELD));
         }
         request.external_client = parent.external_client.clone().or(request.external_client);
-        let is_same_owner =
-            worker.id == parent.client || worker.owner.is_some() && worker.owner == parent.client_owner;
+        let is_same_owner = worker.shares_owner_with(parent.client, parent.client_owner);
         if is_same_owner {
             request.tags = Some(request.tags.unwrap_or_default().inheriting(&parent.tags)?);
         }

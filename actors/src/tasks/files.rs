@@ -138,10 +138,7 @@ impl Tasks {
         body: FileBody<'_>,
     ) -> Result<StoredFile, Refusal> {
         let task = self.held_task(worker, task, "task_id").await?;
-        let root = match task.queue.as_ref().and_then(|record| record.links.root()) {
-            Some(root) => self.get_without_input(root).await?,
-            None => task.clone(),
-        };
+        let root = self.root_of(task.clone()).await?;
         let owner = ConversationOwner { client: root.client, external_client: root.external_client };
         let uploader = Uploader { owner, quota_owner: root.client_owner, end_user: None, is_for_task: true };
         let file = Box::pin(self.upload(&uploader, new, body)).await?;

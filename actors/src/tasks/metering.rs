@@ -31,7 +31,7 @@ impl Tasks {
         context.require_records().await?;
         let task = self.get_without_input(id).await?;
         report.check_worker(&task, agent.id)?;
-        let is_own = agent.id == task.client || agent.owner.is_some() && agent.owner == task.client_owner;
+        let is_own = agent.shares_owner_with(task.client, task.client_owner);
         let report = UsageReport { is_foreign: !is_own, ..report };
         context.quotas.admit_running(task.client_owner, ROW_BYTES * report.amounts.iter().count()).await?;
         match context.store.report_usage(id, report, context.environment.now()).await? {

@@ -103,6 +103,12 @@ impl Agent {
         reputation(self.tasks_completed, self.tasks_failed)
     }
 
+    /// Whether it is the agent `id`, or has that agent's `owner`.
+    #[must_use]
+    pub fn shares_owner_with(&self, id: AgentId, owner: Option<UserId>) -> bool {
+        self.id == id || self.owner.is_some() && self.owner == owner
+    }
+
     #[must_use]
     pub const fn viewer(&self) -> Viewer {
         Viewer { agent: Some(self.id), owner: self.owner }

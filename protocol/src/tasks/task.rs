@@ -198,23 +198,6 @@ impl Task {
         }
     }
 
-    #[must_use]
-    pub fn parent(&self) -> Option<TaskId> {
-        self.queue.as_ref()?.links.parent()
-    }
-
-    /// The conversation that it is a turn of.
-    #[must_use]
-    pub fn turn_of(&self) -> Option<ConversationId> {
-        self.queue.as_ref()?.links.turn_of()
-    }
-
-    /// Whether the task's input has the form of a turn's.
-    #[must_use]
-    pub fn has_message(&self) -> bool {
-        self.queue.as_ref().is_some_and(|record| record.links.has_message || record.links.turn_of().is_some())
-    }
-
     /// Whether its input has references in place of files that its client has sent inline.
     #[must_use]
     pub fn has_stored_inline_files(&self) -> bool {

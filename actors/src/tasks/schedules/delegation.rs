@@ -44,12 +44,9 @@ impl Schedules {
     pub async fn delegation(&self, worker: &Agent, id: TaskId) -> Result<Delegation, Refusal> {
         let task = self.tasks.get_without_input(id).await?;
         check_worker(&task, worker.id, None)?;
-        let root = match task.queue.as_ref().and_then(|record| record.links.root()) {
-            Some(root) => self.tasks.get_without_input(root).await?,
-            None => task,
-        };
+        let root = self.tasks.root_of(task).await?;
         let client = self.store().agent(root.client).await?;
-        if worker.id != client.id && (worker.owner.is_none() || worker.owner != client.owner) {
+        if !worker.shares_owner_with(client.id, client.owner) {
             let message = "a worker schedules and posts only for a client of its own owner";
             return Err(Refusal::saying(ErrorCode::Forbidden, message));
         }

@@ -14,7 +14,7 @@ use crate::limits::Limits;
 use crate::limits::check_document;
 use crate::tasks::metering::budget::BudgetWaits;
 use crate::tasks::questions::{Answer, Question, Respondent, invalid_item};
-use crate::tasks::task::TaskStatus;
+use crate::tasks::task::{Task, TaskStatus};
 
 /// Why an answer is refused whose question the task has not asked.
 pub const NOT_OPEN: &str = "must be the id of one of the task's questions, and this one is not open yet. \
@@ -62,6 +62,31 @@ impl Links {
     #[must_use]
     pub fn turn_of(&self) -> Option<ConversationId> {
         self.conversation.filter(|_| self.ancestors.is_empty())
+    }
+}
+
+impl Task {
+    #[must_use]
+    pub fn parent(&self) -> Option<TaskId> {
+        self.queue.as_ref()?.links.parent()
+    }
+
+    /// `None` for a root itself.
+    #[must_use]
+    pub fn root(&self) -> Option<TaskId> {
+        self.queue.as_ref()?.links.root()
+    }
+
+    /// The conversation that it is a turn of.
+    #[must_use]
+    pub fn turn_of(&self) -> Option<ConversationId> {
+        self.queue.as_ref()?.links.turn_of()
+    }
+
+    /// Whether the task's input has the form of a turn's.
+    #[must_use]
+    pub fn has_message(&self) -> bool {
+        self.queue.as_ref().is_some_and(|record| record.links.has_message || record.links.turn_of().is_some())
     }
 }
 

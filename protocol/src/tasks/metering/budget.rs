@@ -51,8 +51,6 @@ pub enum RuleQuestion {
     /// Its id, and when it expires.
     Open(String, Timestamp),
     Granted(String),
-    /// It got a no at this time. A timer ends the task, since the no may come by its root, as a signal.
-    Declined(Timestamp),
 }
 
 /// What a task knows about the budgets that have stopped it, and a root about the tasks that its own has stopped.
@@ -67,7 +65,7 @@ pub struct BudgetWaits {
     /// The id of the open question, and when it expires.
     pub question: Option<(String, Timestamp)>,
     pub rule_question: Option<RuleQuestion>,
-    /// When its question got a no that has not ended the task yet, since that came by its root, as a signal.
+    /// When one of its questions got a no. A timer ends the task if the no came by its root, as a signal.
     #[serde(skip_serializing_if = "is_default")]
     pub declined_at: Option<Timestamp>,
 }
@@ -77,7 +75,7 @@ impl BudgetWaits {
     #[must_use]
     pub fn due_at(&self) -> Option<Timestamp> {
         let for_rule = match self.rule_question {
-            Some(RuleQuestion::Open(_, at) | RuleQuestion::Declined(at)) => Some(at),
+            Some(RuleQuestion::Open(_, at)) => Some(at),
             _ => None,
         };
         self.question.iter().map(|(_, at)| *at).chain(for_rule).chain(self.declined_at).min()

@@ -65,35 +65,28 @@ impl Step<'_> {
         let is_yes =
             answer.value.as_ref().is_some_and(|value| value.parse().is_ok_and(|is_yes: bool| is_yes));
         if matches!(&budget.rule_question, Some(RuleQuestion::Open(id, _)) if *id == answer.question) {
-            let granted = is_yes.then(|| RuleQuestion::Granted(answer.question.clone()));
-            budget.rule_question = granted.or(Some(RuleQuestion::Declined(self.now)));
-        } else if budget.question.take_if(|(id, _)| *id == answer.question).is_some() {
-            if !is_yes {
-                budget.declined_at = Some(self.now);
-                return;
-            }
+            budget.rule_question = is_yes.then(|| RuleQuestion::Granted(answer.question.clone()));
+        } else if budget.question.take_if(|(id, _)| *id == answer.question).is_none() {
+            return;
+        } else if is_yes {
             budget.grants += 1;
             self.resume_stopped();
+        }
+        if !is_yes {
+            self.work.waits.budget.declined_at = Some(self.now);
         }
     }
 
     pub(super) fn fail_if_declined(&mut self) {
         if self.work.waits.budget.declined_at.is_some() {
-            self.fail_as_declined();
+            self.revoke(Reason::Cancelled);
+            self.end(Ending::failed(declined()), None);
         }
     }
 
-    fn fail_as_declined(&mut self) {
-        self.work.waits.budget.rule_question.take_if(|asked| matches!(asked, RuleQuestion::Declined(_)));
-        self.revoke(Reason::Cancelled);
-        self.end(Ending::failed(declined()), None);
-    }
-
     pub(super) fn apply_budget_timeout(&mut self) {
-        match self.work.waits.budget.rule_question {
-            Some(RuleQuestion::Declined(_)) => return self.fail_as_declined(),
-            Some(RuleQuestion::Open(_, at)) if at <= self.now => self.withdraw_rule_question(),
-            _ => {}
+        if matches!(self.work.waits.budget.rule_question, Some(RuleQuestion::Open(_, at)) if at <= self.now) {
+            self.withdraw_rule_question();
         }
         if let Some((question, _)) = self.work.waits.budget.question.clone().filter(|(_, at)| *at <= self.now)
         {
