@@ -19,6 +19,7 @@ pub mod bulk;
 pub mod chunk;
 pub mod chunk_lines;
 pub mod conversations;
+mod delegation;
 pub mod description;
 pub mod discovery;
 mod end_users;
@@ -260,10 +261,10 @@ fn scheduling(routes: Routes) -> Routes {
             schedules::remove_schedule
         ))
         .endpoint(endpoints!(schedules::run_schedule))
-        .endpoint(endpoints!(schedules::list_task_schedules))
-        .endpoint(endpoints!(schedules::set_task_schedule, schedules::remove_task_schedule))
-        .endpoint(endpoints!(schedules::post_turn))
-        .endpoint(endpoints!(schedules::set_title))
+        .endpoint(endpoints!(delegation::list_task_schedules))
+        .endpoint(endpoints!(delegation::set_task_schedule, delegation::remove_task_schedule))
+        .endpoint(endpoints!(delegation::post_turn))
+        .endpoint(endpoints!(delegation::set_title))
 }
 
 /// Routes for messages, agreements and payments between agents.
