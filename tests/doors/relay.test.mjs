@@ -7,6 +7,7 @@ import { Task } from "@a2a-js/sdk";
 import { ClientFactory } from "@a2a-js/sdk/client";
 import { HttpAgent } from "@ag-ui/client";
 import OpenAI from "openai";
+import { FRAMEWORK_ENV } from "../frameworks/lib/python-env.mjs";
 import { muster } from "../harness/cli.mjs";
 import { answers, Chat, textOf } from "../harness/conversations.mjs";
 import { onQueues } from "../harness/queues.mjs";
@@ -98,11 +99,8 @@ describe("client and server see the same through door and relay as directly", ()
 
   test("pydantic-ai over AG-UI: messages, state and prompts", async () => {
     const port = await freePort();
-    const python = await start(world.open, [
-      PYTHON,
-      path.join(import.meta.dirname, "servers/ag_ui_server.py"),
-      `${port}`,
-    ]).says(/running on/);
+    const command = [PYTHON, path.join(import.meta.dirname, "servers/ag_ui_server.py"), `${port}`];
+    const python = await start(world.open, command, FRAMEWORK_ENV).says(/running on/);
     const [url, initialState, tools] = [
       `http://127.0.0.1:${port}/agent`,
       { log: [] },

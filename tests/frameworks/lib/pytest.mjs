@@ -5,11 +5,17 @@ import path from "node:path";
 import { inRepository } from "../../harness/manual.mjs";
 import { binary } from "../../harness/server.mjs";
 import { Project, PYTHON } from "../../libraries/lib/project.mjs";
+import { FRAMEWORK_ENV } from "./python-env.mjs";
 
 /** Fails unless all tests pass. Returns how many there were. */
 export async function pytest(t, files, env = {}) {
   const options = ["-m", "pytest", "-q", "-p", "muster_agents._pytest_plugin", "-p", "no:cacheprovider"];
-  const settings = { MUSTER_BIN: path.resolve(binary()), PYTEST_DISABLE_PLUGIN_AUTOLOAD: "1", ...env };
+  const settings = {
+    MUSTER_BIN: path.resolve(binary()),
+    PYTEST_DISABLE_PLUGIN_AUTOLOAD: "1",
+    ...FRAMEWORK_ENV,
+    ...env,
+  };
   const project = await Project.empty(t);
   const program = project.start([PYTHON, ...options, ...files.map((file) => inRepository(file))], settings);
   assert.equal(await program.ended, 0, program.out.slice(-20_000) + program.err.slice(-2_000));

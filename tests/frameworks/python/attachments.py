@@ -1,16 +1,19 @@
 """What every framework's module does with stored files."""
 
 import base64
+from unittest import mock
 
-from comparison import Pattern
+from comparison import IS_FULL_SIZE, Pattern
 from scripted_model import say
 
-LARGE_BYTES = 20 * 1024 * 1024 - 10
+from muster_agents import _attachments
+
+BUDGET_BYTES = 20 * 1024 * 1024 if IS_FULL_SIZE else 512 * 1024
 
 
 def check_attachments(comparison, handler):
     """The large file is beyond the budget once a newer one has come. The first is small enough to stay."""
-    contents = [b"%PDF-a", b"%PDF-b".ljust(LARGE_BYTES), b"%PDF-c".ljust(11)]
+    contents = [b"%PDF-a", b"%PDF-b".ljust(BUDGET_BYTES - 10), b"%PDF-c".ljust(11)]
     files = [comparison.server.client.upload(it, f"{number}.pdf") for number, it in enumerate(contents)]
     turns = [{"parts": [{"type": "text", "text": "Read"}, file]} for file in files]
     seen = []
@@ -24,6 +27,8 @@ def check_attachments(comparison, handler):
 
     a, b, c = (base64.b64encode(it[:6]).decode() for it in contents)
     pattern = Pattern("attachments", script, None, handler, turns=tuple(turns))
-    assert comparison.stored_bytes(pattern) < 100_000
+    assert _attachments._BYTES_MAX == 20 * 1024 * 1024
+    with mock.patch.object(_attachments, "_BYTES_MAX", BUDGET_BYTES):
+        assert comparison.stored_bytes(pattern) < 100_000
     note = f"[File 1.pdf (application/pdf) at {files[1]['url']}, no longer shown]"
     assert seen == [[a], [a, b], [a, note, c]]

@@ -1,7 +1,6 @@
 """Runs an agent natively, on Muster, and there with a crash, and compares what the model and the tools have seen."""
 
 import asyncio
-import itertools
 import json
 import os
 import re
@@ -11,7 +10,7 @@ import zlib
 from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from decimal import Decimal
 
 import httpx2
@@ -21,8 +20,8 @@ from scripted_model import BASE_URL, Request, respond
 from muster_agents import TaskFailed, Worker
 
 IS_FULL_SIZE = bool(os.environ.get("TEST_FULL_SIZE"))
-# Below full size, so many of a pattern's operations get a crash.
-CRASHES = 1
+# Below full size, the run with a crash has only so many of a pattern's turns.
+CRASHED_TURNS = 2
 # Whether a response is streamed does not change what the model is asked.
 OF_TRANSPORT = ("stream", "stream_options")
 
@@ -59,6 +58,8 @@ class World:
     results: list = field(default_factory=list)
     # For each turn that has completed on Muster, the kit's `Outcome`.
     outcomes: list = field(default_factory=list)
+    # What there was at each turn's end: natively the number of events, on Muster those of outcomes and commits.
+    counts: list = field(default_factory=list)
 
     def __post_init__(self):
         self.http = httpx2.AsyncClient(transport=httpx2.MockTransport(self.serve), trust_env=False)
@@ -103,6 +104,7 @@ async def run_natively(world):
             world.results.append(json.loads(comparable(await turn(message))))
         except Exception as error:
             world.results.append({"failed": type(error).__name__})
+        world.counts.append({"events": len(world.events)})
     return world
 
 
@@ -142,7 +144,8 @@ class Comparison:
             except TaskFailed as error:
                 # A task that has used its only try has the handler's error inside its own.
                 world.results.append({"failed": error.details.get("last_error", {}).get("type", error.code)})
-        world.commits, world.crashed_at = 10**9 - controls.countdown, controls.crashed_at
+            world.counts.append({"outcomes": len(world.outcomes), "commits": 10**9 - controls.countdown})
+        world.crashed_at = controls.crashed_at
         controls.crash_at(0)
         return self._worlds.pop(name)
 
@@ -174,17 +177,19 @@ class Comparison:
         order = sorted if pattern.is_parallel else list
         assert order(plain.events) == order(native.events)
         pattern.check(plain)
-        for number in crash_points(pattern.name, plain.commits):
-            crashed = self.on_muster(pattern, number)
+
+        turns = pattern.turns if IS_FULL_SIZE else pattern.turns[:CRASHED_TURNS]
+        counts = native.counts[len(turns) - 1] | plain.counts[len(turns) - 1]
+        events, outcomes = native.events[: counts["events"]], plain.outcomes[: counts["outcomes"]]
+        for number in crash_points(pattern.name, counts["commits"]):
+            crashed = self.on_muster(replace(pattern, turns=turns), number)
             place = f"after a crash at commit {number}, {crashed.crashed_at}"
-            assert crashed.results == native.results, place
+            assert crashed.results == native.results[: len(turns)], place
             # Parallel agents write in the order in which their requests end.
-            assert [order(it.text) for it in crashed.outcomes] == [order(it.text) for it in plain.outcomes], (
-                place
-            )
-            assert set(crashed.events) == set(native.events), place
-            assert not Counter(native.events) - Counter(crashed.events), place
-            assert len(crashed.events) - len(native.events) <= pattern.repeats_max, place
+            assert [order(it.text) for it in crashed.outcomes] == [order(it.text) for it in outcomes], place
+            assert set(crashed.events) == set(events), place
+            assert not Counter(events) - Counter(crashed.events), place
+            assert len(crashed.events) - len(events) <= pattern.repeats_max, place
 
     def stored_bytes(self, pattern):
         """What the pattern's turns add to the store, as step records and as states."""
@@ -211,8 +216,7 @@ def usage_of(requests, cost):
 
 
 def crash_points(name, commits):
-    """All of them at full size. Otherwise a few, which the pattern's name chooses."""
+    """All of them at full size. Otherwise one, which the pattern's name chooses."""
     if IS_FULL_SIZE:
         return range(1, commits + 1)
-    first = zlib.crc32(name.encode())
-    return [number % commits + 1 for number in itertools.islice(itertools.count(first, 7), CRASHES)]
+    return [zlib.crc32(name.encode()) % commits + 1]

@@ -53,7 +53,7 @@ def with_turns(count):
     return counting
 
 
-@pytest.mark.parametrize(("make", "short", "full"), [(with_calls, 3, 20), (with_turns, 3, 100)])
+@pytest.mark.parametrize(("make", "short", "full"), [(with_calls, 2, 20), (with_turns, 2, 100)])
 def test_ten_times_the_work_stores_ten_times_the_bytes(comparison, make, short, full):
     count = full if IS_FULL_SIZE else short
     few, many = comparison.stored_bytes(make(count)), comparison.stored_bytes(make(10 * count))

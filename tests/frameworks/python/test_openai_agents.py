@@ -342,7 +342,7 @@ def chatting(turns):
     return pattern(lambda request: say(f"{request.text} " * 20), settings=settings, turns=messages)(plain)
 
 
-@pytest.mark.parametrize(("load", "short", "full"), [(calling, 2, 20), (chatting, 3, 100)])
+@pytest.mark.parametrize(("load", "short", "full"), [(calling, 2, 20), (chatting, 2, 100)])
 def test_stored_bytes_are_linear(comparison, load, short, full):
     size = full if IS_FULL_SIZE else short
     few, many = comparison.stored_bytes(load(size)), comparison.stored_bytes(load(size * 10))
