@@ -1,4 +1,4 @@
-// What steps promise, in the task of a hosted agent.
+// What steps promise, in the task of a hosted agent. One case has two sizes (harness/size.mjs).
 
 import { STEP_CASES } from "./lib/step-cases.mjs";
 import { runTable } from "./lib/table.mjs";

@@ -6,7 +6,8 @@ import { failureOf } from "./project.mjs";
 const receive = (name, ...more) => ["receive", name, ...more];
 
 export const EVENT_CASES = {
-  async "the nth receive takes the nth event, and a timeout or a lost race takes none"(project) {
+  async "the nth receive takes the nth event, and a timeout or a lost race takes none"(projects) {
+    const project = await projects.fresh();
     const task = await project.submit(
       [
         ["all", [receive("a")], [receive("a")]],
@@ -40,7 +41,8 @@ export const EVENT_CASES = {
     );
   },
 
-  async "a race's loser gives back an event that it has taken and not acted on"(project) {
+  async "a race's loser gives back an event that it has taken and not acted on"(projects) {
+    const project = await projects.fresh();
     const slow = [receive("a"), ["note", "taken"], ["pause", 60_000]];
     const task = await project.submit([["race", ["slow", slow], ["quick", [receive("b")]]], receive("a")]);
     await task.notify("a", 1);
@@ -50,8 +52,8 @@ export const EVENT_CASES = {
     assert.deepEqual(await task.result(), [["quick", 2], 1]);
   },
 
-  async "a callback comes byte for byte, also to the retry of a task that has waited in vain"(project) {
-    await project.worker();
+  async "a callback comes byte for byte, also to the retry of a task that has waited in vain"(projects) {
+    const project = await projects.withWorker();
     const task = await project.submit([["url", "video"], receive("video", 1), ["callback", "video"]]);
     assert.equal((await failureOf(task)).details.step, "video");
     const [url, ...later] = project.notes(task);

@@ -41,8 +41,10 @@ async function cuttingProxy(project) {
 }
 
 export const FILE_CASES = {
-  async "a handler reads its files, hands one to a child, and shows one once although a replay makes it anew"(project) {
-    await project.worker({ slots: 1 });
+  async "a handler reads its files, hands one to a child, and shows one once although a replay makes it anew"(
+    projects,
+  ) {
+    const project = await projects.withWorker({ slots: 1 });
     const stored = await project.client.upload("a,b", { name: NAME });
     const long = "x".repeat(20_000);
     const script = [
@@ -55,7 +57,7 @@ export const FILE_CASES = {
       ["fields"],
     ];
     const files = [stored, inline("small"), inline(long)];
-    const task = await project.submit(script, { conversation: "c", files });
+    const task = await project.submit(script, { conversation: "read", files });
     const [given, texts, refusal, address, report, [handedOn], [, attempt]] = await task.result();
     assert.ok(attempt > 1, "the child has needed the only slot");
     assert.deepEqual(given.slice(0, 2), [stored, { ...files[1], name: "" }]);
@@ -74,8 +76,8 @@ export const FILE_CASES = {
     assert.equal(Buffer.from(await project.client.read(report)).toString(), "made in attempt 1");
   },
 
-  async "a retry shows the file that the failed task has made"(project) {
-    await project.worker();
+  async "a retry shows the file that the failed task has made"(projects) {
+    const project = await projects.withWorker();
     const task = await project.submit([
       ["file", "report", "made"],
       ["once", "failure", [["fatal", "no"]]],
@@ -95,8 +97,8 @@ export const FILE_CASES = {
     );
   },
 
-  async "a history loads the newest files that fit its budget, and names the others"(project) {
-    await project.worker();
+  async "a history loads the newest files that fit its budget, and names the others"(projects) {
+    const project = await projects.withWorker();
     const png = (bytes) => Buffer.concat([Buffer.from("\x89PNG", "latin1"), Buffer.alloc(bytes - 4)]);
     const upload = (content, name) => project.client.upload(content, { name });
     const [text, old, image] = await Promise.all([
@@ -105,9 +107,9 @@ export const FILE_CASES = {
       upload(png(99), "new.png"),
     ]);
     // The budget must not believe a part's size.
-    await (await project.submit([], { conversation: "c", files: [text, { ...old, size: 1 }] })).result();
+    await (await project.submit([], { conversation: "loaded", files: [text, { ...old, size: 1 }] })).result();
     const script = ["content", "reference", "url"].map((mode) => ["attachments", mode]);
-    const task = await project.submit(script, { conversation: "c", files: [image] });
+    const task = await project.submit(script, { conversation: "loaded", files: [image] });
     const [content, reference, signed] = await task.result();
     const urlsOf = ({ urls }) => urls.map(([url]) => url);
     const csv = "data:text/csv;base64,YSxi";
@@ -121,8 +123,8 @@ export const FILE_CASES = {
 };
 
 export const FILE_CALLER_CASES = {
-  async "a caller uploads bytes, a path and a stream, and its cut transfers go on"(project) {
-    await project.worker();
+  async "a caller uploads bytes, a path and a stream, and its cut transfers go on"(projects) {
+    const project = await projects.withWorker();
     const content = randomBytes(300_000).toString("hex");
     await writeFile(project.home.file("big.txt"), content);
     await writeFile(project.home.file("empty"), "");

@@ -18,8 +18,8 @@ const PAY = [
 const HANG = ["pause", 600_000];
 
 export const HANDLER_CASES = {
-  async "a replay repeats no output, step, child, question or sleep"(project) {
-    await project.worker({ slots: 1 });
+  async "a replay repeats no output, step, child, question or sleep"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     const operations = [
       ["call", "script", [["value", { n: 1 }]]],
       PAY,
@@ -58,8 +58,8 @@ export const HANDLER_CASES = {
     assert.ok(attempt >= 5 && tries === 0, `attempt ${attempt}, ${tries} tries`);
   },
 
-  async "quick answers, children and sleeps need no replay, and an unanswered question takes its default"(project) {
-    await project.worker();
+  async "quick answers, children and sleeps need no replay, and an unanswered question takes its default"(projects) {
+    const project = await projects.withWorker();
     // On a busy machine, not every answer is quick.
     await until("a task ends in its first attempt", async () => {
       const task = await project.submit([
@@ -76,9 +76,10 @@ export const HANDLER_CASES = {
     assert.equal(await (await project.submit([["ask", "Size?", "M", 100]])).result(), "M");
   },
 
-  async "many approvals wait on one slot, a further task is served, and another worker finishes all"(project) {
+  async "many approvals wait on one slot, a further task is served, and another worker finishes all"(projects) {
+    const project = await projects.fresh();
     const first = await project.worker({ slots: 1 });
-    const tasks = await Promise.all(Array.from({ length: sized(12, 50) }, () => project.submit([APPROVE, PAY])));
+    const tasks = await Promise.all(Array.from({ length: sized(6, 50) }, () => project.submit([APPROVE, PAY])));
     for (const task of tasks) await project.parked(task);
     assert.equal(
       await (await project.submit([["value", 51]])).result({ signal: AbortSignal.timeout(promised(1_000)) }),
@@ -91,8 +92,8 @@ export const HANDLER_CASES = {
       assert.deepEqual([await task.result(), (await project.record(task)).tries], [[true, 40], 0]);
   },
 
-  async "a replay that asks something else, or takes another way, fails and says where"(project) {
-    await project.worker({ slots: 1 });
+  async "a replay that asks something else, or takes another way, fails and says where"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     for (const [later, message] of [
       [[["approve", "Refund 4000 EUR?", "refund"], PAY], /question 'refund' differs/],
       [[["write", "lost"]], /did not reach \/question:refund#1/],
@@ -106,8 +107,8 @@ export const HANDLER_CASES = {
     }
   },
 
-  async "parallel calls are known by their input, and not by their place"(project) {
-    await project.worker({ slots: 1 });
+  async "parallel calls are known by their input, and not by their place"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     const [a, b] = ["a", "b"].map((name) => [["call", "script", [["value", name]]]]);
     const task = await project.submit([
       ["first", [["all", a, b, a]], [["all", b, a, a]]],
@@ -119,8 +120,8 @@ export const HANDLER_CASES = {
     );
   },
 
-  async "parallel steps write one after the other, and a write outside them is an error"(project) {
-    await project.worker();
+  async "parallel steps write one after the other, and a write outside them is an error"(projects) {
+    const project = await projects.withWorker();
     const step = (name, ms) => [
       "step",
       name,
@@ -148,8 +149,8 @@ export const HANDLER_CASES = {
     assert.match((await failureOf(mixed)).message, /outside a step .* parallel/);
   },
 
-  async "parking waits for other branches' steps and unwinds the handler, which cannot catch it and go on"(project) {
-    await project.worker({ slots: 1 });
+  async "parking waits for other branches' steps and unwinds the handler, which cannot catch it and go on"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     const slow = [
       "step",
       "slow",
@@ -166,8 +167,8 @@ export const HANDLER_CASES = {
     assert.deepEqual(await task.result(), [[true, null], 40]);
   },
 
-  async "a step may wait, and what it wrote before is not repeated"(project) {
-    await project.worker({ slots: 1 });
+  async "a step may wait, and what it wrote before is not repeated"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     const task = await project.submit([
       ["write", "a"],
       ["step", "tool", [["write", "b"], PAY, ["write", "c"], APPROVE, ["write", "d"]]],
@@ -178,8 +179,8 @@ export const HANDLER_CASES = {
     assert.deepEqual([await textOf(task), project.notes(task)], ["abcde", ["paid"]]);
   },
 
-  async "a step's error that was caught is replayed, and one that ended the try is tried again"(project) {
-    await project.worker({ slots: 1 });
+  async "a step's error that was caught is replayed, and one that ended the try is tried again"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     const caught = await project.submit([
       [
         "try",
@@ -213,8 +214,8 @@ export const HANDLER_CASES = {
     ]);
   },
 
-  async "operations that clean up after an error cost the next try none of its output"(project) {
-    await project.worker();
+  async "operations that clean up after an error cost the next try none of its output"(projects) {
+    const project = await projects.withWorker();
     const fails = ["first", [["retry", 0]]];
     for (const [script, cleanUp] of [
       [[["step", "s", [["write", "b"], fails]]], PAY],
@@ -241,8 +242,8 @@ export const HANDLER_CASES = {
     assert.equal(await textOf(await project.submit([["rethrow", [fails, ["write", "a"]], [PAY]]])), "a");
   },
 
-  async "a step that fails repeats neither its output nor the running step of another branch"(project) {
-    await project.worker();
+  async "a step that fails repeats neither its output nor the running step of another branch"(projects) {
+    const project = await projects.withWorker();
     const flaky = [
       "step",
       "flaky",
@@ -273,8 +274,8 @@ export const HANDLER_CASES = {
     assert.deepEqual([await textOf(task), project.notes(task)], ["Hello world", ["paid"]]);
   },
 
-  async "parallel branches with steps of one name get their own results again"(project) {
-    await project.worker({ slots: 1 });
+  async "parallel branches with steps of one name get their own results again"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     const branch = (name, ms) => [
       ["step", "fetch", [["pause", ms]]],
       ["step", "sum", [["value", name]]],
@@ -285,8 +286,8 @@ export const HANDLER_CASES = {
     assert.deepEqual(await task.result(), [["a", "b", "c"], true]);
   },
 
-  async "Fatal is not retried, Retry names its delay, and a child's error is raised in its parent"(project) {
-    await project.worker();
+  async "Fatal is not retried, Retry names its delay, and a child's error is raised in its parent"(projects) {
+    const project = await projects.withWorker();
     const child = ["call", "script", [["fatal", "no such order"]]];
     assert.equal(await (await project.submit([["try", [child]]])).result(), "no such order");
     const parent = await project.submit([child]);
@@ -298,19 +299,19 @@ export const HANDLER_CASES = {
     assert.ok(Date.parse(completed_at) - Date.parse(created_at) >= 3_000 && tries === 1);
   },
 
-  async "cancelling reaches a handler"(project) {
-    await project.worker();
+  async "cancelling reaches a handler"(projects) {
+    const project = await projects.withWorker();
     const task = await project.submit([["finally", [["note", "began"], HANG]]]);
     await project.noted(task, "began");
     await task.cancel();
     await project.noted(task, "unwound", { ms: promised(1_000) });
   },
 
-  async "steering messages come once, also to a replay, and an answer is none"(project) {
-    await project.worker({ slots: 1 });
+  async "steering messages come once, also to a replay, and an answer is none"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     const task = await project.submit(
       [["note", "began"], ["message"], ["pending"], ["ask", "Name?"], APPROVE, ["pending"]],
-      { conversation: "c" },
+      { conversation: "steered" },
     );
     await project.noted(task, "began");
     await task.send("one");
@@ -325,23 +326,23 @@ export const HANDLER_CASES = {
       (await partsOf(task, "message")).map(({ text }) => text),
       ["one", "two", "two"],
     );
-    assert.equal((await project.client.conversation("c").turns()).length, 1);
+    assert.equal((await project.client.conversation("steered").turns()).length, 1);
   },
 
-  async "the history has all earlier turns, in the forms of three providers"(project) {
-    await project.worker();
+  async "the history has all earlier turns, in the forms of three providers"(projects) {
+    const project = await projects.withWorker();
     const call = [{ name: "find", arguments: '{"id"' }, { arguments: ":7}" }].map((piece) => [
       "part",
       { type: "tool_call", id: "c1", ...piece },
     ]);
     const result = ["part", { type: "tool_result", call: "c1", output: { late: true } }];
     await project.submit([["part", { type: "reasoning", text: "Hm" }], ...call, result, ["write", "Late."]], {
-      conversation: "c",
+      conversation: "told",
     });
     const url = "data:image/png;base64,AAAA";
     const message = { parts: [{ type: "file", url, media_type: "image/png" }] };
     const turn = await project.client
-      .conversation("c")
+      .conversation("told")
       .send(message, { options: [["step", "own", [["write", "own"]]], ["history"]] });
     const around = (asked, answered, file) => {
       return [
@@ -389,12 +390,12 @@ export const HANDLER_CASES = {
     ]);
   },
 
-  async "a turn gets what the last completed one has kept, and a part of the history"(project) {
-    await project.worker();
+  async "a turn gets what the last completed one has kept, and a part of the history"(projects) {
+    const project = await projects.withWorker();
     const send = (text, options, more) =>
-      project.client.submit("script", text, { conversation: "c", options, ...more });
+      project.client.submit("script", text, { conversation: "kept", options, ...more });
     const first = await send("a", [["state"], ["keep", 1], ["place"]], { metadata: { org: "acme" } });
-    assert.deepEqual(await first.result(), [0, [project.language === "hosted" ? null : "c", "acme"]]);
+    assert.deepEqual(await first.result(), [0, [project.language === "hosted" ? null : "kept", "acme"]]);
     const failed = await send("b", [
       ["keep", 2],
       ["step", "s", [["keep", 3]]],
@@ -408,10 +409,10 @@ export const HANDLER_CASES = {
     assert.deepEqual(await (await project.submit([["keep", 5], ["state"], ["place"]])).result(), [0, [null, null]]);
   },
 
-  async "turns that name their agent wait and keep their order too"(project) {
-    await project.worker({ slots: 1 });
+  async "turns that name their agent wait and keep their order too"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     const [{ id }] = await project.client.discover("script");
-    for (const fields of [{}, { conversation: "c" }]) {
+    for (const fields of [{}, { conversation: "named" }]) {
       const task = await project.submit([["write", "a"], PAY, APPROVE, ["write", "b"]], {
         provider_agent_id: id,
         ...fields,

@@ -31,11 +31,13 @@ async function readAndApprove(task) {
   return parts.map(({ text }) => text ?? "").join("");
 }
 
-async function killAtEveryRequest(project, script, output, children) {
+async function killAtEveryRequest(projects, script, output, children) {
+  const project = await projects.fresh();
   const proxy = await Proxy.before(project.server);
   project.t.after(() => proxy.end());
   const start = () => project.worker({ env: { MUSTER_URL: proxy.url } });
-  await project.worker({ capability: "research" });
+  // This one is not under test, and Rust's is the cheapest to start.
+  await project.worker({ capability: "research", language: "rust" });
   let worker = await start();
   for (let point = 1; ; point += STRIDE) {
     let requests = 0;
@@ -69,31 +71,33 @@ async function killAtEveryRequest(project, script, output, children) {
 
 export const KILL_CASES = {
   async "made-up handlers that are killed and retried end as undisturbed ones do, and repeat no recorded step"(
-    project,
+    projects,
   ) {
+    const project = await projects.fresh();
     const first = Number(process.env.TEST_SEED ?? 1);
     const { below } = random(first);
     let worker = await project.worker({ slots: 30 });
     const seen = await compareWithUndisturbed(
       project,
-      Array.from({ length: sized(8, 16) }, (_, n) => first + n),
+      // The first five seeds have every kind of operation.
+      Array.from({ length: sized(5, 16) }, (_, n) => first + n),
       async (noteRecorded, kills) => {
         await afterSteps(worker, 3 + below(20));
         await worker.kill();
         await noteRecorded();
         worker = await project.worker({ slots: [4, 30][kills % 2] });
-        return kills < sized(5, 8);
+        return kills < sized(3, 8);
       },
     );
     project.t.diagnostic(JSON.stringify(seen));
   },
-  "a worker killed at any request repeats no child, approval or stored step": (project) =>
-    killAtEveryRequest(project, [research("a"), APPROVE], ["a", true], 1),
+  "a worker killed at any request repeats no child, approval or stored step": (projects) =>
+    killAtEveryRequest(projects, [research("a"), APPROVE], ["a", true], 1),
   "a worker killed at any request repeats none of three children and an approval that it awaits together": (
-    project,
+    projects,
   ) => {
     return killAtEveryRequest(
-      project,
+      projects,
       [["all", [research("a")], [research("b")], [research("c")], [APPROVE]]],
       ["a", "b", "c", true],
       3,

@@ -12,8 +12,8 @@ import { sized } from "../../harness/size.mjs";
 import { failureOf, partsOf, textOf } from "./project.mjs";
 
 export const PROCESS_CASES = {
-  async "fast tokens are joined, long texts are split, and any character arrives"(project) {
-    await project.worker();
+  async "fast tokens are joined, long texts are split, and any character arrives"(projects) {
+    const project = await projects.withWorker();
     const fast = await project.submit([["repeat", 20_000, [["write", "ab "]]]]);
     assert.equal(await textOf(fast), "ab ".repeat(20_000));
     assert.ok((await partsOf(fast, "text")).length < 10_000);
@@ -24,7 +24,8 @@ export const PROCESS_CASES = {
     assert.equal((await project.caller([["task", (await project.submit([["write", odd]])).id], ["text"]]))[1], odd);
   },
 
-  async "large results pass, and what the server refuses fails only its own task"(project) {
+  async "large results pass, and what the server refuses fails only its own task"(projects) {
+    const project = await projects.fresh();
     const worker = await project.worker();
     assert.equal(
       (await (await project.submit([["step", "large", [["large", 2_000_000]]]])).result()).length,
@@ -46,8 +47,8 @@ export const PROCESS_CASES = {
     assert.doesNotMatch(worker.err, /reconnecting/);
   },
 
-  async "an error has its type, message and traceback, and its try's text does not stay"(project) {
-    await project.worker();
+  async "an error has its type, message and traceback, and its try's text does not stay"(projects) {
+    const project = await projects.withWorker();
     const { type, message, details } = (await failureOf(await project.submit([["throw", "broken"]], { tries_max: 1 })))
       .details.last_error;
     assert.deepEqual([type, message], ["Error", "broken"]);
@@ -66,7 +67,8 @@ export const PROCESS_CASES = {
     assert.equal((await project.caller([["task", task.id], ["text"]]))[1], "whole");
   },
 
-  async "workers that start together each add their capability, and may have over 100 slots"(project) {
+  async "workers that start together each add their capability, and may have over 100 slots"(projects) {
+    const project = await projects.fresh();
     await Promise.all([project.worker({ slots: 120 }), project.worker({ capability: "other" })]);
     assert.equal(await (await project.submit([["call", "other", [["value", 1]]]])).result(), 1);
     const tasks = await Promise.all(
@@ -80,7 +82,8 @@ export const PROCESS_CASES = {
     for (const task of tasks) await project.noted(task, "began");
   },
 
-  async "SIGTERM under load finishes what it can and uses no try"(project) {
+  async "SIGTERM under load finishes what it can and uses no try"(projects) {
+    const project = await projects.fresh();
     const worker = await project.worker({ drainMs: 5_000 });
     const long = await project.submit([
       ["step", "s", [["write", "a"]]],
@@ -106,7 +109,8 @@ export const PROCESS_CASES = {
     for (const task of tasks) assert.deepEqual(project.notes(task), ["began"]);
   },
 
-  async "a wrong URL or key ends a worker with one sentence, and so does a revoked key"(project) {
+  async "a wrong URL or key ends a worker with one sentence, and so does a revoked key"(projects) {
+    const project = await projects.fresh();
     const wrong = [
       { MUSTER_URL: `http://127.0.0.1:${await freePort()}` },
       { MUSTER_URL: `${project.server.url}/elsewhere` },
@@ -129,7 +133,8 @@ export const PROCESS_CASES = {
     assert.match(worker.err, /MUSTER_KEY.*\.\n$/);
   },
 
-  async "worker and caller speak TLS, and pass a proxy by on loopback"(project) {
+  async "worker and caller speak TLS, and pass a proxy by on loopback"(projects) {
+    const project = await projects.fresh();
     const {
       server: { port },
       home,
@@ -170,7 +175,8 @@ export const PROCESS_CASES = {
     );
   },
 
-  async "a .env is read as editors save it"(project) {
+  async "a .env is read as editors save it"(projects) {
+    const project = await projects.fresh();
     const { MUSTER_URL, MUSTER_KEY } = project.env;
     const lines = `\ufeffexport MUSTER_URL = "${MUSTER_URL.slice(7)}/api/v1/"\r\nMUSTER_KEY=old\r\nMUSTER_KEY='${MUSTER_KEY}' # für uns\r\n# MUSTER_KEY=older`;
     for (const encoding of ["utf8", "utf16le"]) {
@@ -179,7 +185,8 @@ export const PROCESS_CASES = {
     }
   },
 
-  async "a handler and its children run under the caller's trace"(project) {
+  async "a handler and its children run under the caller's trace"(projects) {
+    const project = await projects.fresh();
     await project.worker({ traces: true });
     const trace = "0af7651916cd43dd8448eb211c80319c";
     const task = await project.submit([["trace"], ["call", "script", [["trace"]]]], {
@@ -188,8 +195,8 @@ export const PROCESS_CASES = {
     assert.deepEqual(await task.result(), [trace, trace]);
   },
 
-  async "a caller sets rules, tags tasks, and finds and cancels many"(project) {
-    await project.worker();
+  async "a caller sets rules, tags tasks, and finds and cancels many"(projects) {
+    const project = await projects.withWorker();
     const [tags, pause] = [{ org: "A & B, ü" }, "stop / now?"];
     const tagged = (n) => [["submit", "script", { n }, { tags, options: [["tag", "org"]] }]];
     const steps = [
@@ -221,12 +228,12 @@ export const PROCESS_CASES = {
       steps,
     );
     const page = new Client({ url: project.server.url, key: results.at(-1) });
-    const turn = await page.submit("script", "Hi", { conversation: "c", options: [["tag", "org"]] });
+    const turn = await page.submit("script", "Hi", { conversation: "tagged", options: [["tag", "org"]] });
     assert.equal(await turn.result(), tags.org);
   },
 
-  async "a caller converses, answers, steers and cancels, and its errors have the server's codes"(project) {
-    await project.worker();
+  async "a caller converses, answers, steers and cancels, and its errors have the server's codes"(projects) {
+    const project = await projects.withWorker();
     const user = "ü 4/2&x=1";
     const turn = (options) => ["submit", "script", "Hi", { conversation: "c:1", user, options }];
     const once = ["submit", "script", "Hi", { key: "k", options: [["pause", 600_000]] }];
@@ -272,7 +279,8 @@ export const PROCESS_CASES = {
     ]);
   },
 
-  async "a restart is an event among the parts, and an error only where it takes text back"(project) {
+  async "a restart is an event among the parts, and an error only where it takes text back"(projects) {
+    const project = await projects.fresh();
     const worker = await project.worker();
     const hang = ["first", [["pause", 600_000]]];
     const taken = await project.submit([["write", "a"], hang]);

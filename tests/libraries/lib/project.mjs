@@ -15,10 +15,12 @@ import { binary, Server, until } from "../../harness/server.mjs";
 
 export const PYTHON = interpreter("library");
 const here = (name) => path.join(import.meta.dirname, name);
+/** It ends before the optimising compiler has paid off. */
+const IN_JAVASCRIPT = [...NODE, "--no-opt", here("../programs/program.mjs")];
 const COMMANDS = {
   python: [PYTHON, here("../programs/program.py")],
-  typescript: [...NODE, here("../programs/program.mjs")],
-  hosted: [...NODE, here("../programs/program.mjs")],
+  typescript: IN_JAVASCRIPT,
+  hosted: IN_JAVASCRIPT,
   rust: [path.join(process.env.TEST_RUST_AGENTS ?? path.join(path.dirname(binary()), "examples"), "test_library")],
 };
 /** So that a killed worker's tasks move on at once. */
@@ -42,9 +44,9 @@ export const questionOf = (task) => until("a question", async () => (await task.
 export const answer = async (task, value) => task.answer((await questionOf(task)).id, value);
 
 /** A node for the tests around it. Returns a function that opens a project on it. */
-export function onNode() {
+export function onNode(set = []) {
   let server;
-  before(async () => (server = await Server.start(SHORT_GRACE)));
+  before(async () => (server = await Server.start({ set: [...SHORT_GRACE.set, ...set] })));
   after(() => server.end());
   return (t, language) => Project.open(t, server, language);
 }
@@ -93,7 +95,7 @@ export class Project {
     const project = Object.assign(new Project(), { t, home: await scratch() });
     t.after(async () => {
       await Promise.all(project.programs.map((program) => program.kill()));
-      if (t.passed === false) for (const { err } of project.programs) t.diagnostic(err.slice(-2_000));
+      if (t.passed === false) project.showErrors(t);
       await project.home.remove();
     });
     return project;
@@ -106,6 +108,10 @@ export class Project {
     });
     assert.equal(code, 0, stderr);
     return project.readEnv();
+  }
+
+  showErrors(t) {
+    for (const { err } of this.programs) t.diagnostic(err.slice(-2_000));
   }
 
   async readEnv() {

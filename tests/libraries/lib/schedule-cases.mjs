@@ -18,8 +18,8 @@ const send = (project, { id }, name) =>
   project.server.ok("POST", `/api/v1/tasks/${id}/events`, { key: project.env.MUSTER_CLIENT_KEY, body: { name } });
 
 export const SCHEDULE_CASES = {
-  async "a caller keeps schedules and sends instructions, which only the worker's history has"(project) {
-    await project.worker();
+  async "a caller keeps schedules and sends instructions, which only the worker's history has"(projects) {
+    const project = await projects.withWorker();
     const options = [["cause"], ["write", "Morning"]];
     const timing = { cron: "0 8 29 2 *", timeZone: "Europe/Berlin", ifBusy: "queue", lateMs: 5_000, spreadMs: 1_000 };
     const declare = ["schedule", "b/1", "Digest", { ...timing, ...CHAT, options }];
@@ -58,8 +58,9 @@ export const SCHEDULE_CASES = {
     assert.deepEqual(history, ["Morning", "Hello"]);
   },
 
-  async "a handler schedules once, and its started child posts after the turn, also through a retry"(project) {
-    await project.worker();
+  async "a handler schedules once, and its started child posts after the turn, also through a retry"(projects) {
+    const project = await projects.withWorker();
+    const own = { ...CHAT, user: "u 2" };
     const research = [
       ["receive", "found"],
       ["post", "Report", [["cause"]]],
@@ -73,12 +74,12 @@ export const SCHEDULE_CASES = {
       ["start", research],
       ["once", "failure", [["fatal", "after the start"]]],
     ];
-    const failed = await project.submit(script, CHAT);
+    const failed = await project.submit(script, own);
     await failureOf(failed);
-    const schedules = await project.client.schedules(CHAT);
+    const schedules = await project.client.schedules(own);
     const turn = await failed.retry();
     const [reminder, plain, names, hasDeleted, hasDeletedAgain, child] = await turn.result();
-    assert.deepEqual([[reminder], await project.client.schedules(CHAT)], [schedules, schedules]);
+    assert.deepEqual([[reminder], await project.client.schedules(own)], [schedules, schedules]);
     assert.deepEqual(
       [reminder.conversation, plain.conversation, names, hasDeleted, hasDeletedAgain],
       ["c", null, ["plain", "reminder"], true, false],
@@ -92,12 +93,13 @@ export const SCHEDULE_CASES = {
       key: project.env.MUSTER_KEY,
       body: { name: "found" },
     });
-    const chat = project.client.conversation("c", CHAT);
+    const chat = project.client.conversation("c", own);
     const posted = await until("the child posts", async () => (await chat.turns()).find((it) => it.is_instruction));
     assert.deepEqual(await project.client.task(posted.id).result(), [true, "Report", null, false]);
   },
 
-  async "a caller finds, reads and answers a started child that asks staff"(project) {
+  async "a caller finds, reads and answers a started child that asks staff"(projects) {
+    const project = await projects.fresh();
     await project.worker();
     const start = ["start", [["approve", "Pay?", "pay"]]];
     const root = await project.submit([start], { user: CHAT.user, tags: { org: "acme" } });
@@ -123,7 +125,8 @@ export const SCHEDULE_CASES = {
     assert.deepEqual([record.id, record.parent_task_id, result], [child, root.id, true]);
   },
 
-  async "a handler and a caller set titles, and without a conversation a title or post fails at once"(project) {
+  async "a handler and a caller set titles, and without a conversation a title or post fails at once"(projects) {
+    const project = await projects.fresh();
     await project.worker();
     const setTitle = ["setTitle", ` \n${"🧭".repeat(201)}`];
     await (await project.submit([["call", "script", [setTitle]]], CHAT)).result();
@@ -143,7 +146,8 @@ export const SCHEDULE_CASES = {
     }
   },
 
-  async "each retry continues the children that its kept steps have started, and no others"(project) {
+  async "each retry continues the children that its kept steps have started, and no others"(projects) {
+    const project = await projects.fresh();
     const worker = await project.worker();
     const step = (name, ...script) => ["step", name, script];
     const child = (name) => ["start", [step("work", ["note", name]), ["receive", "go"]]];
@@ -195,8 +199,8 @@ export const SCHEDULE_CASES = {
     assert.deepEqual(left, ["start script"]);
   },
 
-  async "a retry fails if its started child cannot be continued, and names the step that starts it anew"(project) {
-    await project.worker();
+  async "a retry fails if its started child cannot be continued, and names the step that starts it anew"(projects) {
+    const project = await projects.withWorker();
     const child = [["rethrow", [["step", "charge", [["fatal", "no"]]]], [["step", "refund", []]]]];
     const failed = await project.submit([
       ["try", [["step", "tool", [["start", child]]]]],

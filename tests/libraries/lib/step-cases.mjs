@@ -2,7 +2,11 @@
 
 import assert from "node:assert/strict";
 import { until } from "../../harness/server.mjs";
+import { sized } from "../../harness/size.mjs";
 import { answer, failureOf, partsOf, questionOf, textOf } from "./project.mjs";
+
+/** The node's settings. At full size it has its default, which is 8 MiB. */
+export const STEP_RESULT_LIMIT = sized(["limits.step_result_bytes_max=2097152"], []);
 
 const APPROVE = ["approve", "Ship it?", "ship"];
 const HANG = ["pause", 600_000];
@@ -24,8 +28,8 @@ function mails(instruction) {
 }
 
 export const STEP_CASES = {
-  async "steps of one name that begin in another order get their own results, or the task stops"(project) {
-    await project.worker({ slots: 1 });
+  async "steps of one name that begin in another order get their own results, or the task stops"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     const run = async (instruction) => {
       const task = await project.submit([mails(instruction), APPROVE]);
       await project.parked(task);
@@ -43,8 +47,8 @@ export const STEP_CASES = {
     assert.match(message, /'mail'.*give each an id/);
   },
 
-  async "sleeps that follow each other keep their places whatever their durations"(project) {
-    await project.worker({ slots: 1 });
+  async "sleeps that follow each other keep their places whatever their durations"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     const sleep = (first, later) => ["first", [["sleep", first]], [["sleep", later]]];
     const task = await project.submit([
       ["write", "A"],
@@ -56,8 +60,9 @@ export const STEP_CASES = {
     assert.deepEqual([await textOf(task), (await task.steps()).length], ["ABC", 2]);
   },
 
-  async "a renamed step is reported, unless it names its former name"(project) {
-    const worker = await project.worker({ slots: 1 });
+  async "a renamed step is reported, unless it names its former name"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
+    const [worker] = project.programs;
     const renamed = (options) => [
       "first",
       [noting("charge")],
@@ -79,11 +84,11 @@ export const STEP_CASES = {
     assert.match(JSON.stringify(await project.get(`/tasks/${silent.id}/timeline`)), /left_behind.*charge/);
   },
 
-  async "a result may be large or deep, and one beyond the limit fails its task at once"(project) {
-    await project.worker({ slots: 1 });
+  async "a result may be large or deep, and one beyond the limit fails its task at once"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     const ignored = (name, value) => ["repeat", 1, [noting(name, value)]];
     const task = await project.submit([
-      ignored("large", ["large", 7_000_000]),
+      ignored("large", ["large", sized(2_000_000, 7_000_000)]),
       ignored("deep", ["deep", 100]),
       APPROVE,
     ]);
@@ -96,7 +101,7 @@ export const STEP_CASES = {
         "huge",
         [
           ["note", "ran"],
-          ["large", 8_500_000],
+          ["large", sized(2_200_000, 8_500_000)],
         ],
       ],
     ]);
@@ -104,8 +109,8 @@ export const STEP_CASES = {
     assert.deepEqual([project.notes(failed), (await project.record(failed)).failed_step], [["ran"], "huge"]);
   },
 
-  async "tries count since the last new step, unless the caller has set them"(project) {
-    await project.worker();
+  async "tries count since the last new step, unless the caller has set them"(projects) {
+    const project = await projects.withWorker();
     const script = (prefix) =>
       ["a", "b", "c", "d"].map((name) => [
         "step",
@@ -121,8 +126,8 @@ export const STEP_CASES = {
     assert.equal((await project.record(limited)).failed_step, "c");
   },
 
-  async "a step has its own retries, backoff and timeout, and coming back later costs no try"(project) {
-    await project.worker({ slots: 1 });
+  async "a step has its own retries, backoff and timeout, and coming back later costs no try"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     const task = await project.submit(
       [
         ["stepWith", { name: "quick", retries: 1, backoffMs: 1 }, [failsOnce("quick"), ["write", "A"]]],
@@ -162,8 +167,8 @@ export const STEP_CASES = {
     assert.equal((await project.record(dead)).failed_step, "pay");
   },
 
-  async "a sleep moves the default deadline, and is refused at once past the caller's"(project) {
-    await project.worker();
+  async "a sleep moves the default deadline, and is refused at once past the caller's"(projects) {
+    const project = await projects.withWorker();
     const days = 20 * 86_400_000;
     const task = await project.submit([["sleep", days]]);
     await project.parked(task);
@@ -172,8 +177,8 @@ export const STEP_CASES = {
     assert.match((await failureOf(refused)).message, /after the deadline/);
   },
 
-  async "a retry continues at the failed step, with the earlier output and the same idempotency key"(project) {
-    await project.worker();
+  async "a retry continues at the failed step, with the earlier output and the same idempotency key"(projects) {
+    const project = await projects.withWorker();
     const task = await project.submit([
       ["write", "Hi. "],
       noting("reserve", ["write", "Reserved. "], ["value", 1]),
@@ -192,8 +197,8 @@ export const STEP_CASES = {
     );
   },
 
-  async "after a refund a retry has to say where it begins, and a repeated step has a new key"(project) {
-    await project.worker();
+  async "after a refund a retry has to say where it begins, and a repeated step has a new key"(projects) {
+    const project = await projects.withWorker();
     const script = [
       noting("look"),
       ["step", "charge", [["key"]]],
@@ -209,8 +214,8 @@ export const STEP_CASES = {
     assert.deepEqual([project.notes(retry).length, new Set(keys).size], [1, 2]);
   },
 
-  async "a parent's retry keeps its completed children and continues the failed one"(project) {
-    await project.worker();
+  async "a parent's retry keeps its completed children and continues the failed one"(projects) {
+    const project = await projects.withWorker();
     const child = (name, ...more) => ["call", "script", [noting(name), ...more, ["value", name]]];
     const task = await project.submit([child("a"), child("b", ["step", "last", [failsOnce("last", "fatal")]])]);
     await failureOf(task);
@@ -220,8 +225,8 @@ export const STEP_CASES = {
     assert.deepEqual([children.length, project.notes(...children)], [3, ["a", "b"]]);
   },
 
-  async "a retry finds the children that its parent had not recorded yet"(project) {
-    await project.worker();
+  async "a retry finds the children that its parent had not recorded yet"(projects) {
+    const project = await projects.withWorker();
     const scripts = ["a", "b", "c"].map((name) => [noting(name), ["value", name]]);
     const each = [["once", "stop", [["note", "stops"], HANG]]];
     const task = await project.submit([["map", scripts, 1, each]]);
@@ -235,8 +240,8 @@ export const STEP_CASES = {
     assert.deepEqual([children.length, project.notes(...children)], [3, ["a", "b", "c"]]);
   },
 
-  async "a cancelled task's retry asks for its approvals again, and a turn's retry is a new branch"(project) {
-    await project.worker();
+  async "a cancelled task's retry asks for its approvals again, and a turn's retry is a new branch"(projects) {
+    const project = await projects.withWorker();
     const turn = await project.submit(
       [noting("look"), APPROVE, ["once", "hang", [["note", "hangs"], HANG]], ["write", "Done"]],
       { conversation: "chat" },
@@ -254,8 +259,8 @@ export const STEP_CASES = {
     );
   },
 
-  async "a branch goes on when its own wait ends"(project) {
-    await project.worker({ slots: 1 });
+  async "a branch goes on when its own wait ends"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     const task = await project.submit([
       [
         "all",
@@ -273,8 +278,8 @@ export const STEP_CASES = {
     assert.deepEqual([await task.result(), project.notes(task).length], [[true, null, 1, "yes"], 3]);
   },
 
-  async "a race withdraws what has lost, and a replay has the same winner"(project) {
-    await project.worker({ slots: 1 });
+  async "a race withdraws what has lost, and a replay has the same winner"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     const child = ["call", "script", [["sleep", 600_000]]];
     const task = await project.submit([
       [
@@ -298,8 +303,8 @@ export const STEP_CASES = {
     assert.deepEqual(await task.result(), [["answer", "this"], true]);
   },
 
-  async "a question that has lost its race in two tries is asked anew in the third"(project) {
-    await project.worker();
+  async "a question that has lost its race in two tries is asked anew in the third"(projects) {
+    const project = await projects.withWorker();
     const failing = [
       ["pause", 300],
       ["once", "first", [["retry", 0]]],
@@ -316,8 +321,8 @@ export const STEP_CASES = {
     assert.deepEqual(await task.result(), ["asking", true]);
   },
 
-  async "a call that lost its race while its child was being created gets a new child in the next try"(project) {
-    await project.worker();
+  async "a call that lost its race while its child was being created gets a new child in the next try"(projects) {
+    const project = await projects.withWorker();
     const failsAtOnce = [
       ["pause", 1],
       ["retry", 0],
@@ -345,8 +350,8 @@ export const STEP_CASES = {
     assert.deepEqual(await task.result(), ["child", 7]);
   },
 
-  async "a step that fails beside another loses none of what it wrote before its own branches"(project) {
-    await project.worker();
+  async "a step that fails beside another loses none of what it wrote before its own branches"(projects) {
+    const project = await projects.withWorker();
     const slow = [
       "step",
       "slow",
@@ -367,7 +372,8 @@ export const STEP_CASES = {
     assert.deepEqual([...(await textOf(task))].sort(), ["A", "B"]);
   },
 
-  async "a map yields results and errors as they end, within its limit, and once in a replay"(project) {
+  async "a map yields results and errors as they end, within its limit, and once in a replay"(projects) {
+    const project = await projects.fresh();
     await project.worker({ slots: 3 });
     const scripts = [[APPROVE], [["fatal", "no"]], [["write", "text"]], ...[3, 4, 5].map((n) => [["value", n]])];
     const task = await project.submit([
@@ -385,8 +391,8 @@ export const STEP_CASES = {
     assert.ok(children.every(({ created_at }) => openAt(created_at).length <= 2));
   },
 
-  async "steps are seen with their errors, and a handler's log is kept once, for the worker's owner"(project) {
-    await project.worker({ slots: 1 });
+  async "steps are seen with their errors, and a handler's log is kept once, for the worker's owner"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     const task = await project.submit([
       ["log", "begins"],
       [
@@ -421,7 +427,8 @@ export const STEP_CASES = {
 
 /** These need a worker's options, or a library's client. */
 export const STEP_WORKER_CASES = {
-  async "a task stays with its version, and goes on where that is continued"(project) {
+  async "a task stays with its version, and goes on where that is continued"(projects) {
+    const project = await projects.fresh();
     const first = await project.worker({ version: 1, slots: 1 });
     const task = await project.submit([noting("charge"), APPROVE]);
     await project.parked(task);
@@ -436,7 +443,8 @@ export const STEP_WORKER_CASES = {
     assert.deepEqual([await task.result(), project.notes(task)], [true, ["charge"]]);
   },
 
-  async "an attempt that takes too long names its step, and the library's client retries it"(project) {
+  async "an attempt that takes too long names its step, and the library's client retries it"(projects) {
+    const project = await projects.fresh();
     await project.worker({ timeoutMs: 2_000 });
     const task = await project.submit(
       [

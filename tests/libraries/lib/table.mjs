@@ -1,4 +1,5 @@
-// Runs the table of cases against one library.
+// Runs the table of cases against one library. A case opens its project with `projects.fresh()`, or with
+// `projects.withWorker(settings)` if it can share that (shared-workers.mjs).
 
 import { describe, test } from "node:test";
 import { EVENT_CASES } from "./event-cases.mjs";
@@ -7,6 +8,8 @@ import { HANDLER_CASES } from "./handler-cases.mjs";
 import { PROCESS_CASES } from "./process-cases.mjs";
 import { onNode } from "./project.mjs";
 import { SCHEDULE_CASES } from "./schedule-cases.mjs";
+import { sharedWorkers } from "./shared-workers.mjs";
+import { STEP_RESULT_LIMIT } from "./step-cases.mjs";
 import { USAGE_CASES } from "./usage-cases.mjs";
 
 const CASES = {
@@ -21,8 +24,11 @@ const CASES = {
 
 export function runTable(language, cases = CASES) {
   describe(`the library: ${language}`, { concurrency: 3 }, () => {
-    const open = onNode();
+    const open = onNode(STEP_RESULT_LIMIT);
+    const withWorker = sharedWorkers(open, language);
     for (const [name, check] of Object.entries(cases))
-      test(name, { timeout: 300_000 }, async (t) => check(await open(t, language)));
+      test(name, { timeout: 300_000 }, (t) =>
+        check({ fresh: () => open(t, language), withWorker: (settings) => withWorker(t, settings) }),
+      );
   });
 }

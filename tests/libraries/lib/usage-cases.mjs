@@ -9,7 +9,8 @@ const paid = (name, cost, ...more) => ["step", name, [["note", name], ["use", { 
 const HOUR = { every_ms: 3_600_000 };
 
 export const USAGE_CASES = {
-  async "each real execution is counted once, whatever replays and retries pass through"(project) {
+  async "each real execution is counted once, whatever replays and retries pass through"(projects) {
+    const project = await projects.fresh();
     await project.worker({ slots: 1 });
     const task = await project.submit([
       ["use", { before: 1 }],
@@ -45,8 +46,8 @@ export const USAGE_CASES = {
       ]);
   },
 
-  async "a step that contains others is counted at each try, and is not parked once it has paid"(project) {
-    await project.worker();
+  async "a step that contains others is counted at each try, and is not parked once it has paid"(projects) {
+    const project = await projects.withWorker();
     const inner = ["step", "inner", [["note", "inner"]]];
     const ask = [inner, ["acquire", { requests: 1 }], ["use", { cost: 1 }], ["once", "a", [["throw", "no"]]]];
     const tried = await project.submit([["stepWith", { name: "ask", retries: 1, backoffMs: 1 }, ask]]);
@@ -58,8 +59,8 @@ export const USAGE_CASES = {
     assert.deepEqual(project.notes(task), ["outer", "inner"]);
   },
 
-  async "a long wait for a rate parks the task, unless its step has paid for something"(project) {
-    await project.worker({ slots: 1 });
+  async "a long wait for a rate parks the task, unless its step has paid for something"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
     await project.client.rule("rate", { use: { requests: 1 }, every_ms: 3_000 });
     const request = (name) => [
       ["acquire", { requests: 1 }],
@@ -74,8 +75,8 @@ export const USAGE_CASES = {
     assert.deepEqual([project.notes(task), (await task.usage()).own], [["a", "b", "c"], { requests: "3" }]);
   },
 
-  async "a budget that asks stops a tree, and a yes continues it without repeating a step"(project) {
-    await project.worker();
+  async "a budget that asks stops a tree, and a yes continues it without repeating a step"(projects) {
+    const project = await projects.withWorker();
     const child = (name) => ["call", "script", [paid(`${name}1`, 1), paid(`${name}2`, 1), paid(`${name}3`, 1)]];
     const script = [["all", [child("a")], [child("b")]], paid("last", 1), ["value", "done"]];
     const task = await project.submit(script, { budget: { cost: 4 }, if_spent: "ask" });
@@ -92,8 +93,8 @@ export const USAGE_CASES = {
     assert.deepEqual([tree, budget], [{ cost: "7" }, { cost: "8" }]);
   },
 
-  async "a budget that waits goes on when it is raised"(project) {
-    await project.worker();
+  async "a budget that waits goes on when it is raised"(projects) {
+    const project = await projects.withWorker();
     const task = await project.submit([paid("a", 1), paid("b", 1)], { budget: { cost: 1 }, if_spent: "wait" });
     await until("it is parked", async () => (await project.record(task)).waiting_for?.includes("time"));
     if (project.language === "hosted") await task.setBudget({ cost: 2 });
@@ -106,8 +107,8 @@ export const USAGE_CASES = {
     assert.deepEqual([project.notes(task), (await task.usage()).budget], [["a", "b"], { cost: "2" }]);
   },
 
-  async "a spent budget fails a task even if its handler catches errors, and its end user is told"(project) {
-    await project.worker();
+  async "a spent budget fails a task even if its handler catches errors, and its end user is told"(projects) {
+    const project = await projects.withWorker();
     const task = await project.submit([paid("a", 1), ["try", [paid("b", 1)]]], { budget: { cost: 1 } });
     assert.deepEqual([(await failureOf(task)).code, project.notes(task)], ["budget_spent", ["a"]]);
     const parent = await project.submit(
@@ -131,8 +132,8 @@ export const USAGE_CASES = {
     if (project.language !== "hosted") assert.equal(await told([["value", 1]]), "The budget for this is spent.");
   },
 
-  async "a rule's budget holds a task between two steps until it is raised"(project) {
-    await project.worker();
+  async "a rule's budget holds a task between two steps until it is raised"(projects) {
+    const project = await projects.withWorker();
     await project.client.rule("cap", { use: { cost: 1 }, ...HOUR, then: "wait" });
     const task = await project.submit([paid("a", 1), paid("b", 1)]);
     await until("it is held", async () => (await project.record(task)).held_by === "cap");
