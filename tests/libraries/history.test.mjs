@@ -9,6 +9,7 @@ import { json } from "node:stream/consumers";
 import { test } from "node:test";
 import { historyOf } from "../../sdk/typescript/dist/client/history.js";
 import { binary } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { conversations, FILES } from "./lib/histories.mjs";
 import { EXAMPLES, PREFILLED, turn } from "./lib/history-examples.mjs";
 import * as rules from "./lib/message-rules.mjs";
@@ -16,7 +17,7 @@ import { Program, PYTHON } from "./lib/project.mjs";
 
 const RUST_PROGRAMS = process.env.TEST_RUST_AGENTS ?? path.join(path.dirname(binary()), "examples");
 const LISTS = ["openai", "anthropic", "aiSdk"];
-const MADE_UP = conversations(300);
+const MADE_UP = conversations(sized(100, 300));
 const WITH_FILES = FILES.map(([media_type, url, forms]) => ({
   title: `${media_type} at ${url}`,
   turns: [turn([{ type: "file", media_type, url, name: "a" }], [{ type: "text", text: "I see." }]), turn("Thanks")],

@@ -41,7 +41,7 @@ async function certificate(project) {
 for (const language of LANGUAGES) {
   test(`${language}: a stream outlives its token if the key is a function, and else says that it has expired`, async (t) => {
     const project = await open(t, language);
-    await project.worker({ language: "typescript" });
+    await project.worker({ language: "rust" });
     const token = (expiresInMs) => project.client.userToken("u1", { targets: ["script"], expiresInMs });
     const options = [
       ["write", "a"],

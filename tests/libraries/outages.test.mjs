@@ -13,12 +13,16 @@ const inEachLanguage = (t, server, work) => {
   );
 };
 
+/** At both sizes the answer and the tasks take about as long. */
+const [WORDS, WORD_MS] = sized([75, 100], [300, 25]);
+const [TASKS, CHILD_MS] = sized([10, 700], [25, 200]);
+
 /** One caller reads a long answer and another submits task after task, while `disturb` runs. */
 async function losesNothing(t, server, disturb) {
-  const words = Array.from({ length: 300 }, (_, n) => `${n} `);
+  const words = Array.from({ length: WORDS }, (_, n) => `${n} `);
   const long = words.flatMap((word) => [
     ["write", word],
-    ["pause", 25],
+    ["pause", WORD_MS],
   ]);
   const short = [
     ["step", "s", [["note", "ran"]]],
@@ -26,7 +30,7 @@ async function losesNothing(t, server, disturb) {
       "call",
       "script",
       [
-        ["pause", 200],
+        ["pause", CHILD_MS],
         ["value", 1],
       ],
     ],
@@ -36,7 +40,7 @@ async function losesNothing(t, server, disturb) {
     const task = await project.submit([["note", "began"], ...long, ["message"]]);
     const reader = project.caller([["task", task.id], ["text"]]);
     const submitter = project.caller(
-      Array.from({ length: 25 }, () => [["submit", "script", "", { options: short }], ["result"]]).flat(),
+      Array.from({ length: TASKS }, () => [["submit", "script", "", { options: short }], ["result"]]).flat(),
     );
     await project.noted(task, "read");
     return async () => {
@@ -46,7 +50,7 @@ async function losesNothing(t, server, disturb) {
       for (const [n, result] of (await submitter).entries()) {
         assert.deepEqual(n % 2 ? result : project.notes({ id: result }), n % 2 ? 1 : ["ran"], project.language);
       }
-      assert.equal((await project.get("/tasks?limit=100")).length, 26);
+      assert.equal((await project.get("/tasks?limit=100")).length, TASKS + 1);
     };
   });
   await disturb();

@@ -43,8 +43,9 @@ const LIBRARIES = {
   rust: {
     first: [MANUAL, "The first minute"],
     // Cargo reuses what the checkout has built only with its profile and versions. Another order would drop the latter.
+    // What has fewer features here is built again all the same, and so need not be optimised.
     install: `tar xf packages/*.crate; cargo init -q --name app --vcs none; cp -r repository/{Cargo.lock,rust-toolchain.toml,.cargo} .
-      sed -n '/^\\[profile\\.dev[].]/,/^$/p' repository/Cargo.toml >>Cargo.toml
+      sed -n '/^\\[profile\\.dev[].]/,/^$/p' repository/Cargo.toml | grep -Ev '^(serde_json|sha2|simdutf8|tokio)[.]' >>Cargo.toml
       cargo add -q --path muster-agents-*; cargo add -q tokio@1 --features macros,rt-multi-thread; cargo build -q`,
     // The library is then compiled once more.
     installFromGit: sized(
@@ -79,6 +80,9 @@ test("the packages install outside the checkout, and the manual's programs run o
   const env = {
     ...Object.fromEntries(inherited),
     CARGO_TARGET_DIR,
+    // Neither would be used again.
+    CARGO_INCREMENTAL: "0",
+    PIP_COMPILE: "0",
     PYTHONPATH: "",
     PATH: `${project.home.file("venv/bin")}:${process.env.PATH}`,
   };

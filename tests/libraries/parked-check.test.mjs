@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { writeFile } from "node:fs/promises";
 import { describe, test } from "node:test";
+import { NODE } from "../harness/javascript.mjs";
 import { inRepository } from "../harness/manual.mjs";
 import { until } from "../harness/server.mjs";
 import { approve, CHECK_CASES, CHECKPOINT, CHECKPOINT_CASES, OUTSIDE_RAN, STEP_RAN, step } from "./lib/check-cases.mjs";
@@ -28,7 +29,7 @@ asyncio.run(main())`,
     },
   },
   typescript: {
-    command: [process.execPath, inRepository("sdk/typescript/dist/cli.js"), "check"],
+    command: [...NODE, inRepository("sdk/typescript/dist/cli.js"), "check"],
     program: inRepository("tests/libraries/programs/program.mjs"),
     file: "worker.ts",
     head: "import { Worker } from 'muster-agents';\nconst worker: Worker = new Worker();\nconsole.log('loading');\n",
@@ -112,11 +113,9 @@ describe("the check of parked tasks", { concurrency: 2, timeout: 300_000 }, () =
 
       await project.worker(settings);
       const ending = cases.filter(({ ends }) => ends !== "never");
-      const ends = await Promise.all(ending.map(async ({ name, task }) => [name, await endOf(project, task)]));
-      assert.deepEqual(
-        Object.fromEntries(ends),
-        Object.fromEntries(ending.map(({ name, ends = "completed" }) => [name, ends])),
-      );
+      const ends = {};
+      for (const { name, task } of ending) ends[name] = await endOf(project, task);
+      assert.deepEqual(ends, Object.fromEntries(ending.map(({ name, ends = "completed" }) => [name, ends])));
     });
 
     test(`${language}: it takes a worker's file in its usual forms, and says what it could not check`, async (t) => {

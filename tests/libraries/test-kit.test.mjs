@@ -179,7 +179,11 @@ test("new code is checked against the tasks that old code has parked", async (t)
 test("it says what is missing", async (t) => {
   const muster = await serving(t, (task) => task.ask("Which?"), { timeoutMs: 10_000 });
   await assert.rejects(muster.run("job"), /no answer is left for the question 'Which/);
+  // The kit asks its node without a break until it gives up, so its clock runs faster meanwhile.
+  const now = performance.now.bind(performance);
+  const { mock } = t.mock.method(performance, "now", () => 20 * now());
   await assert.rejects(muster.run("other"), /waited in vain for a worker of 'other'/);
+  mock.restore();
   await assert.rejects(TestServer.start({ settings: ["no.such=1"] }), /The node has ended.*no\.such/s);
   process.env.MUSTER_BIN = "absent";
   t.after(() => (process.env.MUSTER_BIN = MUSTER_BIN));

@@ -2,8 +2,10 @@
 
 import asyncio
 import itertools
+import time
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -182,7 +184,10 @@ def test_it_says_what_is_missing(monkeypatch):
         serve(muster, lambda task: task.ask("Which?"))
         with pytest.raises(AssertionError, match="no answer is left for the question 'Which"):
             muster.run("job")
-        with pytest.raises(TimeoutError, match="a worker of 'other'"):
+        # The kit asks its node without a break until it gives up, so its clock runs faster meanwhile.
+        faster = SimpleNamespace(monotonic=lambda: 20 * time.monotonic(), sleep=time.sleep)
+        with monkeypatch.context() as patch, pytest.raises(TimeoutError, match="a worker of 'other'"):
+            patch.setattr("muster_agents.testing.time", faster)
             muster.run("other")
     with pytest.raises(MusterError, match=r"The node has ended.*no\.such"):
         TestServer("no.such=1")
