@@ -9,10 +9,11 @@ import { after, before, describe, test } from "node:test";
 import { fileURLToPath } from "node:url";
 import { muster } from "../harness/cli.mjs";
 import { Server } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { installLibrary, todaysLibraries } from "./libraries.mjs";
 import { compare, open, unpack } from "./store.mjs";
-import { finish, tell } from "./story/index.mjs";
-import { lost, settings, surface } from "./surface.mjs";
+import { finish, tell, tellBriefly } from "./story/index.mjs";
+import { lost, settings, surface, uncounted } from "./surface.mjs";
 
 const releases = path.join(path.dirname(fileURLToPath(import.meta.url)), "releases");
 const archives = readdirSync(releases).filter((name) => name.endsWith(".tar.gz"));
@@ -32,7 +33,7 @@ const none = (wrong) => assert.equal(wrong.join("\n"), "");
 async function todaysSurface() {
   const server = await Server.start();
   try {
-    const { close } = await tell(server, todaysLibraries());
+    const { close } = await sized(tellBriefly, tell)(server, todaysLibraries());
     close();
     return await surface(server, todaysLibraries());
   } finally {
@@ -75,6 +76,7 @@ for (const archive of archives) {
     test("programs that were written against it find all that they use", async () => {
       today ??= todaysSurface();
       none(lost(then, await today).filter((line) => !SAID_WRONGLY.has(line)));
+      none(uncounted(then, await today));
     });
 
     test("its settings can be given by their variables", async () => {

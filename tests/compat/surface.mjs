@@ -175,6 +175,14 @@ function lostOfMetrics(then, now) {
   });
 }
 
+/** The metrics that had labels and show none now, so that `lost` cannot compare those. */
+export function uncounted(then, now) {
+  const today = metrics(now["metrics.txt"]);
+  return [...metrics(then["metrics.txt"])]
+    .filter(([name, was]) => was.labels.size > 0 && today.get(name)?.labels.size === 0)
+    .map(([name]) => `metric ${name} was never counted`);
+}
+
 function lostOfTools(then, now) {
   return then.flatMap((was) => {
     const is = now.find(({ name }) => name === was.name);
@@ -186,14 +194,18 @@ function lostOfTools(then, now) {
   });
 }
 
-const lostOfSettings = (then, now) =>
-  [...settings(then).keys()].filter((name) => !settings(now).has(name)).map((name) => `setting ${name} is gone`);
+function lostOfSettings(then, now) {
+  const today = settings(now);
+  return [...settings(then).keys()].filter((name) => !today.has(name)).map((name) => `setting ${name} is gone`);
+}
 
-const lostOfLibrary = (library) => (then, now) =>
-  then
+const lostOfLibrary = (library) => (then, now) => {
+  const today = new Set(now.split("\n"));
+  return then
     .split("\n")
-    .filter((name) => !now.split("\n").includes(name))
+    .filter((name) => !today.has(name))
     .map((name) => `${library} has no ${name} any more`);
+};
 
 const json = (compare) => (then, now) => compare(JSON.parse(then), JSON.parse(now));
 const KINDS = {

@@ -5,6 +5,7 @@ import { readFile } from "node:fs/promises";
 import path from "node:path";
 import { becomes } from "../../harness/hosted-world.mjs";
 import { Hosting } from "../../harness/hosting.mjs";
+import { NODE } from "../../harness/javascript.mjs";
 import { HOUR_MS } from "../../harness/time.mjs";
 import { projectWith } from "../libraries.mjs";
 
@@ -16,7 +17,7 @@ async function hosting(server, agent, library, use) {
   const project = await projectWith(library, [PROGRAM]);
   const { bin } = JSON.parse(await readFile(path.join(library, "package.json"), "utf8"));
   const host = await Hosting.start(server, agent, {
-    command: [process.execPath, path.join(library, bin["muster-agents"]), PROGRAM],
+    command: [...NODE, path.join(library, bin["muster-agents"]), PROGRAM],
     cwd: project.folder,
   });
   try {
@@ -37,10 +38,10 @@ export async function fillHosted(server, library) {
 export async function continueHosted(server, { host }, stored, todaysLibrary, keptLibrary) {
   const read = async () => (await server.request("GET", INSTANCE, { token: host.key })).body;
   assert.equal((await server.request("GET", INSTANCE)).status, 401, "the class still needs a credential");
-  for (const library of [keptLibrary, todaysLibrary].filter(Boolean))
-    assert.deepEqual(await hosting(server, host, library, read), stored, library);
-  await server.advanceClock(HOUR_MS);
-  await hosting(server, host, todaysLibrary, () =>
-    becomes(async () => (await read())?.state?.reminders, [{ after: "an hour" }]),
-  );
+  if (keptLibrary) assert.deepEqual(await hosting(server, host, keptLibrary, read), stored, "the release's library");
+  await hosting(server, host, todaysLibrary, async () => {
+    assert.deepEqual(await read(), stored, "today's library");
+    await server.advanceClock(HOUR_MS);
+    await becomes(async () => (await read())?.state?.reminders, [{ after: "an hour" }]);
+  });
 }

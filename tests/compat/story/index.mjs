@@ -42,6 +42,14 @@ export async function tell(server, libraries) {
   };
 }
 
+/** The parts of the story after which every metric that has labels has been counted. */
+export async function tellBriefly(server) {
+  const open = [];
+  await fillFirst(server);
+  await fillQueues(server, open);
+  return { close: () => open.forEach((close) => close()) };
+}
+
 /**
  * Goes on with what a release left unfinished, in a subtest of `t` for each part that its archive has. `libraries` are
  * today's. `keptLibrary` is the folder of the release's TypeScript library, if that is to host its instance too.

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { answers, textOf } from "../../harness/conversations.mjs";
+import { NODE } from "../../harness/javascript.mjs";
 import { interpreter } from "../../harness/python.mjs";
 import { until } from "../../harness/server.mjs";
 import { HOUR_MS } from "../../harness/time.mjs";
@@ -48,7 +49,7 @@ async function notesOfWorker({ server, language, libraries, key, env }, use) {
   const project = await projectWith(libraries.typescript, TYPESCRIPT_FILES);
   const command = {
     python: [interpreter("library"), PYTHON_PROGRAM],
-    typescript: [process.execPath, TYPESCRIPT_FILES[0]],
+    typescript: [...NODE, TYPESCRIPT_FILES[0]],
     rust: [libraries.rustWorker],
   }[language];
   const settings = JSON.stringify({ capability: language, slots: 10, drainMs: 1_000 });
