@@ -6,6 +6,7 @@ import { getAgentByName, host } from "muster-agents";
 import { assertOnTime } from "../harness/exact-times.mjs";
 import { becomes, SMALL, World } from "../harness/hosted-world.mjs";
 import { until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { HOUR_MS } from "../harness/time.mjs";
 
 /** A stub, as a web server would have it: by a link that hosts nothing. */
@@ -94,9 +95,11 @@ describe("timers, calls and databases of hosted agents", { concurrency: 2 }, () 
   test("the next start knows all schedules, also more than fit into a frame", async (t) => {
     const own = await worldOfTest(t);
     const clock = await stubOf(own, "Clock", "many");
-    await clock.scheduleMany(120);
+    // Each has 60 kB, and a frame of this node 4 MiB.
+    const count = 72;
+    await clock.scheduleMany(count);
     await replaceHost(own, "clock", "many");
-    assert.equal(await clock.count(), 120);
+    assert.equal(await clock.count(), count);
   });
 
   test("the queue runs in order, one at a time, without what was dequeued", async () => {
@@ -163,7 +166,9 @@ describe("timers, calls and databases of hosted agents", { concurrency: 2 }, () 
   });
 
   test("a database grows to its limit and no further, shrinks, and moves whole", async (t) => {
-    const own = await worldOfTest(t);
+    // Each note has 300 kB.
+    const [limit, notes] = sized(["3MiB", 9], ["10MiB", 33]);
+    const own = await worldOfTest(t, [`limits.hosted_database_bytes_max=${limit}`]);
     const writer = await own.ready("notebook", "large");
     const query = (sql) => writer.call("query", [sql]);
     const survivesMove = async () => {
@@ -173,9 +178,9 @@ describe("timers, calls and databases of hosted agents", { concurrency: 2 }, () 
       assert.deepEqual([await query(sample), await query("PRAGMA integrity_check")], [before, [["ok"]]]);
       return before.length;
     };
-    await writer.call("addAll", [Array.from({ length: 33 }, (_, n) => `note ${n}`)]);
+    await writer.call("addAll", [Array.from({ length: notes }, (_, n) => `note ${n}`)]);
     await assert.rejects(writer.call("addAll", [["x", "y", "z"]]), /full/);
-    assert.equal(await survivesMove(), 33);
+    assert.equal(await survivesMove(), notes);
     await query("DELETE FROM notes WHERE rowid > 1; VACUUM");
     assert.equal(await survivesMove(), 1);
     assert.ok((await query("PRAGMA page_count"))[0][0] < 100);

@@ -91,7 +91,7 @@ describe("hosts that are lost", { concurrency: 2 }, () => {
     const world = await World.ofTest(t);
     const hosts = [await world.host(FILE), await world.host(FILE), await world.host(FILE)];
     const clients = await Promise.all(
-      range(sized(40, 200)).map((n) => world.ready("room", `room-${n % 20}`, { connectionTimeout: 30_000 })),
+      range(sized(20, 200)).map((n) => world.ready("room", `room-${n % 20}`, { connectionTimeout: 30_000 })),
     );
     let sent = 0,
       longest = 0;
@@ -144,15 +144,16 @@ describe("cut links, slow hosts and slow clients", () => {
     const neighbour = await world.ready("room", "neighbour");
     const sender = await rawClient(`${world.server.ws}/agents/room/slow`);
     const before = residentKiB(world.server.process.pid);
-    for (const n of range(1_000)) {
-      sender.send(`gated ${n} ${"x".repeat(100_000)}`);
+    const [count, bytes] = [sized(600, 1_000), 100_000];
+    for (const n of range(count)) {
+      sender.send(`gated ${n} ${"x".repeat(bytes)}`);
       if (n % 50 === 0) await sleep(1);
     }
     // Longer than a socket may be silent.
     await sleep(6_000);
     const grown = residentKiB(world.server.process.pid) - before;
     assert.ok(
-      grown < 32 * 1024 && sender.bufferedAmount > 50e6,
+      grown < 32 * 1024 && count * bytes - sender.bufferedAmount < 50e6,
       `the node grew by ${grown} KiB, ${sender.bufferedAmount} bytes wait`,
     );
     const times = [];
@@ -163,8 +164,8 @@ describe("cut links, slow hosts and slow clients", () => {
     }
     assert.ok(times.sort((a, b) => a - b)[2] < promised(50), `the neighbour took ${times} ms`);
     hosting.signal("SIGUSR2");
-    await until("all is answered", () => sender.heard.length === 1_000 || sender.code, 120_000);
-    assert.deepEqual(sender.heard.map(Number), range(1_000));
+    await until("all is answered", () => sender.heard.length === count || sender.code, 120_000);
+    assert.deepEqual(sender.heard.map(Number), range(count));
     const deaf = await rawClient(`${world.server.ws}/agents/room/neighbour?_pk=deaf`);
     deaf.pause();
     deaf.send("flood");

@@ -6,6 +6,7 @@ import { gzipSync } from "node:zlib";
 import { range, rawClient } from "../harness/hosted-load.mjs";
 import { becomes, SMALL, World } from "../harness/hosted-world.mjs";
 import { sleep, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 
 const FILE = "failing.mjs";
 
@@ -161,7 +162,8 @@ describe("bounds of hosted agents", { concurrency: 2 }, () => {
     host.removeAllListeners("message");
     for (const q of range(16))
       host.say({ t: "ask", i, q, what: "schedule", call: "a", after_s: 600, payload: "x".repeat(65_000) });
-    for (const q of range(140)) host.say({ t: "ask", i, q, what: "schedules" });
+    // Each answer has 1 MB, and the link holds 8 MiB.
+    for (const q of range(sized(12, 140))) host.say({ t: "ask", i, q, what: "schedules" });
     assert.equal(await until("it is cut off", () => host.code, 120_000), 1006);
   });
 

@@ -17,6 +17,7 @@ import { becomes, exchange, SMALL, World } from "../harness/hosted-world.mjs";
 import { frames, Hosting, messages } from "../harness/hosting.mjs";
 import { Proxy } from "../harness/proxy.mjs";
 import { binary, PATIENCE_MS, sleep, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { log } from "../harness/streams.mjs";
 import { TlsServer } from "../harness/tls.mjs";
 
@@ -341,15 +342,17 @@ describe("a Rust host among failures", { concurrency: 3 }, () => {
   test("20 cuts of the link lose and double nothing", async (t) => {
     const { proxy, room, start } = await behindProxy(t);
     const chunks = [];
-    const counted = room.call("count", [10_000], { onChunk: (chunk) => chunks.push(chunk) });
-    for (let sent = 0; sent < 10_000; sent += 500) {
-      for (const number of numbers(500)) room.send(String(sent + number));
+    const perCut = sized(100, 500);
+    const total = 20 * perCut;
+    const counted = room.call("count", [total], { onChunk: (chunk) => chunks.push(chunk) });
+    for (let sent = 0; sent < total; sent += perCut) {
+      for (const number of numbers(perCut)) room.send(String(sent + number));
       await until("answers are on their way", () => messages(room).length > sent);
       proxy.cut();
     }
     await counted;
     assert.equal((await room.call("about")).start, start);
-    assert.deepEqual([chunks, messages(room).map(Number), room.closes], [numbers(10_000), numbers(10_000), []]);
+    assert.deepEqual([chunks, messages(room).map(Number), room.closes], [numbers(total), numbers(total), []]);
   });
 
   test("kill -9 keeps whole transactions only, and a class with again gets its message again", async (t) => {

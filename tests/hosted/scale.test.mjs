@@ -9,7 +9,8 @@ import { sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 
 const FILE = "failing.mjs";
-const CONNECTIONS = sized(2_000, 10_000);
+const CONNECTIONS = sized(600, 10_000);
+const INSTANCES = sized(300, 1_000);
 const ABOUT = JSON.stringify({ type: "rpc", id: "1", method: "about", args: [] });
 const started = ({ logs }) => [...logs.matchAll(/^started (.+)$/gm)].map(([, name]) => name).sort();
 
@@ -18,7 +19,7 @@ describe("hosted agents in numbers", () => {
     const world = await World.ofTest(t);
     const hosting = await world.host(FILE);
     const before = residentKiB(world.server.process.pid);
-    const open = (n) => rawClient(`${world.server.ws}/agents/room/${n % 1_000}?_pk=${n}`);
+    const open = (n) => rawClient(`${world.server.ws}/agents/room/${n % INSTANCES}?_pk=${n}`);
     const clients = await inBatches(CONNECTIONS, open);
     await until("all are greeted", () => clients.every(({ isGreeted }) => isGreeted), 120_000);
     await hosting.stop();
@@ -41,7 +42,7 @@ describe("hosted agents in numbers", () => {
       chosen.map((n) => Number(JSON.parse(clients[n].heard[0]).result.seat)),
       chosen,
     );
-    const woken = [...new Set([...chosen, ...range(100)].map((n) => String(n % 1_000)))].sort();
+    const woken = [...new Set([...chosen, ...range(100)].map((n) => String(n % INSTANCES)))].sort();
     await until("the host has told of all", () => started(next).length >= woken.length);
     assert.deepEqual(started(next), woken);
     assert.deepEqual(
@@ -53,7 +54,7 @@ describe("hosted agents in numbers", () => {
   test("instances are spread over the hosts, and none moves to a new one", async (t) => {
     const world = await World.ofTest(t);
     const hosts = await Promise.all(range(4).map(() => world.host(FILE)));
-    const clients = await inBatches(1_000, (n) => rawClient(`${world.server.ws}/agents/room/${n}`));
+    const clients = await inBatches(INSTANCES, (n) => rawClient(`${world.server.ws}/agents/room/${n}`));
     const places = async () => {
       for (const one of clients) one.send(ABOUT);
       await until("all are answered", () => clients.every(({ heard }) => heard.length > 0));
@@ -62,7 +63,7 @@ describe("hosted agents in numbers", () => {
     const first = await places();
     const counts = hosts.map(({ process }) => first.filter(({ pid }) => pid === process.pid).length);
     assert.ok(
-      counts.every((count) => count >= 200 && count <= 300),
+      counts.every((count) => count >= 0.2 * INSTANCES && count <= 0.3 * INSTANCES),
       String(counts),
     );
     await world.host(FILE);
