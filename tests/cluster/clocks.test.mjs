@@ -11,7 +11,7 @@ import { PATIENCE_MS, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 
 /** scripts/chaos clocks does a thousand. */
-const TASKS = sized(50, 150);
+const TASKS = sized(24, 150);
 const APART_MS = 30_000;
 
 describe("nodes whose clocks differ", () => {

@@ -5,9 +5,10 @@ import { describe, test } from "node:test";
 import { onCluster } from "../harness/cluster.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { sleep } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 
 const NODES = 6;
-const AGENTS = 60;
+const AGENTS = sized(20, 60);
 
 describe("joins at one of six nodes", () => {
   const world = onCluster({ count: NODES, balancer: false });

@@ -7,6 +7,7 @@ import { FIXED_OWNERS, metas, onCluster, sync } from "../harness/cluster.mjs";
 import { promised } from "../harness/exact-times.mjs";
 import { assertStored, Producer, tryRest } from "../harness/producers.mjs";
 import { sleep, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { complete, log, range } from "../harness/streams.mjs";
 
 const world = onCluster({ balancer: false, set: [FIXED_OWNERS] });
@@ -33,13 +34,13 @@ describe("nodes that are killed", () => {
       "a",
       [world.one, world.two].map((node) => (chunk) => tryRest(node, provider, task, chunk)),
     );
-    await producer.more(50);
+    await producer.more(sized(15, 50));
     await owner.kill();
-    await producer.more(50);
+    await producer.more(sized(15, 50));
     await world.cluster.restart(owner.name);
     await world.cluster.seen();
     // The stream goes back to the node that came back.
-    await producer.more(50);
+    await producer.more(sized(15, 50));
     await producer.stop();
     context.diagnostic(`the longest wait was ${producer.longestMs} ms, with ${producer.retries} retries`);
     const stored = await assertStored(world.cluster.running(), [producer], parties);
@@ -62,9 +63,9 @@ describe("nodes that are killed", () => {
           [others[n % 2], others[(n + 1) % 2]].map((node) => (chunk) => tryRest(node, provider, task, chunk)),
         ),
     );
-    await Promise.all(producers.map((producer) => producer.more(20)));
+    await Promise.all(producers.map((producer) => producer.more(sized(8, 20))));
     await owner.kill();
-    await Promise.all(producers.map((producer) => producer.more(20)));
+    await Promise.all(producers.map((producer) => producer.more(sized(8, 20))));
     await Promise.all(producers.map((producer) => producer.stop()));
     const stored = await assertStored(world.cluster.running(), producers, parties);
     for (const reader of readers) await assertRead(reader, stored);

@@ -7,6 +7,7 @@ import { onCluster } from "../harness/cluster.mjs";
 import { connectByPolling } from "../harness/longpoll.mjs";
 import { join, push } from "../harness/phoenix.mjs";
 import { cast, sleep, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { readByFetch } from "../harness/sse.mjs";
 import { complete, range } from "../harness/streams.mjs";
 import { BALANCERS } from "./lib/balancers.mjs";
@@ -70,7 +71,7 @@ for (const [name, start] of Object.entries(BALANCERS)) {
       for (const node of world.nodes) assert.equal((await fetch(`${node.url}${readiness}`)).status, 200);
       const atReturn = load.answered;
       await postgres.launch();
-      await until("requests go on", () => load.answered > atReturn + 200);
+      await until("requests go on", () => load.answered > atReturn + sized(100, 200));
       await load.stop();
 
       assert.deepEqual(load.failures, []);

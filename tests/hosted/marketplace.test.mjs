@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { becomes, World } from "../harness/hosted-world.mjs";
 import { until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { readByFetch } from "../harness/sse.mjs";
 
 /** An agent that gives the hosted one work. */
@@ -50,19 +51,22 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
   });
 
   test("an async generator streams what it yields, in order", async () => {
-    const task = await customer.order({ how: "generate", count: 500 });
-    assert.deepEqual((await customer.outcome(task, "completed")).output, { count: 500 });
-    await becomes(task.contents, [...Array.from({ length: 500 }, (_, n) => `${n}`), "last"]);
+    const count = sized(100, 500);
+    const task = await customer.order({ how: "generate", count });
+    assert.deepEqual((await customer.outcome(task, "completed")).output, { count });
+    await becomes(task.contents, [...Array.from({ length: count }, (_, n) => `${n}`), "last"]);
   });
 
   test("a task streams more than the link holds at once, in chunks of the largest size", async (t) => {
     const own = await World.ofTest(t);
     await own.host("provider.mjs");
     const patient = await customerOf(own);
-    const task = await patient.order({ how: "generate", count: 200, length: 65_536 });
+    // The link holds 8 MiB, which are 128 of these.
+    const count = sized(136, 200);
+    const task = await patient.order({ how: "generate", count, length: 65_536 });
     await until("the stream ends", () => task.stream.ended, 120_000);
     await patient.outcome(task, "completed");
-    assert.equal(task.chunks().length, 201);
+    assert.equal(task.chunks().length, count + 1);
   });
 
   test("a hiring is a notice and a task", async () => {
