@@ -10,6 +10,7 @@ import { filesIn } from "../harness/cli.mjs";
 import { UUID } from "../harness/ids.mjs";
 import { assertRefused } from "../harness/rest.mjs";
 import { cast, leniently, sleep, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { readByFetch } from "../harness/sse.mjs";
 import { metric, rate } from "../harness/streams.mjs";
 import { handshake, handshakeStatus, query } from "../harness/bare.mjs";
@@ -1079,13 +1080,13 @@ describe("ending credentials", () => {
   async function race(end) {
     const opened = [];
     // On a slow machine longer, until some were quick enough.
-    for (let round = 0; round < 12 || (opened.length === 0 && round < 200); round++) {
+    for (let round = 0; round < sized(4, 12) || (opened.length === 0 && round < 200); round++) {
       const agent = await server.agent();
       const { api_key: key, credential } = await issueKey(agent);
       const racing = Array.from({ length: 20 }, () =>
         open(server, "/socket/agent/websocket", { api_key: key }).catch(() => null),
       );
-      await sleep(round);
+      await sleep(round * sized(3, 1));
       await end(agent, credential);
       opened.push(...(await Promise.all(racing)).filter(Boolean));
     }
@@ -1604,9 +1605,11 @@ describe("addresses that guess", () => {
     `limits.auth_failures_per_ip=${rate(3, 1, 60_000)}`,
     `limits.auth_lockout_ms=${LOCKOUT_MS}`,
   ];
+  /** Each test guesses from an address of its own. */
+  let own;
+  before(async () => (own = await start({ set: guarded })));
 
   test("too many wrong credentials lock an address out for guesses, and no other address", async () => {
-    const own = await start({ set: guarded });
     const agent = await own.agent();
     const from = (address, key) =>
       own.request("GET", `/api/v1/agents/${agent.id}`, { key, headers: { "x-forwarded-for": address } });
@@ -1637,32 +1640,23 @@ describe("addresses that guess", () => {
     assert.equal((await own.request("GET", "/ready", { headers: { "x-forwarded-for": guesser } })).status, 200);
   });
 
-  for (const [place, guess] of [
-    ["sockets", (own, n) => handshakeStatus(own, `/socket/agent/websocket${query({ api_key: `ap_${n}` })}`)],
-    [
-      "the operator's endpoints",
-      async (own, n) => (await own.request("GET", "/api/v1/admin/users", { token: `op_${n}` })).status,
-    ],
-    [
-      "MCP",
-      async (own, n) =>
-        (await fetch(`${own.url}/mcp`, { method: "POST", headers: { "x-api-key": `ap_${n}` }, body: "{}" })).status,
-    ],
-    [
-      "setting a public key",
-      async (own, n) =>
-        (
-          await own.request("PUT", `/api/v1/agents/${randomUUID()}/public_key`, {
-            token: `op_${n}`,
-            body: { public_key: "x" },
-          })
-        ).status,
-    ],
-  ]) {
+  const statusOf = async (...request) => (await own.request(...request)).status;
+  const GUESSES = {
+    sockets: (n, headers) =>
+      handshakeStatus(own, `/socket/agent/websocket${query({ api_key: `ap_${n}` })}`, { headers }),
+    "the operator's endpoints": (n, headers) => statusOf("GET", "/api/v1/admin/users", { token: `op_${n}`, headers }),
+    MCP: (n, headers) => statusOf("POST", "/mcp", { key: `ap_${n}`, body: {}, headers }),
+    "setting a public key": (n, headers) =>
+      statusOf("PUT", `/api/v1/agents/${randomUUID()}/public_key`, {
+        token: `op_${n}`,
+        body: { public_key: "x" },
+        headers,
+      }),
+  };
+  for (const [at, [place, guess]] of Object.entries(GUESSES).entries()) {
     test(`guesses at ${place} count`, async () => {
-      const own = await start({ set: guarded });
       const seen = [];
-      for (let n = 0; n < 6; n++) seen.push(await guess(own, n));
+      for (let n = 0; n < 6; n++) seen.push(await guess(`${at}_${n}`, { "x-forwarded-for": `198.51.100.${at + 1}` }));
       assert.ok([401, 403].includes(seen[0]), String(seen));
       assert.equal(seen.at(-1), 429, String(seen));
     });

@@ -7,6 +7,7 @@ import { assertSound, credit, money, openChannel, Pair, signingAgent } from "../
 import { onNodeWith } from "../harness/node.mjs";
 import { assertRefused } from "../harness/rest.mjs";
 import { Server, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { range, ROOMY } from "../harness/streams.mjs";
 
 const onLedgerNode = onNodeWith({
@@ -593,7 +594,7 @@ describe("kill -9", () => {
             if (done?.status === 200) released.push(hired.data.task.id);
           }
         });
-        await until("some hirings", () => released.length >= 20);
+        await until("some hirings", () => released.length >= sized(5, 20));
         await server.kill();
         stop = true;
         await Promise.all(working);

@@ -6,6 +6,7 @@ import { before, describe, test } from "node:test";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { DISCOVERY } from "../harness/roster.mjs";
 import { cast, leniently, Server, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { Tcp, upgradeRequest } from "./lib/tcp.mjs";
 import { binaryPush, ok, refused } from "../harness/wire.mjs";
 import { open, RELAXED, serve, socketUrl } from "./lib/wires.mjs";
@@ -618,7 +619,7 @@ describe("joins and leaves", () => {
   test("pushes behind a join that is refused are unmatched, every one of them", async () => {
     const stranger = await server.agent();
     const foreign = `agent:${stranger.id}`;
-    for (let round = 0; round < 60; round++) {
+    for (let round = 0; round < sized(15, 60); round++) {
       const wire = await connect();
       const pushes = Array.from({ length: 20 }, (_, n) => ["1", `p${n}`, foreign, "nonsense", {}]);
       wire.sendTogether([["1", "j", foreign, "phx_join", {}], ...pushes]);
@@ -772,7 +773,7 @@ describe("joins and leaves", () => {
       }
     })();
     try {
-      for (let round = 0; round < 40; round++) {
+      for (let round = 0; round < sized(10, 40); round++) {
         const wire = await connect(user.token, "/socket");
         wire.send(["1", "1", DISCOVERY, "phx_join", {}]);
         assert.deepEqual(await wire.next(), ok("1", "1", DISCOVERY));

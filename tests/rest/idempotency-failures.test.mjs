@@ -7,6 +7,7 @@ import { onCluster } from "../harness/cluster.mjs";
 import { assertSound, money, signingAgent } from "../harness/money.mjs";
 import { REPLAYED } from "../harness/rest.mjs";
 import { Server, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { range, rate, ROOMY } from "../harness/streams.mjs";
 
 /** For how long a node that has died keeps a key, and a little more. */
@@ -56,7 +57,7 @@ const count = async (server, sort, { client }) =>
  */
 async function cutAndAskAgain(server, sort, kill) {
   const cast = await company(server);
-  const names = range(1, 60).map((n) => `cut ${n}`);
+  const names = range(1, sized(24, 60)).map((n) => `cut ${n}`);
   const cut = names.map((name) => ask(server, sort, cast, name).catch(() => null));
   await Promise.race(cut);
   const next = await kill();
@@ -191,7 +192,7 @@ describe("few requests", () => {
 });
 
 describe("several nodes", () => {
-  const world = onCluster({ set: ["drills.enabled=true"], balancer: false });
+  const world = onCluster({ count: 2, set: ["drills.enabled=true"], balancer: false });
 
   for (const [name, sort] of Object.entries(SORTS)) {
     test(`a ${name} that one node made before it was killed is given by another under its key`, async () => {

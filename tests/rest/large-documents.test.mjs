@@ -52,22 +52,30 @@ const DOORS = {
   },
 };
 
+function testDocumentLimit(world, door, mib) {
+  test(`by ${door}, an input and an output of ${mib} MiB pass, and one byte more is refused with the setting's name`, async () => {
+    const [fleet, work, bytes] = [await Fleet.make(world.server, world.closers), DOORS[door], mib * MIB];
+    const task = await fleet.give({ input: text(bytes) });
+    assert.equal(await work(fleet, await fleet.agent()), undefined);
+    assert.ok((await fleet.show(task)).output === text(bytes));
+    await fleet.give();
+    assert.match(
+      await work(fleet, await fleet.agent(), text(bytes + 1)),
+      new RegExp(`limits\\.task_document_bytes_max is ${bytes}`),
+    );
+  });
+}
+
+describe("with documents of at most 1 MiB", () => {
+  const world = sharedNode([`limits.task_document_bytes_max=${MIB}`]);
+
+  for (const door of ["socket", "MCP"]) testDocumentLimit(world, door, 1);
+});
+
 describe("with default settings", () => {
   const world = sharedNode([]);
 
-  for (const [door, work] of Object.entries(DOORS)) {
-    test(`by ${door}, an input and an output of 8 MiB pass, and one byte more is refused with the setting's name`, async () => {
-      const fleet = await Fleet.make(world.server, world.closers);
-      const task = await fleet.give({ input: text(8 * MIB) });
-      assert.equal(await work(fleet, await fleet.agent()), undefined);
-      assert.ok((await fleet.show(task)).output === text(8 * MIB));
-      await fleet.give();
-      assert.match(
-        await work(fleet, await fleet.agent(), text(8 * MIB + 1)),
-        /limits\.task_document_bytes_max is 8388608/,
-      );
-    });
-  }
+  for (const door of sized(["REST"], Object.keys(DOORS))) testDocumentLimit(world, door, 8);
 
   test("a list of large tasks keeps its fields, and its pages end early", async () => {
     const fleet = await Fleet.make(world.server, world.closers);
@@ -130,8 +138,8 @@ test("an owned agent's chunks have a rate of their own, which a refusal names", 
   }
 });
 
-const TASKS = sized(6, 100);
-/** The short run lowers the limit, so that its tasks too are several times what is let in at once. */
+const TASKS = sized(3, 100);
+/** The short run lowers the limit, so that its tasks too are more than is let in at once. */
 const LARGE_BYTES = sized([`limits.large_bytes_max=${16 * MIB}`], []);
 
 test(`${TASKS} tasks of 5 MB at once pass within the memory that the limits imply`, async (t) => {
@@ -154,6 +162,9 @@ test(`${TASKS} tasks of 5 MB at once pass within the memory that the limits impl
   // text, as a field and in the store's queue.
   assert.ok(peakMiB < 4 * 256, `${peakMiB} MiB`);
 });
+
+/** The short run goes only just beyond the 9 MiB of a default body or socket message, which have to follow. */
+const beyondBodies = (mib) => sized(9.125, mib) * MIB;
 
 describe("each size limit", () => {
   const object = (bytes) => ({ a: text(bytes - 6) });
@@ -180,24 +191,24 @@ describe("each size limit", () => {
   /** The setting, a value above its default, and a request of a given size. */
   const CASES = {
     task_document_bytes_max: [
-      20 * MIB,
+      beyondBodies(20),
       post(
         () => "/tasks",
         ({ client }, size) => ({ provider_agent_id: client.id, capability: "code", input: text(size) }),
       ),
     ],
     message_payload_bytes_max: [
-      12 * MIB,
+      beyondBodies(12),
       post(
         () => "/messages",
         ({ client }, size) => ({ to_agent_id: client.id, type: "note", payload: object(size) }),
       ),
     ],
-    chunk_content_bytes_max: [12 * MIB, chunk((size) => ({ content: "x".repeat(size) }))],
+    chunk_content_bytes_max: [beyondBodies(12), chunk((size) => ({ content: "x".repeat(size) }))],
     chunk_metadata_bytes_max: [3 * MIB, chunk((size) => ({ content: "x", metadata: object(size) }))],
     idempotency_key_bytes_max: [1_000, chunk((size) => ({ content: "x", idempotency_key: "x".repeat(size) }))],
     negotiation_terms_bytes_max: [
-      12 * MIB,
+      beyondBodies(12),
       post(
         () => "/negotiations",
         ({ client }, size) => ({ to_agent_id: client.id, amount: "1", terms: object(size) }),
@@ -217,7 +228,7 @@ describe("each size limit", () => {
         ({ client }, size) => ({ to_agent_id: client.id, type: "x".repeat(size), payload: {} }),
       ),
     ],
-    agent_metadata_bytes_max: [12 * MIB, register((size) => ({ metadata: object(size) }))],
+    agent_metadata_bytes_max: [beyondBodies(12), register((size) => ({ metadata: object(size) }))],
     name_chars_max: [1_000, register((size) => ({ name: "x".repeat(size) }))],
     capability_chars_max: [500, register((size) => ({ capabilities: ["x".repeat(size)] }))],
     did_bytes_max: [1_000, register((size) => ({ did: "did:test:".padEnd(size, "x") }))],
@@ -237,8 +248,8 @@ describe("each size limit", () => {
   }
 
   const PUSHES = {
-    task_checkpoint_bytes_max: [20 * MIB, "checkpoint", (size) => ({ seq: 1, state: text(size) })],
-    task_channel_chunk_bytes_max: [12 * MIB, "output_stream", (size) => ({ seq: 1, chunk: "x".repeat(size) })],
+    task_checkpoint_bytes_max: [beyondBodies(20), "checkpoint", (size) => ({ seq: 1, state: text(size) })],
+    task_channel_chunk_bytes_max: [beyondBodies(12), "output_stream", (size) => ({ seq: 1, chunk: "x".repeat(size) })],
     progress_message_chars_max: [100_000, "progress", (size) => ({ percent: 1, message: "x".repeat(size) })],
   };
   for (const [setting, [value, event, payload]] of Object.entries(PUSHES)) {
