@@ -3,38 +3,14 @@
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { after, afterEach, before, describe, test } from "node:test";
-import { onCluster } from "../harness/cluster.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { signingAgent } from "../harness/money.mjs";
 import { offer } from "../harness/negotiations.mjs";
-import { collect, join, push } from "../harness/phoenix.mjs";
+import { join, push } from "../harness/phoenix.mjs";
 import { restAt } from "../harness/rest.mjs";
 import { Server, sleep, until } from "../harness/server.mjs";
 import { Connections, ROOMY } from "../harness/streams.mjs";
-
-/** Who is on agents:discovery, as it was told: by snapshots and diffs. */
-async function watcher(connections, server, who) {
-  const socket = await connections.socket(server, "/socket", who.key ?? who.token);
-  const channel = socket.channel("agents:discovery", {});
-  const present = new Map();
-  channel.on("presence_state", (state) => {
-    present.clear();
-    for (const [id, { metas }] of Object.entries(state)) present.set(id, metas.length);
-  });
-  const told = [];
-  channel.on("presence_diff", ({ joins, leaves }) => {
-    told.push(...Object.keys(joins), ...Object.keys(leaves));
-    for (const [id, { metas }] of Object.entries(joins)) present.set(id, (present.get(id) ?? 0) + metas.length);
-    for (const [id, { metas }] of Object.entries(leaves)) {
-      const left = (present.get(id) ?? 0) - metas.length;
-      if (left > 0) present.set(id, left);
-      else present.delete(id);
-    }
-  });
-  const updates = collect(channel, "agent_updated");
-  assert.equal((await join(channel)).status, "ok");
-  return { channel, sees: (agent) => present.has(agent.id), told: (agent) => told.includes(agent.id), updates };
-}
+import { watcher } from "./lib/watcher.mjs";
 
 describe("audiences", () => {
   const connections = new Connections();
@@ -214,28 +190,5 @@ describe("new agents on a node with a default audience", () => {
     } finally {
       await server.end();
     }
-  });
-});
-
-describe("audiences on a cluster", () => {
-  const world = onCluster({ count: 2, balancer: false });
-
-  test("a hidden agent at one node is seen by its own at another, and by nobody else", {
-    timeout: 120_000,
-  }, async () => {
-    const [owner, stranger] = [await world.one.user("Owner"), await world.one.agent({ name: "Stranger" })];
-    const hidden = await world.one.agent({ owner, more: { visible_to: "owner" } });
-    const sibling = await world.one.agent({ owner });
-    const [own, other] = [
-      await watcher(world.connections, world.two, sibling),
-      await watcher(world.connections, world.two, stranger),
-    ];
-    await world.appear(world.one, hidden);
-    await until("its own see it", () => own.sees(hidden));
-    const found = async (who) =>
-      (await world.two.ok("GET", "/api/v1/agents/discover?online_only=true&limit=100", { key: who.key })).some(
-        ({ id }) => id === hidden.id,
-      );
-    assert.deepEqual([await found(sibling), await found(stranger), other.told(hidden)], [true, false, false]);
   });
 });

@@ -1,8 +1,9 @@
-// Messages between agents at different nodes of a cluster.
+// Messages and teams of agents at different nodes of a cluster.
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { onCluster } from "../harness/cluster.mjs";
+import { collect, connect, join, LATEST, push } from "../harness/phoenix.mjs";
 import { mailbox } from "./lib/mailbox.mjs";
 import { leniently, sleep, until } from "../harness/server.mjs";
 
@@ -133,5 +134,56 @@ describe("messages on several nodes", () => {
       sent.slice(1).map(({ id }) => id),
     );
     for (const { id } of sent.slice(1)) await back.ack(id);
+  });
+});
+
+describe("a team on several nodes", () => {
+  const enter = async (node, team, agent) => {
+    const socket = await connect(LATEST, node, "/socket", { api_key: agent.key });
+    const channel = socket.channel(`team:${team.id}`, {});
+    assert.equal((await join(channel)).status, "ok");
+    return { socket, channel };
+  };
+
+  test("its members meet whichever node they are at, count once, and are put out everywhere", async () => {
+    const [owner, ...others] = await Promise.all(Array.from({ length: 6 }, () => world.one.agent()));
+    const body = { name: "Crew", member_agent_ids: others.map((agent) => agent.id) };
+    const team = await world.one.ok("POST", "/api/v1/teams", { key: owner.key, body });
+    const joined = await Promise.all([owner, ...others].map((agent, n) => enter(world.nodes[n % 2], team, agent)));
+    const heard = joined.map(({ channel }) => collect(channel, "team_message"));
+    await Promise.all(joined.map(({ channel }, n) => push(channel, "team_message", { content: n })));
+    for (const messages of heard) await until("everybody is heard everywhere", () => messages.length === joined.length);
+    assert.deepEqual(
+      [
+        ...new Set(
+          heard.map((messages) =>
+            messages
+              .map(({ content }) => content)
+              .sort()
+              .join(),
+          ),
+        ),
+      ],
+      ["0,1,2,3,4,5"],
+    );
+    // All at once: each node decides, and the store lets nobody's ballot get lost.
+    const { response } = await push(joined[0].channel, "vote_open", {
+      question: "Now?",
+      options: ["yes", "no"],
+      period_s: 60,
+    });
+    const cast = await Promise.all(
+      joined.map(({ channel }) => push(channel, "vote_cast", { vote_id: response.vote_id, option: "yes" })),
+    );
+    assert.deepEqual([...new Set(cast.map(({ status }) => status))], ["ok"]);
+    assert.equal(
+      (await world.two.ok("GET", `/api/v1/teams/${team.id}`, { key: owner.key })).votes[0].ballots,
+      joined.length,
+    );
+    const closed = [1, 2].map((n) => new Promise((resolve) => joined[n].channel.onClose(resolve)));
+    for (const agent of others.slice(0, 2))
+      await world.one.ok("DELETE", `/api/v1/teams/${team.id}/members/${agent.id}`, { key: owner.key });
+    await Promise.all(closed);
+    for (const { socket } of joined) socket.disconnect();
   });
 });

@@ -1,11 +1,9 @@
 // Requests that are done once under their key, over REST.
 
 import assert from "node:assert/strict";
-import { before, describe, test } from "node:test";
-import { onCluster } from "../harness/cluster.mjs";
+import { before, test } from "node:test";
 import { onNodeWith } from "../harness/node.mjs";
 import { REPLAYED } from "../harness/rest.mjs";
-import { until } from "../harness/server.mjs";
 import { range, rate } from "../harness/streams.mjs";
 
 const key = (name) => ({ "x-idempotency-key": name });
@@ -275,43 +273,3 @@ onNodeWithParties(
     });
   },
 );
-
-describe("several nodes", () => {
-  const world = onCluster();
-
-  test("the same request at several nodes at once is done once", async () => {
-    const { client, provider } = await world.cast(world.one);
-    const count = async () =>
-      (await world.two.request("GET", "/api/v1/tasks?limit=1", { key: client.key })).body.meta.pagination.total_count;
-    const before = await count();
-    const ask = (node, n) =>
-      node.request("POST", "/api/v1/tasks", {
-        key: client.key,
-        body: { provider_agent_id: provider.id, capability: "code", input: n },
-        headers: key(`n${n}`),
-      });
-    for (const n of range(1, 20)) {
-      const answers = await Promise.all([...world.nodes, ...world.nodes].map((node) => ask(node, n)));
-      const created = answers.filter(({ status, headers }) => status === 201 && !headers.get(REPLAYED));
-      assert.equal(created.length, 1, `${n}`);
-      const ids = new Set(answers.filter(({ status }) => status === 201).map(({ data }) => data.id));
-      assert.equal(ids.size, 1);
-      for (const { status, error } of answers) if (status !== 201) assert.equal(error.code, "IDEMPOTENCY_PENDING");
-      for (const node of world.nodes) assert.equal((await ask(node, n)).text, created[0].text);
-      assert.equal((await ask(world.three, n)).headers.get(REPLAYED), "true");
-    }
-    assert.equal(await count(), before + 20);
-    assert.equal(
-      (
-        await until("another body is refused elsewhere", () =>
-          world.two.request("POST", "/api/v1/tasks", {
-            key: client.key,
-            body: { provider_agent_id: provider.id, capability: "code", input: "other" },
-            headers: key("n1"),
-          }),
-        )
-      ).status,
-      422,
-    );
-  });
-});

@@ -2,68 +2,16 @@
 
 import assert from "node:assert/strict";
 import { createHmac } from "node:crypto";
-import http from "node:http";
 import net from "node:net";
-import { after, afterEach, before, describe, test } from "node:test";
+import { afterEach, test } from "node:test";
 import { deliveriesSent } from "../harness/admin.mjs";
-import { onCluster } from "../harness/cluster.mjs";
 import { listen } from "../harness/events.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { credit, openChannel } from "../harness/money.mjs";
 import { onNodeWith } from "../harness/node.mjs";
 import { collect, join } from "../harness/phoenix.mjs";
-import { sleep, until } from "../harness/server.mjs";
-
-const LOOPBACK = 'webhooks.allow_private=["127.0.0.0/8"]';
-
-/** An HTTP server that notes what it is sent, and answers what it is told to. */
-class Receiver {
-  requests = [];
-  answer = () => 200;
-  atOnce = 0;
-  mostAtOnce = 0;
-
-  static async start() {
-    const receiver = new Receiver();
-    receiver.http = http.createServer(async (request, response) => {
-      receiver.mostAtOnce = Math.max(receiver.mostAtOnce, (receiver.atOnce += 1));
-      const parts = [];
-      for await (const part of request) parts.push(part);
-      const raw = Buffer.concat(parts);
-      const got = {
-        at: Date.now(),
-        method: request.method,
-        path: request.url,
-        headers: request.headers,
-        raw,
-        body: JSON.parse(raw),
-      };
-      receiver.requests.push(got);
-      const answer = await receiver.answer(got, receiver.requests.length);
-      receiver.atOnce -= 1;
-      if (typeof answer === "number") response.writeHead(answer).end();
-      else if (answer) response.writeHead(answer.status, answer.headers).end(answer.body);
-      else request.socket.destroy();
-    });
-    await new Promise((resolve) => receiver.http.listen(0, "127.0.0.1", resolve));
-    receiver.port = receiver.http.address().port;
-    receiver.url = `http://127.0.0.1:${receiver.port}/hook`;
-    return receiver;
-  }
-
-  events = () => this.requests.map(({ body }) => body.event);
-
-  /** Waits for an event, and gives its request. */
-  next = (event, fits = () => true) =>
-    until(`${event} at the receiver, not ${this.events()}`, () =>
-      this.requests.find((one) => one.body.event === event && fits(one)),
-    );
-
-  end() {
-    this.http.closeAllConnections();
-    return new Promise((resolve) => this.http.close(resolve));
-  }
-}
+import { until } from "../harness/server.mjs";
+import { LOOPBACK, Receiver } from "./lib/receiver.mjs";
 
 function verify(request, secret) {
   assert.equal(request.method, "POST");
@@ -695,67 +643,6 @@ onWebhooksNode("webhooks with two attempts", [LOOPBACK, "webhooks.attempts_max=2
     await world.ok("POST", `/webhooks/${id}/test`, agent);
     await until("the next arrives", async () => (await outcomes()).join() === "delivered,dead,retry");
     assert.equal(receiver.requests.length, 3);
-  });
-});
-
-describe("webhooks of a cluster", () => {
-  const world = onCluster({ set: [LOOPBACK, "webhooks.poll_ms=20", "limits.message_retry_ms=20"] });
-  let receiver;
-  before(async () => {
-    receiver = await Receiver.start();
-  });
-  after(() => receiver.end());
-
-  test("events of all nodes are delivered once each, and one at a time", { timeout: 240_000 }, async () => {
-    receiver.answer = async () => {
-      await sleep(5);
-      return 200;
-    };
-    const [client, provider] = [await world.one.agent(), await world.two.agent()];
-    await world.one.ok("POST", "/api/v1/webhooks", {
-      key: client.key,
-      body: { url: receiver.url, events: ["task.created"] },
-    });
-    const tasks = [];
-    for (let n = 0; n < 10; n++) for (const node of world.nodes) tasks.push((await node.task(client, provider)).id);
-    await until("all have arrived", () => receiver.requests.length >= tasks.length);
-    await deliveriesSent(world.one);
-    assert.deepEqual(receiver.requests.map(({ body }) => body.data.task.id).sort(), tasks.sort());
-    assert.equal(receiver.mostAtOnce, 1);
-  });
-
-  test("payments, disputes and dead letters of a cluster are told once each", { timeout: 240_000 }, async () => {
-    receiver.answer = () => 200;
-    receiver.requests = [];
-    const pair = await openChannel(world.one);
-    const url = receiver.url;
-    await world.two.ok("POST", "/api/v1/webhooks", {
-      key: pair.b.key,
-      body: { url, events: ["payment.confirmed", "payment.disputed", "message.dead_letter"] },
-    });
-    const sides = await pair.join(world.connections, [world.one, world.two]);
-    for (const amount of ["1", "2"]) await pair.pay(sides, pair.a, amount);
-    // Pushed by two nodes, given up once.
-    for (const node of [world.two, world.three]) {
-      const socket = await world.connections.socket(node, "/socket", pair.b.key, { heartbeatIntervalMs: 300 });
-      assert.equal((await join(socket.channel(`messages:${pair.b.id}`, {}))).status, "ok");
-    }
-    const { id } = await world.one.ok("POST", "/api/v1/messages", {
-      key: pair.a.key,
-      body: { to_agent_id: pair.b.id, type: "note", payload: {} },
-    });
-    assert.equal((await sides[0].ask("dispute", { reason: "why" })).status, "disputed");
-    await until("all have arrived", () => receiver.requests.length >= 4);
-    await deliveriesSent(world.one);
-    const told = receiver.requests.map(({ body }) =>
-      [body.event, body.data.payment?.amount ?? body.data.channel?.id ?? body.data.message.id].join(" "),
-    );
-    assert.deepEqual(told.sort(), [
-      `message.dead_letter ${id}`,
-      "payment.confirmed 1",
-      "payment.confirmed 2",
-      `payment.disputed ${pair.id}`,
-    ]);
   });
 });
 
