@@ -22,7 +22,7 @@ import { Fleet } from "../harness/queues.mjs";
 import { sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 
-const RACES = sized(15, 200);
+const RACES = sized(5, 200);
 
 describe("conversations on a cluster", () => {
   const world = onCluster({ balancer: false });

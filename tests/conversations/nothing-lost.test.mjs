@@ -6,7 +6,7 @@ import { act, answers, approval, Chat, chunksOf, shout, STEP, textOf, write } fr
 import { onQueues } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
 
-const MIB = 1 << 20;
+const DOCUMENT_BYTES_MAX = 100_000;
 /** What a page posts for these messages of the user. Each begins with its id. */
 const BODIES = {
   "ai-sdk": (texts, isEdit) => ({
@@ -22,7 +22,10 @@ const BODIES = {
 };
 
 describe("a conversation", () => {
-  const world = onQueues(["limits.task_document_bytes_max=1MiB", "limits.http_body_bytes_max=2MiB"]);
+  const world = onQueues([
+    `limits.task_document_bytes_max=${DOCUMENT_BYTES_MAX}`,
+    `limits.http_body_bytes_max=${2 * DOCUMENT_BYTES_MAX}`,
+  ]);
   async function chatting(does) {
     const fleet = await world.fleet();
     return { fleet, chat: new Chat(fleet), worker: await fleet.worker({ slots: 5, does }) };
@@ -71,19 +74,22 @@ describe("a conversation", () => {
 
     test(`${door}: earlier messages count towards the size of a request only if they are imported`, async () => {
       const { fleet, chat } = await chatting((claim, line) => line.say("complete", claim));
-      const files = ["file1", "file2", "file3", "file4"].map((id) => id.padEnd(0.9 * MIB, "x"));
+      const files = ["file1", "file2", "file3", "file4"].map((id) => id.padEnd(0.9 * DOCUMENT_BYTES_MAX, "x"));
       assert.equal((await say(fleet, [...files, "hello"])).status, 413);
       for (const count of [1, 2, 3, 4]) await (await say(fleet, files.slice(0, count))).text();
       await (await say(fleet, [...files, "hello"])).text();
       assert.deepEqual((await outline(chat)).slice(-2), ["file4 completed", "hello completed"]);
-      assert.equal((await say(fleet, ["hello", "x".repeat(2 * MIB)])).status, 413);
+      assert.equal((await say(fleet, ["hello", "x".repeat(2 * DOCUMENT_BYTES_MAX)])).status, 413);
     });
   }
 
   test("a message may be as large as the limit says", async () => {
     const { chat } = await chatting();
-    assert.equal((await chat.trySend("x".repeat(MIB - 200))).status, 201);
-    assert.equal((await chat.trySend("x".repeat(MIB))).error.details.setting, "limits.task_document_bytes_max");
+    assert.equal((await chat.trySend("x".repeat(DOCUMENT_BYTES_MAX - 200))).status, 201);
+    assert.equal(
+      (await chat.trySend("x".repeat(DOCUMENT_BYTES_MAX))).error.details.setting,
+      "limits.task_document_bytes_max",
+    );
   });
 
   test("steering messages that a superseded or stopped turn did not take end its history, once", async () => {

@@ -6,12 +6,19 @@ import { describe, test } from "node:test";
 import { muster } from "../harness/cli.mjs";
 import { act, appFor, approval, Chat, idsOf } from "../harness/conversations.mjs";
 import { onQueues } from "../harness/queues.mjs";
+import { sized } from "../harness/size.mjs";
 import { cut, idIn, query } from "../harness/stored.mjs";
+
+const MIB = 1 << 20;
+const [BODY_BYTES_MAX, STATE_BYTES_MAX] = sized([MIB / 2, MIB], [9 * MIB, 32 * MIB]);
 
 const noise = (bytes) => randomBytes(bytes / 2).toString("hex");
 
 describe("turns", () => {
-  const world = onQueues();
+  const world = onQueues([
+    `limits.http_body_bytes_max=${BODY_BYTES_MAX}`,
+    `limits.turn_state_bytes_max=${STATE_BYTES_MAX}`,
+  ]);
 
   /** A chat whose turns the test answers one by one. */
   async function chatting() {
@@ -115,11 +122,11 @@ describe("turns", () => {
     const bytes = await query(world.server, `SELECT sum(length(delta)) FROM turn_states WHERE task IN (${ids})`);
     assert.ok(Number(bytes) < 2.2 * JSON.stringify(messages).length, bytes);
 
-    const large = noise(10 << 20);
+    const large = noise(BODY_BYTES_MAX + STATE_BYTES_MAX / 32);
     await turn(large);
     const open = await begin();
     assert.ok((await open.read()).state === large);
-    const { status, text } = await open.ask("PUT /state", { state: "x".repeat(32 << 20) });
+    const { status, text } = await open.ask("PUT /state", { state: "x".repeat(STATE_BYTES_MAX) });
     assert.deepEqual([status, text.includes("limits.turn_state_bytes_max")], [413, true]);
     for (let name = 0; name < 16; name += 1) await open.keep(1, `${name}`);
     assert.match((await open.ask("PUT /state", { state: 1, name: "more" })).text, /at most 16 states/);

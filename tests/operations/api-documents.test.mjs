@@ -7,6 +7,7 @@ import { before, test } from "node:test";
 import { trackServers } from "../harness/cleanup.mjs";
 import { inRepository } from "../harness/manual.mjs";
 import { cast } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { refused } from "./lib/answers.mjs";
 
 const docs = (name) => readFile(inRepository(`docs/${name}`), "utf8");
@@ -76,15 +77,17 @@ test("endpoints answer as documented, whoever asks", async () => {
   };
   const unexpected = [];
   for (const [template, methods] of Object.entries(paths)) {
-    for (const id of [randomUUID(), "no-id"]) {
+    const askers = [[randomUUID(), Object.keys(callers)]];
+    if (template.includes("{")) askers.push(["no-id", sized(["user as agent", "operator"], Object.keys(callers))]);
+    for (const [id, names] of askers) {
       // A stream of events ends only if it resumes what is not there.
       const target = template.replace(/\{[^}]+\}/g, id).replace(/\/events$/, "$&?after_version=1");
       for (const [method, operation] of Object.entries(methods)) {
         // These two end what the others are shown by.
         if (/rotate-key|logout/.test(template)) continue;
-        for (const [who, as] of Object.entries(callers)) {
+        for (const who of names) {
           const answer = await server.request(method.toUpperCase(), target, {
-            ...as,
+            ...callers[who],
             body: ["post", "put"].includes(method) ? {} : undefined,
           });
           if (!(String(answer.status) in operation.responses))

@@ -8,6 +8,7 @@ import { assertSound, credit, money } from "../harness/money.mjs";
 import { assertOnTime, IS_EXACT } from "../harness/exact-times.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { sleep, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { readByFetch } from "../harness/sse.mjs";
 import { log } from "../harness/streams.mjs";
 
@@ -56,13 +57,14 @@ describe("claims", () => {
     const [worker, task] = [await fleet.worker(), await fleet.give()];
     const claim = await worker.next();
     const [next, channel] = [await fleet.worker(), await fleet.line(worker.agent, { topic: `task:${task.id}` })];
-    for (const minute of range(120)) {
-      await world.advance(60_000);
+    const stepMinutes = sized(4, 1);
+    for (let minute = 0; minute < 120; minute += stepMinutes) {
+      await world.advance(stepMinutes * 60_000);
       assert.equal(
         (await (minute < 60 ? channel.push("progress", { percent: minute }) : worker.say("renew", claim))).reason,
         undefined,
       );
-      if (minute % 60 === 59) await sleep(1_200);
+      if ((minute + stepMinutes) % 60 === 0) await sleep(1_200);
     }
     assert.deepEqual([(await fleet.show(task)).attempt, worker.all("task.revoked")], [1, []]);
     await world.advance(600_000);
@@ -245,7 +247,7 @@ describe("claims", () => {
   test("a task that is cancelled in mid-stream ends for its reader behind what is stored", async () => {
     const fleet = await world.fleet();
     const worker = await fleet.worker();
-    for (const _ of range(10)) {
+    for (const _ of range(sized(3, 10))) {
       const [task, claim] = [await fleet.give(), await worker.next()];
       const reader = await world.connections.reader(world.server, fleet.client, task);
       const writers = range(8).map(async () => {
@@ -283,10 +285,11 @@ describe("claims", () => {
     const does = (claim, line) =>
       claim.task.input && claim.attempt === 1 ? line.close() : line.say("complete", claim);
     const pool = [await fleet.worker({ agent, does }), await fleet.worker({ agent, does })];
+    const count = sized(25, 100);
     const tasks = await Promise.all(
-      range(100).map(() => fleet.give({ provider_agent_id: agent.id, capability: "any text" })),
+      range(count).map(() => fleet.give({ provider_agent_id: agent.id, capability: "any text" })),
     );
-    await becomes(() => [client.all("task.completed").length, plain.all("task.created").length], [100, 100]);
+    await becomes(() => [client.all("task.completed").length, plain.all("task.created").length], [count, count]);
     const done = pool.map((line) => line.all("task.assigned").map(({ task }) => task.id));
     assert.deepEqual(done.flat().sort(), tasks.map(({ id }) => id).sort());
     assert.ok(done.every(({ length }) => length > 0));

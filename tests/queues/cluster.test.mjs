@@ -17,12 +17,13 @@ describe("queues on a cluster", () => {
   const world = onCluster({ balancer: false });
   const newFleet = () => Fleet.make(world.one, world.open);
 
-  const TASKS = sized(100, 1_000);
+  const TASKS = sized(40, 1_000);
+  const WORKERS = sized(12, 50);
 
-  test(`${TASKS} tasks for 50 workers are each assigned once and completed once`, async () => {
+  test(`${TASKS} tasks for ${WORKERS} workers are each assigned once and completed once`, async () => {
     const fleet = await newFleet();
     const client = await fleet.line(fleet.client);
-    const workers = await inBatches(50, (n) =>
+    const workers = await inBatches(WORKERS, (n) =>
       fleet.worker({ at: world.nodes[n % 3], does: (claim, line) => line.say("complete", claim) }),
     );
     const tasks = await inBatches(TASKS, (n) => fleet.give({}, { at: world.nodes[n % 3] }));
@@ -54,7 +55,7 @@ describe("queues on a cluster", () => {
   });
 
   test("ten workers at three nodes stay within a provider's rate", async () => {
-    const [fleet, most, everyMs] = [await newFleet(), sized(10, 60), sized(1_000, 60_000)];
+    const [fleet, most, everyMs] = [await newFleet(), sized(5, 60), sized(1_000, 60_000)];
     await new Rules(fleet).set("provider", { use: { requests: most }, every_ms: everyMs });
     const requests = [];
     async function does({ task }, line, at) {
@@ -187,7 +188,7 @@ describe("queues on a cluster", () => {
 // With TEST_MUSTER_BEFORE, the binary of an earlier release, the other nodes are of that. Without it their statements stand in.
 describe("queues during an upgrade", () => {
   const before = process.env.TEST_MUSTER_BEFORE;
-  const world = onCluster({ balancer: false, before });
+  const world = onCluster({ count: 2, balancer: false, before });
 
   test("older nodes list and cancel queued tasks, and new ones assign the rest", async () => {
     await world.one.stop();

@@ -7,6 +7,7 @@ import { becomes } from "../harness/hosted-world.mjs";
 import { IS_EXACT } from "../harness/exact-times.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 
 const inputs = (claims) => claims.map(({ task }) => task.input);
 
@@ -16,7 +17,10 @@ describe("who gets which task", () => {
   test("owners take turns, and priority orders one's own tasks only", async () => {
     const one = await world.fleet();
     const [other, agent, audience] = [await world.fleet(one.capability), await one.agent(), "anybody"];
-    await inBatches(IS_EXACT ? 10_000 : 500, (n) => one.give({ audience, input: "backlog", external_client: `${n}` }));
+    // More than the 256 rows that the dispatcher reads at once.
+    await inBatches(IS_EXACT ? 10_000 : sized(300, 500), (n) =>
+      one.give({ audience, input: "backlog", external_client: `${n}` }),
+    );
     await other.give({ audience, input: "other" });
     await one.give({ audience, input: "urgent", priority: "urgent" });
     assert.deepEqual(inputs(await one.ok(agent, "POST /claim", { max: 3 })), ["other", "urgent", "backlog"]);

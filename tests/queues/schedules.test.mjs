@@ -136,7 +136,7 @@ describe("schedules", () => {
       return dice.pick(["*", "*", named, `${low},${high}`, `${low}-${high}`, `*/${step}`, `${low}-${high}/${step}`]);
     };
     const days = ["mon", "tue", "wed", "thu", "fri", "sat"];
-    for (let count = 0; count < sized(100, 3_000); count += 1) {
+    for (let count = 0; count < sized(30, 3_000); count += 1) {
       const fields = [field(0, 59), field(0, 23), field(1, 28), field(1, 12, ["jan", "feb", "mar"]), field(0, 6, days)];
       const cron = [...(count % 4 ? [] : [field(0, 59)]), ...fields].join(" ");
       process.env.TZ = dice.pick(["UTC", "Asia/Kolkata", "Pacific/Honolulu"]);

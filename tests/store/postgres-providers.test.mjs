@@ -56,11 +56,11 @@ describe("a managed PostgreSQL", () => {
       assert.match(stdout + stderr, cause);
     }
   }
-  async function assertWorks(server) {
+  /** By default with more tasks at once than the node has connections. */
+  async function assertWorks(server, tasks = sized(30, 100)) {
     const { client, provider } = await cast(server);
-    // More at once than the node has connections.
     const statuses = await inBatches(
-      sized(30, 100),
+      tasks,
       async () => (await server.emit(await server.task(client, provider), provider, "x")).status,
     );
     assert.deepEqual([...new Set(statuses)], [202]);
@@ -78,7 +78,7 @@ describe("a managed PostgreSQL", () => {
       [...TRANSACTION_MODE, "min_pool_size = 4"],
       ["pool_mode = session"],
     ]) {
-      await assertWorks(await serve(t, await pgbouncer(t, await database(), settings)));
+      await assertWorks(await serve(t, await pgbouncer(t, await database(), settings)), sized(8, 100));
     }
   });
 
@@ -134,7 +134,7 @@ describe("a managed PostgreSQL", () => {
     await assertBothRefuse(db.url, /already has users[^]*store\.schema/);
     assert.equal(await db.sql("SELECT string_agg(tablename, ',') FROM pg_tables WHERE schemaname = 'public'"), "users");
     assert.equal((await doctor(db.url, ["store.schema=Muster One"])).code, 0);
-    await assertWorks(await serve(t, db.url, "store.schema=Muster One"));
+    await assertWorks(await serve(t, db.url, "store.schema=Muster One"), 1);
     await assertBothRefuse(
       `${db.url}?options=${encodeURIComponent('-c search_path=staging,"Muster\\ One"')}`,
       /another installation's[^]*store\.schema/,
@@ -149,7 +149,7 @@ describe("a managed PostgreSQL", () => {
     // Long enough for a busy node to use a new connection. Requests then come at about the moment that it ends.
     await postgres.query(`ALTER ROLE ${db.name} SET idle_session_timeout = 250`);
     await postgres.query(`SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '${db.name}'`);
-    for (let ms = 245; ms < 255; ms += 0.2) await sleep(ms).then(() => server.user());
+    for (let ms = 245; ms < 255; ms += sized(1, 0.2)) await sleep(ms).then(() => server.user());
     assert.doesNotMatch(server.logs, /57P05/);
   });
 

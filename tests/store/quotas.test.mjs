@@ -111,7 +111,7 @@ describe("at a quota", () => {
     let number = 0;
     return () => send(worker, claim, (number += 1));
   };
-  for (const [kind, prepare] of Object.entries({
+  const KINDS = {
     chunks: async ({ node, client }, other) => {
       const task = await node.task(client, other);
       return () => node.emit(task, other, TENTH);
@@ -148,20 +148,27 @@ describe("at a quota", () => {
       await app.namespace("kept", { history_messages: 100 });
       return () => app.call("POST", "/channels/kept/publish", { data: TENTH });
     },
-  })) {
-    test(`${kind} count, also after a restart`, async () => {
+  };
+
+  test("chunks, steps, logs and messages of every kind count, also after a restart", async () => {
+    async function fill([kind, prepare]) {
       const fleet = await world.fleet();
       const store = await prepare(fleet, await fleet.agent());
       for (let n = 0; n < 9; n += 1) await store();
-      assert.equal(await refusal(fleet), undefined);
+      assert.equal(await refusal(fleet), undefined, kind);
       await store();
-      assert.equal(await refusal(fleet), "QUOTA_EXCEEDED");
-      await world.server.kill();
-      await world.server.startAgain();
-      assert.equal(await refusal(fleet), "QUOTA_EXCEEDED");
-      if (kind.includes("messages")) assert.equal((await store()).status, 409);
-    });
-  }
+      assert.equal(await refusal(fleet), "QUOTA_EXCEEDED", kind);
+      return { kind, fleet, store };
+    }
+    // All at once, so that the kill comes soon after each of them.
+    const filled = await Promise.all(Object.entries(KINDS).map(fill));
+    await world.server.kill();
+    await world.server.startAgain();
+    for (const { kind, fleet, store } of filled) {
+      assert.equal(await refusal(fleet), "QUOTA_EXCEEDED", kind);
+      if (kind.includes("messages")) assert.equal((await store()).status, 409, kind);
+    }
+  });
 
   test("a retry's copy of the steps counts, and steps and logs go when their task is deleted or expires", async () => {
     const fleet = await world.fleet();

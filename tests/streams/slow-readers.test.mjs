@@ -5,13 +5,16 @@ import { describe, test } from "node:test";
 import { emit, emitMany } from "./lib/emitting.mjs";
 import { RawSocket } from "./lib/raw.mjs";
 import { cast, PATIENCE_MS, Server, sleep, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { complete, Connections, metric, range, ROOMY } from "../harness/streams.mjs";
 
 const MEGABYTES_20 = 320;
+/** At least 8 MiB, which is twice what the kernel or the stream's memory holds. */
+const OVERFLOWING = sized(128, MEGABYTES_20);
 
-/** Streams 20 MB. */
-const flood = (channel, task, atOnce = 2) =>
-  emitMany(channel, task, 1, MEGABYTES_20, { atOnce, content: (n) => `${n}:`.padEnd(65_536, "x") });
+/** Streams `count` chunks of 64 KiB. */
+const flood = (channel, task, count, atOnce = 2) =>
+  emitMany(channel, task, 1, count, { atOnce, content: (n) => `${n}:`.padEnd(65_536, "x") });
 
 // These wait for the node's clock, so they wait together.
 describe("slow readers and quiet streams", { concurrency: true }, () => {
@@ -26,26 +29,26 @@ describe("slow readers and quiet streams", { concurrency: true }, () => {
       slow.stopReading();
       const fast = await connections.reader(server, user, task);
       const channel = await connections.agent(server, provider);
-      assert.deepEqual(await flood(channel, task), range(1, MEGABYTES_20));
-      await until("the fast reader has all", () => fast.chunks.length === MEGABYTES_20);
-      assert.deepEqual(fast.seqs(), range(1, MEGABYTES_20));
+      assert.deepEqual(await flood(channel, task, OVERFLOWING), range(1, OVERFLOWING));
+      await until("the fast reader has all", () => fast.chunks.length === OVERFLOWING);
+      assert.deepEqual(fast.seqs(), range(1, OVERFLOWING));
       assert.ok((await metric(server, "muster_readers_lagged_total")) >= 1);
       assert.ok((await metric(server, "muster_stream_memory_bytes")) <= 4 * 1_048_576, "memory is bounded meanwhile");
-      assert.ok(slow.events(topic, "stream.chunk").length < MEGABYTES_20 / 2, "it was slow indeed");
+      assert.ok(slow.events(topic, "stream.chunk").length < OVERFLOWING / 2, "it was slow indeed");
 
       slow.goOnReading();
       await until(
         "the slow reader has all",
-        () => slow.events(topic, "stream.chunk").length >= MEGABYTES_20,
+        () => slow.events(topic, "stream.chunk").length >= OVERFLOWING,
         2 * PATIENCE_MS,
       );
       // Caught up, it is live again.
       await emit(channel, task, "live");
-      await until("it is live again", () => slow.events(topic, "stream.chunk").length > MEGABYTES_20);
+      await until("it is live again", () => slow.events(topic, "stream.chunk").length > OVERFLOWING);
       const seen = slow.events(topic, "stream.chunk");
       assert.deepEqual(
         seen.map((chunk) => chunk.seq),
-        range(1, MEGABYTES_20 + 1),
+        range(1, OVERFLOWING + 1),
       );
       assert.ok(
         seen
@@ -89,7 +92,7 @@ describe("slow readers and quiet streams", { concurrency: true }, () => {
       })();
       const stalls = () => metric(server, "muster_readers_stalled_total");
       try {
-        await flood(channel, task);
+        await flood(channel, task, MEGABYTES_20);
         await until("the stall is noticed", async () => (await stalls()) >= 1);
       } finally {
         enough();
@@ -142,8 +145,8 @@ describe("slow readers and quiet streams", { concurrency: true }, () => {
       assert.equal((await slow.ask(topic, "phx_join", {})).status, "ok");
       slow.stopReading();
       const channel = await connections.agent(server, provider);
-      await flood(channel, task, 16);
-      assert.ok(slow.events(topic, "stream.chunk").length < MEGABYTES_20, "it was slow indeed");
+      await flood(channel, task, OVERFLOWING, 16);
+      assert.ok(slow.events(topic, "stream.chunk").length < OVERFLOWING, "it was slow indeed");
       assert.ok((await metric(server, "muster_readers_lagged_total")) >= 1);
       slow.end();
     } finally {

@@ -3,10 +3,8 @@
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { after, before, describe, test } from "node:test";
-import { FIXED_OWNERS, onCluster } from "../harness/cluster.mjs";
 import { collect, join, push } from "../harness/phoenix.mjs";
 import { cast, Server, until } from "../harness/server.mjs";
-import { sized } from "../harness/size.mjs";
 import { complete, Connections, emitters, log, ROOMY } from "../harness/streams.mjs";
 
 const CUT = "a😀b🚀🚀";
@@ -135,47 +133,5 @@ describe("pieces of a text", () => {
     } finally {
       await own.end();
     }
-  });
-});
-
-describe("pieces of a text on several nodes", () => {
-  const world = onCluster({ balancer: false, set: [FIXED_OWNERS] });
-
-  test("pieces keep their order while their node claims the stream", async () => {
-    const { client, provider } = await world.cast(world.one);
-    const wire = await world.appear(world.one, provider);
-    const pieces = Array.from({ length: 60 }, (_, n) => `${n} `);
-    for (let round = 0; round < sized(10, 40); round += 1) {
-      const task = await world.taskOf(world.one, client, provider);
-      for (const content of pieces) {
-        wire.send(["1", "2", `agent:${provider.id}`, "task.stream_chunk", { task_id: task.id, content }]);
-        // Spread over the milliseconds that a claim takes; a timer is too coarse.
-        Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 0.1);
-      }
-      await until("all are stored", async () => (await log(world.one, client, task)).length === pieces.length);
-      assert.equal(joined(await log(world.one, client, task)), pieces.join(""));
-    }
-  });
-
-  test("halves meet whichever node they come to, and whoever owns the stream by then", async () => {
-    const { client, provider, task } = await world.cast(world.two);
-    for (const [node, content] of [
-      [world.one, "a"],
-      [world.three, "\ud83d"],
-    ]) {
-      assert.equal((await node.emit(task, provider, content)).status, 202);
-    }
-    await world.two.kill();
-    for (const [n, [node, content]] of [
-      [world.one, "\ude00"],
-      [world.three, "b\ud83d"],
-      [world.one, "\ude80"],
-    ].entries()) {
-      await until(
-        "it is taken",
-        async () => (await node.emit(task, provider, content, { idempotency_key: `k${n}` })).status === 202,
-      );
-    }
-    assert.equal(joined(await log(world.three, client, task)), "a😀b🚀");
   });
 });

@@ -3,24 +3,10 @@
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
 import { EventSource } from "eventsource";
-import { onCluster } from "../harness/cluster.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { cast, Server, until } from "../harness/server.mjs";
 import { complete, ROOMY } from "../harness/streams.mjs";
-
-const events = { accept: "text/event-stream" };
-
-const make = (server, who, task, more = {}) =>
-  server.request("POST", `/api/v1/tasks/${task.id}/stream-tickets`, { ...who, ...more });
-
-/** The status of a stream that is asked for with a ticket, and given up at once. */
-async function look(server, task, ticket, headers = {}) {
-  const control = new AbortController();
-  const url = `${server.url}/api/v1/tasks/${task.id}/stream?ticket=${ticket}`;
-  const { status } = await fetch(url, { headers: { ...events, ...headers }, signal: control.signal });
-  control.abort();
-  return status;
-}
+import { events, look, make } from "./lib/tickets.mjs";
 
 /** An `EventSource` as browsers have it: with an address, and nothing else. */
 function watch(url) {
@@ -31,7 +17,7 @@ function watch(url) {
   return reader;
 }
 
-describe("one node", () => {
+describe("tickets", () => {
   let server;
   before(async () => (server = await Server.start({ set: [...ROOMY, "limits.stream_tickets_per_owner_max=4"] })));
   after(() => server?.end());
@@ -135,18 +121,6 @@ describe("one node", () => {
       assert.deepEqual([await look(own, task, used), await look(own, task, late)], [200, 401]);
     } finally {
       await own.end();
-    }
-  });
-});
-
-describe("a cluster", () => {
-  const world = onCluster({ balancer: false });
-
-  test("a ticket of one node is good at all of them", async () => {
-    const { client, task } = await world.cast(world.two);
-    const { ticket } = (await make(world.one, { key: client.key }, task)).data;
-    for (const node of world.nodes) {
-      await until(`${node.name} takes it`, async () => (await look(node, task, ticket)) === 200);
     }
   });
 });

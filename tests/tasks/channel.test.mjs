@@ -1,69 +1,18 @@
 // The channel of a task: what its two agents send each other, over real sockets.
 
 import assert from "node:assert/strict";
-import { createHash, randomBytes } from "node:crypto";
-import { describe, test } from "node:test";
-import { onCluster } from "../harness/cluster.mjs";
+import { randomBytes } from "node:crypto";
+import { test } from "node:test";
 import { listen } from "../harness/events.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { onNodeWith } from "../harness/node.mjs";
 import { join, push } from "../harness/phoenix.mjs";
 import { until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { range, rate } from "../harness/streams.mjs";
+import { closing, sha256, sit } from "./lib/channel.mjs";
 
-const sha256 = (...parts) => {
-  const hash = createHash("sha256");
-  for (const part of parts) hash.update(part);
-  return hash.digest("hex");
-};
-const closing = (...parts) => ({
-  checksum: sha256(...parts),
-  total_size: parts.reduce((sum, part) => sum + Buffer.byteLength(part), 0),
-});
-
-/** A joined channel of a task, with all that came on it. */
-async function sit(connections, server, who, task, params = {}) {
-  const socket = await connections.socket(
-    server,
-    "/socket",
-    who.key ?? who.token,
-    who.agent ? { params: { api_key: who.token, agent_id: who.agent } } : {},
-  );
-  const channel = socket.channel(`task:${task.id}`, params);
-  const events = [];
-  const ends = [];
-  channel.onMessage = (event, payload) => {
-    const ours = event && !event.startsWith("phx_") && !event.startsWith("chan_reply");
-    if (ours) events.push({ event, payload });
-    return payload;
-  };
-  channel.onClose(() => ends.push("close"));
-  channel.onError(() => ends.push("error"));
-  const seat = {
-    socket,
-    channel,
-    events,
-    ends,
-    named: (name) => events.filter(({ event }) => event === name).map(({ payload }) => payload),
-    next: (name, count = 1) =>
-      until(`${count} of ${name}, not ${JSON.stringify(events.map(({ event }) => event).slice(-20))}`, () =>
-        seat.named(name).length >= count ? seat.named(name)[count - 1] : null,
-      ),
-    push: (event, payload) => push(channel, event, payload),
-    ok: async (event, payload) => {
-      const answer = await push(channel, event, payload);
-      assert.equal(answer.status, "ok", `${event}: ${JSON.stringify(answer)}`);
-      return answer.response;
-    },
-    refused: async (event, payload) => {
-      const answer = await push(channel, event, payload);
-      assert.equal(answer.status, "error", `${event}: ${JSON.stringify(answer)}`);
-      return answer.response;
-    },
-  };
-  seat.joined = await join(channel);
-  return seat;
-}
+const CHECKPOINT_BYTES_MAX = sized(100_000, 8 << 20);
 
 const onChannelNode = onNodeWith({
   extend(world) {
@@ -93,7 +42,7 @@ const onChannelNode = onNodeWith({
   },
 });
 
-onChannelNode("one node", ["drills.enabled=true"], (world) => {
+onChannelNode("one node", [`limits.task_checkpoint_bytes_max=${CHECKPOINT_BYTES_MAX}`], (world) => {
   test("client and provider join, and are told how things stand; nobody else, and unknown ids are the same", async () => {
     const { server, connections } = world;
     const { owner, client, provider, task } = await world.company();
@@ -539,7 +488,7 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
   });
 
   test("of complete and cancel at once exactly one wins", async () => {
-    for (let round = 0; round < 10; round += 1) {
+    for (let round = 0; round < sized(3, 10); round += 1) {
       const { client, provider, task, agents } = await world.table();
       const both = await Promise.all([provider.push("complete", { result: round }), client.push("cancel", {})]);
       assert.deepEqual(both.map(({ status }) => status).toSorted(), ["error", "ok"]);
@@ -567,7 +516,7 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
       seq: 5,
     });
     await provider.ok("checkpoint", { state: [7, "é"], seq: 9 });
-    const large = await provider.refused("checkpoint", { state: "x".repeat(8 << 20), seq: 10 });
+    const large = await provider.refused("checkpoint", { state: "x".repeat(CHECKPOINT_BYTES_MAX), seq: 10 });
     assert.deepEqual([large.reason, large.field], ["invalid_payload", "state"]);
     assert.equal((await provider.refused("checkpoint", { seq: 10 })).field, "state");
     for (const who of [agents.client, agents.provider]) {
@@ -714,140 +663,5 @@ onChannelNode("short retention", ["stream.retention_ms=1000", "drills.enabled=tr
     await provider.ok("complete", { result: 1 });
     await world.server.advanceClock(60_000, { purge: true });
     assert.equal(await replayed(), 0);
-  });
-});
-
-describe("several nodes", () => {
-  const world = onCluster({ balancer: false });
-  const sitAt = async (node, who, task, params) => {
-    const seat = await sit(world.connections, node, who, task, params);
-    assert.equal(seat.joined.status, "ok", JSON.stringify(seat.joined));
-    return seat;
-  };
-
-  test("the two agents are at different nodes, and it is the same channel", async () => {
-    const { client: clientAgent, provider: providerAgent, task } = await world.cast(world.three);
-    const [client, provider] = [await sitAt(world.one, clientAgent, task), await sitAt(world.two, providerAgent, task)];
-    const again = await sitAt(world.three, clientAgent, task);
-    const parts = range(1, 100).map((n) => `part ${n};`);
-    const sent = parts.map((chunk, at) => client.push("input_stream", { chunk, seq: at + 1 }));
-    // The same chunks from another node of the same agent: one of each counts.
-    const twice = parts.map((chunk, at) =>
-      again.push("input_stream", { chunk: at === 49 ? "other bytes" : chunk, seq: at + 1 }),
-    );
-    const [first, second] = [await Promise.all(sent), await Promise.all(twice)];
-    for (const at of range(0, 99)) {
-      const outcomes = [first[at], second[at]].map(({ status, response }) =>
-        status === "ok" ? (response.duplicate ? "duplicate" : "new") : response.reason,
-      );
-      assert.deepEqual(
-        outcomes.toSorted(),
-        at === 49 ? ["new", "seq_conflict"] : ["duplicate", "new"],
-        `chunk ${at + 1}`,
-      );
-    }
-    const fiftieth = first[49].status === "ok" ? parts[49] : "other bytes";
-    const whole = closing(...parts.map((part, at) => (at === 49 ? fiftieth : part)));
-    await client.ok("input_complete", whole);
-    assert.deepEqual(await again.ok("input_complete", whole), { duplicate: true });
-    assert.deepEqual(await provider.next("input_complete"), whole);
-    assert.deepEqual(
-      provider
-        .named("input_stream")
-        .map(({ seq }) => seq)
-        .toSorted((a, b) => a - b),
-      range(1, 100),
-    );
-    await provider.ok("checkpoint", { state: "here", seq: 3 });
-    assert.deepEqual((await sitAt(world.three, providerAgent, task)).joined.response.checkpoint, {
-      seq: 3,
-      state: "here",
-    });
-    await provider.ok("output_stream", { chunk: "o", seq: 1 });
-    for (const seat of [client, again]) await seat.next("output_stream");
-    const [completed, cancelled] = await Promise.all([
-      provider.push("complete", { result: 1 }),
-      again.push("cancel", {}),
-    ]);
-    assert.deepEqual([completed.status, cancelled.status].toSorted(), ["error", "ok"]);
-    const won = completed.status === "ok" ? "completed" : "cancelled";
-    for (const seat of [client, provider, again]) {
-      await seat.next(`task_${won}`);
-      assert.equal(seat.events.filter(({ event }) => event.startsWith("task_")).length, 1);
-    }
-  });
-
-  test("what a node missed while the others took it for gone, its joins are told afterwards, each thing once", async () => {
-    const { client: clientAgent, provider: providerAgent, task } = await world.cast(world.two);
-    const [client, provider] = [await sitAt(world.one, clientAgent, task), await sitAt(world.two, providerAgent, task)];
-    await provider.ok("output_stream", { chunk: "o1", seq: 1 });
-    await client.next("output_stream");
-    world.one.pause();
-    try {
-      await until(
-        "the node is taken for gone",
-        async () => {
-          const known = (await world.two.view())?.nodes.find(({ name }) => name === world.one.name);
-          return !["up", "suspect"].includes(known?.state);
-        },
-        60_000,
-      );
-      for (const seq of range(2, 30)) await provider.ok("output_stream", { chunk: `o${seq}`, seq });
-      await provider.ok(
-        "output_complete",
-        closing(
-          range(1, 30)
-            .map((seq) => `o${seq}`)
-            .join(""),
-        ),
-      );
-      await provider.ok("complete", { result: "done" });
-    } finally {
-      world.one.resume();
-    }
-    await client.next("task_completed");
-    assert.deepEqual(
-      client
-        .named("output_stream")
-        .map(({ seq }) => seq)
-        .toSorted((a, b) => a - b),
-      range(1, 30),
-    );
-    assert.deepEqual(
-      [client.named("output_complete").length, client.named("task_completed").length, client.ends],
-      [1, 1, []],
-    );
-    const ends = client.events.findIndex(({ event }) => event === "output_complete");
-    assert.equal(
-      client.events.slice(ends).filter(({ event }) => event === "output_stream").length,
-      0,
-      "its end is behind its chunks",
-    );
-  });
-
-  test("who was at a node that dies goes on at another, and misses nothing", async () => {
-    const { client: clientAgent, provider: providerAgent, task } = await world.cast(world.one);
-    const [client, provider] = [await sitAt(world.one, clientAgent, task), await sitAt(world.two, providerAgent, task)];
-    for (const seq of range(1, 20)) await provider.ok("output_stream", { chunk: `o${seq}`, seq });
-    await client.next("output_stream", 20);
-    client.socket.disconnect();
-    await world.one.kill();
-    for (const seq of range(21, 40)) await provider.ok("output_stream", { chunk: `o${seq}`, seq });
-    const later = await sitAt(world.three, clientAgent, task, { replay: true, output_after_seq: 20 });
-    await provider.ok("output_stream", { chunk: "o41", seq: 41 });
-    await later.next("output_stream", 21);
-    assert.deepEqual(
-      later.named("output_stream").map(({ seq }) => seq),
-      range(21, 41),
-    );
-    await provider.ok(
-      "output_complete",
-      closing(
-        range(1, 41)
-          .map((seq) => `o${seq}`)
-          .join(""),
-      ),
-    );
-    await later.next("output_complete");
   });
 });

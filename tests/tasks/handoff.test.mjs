@@ -2,42 +2,17 @@
 
 import assert from "node:assert/strict";
 import { after, afterEach, before, describe, test } from "node:test";
-import { onCluster } from "../harness/cluster.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { assertSound, credit, money } from "../harness/money.mjs";
 import { collect, connect, join, LATEST, push } from "../harness/phoenix.mjs";
-import { assertRefused, restAt } from "../harness/rest.mjs";
+import { assertRefused } from "../harness/rest.mjs";
 import { Server, until } from "../harness/server.mjs";
 import { ROOMY } from "../harness/streams.mjs";
 import { DAY_MS } from "../harness/time.mjs";
+import { at } from "./lib/handoffs.mjs";
 
 // Spaces, the order of keys, numbers and escapes: what a JSON tree would not keep.
 const CONTEXT = '{ "z":1.50,  "a":[1e2,"\\u00e9 \\u0000"],"n":10000000000000000000001 }';
-
-/** What can be done at a node, as whoever. */
-function at(server) {
-  const api = {
-    server,
-    ...restAt(() => server),
-    /** Hands a task over; gives the answer. */
-    offer: (from, to, payload, more = {}) =>
-      api.ask("POST", "/messages", from, {
-        to_agent_id: to.id,
-        type: "task_handoff",
-        payload: { task: { capability: "code" }, ...payload },
-        ...more,
-      }),
-    /** The same, taken. */
-    hand: async (from, to, payload, more) => {
-      const answer = await api.offer(from, to, payload, more);
-      assert.equal(answer.status, 201, answer.text);
-      return answer.data;
-    },
-    say: (who, id, what, body = {}) => api.ask("POST", `/messages/${id}/handoff/${what}`, who, body),
-    handoff: (who, id) => api.ok("GET", `/messages/${id}/handoff`, who),
-  };
-  return api;
-}
 
 describe("a task that is handed over", () => {
   const open = [];
@@ -580,117 +555,5 @@ describe("a task that is handed over", () => {
     assert.deepEqual(await find("online"), [[agent.id, "online", true]]);
     assert.equal((await tell({ availability: "offline" })).status, 201);
     assert.deepEqual([await find("offline"), await find("online")], [[[agent.id, "offline", false]], []]);
-  });
-});
-
-describe("on two nodes", () => {
-  const world = onCluster({ count: 2, balancer: false });
-  const agents = async () => {
-    const [from, to] = [
-      await world.one.agent({ name: "From" }),
-      await world.one.agent({ name: "To", capabilities: ["code", "reportingc"] }),
-    ];
-    await credit(world.one, from, "10");
-    return [from, to];
-  };
-  const enter = async (node, who, topic) => {
-    const socket = await connect(LATEST, node, "/socket", { api_key: who.key });
-    world.open.push(() => socket.disconnect());
-    const channel = socket.channel(topic, {});
-    assert.equal((await join(channel)).status, "ok");
-    return channel;
-  };
-
-  test("two answers at once at two nodes: one wins, and both parties hear of it wherever they are", async () => {
-    const [from, to] = await agents();
-    const [one, two] = [at(world.one), at(world.two)];
-    const updates = [
-      collect(await enter(world.two, from, `messages:${from.id}`), "handoff_updated"),
-      collect(await enter(world.one, to, `messages:${to.id}`), "handoff_updated"),
-    ];
-    const tally = { accepted: 0, declined: 0 };
-    for (let n = 0; n < 10; n += 1) {
-      const { id } = await one.hand(from, to, { price: "1" });
-      const answers = await Promise.all([one.say(to, id, "accept"), two.say(to, id, "decline")]);
-      const won = answers.filter(({ status }) => status === 200);
-      assert.equal(won.length, 1, answers.map(({ text }) => text).join("\n"));
-      assertRefused(
-        answers.find(({ status }) => status !== 200),
-        409,
-        "HANDOFF_NOT_ACTIVE",
-      );
-      const { state } = await two.handoff(from, id);
-      assert.equal(won[0].data.state, state);
-      tally[state] += 1;
-      if (state === "accepted") {
-        const ends = await Promise.all([one.say(to, id, "complete", { result: n }), two.say(to, id, "fail")]);
-        assert.equal(ends.filter(({ status }) => status === 200).length, 1, "ended once");
-      }
-      const final = (await one.handoff(from, id)).state;
-      for (const told of updates)
-        await until("both are told", () => told.some((update) => update.id === id && update.state === final));
-    }
-    assert.equal(tally.accepted + tally.declined, 10);
-    const [available, escrow] = await money(world.two, from);
-    const [earned] = await money(world.two, to);
-    assert.deepEqual([Number(available) + Number(earned), escrow], [10, "0"]);
-    await assertSound(world.one);
-  });
-
-  test("what was declined at a node that did not live to cancel the task is cancelled by another, and refunded once", async () => {
-    const [from, to] = await agents();
-    const api = at(world.two);
-    const told = collect(await enter(world.two, from, `messages:${from.id}`), "handoff_updated");
-    const { id } = await api.hand(from, to, { price: "4" });
-    // As the store is after the first of the two steps.
-    await world.cluster.postgres.query(
-      `UPDATE handoffs SET declined_at = created_at, reason = 'gone', to_cancel = true WHERE message = '${id}'`,
-    );
-    await until("it is cancelled", async () => (await api.handoff(from, id)).task.status === "cancelled");
-    await until("it is told", () => told.some(({ state, reason }) => state === "declined" && reason === "gone"));
-    await until(
-      "it is done",
-      async () => (await world.cluster.postgres.query("SELECT 1 FROM handoffs WHERE to_cancel")).length === 0,
-    );
-    const { state, task } = await api.handoff(to, id);
-    assert.deepEqual([state, task.escrow], ["declined", "refunded"]);
-    assert.deepEqual(await money(world.one, from), ["10", "0"]);
-    await assertSound(world.one);
-  });
-
-  test("many accept at once at two nodes: accepted once", async () => {
-    const [from, to] = await agents();
-    const nodes = [at(world.one), at(world.two)];
-    const told = collect(await enter(world.two, from, `messages:${from.id}`), "handoff_updated");
-    const { id } = await nodes[0].hand(from, to, { price: "1" });
-    const answers = await Promise.all(Array.from({ length: 8 }, (_, n) => nodes[n % 2].say(to, id, "accept")));
-    assert.equal(
-      new Set(answers.map(({ data }) => data?.accepted_at)).size,
-      1,
-      answers.map(({ text }) => text).join("\n"),
-    );
-    await until("the sender is told", () => told.some(({ state }) => state === "accepted"));
-  });
-
-  test("who says at one node that it is busy is busy at the other", async () => {
-    const [from, to] = await agents();
-    await enter(world.one, to, "agents:discovery");
-    const eyes = await enter(world.two, from, "agents:discovery");
-    const updated = collect(eyes, "agent_updated");
-    const find = async (status) =>
-      (await push(eyes, "discover", { capability: "reportingc", filters: { status } })).response.agents
-        .filter(({ id }) => id === to.id)
-        .map((agent) => agent.status);
-    await until("it is there", async () => (await find("online")).length === 1);
-    await at(world.two).ok("POST", "/messages", to, {
-      to_agent_id: from.id,
-      type: "status_update",
-      payload: { availability: "busy" },
-    });
-    await until("it is busy", async () => (await find("busy")).length === 1);
-    assert.deepEqual([await find("online"), await find("any")], [[], ["busy"]]);
-    await until("it is told", () =>
-      updated.some(({ agent_id, metadata }) => agent_id === to.id && metadata.status.availability === "busy"),
-    );
   });
 });

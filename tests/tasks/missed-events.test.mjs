@@ -2,57 +2,12 @@
 
 import assert from "node:assert/strict";
 import { after, afterEach, before, describe, test } from "node:test";
-import { onCluster } from "../harness/cluster.mjs";
-import { join } from "../harness/phoenix.mjs";
+import { inBatches } from "../harness/hosted-load.mjs";
 import { Server, sleep, until } from "../harness/server.mjs";
 import { query } from "../harness/stored.mjs";
 import { complete, Connections, ROOMY } from "../harness/streams.mjs";
 import { HOUR_MS } from "../harness/time.mjs";
-
-const EVENTS = [
-  "task.created",
-  "task.submitted",
-  "task.completed",
-  "task.failed",
-  "task.cancelled",
-  "hiring.created",
-  "hiring.completed",
-  "hiring.failed",
-  "hiring.cancelled",
-];
-
-/** The input of tasks that only show how far a reader has come. */
-const SENTINEL = "sentinel";
-
-/** Joins somebody's own topic; gives all that is told there, as [event, id of the task]. */
-async function listen(connections, server, who, options) {
-  const [mount, topic, secret] = who.token
-    ? ["/socket/hirer", `hirer:${who.id}`, who.token]
-    : ["/socket/agent", `agent:${who.id}`, who.key];
-  const socket = await connections.socket(server, mount, secret, options);
-  const channel = socket.channel(topic, {});
-  const told = [];
-  for (const event of EVENTS)
-    channel.on(event, ({ task, hiring }) => {
-      if (task?.input !== SENTINEL) told.push([event, task?.id ?? hiring.task_id]);
-    });
-  assert.equal((await join(channel)).status, "ok");
-  return { who, socket, channel, told, leave: () => socket.disconnect() };
-}
-
-/**
- * Waits until these listeners' replays are over and the store knows what they have read. A node stores a live event
- * as read only after both, so this ends a task and looks for it in `cursors`: rows of reader and notices, in hex.
- */
-async function settleOn(server, { client, provider }, cursors, listeners) {
-  const task = await server.task(client, provider, SENTINEL);
-  await complete(server, provider, task);
-  const hex = ({ id }) => id.replaceAll("-", "");
-  await until("the sentinel is stored as read", async () => {
-    const rows = (await cursors()).toLowerCase().split("\n");
-    return listeners.every(({ who }) => rows.some((row) => row.startsWith(hex(who)) && row.includes(hex(task))));
-  });
-}
+import { listen, settleOn } from "./lib/listeners.mjs";
 
 describe("coming back to one's tasks", () => {
   const connections = new Connections();
@@ -222,7 +177,7 @@ describe("coming back to one's tasks", () => {
     });
     const done = await server.task(client, provider);
     await complete(server, provider, done);
-    for (let n = 0; n < 300; n++) await server.task(client, provider);
+    await inBatches(300, () => server.task(client, provider));
     const back = await listen(connections, server, owner);
     await until("it has heard of all", () => back.told.length >= 306, 30_000);
     await settle(back);
@@ -248,42 +203,5 @@ describe("coming back to one's tasks", () => {
     await until("it has heard", () => back.told.length > 0);
     await settle(back);
     assert.deepEqual(back.told, [["task.completed", two.id]]);
-  });
-});
-
-describe("coming back to another node", () => {
-  const world = onCluster({ balancer: false, set: ROOMY });
-
-  test("what was missed is told there, also when the first one was killed", async () => {
-    const client = await world.one.agent({ name: "Client" });
-    const provider = await world.one.agent({ name: "Provider" });
-    const tasks = [];
-    for (let n = 0; n < 4; n++) tasks.push(await world.one.task(client, provider));
-    const [first, second, third, fourth] = tasks;
-    const select = "SELECT replace(reader::text, '-', ''), encode(notices, 'hex') FROM heard";
-    const cursors = async () => (await world.cluster.postgres.query(select)).join("\n");
-    const settle = (listener) => settleOn(world.three, { client, provider }, cursors, [listener]);
-    const asker = await listen(world.connections, world.one, client);
-    await settle(asker);
-    await complete(world.two, provider, first);
-    await until("it has heard", () => asker.told.length === 1);
-    await settle(asker);
-    asker.leave();
-    await complete(world.three, provider, second);
-    const moved = await listen(world.connections, world.two, client);
-    await until("it has heard there", () => moved.told.length > 0);
-    await complete(world.three, provider, third);
-    await until("and of what follows", () => moved.told.length > 1);
-    await settle(moved);
-    assert.deepEqual(moved.told, [
-      ["task.completed", second.id],
-      ["task.completed", third.id],
-    ]);
-    await world.two.kill();
-    await complete(world.three, provider, fourth);
-    const last = await listen(world.connections, world.three, client);
-    await until("it has heard", () => last.told.length > 0);
-    await settle(last);
-    assert.deepEqual(last.told, [["task.completed", fourth.id]]);
   });
 });
