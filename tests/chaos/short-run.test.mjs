@@ -10,20 +10,21 @@ import { parse } from "./scenario.mjs";
 import { sized } from "../harness/size.mjs";
 
 const SHORT = path.join(root, "tests/chaos/scenarios/short.chaos");
+/** The full size has the scenario's own load. */
+const LOAD = sized({ clients: 24, rate: 24, deals: { messages: 8, negotiations: 2, transfers: 2 } }, {});
 /** A busy machine is no reason to fail: what is generous here is time, never content. */
 const BOUNDS = { presence: 20_000, silence: 20_000 };
 
 test("nodes are killed, paused, cut off and restarted, and what was acknowledged is there, once and in order", {
   timeout: 420_000,
 }, async (context) => {
-  const scenario = parse(readFileSync(SHORT, "utf8"));
+  const scenario = { ...parse(readFileSync(SHORT, "utf8")), ...LOAD };
   const folder = runFolder("short");
   const run = new Run({
     title: "short",
     scenario,
     folder,
     ...scenario,
-    ...sized({ clients: 24, rate: 24, deals: { messages: 8, negotiations: 2, transfers: 2 } }, {}),
     bounds: BOUNDS,
     say: (line) => context.diagnostic(line),
   });
