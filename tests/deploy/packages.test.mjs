@@ -377,6 +377,16 @@ describeUnless(without, "the image", () => {
   });
 });
 
+/** A repository with the files of the last commit and no history, which cargo would take a quarter of a minute to clone. */
+async function lastCommitAlone() {
+  const script = `
+    git clone --quiet --bare --shared "$1" last-commit
+    cd last-commit
+    git update-ref HEAD "$(git -c user.name=Test -c user.email=test@example.com commit-tree -m Files 'HEAD^{tree}')"`;
+  await run("bash", ["-ec", script, "clone", root], { cwd: files.folder });
+  return files.file("last-commit");
+}
+
 describe("cargo install --git", () => {
   test("selects the package in the last commit, resolves its lock file and reaches the compiler", async () => {
     // Cargo's clone goes to a temporary home, which shares the downloaded crates.
@@ -396,7 +406,7 @@ describe("cargo install --git", () => {
     const env = {
       RUSTUP_TOOLCHAIN: toolchain,
       ...process.env,
-      URL: pathToFileURL(root).href,
+      URL: pathToFileURL(await lastCommitAlone()).href,
       CARGO_HOME: home,
       CARGO_TARGET_DIR: files.file("target"),
       CARGO_TERM_COLOR: "never",
