@@ -9,6 +9,7 @@ import { Readable } from "node:stream";
 import { after, before, test } from "node:test";
 import { launchBrowser } from "../harness/browser.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
+import { NODE } from "../harness/javascript.mjs";
 import { codeBlocks, inRepository } from "../harness/manual.mjs";
 import { binary, Server, until } from "../harness/server.mjs";
 import { Project, PYTHON, SHORT_GRACE } from "../libraries/lib/project.mjs";
@@ -30,7 +31,7 @@ async function send(page, text) {
 const texts = (page, selector, ...expected) => becomes(() => page.locator(selector).allTextContents(), expected);
 
 async function startSite(project) {
-  const command = [process.execPath, "--env-file=.env", path.join(EXAMPLE, "server.ts")];
+  const command = [...NODE, "--env-file=.env", path.join(EXAMPLE, "server.ts")];
   const site = await project.start(command, { PORT: "0" }).says(/Open http.*\n/);
   return Object.assign(site, { url: /http\S+/.exec(site.out)[0] });
 }
@@ -99,8 +100,10 @@ test("the example survives a reload, a second tab, a killed relay and a killed n
   const [relay, context, shown] = [await connect(), await browser.newContext(), new Set()];
   // Every state that a person could have seen, not only the last.
   await context.exposeFunction("note", (text) => void shown.add(text));
-  await context.addInitScript(`new MutationObserver(() => document.querySelectorAll(".assistant").forEach((answer) => note(answer.textContent)))
-    .observe(document, { subtree: true, childList: true, characterData: true })`);
+  await context.addInitScript(`const noted = new Set();
+    const noteOnce = ({ textContent }) => noted.has(textContent) || (noted.add(textContent) && note(textContent));
+    new MutationObserver(() => document.querySelectorAll(".assistant").forEach(noteOnce))
+      .observe(document, { subtree: true, childList: true, characterData: true })`);
   const tabs = [await context.newPage(), await context.newPage()];
   const answersOf = (tab) => tab.locator(".assistant p").allTextContents();
   const allShow = (...answers) =>
@@ -446,7 +449,7 @@ test("the README's worker answers each door's program", async (t) => {
   ]) {
     await writeFile(project.home.file("client.mjs"), (await codeBlocks(page))[0].code);
     assert.equal(
-      (await project.start([process.execPath, "--env-file=.env", "client.mjs"]).succeeds()).out.trim(),
+      (await project.start([...NODE, "--env-file=.env", "client.mjs"]).succeeds()).out.trim(),
       "HELLO THERE",
       page,
     );

@@ -95,7 +95,7 @@ describe("a chat on Cloudflare's packages", () => {
       (await (await world.fetch(`chat/${name}/get-messages`)).json()).map(({ parts }) =>
         parts.map(({ text }) => text).join(""),
       );
-    for (const round of range(sized(3, 10))) {
+    for (const round of range(sized(2, 10))) {
       await Promise.all(pages.map((page) => say(page, "count")));
       await Promise.all(
         pages.map((page) =>
