@@ -88,8 +88,8 @@ function asking(cast, whose, kind) {
     stranger: [party === user ? another : stranger, stranger],
     suspended: [party, agent],
     none: [{}, agent],
-    "end user": [cast.endUsers.user("ada"), agent],
-    "other end user": [cast.endUsers.user("bob"), agent],
+    "end user": [cast.ada, agent],
+    "other end user": [cast.bob, agent],
   };
   const [shown, as] = kinds[kind] ?? [party.keys[kind], agent];
   return { shown, as, party };

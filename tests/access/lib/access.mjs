@@ -49,7 +49,8 @@ export class Cast {
     );
     await credit(server, cast.client, 1, { agent_id: undefined, user_id: cast.user.id });
     const targets = [cast.bystander.id, cast.provider.id];
-    cast.endUsers = await appFor({ node: server, owner: cast.user, client: cast.client }, { targets });
+    const app = await appFor({ node: server, owner: cast.user, client: cast.client }, { targets });
+    [cast.ada, cast.bob] = [app.user("ada"), app.user("bob")];
     const holders = [cast.user, cast.client, cast.provider];
     await Promise.all(holders.map((who) => cast.equip(who)));
     return cast;
