@@ -12,6 +12,9 @@ export const events = read("asyncapi.json");
 const ajv = new Ajv2020({
   allErrors: true,
   allowUnionTypes: true,
+  // Each schema is used a few times, so compiling it costs more than running it.
+  code: { optimize: false },
+  inlineRefs: false,
   strict: true,
   strictRequired: false,
   validateFormats: true,
@@ -51,15 +54,13 @@ function unnamed(schema, value, at = "data") {
 
 /** Says what is wrong with a value at a place of the document; nothing when it fits. `exact`: it has no fields beyond either. */
 export function misfit(place, value, { exact = false } = {}) {
-  const validate = ajv.getSchema(`openapi#/${place.map(escaped).join("/")}`);
-  assert.ok(validate, `no schema at ${place.join(" ")}`);
+  const schema = place.reduce((part, name) => part?.[name], document);
+  assert.ok(schema, `no schema at ${place.join(" ")}`);
+  // Most places only refer to a schema, and Ajv would compile that anew for each of them.
+  const isReference = schema.$ref && Object.keys(schema).length === 1;
+  const validate = ajv.getSchema(`openapi${isReference ? schema.$ref : `#/${place.map(escaped).join("/")}`}`);
   if (!validate(value)) return ajv.errorsText(validate.errors, { separator: "\n" });
-  const more = exact
-    ? unnamed(
-        place.reduce((part, name) => part[name], document),
-        value,
-      )
-    : [];
+  const more = exact ? unnamed(schema, value) : [];
   return more.length > 0 ? `not described: ${more.join(", ")}` : undefined;
 }
 

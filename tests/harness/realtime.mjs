@@ -1,5 +1,6 @@
 // Apps of the realtime channels: their keys and tokens, and peers that speak the protocol over a bare WebSocket.
 
+import { createSecretKey } from "node:crypto";
 import { once } from "node:events";
 import { after, afterEach, before } from "node:test";
 import jwt from "jsonwebtoken";
@@ -47,7 +48,9 @@ export class App {
       ...claims,
     };
     for (const name of Object.keys(payload)) if (payload[name] === undefined) delete payload[name];
-    return jwt.sign(payload, key.secret, { algorithm: "HS256", keyid: key.id, noTimestamp: true });
+    // Given a string, jsonwebtoken first tries it as a private key, which takes more than a millisecond.
+    const secret = createSecretKey(Buffer.from(key.secret));
+    return jwt.sign(payload, secret, { algorithm: "HS256", keyid: key.id, noTimestamp: true });
   }
 
   /** A connected peer, which has been greeted. */

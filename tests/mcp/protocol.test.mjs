@@ -4,8 +4,6 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import {
-  CLIENTS,
-  connect,
   eventsIn,
   headersOf,
   initialize,
@@ -23,6 +21,7 @@ import { cast, leniently, sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 import { readByFetch } from "../harness/sse.mjs";
 import { log, metric, range, rate } from "../harness/streams.mjs";
+import { CLIENTS, connect } from "./lib/clients.mjs";
 
 const endpoints = [
   ["POST", "/mcp"],

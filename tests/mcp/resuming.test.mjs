@@ -2,10 +2,11 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { CLIENTS, connect, headersOf, initialize, modern, onMcpNode, said, send, Session } from "../harness/mcp.mjs";
+import { headersOf, initialize, modern, onMcpNode, said, send, Session } from "../harness/mcp.mjs";
 import { Proxy } from "../harness/proxy.mjs";
 import { cast, until } from "../harness/server.mjs";
 import { metric, range, rate } from "../harness/streams.mjs";
+import { CLIENTS, connect } from "./lib/clients.mjs";
 
 const ping = { jsonrpc: "2.0", id: 1, method: "ping" };
 
