@@ -12,7 +12,7 @@ install_clients_and_tools() {
   if wants rust faults; then install_nextest; fi
   if wants lint; then install_linters; fi
   if wants lint || wants_javascript; then install_npm sdk/typescript tests; fi
-  if wants clients hosted cluster examples browsers scale faults; then
+  if wants clients protocols hosted cluster examples browsers scale faults; then
     install_npm tests/doors
     install_node_22
   fi
@@ -21,7 +21,7 @@ install_clients_and_tools() {
   if wants browsers; then install_npm tests/front-ends; fi
   if wants_clients || wants lint packages browsers; then install_python library requirements-library.txt; fi
   if wants_clients || wants packages; then install_python current requirements.txt; fi
-  if wants clients; then install_python mcp-1 requirements-mcp-1.txt; fi
+  if wants protocols; then install_python mcp-1 requirements-mcp-1.txt; fi
   if wants clients cluster examples; then install_python realtime requirements-realtime.txt; fi
   if wants operations; then install_litestream; fi
   if wants operations; then install_seaweedfs; fi
@@ -57,7 +57,7 @@ missing_packages() {
   if wants_javascript; then package_of+=([haproxy]=haproxy); fi
   if wants clients postgres; then package_of+=([faketime]=faketime); fi
   if wants postgres; then package_of+=([pgbouncer]=pgbouncer); fi
-  if wants clients examples packages browsers scale; then package_of+=([chromium]=chromium); fi
+  if wants hosted examples packages browsers scale; then package_of+=([chromium]=chromium); fi
   if wants faults packages; then package_of+=([iptables]=iptables [ip]=iproute2); fi
   if wants deploy; then package_of+=([nginx]=nginx); fi
   if wants packages; then

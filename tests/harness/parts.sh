@@ -1,6 +1,6 @@
 # Which files of JavaScript tests belong to which part of scripts/test. A file that no heavy part names is in `clients`.
 
-heavy_parts=(hosted postgres cluster operations examples packages deploy browsers scale faults)
+heavy_parts=(protocols hosted postgres cluster operations examples packages deploy browsers scale faults)
 
 # files_of PART: one line for each run, in the form that run.mjs takes.
 files_of() {
@@ -8,27 +8,35 @@ files_of() {
     clients)
       # Copying a store needs both stores, so that file runs only with PostgreSQL.
       lines sdk/tests/*.test.mjs tests/*/*.test.mjs | not_in "${heavy_parts[@]}" | grep -vxF tests/compat/copy.test.mjs
-      lines postgres:tests/{tasks/waits,queues/claims,streams/replay,conversations/conversations,conversations/states}.test.mjs
+      lines postgres:tests/{queues/claims,conversations/conversations}.test.mjs
+      ;;
+    protocols)
+      lines tests/rest/{http2,hangups,openapi}.test.mjs tests/phoenix/{websocket-frames,longpoll-clients}.test.mjs
+      lines tests/mcp/{sessions,resuming}.test.mjs tests/doors/{mcp-conformance,versions,relay-faults}.test.mjs
+      lines tests/streams/{event-source,rates,chunk-lines}.test.mjs tests/{messages/retries,agents/offline-agents}.test.mjs
       ;;
     hosted)
-      lines tests/hosted/{durable,hooks,marketplace,owners,rust}.test.mjs tests/libraries/{hosted,steps-hosted}.test.mjs
+      lines tests/hosted/{durable,hooks,instances,marketplace,owners,rust}.test.mjs tests/libraries/{hosted,steps-hosted}.test.mjs
       lines tests/projects/{differential,library-agent}.test.mjs
       ;;
     postgres)
-      lines postgres:tests/{tasks/tasks,tasks/report,tasks/steps,libraries/steps-typescript}.test.mjs
+      lines postgres:tests/{tasks/{tasks,report,steps,waits},libraries/steps-rust}.test.mjs
       lines postgres:tests/queues/{events,matching,tags,rules,schedules,usage}.test.mjs
-      lines postgres:tests/streams/{streams,crashes,parts,packed}.test.mjs pooled:tests/streams/{parts,packed}.test.mjs
+      lines postgres:tests/streams/{streams,replay,crashes,packed}.test.mjs pooled:tests/streams/{parts,packed}.test.mjs
       lines postgres:tests/store/{damage,damage-outside-tasks,erasure,retention,quotas}.test.mjs
-      lines postgres:tests/{files/transfers,files/holders,conversations/lists}.test.mjs
+      lines postgres:tests/{files/{transfers,holders},conversations/{lists,states}}.test.mjs
       lines postgres:tests/compat/{releases,copy}.test.mjs
       lines postgres:tests/{console/admin-api,rest/null-characters,hosted/durable}.test.mjs
       lines tests/{store/postgres-providers,queues/query-plans,tasks/statement-count}.test.mjs
       ;;
     cluster)
       lines tests/*/*cluster.test.mjs | not_in faults
-      lines tests/{cluster/node-failures,cluster/clocks,rest/idempotency-failures,tasks/missed-events}.test.mjs
+      lines tests/{cluster/node-failures,cluster/clocks,rest/idempotency-failures}.test.mjs
       ;;
-    operations) lines tests/{operations,console,store}/*.test.mjs tests/files/bucket.test.mjs | not_in postgres cluster browsers scale ;;
+    operations)
+      lines tests/{operations,console,store}/*.test.mjs | not_in postgres cluster browsers scale
+      lines tests/{files/bucket,commands/fleet,commands/doctor-and-bench}.test.mjs
+      ;;
     examples)
       lines tests/manual/*.test.mjs | not_in packages
       lines tests/frameworks/*.test.mjs tests/libraries/{parked-check,typed-checks}.test.mjs
@@ -39,16 +47,19 @@ files_of() {
       lines tests/manual/{connect,examples}.test.mjs tests/rest/generated-clients.test.mjs
       ;;
     deploy) lines tests/deploy/*.test.mjs | not_in packages ;;
-    browsers) lines tests/{console/pages,doors/example,examples/assistant,front-ends/pages,projects/chat}.test.mjs ;;
+    browsers)
+      lines tests/{console/pages,doors/example,examples/assistant,front-ends/pages,projects/chat}.test.mjs
+      lines tests/libraries/language-features.test.mjs
+      ;;
     scale)
       lines tests/{console/scale,hosted/scale,access/tenants,cluster/joins,bench/peer}.test.mjs
       lines tests/{doors/attachments,rest/large-documents,phoenix/longpoll-load,access/shared-address}.test.mjs
       lines tests/streams/{slow-readers,fan-out}.test.mjs tests/realtime/{large-rooms,untracked-subscribers}.test.mjs
-      lines tests/{access/access,access/end-user-defaults,doors/random,hosted/limits,phoenix/socket-limits}.test.mjs
+      lines tests/{access/{access,end-user-defaults,end-user-shares},doors/random,hosted/limits,phoenix/socket-limits}.test.mjs
       ;;
     faults)
       lines tests/chaos/*.test.mjs tests/hosted/{partition,failures}.test.mjs tests/cluster/rolling-restart.test.mjs
-      lines tests/libraries/{outages,kills}.test.mjs
+      lines tests/libraries/{outages,kills,network}.test.mjs tests/streams/crashes.test.mjs
       ;;
   esac
 }
