@@ -11,6 +11,7 @@ import { after, before, describe, test } from "node:test";
 import { promisify } from "node:util";
 import { listen } from "../doors/lib/http.mjs";
 import { pytest } from "../frameworks/lib/pytest.mjs";
+import { FRAMEWORK_ENV } from "../frameworks/lib/python-env.mjs";
 import { launchBrowser } from "../harness/browser.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { inRepository } from "../harness/manual.mjs";
@@ -25,14 +26,14 @@ const PATIENCE_MS = 90_000;
 test("the worker has at most 200 lines, and its tests pass", async (t) => {
   const sources = await Promise.all(["worker.py", "shop.py"].map((name) => readFile(file(name), "utf8")));
   assert.ok(sources.join("").trimEnd().split("\n").length <= 200);
-  assert.equal(await pytest(t, ["examples/assistant"]), 9);
+  assert.equal(await pytest(t, ["examples/assistant"]), 10);
 });
 
 test("one command runs it, and leaves no process", async (t) => {
   const project = await Project.empty(t);
   const [PORT, NODE_PORT, STAND_INS_PORT] = [await freePort(), await freePort(), await freePort()];
   const env = { PORT, NODE_PORT, STAND_INS_PORT, PYTHON, MUSTER_BIN: binary(), DATA: project.home.folder };
-  const all = project.start([file("run")], env);
+  const all = project.start([file("run")], { ...FRAMEWORK_ENV, ...env });
   try {
     await Promise.all([all.says(/Open http/), all.says(/Serving assistant/)]);
     assert.match(await (await fetch(`http://127.0.0.1:${PORT}/page.js`)).text(), /Cost by organisation/);
@@ -88,16 +89,23 @@ class Gate {
 
 describe("in a browser, while workers and the node are killed", () => {
   const [open, gate, seen, expected] = [[], new Gate(), new Set(), []];
-  let [server, project, standIns, env, worker, context, page, staff, site, help] = [];
+  let [server, project, standIns, env, supervisor, context, page, staff, site, help] = [];
 
-  const startWorker = async () => (worker = await project.start([PYTHON, "worker.py"], env).says(/Serving/));
-  const killWorker = () => worker.kill().then(startWorker);
+  const killWorker = () => replaceWorker("SIGKILL", -9);
   const killNode = () => server.kill().then(() => server.startAgain());
   const shown = () => page.locator("article p").allTextContents();
   const job = (name) => page.getByRole("region", { name });
   const download = async (link) => (await fetch(await until("a link", () => link.getAttribute("href")))).text();
   const picture = (tab, name) =>
     process.env.TEST_SCREENSHOTS && tab.screenshot({ path: path.join(process.env.TEST_SCREENSHOTS, `${name}.png`) });
+
+  async function replaceWorker(signal, exitCode) {
+    supervisor.out = supervisor.err = "";
+    supervisor.process.stdin.write(`${signal}\n`);
+    await supervisor.says(/The worker has ended with .*\n/);
+    assert.match(supervisor.out, new RegExp(`has ended with ${exitCode}\n`), supervisor.err);
+    await supervisor.says(/Serving/);
+  }
 
   async function send(message) {
     expected.push(message);
@@ -125,14 +133,16 @@ describe("in a browser, while workers and the node are killed", () => {
       gate.pass(`http://127.0.0.1:${port}`, request, response).catch(() => response.destroy()),
     );
     env = { ...project.env, PORT, MODEL: "scripted", OPENAI_BASE_URL: `${url}/v1`, OPENAI_API_KEY: "none" };
-    Object.assign(env, { SHOP_URL: `${url}/shop`, SHOP_SECRET: "secret", WORD_SECONDS: "0.02" });
+    Object.assign(env, { SHOP_URL: `${url}/shop`, SHOP_SECRET: "secret", WORD_SECONDS: "0.02" }, FRAMEWORK_ENV);
     standIns = project.start([PYTHON, "-m", "uvicorn", "--app-dir", EXAMPLE, "stand_ins:app", "--port", port], env);
+    supervisor = project.start([PYTHON, path.join(import.meta.dirname, "programs/supervisor.py")], env);
+    open.unshift(() => supervisor.process.stdin.end() && supervisor.ended);
     const [browser] = await Promise.all([
       launchBrowser(),
       run("npm", ["run", "--silent", "build"], { cwd: EXAMPLE }),
       standIns.says(/Uvicorn running/),
       project.start([PYTHON, file("backend.py")], env).says(/Open http/),
-      startWorker(),
+      supervisor.says(/Serving/),
     ]);
     open.unshift(() => browser.close());
     site = `http://127.0.0.1:${PORT}`;
@@ -140,8 +150,10 @@ describe("in a browser, while workers and the node are killed", () => {
     context.setDefaultTimeout(PATIENCE_MS);
     // Every text that a person could have seen, not only the last.
     await context.exposeFunction("note", (paragraph) => void seen.add(paragraph));
-    await context.addInitScript(`new MutationObserver(() => document.querySelectorAll("article p").forEach((p) => note(p.textContent)))
-      .observe(document, { subtree: true, childList: true, characterData: true })`);
+    await context.addInitScript(`const noted = new Set();
+      const noteOnce = ({ textContent }) => noted.has(textContent) || (noted.add(textContent) && note(textContent));
+      new MutationObserver(() => document.querySelectorAll("article p").forEach(noteOnce))
+        .observe(document, { subtree: true, childList: true, characterData: true })`);
     [page, staff] = [await context.newPage(), await context.newPage()];
     await Promise.all([page.goto(site), staff.goto(`${site}/?staff`)]);
     help = /HELP = """(.*?)"""/s.exec(await readFile(file("stand_ins/script.py"), "utf8"))[1].replace("\\\n", "");
@@ -188,8 +200,7 @@ describe("in a browser, while workers and the node are killed", () => {
       tasks.map(({ capability, version, verdict }) => [capability, version, verdict]),
       [["refund", 1, "ok"]],
     );
-    assert.equal(await worker.kill("SIGTERM"), 0);
-    await startWorker();
+    await replaceWorker("SIGTERM", 0);
 
     const paid = gate.holdAt('"refunded"');
     await staff.getByRole("button", { name: "Approve" }).click();
@@ -245,6 +256,7 @@ describe("in a browser, while workers and the node are killed", () => {
   });
 
   test("nothing was shown twice or paid twice, and a reload shows the same", async () => {
+    assert.ok(seen.has("I am a scripted model, and know these "));
     for (const paragraph of seen)
       assert.ok(
         expected.some((whole) => whole.startsWith(paragraph)),
