@@ -278,7 +278,7 @@ test("a summary rolls on unseen, is counted, keeps system messages, and is writt
   assert.deepEqual([outcomes[5].text, (await outcomes[5].task.usage()).own.requests], ["ok", "2"]);
 });
 
-test("a summary can have a model of its own, and is refused without a memory or with wrong numbers", async () => {
+test("a summary can have a model of its own, and is refused without a memory, with wrong numbers, or past a hook", async () => {
   const own = await oneTurn({
     turns: ["one", "two"],
     turn: (world) => world.run(plainly(world), { summary: { afterTurns: 1, model: world.modelNamed("small") } }),
@@ -290,6 +290,7 @@ test("a summary can have a model of its own, and is refused without a memory or 
   for (const [options, message] of [
     [{ summary: true, memory: null }, /needs a memory/],
     [{ summary: { keepTurns: 13 } }, /keepTurns <= afterTurns/],
+    [{ summary: true, prepareStep: () => ({}) }, /must name its summary's model/],
   ])
     assert.match((await oneTurn({ turn: (world) => world.run(plainly(world), options) })).failure.message, message);
 });

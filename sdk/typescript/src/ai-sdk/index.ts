@@ -11,7 +11,7 @@ import { finalIfOfSdk } from "./errors.js";
 import { readMessages } from "./memory.js";
 import { answersTo } from "./questions.js";
 import { type Approver, currentRun, Run } from "./run.js";
-import { type Result, type Settings, starterOf } from "./settings.js";
+import { type AgentSettings, type Result, type Settings, starterOf } from "./settings.js";
 import { checkedSummary, summarise, type Summary, type SummaryOptions } from "./summary.js";
 import type { Cost } from "./usage.js";
 
@@ -94,7 +94,10 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
   const [, { said, keep }] = await Promise.all([own.begin(identity), readMessages(task, name, input)]);
 
   if (shortening) {
-    const ofAgent = { ...(isAgent && (agent as { settings?: Settings }).settings), ...settings };
+    const ofAgent: AgentSettings = { ...(isAgent && (agent as { settings?: Settings }).settings), ...settings };
+    // These hooks may choose a tenant's model, key or region, and the summary's request does not pass through them.
+    if (!shortening.model && (ofAgent.prepareCall || ofAgent.prepareStep))
+      throw new Fatal("an agent with prepareCall or prepareStep must name its summary's model: summary: { model }");
     await summarise(said, shortening, (older) => writeSummary(own, identity, shortening, ofAgent, older));
   }
 

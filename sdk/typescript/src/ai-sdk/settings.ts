@@ -14,7 +14,7 @@ export type Settings = Partial<Omit<StreamTextOptions, "prompt" | "messages">> &
   messages?: ai.ModelMessage[];
   options?: unknown;
 };
-type AgentSettings = Settings & { prepareCall?: (call: Settings) => Promise<Settings> };
+export type AgentSettings = Settings & { prepareCall?: (call: Settings) => Promise<Settings> };
 export type Result = ReturnType<typeof ai.streamText<ai.ToolSet>>;
 
 /** With the reason. A step shows a response while it comes, and the SDK gets it once it is recorded. */

@@ -12,9 +12,9 @@ const PROMPT = "Summarise the conversation so far, with any earlier summary. Kee
 export interface SummaryOptions {
   /** It summarises when there are more turns than this. Default: 12. */
   afterTurns?: number;
-  /** How many of the newest turns stay as they are, the current one included. Default: 3. */
+  /** How many of the newest turns stay as they are, the current one included. Default: 3. With 1, guardrails see the summary. */
   keepTurns?: number;
-  /** The model that writes the summary. Default: the agent's. */
+  /** The model that writes the summary. Default: the agent's, unless that has `prepareCall` or `prepareStep`. */
   model?: LanguageModel;
   /** What the model is asked after the older messages. */
   prompt?: string;
