@@ -56,7 +56,8 @@ function table(heading) {
 
 /** Whether a cell is a refusal by authentication alone: of a credential that has ended, or of every end user. */
 function isCommonRefusal({ name, expected }, kind) {
-  if (isLetIn(expected[kind]) || name.includes(" /auth/")) return false;
+  // These routes check a credential in ways of their own.
+  if (isLetIn(expected[kind]) || / \/auth\/|\/chunks?$/.test(name)) return false;
   if (kind === "other end user") return expected[kind] === "403" && expected["end user"] === "403";
   return ["revoked", "expired", "suspended"].includes(kind);
 }

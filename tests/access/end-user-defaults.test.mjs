@@ -1,5 +1,5 @@
 // With every limit at its default, one end user sends and opens all that they may. Another of that app is served whole.
-// The short run lowers the limits that the user reaches, and the load with them.
+// The short run keeps the defaults for one door. For the others it lowers the limits, and the load with them.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -10,11 +10,15 @@ import { Server } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 import { HEADERS, rpc, SENDS } from "./lib/end-users.mjs";
 
-const NODE_LIMITS = sized(["limits.large_bytes_max=16MiB"], []);
-const APP_LIMITS = sized({ turns_per_minute: 4, requests_max: 80 }, {});
-const MESSAGE = "x".repeat(sized(100_000, 200_000));
-/** More than `turns_per_minute` and `requests_max`. */
-const [TURNS, READERS] = sized([5, 100], [21, 520]);
+/** Each has more turns than `turns_per_minute`, and more readers than `requests_max`. */
+const AT_DEFAULTS = { set: [], appLimits: {}, message: "x".repeat(200_000), turnCount: 21, readerCount: 520 };
+const LOWERED = {
+  set: ["limits.large_bytes_max=16MiB"],
+  appLimits: { turns_per_minute: 4, requests_max: 80 },
+  message: "x".repeat(100_000),
+  turnCount: 5,
+  readerCount: 100,
+};
 /** Readers that get the large message again reach the user's share of memory before `requests_max`. */
 const REFUSAL = /turns_per_minute|requests_max|RATE_LIMITED|stream_interrupted/;
 
@@ -27,8 +31,10 @@ const FOLLOWS = {
 };
 
 for (const [door, send] of Object.entries(SENDS)) {
+  const { set, appLimits, message, turnCount, readerCount } =
+    door === "ai-sdk" ? AT_DEFAULTS : sized(LOWERED, AT_DEFAULTS);
   test(`${door}: an end user at their limits costs another no refusal and no interruption`, async (t) => {
-    const server = await Server.start({ set: NODE_LIMITS });
+    const server = await Server.start({ set });
     const [closing, open] = [new AbortController(), []];
     t.after(async () => {
       closing.abort();
@@ -36,8 +42,8 @@ for (const [door, send] of Object.entries(SENDS)) {
       await server.end();
     });
     const fleet = await Fleet.make(server, open);
-    const app = await appFor(fleet, APP_LIMITS);
-    const worker = await fleet.worker({ slots: 2 * TURNS + 2 });
+    const app = await appFor(fleet, appLimits);
+    const worker = await fleet.worker({ slots: 2 * turnCount + 2 });
     const request = (sub, [route, body]) =>
       fetch(server.url + route, {
         method: body ? "POST" : "GET",
@@ -65,18 +71,18 @@ for (const [door, send] of Object.entries(SENDS)) {
     const endEarlier = await annAsks("earlier");
 
     const [held, claims] = [[], []];
-    for (const n of range(TURNS - 1)) {
-      held.push(request("hog", send(fleet.capability, `chat-${n}`, MESSAGE)).catch(() => {}));
+    for (const n of range(turnCount - 1)) {
+      held.push(request("hog", send(fleet.capability, `chat-${n}`, message)).catch(() => {}));
       claims.push(await worker.next());
     }
     // The rate gives turns back as time passes, so on a busy machine the first of these are taken.
     const isRefused = async (n) =>
       assert.match(await (await request("hog", send(fleet.capability, `more-${n}`, "more"))).text(), REFUSAL);
-    await Promise.any(range(TURNS).map(isRefused));
+    await Promise.any(range(turnCount).map(isRefused));
     if (FOLLOWS[door]) {
       const follow = () => request("hog", FOLLOWS[door](fleet.capability, claims[0].task));
       const readers = [];
-      while (readers.length < READERS) readers.push(...(await Promise.all(range(20).map(follow))));
+      while (readers.length < readerCount) readers.push(...(await Promise.all(range(20).map(follow))));
       assert.match(await readers.at(-1).text(), REFUSAL);
       assert.equal(readers[0].status, 200);
       held.push(readers);

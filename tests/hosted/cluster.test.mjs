@@ -17,7 +17,7 @@ const { set, largestBytes, mediumBytes } = sized(
     largestBytes: 4e6,
     mediumBytes: 250_000,
   },
-  { set: [], largestBytes: 16e6, mediumBytes: 500_000 },
+  { set: [], largestBytes: 16e6, mediumBytes: 1_000_000 },
 );
 
 describe("hosted agents on a cluster", () => {

@@ -29,7 +29,7 @@ describe("hosted agents in numbers", () => {
     assert.ok(Date.now() - opening < promised(4_000));
     const grown = residentKiB(world.server.process.pid) - before;
     t.diagnostic(`the node grew by ${grown} KiB`);
-    assert.ok(grown < 100 * 1024);
+    assert.ok(grown < sized(35, 100) * 1024);
     const next = await world.host(FILE);
     const chosen = range(100).map((n) => (n * 7_919) % CONNECTIONS);
     for (const n of chosen) clients[n].send(ABOUT);

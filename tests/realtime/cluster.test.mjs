@@ -388,7 +388,7 @@ describe("channels that keep their messages, on a cluster", () => {
       }
     };
     const writing = ["a", "b", "c"].map(write);
-    await until("some are published", () => acknowledged.length > sized(20, 60));
+    await until("some are published, and the reader is there", () => moved > 0 && acknowledged.length > sized(20, 60));
     await world.one.kill();
     await Promise.all(writing);
     await until("who stays has all", () => messages(stays).length >= acknowledged.length);

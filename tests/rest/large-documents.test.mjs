@@ -142,7 +142,7 @@ const TASKS = sized(3, 100);
 /** The short run lowers the limit, so that its tasks too are more than is let in at once. */
 const LARGE_BYTES = sized([`limits.large_bytes_max=${16 * MIB}`], []);
 
-test(`${TASKS} tasks of 5 MB at once pass within the memory that the limits imply`, async (t) => {
+test(`${TASKS} tasks of 5 MB at once pass${sized("", " within the memory that the limits imply")}`, async (t) => {
   const [server, open] = [await Server.start({ set: LARGE_BYTES }), []];
   t.after(() => (open.forEach((close) => close()), server.end()));
   const [fleet, input, doors] = [await Fleet.make(server, open), text(5_000_000), Object.values(DOORS)];
@@ -159,8 +159,8 @@ test(`${TASKS} tasks of 5 MB at once pass within the memory that the limits impl
   const peakMiB = Number(/VmHWM:\s+(\d+)/.exec(readFileSync(`/proc/${server.process.pid}/status`, "utf8"))[1]) / 1_024;
   t.diagnostic(`peak ${Math.round(peakMiB)} MiB`);
   // One tenant has half of limits.large_bytes_max for what it sends, and again for its answers. Each byte is held as
-  // text, as a field and in the store's queue.
-  assert.ok(peakMiB < 4 * 256, `${peakMiB} MiB`);
+  // text, as a field and in the store's queue. The short run sends too little to reach that.
+  if (sized(false, true)) assert.ok(peakMiB < 4 * 256, `${peakMiB} MiB`);
 });
 
 /** The short run goes only just beyond the 9 MiB of a default body or socket message, which have to follow. */

@@ -9,8 +9,8 @@ import { sized } from "../harness/size.mjs";
 import { complete, Connections, metric, range, ROOMY } from "../harness/streams.mjs";
 
 const MEGABYTES_20 = 320;
-/** At least 8 MiB, which is twice what the kernel or the stream's memory holds. */
-const OVERFLOWING = sized(128, MEGABYTES_20);
+/** At least 12 MiB, which is more than the kernel and the stream's memory hold together. */
+const OVERFLOWING = sized(192, MEGABYTES_20);
 
 /** Streams `count` chunks of 64 KiB. */
 const flood = (channel, task, count, atOnce = 2) =>

@@ -549,9 +549,9 @@ async function openUnread(server, who, task, after) {
 
 // These wait for clocks of the node and of the client, so they wait together.
 describe("slow readers, quiet streams and broken connections", { concurrency: true }, () => {
-  const TOTAL = sized(128, 320);
+  const TOTAL = sized(192, 320);
 
-  /** Streams at least 8 MiB, which is twice what the kernel or the stream's memory holds. */
+  /** Streams at least 12 MiB, which is more than the kernel and the stream's memory hold together. */
   const flood = async (server, task, provider) => {
     for (let from = 1; from <= TOTAL; from += 16) {
       const answers = await Promise.all(

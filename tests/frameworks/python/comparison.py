@@ -20,8 +20,6 @@ from scripted_model import BASE_URL, Request, respond
 from muster_agents import TaskFailed, Worker
 
 IS_FULL_SIZE = bool(os.environ.get("TEST_FULL_SIZE"))
-# Below full size, the run with a crash has only so many of a pattern's turns.
-CRASHED_TURNS = 2
 # Whether a response is streamed does not change what the model is asked.
 OF_TRANSPORT = ("stream", "stream_options")
 
@@ -37,6 +35,8 @@ class Pattern:
     on_muster: Callable
     # Texts, or messages with parts.
     turns: tuple = ("one", "two", "three")
+    # Below full size, the run with a crash has only so many of them.
+    crashed_turns: int = 2
     # From a question's prompt to its answer.
     answer: Callable = lambda prompt: True
     # How many requests and effects one crash may repeat: those of the operations that are under way at once.
@@ -178,7 +178,7 @@ class Comparison:
         assert order(plain.events) == order(native.events)
         pattern.check(plain)
 
-        turns = pattern.turns if IS_FULL_SIZE else pattern.turns[:CRASHED_TURNS]
+        turns = pattern.turns if IS_FULL_SIZE else pattern.turns[: pattern.crashed_turns]
         counts = native.counts[len(turns) - 1] | plain.counts[len(turns) - 1]
         events, outcomes = native.events[: counts["events"]], plain.outcomes[: counts["outcomes"]]
         for number in crash_points(pattern.name, counts["commits"]):

@@ -182,7 +182,10 @@ def _(world):
     assert "About two" not in contents(world.requests[-2])
 
 
-@pattern(lambda request: say("A summary." if request.body["model"] == "summary" else f"Re {request.text}"))
+@pattern(
+    lambda request: say("A summary." if request.body["model"] == "summary" else f"Re {request.text}"),
+    crashed_turns=3,
+)
 def summarization(world):
     summary = SummarizationMiddleware(
         model_of(world, "summary"), trigger=("messages", 4), keep=("messages", 1)
