@@ -309,7 +309,7 @@ onNode("the console explains", [], (world) => {
       assert.match(download.suggestedFilename(), /^(_img src=x_ _Grüße_\.html|drawing\.svg)$/);
     }
     const [shown] = await Promise.all([page.context().waitForEvent("page"), follow(page, names[2])]);
-    await shown.waitForLoadState();
+    await shown.locator("img").waitFor({ state: "attached" });
     assert.equal(await page.evaluate(() => window.localStorage.length), 0);
   });
 
