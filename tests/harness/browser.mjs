@@ -4,12 +4,13 @@ import { existsSync } from "node:fs";
 import path from "node:path";
 import { chromium } from "playwright-core";
 
-const NAMES = ["chromium", "chromium-browser"];
+/** The headless shell needs half the CPU of the whole browser. */
+const NAMES = ["chromium-headless-shell", "chromium", "chromium-browser"];
 
 /** Starts a headless browser; the caller closes it. Each `newPage()` has cookies and storage of its own. */
 export function launchBrowser() {
-  const candidates = process.env.PATH.split(path.delimiter).flatMap((folder) =>
-    NAMES.map((name) => path.join(folder, name)),
+  const candidates = NAMES.flatMap((name) =>
+    process.env.PATH.split(path.delimiter).map((folder) => path.join(folder, name)),
   );
   const executablePath = candidates.find((candidate) => existsSync(candidate));
   if (!executablePath) throw new Error("no chromium on the PATH: scripts/test installs it");

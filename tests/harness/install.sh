@@ -57,7 +57,9 @@ missing_packages() {
   if wants_javascript; then package_of+=([haproxy]=haproxy); fi
   if wants clients postgres; then package_of+=([faketime]=faketime); fi
   if wants postgres; then package_of+=([pgbouncer]=pgbouncer); fi
-  if wants hosted examples packages browsers scale; then package_of+=([chromium]=chromium); fi
+  if wants hosted examples packages browsers scale && ! command -v chromium >/dev/null; then
+    package_of+=([chromium-headless-shell]=chromium-headless-shell)
+  fi
   if wants faults packages; then package_of+=([iptables]=iptables [ip]=iproute2); fi
   if wants deploy; then package_of+=([nginx]=nginx); fi
   if wants packages; then
