@@ -308,8 +308,10 @@ onNode("the console explains", [], (world) => {
       const [download] = await Promise.all([page.waitForEvent("download"), follow(page, name)]);
       assert.match(download.suggestedFilename(), /^(_img src=x_ _Grüße_\.html|drawing\.svg)$/);
     }
-    const [shown] = await Promise.all([page.context().waitForEvent("page"), follow(page, names[2])]);
-    await shown.locator("img").waitFor({ state: "attached" });
+    // The headless shell does not always show Playwright a tab that a link opens on a broken image.
+    const shown = await page.context().newPage();
+    await shown.goto(await page.getByRole("link", { name: names[2] }).getAttribute("href"), { waitUntil: "commit" });
+    assert.equal(await shown.evaluate(() => document.contentType), "image/png");
     assert.equal(await page.evaluate(() => window.localStorage.length), 0);
   });
 
