@@ -31,7 +31,7 @@ const TIMED = '"$@" 2>&1; status=$?; times >&2; exit $status';
 /** The files that may install from a registry. */
 const INSTALLS = /package|^tests\/(deploy|manual)\//;
 /** What is expected of a file that times.txt does not list. */
-const SHORT_FILE = { seconds: 5, cpu: 3 };
+const SHORT_FILE = { seconds: 5, cpu: 2 };
 
 const runFolder = mkdtempSync(path.join(os.tmpdir(), "muster-run-"));
 const outcomesFile = (name) => path.join(runFolder, encodeURIComponent(name));
