@@ -1,6 +1,5 @@
 // One tenant or one stranger who does the most that the limits allow on one surface. A process of its own, so that it
 // does not delay the clients that are measured; it ends with its input.
-// Each load imports its own clients, because loading all of them costs more than many a load.
 //
 //   node greedy.mjs LOAD     with the node in NODE, as JSON
 
@@ -8,6 +7,10 @@ import http from "node:http";
 import net from "node:net";
 import { fileURLToPath } from "node:url";
 import { inBatches, range } from "./hosted-load.mjs";
+import { Hosting } from "./hosting.mjs";
+import { MODERN } from "./mcp.mjs";
+import { Line } from "./queues.mjs";
+import { App } from "./realtime.mjs";
 import { Server, sleep } from "./server.mjs";
 
 /** Limits per address apply to it, when the node has the setting `FROM_AFAR`. */
@@ -56,8 +59,7 @@ const head = (line, key, more = "") =>
 const unfinished = (path, key) =>
   `${head(`POST ${path}`, key, "Content-Type: application/json\r\nContent-Length: 900000\r\n")}{`;
 
-async function toolCall(name, args) {
-  const { MODERN } = await import("./mcp.mjs");
+function toolCall(name, args) {
   const meta = { "io.modelcontextprotocol/protocolVersion": MODERN, "io.modelcontextprotocol/clientCapabilities": {} };
   return {
     headers: {
@@ -118,7 +120,7 @@ export const LOADS = {
   async "large answers by MCP"(node) {
     const { client, provider } = await tenant(node);
     const task = await node.task(client, provider, LARGE);
-    const { headers, body } = await toolCall("get_task", { task_id: task.id });
+    const { headers, body } = toolCall("get_task", { task_id: task.id });
     const lines = Object.entries({ ...headers, "content-type": "application/json", "content-length": body.length }).map(
       (line) => `${line.join(": ")}\r\n`,
     );
@@ -137,7 +139,6 @@ export const LOADS = {
     );
   },
   async "chunks on sockets"(node) {
-    const { Line } = await import("./queues.mjs");
     const { client, provider } = await tenant(node);
     const tasks = await inBatches(100, () => node.task(client, provider));
     const lines = await inBatches(4, () => Line.open(node, provider, { keeps: false }));
@@ -154,11 +155,10 @@ export const LOADS = {
   async "MCP calls"(node) {
     const { client, provider } = await tenant(node);
     await inBatches(100, () => node.task(client, provider));
-    const { headers, body } = await toolCall("list_my_tasks", {});
+    const { headers, body } = toolCall("list_my_tasks", {});
     repeat(400, () => send(node, "POST", "/mcp", { ...keyOf(provider), ...headers }, body));
   },
   async "channel history"(node) {
-    const { App } = await import("./realtime.mjs");
     const app = await App.make(node);
     await app.namespace("kept/", { history_messages: 1_000 });
     const peers = await inBatches(20, (n) => app.peer(`peer-${n}`));
@@ -168,7 +168,6 @@ export const LOADS = {
     );
   },
   async "questions to people"(node) {
-    const { App } = await import("./realtime.mjs");
     const [app, body] = [
       await App.make(node),
       json({ to: "boss", question: "x".repeat(30_000), deadline_ms: 600_000 }),
@@ -176,7 +175,6 @@ export const LOADS = {
     repeat(200, () => send(node, "POST", "/v1/interventions", { authorization: `Bearer ${app.key.bearer}` }, body));
   },
   async "hosted agents"(node) {
-    const { Hosting } = await import("./hosting.mjs");
     const { client } = await tenant(node);
     const hosting = await Hosting.start(node, client, { file: "access.mjs" });
     process.on("exit", () => hosting.signal("SIGKILL"));
