@@ -70,14 +70,20 @@ const isParked = async (project, task, ends) => {
 };
 
 /** Answers a task's questions until it ends. */
-const endOf = (project, task) =>
-  until("the task ends", async () => {
+function endOf(project, { task, ends }) {
+  // A new question makes a task diverge only when the task parks on it, which a quick answer would prevent.
+  let answersLeft = ends === "replay_diverged" ? 1 : Infinity;
+  return until("the task ends", async () => {
     const { status, error } = await project.record(task);
     const [question] = await task.questions();
-    // A task that diverges ends with an open question.
-    if (question) await task.answer(question.id, true).catch((refusal) => assert.equal(refusal.name, "Conflict"));
+    if (question && answersLeft > 0) {
+      answersLeft -= 1;
+      // The task may have ended meanwhile.
+      await task.answer(question.id, true).catch((refusal) => assert.equal(refusal.name, "Conflict"));
+    }
     return status === "completed" ? status : status === "failed" && error.type;
   });
+}
 
 describe("the check of parked tasks", { concurrency: 2, timeout: 300_000 }, () => {
   const open = onNode();
@@ -114,7 +120,7 @@ describe("the check of parked tasks", { concurrency: 2, timeout: 300_000 }, () =
       await project.worker(settings);
       const ending = cases.filter(({ ends }) => ends !== "never");
       const ends = {};
-      for (const { name, task } of ending) ends[name] = await endOf(project, task);
+      for (const one of ending) ends[one.name] = await endOf(project, one);
       assert.deepEqual(ends, Object.fromEntries(ending.map(({ name, ends = "completed" }) => [name, ends])));
     });
 
