@@ -6,9 +6,22 @@ deny_version=0.19.0
 actionlint_version=1.7.12
 litestream_version=0.5.10
 seaweedfs_version=4.18
+uv_version=0.14.0
+
+# What a build needs.
+install_compilers() {
+  # SQLite and jemalloc are built from source.
+  if ! command -v cc >/dev/null || ! command -v make >/dev/null; then install_packages; fi
+  wants lint || return 0
+  # rustup installs what rust-toolchain.toml names, unless that toolchain was there before without these.
+  if ! cargo fmt --version >/dev/null 2>&1 || ! cargo clippy --version >/dev/null 2>&1; then
+    rustup component add rustfmt clippy
+  fi
+}
 
 # What a build does not need, so that it can be installed meanwhile.
 install_clients_and_tools() {
+  install_packages
   if wants rust faults; then install_nextest; fi
   if wants lint; then install_linters; fi
   if wants lint || wants_javascript; then install_npm sdk/typescript tests; fi
@@ -43,9 +56,8 @@ make_no_postgresql_cluster() {
 
 # Prints the system's packages that are missing.
 missing_packages() {
-  # SQLite and jemalloc are built from source.
   local -A package_of=([cc]="gcc libc6-dev" [make]=make [curl]=curl)
-  if wants rust || wants_javascript; then
+  if wants_build; then
     package_of+=([openssl]=openssl [pkill]=procps [strace]=strace [setpriv]=util-linux [psql]=postgresql-client)
     package_of+=([redis-server]=redis-server)
     has_postgresql || echo postgresql
@@ -147,10 +159,6 @@ install_seaweedfs() {
 }
 
 install_linters() {
-  # rustup installs what rust-toolchain.toml names, unless that toolchain was there before without these.
-  if ! cargo fmt --version >/dev/null 2>&1 || ! cargo clippy --version >/dev/null 2>&1; then
-    rustup component add rustfmt clippy
-  fi
   local releases=https://github.com/EmbarkStudios/cargo-deny/releases/download
   install_tool cargo-deny "$deny_version" \
     "$releases/$deny_version/cargo-deny-$deny_version-$(uname -m)-unknown-linux-musl.tar.gz"
@@ -188,6 +196,14 @@ install_node_22() {
   fi
 }
 
+# It makes a Python environment with a third of the CPU that pip takes.
+install_uv() {
+  local home=$target/tools/uv
+  [[ ! -x $home/bin/uv ]] || return 0
+  python3 -m venv --clear "$home"
+  "$home/bin/pip" install -q --disable-pip-version-check "uv==$uv_version"
+}
+
 # install_python NAME REQUIREMENTS
 install_python() {
   python_environment "$TEST_PYTHON_CLIENTS/$1" "tests/harness/python/$2"
@@ -196,14 +212,15 @@ install_python() {
 # python_environment FOLDER REQUIREMENTS: made anew when the requirements have changed.
 python_environment() {
   [[ ! $1/installed -nt $2 ]] || return 0
-  python3 -m venv --clear "$1"
+  install_uv
+  python3 -m venv --clear --without-pip "$1"
   local requirements=$2
   # The pinned versions need Python 3.11; an older one gets the newest that it can run.
   if ! python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
     requirements=$1/requirements.txt
     sed 's/==/<=/' "$2" >"$requirements"
   fi
-  "$1/bin/pip" install -q --disable-pip-version-check -r "$requirements"
+  "$target/tools/uv/bin/uv" pip install --quiet --system-certs --compile-bytecode --python "$1" -r "$requirements"
   touch "$1/installed"
 }
 
