@@ -126,8 +126,9 @@ for (const [name, start] of Object.entries(BALANCERS)) {
         request.write(line(`${count} `));
         await until(`line ${count} has arrived`, async () => (await appended()) === before + count);
       }
-      request.end(line("x".repeat(60_000)).repeat(150));
-      assert.deepEqual((await answer).data, { accepted: 153, seq: 153 });
+      // More than the 16 MiB that nginx.conf allows other bodies.
+      request.end(line("x".repeat(60_000)).repeat(290));
+      assert.deepEqual((await answer).data, { accepted: 293, seq: 293 });
     });
 
     for (const version of VERSIONS) {

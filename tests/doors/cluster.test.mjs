@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { onCluster } from "../harness/cluster.mjs";
 import { Fleet } from "../harness/queues.mjs";
-import { sized } from "../harness/size.mjs";
+import { IS_FULL_SIZE } from "../harness/size.mjs";
 import { testDoors } from "./lib/cases.mjs";
 import { a2aMessage, artifactText, contents, readA2a, say, uiText } from "./lib/doors.mjs";
 import { roundRobin } from "./lib/http.mjs";
@@ -18,7 +18,7 @@ testDoors(
       url: await roundRobin(world.open, world.nodes),
       user: isEndUser && "ada",
     }),
-  { alternates: sized(true, false) },
+  { alternates: !IS_FULL_SIZE },
 );
 
 test("a draining node ends each response with its protocol's error, and another node completes it", async () => {

@@ -162,7 +162,7 @@ describe("bounds of hosted agents", { concurrency: 2 }, () => {
     host.removeAllListeners("message");
     for (const q of range(16))
       host.say({ t: "ask", i, q, what: "schedule", call: "a", after_s: 600, payload: "x".repeat(65_000) });
-    // Each answer has 1 MB, and the link holds 8 MiB.
+    // Each answer has 1 MB. A link with more than 8 MiB that makes no progress for 30 seconds is cut off.
     for (const q of range(sized(12, 140))) host.say({ t: "ask", i, q, what: "schedules" });
     assert.equal(await until("it is cut off", () => host.code, 120_000), 1006);
   });

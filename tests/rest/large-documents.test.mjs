@@ -10,7 +10,7 @@ import { modern, said } from "../harness/mcp.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { cast, Server, until } from "../harness/server.mjs";
 import { sharedNode } from "../harness/node.mjs";
-import { sized } from "../harness/size.mjs";
+import { IS_FULL_SIZE, sized } from "../harness/size.mjs";
 
 const MIB = 1 << 20;
 const PATIENCE_MS = 240_000;
@@ -160,7 +160,7 @@ test(`${TASKS} tasks of 5 MB at once pass${sized("", " within the memory that th
   t.diagnostic(`peak ${Math.round(peakMiB)} MiB`);
   // One tenant has half of limits.large_bytes_max for what it sends, and again for its answers. Each byte is held as
   // text, as a field and in the store's queue. The short run sends too little to reach that.
-  if (sized(false, true)) assert.ok(peakMiB < 4 * 256, `${peakMiB} MiB`);
+  if (IS_FULL_SIZE) assert.ok(peakMiB < 4 * 256, `${peakMiB} MiB`);
 });
 
 /** The short run goes only just beyond the 9 MiB of a default body or socket message, which have to follow. */
