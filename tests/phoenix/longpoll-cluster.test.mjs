@@ -14,14 +14,14 @@ import { took } from "../harness/time.mjs";
 
 const WINDOW_MS = 2_000;
 
-/** Passes requests on by turns; counts them. */
-class Turns extends Server {
+/** Passes requests on in rotation; counts them. */
+class RoundRobin extends Server {
   requests = 0;
 
   static async start(nodes) {
-    const turns = new Turns();
-    turns.balancer = http.createServer((request, response) => {
-      const { hostname, port } = new URL(nodes[turns.requests++ % nodes.length].url);
+    const front = new RoundRobin();
+    front.balancer = http.createServer((request, response) => {
+      const { hostname, port } = new URL(nodes[front.requests++ % nodes.length].url);
       const onward = http.request(
         { hostname, port, path: request.url, method: request.method, headers: request.headers },
         (answer) => {
@@ -33,10 +33,10 @@ class Turns extends Server {
       response.on("close", () => onward.destroy());
       request.pipe(onward);
     });
-    await new Promise((done) => turns.balancer.listen(0, "127.0.0.1", done));
-    turns.url = `http://127.0.0.1:${turns.balancer.address().port}`;
-    turns.ws = turns.url.replace("http", "ws");
-    return turns;
+    await new Promise((done) => front.balancer.listen(0, "127.0.0.1", done));
+    front.url = `http://127.0.0.1:${front.balancer.address().port}`;
+    front.ws = front.url.replace("http", "ws");
+    return front;
   }
 
   end() {
@@ -45,24 +45,24 @@ class Turns extends Server {
   }
 }
 
-describe("long-polling through all nodes by turns", () => {
+describe("long-polling through all nodes in rotation", () => {
   const world = onCluster({ balancer: false, set: [FIXED_OWNERS, `limits.longpoll_window_ms=${WINDOW_MS}`] });
   const balancers = [];
   const balanced = async () => {
-    const turns = await Turns.start(world.nodes);
-    balancers.push(turns);
-    return turns;
+    const front = await RoundRobin.start(world.nodes);
+    balancers.push(front);
+    return front;
   };
-  after(() => balancers.forEach((turns) => turns.end()));
+  after(() => balancers.forEach((front) => front.end()));
 
   for (const version of VERSIONS) {
     test(`phoenix ${version} joins, emits and reads as over one node`, { timeout: 120_000 }, async () => {
       const { user, provider, task } = await world.cast(world.one);
-      const turns = await balanced();
+      const front = await balanced();
       sendBy(version);
       const [mine, theirs] = [
-        await connectByPolling(version, turns.url, "/socket/agent", { api_key: provider.key }),
-        await connectByPolling(version, turns.url, "/socket/hirer", { api_key: user.token }),
+        await connectByPolling(version, front.url, "/socket/agent", { api_key: provider.key }),
+        await connectByPolling(version, front.url, "/socket/hirer", { api_key: user.token }),
       ];
       world.open.push(
         () => mine.disconnect(),
@@ -81,12 +81,12 @@ describe("long-polling through all nodes by turns", () => {
         chunks.map(({ content }) => content),
         range(1, 10).map(String),
       );
-      const before = turns.requests;
+      const before = front.requests;
       const [ms] = await took(() => sleep(1.5 * WINDOW_MS));
       const requestsMax = 2 * (3 + ms / WINDOW_MS);
       assert.ok(
-        turns.requests - before <= requestsMax,
-        `${turns.requests - before} requests of two clients in ${ms} ms`,
+        front.requests - before <= requestsMax,
+        `${front.requests - before} requests of two clients in ${ms} ms`,
       );
       assert.equal(agent.state, "joined");
     });

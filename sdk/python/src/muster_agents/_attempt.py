@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from ._anchoring import Anchoring, began_in_set_order
 from ._api import Api, path_of
 from ._children import Children
 from ._errors import Fatal, MusterError, ReplayDiverged
@@ -19,7 +20,6 @@ from ._outcomes import Outcomes
 from ._records import Record, state_of
 from ._replay import Replay
 from ._scope import Operation, Scope, Wait
-from ._turns import Turns, began_in_set_order
 from ._values import Object, now_ms
 
 T = TypeVar("T")
@@ -108,7 +108,7 @@ class Attempt:
         self._written = Notifier()
         self._is_lost = False
         self._is_refused = False
-        self._turns = Turns(self.loop, self._wake_next_to_leave)
+        self._anchoring = Anchoring(self.loop, self._wake_next_to_leave)
         self._namesake_waits = 0
         self._wakers: dict[Scope, asyncio.Future[None]] = {}
         # The operations that wait for their commit to be stored, in that order, and those that may not commit yet.
@@ -184,7 +184,7 @@ class Attempt:
 
     async def run_in(self, scope: Scope, work: Callable[[], Awaitable[T]]) -> T:
         """Runs the handler, or one try of a step's function."""
-        self._turns.anchor()
+        self._anchoring.anchor()
         token = current_place.set(Place(self, scope, scope.generation, asyncio.current_task()))
         try:
             return await work()
@@ -201,9 +201,9 @@ class Attempt:
         parent = within or self.scope()
         if self.is_failing and parent is replay.root:
             raise asyncio.CancelledError
-        is_anchored = self._turns.is_anchored and not began_in_set_order()
+        is_anchored = self._anchoring.is_anchored and not began_in_set_order()
         scope = replay.enter(parent, operation, is_anchored)
-        self._turns.anchor()
+        self._anchoring.anchor()
         self.changed.notify()
         has_ended_before = True
         try:
@@ -391,7 +391,7 @@ class Attempt:
         await self.until(scope, lambda: self.replay.outbox.stored_commits >= number)
 
     async def _recognise_later(self, scope: Scope, is_anchored: bool) -> None:
-        await self._turns.settled()
+        await self._anchoring.settled()
         place, among = current_place.get(), scope.among
         is_in_branch = not is_anchored and not (place and place.owner is asyncio.current_task())
         if among and is_in_branch and not among.is_decided and self._namesake_waits < _NAMESAKE_WAITS_MAX:
@@ -419,8 +419,8 @@ class Attempt:
             replay.end_later(failing)
 
     def _let_others_go_on(self) -> None:
-        """After an operation has ended or given up its order. The next to leave is woken once the turns settle."""
-        self._turns.anchor()
+        """After an operation has ended or given up its order. The next to leave is woken once anchoring ends."""
+        self._anchoring.anchor()
         self._wake_blocked()
         self.changed.notify()
 

@@ -159,8 +159,8 @@ class Recorder:
         self._copies[id(original)] = original, agent
 
         async def get_all_tools(context: RunContextWrapper[Any]) -> list[Tool]:
-            # The SDK lists an agent's tools, with those of MCP servers, before each of its turns.
-            self.view.begin_turn(agent, self._may_reject_answer(agent))
+            # The SDK lists an agent's tools, with those of MCP servers, before each call of a model.
+            self.view.begin_response(agent, self._may_reject_answer(agent))
             return [self._tools.recorded(tool) for tool in await type(agent).get_all_tools(agent, context)]
 
         vars(agent)["get_all_tools"] = get_all_tools

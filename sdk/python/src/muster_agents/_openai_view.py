@@ -37,7 +37,7 @@ class View:
         # The ids of the calls that were shown, and whose results were not.
         self.open_calls: set[str] = set()
 
-    def begin_turn(self, agent: Agent[Any], may_reject: bool) -> None:
+    def begin_response(self, agent: Agent[Any], may_reject: bool) -> None:
         self._agent, self.may_reject = agent, may_reject
 
     @property

@@ -1,4 +1,4 @@
-"""Tells whether an operation begins at a point that a replay will have too, by the turns of the event loop."""
+"""Tells whether an operation begins at a point that a replay will have too, by the event loop's iterations."""
 
 import asyncio
 from collections.abc import Callable
@@ -6,11 +6,11 @@ from collections.abc import Callable
 from ._notifier import Notifier
 
 # Enough for a result to pass a semaphore, `gather` and a new task on its way to the next operation.
-_ANCHORED_TURNS = 6
+_ANCHORED_ITERATIONS = 6
 
 
-class Turns:
-    """What begins within a few turns after an operation has begun or ended follows from it: it is *anchored*."""
+class Anchoring:
+    """What begins within a few iterations after an operation has begun or ended follows from it: it is *anchored*."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_settled: Callable[[], None]) -> None:
         self._loop = loop
@@ -25,7 +25,7 @@ class Turns:
     def anchor(self) -> None:
         if not self._left:
             self._loop.call_soon(self._count)
-        self._left = _ANCHORED_TURNS
+        self._left = _ANCHORED_ITERATIONS
 
     async def settled(self) -> None:
         await self._settled.until(lambda: not self._left)
