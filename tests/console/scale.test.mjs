@@ -119,7 +119,10 @@ onNode(`the console with ${AGENTS} agents, ${TASKS} open tasks and ${ENDED} ende
     }
   });
 
-  if (!IS_EXACT) return;
+  if (!IS_EXACT) {
+    test("the pages' times and costs", { skip: "scripts/bench measures them" }, () => {});
+    return;
+  }
 
   test("each page shows within 300 ms", async (t) => {
     const { launchBrowser } = await import("../harness/browser.mjs");

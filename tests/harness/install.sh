@@ -10,8 +10,8 @@ uv_version=0.14.0
 
 # What a build needs.
 install_compilers() {
-  # SQLite and jemalloc are built from source.
-  if ! command -v cc >/dev/null || ! command -v make >/dev/null; then install_packages; fi
+  # SQLite and jemalloc are built from source. Without root, a missing package should end the run before the build.
+  if ((EUID != 0)) || ! command -v cc >/dev/null || ! command -v make >/dev/null; then install_packages; fi
   wants lint || return 0
   # rustup installs what rust-toolchain.toml names, unless that toolchain was there before without these.
   if ! cargo fmt --version >/dev/null 2>&1 || ! cargo clippy --version >/dev/null 2>&1; then
@@ -196,12 +196,16 @@ install_node_22() {
   fi
 }
 
-# It makes a Python environment with a third of the CPU that pip takes.
-install_uv() {
-  local home=$target/tools/uv
-  [[ ! -x $home/bin/uv ]] || return 0
-  python3 -m venv --clear "$home"
-  "$home/bin/pip" install -q --disable-pip-version-check "uv==$uv_version"
+# uv_install OPTION...: what `pip install` does, with a third of the CPU.
+uv_install() {
+  local home=$target/tools/uv index
+  if [[ ! -x $home/bin/uv ]]; then
+    python3 -m venv --clear "$home"
+    "$home/bin/pip" install -q --disable-pip-version-check "uv==$uv_version"
+  fi
+  # uv does not read pip's settings, which may name a mirror.
+  index=$("$home/bin/pip" config list | awk -F "'" '/\.index-url=/ && !seen++ { print $2 }')
+  "$home/bin/uv" pip install --quiet --system-certs --compile-bytecode ${index:+"--default-index=$index"} "$@"
 }
 
 # install_python NAME REQUIREMENTS
@@ -212,7 +216,6 @@ install_python() {
 # python_environment FOLDER REQUIREMENTS: made anew when the requirements have changed.
 python_environment() {
   [[ ! $1/installed -nt $2 ]] || return 0
-  install_uv
   python3 -m venv --clear --without-pip "$1"
   local requirements=$2
   # The pinned versions need Python 3.11; an older one gets the newest that it can run.
@@ -220,7 +223,7 @@ python_environment() {
     requirements=$1/requirements.txt
     sed 's/==/<=/' "$2" >"$requirements"
   fi
-  "$target/tools/uv/bin/uv" pip install --quiet --system-certs --compile-bytecode --python "$1" -r "$requirements"
+  uv_install --python "$1" -r "$requirements"
   touch "$1/installed"
 }
 
