@@ -51,11 +51,12 @@ function commandOf(name) {
     "--test",
     // A socket that a failed test left open must not keep its file from ending.
     "--test-force-exit",
+    `--import=${new URL("blocking-output.mjs", import.meta.url)}`,
     // In Node 20 this is the timeout of a whole file.
     `--test-timeout=${sized(600_000, 3_600_000)}`,
     ...["--test-reporter=spec", "--test-reporter-destination=stdout"],
     `--test-reporter=${path.join(import.meta.dirname, "outcomes.mjs")}`,
-    `--test-reporter-destination=${outcomesFile(name)}`,
+    "--test-reporter-destination=stdout",
     file,
   ];
   if (name.startsWith("pooled:")) command.unshift(process.execPath, path.join(import.meta.dirname, "pooled.mjs"));
@@ -68,6 +69,7 @@ function environmentOf(name, range) {
     ...process.env,
     // Debian's psql and pg_dump on the PATH are wrappers in Perl, which cost five times what a query does.
     PATH: [...postgresPlaces(), process.env.PATH].join(path.delimiter),
+    TEST_OUTCOMES_FILE: outcomesFile(name),
     TEST_PORT_RANGE: `${range}/${FILES_AT_ONCE_MAX}`,
     TEST_POSTGRES_TEMPLATE: path.join(runFolder, "postgres-template"),
   };
