@@ -2,7 +2,6 @@
 
 import ast
 import json
-import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -10,8 +9,6 @@ from typing import Any
 import griffe
 
 PACKAGE = "muster_agents"
-# A module's own class, type or constant. Not a parameter, and not an attribute such as `P.args`.
-DEFINITION = re.compile(rf"{PACKAGE}\.\w+\.\w+")
 # Sphinx's mark for what a reference leaves out.
 HIDDEN = ":meta private:"
 # The members of a blocking class have the docstrings of the asynchronous one that it wraps, and then their own.
@@ -42,8 +39,7 @@ def is_type_variable(item: griffe.Object) -> bool:
 
 
 def one_line(text: str) -> str:
-    """Also drops the private modules in names such as `_events.Event`."""
-    return re.sub(r"\b_[a-z_]+\.(?=[A-Z])", "", " ".join(text.split()))
+    return " ".join(text.split())
 
 
 class Reader:
@@ -79,7 +75,14 @@ class Reader:
         if not isinstance(expression, griffe.Expr):
             return []
         paths = [part.canonical_path for part in expression.iterate() if isinstance(part, griffe.ExprName)]
-        return [self.find(path) for path in paths if DEFINITION.fullmatch(path)]
+        return [self.find(path) for path in paths if self.is_definition(path)]
+
+    def is_definition(self, path: str) -> bool:
+        """Whether a path names a module's class, type or constant, and not a parameter or a member like `P.args`."""
+        package, *names = path.split(".")
+        if package != PACKAGE or not names or not all(map(str.isidentifier, names)):
+            return False
+        return self.find(path.rpartition(".")[0]).is_module
 
     def uses(self, *expressions: Expression) -> list[str]:
         items = [item for expression in expressions for item in self.named_in(expression)]

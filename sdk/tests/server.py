@@ -2,8 +2,8 @@
 
 import json
 
-from muster_agents._replay import Replay
-from muster_agents._scope import Operation
+from muster_agents._replay.replay import Replay
+from muster_agents._replay.scope import Operation
 
 
 def over_the_wire(value):

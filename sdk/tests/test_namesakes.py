@@ -6,8 +6,8 @@ from random import Random
 
 from server import Server, begin, complete, operation_of
 
-from muster_agents._digests import digest_of_arguments
-from muster_agents._errors import ReplayDiverged
+from muster_agents._replay.digests import digest_of_arguments
+from muster_agents._shared.errors import ReplayDiverged
 
 
 def mail(argument):

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from server import Server, begin, complete, operation_of
 
-from muster_agents._records import is_finished
+from muster_agents._replay.records import is_finished
 
 SEEDS = 50
 CUTS_MAX = 8

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import httpx
 
 from muster_agents import InvalidRequest
-from muster_agents._proxy import find_proxy
+from muster_agents._rest.proxy import find_proxy
 
 CASES = json.loads(Path(__file__).with_name("proxies.json").read_text(encoding="utf-8"))
 

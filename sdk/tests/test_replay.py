@@ -6,9 +6,9 @@ from pathlib import Path
 
 from server import Server, begin, complete, operation_of
 
-from muster_agents._errors import Fatal, ReplayDiverged
-from muster_agents._outbox import Outbox
-from muster_agents._scope import Wait
+from muster_agents._replay.outbox import Outbox
+from muster_agents._replay.scope import Wait
+from muster_agents._shared.errors import Fatal, ReplayDiverged
 
 CASES = json.loads(Path(__file__).with_name("replay.json").read_text())
 FAILURE = ValueError("the step failed")

@@ -18,10 +18,10 @@ from uuid import UUID
 import pydantic
 
 from muster_agents import TaskFailed, TaskOptions, TaskType, TurnOptions, Worker
-from muster_agents._encoding import to_json
-from muster_agents._inputs import as_task_input
-from muster_agents._signatures import declared_type
-from muster_agents._task_type import decode_input, decode_output, encode_input, encode_output, resolve
+from muster_agents._shared.encoding import to_json
+from muster_agents._typed.inputs import as_task_input
+from muster_agents._typed.task_type import decode_input, decode_output, encode_input, encode_output, resolve
+from muster_agents._worker.signatures import declared_type
 
 HERE = Path(__file__).parent
 

@@ -13,12 +13,14 @@ const RUST = "sdk/rust/src";
 
 /** A made-up checkout. */
 const SOURCES = {
-  [`${PYTHON}/__init__.py`]: `from ._task import Task, helper
+  [`${PYTHON}/__init__.py`]: `from ._worker.task import Task, helper
 __all__ = ["Task"]`,
-  [`${PYTHON}/_task.py`]: `class Attempt: ...
+  [`${PYTHON}/_fields.py`]: `class Attempt: ...
 class Fields:
     def __init__(self, attempt: Attempt):
-        self.id, self._secret = 1, 2
+        self.id, self._secret = 1, 2`,
+  [`${PYTHON}/_worker/__init__.py`]: "",
+  [`${PYTHON}/_worker/task.py`]: `from .._fields import Fields
 class Task(Fields):
     async def ask(self, prompt, /, *, timeout=None): ...
     def _park(self): ...
@@ -26,6 +28,8 @@ def helper(): ...`,
   [`${PYTHON}/adapter.py`]: `import json
 def run(task): ...
 def _convert(): ...`,
+  [`${PYTHON}/kit/__init__.py`]: "def start(): ...",
+  [`${PYTHON}/kit/_node.py`]: "def find(): ...",
 
   "sdk/typescript/package.json": JSON.stringify({
     type: "module",
@@ -93,6 +97,7 @@ test("Python's list has public modules, inherited members, and parameters that c
     "Task.id",
     "adapter.run",
     "adapter.run(task)",
+    "kit.start",
   ]);
 });
 

@@ -10,7 +10,12 @@ from pathlib import Path
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
-MODULES = {file.stem: ast.parse(file.read_bytes()) for file in Path(sys.argv[1]).glob("*.py")}
+PACKAGE = Path(sys.argv[1])
+# The keys are dotted file paths, such as `__init__`, `testing.__init__` and `_worker.task`.
+MODULES = {
+    ".".join(file.relative_to(PACKAGE).with_suffix("").parts): ast.parse(file.read_bytes())
+    for file in PACKAGE.rglob("*.py")
+}
 
 
 def is_public(name: str) -> bool:
@@ -35,10 +40,11 @@ def resolve(module: str, name: str) -> Iterator[tuple[str, ast.stmt]]:
     body = MODULES[module].body
     yield from ((module, statement) for defined, statement in definitions(body) if defined == name)
     for statement in body:
-        if isinstance(statement, ast.ImportFrom) and statement.level == 1 and statement.module:
+        if isinstance(statement, ast.ImportFrom) and statement.level and statement.module:
+            source = ".".join([*module.split(".")[: -statement.level], statement.module])
             for alias in statement.names:
                 if (alias.asname or alias.name) == name:
-                    yield from resolve(statement.module, alias.name)
+                    yield from resolve(source if source in MODULES else f"{source}.__init__", alias.name)
 
 
 def attributes(definition: ast.ClassDef) -> Iterator[str]:
@@ -82,8 +88,8 @@ def names(path: str, module: str, definition: ast.stmt) -> Iterator[str]:
                 yield from names(path, home, inherited)
 
 
-for module in filter(is_public, MODULES):
-    prefix = "" if module == "__init__" else f"{module}."
+for module in (name for name in MODULES if all(map(is_public, name.split(".")))):
+    prefix = f"{module}.".removesuffix("__init__.")
     for name in exported(module):
         for home, definition in resolve(module, name):
             print(*names(prefix + name, home, definition), sep="\n")

@@ -9,7 +9,7 @@ from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.types import Send
 
-from muster_agents._langgraph_saver import Saver
+from muster_agents.langgraph._saver import Saver
 
 THREAD = {"configurable": {"thread_id": "own", "checkpoint_ns": ""}}
 

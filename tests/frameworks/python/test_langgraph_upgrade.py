@@ -50,7 +50,7 @@ def test_a_parked_task_repeats_nothing_and_leaves_its_state(muster):
 
 
 def record():
-    from muster_agents._consumer import Consumer
+    from muster_agents._worker.consumer import Consumer
 
     sent, send, worker = [], Consumer.send, Worker()
 

@@ -76,7 +76,7 @@ def test_a_parked_task_repeats_nothing_and_leaves_its_messages(muster):
 
 def record():
     from muster_agents import Client
-    from muster_agents._consumer import Consumer
+    from muster_agents._worker.consumer import Consumer
 
     attempts, send = {}, Consumer.send
     worker = Worker()

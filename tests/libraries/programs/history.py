@@ -15,8 +15,8 @@ async def answer(conversations, url):
     from pydantic_ai.models.openai import OpenAIChatModel
     from pydantic_ai.providers.openai import OpenAIProvider
 
-    from muster_agents._openai_memory import Memory
-    from muster_agents._pydantic_memory import input_of
+    from muster_agents.openai_agents._memory import Memory
+    from muster_agents.pydantic_ai._memory import input_of
 
     client = AsyncOpenAI(base_url=url, api_key="none")
     agents.set_tracing_disabled(True)

@@ -1,8 +1,16 @@
 """Workers and clients for Muster."""
 
-from ._calls import MapResult
-from ._client import AsyncClient, AsyncConversation, AsyncTaskHandle
-from ._errors import (
+from ._client.client import AsyncClient, AsyncConversation, AsyncTaskHandle
+from ._client.rules import Rule
+from ._client.selection import BulkResult, OpenQuestion, QuestionFilter, TaskFilter
+from ._client.sync_client import Client, Conversation, TaskHandle
+from ._messages.history import History
+from ._operations.calls import MapResult
+from ._operations.events import Event
+from ._operations.races import Winner
+from ._operations.steps import Step
+from ._rest.schedules import ScheduledBy
+from ._shared.errors import (
     Conflict,
     Fatal,
     InvalidRequest,
@@ -16,11 +24,9 @@ from ._errors import (
     Unauthorized,
     Unavailable,
 )
-from ._events import Event
-from ._file_values import StoredFile, TaskFile
-from ._history import History
-from ._options import ScheduleOptions, SubmitOptions, TaskOptions, TurnOptions
-from ._parts import (
+from ._shared.file_values import StoredFile, TaskFile
+from ._shared.options import ScheduleOptions, SubmitOptions, TaskOptions, TurnOptions
+from ._shared.parts import (
     AnswerPart,
     DataPart,
     FilePart,
@@ -37,16 +43,10 @@ from ._parts import (
     WaitPart,
     WorkerPart,
 )
-from ._races import Winner
-from ._rules import Rule
-from ._schedules import ScheduledBy
-from ._selection import BulkResult, OpenQuestion, QuestionFilter, TaskFilter
-from ._steps import Step
-from ._sync_client import Client, Conversation, TaskHandle
-from ._sync_task import SyncTask
-from ._task import Task
-from ._task_type import TaskType
-from ._worker import Worker
+from ._typed.task_type import TaskType
+from ._worker.sync_task import SyncTask
+from ._worker.task import Task
+from ._worker.worker import Worker
 
 __all__ = [
     "AnswerPart",

@@ -14,11 +14,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from ._check import Check
-from ._check_attempt import ReadOnlyApi
-from ._errors import MusterError
-from ._values import Object
-from ._worker import CHECKING, Worker
+from ._check.attempt import ReadOnlyApi
+from ._check.check import Check
+from ._shared.errors import MusterError
+from ._shared.values import Object
+from ._worker.worker import CHECKING, Worker
 
 _DIVERGES, _MISUSE = 1, 2
 # How long the first worker of a file waits for others that start with it.

@@ -1,0 +1,1 @@
+"""One run of a handler, which connects a replay to the server."""

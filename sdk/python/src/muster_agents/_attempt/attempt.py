@@ -1,0 +1,442 @@
+"""One claim on a task: the state that its operations share, and the sending of its output."""
+
+import asyncio
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from .._replay.inboxes import Inboxes
+from .._replay.records import Record, state_of
+from .._replay.replay import Replay
+from .._replay.scope import Operation, Scope, Wait
+from .._rest.api import Api, path_of
+from .._shared.errors import Fatal, MusterError, ReplayDiverged
+from .._shared.notifier import Notifier
+from .._shared.values import Object, now_ms
+from .anchoring import Anchoring, began_in_set_order
+from .children import Children
+from .outcomes import Outcomes
+
+T = TypeVar("T")
+
+log = logging.getLogger("muster_agents")
+
+_CLAIM_ENDED = ("claim_lost", "task_not_active")
+_OTHER_BRANCHES_SECONDS = 10
+# How long a step with unknown arguments waits for namesakes that would show that their order varies, and how often.
+_NAMESAKES_SECONDS = 1
+_NAMESAKE_WAITS_MAX = 2
+# A step that has run this long is recorded before its end, so that people see it.
+_LONG_STEP_MS = 2_000
+
+
+class Transport(Protocol):
+    api: Api
+
+    async def send(self, action: str, payload: Object) -> None: ...
+
+    def needs_slot(self) -> bool: ...
+
+    def chunk_interval(self) -> float: ...
+
+
+class Place(NamedTuple):
+    """Where code runs: in which try of which scope, and which task of asyncio has begun that try."""
+
+    attempt: "Attempt"
+    scope: Scope
+    generation: int
+    owner: object
+
+
+current_place: ContextVar[Place | None] = ContextVar("muster_place", default=None)
+# Takes the output of a graph's nodes, which run beside the steps that record them and so have no scope.
+node_output: ContextVar[Callable[[Object], None] | None] = ContextVar("muster_node_output", default=None)
+# Gives the idempotency key of the node that calls it.
+node_key: ContextVar[Callable[[], str] | None] = ContextVar("muster_node_key", default=None)
+# Takes the request of each child that a node has started.
+node_started: ContextVar[Callable[[Object], None] | None] = ContextVar("muster_node_started", default=None)
+
+
+class Attempt:
+    # Whether it only checks a replay, and may change nothing on the server.
+    is_check = False
+
+    def __init__(self, transport: Transport, claim: Object) -> None:
+        self.transport = transport
+        self.api = transport.api
+        self.loop = asyncio.get_running_loop()
+        self.task: Object = claim["task"]
+        self.number: int = claim["attempt"]
+        self.conversation: str | None = claim.get("conversation")
+        self.claim = {"task_id": self.task["id"], "attempt": self.number}
+        self.has_earlier_output = claim["last_seq"] > 0
+        self.replay = Replay([], None, self.number, now_ms)
+        self.outcomes = Outcomes(self)
+        self.children = Children(self)
+        self.inboxes = Inboxes()
+        self.question_ids: set[str | None] = set()
+        # By a question's name, the number that its newest id ends with.
+        self.last_suffixes: dict[str, int] = {}
+        self.message_ids: set[str | None] = set()
+        # What the turn keeps for later ones, by name.
+        self.states: dict[str, Any] = {}
+        # What the server has last answered to a report of usage.
+        self.is_spent = False
+        # The order of the last operation that a retry has taken over.
+        self.last_inherited_order = 0
+        # Set if the handler was ended in order to sleep for so long.
+        self.sleep_ms: int | None = None
+        # For the supervisor, and for writers and listeners. Operations are woken one by one.
+        self.changed = Notifier()
+        self.sent_at = time.monotonic()
+        self.has_ended = False
+        # The handler has raised, so its other branches begin nothing new.
+        self.is_failing = False
+        # Why the task has to fail, whatever its handler makes of it.
+        self.fault: Exception | None = None
+        # By a step's name, what a test runs in place of its function.
+        self.stand_ins: Mapping[str, Callable[..., Any]] = {}
+        self._has_budget: bool = claim.get("check_budget", False)
+        self._saved = claim
+        self._thread = threading.get_ident()
+        self._written = Notifier()
+        self._is_lost = False
+        self._is_refused = False
+        self._anchoring = Anchoring(self.loop, self._wake_next_to_leave)
+        self._namesake_waits = 0
+        self._wakers: dict[Scope, asyncio.Future[None]] = {}
+        # The operations that wait for their commit to be stored, in that order, and those that may not commit yet.
+        self._committing: deque[tuple[int, Scope]] = deque()
+        self._blocked: dict[Scope, None] = {}
+        # Those whose error waits for the steps of other branches.
+        self._failing: set[Scope] = set()
+        self._background: set[asyncio.Task[None]] = set()
+
+    @property
+    def checks_budget(self) -> bool:
+        """Whether a step has to ask before it begins."""
+        return self._has_budget or self.is_spent
+
+    async def load(self) -> None:
+        """Reads the records that did not fit into the claim."""
+        first, checkpoint = self._saved.get("records"), self._saved.get("checkpoint")
+        self._saved = {}
+        if first or checkpoint:
+            records = await self.outcomes.read_records(first) if first else []
+            self.replay = Replay(records, checkpoint and checkpoint["state"], self.number, now_ms)
+            self.inboxes.restore(self.replay.records)
+            for record in self.replay.records.all():
+                self.question_ids |= {record.get("question"), *state_of(record).get("former_ids", ())}
+                self.message_ids.add(state_of(record).get("message"))
+                if not record.get("attempt"):
+                    self.last_inherited_order = max(self.last_inherited_order, record.get("order") or 0)
+
+    def is_own_thread(self) -> bool:
+        return threading.get_ident() == self._thread
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Runs work until `close`."""
+        task = self.loop.create_task(work)
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
+
+    def close(self) -> None:
+        for task in self._background:
+            task.cancel()
+
+    def end(self, *, is_lost: bool = False) -> None:
+        """Cancels the handler. Unless the claim is lost, the task is released."""
+        self.has_ended = True
+        self._is_lost |= is_lost
+        self.wake(*self._wakers)
+        self.changed.notify()
+
+    def park_for(self, ms: int) -> None:
+        """For a handler that has no open operation."""
+        self.sleep_ms = ms
+        self.end()
+
+    def fail_with(self, error: Exception) -> None:
+        self.fault = self.fault or error
+        self.end()
+
+    def raise_if_ended(self, scope: Scope | None = None) -> None:
+        if self.has_ended or (scope and scope.is_aborted):
+            raise asyncio.CancelledError
+
+    def scope(self) -> Scope:
+        """The scope that the caller is in."""
+        place = current_place.get()
+        own = place if place and place.attempt is self else None
+        if self.has_ended or (own and own.generation != own.scope.generation):
+            raise asyncio.CancelledError
+        if node_output.get():
+            raise Fatal(
+                "a graph's node may write, but not use the task's operations: use @task or interrupt()"
+            )
+        return self.replay.nearest_open(own.scope if own else None)
+
+    async def run_in(self, scope: Scope, work: Callable[[], Awaitable[T]]) -> T:
+        """Runs the handler, or one try of a step's function."""
+        self._anchoring.anchor()
+        token = current_place.set(Place(self, scope, scope.generation, asyncio.current_task()))
+        try:
+            return await work()
+        finally:
+            # The garbage collector closes an abandoned coroutine in another context.
+            with suppress(ValueError):
+                current_place.reset(token)
+
+    @asynccontextmanager
+    async def operation(
+        self, operation: Operation, within: Scope | None = None
+    ) -> AsyncIterator[tuple[Scope, Record]]:
+        replay = self.replay
+        parent = within or self.scope()
+        if self.is_failing and parent is replay.root:
+            raise asyncio.CancelledError
+        is_anchored = self._anchoring.is_anchored and not began_in_set_order()
+        scope = replay.enter(parent, operation, is_anchored)
+        self._anchoring.anchor()
+        self.changed.notify()
+        has_ended_before = True
+        try:
+            is_recognised = replay.recognise(scope, has_waited=False)
+            # Branches that start together must know of each other before one of them writes or ends.
+            await asyncio.sleep(0)
+            if not is_recognised:
+                await self._recognise_later(scope, is_anchored)
+            self.raise_if_ended(scope)
+            has_ended_before = scope.order is not None
+            yield scope, replay.records.get(scope.key)
+            await self.until(scope, lambda: replay.may_leave(scope))
+        except Exception as error:
+            if isinstance(error, ReplayDiverged):
+                self.fail_with(error)
+            elif not has_ended_before:
+                await self._await_other_branches(scope)
+            await self.until(scope, lambda: replay.may_leave(scope))
+            raise
+        finally:
+            replay.leave(scope)
+            self._let_others_go_on()
+
+    def aborted(self, scopes: Iterable[Scope]) -> None:
+        """Ends operations that have lost a race or whose try is over."""
+        for scope in scopes:
+            # At once, so that an event is given back in the commit of the race's winner.
+            if scope.operation.kind == "event":
+                self.wake(*self.inboxes.withdraw(scope, self.replay.records))
+            self.wake(scope)
+        self._let_others_go_on()
+
+    async def until(self, scope: Scope, condition: Callable[[], object]) -> None:
+        """Waits until `wake` is called for the scope and the condition holds."""
+        self.raise_if_ended(scope)
+        while not condition():
+            self._wakers[scope] = self.loop.create_future()
+            await self._wakers[scope]
+            self.raise_if_ended(scope)
+
+    def wake(self, *scopes: Scope) -> None:
+        for scope in scopes:
+            if (waker := self._wakers.pop(scope, None)) and not waker.done():
+                waker.set_result(None)
+
+    async def wait(self, scope: Scope, wait: Wait, condition: Callable[[], object]) -> None:
+        """Like `until`, but meanwhile the task may be parked."""
+        if not condition():
+            self.replay.set_wait(scope, wait)
+            self.changed.notify()
+            await self.until(scope, condition)
+            self.replay.set_wait(scope, None)
+            self.changed.notify()
+
+    async def write(self, part: Object) -> None:
+        if take := node_output.get():
+            return take(part)
+        outbox = self.replay.outbox
+        self.replay.write(self.scope(), part)
+        self.send_outbox()
+        if outbox.is_full:
+            await self.changed.until(lambda: self.has_ended or not outbox.is_full)
+            self.raise_if_ended()
+        # A handler that awaits nothing else must not starve the connection.
+        await asyncio.sleep(0)
+
+    async def commit(self, scope: Scope, write: Callable[[], list[str]]) -> None:
+        """Has `write` change records, and returns once they are stored with a `step` part. It returns their keys."""
+        replay = self.replay
+        if not replay.may_commit(scope):
+            # The branch that blocks this one may have to end an operation first.
+            replay.set_order(scope, None)
+            self._wake_next_to_leave()
+        while not replay.may_commit(scope):
+            self._blocked[scope] = None
+            await self.until(scope, lambda: scope not in self._blocked)
+        self.raise_if_ended(scope)
+        number = replay.commit(scope, write())
+        self._wake_blocked()
+        await self._stored(scope, number)
+
+    async def begin(self, scope: Scope, changes: Object, part: Object | None = None) -> None:
+        """Commits that an operation has begun to wait."""
+        scope.held += [part] if part else []
+        await self.commit(scope, lambda: [self.replay.record(scope, {**changes, "status": "waiting"})["key"]])
+
+    async def finish(self, scope: Scope, changes: Object, part: Object | None = None) -> None:
+        """Commits an operation's end."""
+        scope.held += [part] if part else []
+        await self.commit(scope, lambda: [self.replay.finish(scope, changes)["key"]])
+
+    async def replay_output(self, scope: Scope, record: Record) -> None:
+        """For an operation that an earlier attempt or task has finished: writes its output if this stream lacks it."""
+        if state_of(record).get("output_omitted") and not record["attempt"]:
+            message = "task %s: step %r wrote too much to be kept, so this retry lacks its output"
+            log.warning(message, self.task["id"], record["name"])
+        if self.replay.restore_output(scope, record):
+            await self.commit(scope, lambda: [scope.key])
+        self.send_outbox()
+
+    async def save(self, scope: Scope) -> None:
+        """Stores the pending records, and makes no output final."""
+        self._wake_blocked()
+        await self._stored(scope, self.replay.save())
+
+    def report_left_behind(self, scope: Scope) -> None:
+        if names := [repr(record["name"] or record["key"]) for record in self.replay.leave_behind(scope)]:
+            advice = "If a step was renamed, give it its former name, or it runs again."
+            log.warning(
+                "task %s: the replay did not reach the recorded %s. %s",
+                self.task["id"],
+                ", ".join(names[:10]),
+                advice,
+            )
+            self.replay.save()
+
+    def report_progress(self) -> None:
+        """Sends what people would miss while a step takes long."""
+        replay = self.replay
+        if self.has_ended:
+            return
+        for scope in replay.working:
+            is_unseen = scope.operation.kind == "step" and scope.key and not scope.is_recorded
+            if is_unseen and scope.started_ms + _LONG_STEP_MS < now_ms():
+                replay.record(scope, {"status": "running"})
+        if replay.records.has_pending or not replay.logs.is_empty:
+            replay.save()
+        self.send_outbox()
+
+    async def send(self, action: str, **fields: Any) -> None:
+        if self._is_lost:
+            return
+        self.sent_at = time.monotonic()
+        with self.ending_if_lost():
+            await self.transport.send(action, {**self.claim, **fields})
+
+    async def report_usage(self, report: Object) -> Object:
+        return dict(await self.api.request("POST", f"{path_of('tasks', self.task['id'])}/usage", report))
+
+    @contextmanager
+    def ending_if_lost(self) -> Iterator[None]:
+        """Around a request that needs the claim."""
+        try:
+            yield
+        except MusterError as error:
+            if error.code not in _CLAIM_ENDED:
+                raise
+            self.end(is_lost=True)
+
+    def send_outbox(self) -> None:
+        self._written.notify()
+
+    async def send_chunks(self) -> None:
+        outbox = self.replay.outbox
+        while True:
+            await self._written.until(lambda: outbox.backlog)
+            was_full = outbox.is_full
+            action, fields = outbox.take()
+            try:
+                await self.send(action, **fields)
+            except MusterError as error:
+                self._is_refused = True
+                return self.fail_with(_refusal_of(error, outbox.records_in_flight))
+            outbox.acknowledge()
+            while self._committing and self._committing[0][0] <= outbox.stored_commits:
+                self.wake(self._committing.popleft()[1])
+            if was_full or self.has_ended or "records" in fields:
+                self.changed.notify()
+            elif outbox.backlog <= 1 and outbox.stored_commits == outbox.added_commits:
+                await self.changed.wait(self.transport.chunk_interval())
+
+    async def flush(self) -> None:
+        """Returns once the server has all output, records and log lines, or has refused some."""
+        replay = self.replay
+        while replay.records.has_pending or not replay.logs.is_empty:
+            replay.save()
+        self.send_outbox()
+        self.changed.notify()
+        await self.changed.until(lambda: self._is_lost or self._is_refused or not replay.outbox.backlog)
+
+    async def _stored(self, scope: Scope, number: int) -> None:
+        self._committing.append((number, scope))
+        self.send_outbox()
+        self.changed.notify()
+        await self.until(scope, lambda: self.replay.outbox.stored_commits >= number)
+
+    async def _recognise_later(self, scope: Scope, is_anchored: bool) -> None:
+        await self._anchoring.settled()
+        place, among = current_place.get(), scope.among
+        is_in_branch = not is_anchored and not (place and place.owner is asyncio.current_task())
+        if among and is_in_branch and not among.is_decided and self._namesake_waits < _NAMESAKE_WAITS_MAX:
+            self._namesake_waits += 1
+            await self.changed.until(lambda: among.is_decided, _NAMESAKES_SECONDS)
+            self._namesake_waits -= among.is_decided
+        self.replay.recognise(scope, has_waited=True)
+
+    async def _await_other_branches(self, failing: Scope) -> None:
+        """A task group cancels them at the first error, and the next try would repeat their running steps."""
+        replay, has_order = self.replay, failing.order is not None
+        if replay.working <= {failing}:
+            return
+        self._failing.add(failing)
+        replay.set_order(failing, None)
+        self._let_others_go_on()
+        try:
+            await self.changed.until(lambda: replay.working <= self._failing, _OTHER_BRANCHES_SECONDS)
+            # All that wait here see the same before one of them goes on.
+            await asyncio.sleep(0)
+        finally:
+            self._failing.discard(failing)
+        self.raise_if_ended(failing)
+        if has_order:
+            replay.end_later(failing)
+
+    def _let_others_go_on(self) -> None:
+        """After an operation has ended or given up its order. The next to leave is woken once anchoring ends."""
+        self._anchoring.anchor()
+        self._wake_blocked()
+        self.changed.notify()
+
+    def _wake_next_to_leave(self) -> None:
+        if scope := self.replay.next_to_leave:
+            self.wake(scope)
+
+    def _wake_blocked(self) -> None:
+        for scope in [scope for scope in self._blocked if not scope.is_open or self.replay.may_commit(scope)]:
+            del self._blocked[scope]
+            self.wake(scope)
+
+
+def _refusal_of(error: MusterError, records: list[Record]) -> MusterError:
+    """Names the step whose record the server has refused."""
+    if not records or not (name := records[-1]["name"]):
+        return error
+    hint = " A result may have limits.step_result_bytes_max." if error.code == "payload_too_large" else ""
+    return MusterError(f"step {name!r} cannot be stored: {error}{hint}", error.code, {"step": name})

@@ -1,0 +1,118 @@
+"""Creates a task's children: many in one request, and no more than the server lets one task have open."""
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from .._rest.api import path_of
+from .._shared.errors import MusterError, error_class
+from .._shared.values import Object, encode
+
+if TYPE_CHECKING:
+    from .attempt import Attempt
+
+_BATCH_MAX = 100
+# A request ends with the child that passes this size.
+_BATCH_BYTES = 128 * 1024
+# The reason for cancelling a child that has no record. A later try finds that child by its key, and needs another.
+_UNWANTED = "its call was abandoned"
+_STATUSES = {"not_found": 404, "forbidden": 403}
+
+
+def has_ended(child: Object) -> bool:
+    return child["status"] not in ("pending", "in_progress")
+
+
+def refusal_error(refusal: Object) -> MusterError:
+    code: str = refusal["reason"]
+    return error_class(_STATUSES.get(code, 400), code)(refusal.get("message", code), code, refusal)
+
+
+@dataclass
+class Creation:
+    request: Object
+    done: Callable[[Object | MusterError], None]
+    # Whether the child is still needed.
+    is_wanted: Callable[[], bool]
+
+
+class Children:
+    def __init__(self, attempt: "Attempt") -> None:
+        # Whether a request is in flight, or about to be.
+        self.is_sending = False
+        self._attempt = attempt
+        self._queue: deque[Creation] = deque()
+        # How many more the server takes. It is unknown until the server refuses one.
+        self._room = math.inf
+        self._ends = 0
+
+    def create(self, creation: Creation) -> None:
+        self._queue.append(creation)
+        self._start()
+
+    def note_end(self) -> None:
+        self._ends += 1
+        self._room += 1
+        self._start()
+
+    def _start(self) -> None:
+        if not self.is_sending and self._queue and self._room > 0:
+            self.is_sending = True
+            self._attempt.spawn(self._send_all())
+
+    async def _send_all(self) -> None:
+        # Calls that begin together are all queued by then.
+        await asyncio.sleep(0)
+        while not self._attempt.has_ended and (batch := self._take_batch()):
+            try:
+                await self._send(batch)
+            except MusterError as error:
+                for creation in batch:
+                    creation.done(error)
+        self.is_sending = False
+        self._attempt.changed.notify()
+
+    def _take_batch(self) -> list[Creation]:
+        batch: list[Creation] = []
+        size = 0
+        while self._queue and len(batch) < min(_BATCH_MAX, self._room) and size < _BATCH_BYTES:
+            creation = self._queue.popleft()
+            if creation.is_wanted():
+                batch.append(creation)
+                size += len(encode(creation.request))
+        return batch
+
+    async def _send(self, batch: list[Creation]) -> None:
+        attempt, ends_before = self._attempt, self._ends
+        self._room -= len(batch)
+        body = {"children": [creation.request for creation in batch]}
+        answers = await attempt.api.request("POST", f"{path_of('tasks', attempt.task['id'])}/children", body)
+        deferred: list[Creation] = []
+        for creation, answer in zip(batch, answers, strict=True):
+            child, refusal = answer.get("child"), answer.get("refusal") or {}
+            if refusal.get("setting") == "limits.open_children_max" and refusal.get("limit") != 0:
+                deferred.append(creation)
+            elif not child:
+                self._room += 1
+                creation.done(refusal_error(refusal))
+            elif child["status"] == "cancelled" and child["error"].get("message") == _UNWANTED:
+                self._room += 1
+                creation.request["task"]["key"] += "+"
+                self._queue.appendleft(creation)
+            elif creation.is_wanted() or attempt.has_ended:
+                creation.done(child)
+                if has_ended(child):
+                    attempt.outcomes.child_ended(child)
+            else:
+                # Its race or try was over before it had a record through which the server could withdraw it.
+                with suppress(MusterError):
+                    await attempt.api.request(
+                        "POST", f"{path_of('tasks', child['id'])}/cancel", {"reason": _UNWANTED}
+                    )
+        if deferred:
+            self._queue.extendleft(reversed(deferred))
+            self._room = self._ends - ends_before

@@ -1,0 +1,93 @@
+"""The answers and the children's ends that an attempt has heard of, from its records or from events."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from .._replay.records import Record
+from .._rest.api import path_of
+from .._shared.errors import MusterError
+from .._shared.values import Object
+
+if TYPE_CHECKING:
+    from .attempt import Attempt
+
+_CHILD_FIELDS = ("id", "capability", "status", "output", "output_omitted", "error")
+
+
+class Outcomes:
+    def __init__(self, attempt: "Attempt") -> None:
+        # Whether a steering message may have come since they were last read.
+        self.has_new_messages = False
+        self._attempt = attempt
+        # By `question:<id>` or `child:<id>`.
+        self._known: dict[str, Object] = {}
+        self._listeners: dict[str, Callable[[], None]] = {}
+
+    def answer(self, id: str) -> Object:
+        """Empty until it is known, as is a child."""
+        return self._known.get(f"question:{id}", {})
+
+    def child(self, id: str) -> Object:
+        return self._known.get(f"child:{id}", {})
+
+    def listen(self, name: str, listener: Callable[[], None]) -> None:
+        """Calls `listener` once the outcome is known, which may be at once."""
+        if name in self._known:
+            listener()
+        else:
+            self._listeners[name] = listener
+
+    def answered(self, question: str, answer: Object | None) -> None:
+        """An event leaves a large answer out."""
+        if answer:
+            self._announce(f"question:{question}", answer)
+        else:
+            self.refresh_soon()
+
+    def child_ended(self, child: Object) -> None:
+        if self._announce(f"child:{child['id']}", {name: child.get(name) for name in _CHILD_FIELDS}):
+            self._attempt.children.note_end()
+
+    def note_messages(self) -> None:
+        self.has_new_messages = True
+        self._attempt.changed.notify()
+
+    async def refresh(self) -> None:
+        """Asks the server for what no event has brought."""
+        await self.read_records({"records": [], "next": 0}, waiting=True)
+
+    def refresh_soon(self) -> None:
+        """After a failure the task is parked in the end, and its next claim brings the outcomes."""
+
+        async def refresh() -> None:
+            with suppress(MusterError):
+                await self.refresh()
+
+        if self._listeners:
+            self._attempt.spawn(refresh())
+
+    async def read_records(self, page: Object, **query: Any) -> list[Record]:
+        """All records from a page on. Takes their outcomes."""
+        records: list[Record] = []
+        while True:
+            for record in page["records"]:
+                outcome = record.pop("outcome", None)
+                if outcome and "question" in record:
+                    self.answered(record["question"], outcome)
+                elif outcome:
+                    self.child_ended(outcome)
+            records += page["records"]
+            if page["next"] is None:
+                return records
+            path = f"{path_of('tasks', self._attempt.task['id'])}/records"
+            page = await self._attempt.api.request("GET", path, **query, **{"from": page["next"]})
+
+    def _announce(self, name: str, outcome: Object) -> bool:
+        """Returns whether it is news."""
+        if name in self._known:
+            return False
+        self._known[name] = outcome
+        if listener := self._listeners.pop(name, None):
+            listener()
+        return True

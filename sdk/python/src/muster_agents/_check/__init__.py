@@ -1,0 +1,1 @@
+"""Checks whether parked tasks would replay on a worker's new code."""

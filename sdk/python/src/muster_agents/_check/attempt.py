@@ -1,0 +1,180 @@
+"""An attempt without a claim: it replays a task's records, runs no step, sends nothing, and stops where they end."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Any, TypeVar, cast
+
+from .._attempt.attempt import Attempt
+from .._replay.records import ROOT, STARTED, Record, is_finished, is_open, state_of
+from .._replay.scope import Operation, Scope, Wait
+from .._rest.api import Api
+from .._shared.errors import MusterError
+from .._shared.values import Object
+
+T = TypeVar("T")
+
+# As long as a worker holds a waiting task, in which other branches go on and a short sleep ends.
+_HOLD_SECONDS = 2
+
+
+class ReadOnlyApi(Api):
+    async def request(self, method: str, path: str, body: Object | None = None, **query: Any) -> Any:
+        # Signing a file's address stores nothing.
+        if path.startswith("/api/v1/files/") and path.endswith("/url"):
+            return await super().request(method, path, body, **query)
+        if method != "GET":
+            raise MusterError("a check changes nothing on the server", "read_only")
+        # A steering message that has no record would lead the handler beyond its records.
+        return [] if query.get("steering") else await super().request(method, path, **query)
+
+
+@dataclass
+class _NoTransport:
+    api: Api
+
+    async def send(self, action: str, payload: Object) -> None:
+        pass
+
+    def needs_slot(self) -> bool:
+        return True
+
+    def chunk_interval(self) -> float:
+        return 0
+
+
+def has_function(scope: Scope) -> bool:
+    return scope.operation.kind in ("step", "branch")
+
+
+def _must_be_reached(record: Record) -> bool:
+    # A cleanup followed a failure that a later try need not have.
+    if record["kind"] == "message" or record.get("left_behind") or record.get("cleanup"):
+        return False
+    if record["key"].startswith(STARTED):
+        return False
+    return is_finished(record) or is_open(record) or "idempotency_key" in state_of(record)
+
+
+class CheckAttempt(Attempt):
+    is_check = True
+
+    def __init__(self, api: ReadOnlyApi, claim: Object, added: Mapping[str, Any]) -> None:
+        """`added` has a result for each step that the new code has added, by its name."""
+        super().__init__(_NoTransport(api), claim)
+        # The records as the server has them, by their keys.
+        self.stored: dict[str, Record] = {}
+        # What the handler has written that a replay takes to be in the stream already.
+        self.dropped: list[Object] = []
+        self.has_returned = False
+        self.error: BaseException | None = None
+        # The operation that has raised `ReplayDiverged`.
+        self.diverged: Operation | None = None
+        self._added = added
+        self._stops: list[Scope] = []
+        self._handling: asyncio.Task[None] | None = None
+
+    @property
+    def stops(self) -> list[Scope]:
+        """The operations at which the handler's branches stand."""
+        return [scope for scope in self._stops if scope.is_open]
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether the handler has ended, or all its operations wait."""
+        return self._is_over or (self.replay.is_waiting and len(self.replay.waits) == len(self.stops))
+
+    @property
+    def unreached(self) -> list[Record]:
+        """The records that the handler has yet to come to, without those inside steps."""
+        races = {outer.key for scope in self.stops for outer in scope.path if outer.operation.kind == "race"}
+        return [
+            record
+            for key in (ROOT, *sorted(races))
+            for record in self.replay.records.inside(key)
+            if not self.replay.has_reached(record["key"]) and _must_be_reached(record)
+        ]
+
+    async def start(self, handler: Callable[[], Awaitable[Any]]) -> None:
+        await self.load()
+        self.stored = {record["key"]: record for record in self.replay.records.all()}
+        self.spawn(self.send_chunks())
+        self._handling = asyncio.create_task(self._handle(handler))
+
+    async def until_stopped(self, deadline: float) -> None:
+        """`deadline` is a time of `time.monotonic()`."""
+        await self.changed.until(lambda: self.has_stopped, deadline - time.monotonic())
+
+    async def await_other_branches(self, deadline: float) -> None:
+        """A branch may be at work between two operations, and still come to the records that are unreached."""
+        while not self._is_over and self.unreached and time.monotonic() < deadline:
+            if not await self.changed.wait(_HOLD_SECONDS):
+                return
+            await self.until_stopped(deadline)
+
+    def close(self) -> None:
+        self.end(is_lost=True)
+        if self._handling:
+            self._handling.cancel()
+        super().close()
+
+    async def run_in(self, scope: Scope, work: Callable[[], Awaitable[T]]) -> T:
+        """Every step's function is called through this method, so none runs."""
+        if scope.parent:
+            return cast(T, self._added[scope.operation.label])
+        return await super().run_in(scope, work)
+
+    async def report_usage(self, report: Object) -> Object:
+        return {"wait_ms": 0, "is_spent": False}
+
+    @asynccontextmanager
+    async def operation(
+        self, operation: Operation, within: Scope | None = None
+    ) -> AsyncIterator[tuple[Scope, Record]]:
+        try:
+            async with super().operation(operation, within) as (scope, record):
+                # Questions and calls go on as far as `wait`, since they first compare themselves with their records.
+                needs_stop = has_function(scope) or operation.kind in ("sleep", "event")
+                if needs_stop and not is_finished(record) and not self._may_pass(scope):
+                    await self._stop(scope, Wait())
+                yield scope, record
+        finally:
+            # The operation that has caused the fault is the first to end after it.
+            if self.fault and not self.diverged:
+                self.diverged = operation
+
+    async def wait(self, scope: Scope, wait: Wait, condition: Callable[[], object]) -> None:
+        await (super().wait(scope, wait, condition) if self._may_pass(scope) else self._stop(scope, wait))
+
+    async def write(self, part: Object) -> None:
+        if self.scope().is_replaying:
+            self.dropped.append(part)
+        await super().write(part)
+
+    @property
+    def _is_over(self) -> bool:
+        return self.has_ended or ((self.has_returned or self.error is not None) and not self.replay.working)
+
+    def _may_pass(self, scope: Scope) -> bool:
+        """Whether an operation without a finished record may end."""
+        operation = scope.operation
+        if scope.is_restored:
+            # A checkpoint shows that a call has ended only by its order.
+            return operation.kind == "call" and scope.order is not None
+        is_added = operation.kind == "step" and operation.label in self._added
+        is_short = operation.kind == "sleep" and int(operation.digest or 0) <= _HOLD_SECONDS * 1000
+        return (is_added or is_short) and bool(self.unreached)
+
+    async def _stop(self, scope: Scope, wait: Wait) -> None:
+        self._stops.append(scope)
+        await super().wait(scope, wait, lambda: False)
+
+    async def _handle(self, handler: Callable[[], Awaitable[Any]]) -> None:
+        try:
+            await self.run_in(self.replay.root, handler)
+            self.has_returned = True
+        except (Exception, asyncio.CancelledError, SystemExit) as error:
+            self.error = error
+        self.changed.notify()

@@ -1,0 +1,80 @@
+"""Checks workers' handlers against the tasks that are parked on a server."""
+
+import asyncio
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from typing import Any
+
+from .._rest.api import path_of
+from .._shared.errors import InvalidRequest, NotFound
+from .._shared.values import Object
+from .._worker.handler import Registration, call_handler
+from .attempt import CheckAttempt, ReadOnlyApi
+from .findings import OK, RESUMED, Finding, judge, unreadable, unserved
+
+_REPLAYS_AT_ONCE = 16
+
+
+def _is_same(capability: str, other: str) -> bool:
+    """As the server compares them when it gives a task to a worker."""
+    return capability.strip().lower() == other.strip().lower()
+
+
+class Check:
+    def __init__(
+        self, registrations: Sequence[Registration], added: Mapping[str, Any], timeout_seconds: float
+    ) -> None:
+        self._registrations = registrations
+        self._added = added
+        self._timeout_seconds = timeout_seconds
+        self._slots = asyncio.Semaphore(_REPLAYS_AT_ONCE)
+
+    async def run(self, apis: Sequence[ReadOnlyApi]) -> list[Object]:
+        """Each task that one of these keys may replay, with its finding."""
+        parked: dict[str, tuple[ReadOnlyApi, Object]] = {}
+        try:
+            for api in apis:
+                pages = await api.pages("/api/v1/queues/parked", limit=100)
+                parked |= {task["id"]: (api, task) for page in pages for task in page}
+            findings = await asyncio.gather(*(self._check(api, task) for api, task in parked.values()))
+        finally:
+            for api in apis:
+                await api.close()
+        return [task | asdict(finding) for (_, task), finding in zip(parked.values(), findings, strict=True)]
+
+    async def _check(self, api: ReadOnlyApi, task: Object) -> Finding:
+        capability, version = task["capability"], task["version"]
+        alike = [served for served in self._registrations if _is_same(served.capability, capability)]
+        serving = [served for served in alike if version in (None, served.version, *served.continues)]
+        if not serving:
+            return unserved(capability, version, bool(alike))
+        try:
+            return await self._replay(api, task["id"], serving[0])
+        except NotFound:
+            return RESUMED
+        except InvalidRequest as error:
+            return unreadable(error)
+
+    async def _replay(self, api: ReadOnlyApi, id: str, served: Registration) -> Finding:
+        path = f"{path_of('tasks', id)}/replay"
+        async with self._slots:
+            claim = await api.request("GET", path)
+            # Such a task begins anew. Its handler would do all its work here, with nothing to compare.
+            if not claim.get("records") and not claim.get("checkpoint"):
+                return OK
+            streamed = (await api.turn(id))["parts"]
+            attempt = CheckAttempt(api, claim, self._added)
+            await attempt.start(lambda: call_handler(served.handler, attempt))
+            deadline = time.monotonic() + self._timeout_seconds
+            await attempt.until_stopped(deadline)
+        try:
+            # Without a slot, since this mostly waits.
+            await attempt.await_other_branches(deadline)
+            finding = judge(attempt, streamed)
+        finally:
+            attempt.close()
+        # A task that was claimed meanwhile may have a newer stream than records, or have refused a read.
+        if finding != OK and (await api.request("GET", path))["attempt"] != claim["attempt"]:
+            return RESUMED
+        return finding

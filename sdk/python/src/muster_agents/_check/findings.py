@@ -1,0 +1,161 @@
+"""Judges a replay that has stopped: what would go wrong with its task, and what to do. It does no I/O."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Literal
+
+from .._messages.history import text_of
+from .._replay.records import ROOT, Record, state_of
+from .._shared.errors import Conflict, Fatal, NotFound, ReplayDiverged, Retry, Unauthorized, Unavailable
+from .._shared.values import Object
+from .attempt import CheckAttempt, has_function
+
+Verdict = Literal["ok", "diverges", "unchecked", "unserved", "resumed"]
+
+_NEW_VERSION = "Undo the change, or declare a new version and keep old workers until these tasks have ended."
+_BY_HAND = "Compare the old and the new code from there on."
+
+
+@dataclass(frozen=True)
+class Finding:
+    verdict: Verdict
+    reason: str | None = None
+    step: str | None = None
+    """The name of the operation that it is about."""
+    problem: str | None = None
+    advice: str | None = None
+
+
+OK = Finding("ok")
+RESUMED = Finding("resumed", "resumed", None, "The task went on during the check.", "Run the check again.")
+
+
+def unserved(capability: str, version: int | None, has_capability: bool) -> Finding:
+    what = f"version {version} of {capability!r}" if has_capability else f"the capability {capability!r}"
+    advice = "Keep an old worker until these tasks have ended"
+    advice += f", or add {version} to `continues` and check again." if has_capability else "."
+    reason = "version" if has_capability else "capability"
+    return Finding("unserved", reason, None, f"The new code does not serve {what}.", advice)
+
+
+def unreadable(error: BaseException) -> Finding:
+    advice = "Run the check again, with the key of the worker that has parked the task."
+    return Finding("unchecked", "unreadable", None, f"A request failed: {error}", advice)
+
+
+def judge(attempt: CheckAttempt, streamed: list[Object]) -> Finding:
+    """`streamed` are the parts that readers have for good."""
+    unreached = attempt.unreached
+    if attempt.has_ended and not attempt.fault:
+        return RESUMED
+    if error := attempt.fault or attempt.error:
+        return _judge_error(attempt, error, unreached)
+    if unreached and not attempt.has_stopped:
+        problem = f"The handler did not reach {_recorded(unreached[0])} in time."
+        advice = "Move slow work into a step, or raise the check's timeout."
+        return Finding("unchecked", "timeout", unreached[0]["name"], problem, advice)
+    steps = [scope for scope in attempt.stops if has_function(scope) and scope.is_restored]
+    failed = [scope for scope in steps if attempt.stored[scope.key]["status"] not in ("running", "waiting")]
+    # The way to what began after a failed step leads through that step.
+    passed = [record for record in unreached if all(record.get("began", 0) < scope.began for scope in failed)]
+    if passed:
+        return _judge_passed(attempt, passed[0])
+    if error := _error_at_end(attempt):
+        return _judge_error(attempt, error, unreached)
+    if not _has_same_text(attempt, text_of(streamed)):
+        problem = "The handler writes other text than was streamed, so readers would get a mix of both."
+        advice = f"If the text varies from run to run, write it in a step. Otherwise: {_NEW_VERSION}"
+        return Finding("diverges", "output_differs", None, problem, advice)
+    hiding = failed if unreached else [scope for scope in steps if attempt.replay.records.inside(scope.key)]
+    if hiding:
+        outer = hiding[0].path[1].operation
+        problem = f"Not checked past the {_named(outer.kind, outer.label)}, whose code would have to run."
+        return Finding("unchecked", "unfinished_step", outer.label, problem, _BY_HAND)
+    return OK
+
+
+def _named(kind: str, name: str) -> str:
+    """A sleep has no name, and a question without an id is named after its kind."""
+    return f"{kind or 'map'} {name!r}" if name not in ("", kind) else kind or "map"
+
+
+def _recorded(record: Record) -> str:
+    return f"the recorded {_named(record['kind'], record['name'])}"
+
+
+def _judge_error(attempt: CheckAttempt, error: BaseException, unreached: list[Record]) -> Finding:
+    if isinstance(error, ReplayDiverged):
+        problem = f"It would fail with replay_diverged: {error}."
+        step = attempt.diverged.label if attempt.diverged else None
+        return Finding("diverges", "replay_diverged", step, problem, _NEW_VERSION)
+    if isinstance(error, NotFound | Unauthorized | Conflict | Unavailable):
+        return unreadable(error)
+    step = unreached[0]["name"] if unreached else None
+    place = f"before {_recorded(unreached[0])}" if unreached else "after its recorded operations"
+    problem = f"The handler raises {type(error).__name__} {place}: {error}"
+    # A task that waits for its next try may have raised the same on the old code.
+    is_new = unreached or attempt.stops or isinstance(error, Fatal)
+    if is_new and not isinstance(error, Retry):
+        return Finding("diverges", "raises", step, problem, _NEW_VERSION)
+    return Finding("unchecked", "raises", step, problem, "See whether the old code raises it too.")
+
+
+def _judge_passed(attempt: CheckAttempt, record: Record) -> Finding:
+    """For a record that the replay has not come to."""
+    recorded, step = _recorded(record), record["name"]
+    if attempt.has_returned:
+        return Finding("diverges", "ends_early", step, f"The handler ends before {recorded}.", _NEW_VERSION)
+    new = next((outer for scope in attempt.stops for outer in scope.path[1:] if not outer.is_restored), None)
+    if not new:
+        return Finding("diverges", "left_behind", step, f"The handler passes over {recorded}.", _NEW_VERSION)
+    kind, name = new.operation.kind, new.operation.label
+    problem = f"The handler comes to a new {_named(kind, name)} before {recorded}"
+    if kind == "step":
+        advice = (
+            "If the step was renamed, it would run again: give it its former name with `formerly`. "
+            f"If it was added, check again with `--added {name}`."
+        )
+        return Finding("diverges", "new_step", step, f"{problem}.", advice)
+    if _error_at_end(attempt):
+        problem += ", and would fail with replay_diverged."
+        return Finding("diverges", "replay_diverged", step, problem, _NEW_VERSION)
+    return Finding("diverges", "left_behind", step, f"{problem}, which may be repeated.", _NEW_VERSION)
+
+
+def _error_at_end(attempt: CheckAttempt) -> ReplayDiverged | None:
+    """What a worker would raise as it completes or parks the task. It does neither while a step has to run."""
+    try:
+        if attempt.has_returned:
+            attempt.replay.check_output(attempt.replay.root)
+        elif not any(map(has_function, attempt.stops)):
+            attempt.replay.check_waits()
+    except ReplayDiverged as error:
+        return error
+    return None
+
+
+def _has_same_text(attempt: CheckAttempt, streamed: str) -> bool:
+    """The handler's own text must be in the stream in its order, and the records must account for the rest."""
+    at = 0
+    # Parts with an id are folded into the place of their first.
+    for piece in (text_of([part]) for part in attempt.dropped if "id" not in part):
+        if (found := streamed.find(piece, at)) < 0:
+            return False
+        at = found + len(piece)
+    if not _have_all_output(attempt.stored.values()):
+        return True
+    records = [attempt.stored.get(record["key"], {}) for record in attempt.replay.records.inside(ROOT)]
+    of_steps = [part for record in records if "marks" in record for part in record.get("output", [])]
+    return len(text_of([*attempt.dropped, *of_steps])) == len(streamed)
+
+
+def _have_all_output(records: Iterable[Record]) -> bool:
+    """No record has what an open step, an earlier try or a race's loser has streamed. Nor has a checkpoint's step."""
+
+    def has_all(record: Record) -> bool:
+        if record["kind"] != "step":
+            return record["kind"] not in ("handler", "race")
+        is_whole = "digest" in record and not state_of(record).get("output_omitted")
+        return is_whole and record["status"] == "completed" and record.get("tries") == 1
+
+    return all(map(has_all, records))

@@ -1,0 +1,1 @@
+"""The clients, which submit tasks and read their results."""

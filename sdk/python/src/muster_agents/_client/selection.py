@@ -1,0 +1,147 @@
+"""Finds tasks by a filter, and retries, cancels, answers or notifies all of them."""
+
+import uuid
+from collections.abc import Callable, Container, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Literal, TypedDict, cast
+
+from .._rest.api import Api
+from .._shared.class_paths import pin_class_paths
+from .._shared.encoding import to_json
+from .._shared.errors import Conflict
+from .._shared.options import Tags
+from .._shared.values import Object, as_text
+
+BulkAction = Literal["retry", "cancel", "answer"]
+"""What `bulk` does with each task."""
+
+_PAGE_TASKS = 100
+
+
+class QuestionFilter(TypedDict, total=False):
+    """Selects questions by the tasks that ask them. A time may also be a text: a day, or an age such as `2h`."""
+
+    capability: str
+    created_after: datetime | str
+    created_before: datetime | str
+    tags: Tags
+    user: str
+
+
+# Python 3.10 lacks NotRequired, so the optional fields of a question are in its base.
+class _QuestionDetails(TypedDict, total=False):
+    prompt: str
+    schema: Object
+    """A JSON Schema of the answer."""
+    extra: Object
+    """A budget's question has `{"budget": {"total": ..., "more": ...}}` here, with decimal strings by meter."""
+
+
+class OpenQuestion(_QuestionDetails):
+    """A question that waits for staff. `client.task(task_id).answer(id, value)` answers it."""
+
+    id: str
+    kind: Literal["approval", "input", "tool"]
+    to: Literal["owner"]
+    task_id: str
+    """The task that asks. `capability`, `external_client`, `tags` and `created_at` are that task's."""
+    capability: str
+    external_client: str | None
+    tags: dict[str, str]
+    created_at: str
+
+
+class TaskFilter(TypedDict, total=False):
+    """Selects tasks. A time may also be a text: a day, or an age such as `2h`."""
+
+    capability: str
+    created_after: datetime | str
+    created_before: datetime | str
+    error_type: str
+    """The `type` of the task's error."""
+    failed_step: str
+    """The name of the step that the task's error names."""
+    status: str
+    """`pending`, `in_progress`, `completed`, `failed` or `cancelled`."""
+    tags: Tags
+    user: str
+
+
+@dataclass(frozen=True)
+class BulkResult:
+    """How far a bulk action has come."""
+
+    matching: int
+    """The tasks that matched at its start, counted up to 10,000."""
+    done: int = 0
+    """How many tasks it has acted on."""
+    refused: tuple[Object, ...] = ()
+    """The tasks that did not allow it. Each has a `task_id`, a `code` and a `message`."""
+
+
+def fields_of(given: Mapping[str, Any], names: Container[str] = TaskFilter.__optional_keys__) -> Object:
+    fields = {}
+    for name, value in given.items():
+        # Left out in silence, either would select more tasks than were meant.
+        if name not in names or value is None:
+            raise TypeError(f"{name}={value!r} is no filter of tasks")
+        text = value.astimezone().isoformat() if isinstance(value, datetime) else value
+        fields["external_client" if name == "user" else name] = as_text(text)
+    return fields
+
+
+async def list_tasks(api: Api, limit: int, descendants: bool, given: Mapping[str, Any]) -> list[Object]:
+    query = {**fields_of(given), "descendants": descendants or None}
+    pages = await api.pages("/api/v1/tasks", limit, limit=min(limit, _PAGE_TASKS), **query)
+    return [task for page in pages for task in page][:limit]
+
+
+async def list_questions(api: Api, given: Mapping[str, Any]) -> list[OpenQuestion]:
+    query = fields_of(given, QuestionFilter.__optional_keys__)
+    pages = await api.pages("/api/v1/questions", limit=_PAGE_TASKS, **query)
+    return [cast(OpenQuestion, question) for page in pages for question in page]
+
+
+async def bulk(
+    api: Api,
+    action: Object,
+    given: Mapping[str, Any],
+    dry_run: bool,
+    on_progress: Callable[[BulkResult], object] | None,
+) -> BulkResult:
+    request = {**action, **fields_of(given), "dry_run": dry_run}
+    result = None
+    while True:
+        page = await api.request("POST", "/api/v1/tasks/bulk", request)
+        result = result or BulkResult(page["matching"])
+        result = BulkResult(result.matching, result.done + page["done"], (*result.refused, *page["refused"]))
+        if on_progress:
+            on_progress(result)
+        request["cursor"] = page["cursor"]
+        if not page["cursor"]:
+            return result
+
+
+def event_request(name: str, body: Any, key: str | None) -> Object:
+    """Without a key of the caller's, a random one makes the library's own repeats safe."""
+    return {"name": name, "body": to_json(body), "key": key or uuid.uuid4().hex}
+
+
+async def notify(api: Api, tags: Tags, event: Object) -> int:
+    request = {**event, "tags": to_json(dict(tags))}
+    count, refused = 0, []
+    while True:
+        page = await api.request("POST", "/api/v1/events", request)
+        count += int(page["tasks"])
+        refused += page["refused"]
+        request["cursor"] = page["cursor"]
+        if not page["cursor"]:
+            break
+    if refused:
+        message = f"{count} tasks have the event, and {len(refused)} have refused it: {refused[0]['message']}"
+        raise Conflict(message, refused[0]["code"], {"refused": refused})
+    return count
+
+
+pin_class_paths(__name__, "muster_agents._selection")

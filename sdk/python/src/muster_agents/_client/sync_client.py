@@ -1,0 +1,313 @@
+"""The client for code without asyncio. It runs the asynchronous one, which documents the methods, in a thread."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Generic, overload
+
+from .._messages.history import History
+from .._rest.attachments import HistoryFiles
+from .._rest.settings import KeyFunction
+from .._rest.transfers import Destination
+from .._rest.uploads import FileData
+from .._shared.file_values import FileLike, StoredFile
+from .._shared.options import Amounts, ScheduleOptions, SubmitOptions, Tags, TurnOptions
+from .._shared.parts import Part
+from .._shared.threads import block_on, iterate_on
+from .._shared.values import Duration, Object
+from .._typed.task_type import Input, Output, Typed
+from .client import AsyncClient, AsyncConversation, AsyncTaskHandle
+from .rules import Rule, UsageQuery
+from .selection import BulkAction, BulkResult, OpenQuestion, QuestionFilter, TaskFilter
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+
+@functools.cache
+def _loop_of_process(pid: int) -> asyncio.AbstractEventLoop:
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name=f"muster-client-{pid}", daemon=True).start()
+    return loop
+
+
+def _loop() -> asyncio.AbstractEventLoop:
+    # A forked process has none of its parent's threads.
+    return _loop_of_process(os.getpid())
+
+
+class TaskHandle(Generic[Output]):
+    """A task, as its caller sees it. `Client.submit` and `Client.task` give one."""
+
+    def __init__(self, task: AsyncTaskHandle[Output]) -> None:
+        """:meta private:"""
+        self.id = task.id
+        self.existed = task.existed
+        self._task = task
+
+    def parts(self) -> Iterator[Part]:
+        return iterate_on(_loop(), self._task.parts())
+
+    def text_stream(self) -> Iterator[str]:
+        return iterate_on(_loop(), self._task.text_stream())
+
+    def result(self, timeout: Duration | None = None) -> Output:
+        return block_on(_loop(), self._task.result(timeout))
+
+    def get(self) -> Object:
+        return block_on(_loop(), self._task.get())
+
+    def questions(self) -> list[Object]:
+        return block_on(_loop(), self._task.questions())
+
+    def answer(self, id: str, value: Any) -> None:
+        block_on(_loop(), self._task.answer(id, value))
+
+    def send(self, text: str) -> None:
+        block_on(_loop(), self._task.send(text))
+
+    def notify(self, name: str, body: Any = None, *, key: str | None = None) -> None:
+        block_on(_loop(), self._task.notify(name, body, key=key))
+
+    def cancel(self, *, descendants: bool = False) -> None:
+        block_on(_loop(), self._task.cancel(descendants=descendants))
+
+    def retry(self, from_step: str | int | None = None) -> TaskHandle[Output]:
+        return TaskHandle(block_on(_loop(), self._task.retry(from_step)))
+
+    def usage(self) -> Object:
+        return block_on(_loop(), self._task.usage())
+
+    def set_budget(self, budget: Amounts) -> None:
+        block_on(_loop(), self._task.set_budget(budget))
+
+    def steps(self) -> list[Object]:
+        return block_on(_loop(), self._task.steps())
+
+
+class Conversation:
+    """A chat: a series of turns, each of which is a task. `Client.conversation` gives one."""
+
+    def __init__(self, conversation: AsyncConversation) -> None:
+        """:meta private:"""
+        self.name = conversation.name
+        self._conversation = conversation
+
+    @overload
+    def send(
+        self, message: Input, target: Typed[Input, Output], **options: Unpack[TurnOptions]
+    ) -> TaskHandle[Output]: ...
+
+    @overload
+    def send(
+        self, message: Any, target: str | None = None, **options: Unpack[TurnOptions]
+    ) -> TaskHandle[Any]: ...
+
+    def send(
+        self, message: Any, target: str | Typed | None = None, **options: Unpack[TurnOptions]
+    ) -> TaskHandle:
+        return TaskHandle(block_on(_loop(), self._conversation.send(message, target, **options)))
+
+    @overload
+    def instruct(
+        self, instruction: Input, target: Typed[Input, Output], **options: Unpack[TurnOptions]
+    ) -> TaskHandle[Output]: ...
+
+    @overload
+    def instruct(
+        self, instruction: Any, target: str | None = None, **options: Unpack[TurnOptions]
+    ) -> TaskHandle[Any]: ...
+
+    def instruct(
+        self, instruction: Any, target: str | Typed | None = None, **options: Unpack[TurnOptions]
+    ) -> TaskHandle:
+        return TaskHandle(block_on(_loop(), self._conversation.instruct(instruction, target, **options)))
+
+    def turns(self) -> list[Object]:
+        return block_on(_loop(), self._conversation.turns())
+
+    def history(self, *, files: HistoryFiles = "content") -> History:
+        return block_on(_loop(), self._conversation.history(files=files))
+
+    def rename(self, title: str) -> None:
+        block_on(_loop(), self._conversation.rename(title))
+
+    def stop(self, *, descendants: bool = False) -> None:
+        block_on(_loop(), self._conversation.stop(descendants=descendants))
+
+    def delete(self) -> None:
+        block_on(_loop(), self._conversation.delete())
+
+
+class Client:
+    """Submits tasks and reads their answers. Its methods block, and threads may share one.
+
+    By default it uses MUSTER_URL, and MUSTER_CLIENT_KEY or else MUSTER_KEY, from the environment or ./.env. `key` may
+    be a function, which is called for each request and stream, and again after a refusal.
+    """
+
+    def __init__(self, url: str | None = None, key: str | KeyFunction | None = None) -> None:
+        self._client = AsyncClient(url, key)
+        self.url = self._client.url
+
+    @overload
+    def submit(
+        self,
+        target: Typed[Input, Output],
+        input: Input,
+        *,
+        conversation: str | None = None,
+        user: str | None = None,
+        **options: Unpack[SubmitOptions],
+    ) -> TaskHandle[Output]: ...
+
+    @overload
+    def submit(
+        self,
+        target: str,
+        input: Any = None,
+        *,
+        conversation: str | None = None,
+        user: str | None = None,
+        **options: Unpack[SubmitOptions],
+    ) -> TaskHandle[Any]: ...
+
+    def submit(
+        self,
+        target: str | Typed,
+        input: Any = None,
+        *,
+        conversation: str | None = None,
+        user: str | None = None,
+        **options: Unpack[SubmitOptions],
+    ) -> TaskHandle:
+        submission = self._client.submit(target, input, conversation=conversation, user=user, **options)
+        return TaskHandle(block_on(_loop(), submission))
+
+    def task(self, id: str, target: Typed[Input, Output] | None = None) -> TaskHandle[Output]:
+        return TaskHandle(self._client.task(id, target))
+
+    def conversation(self, name: str, user: str | None = None) -> Conversation:
+        return Conversation(self._client.conversation(name, user))
+
+    def conversations(
+        self, user: str | None = None, search: str | None = None, *, limit: int = 100
+    ) -> list[Object]:
+        return block_on(_loop(), self._client.conversations(user, search, limit=limit))
+
+    def upload(self, data: FileData, name: str | None = None, media_type: str | None = None) -> StoredFile:
+        return block_on(_loop(), self._client.upload(data, name, media_type))
+
+    def read(self, file: FileLike) -> bytes:
+        return block_on(_loop(), self._client.read(file))
+
+    def read_stream(self, file: FileLike) -> Iterator[bytes]:
+        return iterate_on(_loop(), self._client.read_stream(file))
+
+    def download(self, file: FileLike, path: Destination) -> None:
+        block_on(_loop(), self._client.download(file, path))
+
+    def file_url(self, file: FileLike, *, expires_in: Duration | None = None) -> str:
+        return block_on(_loop(), self._client.file_url(file, expires_in=expires_in))
+
+    def tasks(
+        self, *, limit: int = 100, descendants: bool = False, **filter: Unpack[TaskFilter]
+    ) -> list[Object]:
+        return block_on(_loop(), self._client.tasks(limit=limit, descendants=descendants, **filter))
+
+    def questions(self, **filter: Unpack[QuestionFilter]) -> list[OpenQuestion]:
+        return block_on(_loop(), self._client.questions(**filter))
+
+    def bulk(
+        self,
+        action: BulkAction,
+        *,
+        question: str | None = None,
+        value: Any = ...,
+        dry_run: bool = False,
+        on_progress: Callable[[BulkResult], object] | None = None,
+        **filter: Unpack[TaskFilter],
+    ) -> BulkResult:
+        """`on_progress` runs in the client's own thread, so it must not use a `Client`."""
+        acting = self._client.bulk(
+            action, question=question, value=value, dry_run=dry_run, on_progress=on_progress, **filter
+        )
+        return block_on(_loop(), acting)
+
+    def notify(self, tags: Tags, name: str, body: Any = None, *, key: str | None = None) -> int:
+        return block_on(_loop(), self._client.notify(tags, name, body, key=key))
+
+    def rule(self, name: str, **rule: Unpack[Rule]) -> Object:
+        return block_on(_loop(), self._client.rule(name, **rule))
+
+    def rules(self) -> list[Object]:
+        return block_on(_loop(), self._client.rules())
+
+    def delete_rule(self, name: str) -> None:
+        block_on(_loop(), self._client.delete_rule(name))
+
+    def schedule(
+        self,
+        name: str,
+        target: str | Typed,
+        input: Any = None,
+        *,
+        conversation: str | None = None,
+        user: str | None = None,
+        **options: Unpack[ScheduleOptions],
+    ) -> Object:
+        declaring = self._client.schedule(
+            name, target, input, conversation=conversation, user=user, **options
+        )
+        return block_on(_loop(), declaring)
+
+    def schedules(self, *, user: str | None = None) -> list[Object]:
+        return block_on(_loop(), self._client.schedules(user=user))
+
+    def get_schedule(self, name: str, *, user: str | None = None) -> Object:
+        return block_on(_loop(), self._client.get_schedule(name, user=user))
+
+    def pause_schedule(self, name: str, *, user: str | None = None) -> Object:
+        return block_on(_loop(), self._client.pause_schedule(name, user=user))
+
+    def resume_schedule(self, name: str, *, user: str | None = None) -> Object:
+        return block_on(_loop(), self._client.resume_schedule(name, user=user))
+
+    def run_schedule(self, name: str, *, user: str | None = None) -> Object:
+        return block_on(_loop(), self._client.run_schedule(name, user=user))
+
+    def delete_schedule(self, name: str, *, user: str | None = None) -> bool:
+        return block_on(_loop(), self._client.delete_schedule(name, user=user))
+
+    def usage(self, **query: Unpack[UsageQuery]) -> list[Object]:
+        return block_on(_loop(), self._client.usage(**query))
+
+    def discover(self, capability: str) -> list[Object]:
+        return block_on(_loop(), self._client.discover(capability))
+
+    def user_token(
+        self,
+        user: str,
+        targets: Sequence[str],
+        *,
+        claims: Object | None = None,
+        tags: Tags | None = None,
+        expires_in: Duration = 3600,
+    ) -> str:
+        return block_on(
+            _loop(), self._client.user_token(user, targets, claims=claims, tags=tags, expires_in=expires_in)
+        )
+
+    def close(self) -> None:
+        block_on(_loop(), self._client.close())
+
+    def __enter__(self) -> Client:
+        """A `with` block closes the client at its end."""
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

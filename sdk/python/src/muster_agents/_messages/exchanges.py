@@ -1,0 +1,259 @@
+"""Puts a history in the order that the strictest providers and chat templates demand.
+
+At most one system message comes first. Then the user and the assistant alternate, beginning with the user. Before
+the assistant answers it may call tools, and each call has an id of its own and a result.
+"""
+
+import json
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from .._shared.class_paths import pin_class_paths
+from .._shared.values import Object, as_text
+from .files import File, without_files
+from .reasoning import Reasoning, is_reasoning, object_at
+
+NO_MESSAGE = "[No message]"
+_NO_ANSWER = "[No answer]"
+_NO_RESULT = "[No result]"
+_SYSTEM_ROLES = ("system", "developer")
+# Anthropic's characters, and OpenAI's lengths.
+_CALL_ID = re.compile(r"[A-Za-z0-9_-]{1,40}")
+_NAME_CHARS_MAX = 64
+# A longer text may be why its turn has failed. In characters, or for a file in bytes.
+_HARMLESS_LENGTH_MAX = 32 * 1024
+# What any of the libraries' languages takes for white space.
+_VISIBLE = re.compile(r"[^\s\ufeff]")
+
+
+@dataclass
+class ToolCall:
+    part: Object
+    id: str
+    result: str = _NO_RESULT
+    is_error: bool = True
+    has_result: bool = False
+
+    @property
+    def name(self) -> str:
+        return re.sub(r"[^A-Za-z0-9_-]", "_", self.part.get("name", "")[:_NAME_CHARS_MAX]) or "tool"
+
+    @property
+    def arguments(self) -> Object:
+        try:
+            arguments = json.loads(self.part.get("arguments", ""))
+            # Python reads NaN and half a surrogate pair, which no request can carry.
+            json.dumps(arguments, ensure_ascii=False, allow_nan=False).encode()
+        except (ValueError, RecursionError):
+            # A turn that was stopped may end within the arguments.
+            return {}
+        return object_at(arguments)
+
+    def end(self, result: Object) -> None:
+        error = "denied" if result.get("denied") else result.get("error")
+        text = as_text(without_files(result.get("output") if error is None else error))
+        self.has_result, self.is_error = True, error is not None
+        # Anthropic refuses an error without a text.
+        self.result = "error" if self.is_error and _is_blank(text) else text
+
+
+@dataclass
+class Exchange:
+    """What every provider takes as one message, with the results of its tool calls."""
+
+    role: str
+    paragraphs: list[str] = field(default_factory=list)
+    files: list[File] = field(default_factory=list)
+    calls: list[ToolCall] = field(default_factory=list)
+    reasoning: Reasoning = field(default_factory=Reasoning)
+
+    @property
+    def text(self) -> str:
+        return "\n\n".join(paragraph for paragraph in self.paragraphs if not _is_blank(paragraph))
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.files or self.calls) and all(map(_is_blank, self.paragraphs))
+
+    def trim_end(self) -> None:
+        text = self.text
+        end = len(text)
+        while end and _is_blank(text[end - 1]):
+            end -= 1
+        self.paragraphs = [text[:end]]
+
+    def extend(self, later: "Exchange") -> None:
+        self.paragraphs += later.paragraphs
+        self.files += later.files
+        self.calls += later.calls
+        self.reasoning.parts += later.reasoning.parts
+        self.reasoning.deltas += later.reasoning.deltas
+
+
+def exchanges_of(messages: list[Object], suits: Callable[[File], bool]) -> list[Exchange]:
+    """A file that does not suit the API becomes text."""
+    reader = _Reader(suits)
+    for place, message in enumerate(messages, 1):
+        reader.read(message, is_last=place == len(messages))
+    said = [exchange for exchange in reader.exchanges if exchange.role == "user" or not exchange.is_empty]
+    system = [exchange for exchange in said if exchange.role in _SYSTEM_ROLES]
+    for later in system[1:]:
+        system[0].extend(later)
+    others = [exchange for exchange in said if exchange.role not in _SYSTEM_ROLES]
+    return system[:1] + _alternating(others) if said else []
+
+
+def _alternating(exchanges: list[Exchange]) -> list[Exchange]:
+    listed = [Exchange("user")]
+    for exchange in exchanges:
+        if listed[-1].calls and exchange.role == "user":
+            listed.append(Exchange("assistant", [_NO_ANSWER]))
+        if listed[-1].role == exchange.role and not listed[-1].calls:
+            listed[-1].extend(exchange)
+        else:
+            listed.append(exchange)
+    return [Exchange("user", [NO_MESSAGE]) if exchange.is_empty else exchange for exchange in listed]
+
+
+class _Reader:
+    """Splits messages into exchanges, and gives each result to its call."""
+
+    def __init__(self, suits: Callable[[File], bool]) -> None:
+        self.exchanges: list[Exchange] = []
+        self._suits = suits
+        # Whether the last exchange is of the message that is being read, and whether a text would continue it.
+        self._is_open = False
+        self._is_in_text = False
+        self._is_suspect = False
+        # By a call's id in the history: the newest exchange with such a call. Some models count anew in each reply.
+        self._callers: dict[str, Exchange] = {}
+        # The calls that the client was asked to run, by the ids of their questions.
+        self._asked: dict[str, str] = {}
+        self._ids: set[str] = set()
+
+    def read(self, message: Object, is_last: bool) -> None:
+        role = message["role"] if message["role"] in (*_SYSTEM_ROLES, "assistant", "tool") else "user"
+        self._is_open = False
+        self._is_suspect = message.get("suspect") is True and role not in _SYSTEM_ROLES
+        for part in message["parts"]:
+            if "parent" in part:
+                continue
+            self._read_tools(part)
+            if role != "tool":
+                self._read_content(role, part, is_last)
+        if role == "tool" and message["text"]:
+            self._add_result("", {"output": message["text"]})
+        # A later message may still bring a result, but it replaces none.
+        self._callers = {
+            id: caller
+            for id, caller in self._callers.items()
+            if any(call.part["id"] == id and not call.has_result for call in caller.calls)
+        }
+
+    def _read_content(self, role: str, part: Object, is_last: bool) -> None:
+        kind, text = part["type"], part.get("text", "")
+        if kind == "text":
+            self._add_text(role, text)
+        elif kind == "message" and not _is_blank(text):
+            self._add_paragraph("user", text)
+        elif kind == "data" and (role != "assistant" or part["name"] == "output"):
+            self._add_paragraph(role, as_text(part["data"]))
+        elif kind == "file":
+            file = File.of(part, is_last)
+            if self._is_suspect:
+                self._exchange(role).paragraphs.append(file.as_text(_HARMLESS_LENGTH_MAX))
+                self._is_in_text = False
+            elif role == "user" and self._suits(file):
+                self._exchange(role).files.append(file)
+                self._is_in_text = False
+            else:
+                self._add_paragraph(role, file.as_text())
+        elif kind == "reasoning" and role == "assistant":
+            self._exchange(role).reasoning.add(part)
+        elif kind == "raw" and role == "user" and part["protocol"] in ("openai", "ag-ui"):
+            # These doors keep an attachment that has no URL as a raw part.
+            self._add_paragraph(role, "[Attachment, not shown]")
+        elif kind == "raw" and role == "assistant" and part["protocol"] == "openai":
+            delta = object_at(part, "event", "delta")
+            if is_reasoning(delta):
+                self._reply().reasoning.deltas.append(delta)
+
+    def _read_tools(self, part: Object) -> None:
+        kind = part["type"]
+        if kind == "tool_call":
+            self._add_call(part)
+        elif kind == "tool_result":
+            self._add_result(part["call"], part)
+        elif kind == "wait" and isinstance(part.get("questions"), list):
+            for question in map(object_at, part["questions"]):
+                id, call = question.get("id"), question.get("call")
+                is_own_tool = question.get("kind") == "tool" and question.get("task_id") is None
+                if is_own_tool and isinstance(id, str) and isinstance(call, str):
+                    self._asked[id] = call
+        elif kind == "answer" and isinstance(id := part.get("question"), str) and id in self._asked:
+            self._add_result(self._asked.pop(id), {"output": part.get("value"), "error": part.get("error")})
+
+    def _last(self, role: str) -> Exchange | None:
+        return self.exchanges[-1] if self._is_open and self.exchanges[-1].role == role else None
+
+    def _begin(self, role: str) -> Exchange:
+        self.exchanges.append(Exchange(role))
+        self._is_open, self._is_in_text = True, False
+        return self.exchanges[-1]
+
+    def _exchange(self, role: str) -> Exchange:
+        """The exchange for content, which providers want before the calls."""
+        last = self._last(role)
+        return last if last and not last.calls else self._begin(role)
+
+    def _reply(self) -> Exchange:
+        """The exchange for a call. After a result the model has replied anew."""
+        last = self._last("assistant")
+        return last if last and not any(call.has_result for call in last.calls) else self._begin("assistant")
+
+    def _shown(self, text: str) -> str:
+        """Of a suspect message's long text, only both ends."""
+        half = _HARMLESS_LENGTH_MAX // 2
+        return (
+            f"{text[:half]} […] {text[-half:]}"
+            if self._is_suspect and len(text) > _HARMLESS_LENGTH_MAX
+            else text
+        )
+
+    def _add_paragraph(self, role: str, text: str) -> None:
+        self._exchange(role).paragraphs.append(self._shown(text))
+        self._is_in_text = False
+
+    def _add_text(self, role: str, text: str) -> None:
+        # Some models write a line break between parallel calls.
+        if (last := self._last(role)) and last.calls and _is_blank(text):
+            return
+        paragraphs = self._exchange(role).paragraphs
+        paragraphs.append(self._shown(paragraphs.pop() + text if self._is_in_text else text))
+        self._is_in_text = True
+
+    def _add_call(self, part: Object) -> None:
+        id, number = part["id"], len(self._ids)
+        while id in self._ids or not _CALL_ID.fullmatch(id):
+            # Nine letters and digits, which is the only form that Mistral takes.
+            id, number = f"call{number:05}", number + 1
+        self._ids.add(id)
+        caller = self._callers[part["id"]] = self._reply()
+        caller.calls.append(ToolCall(part, id))
+
+    def _add_result(self, id: str, result: Object) -> None:
+        if id not in self._callers:
+            # No API takes a result without a call, and as a user's message it would pass for an instruction.
+            self._add_call({"id": id})
+        calls = [call for call in self._callers[id].calls if call.part["id"] == id]
+        own = next((call for call in calls if not call.has_result), calls[-1])
+        own.end(result)
+        own.result = self._shown(own.result)
+
+
+def _is_blank(text: str) -> bool:
+    return not _VISIBLE.search(text)
+
+
+pin_class_paths(__name__, "muster_agents._exchanges")

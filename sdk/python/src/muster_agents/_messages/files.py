@@ -1,0 +1,202 @@
+"""A history's files: what each one is, which APIs take it, and the text that stands for it at the others."""
+
+import base64
+import codecs
+import re
+import sys
+from dataclasses import dataclass
+from typing import Any
+from urllib.parse import unquote_to_bytes
+
+from .._shared.class_paths import pin_class_paths
+from .._shared.errors import InvalidRequest
+from .._shared.file_values import reference_to
+from .._shared.media_types import UNKNOWN_TYPE as _UNKNOWN
+from .._shared.values import Object
+
+_PDF = "application/pdf"
+# The formats that every provider takes. Anthropic refuses a file whose bytes are of another format than its type.
+_SIGNATURES = {
+    "image/png": rb"\x89PNG",
+    "image/jpeg": rb"\xff\xd8\xff",
+    "image/gif": rb"GIF8[79]a",
+    "image/webp": rb"(?s)RIFF....WEBP",
+    _PDF: rb"%PDF-",
+}
+# HEIC and AVIF, BMP, TIFF, and SVG or a web page, which people save under the names of the formats above.
+_OTHER_SIGNATURE = re.compile(rb"(?s)....ftyp|BM|II\*\x00|MM\x00\*|<")
+_OTHER_IMAGE_URL = re.compile(r"[^?#]*\.(avif|bmp|heic|heif|ico|svg|tif|tiff)([?#]|\Z)")
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0e-\x1a]")
+# The fields in which MCP, providers and frameworks put a file's type and its base64.
+_TYPE_FIELDS = ("media_type", "mediaType", "mime_type", "mimeType")
+_CONTENT_FIELDS = ("data", "base64", "blob")
+# A shorter string may as well be a word or an id.
+_BASE64 = re.compile(r"[A-Za-z0-9+/_=\r\n-]{64,}")
+
+# Anthropic allows 5 MiB of base64.
+_IMAGE_BYTES_MAX = 5 * 1024 * 1024 // 4 * 3
+_IMAGE_SIDE_PIXELS_MAX = 8000
+# One long log must not fill the model's context in every later turn.
+_EARLIER_TEXT_BYTES_MAX = 256 * 1024
+_URL_CHARS_MAX = 2048
+
+
+@dataclass
+class File:
+    name: str
+    # In lower case, and without parameters.
+    media_type: str
+    # None if the file has its content.
+    link: str | None
+    content: bytes = b""
+    is_latin_1: bool = False
+    is_in_last_message: bool = False
+    # Of a stored file whose part has its content or a signed address.
+    reference: str | None = None
+
+    @classmethod
+    def of(cls, part: Object, is_in_last_message: bool = False) -> "File":
+        url, name, declared = part["url"], part.get("name", ""), part["media_type"].lower()
+        reference = reference_to(part["file_id"]) if isinstance(part.get("file_id"), str) else None
+        if url[:5].lower() != "data:":
+            is_other_image = _essence(declared) == "image/*" and _OTHER_IMAGE_URL.match(url.lower())
+            media_type = _UNKNOWN if is_other_image else _essence(declared)
+            return cls(name, media_type, url, is_in_last_message=is_in_last_message, reference=reference)
+        header, _, body = url[5:].partition(",")
+        header = header.lower()
+        content = unquote_to_bytes(body)
+        if header.endswith("base64"):
+            content = _from_base64(content)
+        is_vague = _essence(declared) == _UNKNOWN or "*" in declared
+        media_type = _type_of(content, _essence(header if is_vague else declared))
+        is_latin_1 = "iso-8859-1" in declared + header
+        return cls(name, media_type, None, content, is_latin_1, is_in_last_message, reference)
+
+    @property
+    def base64(self) -> str:
+        return base64.b64encode(self.content).decode()
+
+    @property
+    def url(self) -> str:
+        return self.link or f"data:{self.media_type};base64,{self.base64}"
+
+    @property
+    def is_pdf(self) -> bool:
+        return self.media_type == _PDF
+
+    @property
+    def is_image(self) -> bool:
+        return self.media_type == "image/*" or (self.media_type in _SIGNATURES and not self.is_pdf)
+
+    def _is_at(self, *schemes: str) -> bool:
+        return (self.link or "").lower().startswith(schemes)
+
+    def suits_responses(self) -> bool:
+        """For OpenAI's Responses API. A provider would fetch an s3:// address with the application's rights."""
+        return (self.is_image or self.is_pdf) and (bool(self.content) or self._is_at("http://", "https://"))
+
+    def suits_openai(self) -> bool:
+        return self.suits_responses() and not (self.is_pdf and self.link)
+
+    def suits_anthropic(self) -> bool:
+        return self.suits_responses() and not self._is_at("http://") and not self._is_large_image()
+
+    def suits_frameworks(self) -> bool:
+        """The provider is unknown. A file that only some take can thus fail its own turn, but no later one."""
+        if not self.is_in_last_message:
+            return self.suits_anthropic()
+        is_recording = self.media_type.startswith(("audio/", "video/"))
+        return self.suits_responses() or (is_recording and (bool(self.content) or self._is_at("https://")))
+
+    def _is_large_image(self) -> bool:
+        is_png = self.content[12:16] == b"IHDR"
+        sides = [int.from_bytes(self.content[start : start + 4], "big") for start in (16, 20) if is_png]
+        has_long_side = any(side > _IMAGE_SIDE_PIXELS_MAX for side in sides)
+        return self.is_image and (len(self.content) > _IMAGE_BYTES_MAX or has_long_side)
+
+    def as_text(self, bytes_max: int = sys.maxsize) -> str:
+        """A text file's content, or else a note."""
+        shown = self.content if self.is_in_last_message else self.content[:_EARLIER_TEXT_BYTES_MAX]
+        text = "" if self.is_image or self.is_pdf or len(shown) > bytes_max else self._decode(shown)
+        if not text or _CONTROL_CHARACTER.search(text):
+            return self.note
+        if len(shown) == len(self.content):
+            return f"[{self._label}]\n{text}\n[End of file]"
+        return f"[{self._label}{self._place}]\n{text}\n[The rest of the file is not shown]"
+
+    @property
+    def note(self) -> str:
+        return f"[{self._label}{self._place}, not shown]"
+
+    @property
+    def _label(self) -> str:
+        return f"File {self.name} ({self.media_type})" if self.name else f"File ({self.media_type})"
+
+    @property
+    def _place(self) -> str:
+        """With a reference a tool can read the file."""
+        address = self.reference or self.link
+        return f" at {address}" if address and len(address) <= _URL_CHARS_MAX else ""
+
+    def _decode(self, content: bytes) -> str:
+        if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+            return content.decode("utf-16", "replace")
+        return content.decode("latin-1" if self.is_latin_1 else "utf-8-sig", "replace")
+
+
+def inline_bytes(url: str) -> bytes:
+    """The content of a `data:` URL."""
+    header, comma, encoded = url.partition(",")
+    body = unquote_to_bytes(encoded)
+    content = _from_base64(body) if header.lower().endswith("base64") else body
+    if not comma or (not content and body.strip(b"\t\n\r =")):
+        raise InvalidRequest("the file's data: URL is malformed", "invalid_payload")
+    return content
+
+
+def without_files(output: Any) -> Any:
+    """A tool's output with text in place of its files. A model cannot read base64, and pays for each character."""
+    if isinstance(output, list):
+        return [without_files(item) for item in output]
+    if isinstance(output, str) and output.startswith("data:"):
+        media_type, _, encoded = output[5:].partition(";base64,")
+        return _encoded_as_text(encoded, media_type) or output
+    if not isinstance(output, dict):
+        return output
+    declared = next((output[name] for name in _TYPE_FIELDS if isinstance(output.get(name), str)), None)
+    cleaned = {name: without_files(value) for name, value in output.items()}
+    for name in _CONTENT_FIELDS:
+        if declared is not None and isinstance(output.get(name), str):
+            cleaned[name] = _encoded_as_text(output[name], declared) or cleaned[name]
+    return cleaned
+
+
+def _encoded_as_text(encoded: str, media_type: str) -> str | None:
+    if not _BASE64.fullmatch(encoded):
+        return None
+    return File.of({"url": f"data:;base64,{encoded}", "media_type": media_type}).as_text()
+
+
+def _essence(media_type: str) -> str:
+    essence = media_type.partition(";")[0].strip(" ")
+    return "image/jpeg" if essence == "image/jpg" else essence or _UNKNOWN
+
+
+def _type_of(content: bytes, declared: str) -> str:
+    for media_type, signature in _SIGNATURES.items():
+        if re.match(signature, content):
+            return media_type
+    is_misnamed = declared in _SIGNATURES and _OTHER_SIGNATURE.match(content)
+    return _UNKNOWN if is_misnamed or declared == "image/*" else declared
+
+
+def _from_base64(encoded: bytes) -> bytes:
+    """Takes line breaks, the alphabet for URLs and missing padding. Anything else that is no base64 gives nothing."""
+    digits = encoded.translate(bytes.maketrans(b"-_", b"+/"), b"\t\n\r =")
+    try:
+        return base64.b64decode(digits + b"=" * (-len(digits) % 4), validate=True)
+    except ValueError:
+        return b""
+
+
+pin_class_paths(__name__, "muster_agents._files")

@@ -1,0 +1,138 @@
+"""A conversation as messages, and as the message lists of model providers."""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from .._shared.class_paths import pin_class_paths
+from .._shared.values import Object, as_text
+from .exchanges import Exchange, exchanges_of
+from .files import File
+from .reasoning import is_reasoning, object_at, openai_signature, provider_options
+
+
+class History(list[Object]):
+    """A conversation's messages as `{role, text, parts}`, oldest first."""
+
+    @classmethod
+    def of(cls, turns: list[Object]) -> "History":
+        """:meta private:"""
+        history = cls()
+        for turn, is_suspect in zip(turns, _are_suspect(turns), strict=True):
+            mark = {"suspect": True} if is_suspect else {}
+            messages = [(message["role"], _parts_in_context(message)) for message in turn["context"] or []]
+            # If a request to the OpenAI door ends with no user's message, the turn's message repeats the context's end.
+            if not (messages and object_at(turn, "message", "extra", "openai").get("in_context") is True):
+                messages.append(("user", object_at(turn, "message").get("parts", [])))
+            for role, parts in [*messages, ("assistant", turn["parts"])]:
+                if parts:
+                    history.append({"role": role, "text": text_of(parts), "parts": parts, **mark})
+        return history
+
+    def exchanges(self, suits: Callable[[File], bool] = File.suits_frameworks) -> list[Exchange]:
+        """:meta private:"""
+        return exchanges_of(self, suits)
+
+    def openai(self) -> list[Any]:
+        """The `messages` of OpenAI's chat completions, which LangChain takes too."""
+        return [message for exchange in self.exchanges(File.suits_openai) for message in _openai(exchange)]
+
+    def anthropic(self) -> list[Any]:
+        """The `messages` of Anthropic's API, which has no system messages."""
+        exchanges = [it for it in self.exchanges(File.suits_anthropic) if it.role in ("user", "assistant")]
+        if exchanges and exchanges[-1].role == "assistant" and not exchanges[-1].calls:
+            # The model would continue this text, and the API refuses white space at its end.
+            exchanges[-1].trim_end()
+        return [message for exchange in exchanges for message in _anthropic(exchange)]
+
+    def ai_sdk(self) -> list[Any]:
+        """The AI SDK's model messages."""
+        return [message for exchange in self.exchanges() for message in _ai_sdk(exchange)]
+
+
+def text_of(parts: list[Object]) -> str:
+    return "".join(part.get("text", "") for part in parts if part["type"] == "text" and "parent" not in part)
+
+
+def _are_suspect(turns: list[Object]) -> list[bool]:
+    """Which turns may have what a model refuses: each failed one, and those before it back to a completed one."""
+    marks, has_failed = [], False
+    for turn in reversed(turns):
+        if turn.get("status") in ("failed", "completed"):
+            has_failed = turn["status"] == "failed"
+        marks.append(has_failed)
+    return marks[::-1]
+
+
+def _parts_in_context(message: Object) -> list[Object]:
+    """The OpenAI door keeps reasoning beside a message's parts. Here it becomes a part, as in a relayed answer."""
+    parts: list[Object] = message["parts"]
+    delta = object_at(message, "extra", "openai")
+    if message["role"] == "assistant" and is_reasoning(delta):
+        return [{"type": "raw", "protocol": "openai", "event": {"delta": delta}}, *parts]
+    return parts
+
+
+def _message(exchange: Exchange, before: list[Object], after: list[Object]) -> Object:
+    text = exchange.text
+    blocks = [*before, *([{"type": "text", "text": text}] if text else []), *after]
+    return {"role": exchange.role, "content": blocks if before or after else text}
+
+
+def _openai(exchange: Exchange) -> Iterator[Object]:
+    message = _message(exchange, [], [openai_file(file) for file in exchange.files])
+    for call in exchange.calls:
+        function = {"name": call.name, "arguments": as_text(call.arguments)}
+        message.setdefault("tool_calls", []).append(
+            {"id": call.id, "type": "function", "function": function, **openai_signature(call.part)}
+        )
+    yield {**message, **exchange.reasoning.openai(bool(exchange.calls))}
+    for call in exchange.calls:
+        yield {"role": "tool", "tool_call_id": call.id, "content": call.result}
+
+
+def openai_file(file: File) -> Object:
+    if file.is_image:
+        return {"type": "image_url", "image_url": {"url": file.url}}
+    return {"type": "file", "file": {"filename": file.name or "file", "file_data": file.url}}
+
+
+def _anthropic(exchange: Exchange) -> Iterator[Object]:
+    blocks = [_anthropic_file(file) for file in exchange.files]
+    results = []
+    for call in exchange.calls:
+        blocks.append({"type": "tool_use", "id": call.id, "name": call.name, "input": call.arguments})
+        results.append(
+            {"type": "tool_result", "tool_use_id": call.id, "content": call.result, "is_error": call.is_error}
+        )
+    yield _message(exchange, exchange.reasoning.anthropic(), blocks)
+    if results:
+        yield {"role": "user", "content": results}
+
+
+def _anthropic_file(file: File) -> Object:
+    if file.link:
+        source = {"type": "url", "url": file.link}
+    else:
+        source = {"type": "base64", "media_type": file.media_type, "data": file.base64}
+    return {"type": "image" if file.is_image else "document", "source": source}
+
+
+def _ai_sdk(exchange: Exchange) -> Iterator[Object]:
+    blocks: list[Object] = [
+        {"type": "file", "data": file.url, "mediaType": file.media_type} for file in exchange.files
+    ]
+    results = []
+    for call in exchange.calls:
+        names = {"toolCallId": call.id, "toolName": call.name}
+        output = {"type": "error-text" if call.is_error else "text", "value": call.result}
+        blocks.append({"type": "tool-call", **names, "input": call.arguments})
+        if options := provider_options(call.part):
+            blocks[-1]["providerOptions"] = options
+        results.append({"type": "tool-result", **names, "output": output})
+    message = _message(exchange, exchange.reasoning.parts, blocks)
+    yield {**message, "role": "system"} if exchange.role == "developer" else message
+    if results:
+        yield {"role": "tool", "content": results}
+
+
+pin_class_paths(__name__, "muster_agents._history")

@@ -1,0 +1,138 @@
+"""The steps with which a handler leaves work for later: children that it does not await, instructions and schedules."""
+
+import functools
+from collections.abc import Awaitable, Callable, Mapping
+from types import EllipsisType
+from typing import Any
+
+from .._attempt.attempt import Attempt, node_output, node_started
+from .._replay.digests import digest_of_arguments
+from .._rest import schedules as rest_schedules
+from .._rest.api import path_of
+from .._rest.submissions import task_request, turn_request
+from .._shared.encoding import UNDECLARED, checked_json
+from .._shared.errors import Fatal, MusterError
+from .._shared.file_values import identity_of
+from .._shared.values import Object, digest
+from .._typed.task_type import Typed, encode_input, resolve
+from .started import ID_SUFFIX, ensure_child, recorded_child
+from .steps import Step, StepRun, idempotency_key
+
+_TITLE_CHARS_MAX = 200
+
+
+async def _once(attempt: Attempt, step: Step, work: Callable[[], Awaitable[Any]], *arguments: Any) -> Any:
+    # A graph's node can have no steps, but a finished one never runs again.
+    if node_output.get():
+        attempt.raise_if_ended()
+        return await work()
+    operation = step.operation(digest_of_arguments(arguments, {}))
+    return await StepRun(attempt, step, work, UNDECLARED).run(operation)
+
+
+async def _key(attempt: Attempt, *arguments: Any) -> str:
+    """All calls in a graph's node have one idempotency key, so their arguments tell them apart."""
+    key = await idempotency_key(attempt)
+    return digest([key, arguments]) if node_output.get() else key
+
+
+def _task_path(attempt: Attempt) -> str:
+    return path_of("tasks", attempt.task["id"])
+
+
+def _schedule_path(attempt: Attempt, name: str) -> str:
+    return _task_path(attempt) + path_of("schedules", name).removeprefix("/api/v1")
+
+
+def _lacks_conversation(error: MusterError) -> bool:
+    """Whether Muster has refused a request because its task is in no conversation, which no further try can change."""
+    return error.code == "invalid_payload" and error.details.get("field") == "conversation"
+
+
+async def start(
+    attempt: Attempt, callee: "str | Typed", given: Any, id: str | None, options: Mapping[str, Any]
+) -> str:
+    target, task_type = resolve(callee)
+    input = encode_input(task_type, given) if task_type else checked_json("a child's input", given)
+    task = task_request(target, input, options, is_typed=bool(task_type))
+    identity = identity_of(input, options.get("files"))
+
+    async def create() -> Object:
+        request = {**task, "key": await _key(attempt, target, id or identity)}
+        child = await ensure_child(attempt, request)
+        if note := node_started.get():
+            note(request)
+        return {"child": child, "request": request}
+
+    started = await _once(attempt, Step(f"start {target}", id=f"{id or digest(identity)}{ID_SUFFIX}"), create)
+    # In a retry, the step's result names the child of an earlier task.
+    return recorded_child(attempt, started["request"]) or str(started["child"])
+
+
+async def post(
+    attempt: Attempt,
+    instruction: Any,
+    target: "str | Typed | None",
+    conversation: str | None,
+    options: Mapping[str, Any],
+) -> None:
+    turn = checked_json("an instruction", turn_request("instruction", instruction, target, options))
+    arguments = [turn["instruction"], turn.get("capability"), turn.get("provider_agent_id"), conversation]
+
+    async def send() -> None:
+        body = {**turn, "key": options.get("key") or await _key(attempt, *arguments)}
+        try:
+            await attempt.api.request("POST", f"{_task_path(attempt)}/turns", body, conversation=conversation)
+        except MusterError as error:
+            if _lacks_conversation(error):
+                raise Fatal(
+                    "this task is in no conversation: pass `conversation` to say where to post"
+                ) from error
+            # An attempt that was lost before its record has posted this, in other words.
+            if error.code != "idempotency_mismatch" or options.get("key"):
+                raise
+
+    await _once(attempt, Step("post an instruction"), send, *arguments)
+
+
+async def set_title(attempt: Attempt, given: str) -> None:
+    title = given.strip()[:_TITLE_CHARS_MAX]
+
+    async def patch() -> None:
+        try:
+            await attempt.api.request("PATCH", f"{_task_path(attempt)}/conversation", {"title": title})
+        except MusterError as error:
+            if not _lacks_conversation(error):
+                raise
+            advice = "pass `conversation` when you submit it or its root"
+            raise Fatal(f"this task is in no conversation: {advice}") from error
+
+    await _once(attempt, Step("set the title"), patch, title)
+
+
+async def schedule(
+    attempt: Attempt,
+    name: str,
+    target: "str | Typed",
+    input: Any,
+    conversation: str | EllipsisType | None,
+    options: Mapping[str, Any],
+) -> Object:
+    if "user" in options:
+        raise Fatal("a handler's schedule is for its task's end user, and takes no user")
+    request = checked_json(
+        "a schedule", rest_schedules.schedule_request(target, input, conversation, options)
+    )
+    declare = functools.partial(attempt.api.request, "PUT", _schedule_path(attempt, name), request)
+    return dict(await _once(attempt, Step(f"schedule {name}"), declare, request))
+
+
+async def schedules(attempt: Attempt) -> list[Object]:
+    read = functools.partial(rest_schedules.list_schedules, attempt.api, f"{_task_path(attempt)}/schedules")
+    # With an id, parallel lists are only numbered.
+    return list(await _once(attempt, Step("list schedules", id="schedules"), read))
+
+
+async def delete_schedule(attempt: Attempt, name: str) -> bool:
+    delete = functools.partial(rest_schedules.delete_schedule, attempt.api, _schedule_path(attempt, name))
+    return bool(await _once(attempt, Step(f"delete schedule {name}"), delete, name))

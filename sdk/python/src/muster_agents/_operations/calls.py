@@ -1,0 +1,343 @@
+"""Runs children: one with `call`, or one for each of many inputs with `map`."""
+
+import functools
+from collections import defaultdict, deque
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, Generic
+
+from .._attempt.attempt import Attempt
+from .._attempt.children import Creation, has_ended
+from .._messages.history import text_of
+from .._replay.records import Record, state_of
+from .._replay.scope import Operation, Scope, Wait
+from .._rest.api import path_of
+from .._rest.submissions import task_request
+from .._shared.class_paths import pin_class_paths
+from .._shared.encoding import checked_json, decode_result, encode_result
+from .._shared.errors import ChildFailed, Fatal, MusterError, ReplayDiverged, TaskFailed, TypeMismatch
+from .._shared.file_values import Files, identity_of
+from .._shared.values import Object, digest, encode
+from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, encode_input, resolve
+
+# A pull ends with the result that passes this size, so that its commit fits a request.
+_PULL_BYTES = 128 * 1024
+# About the size of a record without its result.
+_RECORD_BYTES = 600
+
+
+@dataclass(frozen=True)
+class MapResult(Generic[Input, Output]):
+    """The end of one child of `map`. With an `error`, its `output` is None."""
+
+    index: int
+    input: Input
+    output: Output = None  # type: ignore[assignment]
+    error: TaskFailed | None = None
+
+
+def _task_part(child: Object) -> Object:
+    return {
+        "type": "task",
+        "id": child["id"],
+        "task_id": child["id"],
+        "name": child["capability"],
+        "status": child["status"],
+    }
+
+
+def _is_over(record: Record) -> bool:
+    """A child's failure is final even if it has ended a try, since the next try would find the same child."""
+    return record.get("status") in ("completed", "caught", "failed")
+
+
+def _check_input(record: Record, asked: str, name: object) -> None:
+    if record.get("digest", asked) != asked:
+        raise ReplayDiverged(
+            f"the call {name!r} differs from the one that an earlier attempt made under this id"
+        )
+
+
+def _request_of(task: Object, key: str, record: Record) -> Object:
+    """The key makes a lost answer harmless. A call that was withdrawn needs another."""
+    suffix = f"-{record['tries']}" if record.get("status") == "withdrawn" else ""
+    number = record["number"] if record.get("status") == "pending" else None
+    return {"task": {**task, "key": digest(key) + suffix}, "record": number}
+
+
+async def _end_of(attempt: Attempt, child: Object, text: str | None = None) -> Object:
+    if child["status"] != "completed":
+        return {"status": "caught", "error": child["error"]}
+    if child.get("output_omitted"):
+        child = await attempt.api.request("GET", path_of("tasks", child["id"]))
+    if child["output"] is None and text is None:
+        text = text_of((await attempt.api.turn(child["id"]))["parts"])
+    return {
+        "status": "completed",
+        "error": None,
+        **encode_result("a child's result", text or child["output"]),
+    }
+
+
+async def _create(attempt: Attempt, scope: Scope, request: Object) -> Object:
+    created: list[Object | MusterError] = []
+
+    def done(outcome: Object | MusterError) -> None:
+        created.append(outcome)
+        attempt.wake(scope)
+
+    attempt.children.create(Creation(request, done, lambda: not scope.is_aborted))
+    await attempt.wait(scope, Wait(), lambda: created)
+    if isinstance(created[0], MusterError):
+        raise created[0]
+    return created[0]
+
+
+async def _run(attempt: Attempt, scope: Scope, task: Object, record: Record) -> None:
+    outcomes = attempt.outcomes
+    if record.get("status") == "waiting":
+        id = record["child"]
+    else:
+        child = await _create(attempt, scope, _request_of(task, scope.key, record))
+        id = child["id"]
+        await attempt.begin(scope, {"child": id}, _task_part(child))
+    # A call from a checkpoint has no digest, and no claim brings its child's end. With a text it has its order already.
+    text = state_of(record).get("text")
+    if record.get("status") == "waiting" and "digest" not in record:
+        child = await attempt.api.request("GET", path_of("tasks", id))
+        if has_ended(child):
+            outcomes.child_ended(child)
+    outcomes.listen(f"child:{id}", lambda: attempt.wake(scope))
+    await attempt.wait(scope, Wait(children=[id]), lambda: outcomes.child(id))
+    end = await _end_of(attempt, outcomes.child(id), text)
+    if text is None:
+        await attempt.finish(scope, end, _task_part(outcomes.child(id)))
+    else:
+        attempt.replay.record(scope, {**end, "order": scope.order, "ended_ms": scope.started_ms})
+
+
+def _form_of(task_type: TaskType | None, input: Any) -> Any:
+    return encode_input(task_type, input) if task_type else checked_json("a call's input", input)
+
+
+async def call(
+    attempt: Attempt, callee: "str | Typed", given: Any, id: str | None, options: Mapping[str, Any]
+) -> Any:
+    target, task_type = resolve(callee)
+    input = _form_of(task_type, given)
+    identity = identity_of(input, options.get("files"))
+    name, asked = id or f"{target}:{digest(identity)}", digest([target, identity])
+    async with attempt.operation(Operation(f"call:{name}", "call", str(id or target), asked)) as (
+        scope,
+        earlier,
+    ):
+        _check_input(earlier, asked, name)
+        if _is_over(earlier):
+            await attempt.replay_output(scope, earlier)
+        else:
+            await _run(
+                attempt, scope, task_request(target, input, options, is_typed=bool(task_type)), earlier
+            )
+        record = attempt.replay.records.get(scope.key)
+        if record["status"] != "completed":
+            error = ChildFailed.of(record.get("error"))
+            attempt.replay.note_failure(scope, error)
+            raise error
+        output = decode_result(record)
+    return decode_output(task_type, output)
+
+
+class _Mapping:
+    """The children of one `map`.
+
+    It commits only while the handler waits for its next results, in an operation called a *pull*. So the handler may
+    write and run other operations between two results.
+    """
+
+    def __init__(
+        self,
+        attempt: Attempt,
+        target: str,
+        inputs: list[Any],
+        limit: int,
+        id: str | None,
+        task_of: Callable[[Any], Object],
+        files: Files | None,
+    ) -> None:
+        self.is_closed = False
+        self._attempt = attempt
+        self._inputs, self._limit, self._task_of = inputs, limit, task_of
+        self._label = id or target
+        self._parent = attempt.scope()
+        self._digests = [digest([target, identity_of(input, files)]) for input in inputs]
+        self._key = attempt.replay.next_key(self._parent, f"map:{id or f'{target}:{digest(self._digests)}'}")
+        # The inputs that have no child yet, and those of the open children by their ids.
+        self._unbegun: deque[int] = deque()
+        self._open: dict[str, int] = {}
+        self._unended = 0
+        # By the pull that has yielded them in an earlier attempt.
+        self._recorded: defaultdict[int, list[int]] = defaultdict(list)
+        self._created: list[tuple[int, Object | MusterError]] = []
+        self._ended: deque[str] = deque()
+        self._pulling: Scope | None = None
+        for index in range(len(inputs)):
+            self._restore(index)
+        self._last_recorded_pull = max(self._recorded, default=0)
+
+    def record(self, index: int) -> Record:
+        return self._attempt.replay.records.get(self._key_of(index))
+
+    async def pull(self, number: int) -> list[int]:
+        """The places of the inputs whose children have ended next."""
+        self._attempt.raise_if_ended(self._parent)
+        operation = Operation(f"{self._key[len(self._parent.key) + 1 :]}/pull")
+        async with self._attempt.operation(operation, self._parent) as (scope, _):
+            return await (self._replay if number <= self._last_recorded_pull else self._run)(scope, number)
+
+    def _key_of(self, index: int) -> str:
+        return f"{self._key}/call:{index}#1"
+
+    def _restore(self, index: int) -> None:
+        record = self._attempt.replay.reach(self._key_of(index))
+        _check_input(record, self._digests[index], self._label)
+        if _is_over(record):
+            self._recorded[state_of(record).get("pull", 0)].append(index)
+        elif record.get("status") == "waiting":
+            self._unended += 1
+            self._watch(index, record["child"])
+        else:
+            self._unbegun.append(index)
+
+    def _watch(self, index: int, child: str) -> None:
+        def note_end() -> None:
+            self._ended.append(child)
+            self._wake()
+
+        self._open[child] = index
+        self._attempt.outcomes.listen(f"child:{child}", note_end)
+
+    def _note_creation(self, index: int, outcome: Object | MusterError) -> None:
+        self._created.append((index, outcome))
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._pulling:
+            self._attempt.wake(self._pulling)
+
+    async def _replay(self, scope: Scope, number: int) -> list[int]:
+        indexes = sorted(self._recorded[number], key=lambda index: self.record(index).get("order", 0))
+        records = [self.record(index) for index in indexes]
+        unwritten = [record for record in records if "marks" not in record]
+        self._attempt.replay.set_order(scope, records[-1].get("order") if records else None)
+        scope.final = [part for record in records if "marks" in record for part in record.get("output", [])]
+        scope.held = [part for record in unwritten for part in record.get("output", [])]
+        if unwritten:
+            await self._attempt.commit(scope, lambda: [record["key"] for record in unwritten])
+        return indexes
+
+    async def _run(self, scope: Scope, number: int) -> list[int]:
+        self._pulling = scope
+        scope.is_restored = bool(self._open)
+        while True:
+            self._create_more()
+            await self._attempt.wait(scope, Wait(children=self._open), lambda: self._created or self._ended)
+            if self._created:
+                await self._commit_created(scope)
+            if self._ended:
+                return await self._commit_ended(scope, number)
+
+    def _create_more(self) -> None:
+        while self._unbegun and self._unended < self._limit:
+            index = self._unbegun.popleft()
+            self._unended += 1
+            task = self._task_of(self._inputs[index])
+            request = _request_of(task, self._key_of(index), self.record(index))
+            done = functools.partial(self._note_creation, index)
+            self._attempt.children.create(
+                Creation(request, done, lambda: not (self.is_closed or self._parent.is_aborted))
+            )
+
+    async def _commit_created(self, scope: Scope) -> None:
+        replay = self._attempt.replay
+        created, self._created = self._created, []
+
+        def write(index: int, child: Object) -> str:
+            own = {
+                "kind": "call",
+                "name": f"{self._label}[{index}]",
+                "digest": self._digests[index],
+                "child": child["id"],
+            }
+            begun = {
+                "status": "waiting",
+                "tries": self.record(index).get("tries", 0) + 1,
+                "started_ms": replay.now(),
+            }
+            scope.held.append(_task_part(child))
+            self._watch(index, child["id"])
+            return str(replay.put(self._parent, self._key_of(index), own | begun)["key"])
+
+        if children := [(index, child) for index, child in created if isinstance(child, dict)]:
+            await self._attempt.commit(scope, lambda: [write(*pair) for pair in children])
+        for _, refusal in created:
+            if isinstance(refusal, MusterError):
+                raise refusal
+
+    async def _commit_ended(self, scope: Scope, pull: int) -> list[int]:
+        replay = self._attempt.replay
+        ends: list[tuple[int, Object, Object]] = []
+        size = 0
+        while self._ended and size < _PULL_BYTES:
+            child = self._attempt.outcomes.child(self._ended.popleft())
+            end = await _end_of(self._attempt, child)
+            ends.append((self._open.pop(child["id"]), _task_part(child), end))
+            size += _RECORD_BYTES + len(encode(end))
+        self._unended -= len(ends)
+        self._create_more()
+
+        def write(index: int, part: Object, end: Object) -> str:
+            changes = {**end, **replay.ending(), "output": [part], "state": {**state_of(end), "pull": pull}}
+            scope.held.append(part)
+            replay.set_order(scope, changes["order"])
+            return str(replay.put(self._parent, self._key_of(index), changes)["key"])
+
+        await self._attempt.commit(scope, lambda: [write(*ended) for ended in ends])
+        return [index for index, _, _ in ends]
+
+
+def _result_of(index: int, input: Any, record: Record, task_type: TaskType | None) -> MapResult:
+    if record["status"] != "completed":
+        return MapResult(index, input, error=ChildFailed.of(record.get("error")))
+    try:
+        return MapResult(index, input, output=decode_output(task_type, decode_result(record)))
+    except TypeMismatch as error:
+        return MapResult(index, input, error=error)
+
+
+async def map_calls(
+    attempt: Attempt,
+    callee: "str | Typed",
+    given: Iterable[Any],
+    limit: int,
+    id: str | None,
+    options: Mapping[str, Any],
+) -> AsyncGenerator[MapResult, None]:
+    if not isinstance(limit, int) or limit < 1:
+        raise Fatal("the limit of a map is an integer from 1")
+    inputs = list(given)
+    target, task_type = resolve(callee)
+    task_of = functools.partial(task_request, target, given=options, is_typed=bool(task_type))
+    forms = [_form_of(task_type, input) for input in inputs]
+    mapping = _Mapping(attempt, target, forms, limit, id, task_of, options.get("files"))
+    pull, left = 0, len(inputs)
+    try:
+        while left:
+            pull += 1
+            for index in await mapping.pull(pull):
+                left -= 1
+                yield _result_of(index, inputs[index], mapping.record(index), task_type)
+    finally:
+        mapping.is_closed = True
+
+
+pin_class_paths(__name__, "muster_agents._calls")

@@ -1,0 +1,179 @@
+"""Waits for events from outside, and gets the callback URLs at which other services send them."""
+
+import asyncio
+import base64
+import json
+import time
+from dataclasses import dataclass
+from typing import Any
+
+from .._attempt.attempt import Attempt
+from .._replay.inboxes import Inbox
+from .._replay.records import Record, is_finished, state_of
+from .._replay.scope import Operation, Scope, Wait
+from .._rest.api import path_of
+from .._shared.class_paths import pin_class_paths
+from .._shared.encoding import UNDECLARED
+from .._shared.errors import Fatal, InvalidRequest, MusterError, TimedOut, describe
+from .._shared.values import Duration, Object, milliseconds, now_ms, without_none
+from .steps import Step, StepRun, await_same_cancellation
+from .waits import make_time
+
+
+@dataclass(frozen=True)
+class Event:
+    """What a task's client has sent, or what has come to its callback URL."""
+
+    name: str
+    body: Any
+    """Its JSON; None if it is no JSON."""
+    raw: bytes
+    """The body byte for byte, which a signature covers."""
+    headers: dict[str, str]
+    """A callback's headers, by their names in lower case."""
+
+
+def _event_of(stored: Object) -> Event:
+    raw = stored["text"].encode() if "text" in stored else base64.b64decode(stored["base64"])
+    try:
+        body = json.loads(raw)
+    except (ValueError, RecursionError):
+        body = None
+    return Event(stored["name"], body, raw, dict(stored.get("headers", {})))
+
+
+async def receive(attempt: Attempt, name: str, timeout: Duration | None, default: Any) -> Any:
+    """`default` is `...` if there is none."""
+    inboxes, own, began = attempt.inboxes, None, time.monotonic()
+    try:
+        async with attempt.operation(Operation(f"event:{name}", "event", name)) as (own, record):
+            if not is_finished(record):
+                try:
+                    await await_same_cancellation(record)
+                    attempt.raise_if_ended(own)
+                    record = await _run(attempt, own, record, timeout, has_default=default is not ...)
+                except asyncio.CancelledError as cancellation:
+                    attempt.raise_if_ended(own)
+                    # If the cancellation ends the try, the next try waits anew.
+                    attempt.replay.failures.add(own, cancellation)
+                    raise
+            elif "event" in record:
+                inboxes.held[own] = record["result"]
+            elif record["status"] == "caught":
+                attempt.replay.note_failure(own, error := _timed_out(name))
+                raise error
+        inboxes.held.pop(own, None)
+    except asyncio.CancelledError:
+        if own and not attempt.has_ended and not own.is_aborted:
+            # Without this record a replay would take a later event, and go another way.
+            state = {"cancelled_after": time.monotonic() - began}
+            attempt.replay.record(own, {"status": "withdrawn", "event": None, "state": state})
+        raise
+    finally:
+        if own and not attempt.has_ended:
+            attempt.wake(*inboxes.withdraw(own, attempt.replay.records))
+    if "event" in record:
+        return _event_of(record["result"])
+    return None if default is ... else default
+
+
+def _timed_out(name: str) -> TimedOut:
+    return TimedOut(f"the event {name!r} has not come in time")
+
+
+async def _run(
+    attempt: Attempt, scope: Scope, record: Record, timeout: Duration | None, has_default: bool
+) -> Record:
+    name, replay = scope.operation.label, attempt.replay
+    inbox = attempt.inboxes.by_name[name]
+    inbox.receivers.append(scope)
+    if record.get("status") == "waiting":
+        until = state_of(record).get("until")
+    else:
+        until = None if timeout is None else now_ms() + milliseconds(timeout)
+        if timeout is not None:
+            await make_time(attempt, milliseconds(timeout))
+        await attempt.begin(scope, {"state": without_none(until=until)})
+    event = await _await_event(attempt, scope, inbox, until)
+    inbox.receivers.remove(scope)
+    if event:
+        inbox.events.remove(event)
+        attempt.inboxes.held[scope] = event
+        await attempt.finish(scope, {"status": "completed", "event": event["number"], "result": event})
+    elif has_default:
+        await attempt.finish(scope, {"status": "completed"})
+    else:
+        # Another try would only wait as long again.
+        error = _timed_out(name)
+        replay.note_failure(scope, error, {"error": describe(error), "state": {"exhausted": True}})
+        # Stored before the handler acts on it, or a replay could get the event instead.
+        await attempt.save(scope)
+        raise error
+    return replay.records.get(scope.key)
+
+
+async def _await_event(attempt: Attempt, scope: Scope, inbox: Inbox, until: int | None) -> Object | None:
+    is_over = asyncio.Event()
+
+    def end() -> None:
+        # An event that was stored in time wins, even if its announcement is still on its way.
+        inbox.is_current = False
+        is_over.set()
+        attempt.wake(scope)
+
+    timer = None if until is None else attempt.loop.call_later((until - now_ms()) / 1000, end)
+    wait = Wait(event=scope.operation.label, until=until)
+    try:
+        while True:
+            is_last_look = is_over.is_set()
+            await _read(attempt, scope, inbox)
+            if (event := inbox.event_for(scope)) or is_last_look:
+                return event
+            await attempt.wait(
+                scope, wait, lambda: is_over.is_set() or not inbox.is_current or inbox.event_for(scope)
+            )
+    finally:
+        if timer:
+            timer.cancel()
+
+
+async def _read(attempt: Attempt, scope: Scope, inbox: Inbox) -> None:
+    """Reads until the operation has its event, or the server has no more."""
+    path, name = f"{path_of('tasks', attempt.task['id'])}/events", scope.operation.label
+    async with inbox.reading:
+        while not inbox.is_current and not inbox.event_for(scope):
+            inbox.is_current, events = True, None
+            try:
+                events = await attempt.api.request("GET", path, name=name, after=inbox.read_to, untaken=True)
+            except InvalidRequest as error:
+                raise Fatal(f"the event {name!r} cannot be received: {error}") from error
+            finally:
+                inbox.is_current &= events == []
+            for event in events:
+                inbox.read_to = event["number"]
+                if event["number"] not in inbox.given_back:
+                    inbox.add(event)
+            attempt.wake(*inbox.receivers)
+            attempt.raise_if_ended(scope)
+    attempt.raise_if_ended(scope)
+
+
+async def url(attempt: Attempt, name: str) -> str:
+    """It is a step, since another worker may reach the server at another address."""
+
+    async def ask() -> Any:
+        path = f"{path_of('tasks', attempt.task['id'])}/callbacks"
+        try:
+            with attempt.ending_if_lost():
+                return (await attempt.api.request("POST", path, {"name": name}))["url"]
+        except MusterError as error:
+            if error.code in ("invalid_payload", "limit_reached"):
+                raise Fatal(f"the event {name!r} gets no URL: {error}") from error
+            raise
+        raise asyncio.CancelledError
+
+    step = Step(f"url of {name}", id="url")
+    return str(await StepRun(attempt, step, ask, UNDECLARED).run(step.operation("")))
+
+
+pin_class_paths(__name__, "muster_agents._events")

@@ -1,0 +1,166 @@
+"""Reports what a task uses, and waits while its rules or its budget have no room."""
+
+import asyncio
+import uuid
+from collections import Counter
+from collections.abc import Mapping
+from contextvars import ContextVar
+
+from .._attempt.attempt import Attempt
+from .._replay.scope import Reports, Scope, Wait
+from .._shared.errors import Fatal, MusterError
+from .._shared.options import Amount
+from .._shared.values import Object, digest, now_ms
+from .waits import wait_until
+
+# A task keeps its slot for a wait up to this long. One that cannot be parked asks again so often.
+_SHORT_WAIT_MS = 2_000
+# How often a step asks again while other branches keep its task from being parked.
+_POLL_MS = 5_000
+# The server names no longer wait for a rule. A longer one is for the answer to a budget's question.
+_RULE_WAIT_MS_MAX = 60_000
+# How long a rule may hold a slot in the middle of a step.
+_IN_PLACE_WAIT_MS_MAX = 300_000
+
+# Set for steps that only record work which runs beside them. Stopping those would lose what is paid for.
+only_records: ContextVar[bool] = ContextVar("muster_only_records", default=False)
+
+
+async def use(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
+    if report := _report(attempt, _scope_of(attempt), amounts, is_acquiring=False):
+        attempt.is_spent = (await attempt.report_usage(report))["is_spent"]
+
+
+async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
+    attempt.raise_if_ended()
+    scope = _scope_of(attempt)
+    parkable = _if_parkable(scope)
+    if report := _report(attempt, scope, amounts, is_acquiring=True):
+        await _wait_for_room(attempt, parkable, report)
+
+
+async def count(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
+    """Like `use`, for a caller that knows that it has just paid, even if in a replay."""
+    if (report := _new_report(attempt, amounts))["amounts"]:
+        attempt.is_spent = (await attempt.report_usage(report))["is_spent"]
+
+
+async def acquire_in_place(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
+    """In the middle of work that parking would repeat. That work may end before a budget's question is answered."""
+    attempt.raise_if_ended()
+    report, end_ms = _new_report(attempt, amounts), now_ms() + _IN_PLACE_WAIT_MS_MAX
+    while ms := await _ask(attempt, report):
+        if ms > _RULE_WAIT_MS_MAX:
+            await attempt.report_usage(report)
+            return
+        if now_ms() < end_ms:
+            await asyncio.sleep(min(ms, _SHORT_WAIT_MS) / 1000)
+        else:
+            attempt.park_for(ms)
+        attempt.raise_if_ended()
+
+
+async def check_budget(attempt: Attempt, scope: Scope) -> None:
+    """Before new work begins."""
+    if attempt.checks_budget and not only_records.get():
+        await wait_for_budget(attempt, scope)
+
+
+async def wait_for_budget(attempt: Attempt, scope: Scope) -> None:
+    await _wait_for_room(attempt, _if_parkable(scope), {"id": str(uuid.uuid4())})
+
+
+async def has_room(attempt: Attempt) -> bool:
+    """Whether new work may begin. If not, a budget that asks has asked."""
+    return not await _ask(attempt, {"id": str(uuid.uuid4())})
+
+
+def _scope_of(attempt: Attempt) -> Scope | None:
+    """None in a graph's node, and in a try that is over. What those use is paid for all the same."""
+    try:
+        return attempt.scope()
+    except (asyncio.CancelledError, Fatal):
+        return None
+
+
+def _reports_of(scope: Scope) -> Reports:
+    if not scope.reports or scope.reports.generation != scope.generation:
+        scope.reports = Reports(scope.generation)
+    return scope.reports
+
+
+def _filled(given: Mapping[str, Amount | None]) -> Object:
+    return {meter: str(amount) for meter, amount in given.items() if amount is not None}
+
+
+def _new_report(attempt: Attempt, given: Mapping[str, Amount | None]) -> Object:
+    scope = _scope_of(attempt)
+    step = scope.operation.label if scope and scope.parent else None
+    return {"id": str(uuid.uuid4()), "amounts": _filled(given), "step": step}
+
+
+def _has_paid(scope: Scope) -> bool:
+    """Whether a replay would pay again: in a step for anything, in the handler for what follows its last operation."""
+    last_order = _reports_of(scope).last_order
+    return last_order is not None and (scope.parent is not None or last_order == scope.last_order)
+
+
+def _if_parkable(scope: Scope | None) -> Scope | None:
+    return None if not scope or any(map(_has_paid, scope.path)) else scope
+
+
+def _is_passed_through(attempt: Attempt, scope: Scope) -> bool:
+    """Whether an earlier attempt or task is known to have got beyond this point."""
+    if scope.last_order:
+        return scope.last_order <= attempt.last_inherited_order or (scope.is_replaying and not scope.parent)
+    return any(record["attempt"] != attempt.number for record in attempt.replay.records.inside(scope.key))
+
+
+def _report(
+    attempt: Attempt, scope: Scope | None, given: Mapping[str, Amount | None], *, is_acquiring: bool
+) -> Object | None:
+    """None for code that a replay or a retry only passes through."""
+    amounts = _filled(given)
+    report: Object = {"id": str(uuid.uuid4()), "amounts": amounts}
+    if not scope:
+        return report
+    reports = _reports_of(scope)
+    reports.has_acquired |= is_acquiring
+    # After an operation, a report may be about that one's result, which a replay gets without paying again.
+    is_real = scope.parent is not None and (reports.has_acquired or not scope.last_order)
+    if not is_real and _is_passed_through(attempt, scope):
+        return None
+    if reports.last_order != scope.last_order:
+        reports.last_order, reports.counts = scope.last_order, Counter()
+    failures = [scope.state.get("failures", 0), attempt.task.get("tries")] if scope.parent else []
+    place = digest([scope.key, scope.last_order, failures, amounts])
+    reports.counts[place] += 1
+    report["ticket"] = f"{place}-{reports.counts[place]}"
+    if scope.last_order and not is_real:
+        report["id"] = report["ticket"]
+    return report | {"step": scope.operation.label if scope.parent else None}
+
+
+async def _wait_for_room(attempt: Attempt, parkable: Scope | None, report: Object) -> None:
+    while ms := await _ask(attempt, report):
+        if not parkable or parkable.open or parkable.wait or ms <= _SHORT_WAIT_MS:
+            await asyncio.sleep(min(ms, _SHORT_WAIT_MS) / 1000)
+        elif parkable.parent:
+            await wait_until(attempt, parkable, Wait(until=now_ms() + ms, is_backoff=True), _POLL_MS)
+        else:
+            attempt.park_for(ms)
+        attempt.raise_if_ended(parkable)
+
+
+async def _ask(attempt: Attempt, report: Object) -> int:
+    """Returns how long to wait."""
+    try:
+        with attempt.ending_if_lost():
+            answer = await attempt.report_usage({**report, "acquire": True})
+            attempt.is_spent = answer["is_spent"]
+            return int(answer["wait_ms"])
+    except MusterError as error:
+        if error.code != "budget_spent":
+            raise
+        attempt.fail_with(error)
+    raise asyncio.CancelledError

@@ -1,0 +1,84 @@
+"""Asks a task's client, and replays the answer."""
+
+from typing import Any
+
+from .._attempt.attempt import Attempt
+from .._replay.records import Record, is_finished
+from .._replay.scope import Operation, Scope, Wait
+from .._shared.encoding import decode_result, encode_result
+from .._shared.errors import Fatal, MusterError, ReplayDiverged
+from .._shared.values import Duration, Object, as_text, digest, milliseconds
+
+# Leaves room for a suffix within the server's 128.
+_QUESTION_ID_CHARS = 120
+
+
+async def ask(attempt: Attempt, id: str | None, question: Object, timeout: Duration | None) -> Any:
+    asked = digest(question)
+    name = str(id or asked)
+    kind = "approval" if question["kind"] == "approval" else "question"
+    async with attempt.operation(Operation(f"question:{name}", kind, str(id or kind), asked)) as (
+        scope,
+        record,
+    ):
+        if record and record.get("digest") != asked:
+            raise ReplayDiverged(
+                f"the question {name!r} differs from the one that an earlier attempt asked under this id"
+            )
+        if is_finished(record):
+            await attempt.replay_output(scope, record)
+        else:
+            await _run(attempt, scope, record, name, question, timeout)
+        answer = decode_result(attempt.replay.records.get(scope.key))
+        if "error" in answer:
+            raise Fatal(f"the question {name!r} was answered with an error: {as_text(answer['error'])}")
+        return answer.get("value")
+
+
+async def _run(
+    attempt: Attempt, scope: Scope, record: Record, name: str, question: Object, timeout: Duration | None
+) -> None:
+    call = None
+    if question["kind"] == "approval" and "call" not in question:
+        suffix = f"-{scope.tries}" if scope.tries > 1 else ""
+        question = {**question, "call": f"approval_{digest([attempt.task['id'], scope.key])}{suffix}"}
+        arguments = as_text({"prompt": question["prompt"]})
+        call = {"type": "tool_call", "id": question["call"], "name": "approval", "arguments": arguments}
+    if record.get("status") == "waiting":
+        id = record["question"]
+        scope.final = [call] if call else []
+    else:
+        id = _unused_id(attempt, name[:_QUESTION_ID_CHARS])
+        await attempt.begin(scope, {"question": id}, call)
+    answer = await _await_answer(attempt, scope, {**question, "id": id, "ends_step": False}, timeout)
+    outcome = {"output": "approved"} if answer.get("value") else {"denied": True}
+    changes = {"status": "caught" if "error" in answer else "completed", **encode_result("an answer", answer)}
+    await attempt.finish(scope, changes, call and {"type": "tool_result", "call": call["id"], **outcome})
+
+
+def _unused_id(attempt: Attempt, name: str) -> str:
+    number = attempt.last_suffixes.get(name, 1)
+    while (id := name if number == 1 else f"{name}-{number}") in attempt.question_ids:
+        number += 1
+    attempt.last_suffixes[name] = number
+    attempt.question_ids.add(id)
+    return id
+
+
+async def _await_answer(attempt: Attempt, scope: Scope, question: Object, timeout: Duration | None) -> Object:
+    id, outcomes = question["id"], attempt.outcomes
+    outcomes.listen(f"question:{id}", lambda: attempt.wake(scope))
+    if not outcomes.answer(id) and all(asked["id"] != id for asked in attempt.task.get("questions") or ()):
+        try:
+            expires_ms = None if timeout is None else max(1, milliseconds(timeout))
+            await attempt.send("renew", questions=[question], expires_ms=expires_ms)
+        except MusterError as error:
+            attempt.raise_if_ended(scope)
+            # The library's ids are well-formed, so the server refuses one only once its question is answered.
+            if error.details.get("field") != "questions[0].id":
+                raise Fatal(str(error)) from error
+            # The server finds the answer through the record, which a checkpoint's question does not have yet.
+            await attempt.save(scope)
+            await outcomes.refresh()
+    await attempt.wait(scope, Wait(question=id), lambda: outcomes.answer(id))
+    return outcomes.answer(id)

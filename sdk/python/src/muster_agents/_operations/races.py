@@ -1,0 +1,82 @@
+"""Waits for the first of several branches. Each is a step, so the winner is the one that has a finished record."""
+
+import asyncio
+import functools
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from .._attempt.attempt import Attempt
+from .._replay.namesakes import PARTIAL
+from .._replay.records import is_finished
+from .._replay.scope import Operation, Scope
+from .._shared.class_paths import pin_class_paths
+from .._shared.encoding import Declared
+from .._shared.errors import ReplayDiverged, describe
+from .steps import Step, StepRun, Work
+
+
+class Winner(NamedTuple):
+    """The branch of a race that has ended first."""
+
+    name: str
+    value: Any
+
+
+async def _first_of(attempt: Attempt, race: Scope, branches: Mapping[str, Work]) -> Winner:
+    replay = attempt.replay
+    recorded = [name for name in branches if is_finished(replay.records.get(f"{race.key}/branch:{name}#1"))]
+    winners = recorded[:1]
+    if not winners and (own := replay.records.get(race.key)).get("status") == "completed":
+        raise ReplayDiverged(
+            f"the race {own['name']!r} no longer has the branch {own['result']!r}, which has won"
+        )
+
+    def settle(name: str, winner: Scope) -> None:
+        winners.append(name)
+        attempt.aborted([aborted for loser in race.open - {winner} for aborted in replay.abort(loser)])
+        for other in running.keys() - {name}:
+            running[other].cancel()
+
+    def run(name: str) -> asyncio.Task[Any]:
+        branch = StepRun(
+            attempt, Step(name), branches[name], Declared(is_exact=True), functools.partial(settle, name)
+        )
+        return asyncio.create_task(branch.run(Operation(f"branch:{name}", "branch", name), race))
+
+    running = {name: run(name) for name in winners or branches}
+    try:
+        done, _ = await asyncio.wait(running.values(), return_when=asyncio.FIRST_COMPLETED)
+        name = winners[0] if winners else next(name for name, task in running.items() if task in done)
+        return Winner(name, await running[name])
+    finally:
+        for task in running.values():
+            task.cancel()
+
+
+async def race(attempt: Attempt, id: str | None, branches: Mapping[str, Work]) -> Winner:
+    replay, label = attempt.replay, ", ".join(branches)
+    operation = Operation(f"race:{id or label}", "race", label, PARTIAL, None if id else "step")
+    async with attempt.operation(operation) as (scope, record):
+        is_new = not is_finished(record)
+
+        async def withdraw() -> None:
+            attempt.raise_if_ended(scope)
+            if is_new:
+                attempt.wake(*attempt.inboxes.withdraw_inside(scope.key, replay.records))
+                replay.withdraw_inside(scope.key)
+            if is_new and replay.records.has_pending:
+                await attempt.save(scope)
+
+        try:
+            winner = await _first_of(attempt, scope, branches)
+        except Exception as error:
+            await withdraw()
+            replay.note_failure(scope, error, {"error": describe(error)} if is_new else None)
+            raise
+        await withdraw()
+        if is_new:
+            await attempt.finish(scope, {"status": "completed", "result": winner.name})
+        return winner
+
+
+pin_class_paths(__name__, "muster_agents._races")

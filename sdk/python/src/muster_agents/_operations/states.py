@@ -1,0 +1,41 @@
+"""What a turn keeps for later turns, and reads of earlier ones."""
+
+import asyncio
+from typing import Any
+
+from .._attempt.attempt import Attempt
+from .._rest.api import path_of
+from .._shared.encoding import checked_json
+from .._shared.errors import Fatal
+
+
+def _path(attempt: Attempt) -> str:
+    return f"{path_of('tasks', attempt.task['id'])}/state"
+
+
+def _is_turn(attempt: Attempt) -> bool:
+    return bool(attempt.task.get("conversation_id"))
+
+
+async def read_state(attempt: Attempt, name: str) -> Any:
+    if not _is_turn(attempt):
+        return {}
+    with attempt.ending_if_lost():
+        found = await attempt.api.request("GET", _path(attempt), name=name)
+        return {} if found["state"] is None else found["state"]
+    raise asyncio.CancelledError
+
+
+def keep_state(attempt: Attempt, state: Any, name: str) -> None:
+    if attempt.scope() is not attempt.replay.root:
+        raise Fatal("call keep() outside steps and races, since a replay skips those")
+    attempt.states[name] = checked_json("a state", state)
+
+
+async def send_states(attempt: Attempt) -> None:
+    """Before the completion, with which they count."""
+    for name, state in attempt.states.items() if _is_turn(attempt) else ():
+        with attempt.ending_if_lost():
+            await attempt.api.request(
+                "PUT", _path(attempt), {"attempt": attempt.number, "name": name, "state": state}
+            )

@@ -1,0 +1,221 @@
+"""Runs a function once, with its own tries if it has any, and replays its result or its exception."""
+
+import asyncio
+import contextlib
+import json
+import sys
+import time
+import uuid
+from collections.abc import Awaitable, Callable
+from dataclasses import KW_ONLY, dataclass
+from typing import Any
+
+from .._attempt.attempt import Attempt, node_key
+from .._replay.records import Record, is_finished, state_of
+from .._replay.scope import Operation, Scope, Wait
+from .._shared.class_paths import pin_class_paths
+from .._shared.encoding import Declared, decode_result, encode_result
+from .._shared.errors import Fatal, Retry, RetryLater, TimedOut, describe
+from .._shared.values import Duration, Object, copy_json, milliseconds, now_ms, without_none
+from .meters import check_budget
+from .started import continue_children_in
+from .waits import make_time, wait_until
+
+_TIMEOUT_MARGIN_SECONDS = 5
+_BACKOFF_MS_MAX = 600_000
+
+Work = Callable[[], Awaitable[Any]]
+
+
+@dataclass(frozen=True)
+class Step:
+    """A step's name with its options, as in `task.step(Step("charge", retries=3), charge, order)`."""
+
+    name: str
+    _: KW_ONLY
+    id: str | int | None = None
+    """Tells it from other steps of this name, where their order can vary."""
+    formerly: str | None = None
+    """Its name in an earlier version of the handler, whose result still counts."""
+    retries: int | None = None
+    """How often it is tried again before the handler gets its error. Uncaught, that makes the task a dead letter."""
+    backoff: Duration = 1
+    """The pause before its first retry, which doubles each time up to ten minutes."""
+    timeout: Duration | None = None
+    """For each try. One that takes longer is cancelled, and fails with `TimedOut`."""
+
+    def __post_init__(self) -> None:
+        if (self.retries or 0) < 0 or (self.timeout is not None and not milliseconds(self.timeout)):
+            raise Fatal(f"step {self.name!r} needs retries from 0, and a timeout above 0")
+
+    def operation(self, digest: str) -> Operation:
+        """:meta private:"""
+        suffix = "" if self.id is None else f"@{self.id}"
+        former_name = self.formerly and f"step:{self.formerly}{suffix}"
+        return Operation(
+            f"step:{self.name}{suffix}",
+            "step",
+            str(self.name),
+            digest,
+            None if suffix else "step",
+            former_name,
+        )
+
+
+@dataclass
+class StepRun:
+    attempt: Attempt
+    step: Step
+    work: Work
+    declared: Declared
+    # Called before the outcome is recorded.
+    on_settled: Callable[[Scope], None] = lambda _: None
+
+    async def run(self, operation: Operation, within: Scope | None = None) -> Any:
+        attempt = self.attempt
+        async with attempt.operation(operation, within) as (scope, record):
+            # A step that was cancelled waits for the same cancellation, before its function is called.
+            if is_finished(record) or record.get("status") == "withdrawn":
+                await continue_children_in(attempt, scope)
+            if is_finished(record):
+                return await self._replayed(scope, record)
+            encoded = await self._result(scope, record)
+            attempt.raise_if_ended(scope)
+            self.on_settled(scope)
+            attempt.report_left_behind(scope)
+            await attempt.finish(scope, {"status": "completed", **encoded})
+            return decode_result(encoded, self.declared)
+
+    async def _replayed(self, scope: Scope, record: Record) -> Any:
+        await self.attempt.replay_output(scope, record)
+        if record["status"] == "completed":
+            return decode_result(record, self.declared)
+        error = _restore(json.loads(state_of(record).get("thrown", "{}")))
+        self.attempt.replay.note_failure(scope, error)
+        raise error
+
+    async def _result(self, scope: Scope, record: Record) -> Object:
+        began, status, state = time.monotonic(), record.get("status"), state_of(record)
+        try:
+            if status == "waiting":
+                await self._back_off(scope, state.get("until", 0), needs_new_attempt=False)
+            await await_same_cancellation(record)
+            while True:
+                if scope.operation.kind == "step":
+                    await check_budget(self.attempt, scope)
+                try:
+                    value = await self._try_once(scope)
+                    self.attempt.replay.check_output(scope)
+                    return encode_result(f"the result of step {self.step.name!r}", value, self.declared)
+                except Exception as error:
+                    self.attempt.raise_if_ended(scope)
+                    await self._retry_or_raise(scope, error)
+        except asyncio.CancelledError as error:
+            self.attempt.raise_if_ended(scope)
+            cancelled = {"status": "withdrawn", "state": {"cancelled_after": time.monotonic() - began}}
+            self.attempt.replay.note_failure(scope, error, cancelled)
+            raise
+
+    async def _try_once(self, scope: Scope) -> Any:
+        attempt = self.attempt
+        if self.step.timeout is None:
+            return await attempt.run_in(scope, self.work)
+        seconds = milliseconds(self.step.timeout) / 1000
+        running = asyncio.create_task(attempt.run_in(scope, self.work))
+        try:
+            await asyncio.wait([running], timeout=seconds)
+        finally:
+            was_running = running.cancel()
+        if not was_running:
+            return running.result()
+        attempt.aborted(attempt.replay.abandon_try(scope))
+        raise TimedOut(f"step {self.step.name!r} took longer than {seconds:g} seconds")
+
+    def _delay_ms(self, error: Exception, failures: int) -> int | None:
+        """None if the step is not tried again."""
+        if isinstance(error, RetryLater):
+            return error.after_ms
+        if isinstance(error, Fatal) or failures >= (self.step.retries or 0):
+            return None
+        if isinstance(error, Retry):
+            return error.after_ms
+        first = milliseconds(self.step.backoff)
+        return min(first << min(failures, 30), max(first, _BACKOFF_MS_MAX))
+
+    async def _retry_or_raise(self, scope: Scope, error: Exception) -> None:
+        attempt, replay = self.attempt, self.attempt.replay
+        failures = scope.state.get("failures", 0)
+        delay_ms = self._delay_ms(error, failures)
+        if delay_ms is None:
+            self.on_settled(scope)
+            is_exhausted = self.step.retries is not None and not isinstance(error, Fatal)
+            state = without_none(thrown=json.dumps(_copy_of(error)), exhausted=is_exhausted or None)
+            replay.note_failure(scope, error, {"error": describe(error), "state": state})
+            raise error
+        attempt.aborted(replay.abandon_try(scope))
+        needs_new_attempt = replay.restart(scope, error)
+        until = now_ms() + delay_ms
+        if not isinstance(error, RetryLater):
+            scope.state["failures"] = failures + 1
+        replay.record(scope, {"status": "waiting", "error": describe(error), "state": {"until": until}})
+        await attempt.save(scope)
+        await make_time(attempt, delay_ms)
+        await self._back_off(scope, until, needs_new_attempt)
+
+    async def _back_off(self, scope: Scope, until: int, needs_new_attempt: bool) -> None:
+        await wait_until(
+            self.attempt, scope, Wait(until=until, is_backoff=True, needs_new_attempt=needs_new_attempt)
+        )
+        scope.tries += 1
+        scope.is_recorded = False
+
+
+async def await_same_cancellation(record: Record) -> None:
+    """A timeout that has cancelled an operation in an earlier attempt will do so again."""
+    if record.get("status") == "withdrawn" and "cancelled_after" in (state := state_of(record)):
+        await asyncio.sleep(state["cancelled_after"] + _TIMEOUT_MARGIN_SECONDS)
+
+
+async def idempotency_key(attempt: Attempt) -> str:
+    """The key is stored before it is used. So it does not depend on how a replay recognises the step."""
+    if key_of_node := node_key.get():
+        return key_of_node()
+    scope = attempt.scope()
+    if not scope.parent:
+        raise Fatal("task.idempotency_key() is for the function of a step")
+    if "idempotency_key" not in scope.state:
+        scope.state["idempotency_key"] = str(uuid.uuid4())
+        attempt.replay.record(scope, {"status": "running"})
+    await attempt.flush()
+    attempt.raise_if_ended(scope)
+    return str(scope.state["idempotency_key"])
+
+
+def _copy_of(error: Exception) -> Object:
+    attributes: Object = {"args": [str(error)]}
+    built_in = without_none(
+        **{name: getattr(error, name, None) for name in ("args", "errno", "strerror", "filename")}
+    )
+    for name, value in {**vars(error), **built_in}.items():
+        with contextlib.suppress(TypeError, ValueError):
+            attributes[name] = copy_json(value)
+    classes = [[base.__module__, base.__name__] for base in type(error).__mro__]
+    return {"classes": classes, "attributes": attributes, "message": str(error)}
+
+
+def _restore(described: Object) -> Exception:
+    """An exception of the nearest class that is loaded. Nothing is imported, and no `__init__` runs."""
+    for module, name in described.get("classes", []):
+        found = getattr(sys.modules.get(module), name, None)
+        if isinstance(found, type) and issubclass(found, Exception):
+            with contextlib.suppress(Exception):
+                error: Exception = found.__new__(found)
+                for attribute, value in described["attributes"].items():
+                    setattr(error, attribute, value)
+                if str(error) != described["message"]:
+                    error.args = (described["message"],)
+                return error
+    return Exception(described.get("message"))
+
+
+pin_class_paths(__name__, "muster_agents._steps")

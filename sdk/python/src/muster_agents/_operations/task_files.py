@@ -1,0 +1,43 @@
+"""A handler's files: those of its conversation, and the steps that store its own."""
+
+from typing import cast
+
+from .._attempt.attempt import Attempt
+from .._rest.api import path_of
+from .._rest.attachments import Attachments
+from .._rest.transfers import Transfers
+from .._rest.uploads import FileData, name_of
+from .._shared.file_values import StoredFile, part_of
+from .._shared.values import Object
+from .background import _once
+from .steps import Step
+
+
+def transfers_of(attempt: Attempt) -> Transfers:
+    return Transfers(attempt.api, attempt.task["id"])
+
+
+async def read_turns(
+    attempt: Attempt, attachments: Attachments | None = None, *, after: str | None, last: int | None = None
+) -> list[Object]:
+    """The earlier turns, and this one without its output."""
+    path = f"{path_of('tasks', attempt.task['id'])}/history"
+    *earlier, own = await attempt.api.turns(path, after=after, last=last, files="reference")
+    attachments = attachments or Attachments(transfers_of(attempt))
+    return await attachments.load_turns([*earlier, {**own, "parts": []}])
+
+
+async def upload(
+    attempt: Attempt, data: FileData, name: str | None, media_type: str | None, *, is_shown: bool
+) -> StoredFile:
+    """The content is no argument of the step, since a replay may make it anew, with another time in it."""
+    name = name_of(data, name)
+
+    async def store() -> StoredFile:
+        file = await transfers_of(attempt).upload(data, name, media_type)
+        if is_shown:
+            await attempt.write(part_of(file))
+        return file
+
+    step = Step("write a file" if is_shown else "upload a file")
+    return cast(StoredFile, await _once(attempt, step, store, name))

@@ -1,0 +1,1 @@
+"""Step records, and the decisions that a replay makes from them. It does no I/O."""

@@ -1,0 +1,53 @@
+"""Reads the checkpoint of a task that an older library has parked, as step records."""
+
+import re
+
+from .._shared.encoding import encode_result
+from .._shared.values import Object, as_text
+from .records import Record, Records
+
+# The key of the scope around it, then the kind and name of the operation itself.
+_KEY = re.compile(r"(.*#\d+|)/(step|question|call|sleep|messages):?(.*?)#\d+(?:/\d+)?", re.DOTALL)
+
+
+def _changes_of(entry: Object) -> Object:
+    match entry:
+        case {"message": message, "value": text}:
+            return {"kind": "message", "status": "completed", "result": text, "state": {"message": message}}
+        case {"question": question, "digest": digest, "answer": answer}:
+            kind = "approval" if isinstance(answer.get("value"), bool) else "question"
+            own = {"kind": kind, "status": "completed", "question": question, "digest": digest}
+            return own | encode_result("an answer", answer)
+        case {"question": question, "digest": digest}:
+            return {"status": "waiting", "question": question, "digest": digest}
+        case {"child": child}:
+            return {"status": "waiting", "child": child, "state": {"text": entry.get("text")}}
+        case {"until": until}:
+            return {"status": "completed" if "order" in entry else "waiting", "state": {"until": until}}
+        case {"error": error}:
+            described = {"message": error.get("message")}
+            return {"status": "caught", "error": described, "state": {"thrown": as_text(error)}}
+        case {"cancelled_after": seconds}:
+            return {"status": "withdrawn", "state": {"cancelled_after": seconds}}
+        case {"value": value}:
+            return {"status": "completed", **encode_result("a result", value)}
+    return {"status": "running"}
+
+
+def import_entries(records: Records, entries: dict[str, Object], attempt: int, now: int) -> list[Record]:
+    """Adds the entries that are no records yet, and returns them."""
+
+    def add(key: str) -> None:
+        if records.get(key) or not (parts := _KEY.fullmatch(key)):
+            return
+        parent_key, kind, name = parts.groups()
+        add(parent_key)
+        entry = entries.get(key, {})
+        order = entry.get("order")
+        times = {"started_ms": now, "ended_ms": order and now, "began": (order or 1) - 1, "order": order}
+        own = {"kind": kind, "name": name, "tries": 1, "attempt": attempt}
+        records.put(key, own | times | _changes_of(entry), parent_key)
+
+    for key in entries:
+        add(key)
+    return records.take_pending()

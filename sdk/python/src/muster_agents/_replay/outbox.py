@@ -1,0 +1,122 @@
+"""The unsent chunks and records of one attempt. One request is in flight, so sending it again cannot reorder them."""
+
+from collections import deque
+from collections.abc import MutableSequence, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from .._shared.values import Object, encode
+from .records import Record
+
+# At most 64 KiB as UTF-8, which is the server's limit for a chunk.
+_CHUNK_CHARS = 16 * 1024
+_UNSENT_SIZE_MAX = 1024 * 1024
+# Commits are joined up to this size, which leaves room for a result of any size in one request.
+_JOINED_SIZE_MAX = 64 * 1024
+_TEXT_FIELDS = {"text": "text", "reasoning": "text", "tool_call": "arguments"}
+
+
+def _size(part: Object) -> int:
+    name = _TEXT_FIELDS.get(part["type"])
+    return len(part.get(name) or "") if name else len(encode(part))
+
+
+def append(parts: MutableSequence[Any], part: Object) -> None:
+    """Adds a part to a list. It joins the last, if readers would fold the two into one anyway."""
+    name = _TEXT_FIELDS.get(part["type"])
+    last = parts[-1] if parts else None
+    if name and isinstance(last, dict) and not last.get("done") and {**last, name: ""} == {**part, name: ""}:
+        text = (last.get(name) or "") + (part.get(name) or "")
+        if len(text) <= _CHUNK_CHARS:
+            parts[-1] = {**last, name: text}
+            return
+    parts.append(part)
+
+
+def _chunk_of(part: Object) -> Object:
+    if part["type"] != "text":
+        return {"part": part}
+    rest = {name: value for name, value in part.items() if name != "text"}
+    return {"content": part["text"]} if len(rest) == 1 else {"content": part["text"], "part": rest}
+
+
+@dataclass(eq=False)
+class _Commit:
+    # Whether it goes with a `step` part, which makes all output before it final.
+    is_step: bool
+    records: list[Record] = field(default_factory=list)
+    logs: list[Object] = field(default_factory=list)
+    size: int = 0
+    number: int = 0
+    # A commit that has joined a later one stands in the queue twice, and is sent at its last place.
+    places: int = 0
+
+
+class Outbox:
+    def __init__(self) -> None:
+        self._unsent: deque[Object | _Commit] = deque()
+        self._last_commit: _Commit | None = None
+        self._size = 0
+        self._in_flight: Object | _Commit | None = None
+        self.sent_chunks = 0
+        self.added_commits = 0
+        # The number of the last commit that the server has acknowledged.
+        self.stored_commits = 0
+
+    @property
+    def backlog(self) -> int:
+        """The chunks and commits that the server has not acknowledged."""
+        return len(self._unsent) + (self._in_flight is not None)
+
+    @property
+    def is_full(self) -> bool:
+        return self._size > _UNSENT_SIZE_MAX
+
+    @property
+    def records_in_flight(self) -> list[Record]:
+        return self._in_flight.records if isinstance(self._in_flight, _Commit) else []
+
+    def add(self, part: Object) -> None:
+        self._size += _size(part)
+        if part["type"] == "text" and len(text := part["text"]) > _CHUNK_CHARS:
+            *pieces, rest = (text[at : at + _CHUNK_CHARS] for at in range(0, len(text), _CHUNK_CHARS))
+            for piece in pieces:
+                self._unsent.append({**part, "text": piece, "done": None})
+            self._unsent.append({**part, "text": rest})
+        else:
+            append(self._unsent, part)
+
+    def add_commit(self, is_step: bool, records: list[Record], logs: Sequence[Object] = ()) -> int:
+        """Returns its number. It takes over an unsent one of its kind, so that parallel branches share a request."""
+        commit = self._last_commit
+        if not (commit and commit.places and commit.is_step == is_step and commit.size < _JOINED_SIZE_MAX):
+            commit = self._last_commit = _Commit(is_step)
+        commit.records += records
+        commit.logs += logs
+        commit.size += len(encode([records, logs]))
+        commit.number = self.added_commits = self.added_commits + 1
+        commit.places += 1
+        self._unsent.append(commit)
+        return commit.number
+
+    def take(self) -> tuple[str, Object]:
+        """The next action on the claim, and its fields."""
+        while isinstance(item := self._unsent.popleft(), _Commit):
+            item.places -= 1
+            if not item.places:
+                break
+        self._in_flight = item
+        if isinstance(item, _Commit):
+            fields = {"records": item.records, **({"logs": item.logs} if item.logs else {})}
+            return self._chunk({"part": {"type": "step"}, **fields}) if item.is_step else ("renew", fields)
+        self._size -= _size(item)
+        return self._chunk(_chunk_of(item))
+
+    def acknowledge(self) -> None:
+        if isinstance(self._in_flight, _Commit):
+            self.stored_commits = self._in_flight.number
+        self._in_flight = None
+
+    def _chunk(self, fields: Object) -> tuple[str, Object]:
+        self.sent_chunks += 1
+        return "stream_chunk", {**fields, "idempotency_key": str(self.sent_chunks)}

@@ -1,0 +1,123 @@
+"""A task's step records: those that came with the claim, and those that are still to be sent. It does no I/O.
+
+The server's manual describes a record's fields. Only the library reads its `state`:
+
+    tagged, as_text       how `result` is encoded
+    unordered, repeated   what `Namesakes` knew when the record was written
+    until                 the end of a sleep, a backoff or the wait for an event
+    failures, exhausted   the tries that count against a step's own retries, and whether those are used up
+    thrown                the copy of a step's exception, as JSON text
+    final                 how many items of a failed step's `output` a `step` part had made final
+    cancelled_after       the seconds after which a step or the wait for an event was cancelled from outside
+    former_ids            the ids under which a question was withdrawn, which the server knows as answered
+    message               the id of a steering message
+    pull                  the pull of a `map` that has yielded the child
+    started               the requests of the children that a graph's nodes have started, as JSON text
+    text                  from a checkpoint: the child's end is in the stream, and this is its text
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+
+from .._shared.values import Object
+
+ROOT = ""
+"""The key of the handler's own scope."""
+
+STARTED = "/started:"
+"""Begins the key of the call that names a started child. No operation reaches it."""
+
+Record = Object
+"""It is replaced and never changed, since the outbox shares it. One that does not exist is empty."""
+
+
+def is_finished(record: Record) -> bool:
+    """A replay takes the outcome of such a record, instead of running its operation."""
+    return record.get("status") in ("completed", "caught")
+
+
+def is_open(record: Record) -> bool:
+    return record.get("status") in ("running", "waiting")
+
+
+def state_of(record: Record) -> Object:
+    return record.get("state") or {}
+
+
+def stem_of(key: str) -> str:
+    """A key without its number, which operations of one name share."""
+    return key.rpartition("#")[0]
+
+
+class Records:
+    def __init__(self, stored: Sequence[Record], marks: dict[str, str]) -> None:
+        """`stored` is in the order of the numbers."""
+        # By a scope's key, the operation before which the stream has all of that scope's output.
+        self.marks = dict(marks)
+        self.last_order = 0
+        self._by_key: dict[str, Record] = {}
+        self._by_parent: defaultdict[str, list[str]] = defaultdict(list)
+        self._by_stem: defaultdict[str, list[str]] = defaultdict(list)
+        self._pending: dict[str, Record] = {}
+        self._revision: int = max((record["revision"] for record in stored), default=0)
+        self._last_number = 0
+        keys = {record["number"]: record["key"] for record in stored}
+        for record in stored:
+            self._add(record, keys.get(record.get("parent"), ROOT))
+        all_marks = [record["marks"] for record in stored if "marks" in record]
+        for written in sorted(all_marks, key=lambda written: written["at"]):
+            for scope, mark in written["scopes"].items():
+                if mark is None:
+                    self.marks.pop(scope, None)
+                else:
+                    self.marks[scope] = mark
+
+    def __len__(self) -> int:
+        return len(self._by_key)
+
+    @property
+    def has_pending(self) -> bool:
+        return bool(self._pending)
+
+    def get(self, key: str) -> Record:
+        return self._by_key.get(key, {})
+
+    def all(self) -> Iterable[Record]:
+        return self._by_key.values()
+
+    def inside(self, key: str) -> list[Record]:
+        """The records directly inside a scope."""
+        return [self._by_key[inner] for inner in self._by_parent.get(key, ())]
+
+    def with_stem(self, stem: str) -> list[Record]:
+        return [self._by_key[key] for key in self._by_stem.get(stem, ())]
+
+    def marks_of(self, scopes: Iterable[str] = ()) -> Object:
+        """The present marks of these scopes, as a record carries them."""
+        return {"at": self._revision + 1, "scopes": {scope: self.marks.get(scope) for scope in scopes}}
+
+    def put(self, key: str, changes: Object, parent_key: str = ROOT) -> Record:
+        """Changes a record, or adds it inside one that exists. None removes a field. The next commit sends it."""
+        identity = self._by_key.get(key) or {
+            "number": 0 if key == ROOT else self._last_number + 1,
+            "key": key,
+            "parent": None if parent_key == ROOT else self.get(parent_key).get("number"),
+        }
+        self._revision += 1
+        fields = {**identity, **changes, "revision": self._revision}
+        record = self._pending[key] = {name: value for name, value in fields.items() if value is not None}
+        self._add(record, parent_key)
+        return record
+
+    def take_pending(self) -> list[Record]:
+        pending, self._pending = self._pending, {}
+        return list(pending.values())
+
+    def _add(self, record: Record, parent_key: str) -> None:
+        key = record["key"]
+        if key != ROOT and key not in self._by_key:
+            self._by_parent[parent_key].append(key)
+            self._by_stem[stem_of(key)].append(key)
+        self._by_key[key] = record
+        self._last_number = max(self._last_number, record["number"])
+        self.last_order = max(self.last_order, record.get("order", 0))

@@ -1,0 +1,429 @@
+"""Decides what an operation gets in a replay, and which output is sent, held or dropped. It does no I/O.
+
+Take this handler, whose worker is lost after "Done":
+
+    write("Hi. ");  step("a", lambda: write("A"));  write("Done");  step("b", …)
+
+    attempt 1   sends "Hi. ", "A", then a `step` part with the record of /step:a#1, then "Done".
+    attempt 2   drops "Hi. ", gets the result of /step:a#1 without running it, sends "Done", and runs /step:b#1.
+
+The handler and its operations are a tree of *scopes*, and each operation's *key* names its record. A `step` part makes
+all output before it final, and a new attempt's first chunk takes back the rest: here the first "Done". A scope's *mark*
+is the operation at which its final output ends: here /step:a#1. Until a replay has entered that, it drops what the
+scope writes. Parallel steps hold their output until they end, and end in the same *order* in every attempt.
+"""
+
+import heapq
+import itertools
+from collections.abc import Callable, Iterable, Sequence
+
+from .._shared.errors import Fatal, ReplayDiverged
+from .._shared.values import Object, encode
+from .checkpoint import import_entries
+from .failures import Failures
+from .logs import Logs
+from .namesakes import Namesakes
+from .outbox import Outbox, append
+from .records import ROOT, STARTED, Record, Records, is_finished, is_open, state_of
+from .scope import Operation, Scope, Wait
+
+# A step's output is left out of a record that would be too large for a request with it.
+_RECORD_BYTES_MAX = 7 * 1024 * 1024
+_OUTPUT_BYTES_ALWAYS_KEPT = 256 * 1024
+
+
+def _extend(parts: list[Object], more: Iterable[Object]) -> list[Object]:
+    for part in more:
+        append(parts, part)
+    return parts
+
+
+class Replay:
+    def __init__(
+        self, records: Sequence[Record], checkpoint: object, attempt: int, now: Callable[[], int]
+    ) -> None:
+        saved = checkpoint if isinstance(checkpoint, dict) else {}
+        self.now = now
+        self.outbox = Outbox()
+        self.logs = Logs()
+        self.records = Records(records, saved.get("marks", {}))
+        self.failures = Failures(self.records)
+        self.root = Scope(None, Operation(ROOT))
+        self.root.is_replaying = ROOT in self.records.marks
+        # The open operations that neither wait nor contain others, and those that wait.
+        self.working: set[Scope] = set()
+        self._waiting: dict[Scope, Wait] = {}
+        self._attempt = attempt
+        # A heap of the open operations that have their order. An item whose scope has another order is stale.
+        self._ending: list[tuple[int, int, Scope]] = []
+        self._ties = itertools.count()
+        self._reached: set[str] = set()
+        # From a checkpoint. They are sent before the first new record.
+        self._imported = import_entries(self.records, saved.get("entries", {}), max(attempt - 1, 1), now())
+        # The scope whose output follows the stream's last `step` part.
+        self._writer = self.root
+        # Since that part: whether a step has failed, and the records whose output was sent.
+        self._has_failed = False
+        self._unfinished_records: dict[str, None] = {}
+
+    # Operations
+
+    def enter(self, parent: Scope, operation: Operation, is_anchored: bool = True) -> Scope:
+        """A step gets its key from `recognise`, and any other operation at once."""
+        scope = Scope(parent, operation)
+        scope.among = self._namesakes(parent, operation)
+        scope.place = scope.among.begin(is_anchored, operation.recognition and operation.digest)
+        scope.started_ms = self.now()
+        scope.began = self.records.last_order
+        self.working.discard(parent)
+        parent.open.add(scope)
+        self.working.add(scope)
+        if operation.recognition != "step":
+            self.recognise(scope, has_waited=False)
+        return scope
+
+    def recognise(self, scope: Scope, has_waited: bool) -> bool:
+        """Gives a scope its key. Returns False if that depends on whether its namesakes begin meanwhile."""
+        among, operation, parent = scope.among, scope.operation, scope.parent
+        if not among or not parent or scope.key:
+            return True
+        if operation.recognition == "step":
+            scope.key = among.key_of_step(scope.place, operation.digest or "", operation.label, has_waited)
+        elif operation.recognition == "sleep":
+            scope.key = among.key_by_digest_or_place(scope.place, operation.digest or "")
+        else:
+            scope.key = among.key_by_place(scope.place)
+        if not scope.key:
+            return False
+        parent.is_replaying &= self.records.marks.get(parent.key) != scope.key
+        scope.is_replaying = scope.key in self.records.marks
+        self.failures.note_beginning(scope)
+        if record := self.reach(scope.key):
+            self._restore(scope, record)
+        return True
+
+    def next_key(self, parent: Scope, name: str) -> str:
+        """A key for what is no single operation, such as a loop over messages."""
+        namesakes = self._namesakes(parent, Operation(name))
+        return namesakes.key_by_place(namesakes.begin(is_anchored=True))
+
+    def reach(self, key: str) -> Record:
+        """Notes that the replay has not passed a record over."""
+        self._reached.add(key)
+        return self.records.get(key)
+
+    def has_reached(self, key: str) -> bool:
+        return key in self._reached
+
+    def nearest_open(self, scope: Scope | None) -> Scope:
+        """Work that a step has begun may outlive the step."""
+        while scope and not scope.is_open:
+            scope = scope.parent
+        return scope or self.root
+
+    def set_wait(self, scope: Scope, wait: Wait | None) -> None:
+        if not scope.is_open:
+            return
+        scope.wait = wait
+        if wait:
+            self.working.discard(scope)
+            self._waiting[scope] = wait
+        else:
+            self._waiting.pop(scope, None)
+            self.working.add(scope)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the handler has operations, and all of them wait."""
+        return not self.working and bool(self._waiting)
+
+    @property
+    def waits(self) -> list[Wait]:
+        return list(self._waiting.values())
+
+    def set_order(self, scope: Scope, order: int | None) -> None:
+        scope.order = order
+        if order is not None:
+            heapq.heappush(self._ending, (order, next(self._ties), scope))
+
+    @property
+    def next_to_leave(self) -> Scope | None:
+        """Operations end in the same order in every attempt, so that those after them begin in the same order."""
+        while self._ending and self._ending[0][0] != self._ending[0][2].order:
+            heapq.heappop(self._ending)
+        return self._ending[0][2] if self._ending else None
+
+    def may_leave(self, scope: Scope) -> bool:
+        return scope.order is None or scope is self.next_to_leave
+
+    def leave(self, scope: Scope) -> None:
+        parent = scope.parent
+        if not parent or not scope.among or not scope.is_open:
+            return
+        parent.open.remove(scope)
+        parent.last_order = scope.order or parent.last_order
+        scope.order = None
+        self.working.discard(scope)
+        self._waiting.pop(scope, None)
+        scope.among.end()
+        if parent.is_open:
+            if not parent.open and not parent.wait:
+                self.working.add(parent)
+            _extend(parent.final, scope.final)
+            _extend(parent.unfinished, scope.unfinished)
+        scope.final, scope.unfinished, scope.held = [], [], []
+        self.failures.note_end(scope)
+        self._writer = self.nearest_open(self._writer)
+
+    def abort(self, scope: Scope) -> list[Scope]:
+        """Ends an operation with all that it contains, and returns those. Their records stay as they are."""
+        inner = self.abandon_try(scope)
+        scope.is_aborted = True
+        self.leave(scope)
+        return [*inner, scope]
+
+    def abandon_try(self, scope: Scope) -> list[Scope]:
+        """Abandons a try of a step, and returns the operations that were open in it."""
+        scope.generation += 1
+        return [aborted for inner in list(scope.open) for aborted in self.abort(inner)]
+
+    def restart(self, scope: Scope, error: BaseException) -> bool:
+        """Prepares a failed step for its next try. Returns whether the stream has output of the failed one."""
+        has_unfinished = bool(scope.unfinished)
+        self.failures.prepare_retry(error, scope)
+        self._has_failed |= has_unfinished
+        self._stop_writing(scope)
+        scope.namesakes.clear()
+        scope.final, scope.unfinished, scope.held = [], [], []
+        scope.is_replaying, scope.has_dropped, scope.last_order = scope.key in self.records.marks, False, 0
+        return has_unfinished
+
+    # Output
+
+    def write(self, scope: Scope, part: Object) -> None:
+        self.failures.note_write(scope)
+        if scope.is_replaying:
+            scope.has_dropped = True
+            if scope.parent:
+                append(scope.final, part)
+        elif scope.open:
+            raise Fatal(
+                "a write outside a step cannot be ordered while parallel branches run: move it into a step"
+            )
+        elif self._writer is scope or all(len(outer.open) <= 1 and not outer.held for outer in scope.path):
+            self._writer = scope
+            self.outbox.add(part)
+            if scope.parent:
+                append(scope.unfinished, part)
+        else:
+            append(scope.held, part)
+
+    def restore_output(self, scope: Scope, record: Record) -> bool:
+        """Gives a scope the output of its finished record. Returns whether it is to be committed to this stream."""
+        output = record.get("output", [])
+        final = state_of(record).get("final", 0) if record["attempt"] else 0
+        scope.final = list(output) if "marks" in record else output[:final]
+        if len(scope.final) == len(output):
+            return False
+        if record["status"] == "completed":
+            scope.held = list(output)
+            return True
+        scope.is_replaying = False
+        for part in output[final:]:
+            self.write(scope, part)
+        self._unfinished_records[record["key"]] = None
+        return False
+
+    def take_message(self, scope: Scope, key: str, id: str, text: str) -> None:
+        """Taking a message ends no step, since a listener takes messages in the middle of other output."""
+        output = [{"type": "message", "id": id, "text": text}]
+        own = {"kind": "message", "name": "", "status": "completed", "ended_ms": self.now()}
+        self.show_message(
+            self.put(scope, key, {**own, "output": output, "result": text, "state": {"message": id}})
+        )
+
+    def show_message(self, record: Record) -> None:
+        """Sends a message's part, unless the stream has it for good."""
+        if "marks" not in record and record["key"] not in self._unfinished_records:
+            for part in record.get("output", []):
+                self.outbox.add(part)
+                self._unfinished_records[record["key"]] = None
+
+    # Records
+
+    def record(self, scope: Scope, changes: Object) -> Record:
+        """Changes a scope's record, which is sent with the next commit."""
+        operation = scope.operation
+        known = (
+            scope.among.state(operation.digest or "")
+            if scope.among and operation.recognition == "step"
+            else {}
+        )
+        own = {
+            "kind": operation.kind,
+            "name": operation.label,
+            "digest": operation.digest,
+            "tries": scope.tries,
+        }
+        times = {"started_ms": scope.started_ms, "began": scope.began, "ended_ms": None, "order": None}
+        state = {**scope.state, **known, **changes.get("state", {})}
+        scope.is_recorded = True
+        fields = {**own, **times, "output": None, "result": None, **changes, "state": state or None}
+        return self.put(scope.parent or self.root, scope.key, fields)
+
+    def put(self, parent: Scope, key: str, changes: Object) -> Record:
+        """Changes any record directly inside a scope. The steps around it are recorded too, for a replay to know."""
+        if parent.parent and not parent.is_recorded:
+            self.record(parent, {"status": "running"})
+        times = (
+            {}
+            if self.records.get(key)
+            else {"tries": 1, "started_ms": self.now(), "began": self.records.last_order}
+        )
+        return self.records.put(key, {**times, "attempt": self._attempt, **changes}, parent.key)
+
+    def ending(self) -> Object:
+        """The fields of an operation that ends now."""
+        self.records.last_order += 1
+        return {"ended_ms": self.now(), "order": self.records.last_order}
+
+    def finish(self, scope: Scope, changes: Object) -> Record:
+        """Records an operation's end, and its output for a retry."""
+        parts = _extend([], [*scope.final, *scope.unfinished, *scope.held])
+        size = len(encode(parts)) if parts else 0
+        if size > _OUTPUT_BYTES_ALWAYS_KEPT and size + len(encode(changes)) > _RECORD_BYTES_MAX:
+            changes = {**changes, "state": {**changes.get("state", {}), "output_omitted": True}}
+        # A race always replays its winner, which has the output.
+        elif parts and scope.operation.kind != "race":
+            changes = {**changes, "output": parts}
+        record = self.record(scope, changes | self.ending())
+        self.set_order(scope, record["order"])
+        return record
+
+    def end_later(self, scope: Scope) -> None:
+        """Gives a failed operation, whose error was held back, its place after those that have ended meanwhile."""
+        self.set_order(scope, self.records.put(scope.key, {"order": self.ending()["order"]})["order"])
+
+    def note_failure(self, scope: Scope, error: BaseException, changes: Object | None = None) -> None:
+        """If the handler deals with the error and goes on, a replay has to take the same way."""
+        if changes:
+            scope.has_discarded, scope.held = bool(scope.held), []
+            record = self.finish(scope, {"status": "caught", **changes})
+            # Not joined, so that a replay can write what is not final.
+            output = [*scope.final, *scope.unfinished] if "output" in record else None
+            marks = None if scope.unfinished else self.records.marks_of()
+            if scope.operation.kind == "event":
+                # The beginning of the wait has made output final, which only these marks tell a replay.
+                marks = record.get("marks", marks)
+            state = {**state_of(record), "final": len(scope.final)}
+            self.records.put(scope.key, {"output": output, "marks": marks, "state": state})
+            if scope.unfinished:
+                self._unfinished_records[scope.key] = None
+        self.failures.add(scope, error)
+        self._has_failed |= scope.operation.kind != "call"
+        self._stop_writing(scope)
+
+    def may_commit(self, scope: Scope) -> bool:
+        """A `step` part would also make the unfinished output of another branch final."""
+        return self._writer in scope.path
+
+    def commit(self, scope: Scope, keys: Iterable[str]) -> int:
+        """Sends the held output, then the pending records with a `step` part. `keys` are the scope's records."""
+        is_silent = not (scope.final or scope.unfinished or scope.held)
+        if self._has_failed and is_silent and scope.operation.kind in ("step", "branch", "race"):
+            # The try may be about to fail, and the next must be able to take the failed step's output back.
+            return self.save()
+        for outer in scope.path:
+            for part in outer.held:
+                self.outbox.add(part)
+            _extend(outer.final, [*outer.unfinished, *outer.held])
+            outer.unfinished, outer.held = [], []
+            if outer.parent and not outer.parent.is_replaying and not outer.parent.has_discarded:
+                self.records.marks[outer.parent.key] = outer.key
+        for key in self._unfinished_records:
+            self.records.put(key, {"marks": self.records.marks_of()})
+        for key in keys:
+            self.records.put(key, {"marks": self.records.marks_of(outer.key for outer in scope.path[:-1])})
+        self._unfinished_records.clear()
+        self._has_failed = False
+        self._writer = self.root
+        return self._send(is_step=True)
+
+    def save(self) -> int:
+        """Sends the pending records, and makes no output final."""
+        return self._send(is_step=False)
+
+    def withdraw_inside(self, key: str) -> None:
+        """Withdraws all that is open inside a record. The server then ends those questions and children."""
+        for record in filter(is_open, self.records.inside(key)):
+            self.records.put(record["key"], {"status": "withdrawn", "ended_ms": self.now()})
+            self.withdraw_inside(record["key"])
+
+    # Divergence
+
+    def leave_behind(self, scope: Scope) -> list[Record]:
+        """Flags the records directly inside a scope that the replay has not reached, and returns them."""
+        return [
+            self.records.put(record["key"], {"left_behind": True})
+            for record in self.records.inside(scope.key)
+            if record["key"] not in self._reached and not record.get("left_behind")
+            if not record["key"].startswith(STARTED)
+            if record["kind"] != "message" and (is_finished(record) or record["status"] == "waiting")
+        ]
+
+    def check_output(self, scope: Scope) -> None:
+        """A scope that ends before its mark has dropped output which the stream does not have."""
+        if scope.has_dropped:
+            self._check_mark(scope)
+
+    def check_waits(self) -> None:
+        """A handler that waits for something new before its mark would do so in every replay."""
+        for scope, wait in self._waiting.items():
+            if not scope.is_restored and not wait.is_backoff:
+                for outer in scope.path:
+                    self._check_mark(outer)
+
+    def _check_mark(self, scope: Scope) -> None:
+        if scope.is_replaying:
+            raise ReplayDiverged(
+                f"the replay did not reach {self.records.marks.get(scope.key)}, as an earlier attempt did: "
+                "put what differs between runs into a step"
+            )
+
+    def _namesakes(self, parent: Scope, operation: Operation) -> Namesakes:
+        if operation.name not in parent.namesakes:
+            stems = [f"{parent.key}/{name}" for name in (operation.name, operation.former_name) if name]
+            stem = next(filter(self.records.with_stem, stems), stems[0])
+            parent.namesakes[operation.name] = Namesakes(stem, self.records.with_stem(stem))
+        return parent.namesakes[operation.name]
+
+    def _restore(self, scope: Scope, record: Record) -> None:
+        status, state = record["status"], state_of(record)
+        goes_on = (
+            is_finished(record) or status == "waiting" or (status == "failed" and record["kind"] == "call")
+        )
+        scope.is_restored = True
+        scope.is_recorded = goes_on
+        scope.tries = record.get("tries", 0) + (not goes_on)
+        if status != "pending":
+            scope.began = record.get("began", 0)
+        if goes_on:
+            scope.started_ms = record.get("started_ms", 0)
+            self.set_order(scope, record.get("order"))
+        withdrawn = [record["question"]] if "question" in record and not goes_on else []
+        if former_ids := state.get("former_ids", []) + withdrawn:
+            scope.state["former_ids"] = former_ids
+        if "idempotency_key" in state:
+            scope.state["idempotency_key"] = state["idempotency_key"]
+        if "failures" in state and is_open(record):
+            scope.state["failures"] = state["failures"]
+
+    def _stop_writing(self, scope: Scope) -> None:
+        if self._writer is scope:
+            self._writer = self.nearest_open(scope.parent)
+
+    def _send(self, is_step: bool) -> int:
+        for record in self._imported:
+            self.outbox.add_commit(False, [record])
+        self._imported = []
+        return self.outbox.add_commit(is_step, self.records.take_pending(), self.logs.take())

@@ -1,0 +1,1 @@
+"""The REST requests that both clients and workers send."""

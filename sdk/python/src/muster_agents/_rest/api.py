@@ -1,0 +1,265 @@
+"""REST requests and event streams, repeated while the server is away."""
+
+import asyncio
+import functools
+import json
+import math
+import random
+import ssl
+import time
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from typing import Any
+from urllib.parse import quote
+
+import httpx
+
+from .._shared.errors import InvalidRequest, MusterError, Unauthorized, Unavailable, error_class
+from .._shared.values import Object, encode, without_none
+from .proxy import find_proxy
+from .settings import Key, KeyFunction, find_url
+from .uploads import Content
+
+# A server that has never answered is more likely a wrong address than an outage.
+FIRST_CONTACT_SECONDS = 5
+OUTAGE_SECONDS = 300
+# An idle event stream gets a comment every 15 seconds.
+_TIMEOUT = httpx.Timeout(40, connect=5)
+_CONCURRENT_REQUESTS = 32
+
+tls_context = functools.cache(httpx.create_ssl_context)
+
+
+@functools.cache
+def _proxy_tls_context() -> ssl.SSLContext:
+    """Also trusts the system's certificates, as httpx does for a proxy."""
+    context = httpx.create_ssl_context()
+    context.load_default_certs()
+    return context
+
+
+def bearer(key: str) -> dict[str, str]:
+    return {"authorization": f"Bearer {key}"}
+
+
+async def back_off(failures: int, at_least_ms: float = 0) -> None:
+    """Stays well below the ten seconds for which a disconnected worker keeps its claims."""
+    await asyncio.sleep(at_least_ms / 1000 + 0.125 * 2 ** min(failures, 4) * random.uniform(0.5, 1))
+
+
+def path_of(collection: str, name: str) -> str:
+    if not name.strip("."):
+        raise InvalidRequest(f"{name!r} is no name or id in {collection}", "invalid_payload")
+    return f"/api/v1/{collection}/{quote(name, safe='')}"
+
+
+@dataclass
+class _Tries:
+    """What one request or stream keeps between its tries."""
+
+    # Kept until Muster refuses it, since a key's function may fail during an outage too.
+    key: str = field(repr=False)
+    has_renewed: bool = False
+    failures: list[float] = field(default_factory=list)
+
+
+class Api:
+    def __init__(self, url: str | None, key: str | KeyFunction | None, *key_names: str) -> None:
+        self.url = find_url(url)
+        self.key = Key(key, *key_names)
+        self.proxy = find_proxy(self.url)
+        self.proxy_tls = _proxy_tls_context() if self.proxy and self.proxy.startswith("https:") else None
+        self._patience = FIRST_CONTACT_SECONDS
+        self._pools: dict[asyncio.AbstractEventLoop, tuple[httpx.AsyncClient, asyncio.Semaphore]] = {}
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """With the key that was used last."""
+        return bearer(self.key.latest)
+
+    def http_options(self) -> Object:
+        """With these a client of httpx reaches Muster."""
+        proxy = httpx.Proxy(self.proxy, ssl_context=self.proxy_tls) if self.proxy else None
+        return {"base_url": self.url, "verify": tls_context(), "proxy": proxy, "trust_env": False}
+
+    def _pool(self) -> tuple[httpx.AsyncClient, asyncio.Semaphore]:
+        """One pool for each event loop, since a connection belongs to the loop that opened it."""
+        loop = asyncio.get_running_loop()
+        if loop not in self._pools:
+            self._pools = {other: pool for other, pool in self._pools.items() if not other.is_closed()}
+            http = httpx.AsyncClient(
+                **self.http_options(),
+                headers={"content-type": "application/json"},
+                timeout=_TIMEOUT,
+                limits=httpx.Limits(max_connections=None),
+            )
+            self._pools[loop] = http, asyncio.Semaphore(_CONCURRENT_REQUESTS)
+        return self._pools[loop]
+
+    async def close(self) -> None:
+        if pool := self._pools.pop(asyncio.get_running_loop(), None):
+            await pool[0].aclose()
+
+    async def request(self, method: str, path: str, body: Object | None = None, **query: Any) -> Any:
+        envelope = await self._envelope(method, path, body, query)
+        return envelope.get("data", envelope)
+
+    async def upload(self, path: str, content: Content, media_type: str, **query: Any) -> Object:
+        """Muster takes the same upload twice as one."""
+        headers = {"content-type": media_type, "content-length": str(content.size)}
+        return dict((await self._exchange("POST", path, content, query, headers))["data"])
+
+    async def download(self, path: str, size: int, **query: Any) -> AsyncGenerator[bytes, None]:
+        """Exactly `size` bytes. After an interruption it asks for the rest."""
+        tries, given, params = _Tries(await self.key.current()), 0, without_none(**query)
+        while given < size:
+            headers = {**bearer(tries.key), "accept-encoding": "identity"}
+            headers |= {"range": f"bytes={given}-"} if given else {}
+            try:
+                async with self._pool()[0].stream("GET", path, params=params, headers=headers) as response:
+                    if response.status_code not in (200, 206):
+                        await response.aread()
+                        raise self._refusal(response)
+                    # A proxy may ignore the range.
+                    place = given if response.status_code == 206 else 0
+                    async for piece in response.aiter_bytes():
+                        place += len(piece)
+                        if place > size:
+                            raise MusterError(f"{self.url} sent more than the file has", "invalid_response")
+                        if place > given:
+                            yield piece[given - place :]
+                            given, tries = place, _Tries(tries.key)
+                raise httpx.ReadError("the download broke off")
+            except (httpx.RequestError, Unauthorized, Unavailable) as error:
+                if given < size:
+                    await self._recover(error, tries)
+
+    async def turns(self, path: str, **query: Any) -> list[Object]:
+        """All pages of a history, oldest turn first."""
+        return [turn for page in reversed(await self.pages(path, **query)) for turn in page]
+
+    async def pages(self, path: str, enough: float = math.inf, /, **query: Any) -> list[list[Object]]:
+        """All pages of a list, or as many as have `enough` items."""
+        pages: list[list[Object]] = []
+        while True:
+            page = await self._envelope("GET", path, None, query)
+            pages.append(page["data"])
+            query["cursor"] = page["meta"]["pagination"]["cursor"]
+            enough -= len(page["data"])
+            if not query["cursor"] or enough <= 0:
+                return pages
+
+    async def turn(self, task_id: str) -> Object:
+        turns: list[Object] = await self.request("GET", f"{path_of('tasks', task_id)}/history", limit=1)
+        return turns[-1]
+
+    async def events(self, path: str, after: str) -> AsyncGenerator[tuple[str, Object], None]:
+        """Resumes after every interruption, so the caller decides when the stream has ended."""
+        tries = _Tries(await self.key.current())
+        while True:
+            headers = {**bearer(tries.key), "accept": "text/event-stream", "last-event-id": after}
+            try:
+                async with self._pool()[0].stream("GET", path, headers=headers) as response:
+                    if "text/event-stream" not in response.headers.get("content-type", ""):
+                        await response.aread()
+                        raise self._refusal(response)
+                    self._patience = OUTAGE_SECONDS
+                    async with aclosing(_read_events(response)) as events:
+                        async for event in events:
+                            if event["event"] != "stream.interrupted":
+                                tries.failures.clear()
+                                after = event.get("id", after)
+                                yield event["event"], json.loads(event["data"])
+                raise httpx.ReadError("the stream was interrupted")
+            except (httpx.RequestError, Unauthorized, Unavailable) as error:
+                await self._recover(error, tries)
+
+    async def _envelope(self, method: str, path: str, body: Object | None, query: Object) -> Object:
+        return await self._exchange(method, path, None if body is None else encode(body), query, {})
+
+    async def _exchange(
+        self, method: str, path: str, body: bytes | Content | None, query: Object, headers: dict[str, str]
+    ) -> Object:
+        http, concurrency = self._pool()
+        tries = _Tries(await self.key.current())
+        while True:
+            try:
+                async with concurrency:
+                    response = await http.request(
+                        method,
+                        path,
+                        content=body.pieces() if isinstance(body, Content) else body,
+                        params=without_none(**query),
+                        headers=headers | bearer(tries.key),
+                    )
+                envelope = _json_object(response)
+                if not response.is_success or not ("data" in envelope or "token" in envelope):
+                    raise self._refusal(response)
+                self._patience = OUTAGE_SECONDS
+                return envelope
+            except (httpx.RequestError, Unauthorized, Unavailable) as error:
+                await self._recover(error, tries)
+
+    async def _recover(self, error: httpx.RequestError | MusterError, tries: _Tries) -> None:
+        """Prepares the next try, or raises the error."""
+        if isinstance(error, Unauthorized):
+            if self.key.function is None or tries.has_renewed:
+                raise error
+            tries.key, tries.has_renewed = await self.key.current(), True
+            return
+        tries.has_renewed = False
+        failure = error if isinstance(error, MusterError) else self.unreachable(str(error) or "timed out")
+        tries.failures.append(time.monotonic())
+        if tries.failures[-1] - tries.failures[0] > self._patience:
+            raise failure from None
+        await back_off(len(tries.failures), failure.details.get("retry_after_ms", 0))
+
+    def unreachable(self, why: str) -> Unavailable:
+        route, advice = "", "start it with `muster dev`"
+        if self.proxy:
+            route = f" through the proxy {httpx.URL(self.proxy).netloc.decode()}"
+            advice = "add its host to NO_PROXY"
+        message = f"Muster does not answer at {self.url}{route} ({why}): {advice}, or correct MUSTER_URL."
+        return Unavailable(message, "unreachable")
+
+    def _refusal(self, response: httpx.Response) -> MusterError:
+        status = response.status_code
+        match _json_object(response):
+            case {"errors": [{"message": str(message), "details": {"reason": str(code)}} as first, *_]}:
+                self._patience = OUTAGE_SECONDS
+                details = first["details"] | without_none(field=first.get("field"))
+            case {"error": str(code), "message": str(message)}:
+                details = {}
+            case _:
+                code, message, details = "unreachable", str(self.unreachable(f"HTTP {status}")), {}
+        if code == "unauthenticated":
+            message = f"{self.url} refuses this key ({message}){self.key.advice}."
+        elif code in ("route_not_found", "method_not_allowed"):
+            message = f"{self.url} lacks this route: correct MUSTER_URL, or upgrade the server."
+        return error_class(status, code)(message, code, details)
+
+
+def _json_object(response: httpx.Response) -> Object:
+    try:
+        body = response.json()
+    except ValueError:
+        return {}
+    return body if isinstance(body, dict) else {}
+
+
+async def _read_events(response: httpx.Response) -> AsyncGenerator[dict[str, str], None]:
+    """Not `aiter_lines`, which also splits at U+2028 and other characters that a text may contain."""
+    line = bytearray()
+    fields: dict[str, str] = {}
+    async for received in response.aiter_bytes():
+        *ends, rest = received.split(b"\n")
+        for end in ends:
+            name, colon, value = (line + end).decode().partition(":")
+            line.clear()
+            if colon:
+                fields[name] = value.strip()
+            elif "event" in fields:
+                yield fields
+                fields = {}
+        line += rest

@@ -1,0 +1,56 @@
+"""Which proxy the usual variables name for a URL. All three libraries follow the cases of sdk/tests/proxies.json.
+
+httpx and websockets each have rules of their own, so both are told the result.
+"""
+
+import ipaddress
+import re
+from urllib.parse import quote, unquote
+from urllib.request import getproxies
+
+import httpx
+
+from .._shared.errors import InvalidRequest
+
+# A proxy would look for these on its own machine.
+_LOCAL = "localhost,127.0.0.0/8,0.0.0.0,::1,::"
+# The credentials end at the last "@", because people leave "@" and "#" in a password unescaped.
+_PROXY = re.compile(
+    r"(?:(https?|socks5h?)://)?(?:(.*)@)?([\w.-]+|\[[0-9a-f:.]+\])(?::(\d+))?(?:/(?!/).*)?", re.IGNORECASE
+)
+_WITH_PORT = re.compile(r"(\[.*\]|[^:]*):(\d+)")
+
+
+def find_proxy(url: str) -> str | None:
+    """The proxy's URL, in a form that both httpx and websockets take."""
+    target = httpx.URL(url)
+    settings = {name: value.strip() for name, value in getproxies().items()}
+    name = target.scheme if settings.get(target.scheme) else "all"
+    host = target.raw_host.decode().rstrip(".")
+    port = target.port or (443 if target.scheme == "https" else 80)
+    exempt = re.split(r"[,\s]+", f"{_LOCAL},{settings.get('no', '')}".lower())
+    if not settings.get(name) or any(_covers(entry, host, port) for entry in exempt):
+        return None
+    parts = _PROXY.fullmatch(settings[name])
+    if not parts or int(parts[4] or 0) > 65535 or "://" in (parts[2] or ""):
+        raise InvalidRequest(
+            f"The proxy in {name.upper()}_PROXY must look like http://HOST:PORT.", "invalid_url"
+        )
+    scheme, credentials, proxy_host, proxy_port = parts.groups("")
+    user, _, password = (quote(unquote(part), safe="") for part in credentials.partition(":"))
+    login = f"{user}:{password}@" if credentials else ""
+    return f"{scheme.lower() or 'http'}://{login}{proxy_host}:{proxy_port}".removesuffix(":")
+
+
+def _covers(entry: str, host: str, port: int) -> bool:
+    """Whether an entry of NO_PROXY names this host."""
+    name = entry.rpartition("://")[2].rstrip("/")
+    if with_port := _WITH_PORT.fullmatch(name):
+        if int(with_port[2]) != port:
+            return False
+        name = with_port[1]
+    try:
+        return ipaddress.ip_address(host) in ipaddress.ip_network(name.strip("[]"), strict=False)
+    except ValueError:
+        domain = name.strip("*.")
+        return name == "*" or host == domain or host.endswith(f".{domain}")

@@ -1,0 +1,91 @@
+"""Declares, lists and deletes schedules, for a client and for a handler."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from types import EllipsisType
+from typing import Any
+
+from .._shared.class_paths import pin_class_paths
+from .._shared.encoding import to_json
+from .._shared.errors import InvalidRequest, NotFound
+from .._shared.values import Object, milliseconds, without_none
+from .._typed.inputs import as_scheduled_input
+from .._typed.task_type import Typed, encode_input, resolve
+from .api import Api
+from .submissions import task_request
+
+_PAGE_SCHEDULES = 100
+
+
+def time_of(text: str) -> datetime:
+    # Python 3.10 reads no "Z".
+    return datetime.fromisoformat(text.replace("Z", "+00:00"))
+
+
+@dataclass(frozen=True)
+class ScheduledBy:
+    """The schedule that has started a task."""
+
+    name: str
+    due_at: datetime
+    """The time that the task is for."""
+
+
+def _invalid(message: str) -> InvalidRequest:
+    return InvalidRequest(message, "invalid_payload")
+
+
+def _take_timing(given: Object) -> Object:
+    """Takes the schedule's own options out, which leaves those of its task."""
+    zone, alias = given.pop("time_zone", None), given.pop("timezone", None)
+    if zone is not None and alias is not None:
+        raise _invalid("timezone is another name of time_zone: give only one of them")
+    timing = {name: given.pop(name, None) for name in ("cron", "at", "if_busy")}
+    timing["time_zone"] = alias if zone is None else zone
+    if isinstance(at := timing["at"], datetime):
+        if at.utcoffset() is None and timing["time_zone"] is None:
+            raise _invalid("at is a naive datetime: give it a tzinfo, or give the schedule a time_zone")
+        timing["at"] = at.isoformat()
+    for name in ("every", "after", "late", "spread"):
+        duration, ms = given.pop(name, None), given.pop(f"{name}_ms", None)
+        if duration is not None and ms is not None:
+            raise _invalid(f"{name}_ms is {name} in milliseconds: give only one of them")
+        timing[f"{name}_ms"] = ms if duration is None else milliseconds(duration)
+    return without_none(**timing)
+
+
+def schedule_request(
+    target: "str | Typed", input: Any, conversation: str | EllipsisType | None, options: Mapping[str, Any]
+) -> Object:
+    """`conversation` is `...` for that of a handler's task."""
+    terms = dict(options)
+    request = _take_timing(terms)
+    name, task_type = resolve(target)
+    form = encode_input(task_type, input) if task_type else to_json(input)
+    if conversation is not None:
+        form = as_scheduled_input(
+            form, is_typed=bool(task_type), has_options=terms.get("options") is not None
+        )
+    task = task_request(name, form, terms, is_typed=bool(task_type) and conversation is None)
+    # A run has no random key, and is no part of the trace that has declared it.
+    request["task"] = without_none(**{**task, "key": terms.get("key"), "metadata": terms.get("metadata")})
+    return request if conversation is ... else {**request, "conversation": conversation}
+
+
+async def list_schedules(api: Api, path: str, user: str | None = None) -> list[Object]:
+    pages = await api.pages(path, limit=_PAGE_SCHEDULES, external_client=user)
+    return sorted((schedule for page in pages for schedule in page), key=lambda schedule: schedule["name"])
+
+
+async def delete_schedule(api: Api, path: str, user: str | None = None) -> bool:
+    try:
+        await api.request("DELETE", path, external_client=user)
+    except NotFound as error:
+        if error.code != "not_found":
+            raise
+        return False
+    return True
+
+
+pin_class_paths(__name__, "muster_agents._schedules")

@@ -1,0 +1,79 @@
+"""Finds the server's URL and a key: in the arguments, the environment or ./.env."""
+
+import asyncio
+import codecs
+import inspect
+import os
+import re
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import httpx
+
+from .._shared.errors import InvalidRequest, Unauthorized
+
+KeyFunction = Callable[[], str | Awaitable[str | None] | None]
+"""Gives a key that may change. It is called for each request, stream and socket."""
+
+_ASSIGNMENT = re.compile(
+    r"""^[ \t]*(?:export[ \t]+)?(MUSTER_\w+)[ \t]*=[ \t]*["']?([^\s"'#]*)""", re.MULTILINE
+)
+_LOOPBACK = re.compile(r"(localhost|127(\.\d+){3}|\[::1\])(:|/|$)", re.IGNORECASE)
+_BLANKS_AND_QUOTES = " \t\r\n\"'"
+
+
+def read_env_file(path: Path) -> dict[str, str]:
+    try:
+        content = path.read_bytes()
+    except OSError:
+        return {}
+    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return dict(_ASSIGNMENT.findall(content.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")))
+
+
+def _setting(*names: str) -> str:
+    saved = read_env_file(Path(".env"))
+    return next(filter(None, (os.environ.get(name) or saved.get(name) for name in names)), "")
+
+
+def find_url(given: str | None) -> str:
+    url = (given or _setting("MUSTER_URL") or "http://127.0.0.1:4000").strip(_BLANKS_AND_QUOTES)
+    if "://" not in url:
+        url = f"{'http' if _LOOPBACK.match(url) else 'https'}://{url}"
+    try:
+        parsed = httpx.URL(re.sub("^ws", "http", url))
+    except httpx.InvalidURL:
+        parsed = httpx.URL()
+    if parsed.scheme not in ("http", "https") or not parsed.host or (parsed.port or 0) > 65535:
+        raise InvalidRequest("Set MUSTER_URL to an address like http://127.0.0.1:4000.", "invalid_url")
+    return str(parsed).rstrip("/").removesuffix("/api/v1")
+
+
+def _as_key(given: object, otherwise: str) -> str:
+    key = given.strip(_BLANKS_AND_QUOTES) if isinstance(given, str) else ""
+    if not re.fullmatch("[!-~]+", key):
+        raise Unauthorized(otherwise, "unauthenticated")
+    return key
+
+
+class Key:
+    """A key, or the function that gives one."""
+
+    def __init__(self, given: str | KeyFunction | None, *names: str) -> None:
+        self.function = given if callable(given) else None
+        self.latest = ""
+        # Follows the server's reason for refusing the key.
+        self.advice = ""
+        if self.function is None:
+            missing = f"Set {names[0]} to an agent's key, or run `muster dev` in this folder to get one."
+            self.latest = _as_key(given or _setting(*names), missing)
+            is_token = "." in self.latest
+            self.advice = "" if is_token else f": set {names[0]} to the key of one of its agents"
+
+    async def current(self) -> str:
+        if self.function is not None:
+            # In a thread, since the function may block, or use a blocking client that runs on this very loop.
+            given = await asyncio.to_thread(self.function)
+            key = await given if inspect.isawaitable(given) else given
+            self.latest = _as_key(key, "The key's function gave no key or token.")
+        return self.latest

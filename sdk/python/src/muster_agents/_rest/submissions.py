@@ -1,0 +1,72 @@
+"""The requests that create a task or a turn."""
+
+import re
+import uuid
+from collections.abc import Mapping
+from typing import Any
+
+from .._shared.encoding import to_json
+from .._shared.errors import InvalidRequest
+from .._shared.file_values import Files, part_of
+from .._shared.options import warn_of_unknown
+from .._shared.tracing import with_trace
+from .._shared.values import Object
+from .._typed.inputs import as_message, as_task_input
+from .._typed.task_type import Typed, encode_input, resolve
+
+_AGENT_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+
+
+def _submission(target: str | None, fields: Object) -> Object:
+    body = {"provider_agent_id" if _AGENT_ID.fullmatch(target or "") else "capability": target, **fields}
+    body["key"] = body.get("key") or uuid.uuid4().hex
+    body["metadata"] = with_trace(body.get("metadata"))
+    body |= {name: to_json(body.get(name)) for name in ("budget", "user_budget_max")}
+    # Only there does null differ from a missing field: it starts a conversation over.
+    return {name: value for name, value in body.items() if value is not None or name == "previous_task_id"}
+
+
+def _message_with(message: Any, files: Files) -> Object:
+    if not isinstance(message, dict):
+        message = {"parts": [{"type": "text", "text": message}] if message else []}
+    if not isinstance(message.get("parts"), list):
+        raise InvalidRequest("files need a message that is a text or has parts", "invalid_payload")
+    return {**message, "parts": [*message["parts"], *map(part_of, files)]}
+
+
+def _input_with(input: Any, files: Files) -> Object:
+    if input is not None and (not isinstance(input, dict) or "files" in input):
+        raise InvalidRequest(
+            'files need an input that is a text, or a dict without "files"', "invalid_payload"
+        )
+    return {**(input or {}), "files": [{**file, **part_of(file)} for file in files]}
+
+
+def task_request(target: str, input: Any, given: Mapping[str, Any], *, is_typed: bool) -> Object:
+    warn_of_unknown("task", given)
+    fields = dict(given)
+    files = fields.pop("files", None)
+    if is_typed and files:
+        input = {"message": _message_with(as_message(input), files)}
+    elif is_typed:
+        input = as_task_input(input, fields.get("options") is not None)
+    elif isinstance(input, str):
+        input = {"text": input}
+    if files and not is_typed:
+        input = _input_with(input, files)
+    if (options := fields.pop("options", None)) is not None:
+        input = {**(input or {}), "options": options}
+    return _submission(target, {**fields, "input": input})
+
+
+def turn_request(field: str, message: Any, target: "str | Typed | None", given: Mapping[str, Any]) -> Object:
+    """`field` is "message" or "instruction"."""
+    warn_of_unknown("turn", given)
+    name, task_type = (None, None) if target is None else resolve(target)
+    if task_type:
+        message = as_message(encode_input(task_type, message))
+    elif isinstance(message, dict) and message.keys() == {"text"}:
+        message = message["text"]
+    if files := given.get("files"):
+        message = _message_with(message, files)
+    return _submission(name, {**given, "files": None, field: message})

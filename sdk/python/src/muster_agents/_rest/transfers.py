@@ -1,0 +1,90 @@
+"""Uploads and downloads, for a client or for a handler's task."""
+
+import asyncio
+import os
+import uuid
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from dataclasses import dataclass
+from pathlib import Path
+
+from .._messages.files import inline_bytes
+from .._shared.errors import InvalidRequest
+from .._shared.file_values import FileLike, StoredFile, id_of, url_of
+from .._shared.media_types import media_type_of
+from .._shared.values import Duration, Object, milliseconds, without_none
+from .api import Api, path_of
+from .uploads import FileData, name_of, opened
+
+Destination = str | os.PathLike[str]
+"""A path on disk."""
+
+
+@dataclass
+class Transfers:
+    api: Api
+    task_id: str | None = None
+
+    async def upload(self, data: FileData, name: str | None, media_type: str | None) -> StoredFile:
+        # Half of a surrogate pair has no UTF-8.
+        name = name_of(data, name).encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+        media_type = media_type or media_type_of(name)
+        if not (media_type.isascii() and media_type.isprintable()):
+            raise InvalidRequest(f"{media_type!r} is no media type", "invalid_payload")
+        async with opened(data) as content:
+            file = await self.api.upload(
+                "/api/v1/files", content, media_type.strip(), name=name, task_id=self.task_id
+            )
+        return {
+            "type": "file",
+            "id": file["id"],
+            "url": file["url"],
+            "name": file["name"],
+            "media_type": file["media_type"],
+            "size": file["size"],
+        }
+
+    async def metadata(self, id: str) -> Object:
+        return dict(await self.api.request("GET", f"{path_of('files', id)}/metadata", task_id=self.task_id))
+
+    async def content(self, metadata: Object) -> bytes:
+        return b"".join([piece async for piece in self._pieces(metadata)])
+
+    async def read(self, file: FileLike) -> bytes:
+        return b"".join([piece async for piece in self.read_stream(file)])
+
+    async def read_stream(self, file: FileLike) -> AsyncGenerator[bytes, None]:
+        if url_of(file)[:5].lower() == "data:":
+            yield inline_bytes(url_of(file))
+            return
+        async with aclosing(self._pieces(await self.metadata(_stored_id(file)))) as pieces:
+            async for piece in pieces:
+                yield piece
+
+    async def download(self, file: FileLike, path: Destination) -> None:
+        unfinished = Path(path).with_name(f".muster-{uuid.uuid4().hex}")
+        try:
+            with await asyncio.to_thread(lambda: unfinished.open("xb")) as written:
+                async with aclosing(self.read_stream(file)) as pieces:
+                    async for piece in pieces:
+                        await asyncio.to_thread(written.write, piece)
+            os.replace(unfinished, path)
+        finally:
+            unfinished.unlink(missing_ok=True)
+
+    async def url(self, file: FileLike, expires_in: Duration | None = None) -> str:
+        if not id_of(file) and url_of(file)[:8].lower().startswith(("data:", "http://", "https://")):
+            return url_of(file)
+        body = without_none(expires_in_ms=None if expires_in is None else milliseconds(expires_in))
+        path = f"{path_of('files', _stored_id(file))}/url"
+        return str((await self.api.request("POST", path, body, task_id=self.task_id))["url"])
+
+    def _pieces(self, metadata: Object) -> AsyncGenerator[bytes, None]:
+        return self.api.download(path_of("files", metadata["id"]), metadata["size"], task_id=self.task_id)
+
+
+def _stored_id(file: FileLike) -> str:
+    if id := id_of(file):
+        return id
+    message = f"{url_of(file)[:200]!r} is no file that Muster stores, and Muster fetches no links"
+    raise InvalidRequest(message, "foreign_file")

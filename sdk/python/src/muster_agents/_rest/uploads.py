@@ -1,0 +1,93 @@
+"""What is to be uploaded, as content that has a size and can be sent again."""
+
+import asyncio
+import functools
+import io
+import os
+import stat
+import tempfile
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Mapping
+from contextlib import ExitStack, asynccontextmanager
+from dataclasses import dataclass
+from typing import IO, Any
+
+from .._shared.errors import InvalidRequest
+from .._shared.threads import in_thread
+
+FileData = (
+    bytes
+    | bytearray
+    | memoryview
+    | str
+    | os.PathLike[str]
+    | IO[bytes]
+    | Iterable[bytes]
+    | AsyncIterable[bytes]
+)
+"""The content of a file to store. A `str` is the file's text, and a file on disk is a `Path`."""
+
+_PIECE_BYTES = 256 * 1024
+
+
+@dataclass
+class Content:
+    file: IO[bytes]
+    size: int
+
+    async def pieces(self) -> AsyncGenerator[bytes, None]:
+        """From the first byte."""
+        self.file.seek(0)
+        left = self.size
+        while left:
+            piece = await asyncio.to_thread(self.file.read, min(left, _PIECE_BYTES))
+            if not piece:
+                raise InvalidRequest("the file has shrunk during its upload", "unreadable_file")
+            left -= len(piece)
+            yield piece
+
+
+def name_of(data: FileData, given: str | None) -> str:
+    if given:
+        return given
+    if isinstance(data, str):
+        raise TypeError("a str is uploaded as the file's text, and needs a name; a file on disk is a Path")
+    path = data if isinstance(data, os.PathLike) else getattr(data, "name", None)
+    return os.path.basename(path) if isinstance(path, str | os.PathLike) else "file"
+
+
+@asynccontextmanager
+async def opened(data: FileData) -> AsyncIterator[Content]:
+    """A stream is first written to a temporary file."""
+    with ExitStack() as files:
+        if isinstance(data, str):
+            data = data.encode()
+        if isinstance(data, bytes | bytearray | memoryview):
+            content = bytes(data)
+            yield Content(io.BytesIO(content), len(content))
+            return
+        if isinstance(data, os.PathLike):
+            data = file = files.enter_context(await in_thread(functools.partial(io.FileIO, data)))
+            found = os.fstat(file.fileno())
+            # A pipe has no size, and a file of /proc has 0.
+            if stat.S_ISREG(found.st_mode) and found.st_size:
+                yield Content(file, found.st_size)
+                return
+        spool = files.enter_context(tempfile.TemporaryFile())
+        await _copy(data, spool)
+        yield Content(spool, spool.tell())
+
+
+async def _copy(stream: Any, spool: IO[bytes]) -> None:
+    # An open file is iterated by lines, which may be of any length.
+    if asyncio.iscoroutinefunction(getattr(stream, "read", None)):
+        while piece := await stream.read(_PIECE_BYTES):
+            await asyncio.to_thread(spool.write, piece)
+    elif isinstance(stream, AsyncIterable):
+        async for piece in stream:
+            await asyncio.to_thread(spool.write, piece)
+    elif hasattr(stream, "read"):
+        await in_thread(lambda: spool.writelines(iter(lambda: stream.read(_PIECE_BYTES), b"")))
+    elif isinstance(stream, Iterable) and not isinstance(stream, Mapping):
+        await in_thread(lambda: spool.writelines(stream))
+    else:
+        raise TypeError(f"a file's data is bytes, a text, a Path or a stream, not {type(stream).__name__}")

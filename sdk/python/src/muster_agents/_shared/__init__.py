@@ -1,0 +1,1 @@
+"""Values, errors and small helpers that all other packages may import."""

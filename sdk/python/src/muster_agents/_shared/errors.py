@@ -1,0 +1,129 @@
+"""The errors that the library raises, and those that a handler raises to end its task."""
+
+import traceback
+from typing import Any
+
+from .class_paths import pin_class_paths
+from .values import Duration, Object, as_text, milliseconds, without_none
+
+_ERROR_CHARS_MAX = 6_000
+
+
+class MusterError(Exception):
+    """The base of the client's errors. `code` is the server's stable name for the error, such as `not_found`."""
+
+    def __init__(self, message: str, code: str = "error", details: Any = None) -> None:
+        super().__init__(message)
+        self.code = code
+        self.details = details or {}
+        """A dict with what else the server has said about it, such as the invalid `field`."""
+
+
+class InvalidRequest(MusterError):
+    """A field is missing, wrong or too large."""
+
+
+class Unauthorized(MusterError):
+    """The key is missing or unknown, or does not allow this."""
+
+
+class NotFound(MusterError):
+    """What was named does not exist, or is somebody else's."""
+
+
+class Conflict(MusterError):
+    """The state of the task or conversation does not allow this."""
+
+
+class Unavailable(MusterError):
+    """The server could not be reached or was busy, in spite of retries."""
+
+
+class TaskFailed(MusterError):
+    """The task failed or was cancelled. `code` is the type of its error."""
+
+    @classmethod
+    def of(cls, error: Any) -> "TaskFailed":
+        """:meta private:"""
+        fields: Object = error if isinstance(error, dict) else {}
+        message = as_text(fields.get("message") or error)
+        return cls(message, as_text(fields.get("type", "failed")), fields.get("details"))
+
+
+class Restarted(MusterError):
+    """Another worker took over. Discard the text so far, and call `text_stream()` again."""
+
+
+class Fatal(Exception):
+    """Raise it in a handler to fail the task without another try. An end user is shown only its `user_message`."""
+
+    user_message: str | None = None
+
+    def __init__(self, *args: object, user_message: str | None = None) -> None:
+        super().__init__(*args)
+        self.user_message = user_message
+
+
+class Retry(Exception):
+    """Raise it in a handler or step to fail this try. The next begins after `after`."""
+
+    def __init__(self, after: Duration = 0, message: str = "the handler asked for a retry") -> None:
+        super().__init__(message)
+        self.after_ms = milliseconds(after)
+
+
+class RetryLater(Retry):
+    """For a provider that says "come back later". The step or handler runs again after that time, and uses no try."""
+
+    def __init__(self, after: Duration, message: str = "the handler asked to run again later") -> None:
+        super().__init__(after, message)
+
+
+class TimedOut(TimeoutError):
+    """A try of a step, an attempt of the handler or the wait for an event took longer than its timeout."""
+
+
+class ReplayDiverged(Fatal):
+    """The replay cannot be sure which record an operation has. The task fails, even if the handler catches this."""
+
+
+class ChildFailed(TaskFailed, Fatal):
+    """Fatal unless it is caught, since another try would find the same child."""
+
+
+class TypeMismatch(TaskFailed, Fatal):
+    """An input or output does not fit its declared type. `details` has the `field`."""
+
+
+def make_fatal(error: Exception) -> None:
+    """Lets a framework's error fail the task without another try. A handler can still catch it by its own class."""
+    own = type(error)
+    if not isinstance(error, Fatal):
+        error.__class__ = type(own.__name__, (own, Fatal), {"__module__": own.__module__})
+
+
+def describe(error: BaseException, step: str | None = None) -> Object:
+    name = "replay_diverged" if isinstance(error, ReplayDiverged) else type(error).__name__
+    if isinstance(error, MusterError) and not isinstance(error, TaskFailed):
+        step = step or error.details.get("step")
+    trace = "".join(traceback.format_exception(error))[-_ERROR_CHARS_MAX:]
+    field = error.details["field"] if isinstance(error, TypeMismatch) else None
+    user_message = error.user_message if isinstance(error, Fatal) else None
+    return {
+        "type": error.code if isinstance(error, MusterError) else name,
+        "message": str(error)[:_ERROR_CHARS_MAX] or name,
+        "details": without_none(traceback=trace, step=step, field=field, user_message=user_message),
+    }
+
+
+def error_class(status: int, code: str) -> type[MusterError]:
+    if (
+        status in (408, 429) or status >= 500 or code == "idempotency_pending"
+    ) and code != "agent_unavailable":
+        return Unavailable
+    if code == "task_ended":
+        return Conflict
+    return {401: Unauthorized, 403: Unauthorized, 404: NotFound, 409: Conflict}.get(status, InvalidRequest)
+
+
+pin_class_paths(__name__, "muster_agents._errors")

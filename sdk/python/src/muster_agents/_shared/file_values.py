@@ -1,0 +1,120 @@
+"""A file as JSON: how it names a stored file, and how it gets into a message or an input. It does no I/O."""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal
+
+from .media_types import UNKNOWN_TYPE
+
+try:
+    # Before Python 3.12, pydantic takes only this one in a model's field.
+    from typing_extensions import TypedDict
+except ImportError:
+    from typing import TypedDict
+
+_UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+_REFERENCE = re.compile(f"muster:file:({_UUID})")
+_ID = re.compile(f"({_UUID})")
+_SIGNED = re.compile(
+    rf'https?://[^\s"?]{{1,512}}?/api/v1/files/({_UUID})/content\?expires=[\w.:%-]+&signature=[\w%=-]+',
+    re.ASCII,
+)
+
+
+class _Described(TypedDict):
+    type: Literal["file"]
+    url: str
+    name: str
+    media_type: str
+
+
+class TaskFile(_Described, total=False):
+    """A file of a task's input. One that came as a link, or as a small `data:` URL, has no `id`."""
+
+    id: str
+    size: int
+
+
+class StoredFile(_Described):
+    """What an upload gives. Its `url` is `muster:file:<id>`, and it is a `file` part as it is."""
+
+    id: str
+    size: int
+
+
+FileLike = str | Mapping[str, Any]
+"""A file, a `file` part, or the `url` or `id` of either."""
+Files = Sequence[Mapping[str, Any]]
+"""Files from `upload` or `task.files`, or other dicts with a `url` and a `media_type`."""
+
+
+def reference_to(id: str) -> str:
+    return f"muster:file:{id}"
+
+
+def referenced_id(url: object) -> str | None:
+    found = _REFERENCE.fullmatch(url) if isinstance(url, str) else None
+    return found[1] if found else None
+
+
+def url_of(file: FileLike) -> str:
+    url = file.get("url") if isinstance(file, Mapping) else file
+    if not isinstance(url, str):
+        raise TypeError("a file is a dict with a url, or that url")
+    return url
+
+
+def id_of(file: FileLike) -> str | None:
+    """None unless Muster stores the file."""
+    url = url_of(file)
+    named = file if isinstance(file, str) else str(file.get("file_id"))
+    found = _REFERENCE.fullmatch(url) or _ID.fullmatch(named) or _SIGNED.fullmatch(url)
+    return found[1] if found else None
+
+
+def without_signatures(text: str) -> str:
+    """With references in place of signed addresses, which differ in each replay."""
+    return _SIGNED.sub(reference_to(r"\1"), text) if "?expires=" in text else text
+
+
+def identity_of(input: Any, files: Files | None) -> Any:
+    """What a replay recognises a child by. Children with one text and other files must not be taken for each other."""
+    return [input, [url_of(file) for file in files]] if files else input
+
+
+def part_of(file: Mapping[str, Any]) -> dict[str, Any]:
+    """A part's `id` means something else than a file's: parts with the same one are joined."""
+    if not isinstance(file, Mapping):
+        raise TypeError("files is a list of what upload() returns")
+    fields = {name: value for name, value in file.items() if name != "id"}
+    return {"media_type": UNKNOWN_TYPE, **fields, "type": "file", "url": url_of(file)}
+
+
+def files_of(input: Any) -> list[TaskFile]:
+    """Those of a turn's message, and not of its context."""
+    match input:
+        case {"text": str(), "message": {"parts": list(parts)}}:
+            return _files_in(parts)
+    return _files_in(input)
+
+
+def _files_in(value: Any) -> list[TaskFile]:
+    """The references and `file` parts anywhere in a value."""
+    if isinstance(value, list):
+        return [file for item in value for file in _files_in(item)]
+    if not isinstance(value, dict):
+        return []
+    url, name, media_type = value.get("url"), value.get("name"), value.get("media_type")
+    if not isinstance(url, str) or not (value.get("type") == "file" or referenced_id(url)):
+        return _files_in(list(value.values()))
+    file: TaskFile = {
+        "type": "file",
+        "url": url,
+        "name": name if isinstance(name, str) else "",
+        "media_type": media_type if isinstance(media_type, str) else UNKNOWN_TYPE,
+    }
+    if id := id_of(value):
+        file["id"], file["url"] = id, reference_to(id)
+    if isinstance(value.get("size"), int):
+        file["size"] = value["size"]
+    return [file]

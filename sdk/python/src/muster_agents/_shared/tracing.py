@@ -1,0 +1,34 @@
+"""Carries an OpenTelemetry trace from caller to handler in the task's metadata, if that package is installed."""
+
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from .values import Object
+
+try:
+    from opentelemetry import trace
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+    _IS_INSTALLED = True
+except ImportError:
+    _IS_INSTALLED = False
+
+
+def with_trace(metadata: Any) -> Any:
+    carrier: Object = {}
+    if _IS_INSTALLED and isinstance(metadata, dict | None):
+        TraceContextTextMapPropagator().inject(carrier)
+    return carrier | (metadata or {}) if carrier else metadata
+
+
+def handler_span(task: Object) -> AbstractContextManager[object]:
+    if not _IS_INSTALLED:
+        return nullcontext()
+    metadata = task["metadata"] if isinstance(task.get("metadata"), dict) else {}
+    carrier = {name: value for name, value in metadata.items() if isinstance(value, str)}
+    return trace.get_tracer("muster-agents").start_as_current_span(
+        f"process {task['capability']}",
+        TraceContextTextMapPropagator().extract(carrier),
+        trace.SpanKind.CONSUMER,
+        {"muster.task.id": task["id"]},
+    )

@@ -1,0 +1,51 @@
+"""JSON and durations, as they go to the server."""
+
+import hashlib
+import json
+import time
+from datetime import timedelta
+from typing import Any
+
+from .file_values import without_signatures
+
+Object = dict[str, Any]
+"""A JSON object."""
+Duration = float | timedelta
+"""A number of seconds, or a `timedelta`."""
+
+# How far a test has moved the clock.
+skipped_ms = 0
+
+_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+
+
+def encode(value: Any) -> bytes:
+    # Half of a surrogate pair has no UTF-8, and Python's escape for it is also JSON's.
+    return _ENCODER.encode(value).encode(errors="backslashreplace")
+
+
+def copy_json(value: Any) -> Any:
+    """The value as it would come back from the server."""
+    return json.loads(encode(value))
+
+
+def as_text(value: Any) -> str:
+    return value if isinstance(value, str) else encode(value).decode()
+
+
+def digest(value: Any) -> str:
+    text = without_signatures(json.dumps(copy_json(value), sort_keys=True))
+    return hashlib.sha256(text.encode()).hexdigest()[:24]
+
+
+def milliseconds(duration: Duration) -> int:
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    return max(0, round(seconds * 1000))
+
+
+def now_ms() -> int:
+    return time.time_ns() // 1_000_000 + skipped_ms
+
+
+def without_none(**fields: Any) -> Object:
+    return {name: value for name, value in fields.items() if value is not None}

@@ -1,0 +1,1 @@
+"""Converts the typed inputs and outputs of tasks to and from JSON."""

@@ -1,0 +1,293 @@
+"""Reads JSON as dataclasses and the other types of the standard library, and gives their JSON Schema."""
+
+import base64
+import collections.abc
+import dataclasses
+import enum
+import inspect
+import types
+import typing
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from pathlib import Path
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from .._shared.encoding import to_json
+from .._shared.values import Object, encode
+
+FieldPath = tuple[str | int, ...]
+
+
+class Misfit(Exception):
+    """A value does not fit its type."""
+
+    def __init__(self, path: FieldPath, reason: str) -> None:
+        super().__init__(reason)
+        self.path = path
+
+    @property
+    def field(self) -> str:
+        """As in `items[0].count`."""
+        names = (f"[{name}]" if isinstance(name, int) else f".{name}" for name in self.path)
+        return "".join(names).removeprefix(".")
+
+
+class Shape(NamedTuple):
+    schema: Object
+    # Makes a value of the type from JSON, or raises `Misfit`.
+    read: Callable[[Any, FieldPath], Any]
+
+
+def _with_offset(text: str) -> str:
+    # Python 3.10 does not read the Z that JavaScript writes.
+    return text.replace("Z", "+00:00")
+
+
+def _integer(number: float) -> int:
+    if number != int(number):
+        raise ValueError(number)
+    return int(number)
+
+
+def _decimal(form: str | float) -> Decimal:
+    if not (number := Decimal(str(form))).is_finite():
+        raise ValueError(form)
+    return number
+
+
+_NUMBERS = (int, float)
+# A type's schema, its classes in JSON, and what makes it of those. The forms are those of `to_json`.
+_SCALARS: dict[Any, tuple[Object, tuple[type, ...], Callable[[Any], Any]]] = {
+    type(None): ({"type": "null"}, (type(None),), lambda _: None),
+    bool: ({"type": "boolean"}, (bool,), bool),
+    int: ({"type": "integer"}, _NUMBERS, _integer),
+    float: ({"type": "number"}, _NUMBERS, float),
+    str: ({"type": "string"}, (str,), str),
+    bytes: (
+        {"type": "string", "contentEncoding": "base64"},
+        (str,),
+        lambda text: base64.b64decode(text, validate=True),
+    ),
+    date: ({"type": "string", "format": "date"}, (str,), date.fromisoformat),
+    datetime: (
+        {"type": "string", "format": "date-time"},
+        (str,),
+        lambda text: datetime.fromisoformat(_with_offset(text)),
+    ),
+    time: ({"type": "string", "format": "time"}, (str,), lambda text: time.fromisoformat(_with_offset(text))),
+    timedelta: ({"type": "number"}, _NUMBERS, lambda seconds: timedelta(seconds=seconds)),
+    Decimal: ({"type": ["string", "number"]}, (str, *_NUMBERS), _decimal),
+    UUID: ({"type": "string", "format": "uuid"}, (str,), UUID),
+    Path: ({"type": "string"}, (str,), Path),
+}
+_ARRAYS: dict[Any, Callable[[Any], Any]] = {
+    list: list,
+    tuple: tuple,
+    set: set,
+    frozenset: frozenset,
+    collections.abc.Sequence: list,
+}
+
+
+def shape_of(annotation: Any) -> Shape:
+    """Raises `TypeError` for a type that it cannot check in full."""
+    builder = _Builder()
+    schema, read = builder.shape(annotation)
+    definitions = {name: shape.schema for name, shape in builder.records.items()}
+    if "$ref" in schema:
+        # The MCP door makes a tool's arguments of the fields at the root.
+        name = schema["$ref"].rpartition("/")[2]
+        is_recursive = encode(schema["$ref"]) in encode(definitions)
+        own = {key: item for key, item in schema.items() if key != "$ref"}
+        schema = (definitions[name] if is_recursive else definitions.pop(name)) | own
+    return Shape({**schema, "$defs": definitions} if definitions else schema, read)
+
+
+def _expect(value: Any, cls: type, what: str, path: FieldPath) -> None:
+    if not isinstance(value, cls):
+        raise Misfit(path, f"expected {what}")
+
+
+def _scalar(cls: type) -> Shape:
+    schema, forms, convert = _SCALARS[cls]
+
+    def read(value: Any, path: FieldPath) -> Any:
+        if type(value) in forms:
+            with suppress(ValueError, ArithmeticError):
+                return convert(value)
+        raise Misfit(path, f"expected {'null' if cls is type(None) else cls.__name__}")
+
+    return Shape(schema, read)
+
+
+def _choice(members: list[Any]) -> Shape:
+    forms = to_json(members)
+
+    def read(value: Any, path: FieldPath) -> Any:
+        for form, member in zip(forms, members, strict=True):
+            if value == form and isinstance(value, bool) == isinstance(form, bool):
+                return member
+        raise Misfit(path, f"expected one of {encode(forms).decode()}")
+
+    is_text = all(isinstance(form, str) for form in forms)
+    return Shape({"type": "string", "enum": forms} if is_text else {"enum": forms}, read)
+
+
+def _union(members: list[Shape]) -> Shape:
+    def read(value: Any, path: FieldPath) -> Any:
+        fitting, misfits = [], []
+        for member in members:
+            try:
+                fitting.append(member.read(value, path))
+            except Misfit as misfit:
+                misfits.append(misfit)
+        if len(fitting) > 1 and isinstance(value, dict):
+            # A record ignores unknown fields, so one with fewer fields would also take a larger one's JSON.
+            return max(fitting, key=lambda record: len(value.keys() & to_json(record).keys()))
+        if fitting:
+            return next((item for item in fitting if type(item) is type(value)), fitting[0])
+        deepest = max(misfits, key=lambda misfit: len(misfit.path))
+        raise deepest if deepest.path != path else Misfit(path, ", or ".join(map(str, misfits)))
+
+    return Shape({"anyOf": [member.schema for member in members]}, read)
+
+
+def _array(make: Callable[[Any], Any], item: Shape) -> Shape:
+    def read(value: Any, path: FieldPath) -> Any:
+        _expect(value, list, "an array", path)
+        return _made(path, lambda: make([item.read(one, (*path, at)) for at, one in enumerate(value)]))
+
+    return Shape({"type": "array", "items": item.schema}, read)
+
+
+def _tuple(items: list[Shape]) -> Shape:
+    count = len(items)
+
+    def read(value: Any, path: FieldPath) -> Any:
+        if not isinstance(value, list) or len(value) != count:
+            raise Misfit(path, f"expected an array of {count}")
+        return tuple(item.read(value[at], (*path, at)) for at, item in enumerate(items))
+
+    schemas = [item.schema for item in items]
+    return Shape({"type": "array", "prefixItems": schemas, "minItems": count, "maxItems": count}, read)
+
+
+def _mapping(item: Shape) -> Shape:
+    def read(value: Any, path: FieldPath) -> Any:
+        _expect(value, dict, "an object", path)
+        return {name: item.read(one, (*path, name)) for name, one in value.items()}
+
+    return Shape({"type": "object", "additionalProperties": item.schema}, read)
+
+
+def _record(cls: type, fields: dict[str, Shape], required: list[str]) -> Shape:
+    def read(value: Any, path: FieldPath) -> Any:
+        _expect(value, dict, "an object", path)
+        given = {name: one.read(value[name], (*path, name)) for name, one in fields.items() if name in value}
+        if missing := [name for name in required if name not in given]:
+            raise Misfit((*path, missing[0]), "it is missing")
+        return _made(path, lambda: cls(**given))
+
+    properties = {name: field.schema for name, field in fields.items()}
+    schema = {"type": "object", "title": cls.__name__, "properties": properties, "required": required}
+    # A dataclass without a docstring has its signature for one.
+    if cls.__doc__ and not cls.__doc__.startswith(f"{cls.__name__}("):
+        schema["description"] = inspect.cleandoc(cls.__doc__)
+    return Shape(schema, read)
+
+
+def _made(path: FieldPath, make: Callable[[], Any]) -> Any:
+    """A `__post_init__` may refuse its fields, and a set its items."""
+    try:
+        return make()
+    except (ValueError, TypeError, AssertionError) as error:
+        raise Misfit(path, str(error) or type(error).__name__) from None
+
+
+def _marker(annotation: Any) -> str:
+    """By its name, since it may be that of typing_extensions."""
+    name = getattr(typing.get_origin(annotation), "_name", "")
+    return name if name in ("Required", "NotRequired", "ReadOnly") else ""
+
+
+class _Builder:
+    def __init__(self) -> None:
+        # The dataclasses and typed dicts by their names in `$defs`.
+        self.records: dict[str, Shape] = {}
+        self._names: dict[type, str] = {}
+
+    def shape(self, annotation: Any) -> Shape:
+        origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+        if annotation is Any or annotation is object:
+            return Shape({}, lambda value, _: value)
+        if origin is typing.Annotated and all(isinstance(note, str) for note in arguments[1:]):
+            schema, read = self.shape(arguments[0])
+            return Shape({**schema, "description": " ".join(arguments[1:])}, read)
+        if _marker(annotation):
+            return self.shape(arguments[0])
+        if isinstance(annotation, typing.NewType):
+            return self.shape(annotation.__supertype__)
+        if origin is typing.Literal:
+            return _choice(list(arguments))
+        if origin in (typing.Union, types.UnionType):
+            return _union([self.shape(member) for member in arguments])
+        if origin is tuple and arguments and arguments[-1] is not ...:
+            return _tuple([self.shape(item) for item in arguments])
+        if (origin or annotation) in list(_ARRAYS):
+            return _array(_ARRAYS[origin or annotation], self.shape(arguments[0] if arguments else Any))
+        if (origin or annotation) in (dict, collections.abc.Mapping) and arguments[:1] in ((), (str,)):
+            return _mapping(self.shape(arguments[1] if arguments else Any))
+        if annotation is None or (isinstance(annotation, type) and not origin):
+            return self._class(annotation or type(None))
+        raise TypeError(f"{annotation!r} is not supported")
+
+    def _class(self, cls: type) -> Shape:
+        if cls in _SCALARS:
+            return _scalar(cls)
+        if issubclass(cls, enum.Enum) and not issubclass(cls, enum.Flag):
+            return _choice(list(cls))
+        is_record = dataclasses.is_dataclass(cls) or hasattr(cls, "__required_keys__")
+        if not is_record or any(name.startswith(("__pydantic", "__get_pydantic")) for name in dir(cls)):
+            raise TypeError(f"{cls.__name__} is not supported")
+        if cls not in self._names:
+            is_taken = cls.__name__ in self._names.values()
+            self._names[cls] = f"{cls.__name__}-{len(self._names)}" if is_taken else cls.__name__
+            self.records[self._names[cls]] = self._define(cls)
+        name = self._names[cls]
+        # Looked up late, since a record may contain itself.
+        return Shape({"$ref": f"#/$defs/{name}"}, lambda value, path: self.records[name].read(value, path))
+
+    def _define(self, cls: Any) -> Shape:
+        try:
+            hints = typing.get_type_hints(cls, localns={cls.__name__: cls}, include_extras=True)
+        except NameError as error:
+            raise TypeError(f"in {cls.__name__}, {error}") from None
+        if dataclasses.is_dataclass(cls):
+            return self._dataclass(cls, hints)
+        required = [
+            name
+            for name, hint in hints.items()
+            if _marker(hint) == "Required"
+            or (name in cls.__required_keys__ and _marker(hint) != "NotRequired")
+        ]
+        return _record(cls, {name: self.shape(hint) for name, hint in hints.items()}, required)
+
+    def _dataclass(self, cls: Any, hints: Object) -> Shape:
+        declared = dataclasses.fields(cls)
+        if {field.name for field in declared} != inspect.signature(cls).parameters.keys():
+            raise TypeError(f"the fields of {cls.__name__} are not those of its constructor")
+        fields, required = {}, []
+        for field in declared:
+            if type(field.default).__module__.startswith("pydantic"):
+                raise TypeError(f"{cls.__name__}.{field.name} needs pydantic")
+            schema, read = self.shape(hints[field.name])
+            if field.default is not dataclasses.MISSING:
+                with suppress(TypeError, ValueError):
+                    schema = {**schema, "default": to_json(field.default)}
+            elif field.default_factory is dataclasses.MISSING:
+                required.append(field.name)
+            fields[field.name] = Shape(schema, read)
+        return _record(cls, fields, required)

@@ -1,0 +1,141 @@
+"""A capability with the types of its input and output, which a worker and its callers share."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, overload
+from weakref import WeakKeyDictionary
+
+from .._shared.errors import TypeMismatch
+from .._shared.values import Object
+from .codecs import check_classes, codec_of
+from .inputs import find_input
+from .shapes import Misfit
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    from .._worker.sync_task import SyncTask
+    from .._worker.task import Task
+
+    # With the defaults, a generic class such as `TaskHandle` can be named without its arguments.
+    Input = TypeVar("Input", default=Any)
+    Output = TypeVar("Output", default=Any)
+else:
+    from typing import TypeVar
+
+    Input = TypeVar("Input")
+    Output = TypeVar("Output")
+
+
+class TaskType(Generic[Input, Output]):
+    """A capability with the types of its input and output, as in `TaskType("refund", Order, Receipt)`.
+
+    A worker and its callers share it. Raises `TypeError` for a type that cannot be checked.
+    """
+
+    @overload
+    def __init__(self, capability: str, input: type[Input], output: type[Output]) -> None: ...
+
+    @overload
+    def __init__(self: TaskType[Input, None], capability: str, input: type[Input], output: None) -> None: ...
+
+    @overload
+    def __init__(self, capability: str, input: type[Input], output: object = ...) -> None: ...
+
+    # For a union or the like, which is no class.
+    @overload
+    def __init__(self, capability: str, input: object, output: object = ...) -> None: ...
+
+    def __init__(self, capability: str, input: object, output: object = Any) -> None:
+        if not isinstance(capability, str):
+            raise TypeError('name the capability first, as in TaskType("refund", Order, Receipt)')
+        self.capability = capability
+        self._input = codec_of(input, f"the input of {capability!r}")
+        self._output = codec_of(output, f"the output of {capability!r}")
+
+    @property
+    def input_schema(self) -> Object | None:
+        """The input's JSON Schema, unless it may be anything."""
+        return self._input.schema or None
+
+
+Typed: TypeAlias = """(
+    TaskType[Input, Output]
+    | Callable[[Task, Input], Awaitable[Output]]
+    | Callable[[Task, Input], AsyncIterator[object]]
+    | Callable[[SyncTask, Input], Output]
+)"""
+"""A task type, or the handler that a worker has registered with one."""
+
+# By the handler, and then by the capability. A bound method could not take them as an attribute.
+_OF_HANDLERS: WeakKeyDictionary[object, dict[str, TaskType]] = WeakKeyDictionary()
+
+
+def remember(handler: object, task_type: TaskType) -> None:
+    # An object without a hash can still be a handler, though not a target.
+    with suppress(TypeError):
+        _OF_HANDLERS.setdefault(handler, {})[task_type.capability] = task_type
+
+
+def resolve(target: str | Typed) -> tuple[str, TaskType | None]:
+    """A target's name, and its type if it has one."""
+    if isinstance(target, TaskType):
+        return target.capability, target
+    if not callable(target):
+        return target, None
+    found = _OF_HANDLERS.get(inspect.unwrap(target, stop=_OF_HANDLERS.__contains__), {})
+    if len(found) != 1:
+        fault = f"serves {' and '.join(found)}" if found else "is no worker's handler with a typed input"
+        raise TypeError(f"{getattr(target, '__name__', target)} {fault}: give a capability or a TaskType")
+    return next(iter(found.items()))
+
+
+def encode_input(task_type: TaskType, input: Any) -> Any:
+    """The worker checks it, since only the worker's type counts."""
+    try:
+        form = task_type._input.write(input)
+        check_classes(task_type._input, input, form)
+    except (Misfit, TypeError, ValueError, RecursionError) as error:
+        raise _mismatch("input", error if isinstance(error, Misfit) else Misfit((), str(error))) from None
+    if field := task_type._input.changed_field(input, form):
+        raise _mismatch("input", Misfit((field,), "the handler would get another value from its JSON"))
+    return form
+
+
+def decode_input(task_type: TaskType, given: Any) -> Any:
+    try:
+        return find_input(given, task_type._input.read)
+    except Misfit as misfit:
+        raise _mismatch("input", misfit) from None
+
+
+def encode_output(task_type: TaskType, output: Any) -> Any:
+    """Checks the JSON, since that is what callers read."""
+    try:
+        form = task_type._output.write(output)
+        task_type._output.read(form)
+        check_classes(task_type._output, output, form)
+    except (Misfit, TypeError, ValueError, RecursionError) as error:
+        raise _mismatch("output", error if isinstance(error, Misfit) else Misfit((), str(error))) from None
+    return form
+
+
+def decode_output(task_type: TaskType | None, output: Any) -> Any:
+    if task_type is None:
+        return output
+    try:
+        return task_type._output.read(output)
+    except Misfit as misfit:
+        # A child that returns nothing has its text for a result, which a caller that expects nothing ignores.
+        if isinstance(output, str):
+            with suppress(Misfit):
+                return task_type._output.read(None)
+        raise _mismatch("output", misfit) from None
+
+
+def _mismatch(side: str, misfit: Misfit) -> TypeMismatch:
+    place = f" at {misfit.field}" if misfit.field else ""
+    return TypeMismatch(f"the {side} is invalid{place}: {misfit}", f"invalid_{side}", {"field": misfit.field})

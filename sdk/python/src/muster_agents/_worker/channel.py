@@ -1,0 +1,158 @@
+"""The agent's channel on one WebSocket, which reconnects and repeats what was not answered."""
+
+import asyncio
+import itertools
+import json
+import math
+from collections.abc import Awaitable, Callable
+
+from websockets.asyncio.client import ClientConnection, connect
+from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
+
+from .._attempt.attempt import log
+from .._rest.api import Api, back_off, bearer, tls_context
+from .._shared.errors import MusterError, Unauthorized, Unavailable
+from .._shared.values import Object, encode
+
+_RETRYABLE = {
+    "channel_crash",
+    "draining",
+    "internal_error",
+    "join crashed",
+    "overloaded",
+    "owner_unreachable",
+    "rate_limited",
+    "starting",
+    "store_unavailable",
+    "unmatched topic",
+    "upgrade_pending",
+}
+_FIRST_CONNECTS_MAX = 6
+
+
+def _refusal(error: InvalidStatus) -> Unauthorized:
+    try:
+        reason = json.loads(error.response.body or b"")["errors"][0]["message"]
+    except (ValueError, LookupError, TypeError):
+        reason = f"HTTP {error.response.status_code}"
+    message = f"Muster refuses this key ({reason}): set MUSTER_KEY to a valid one with all scopes."
+    return Unauthorized(message, "unauthorized")
+
+
+class Channel:
+    def __init__(self, api: Api, agent_id: str) -> None:
+        self.is_ready = asyncio.Event()
+        self._api = api
+        self._topic = f"agent:{agent_id}"
+        self._refs = itertools.count(1)
+        self._replies: dict[str, asyncio.Future[Object]] = {}
+        self._socket: ClientConnection | None = None
+
+    async def run(
+        self, on_join: Callable[[], Awaitable[None]], on_event: Callable[[str, Object], None]
+    ) -> None:
+        """Stays connected until it is cancelled or refused."""
+        failures = 0
+        has_joined = was_refused = False
+        logged = ""
+        while True:
+            try:
+                async with self._connect(await self._key()) as self._socket:
+                    reader = asyncio.create_task(self._read(self._socket, on_event))
+                    await self.push_once("phx_join", b"{}")
+                    await on_join()
+                    failures, has_joined, was_refused, logged = 0, True, False, ""
+                    if not reader.done():
+                        self.is_ready.set()
+                    await reader
+                log.warning("the connection to Muster was lost; reconnecting")
+            except (OSError, EOFError, asyncio.TimeoutError, WebSocketException, Unavailable) as error:
+                if isinstance(error, InvalidStatus) and error.response.status_code in (401, 403):
+                    if was_refused or self._api.key.function is None:
+                        raise _refusal(error) from None
+                    was_refused = True
+                why = f"no WebSocket: {str(error) or 'timed out'}"
+                failure = error if isinstance(error, Unavailable) else self._api.unreachable(why)
+                if not has_joined and failures >= _FIRST_CONNECTS_MAX:
+                    raise failure from None
+                if has_joined and str(failure) != logged:
+                    logged = str(failure)
+                    log.warning("%s", logged)
+            await back_off(failures)
+            failures += 1
+
+    async def _key(self) -> str:
+        try:
+            return await self._api.key.current()
+        except Exception as error:
+            raise Unavailable(f"the key's function failed: {error}", "unreachable") from error
+
+    def _connect(self, key: str) -> connect:
+        proxy_options: Object = {"proxy_ssl": self._api.proxy_tls} if self._api.proxy_tls else {}
+        return connect(
+            f"ws{self._api.url.removeprefix('http')}/socket/agent/websocket?vsn=2.0.0",
+            additional_headers=bearer(key),
+            ssl=tls_context() if self._api.url.startswith("https") else None,
+            proxy=self._api.proxy,
+            compression=None,
+            max_size=None,
+            open_timeout=5,
+            close_timeout=1,
+            # A dead node must be noticed within the 20 seconds for which its claims are kept.
+            ping_interval=3,
+            ping_timeout=10,
+            **proxy_options,
+        )
+
+    async def _read(self, socket: ClientConnection, on_event: Callable[[str, Object], None]) -> None:
+        try:
+            async for frame in socket:
+                _, ref, _, event, payload = json.loads(frame)
+                if event in ("phx_error", "phx_close"):
+                    break
+                if event != "phx_reply":
+                    on_event(event, payload)
+                elif (reply := self._replies.pop(ref, None)) and not reply.done():
+                    reply.set_result(payload)
+        except ConnectionClosed:
+            pass
+        finally:
+            self._socket = None
+            self.is_ready.clear()
+            for reply in self._replies.values():
+                if not reply.done():
+                    reply.set_result({"status": "error", "response": {"reason": "channel_crash"}})
+            self._replies.clear()
+
+    async def push(self, event: str, payload: bytes, disconnects_max: float = math.inf) -> bool:
+        """Gives up, with False, once the connection has been lost so often before the reply."""
+        failures = disconnects = 0
+        while await self.is_ready.wait() and disconnects < disconnects_max:
+            try:
+                await self.push_once(event, payload)
+                return True
+            except Unavailable as error:
+                disconnects += error.code in ("unreachable", "channel_crash")
+                await back_off(failures, error.details.get("retry_after_ms", 0))
+                failures += 1
+        return False
+
+    async def push_once(self, event: str, payload: bytes) -> Object:
+        if not self._socket:
+            raise self._api.unreachable("disconnected")
+        ref = str(next(self._refs))
+        pending = self._replies[ref] = asyncio.get_running_loop().create_future()
+        try:
+            await self._socket.send(
+                b"%b,%b]" % (encode(["1", ref, self._topic, event])[:-1], payload), text=True
+            )
+        except ConnectionClosed as error:
+            raise self._api.unreachable("disconnected") from error
+        reply = await pending
+        response: Object = reply["response"]
+        if reply["status"] == "ok":
+            return response
+        code: str = response["reason"]
+        raise (Unavailable if code in _RETRYABLE else MusterError)(
+            response.get("message") or code, code, response
+        )

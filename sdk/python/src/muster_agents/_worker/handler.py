@@ -1,0 +1,83 @@
+"""Calls a handler of any form: asynchronous or plain, returning or yielding."""
+
+import inspect
+from collections.abc import Callable
+from contextlib import aclosing, closing
+from dataclasses import dataclass
+from typing import Any
+
+from .._attempt.attempt import Attempt
+from .._shared.threads import in_thread
+from .._shared.tracing import handler_span
+from .._shared.values import Object
+from .._typed.task_type import TaskType, decode_input, encode_output
+from .sync_task import SyncTask
+from .task import Task
+
+Handler = Callable[..., Any]
+"""A function that takes a task. What it returns completes the task, and what it yields is written."""
+
+
+@dataclass(frozen=True)
+class Registration:
+    capability: str
+    handler: Handler
+    slots: int
+    version: int | None
+    continues: list[int]
+    timeout_ms: int | None
+    input_schema: Object | None = None
+
+
+def with_type(handler: Handler, task_type: TaskType) -> Handler:
+    """Makes a handler of the task alone from one that also takes its input."""
+
+    async def run(task: Task) -> Any:
+        result = handler(task, decode_input(task_type, task.input))
+        return encode_output(task_type, await _finish(result, task))
+
+    def run_in_thread(task: SyncTask) -> Any:
+        result = handler(task, decode_input(task_type, task.input))
+        return encode_output(task_type, _finish_in_thread(result, task))
+
+    return run if _is_async(handler) else run_in_thread
+
+
+async def call_handler(handler: Handler, attempt: Attempt) -> Any:
+    with handler_span(attempt.task):
+        if _is_async(handler):
+            return await _finish(handler(Task(attempt)), Task(attempt))
+        task = SyncTask(attempt)
+        return await in_thread(lambda: _finish_in_thread(handler(task), task))
+
+
+def _is_async(handler: Handler) -> bool:
+    forms = (handler, inspect.unwrap(handler), type(handler).__call__)
+    return any(inspect.iscoroutinefunction(form) or inspect.isasyncgenfunction(form) for form in forms)
+
+
+async def _finish(result: Any, task: Task) -> Any:
+    if inspect.isawaitable(result):
+        result = await result
+    if not inspect.isasyncgen(result):
+        return result
+    item: Any
+    async with aclosing(result):
+        async for item in result:
+            await (task.part(item) if isinstance(item, dict) else task.write(item))
+    return None
+
+
+def _finish_in_thread(result: Any, task: SyncTask) -> Any:
+    if not inspect.isgenerator(result):
+        return result
+    with closing(result):
+        while True:
+            try:
+                item: Any = next(result)
+            except StopIteration as end:
+                return end.value
+            if isinstance(item, dict):
+                task.part(item)
+            else:
+                task.write(item)

@@ -1,0 +1,89 @@
+"""Reads the types that a handler declares in its signature."""
+
+import collections.abc
+import dataclasses
+import functools
+import inspect
+import types
+import typing
+from collections.abc import Callable
+from typing import Any
+
+from .._attempt.attempt import log
+from .._shared.encoding import is_model
+from .._typed.task_type import TaskType
+
+_POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+_WITH_RESULT = (collections.abc.Awaitable, collections.abc.Coroutine, collections.abc.Generator)
+_WITHOUT_RESULT = (
+    collections.abc.AsyncGenerator,
+    collections.abc.AsyncIterable,
+    collections.abc.AsyncIterator,
+    collections.abc.Iterable,
+    collections.abc.Iterator,
+)
+
+
+def declared_type(capability: str, handler: Callable[..., Any]) -> TaskType | None:
+    """None unless the handler needs a second argument, which is then its input."""
+    # What counts is the outermost function, since a decorator may itself supply the second argument.
+    outer, inner = (_input_parameter(handler, follow_wrapped) for follow_wrapped in (False, True))
+    if outer is None:
+        if inner and _may_be_passed_on(handler, inner):
+            log.warning(
+                "The handler of %r has a decorator with *args, so it gets only the task. "
+                "If %r is its input, give worker.task a TaskType.",
+                capability,
+                inner.name,
+            )
+        return None
+    input = _resolved(handler, (inner or outer).annotation, f"the input of {capability!r}")
+    output = _resolved(handler, inspect.signature(handler).return_annotation, f"the output of {capability!r}")
+    origin, arguments = typing.get_origin(output) or output, typing.get_args(output)
+    if origin in _WITH_RESULT + _WITHOUT_RESULT:
+        output = arguments[-1] if arguments and origin in _WITH_RESULT else Any
+    return TaskType(capability, input, output)
+
+
+def check_takes_input(capability: str, handler: Callable[..., Any]) -> None:
+    try:
+        inspect.signature(handler, follow_wrapped=False).bind("task", "input")
+    except TypeError:
+        raise TypeError(f"the handler of {capability!r} must take the task and its input") from None
+
+
+def _parameters(handler: Callable[..., Any], follow_wrapped: bool) -> list[inspect.Parameter]:
+    try:
+        return list(inspect.signature(handler, follow_wrapped=follow_wrapped).parameters.values())
+    except (TypeError, ValueError, NameError):
+        return []
+
+
+def _input_parameter(handler: Callable[..., Any], follow_wrapped: bool) -> inspect.Parameter | None:
+    for second in _parameters(handler, follow_wrapped)[1:2]:
+        if second.kind in _POSITIONAL and second.default is second.empty:
+            return second
+    return None
+
+
+def _may_be_passed_on(handler: Callable[..., Any], parameter: inspect.Parameter) -> bool:
+    declared = parameter.annotation
+    is_like_input = isinstance(declared, str) or is_model(declared) or dataclasses.is_dataclass(declared)
+    return is_like_input and any(it.kind is it.VAR_POSITIONAL for it in _parameters(handler, False))
+
+
+def _resolved(handler: Any, annotation: Any, what: str) -> Any:
+    """One annotation alone, since that of the task may name what only a type checker imports."""
+    if annotation is inspect.Parameter.empty:
+        return Any
+    while isinstance(handler, functools.partial):
+        handler = handler.func
+    function = inspect.unwrap(handler)
+    names = getattr(function if inspect.isroutine(function) else function.__call__, "__globals__", {})
+    try:
+        alone = types.SimpleNamespace(__annotations__={"value": annotation})
+        return typing.get_type_hints(alone, names, include_extras=True)["value"]
+    except (NameError, AttributeError) as error:
+        raise TypeError(
+            f"{what} cannot be checked: {error}. Import it, or give worker.task a TaskType"
+        ) from None

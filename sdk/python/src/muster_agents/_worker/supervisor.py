@@ -1,0 +1,213 @@
+"""Accompanies a handler, and completes, fails, parks or releases its task."""
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from .._attempt.attempt import Attempt, log
+from .._operations.meters import check_budget
+from .._operations.states import send_states
+from .._operations.waits import make_time
+from .._replay.records import state_of
+from .._replay.scope import Wait
+from .._shared.encoding import checked_json
+from .._shared.errors import Fatal, MusterError, Retry, RetryLater, TimedOut, describe
+from .._shared.values import now_ms
+from .logging import capture_logging
+
+# How long a waiting task keeps its slot, since a quick answer spares it a replay.
+_HOLD_MS = 2_000
+# It does so once more for so many records, whose replay costs more, up to a minute.
+_RECORDS_PER_HOLD = 200
+_HOLDS_MAX = 30
+# Enough for branches that start together to reach their operations.
+_SHORT_HOLD_MS = 20
+# When a task wakes that waits only for room among children that it does not await.
+_ROOM_POLL_MS = 5_000
+_DELAY_MS_MAX = 30 * 86_400_000
+
+
+async def supervise(
+    attempt: Attempt, handler: Callable[[], Awaitable[Any]], timeout_ms: int | None = None
+) -> None:
+    capture_logging()
+    try:
+        await attempt.load()
+    except MusterError as error:
+        log.warning("task %s: its records cannot be read: %s", attempt.task["id"], error)
+        attempt.end()
+    attempt.spawn(attempt.send_chunks())
+    running = asyncio.create_task(_call(attempt, handler))
+    running.add_done_callback(lambda _: attempt.changed.notify())
+    timeouts: list[TimedOut] = []
+    timer = timeout_ms and attempt.loop.call_later(
+        timeout_ms / 1000, _time_out, attempt, timeout_ms, timeouts
+    )
+    try:
+        waits = await _await_outcome(attempt, running)
+        was_stopped = attempt.has_ended
+        attempt.end()
+        running.cancel()
+        if timeouts:
+            await _fail(attempt, timeouts[0])
+        elif attempt.sleep_ms:
+            await _flush(attempt)
+            await attempt.send("release", wake_at_first=True, sleep_ms=attempt.sleep_ms)
+        elif was_stopped:
+            await _flush(attempt)
+            await attempt.send("release", delay_ms=0, reason="the worker is shutting down")
+        elif waits:
+            await _park(attempt, waits)
+        elif running.cancelled():
+            await _fail(attempt, RuntimeError("the handler raised CancelledError"))
+        elif failure := running.exception():
+            await _fail(attempt, failure)
+        else:
+            await _complete(attempt, running.result())
+    except (Fatal, MusterError) as error:
+        _report(attempt, error)
+        await attempt.flush()
+        await attempt.send("fail", error=describe(error), retry=False)
+    finally:
+        attempt.close()
+        if timer:
+            timer.cancel()
+        if not attempt.has_ended:
+            attempt.end()
+            running.cancel()
+
+
+async def _call(attempt: Attempt, handler: Callable[[], Awaitable[Any]]) -> Any:
+    try:
+        # A replay may have nothing new to pay for.
+        if not len(attempt.replay.records):
+            await check_budget(attempt, attempt.replay.root)
+        output = await attempt.run_in(attempt.replay.root, handler)
+    except Exception:
+        attempt.is_failing = True
+        if not attempt.has_ended:
+            raise
+        log.exception("task %s: the handler failed after it was cancelled or parked", attempt.task["id"])
+        return None
+    if attempt.has_ended:
+        log.warning(
+            "task %s: the handler went on after it was cancelled or parked; its result is ignored",
+            attempt.task["id"],
+        )
+    return output
+
+
+def _time_out(attempt: Attempt, ms: int, timeouts: list[TimedOut]) -> None:
+    if attempt.has_ended:
+        return
+    timeouts.append(error := TimedOut(f"the handler took longer than {ms / 1000:g} seconds"))
+    for scope in attempt.replay.working:
+        if scope.operation.kind == "step" and scope.key and scope.order is None:
+            attempt.replay.note_failure(scope, error, {"error": describe(error)})
+    attempt.end()
+
+
+async def _await_outcome(attempt: Attempt, running: asyncio.Task[Any]) -> list[Wait]:
+    """Returns when the handler is done or has to stop, with the waits to park it for, if any."""
+    replay = attempt.replay
+    # Steps of other branches may commit first, or the next try would repeat them.
+    while not attempt.has_ended and (not running.done() or replay.working):
+        if not replay.is_waiting or attempt.children.is_sending:
+            await attempt.changed.wait()
+        elif not await _changes_while_held(attempt) and not running.done():
+            return replay.waits
+    return []
+
+
+def _first_end_ms(waits: list[Wait]) -> float:
+    return min((wait.until for wait in waits if wait.until is not None), default=math.inf) - now_ms()
+
+
+def _as_delay(ms: float) -> int:
+    return round(max(0, min(ms, _DELAY_MS_MAX)))
+
+
+async def _changes_while_held(attempt: Attempt) -> bool:
+    """Keeps the slot of a waiting task for a while. Returns whether anything has happened meanwhile."""
+    changed, count = attempt.changed, attempt.changed.count
+
+    async def has_changed(ms: int) -> bool:
+        return await changed.wait(ms / 1000) or changed.count != count
+
+    if await has_changed(_SHORT_HOLD_MS):
+        return True
+    waits = attempt.replay.waits
+    if any(wait.needs_new_attempt for wait in waits):
+        return False
+    if _first_end_ms(waits) <= _HOLD_MS:
+        return await changed.wait()
+    if all(wait.until is not None and wait.event is None for wait in waits):
+        return False
+    for hold in range(min(_HOLDS_MAX, len(attempt.replay.records) // _RECORDS_PER_HOLD + 1)):
+        if attempt.transport.needs_slot():
+            break
+        if hold > 0:
+            # Only the agent that has created a child is told of its end.
+            attempt.outcomes.refresh_soon()
+        if await has_changed(_HOLD_MS):
+            return True
+    return False
+
+
+async def _flush(attempt: Attempt) -> None:
+    await attempt.flush()
+    if attempt.fault:
+        raise attempt.fault
+
+
+async def _park(attempt: Attempt, waits: list[Wait]) -> None:
+    attempt.replay.check_waits()
+    tasks = [child for wait in waits for child in wait.children]
+    unanswered = [wait.question for wait in waits if wait.question]
+    events = {wait.event: attempt.inboxes.known_number(wait.event) for wait in waits if wait.event}
+    await _flush(attempt)
+    lacks_room = not tasks and any(not (wait.question or wait.event) and wait.until is None for wait in waits)
+    ms = min(_first_end_ms(waits), _ROOM_POLL_MS if lacks_room else math.inf)
+    sleep_ms = None if ms == math.inf else _as_delay(ms)
+    await attempt.send(
+        "release",
+        wake_at_first=True,
+        tasks=tasks,
+        unanswered=unanswered,
+        events=events or None,
+        sleep_ms=sleep_ms,
+    )
+
+
+async def _complete(attempt: Attempt, output: Any) -> None:
+    attempt.replay.check_output(attempt.replay.root)
+    attempt.report_left_behind(attempt.replay.root)
+    await _flush(attempt)
+    if attempt.has_earlier_output and not attempt.replay.outbox.sent_chunks:
+        # Only a chunk discards an earlier attempt's unfinished output.
+        await attempt.send("stream_chunk", part={"type": "step"}, idempotency_key="end")
+    output = checked_json("the handler's result", output)
+    await send_states(attempt)
+    await attempt.send("complete", output=output)
+
+
+def _report(attempt: Attempt, error: BaseException) -> None:
+    log.error("task %s failed in attempt %d", attempt.task["id"], attempt.number, exc_info=error)
+
+
+async def _fail(attempt: Attempt, error: BaseException) -> None:
+    failed, *_ = attempt.replay.failures.prepare_retry(error, attempt.replay.root) or [{}]
+    await _flush(attempt)
+    if isinstance(error, RetryLater):
+        await make_time(attempt, error.after_ms)
+        return await attempt.send("release", wake_at_first=True, sleep_ms=_as_delay(error.after_ms))
+    _report(attempt, error)
+    retry = not isinstance(error, Fatal)
+    await attempt.send(
+        "fail",
+        error=describe(error, failed.get("name")),
+        retry=retry,
+        retry_in_ms=_as_delay(error.after_ms) if isinstance(error, Retry) else None,
+        exhausted=retry and state_of(failed).get("exhausted", False),
+    )

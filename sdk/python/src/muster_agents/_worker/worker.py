@@ -1,0 +1,247 @@
+"""A process that serves capabilities: its start, its signals and its orderly end."""
+
+import asyncio
+import os
+import signal
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from typing import Any, Protocol, TypeVar, overload
+
+from .._attempt.attempt import Attempt
+from .._rest.api import Api
+from .._rest.settings import KeyFunction
+from .._shared.errors import MusterError, NotFound, Unauthorized
+from .._shared.values import Duration, milliseconds
+from .._typed.task_type import Input, Output, TaskType, remember
+from .consumer import SLOTS_MAX, Consumer
+from .handler import Handler, Registration, with_type
+from .signatures import check_takes_input, declared_type
+from .sync_task import SyncTask
+from .task import Task
+from .watchdog import watch_loop
+
+H = TypeVar("H", bound=Handler)
+Items = TypeVar("Items", bound=AsyncIterator[object])
+
+# What one Python process sends with ease. Tokens that come faster are joined.
+_CHUNKS_PER_SECOND = 2000
+_RELEASE_SECONDS = 3
+# `muster-agents check` sets this variable, so that no process which the checked program starts takes a task.
+CHECKING = "MUSTER_CHECKING"
+
+
+class _TypedDecorator(Protocol[Input, Output]):
+    """Takes only a handler that fits its task type."""
+
+    @overload
+    def __call__(
+        self, handler: Callable[[Task, Input], Coroutine[Any, Any, Output]], /
+    ) -> Callable[[Task, Input], Coroutine[Any, Any, Output]]: ...
+
+    @overload
+    def __call__(self, handler: Callable[[Task, Input], Items], /) -> Callable[[Task, Input], Items]: ...
+
+    @overload
+    def __call__(
+        self, handler: Callable[[SyncTask, Input], Output], /
+    ) -> Callable[[SyncTask, Input], Output]: ...
+
+
+class Worker:
+    """Takes tasks from Muster, and runs their handlers.
+
+    By default it uses MUSTER_URL and MUSTER_KEY, from the environment or ./.env. `key` may be a function. Once the
+    worker is stopped, running tasks have `drain_timeout` to end before they go back to the queue.
+    """
+
+    def __init__(
+        self, url: str | None = None, key: str | KeyFunction | None = None, *, drain_timeout: Duration = 25
+    ) -> None:
+        self._url = url
+        self._key = key
+        self._drain_seconds = milliseconds(drain_timeout) / 1000
+        self._handlers: dict[str, Registration] = {}
+        self._consumers: list[Consumer] = []
+        self._stops: asyncio.Queue[None] = asyncio.Queue()
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    @overload
+    def task(
+        self,
+        capability: str,
+        *,
+        slots: int = ...,
+        version: int | None = ...,
+        continues: Sequence[int] = ...,
+        timeout: Duration | None = ...,
+    ) -> Callable[[H], H]: ...
+
+    @overload
+    def task(
+        self,
+        capability: TaskType[Input, Output],
+        *,
+        slots: int = ...,
+        version: int | None = ...,
+        continues: Sequence[int] = ...,
+        timeout: Duration | None = ...,
+    ) -> _TypedDecorator[Input, Output]: ...
+
+    def task(
+        self,
+        capability: str | TaskType,
+        *,
+        slots: int = 10,
+        version: int | None = None,
+        continues: Sequence[int] = (),
+        timeout: Duration | None = None,
+    ) -> Any:
+        """Decorates the handler of a capability, which runs up to `slots` tasks at once.
+
+        If the handler needs a second argument, that is its input. A `TaskType` or its annotations give the types.
+
+        A task takes the `version` with its first step, and from then on goes only to workers that have it, or that name
+        it in `continues`. An attempt that takes longer than `timeout` fails with `TimedOut`, and uses a try.
+        """
+        given = capability if isinstance(capability, TaskType) else None
+        name = given.capability if given else capability
+        if not isinstance(name, str):
+            raise TypeError('name the capability, as in @worker.task("support")')
+        if not isinstance(slots, int) or slots < 1:
+            raise ValueError("slots must be a positive integer")
+        if not all(isinstance(number, int) and number >= 0 for number in (version or 0, *continues)):
+            raise ValueError("versions must be integers from 0")
+        timeout_ms = None if timeout is None else milliseconds(timeout)
+        if timeout_ms == 0:
+            raise ValueError("timeout must be positive")
+        if name in self._handlers:
+            raise ValueError(f"{name!r} has a handler already")
+
+        def register(handler: Handler) -> Handler:
+            if given:
+                check_takes_input(name, handler)
+            served, schema = handler, None
+            if task_type := given or declared_type(name, handler):
+                remember(handler, task_type)
+                served, schema = with_type(handler, task_type), task_type.input_schema
+            self._handlers[name] = Registration(
+                name, served, slots, version, list(continues), timeout_ms, schema
+            )
+            return handler
+
+        return register
+
+    def run(self) -> None:
+        """Serves until SIGTERM or Ctrl-C. Ends the program if Muster refuses it. Within asyncio, use `serve`."""
+        is_main = threading.current_thread() is threading.main_thread()
+        numbers = (signal.SIGINT, signal.SIGTERM) if is_main else ()
+        earlier = {number: signal.signal(number, lambda *_: self.stop()) for number in numbers}
+        try:
+            asyncio.run(self._serve(lambda text: print(text, file=sys.stderr)))
+        except MusterError as error:
+            raise SystemExit(str(error)) from None
+        finally:
+            for number, handler in earlier.items():
+                signal.signal(number, handler)
+
+    async def serve(self) -> None:
+        """Serves until `stop` is called, or until it is cancelled, which releases its tasks at once."""
+        await self._serve(lambda _: None)
+
+    def stop(self) -> None:
+        """Takes no more tasks, and releases those still running after `drain_timeout` or a second call."""
+        if self._loop:
+            self._loop.call_soon_threadsafe(self._stops.put_nowait, None)
+        else:
+            self._stops.put_nowait(None)
+
+    async def _serve(self, say: Callable[[str], None]) -> None:
+        if CHECKING in os.environ:
+            raise MusterError("No worker may run under `muster-agents check`.", "checking")
+        if not self._handlers:
+            raise MusterError("Add a handler with @worker.task(...) before the worker runs.", "no_handler")
+        api = Api(self._url, self._key, "MUSTER_KEY")
+        self._loop = asyncio.get_running_loop()
+        working = asyncio.create_task(self._work(api, say))
+        try:
+            await self._until_stopped(working)
+            if working.done():
+                return working.result()
+            if count := len(self._attempts()):
+                say(f"Finishing {count} task(s); a second signal releases them.")
+            await self._drain(self._drain_seconds)
+        finally:
+            if self._attempts() and not working.done():
+                for attempt in self._attempts():
+                    attempt.end()
+                await self._drain(_RELEASE_SECONDS)
+            working.cancel()
+            await asyncio.wait([working])
+            await api.close()
+            self._loop, self._stops = None, asyncio.Queue()
+
+    async def _until_stopped(self, work: asyncio.Future[Any], seconds: float | None = None) -> None:
+        stopped = asyncio.create_task(self._stops.get())
+        try:
+            await asyncio.wait([work, stopped], timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            stopped.cancel()
+
+    async def _drain(self, seconds: float) -> None:
+        async def drain_all() -> None:
+            await asyncio.gather(*(consumer.drain() for consumer in self._consumers))
+
+        draining = asyncio.create_task(drain_all())
+        try:
+            await self._until_stopped(draining, seconds)
+        finally:
+            draining.cancel()
+
+    async def _work(self, api: Api, say: Callable[[str], None]) -> None:
+        agent_id = await self._register(api)
+        self._consumers = [
+            self._consumer(api, agent_id, served, min(SLOTS_MAX, served.slots - first))
+            for served in self._handlers.values()
+            for first in range(0, served.slots, SLOTS_MAX)
+        ]
+
+        async def report_start() -> None:
+            for consumer in self._consumers:
+                await consumer.channel.is_ready.wait()
+            say(f"Serving {', '.join(self._handlers)} for {api.url}")
+
+        watchdog = watch_loop(api, lambda: [attempt.claim for attempt in self._attempts()])
+        tasks = [
+            asyncio.create_task(work)
+            for work in (watchdog, report_start(), *(consumer.run() for consumer in self._consumers))
+        ]
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    def _consumer(self, api: Api, agent_id: str, served: Registration, slots: int) -> Consumer:
+        return Consumer(api, agent_id, served, slots, self._chunk_interval)
+
+    async def _register(self, api: Api) -> str:
+        # None removes the schema that an earlier deploy has left.
+        schemas = {capability: served.input_schema for capability, served in self._handlers.items()}
+        body = {"add_capabilities": list(self._handlers), "input_schemas": schemas}
+        try:
+            agent = await api.request("PUT", "/api/v1/agents/me", body)
+        except (NotFound, Unauthorized) as error:
+            if error.code not in ("not_found", "forbidden"):
+                raise
+            message = "Set MUSTER_KEY to an agent's key with all scopes, such as the one from `muster init`."
+            raise Unauthorized(message, error.code) from error
+        return str(agent["id"])
+
+    def _attempts(self) -> list[Attempt]:
+        # Copied first, since the watchdog calls this from its thread.
+        return [attempt for consumer in self._consumers for attempt in list(consumer.attempts)]
+
+    def _chunk_interval(self) -> float:
+        return min(0.2, sum(len(consumer.attempts) for consumer in self._consumers) / _CHUNKS_PER_SECOND)

@@ -1,0 +1,113 @@
+"""Runs a LangGraph graph for a task. Steps record its checkpoints, and its interrupts become questions."""
+
+import copy
+from types import EllipsisType
+from typing import Any
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.pregel import Pregel
+from langgraph.types import Command
+
+from .._attempt.attempt import node_output
+from .._frameworks.model_usage import Cost, ModelUsage, metering
+from .._shared.errors import Fatal
+from .._shared.values import Object
+from .._worker.task import Respondent, Task, write_withheld
+from ._invocation import Invocation, Run
+from ._memory import Graph, Memory
+from ._questions import Questions
+from ._saver import Saver
+from ._view import View
+
+__all__ = ["Graph", "ModelUsage", "run"]
+
+_OWN_OPTIONS = ("stream_mode", "subgraphs", "version")
+_TIME_TRAVEL = ("checkpoint_id", "checkpoint_ns", "checkpoint_map")
+
+
+async def run(
+    task: Task,
+    graph: Graph,
+    input: Any = None,
+    config: RunnableConfig | None = None,
+    *,
+    to: Respondent = "client",
+    memory: str | EllipsisType | None = ...,
+    stream: bool = True,
+    approvals: bool = True,
+    cost: Cost | None = None,
+    **options: Any,
+) -> Any:
+    """Returns what `graph.ainvoke` would. By default its input is the conversation's new messages, as `messages`.
+
+    The task takes the place of the graph's checkpointer, and keeps the state for the next turn under the name `memory`.
+    Without `stream`, text is written only once the graph has ended. Without `approvals`, the requests of
+    `HumanInTheLoopMiddleware` are asked as they are. `cost` gives the cost of a model's request.
+    `options` are those of `astream`, such as `context`.
+    """
+    config = config or {}
+    _refuse_unsupported(graph, input, config, options)
+    if node_output.get():
+        # Inside another graph this is a subgraph, which that graph's checkpointer records.
+        given = {"messages": (await task.history()).openai()} if input is None else input
+        with metering(task._attempt, cost):
+            return await graph.ainvoke(given, config, **options)
+
+    conversation = task._attempt.task.get("conversation_id")
+    thread = str(_configurable(graph, config).get("thread_id") or conversation or task.id)
+    config = {**config, "configurable": {**config.get("configurable", {}), "thread_id": thread}}
+    saver = Saver(thread, getattr(graph.checkpointer, "serde", None))
+    graph = copy.copy(graph)
+    graph.checkpointer = saver
+    own = Run(task, graph, config, options, saver, View(stream), Memory(task, graph, input, memory))
+    questions = Questions(task, own.view, to, approvals)
+    try:
+        with metering(task._attempt, cost):
+            result, state = await _run_to_end(own, ... if input is None else input, questions)
+    except Exception as error:
+        await own.memory.give_up(error)
+        raise
+    await write_withheld(task, own.view.withheld_text(result))
+    own.memory.keep(saver, state)
+    return result
+
+
+def _configurable(graph: Graph, config: RunnableConfig) -> Object:
+    return {**(graph.config or {}).get("configurable", {}), **config.get("configurable", {})}
+
+
+def _refuse_unsupported(graph: Graph, input: Any, config: RunnableConfig, options: Object) -> None:
+    if not isinstance(graph, Pregel):
+        raise Fatal(f"run() needs a compiled graph or an entrypoint, not a {type(graph).__name__}")
+    if names := [name for name in _OWN_OPTIONS if name in options]:
+        raise Fatal(f"run() streams the graph itself, and takes no {names[0]}")
+    if names := [name for name in _TIME_TRAVEL if _configurable(graph, config).get(name)]:
+        raise Fatal(f"run() takes no {names[0]}: to go back, regenerate a turn or retry a task")
+    if isinstance(input, Command) and input.resume is not None:
+        raise Fatal("run() takes no Command(resume=…), since it asks the graph's interrupts itself")
+
+
+async def _run_to_end(run: Run, input: Any, questions: Questions) -> tuple[Any, Any]:
+    """Returns the graph's result and its whole state."""
+    while True:
+        stop = await Invocation(run, input).until_stop()
+        state = await run.graph.aget_state(run.config)
+        if stop is None:
+            if not state.tasks:
+                return state.values, state.values
+            answers = {it.id: await questions.ask_plainly(it.value) for it in state.interrupts}
+        else:
+            # The state may still list an interrupt that has been answered.
+            interrupts = {it.id: it for it in state.interrupts if it.id in stop["interrupts"]}
+            prompt = _static_prompt(stop["subgraphs"], () if interrupts else state.next)
+            if not state.tasks or (prompt and not await run.task.approve(prompt, run.id, questions.to)):
+                return run.saver.values.read(stop["result"]), state.values
+            answers = {id: await questions.ask(interrupt) for id, interrupt in interrupts.items()}
+        input = Command(resume=answers) if answers else None
+
+
+def _static_prompt(subgraphs: list[str], next_nodes: tuple[str, ...]) -> str | None:
+    """The question for an `interrupt_before` or `interrupt_after`."""
+    if subgraphs:
+        return f"Go on with {', '.join(subgraphs)}?"
+    return f"Run {', '.join(dict.fromkeys(next_nodes))}?" if next_nodes else None

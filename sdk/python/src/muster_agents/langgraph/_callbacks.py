@@ -1,0 +1,232 @@
+"""Follows a graph's nodes and model calls through LangChain's callbacks, and decides which calls are private."""
+
+import asyncio
+import concurrent.futures
+import functools
+import re
+import threading
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import dataclass
+from typing import Any
+from uuid import UUID
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.messages import BaseMessage
+from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, LLMResult
+from langgraph.constants import START, TAG_NOSTREAM
+from langgraph.errors import GraphBubbleUp, GraphInterrupt
+
+from .._frameworks.model_usage import current_meter
+from .._shared.threads import result_of
+from ._journal import Journal, Node
+from ._limits import counters_in
+from ._usage import Request, Usage
+from ._view import View
+
+# The nodes of an agent's middleware.
+_HOOK = re.compile(r"\.(before|after)_(agent|model)$")
+# LangGraph runs a node and then its edges as one sequence.
+_EDGE_TAG = re.compile(r"seq:step:(?!1$)")
+# A thread cannot know whether the event loop, which stores the steps, is blocked by waiting for that very thread.
+_THREAD_WAIT_SECONDS = 2
+
+_Wait = Callable[[], Coroutine[Any, Any, None]]
+
+
+@dataclass(frozen=True)
+class _Run:
+    """What LangChain calls a run: a node, or a chain, tool or model call inside it."""
+
+    node: Node | None = None
+    is_node: bool = False
+    is_private: bool = False
+
+
+def node_id_in(metadata: Mapping[str, Any] | None) -> str:
+    return str((metadata or {}).get("langgraph_checkpoint_ns", "")).rpartition(":")[2]
+
+
+class Callbacks(BaseCallbackHandler):
+    """It is called in the thread of whatever it is told about."""
+
+    run_inline = True
+    raise_error = True
+
+    def __init__(self, journal: Journal, view: View, usage: Usage) -> None:
+        self._journal = journal
+        self._view = view
+        self._usage = usage
+        self._meter = current_meter.get()
+        self._requests: dict[UUID, Request] = {}
+        self._runs: dict[UUID | None, _Run] = {}
+        self._loop_thread = threading.get_ident()
+        self.gate = _Gate()
+        self.is_closed = False
+
+    def on_chain_start(
+        self,
+        serialized: Any,
+        inputs: Any,
+        *,
+        run_id: UUID,
+        parent_run_id: UUID | None = None,
+        tags: list[str] | None = None,
+        metadata: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        parent, id = self._runs.get(parent_run_id), node_id_in(metadata)
+        if parent and metadata and id and not (parent.node and id in parent.node.lineage):
+            self._start_node(run_id, parent, metadata, inputs)
+        else:
+            is_edge = bool(parent and parent.is_node and any(map(_EDGE_TAG.match, tags or ())))
+            self._start(run_id, parent_run_id, tags, is_edge)
+
+    def on_chain_end(self, outputs: Any, *, run_id: UUID, **kwargs: Any) -> None:
+        run = self._runs.pop(run_id, _Run())
+        if run.node and run.is_node:
+            run.node.counters = counters_in(outputs)
+            self._journal.end_node(run.node, has_failed=False)
+
+    def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        run = self._runs.pop(run_id, _Run())
+        if run.node and run.is_node:
+            if isinstance(error, GraphInterrupt) and not any(error.args):
+                self._journal.stop_subgraph(run.node)
+            self._journal.end_node(run.node, has_failed=not isinstance(error, GraphBubbleUp))
+
+    def on_tool_start(
+        self, *args: Any, run_id: UUID, parent_run_id: UUID | None = None, **kwargs: Any
+    ) -> None:
+        self._start(run_id, parent_run_id, None, is_private=True)
+        if node := self._runs[run_id].node:
+            node.has_effects |= node.has_called_tool
+            node.has_called_tool = True
+
+    on_retriever_start = on_tool_start
+
+    def on_tool_end(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
+        if node := self._runs.pop(run_id, _Run()).node:
+            node.has_effects = True
+
+    on_tool_error = on_retriever_end = on_retriever_error = on_tool_end
+
+    def on_chat_model_start(
+        self,
+        *args: Any,
+        run_id: UUID,
+        parent_run_id: UUID | None = None,
+        tags: list[str] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        is_structured = "ls_structured_output_format" in kwargs.get("options", {})
+        self._start(run_id, parent_run_id, tags, is_structured)
+        self._start_request(run_id, kwargs.get("metadata"))
+
+    def on_llm_start(
+        self, *args: Any, run_id: UUID, parent_run_id: UUID | None = None, **kwargs: Any
+    ) -> None:
+        self._start(run_id, parent_run_id, None, is_private=True)
+        self._start_request(run_id, kwargs.get("metadata"))
+
+    def on_llm_new_token(self, *args: Any, run_id: UUID, chunk: Any = None, **kwargs: Any) -> None:
+        run = self._runs.get(run_id, _Run())
+        if request := self._requests.get(run_id):
+            request.add_chunk(getattr(chunk, "message", None))
+        if run.node and not run.is_private and isinstance(chunk, ChatGenerationChunk):
+            self._journal.add_chunk(run.node, run_id, chunk.message)
+
+    def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
+        self._end_request(run_id, response)
+        first = next((it for choices in response.generations for it in choices), None)
+        self._end_call(run_id, first.message if isinstance(first, ChatGeneration) else None)
+
+    def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        self._end_request(run_id, None)
+        self._end_call(run_id, None)
+
+    def _start(self, id: UUID, parent_id: UUID | None, tags: list[str] | None, is_private: bool) -> None:
+        parent = self._runs.get(parent_id, _Run())
+        is_private |= parent.is_private or TAG_NOSTREAM in (tags or ())
+        self._runs[id] = _Run(parent.node, is_private=is_private)
+
+    def _start_node(self, run_id: UUID, parent: _Run, metadata: Mapping[str, Any], state: Any) -> None:
+        id, name = node_id_in(metadata), metadata["langgraph_node"]
+        ns = metadata["langgraph_checkpoint_ns"].rpartition("|")[0]
+        outer = parent.node.lineage if parent.node else frozenset()
+        node = Node(id, name, ns, outer | {id}, parent.is_private)
+        self._runs[run_id] = _Run(node, True, parent.is_private or bool(_HOOK.search(name)))
+        if not node.is_private:
+            self._view.note_state(state)
+        stored = self._journal.start_node(node)
+        if name != START:
+            self._wait(run_id, functools.partial(self._admit, node, stored))
+        self._raise_if_closed()
+
+    async def _admit(self, node: Node, stored: concurrent.futures.Future[None] | None) -> None:
+        try:
+            if stored and not stored.done():
+                await asyncio.wrap_future(stored)
+            await self._usage.admit(node)
+        except asyncio.CancelledError:
+            # LangChain tells of no end for what has not begun.
+            self._journal.end_node(node, has_failed=True)
+            raise
+
+    def _start_request(self, run_id: UUID, metadata: Mapping[str, Any] | None) -> None:
+        if node := self._runs[run_id].node:
+            node.has_effects = True
+        request = Request(current_meter.get(self._meter), (metadata or {}).get("ls_model_name"))
+        self._requests[run_id] = request
+        self._wait(run_id, request.acquire)
+
+    def _end_request(self, run_id: UUID, result: LLMResult | None) -> None:
+        self.gate.waits.pop(run_id, None)
+        if request := self._requests.pop(run_id, None):
+            self._usage.report(request, result)
+
+    def _wait(self, run_id: UUID, wait: _Wait) -> None:
+        """Has the run that begins wait, unless it blocks the event loop."""
+        if threading.get_ident() == self._loop_thread:
+            self.gate.waits[run_id] = wait
+        elif self._is_loop_running():
+            waiting = asyncio.run_coroutine_threadsafe(wait(), self.gate.loop)
+            while not concurrent.futures.wait([waiting], _THREAD_WAIT_SECONDS).done and not waiting.done():
+                if self.is_closed or not self._is_loop_running():
+                    waiting.cancel()
+                    return self._raise_if_closed()
+            result_of(waiting)
+
+    def _is_loop_running(self) -> bool:
+        self._raise_if_closed()
+        has_answered = threading.Event()
+        self.gate.loop.call_soon_threadsafe(has_answered.set)
+        return has_answered.wait(_THREAD_WAIT_SECONDS)
+
+    def _raise_if_closed(self) -> None:
+        if self.is_closed:
+            # Nothing else stops a subgraph that runs in a thread.
+            raise concurrent.futures.CancelledError
+
+    def _end_call(self, run_id: UUID, reply: BaseMessage | None) -> None:
+        run = self._runs.pop(run_id, _Run())
+        if run.node and not run.is_private:
+            self._journal.end_call(run.node, run_id, reply)
+
+
+class _Gate(BaseCallbackHandler):
+    """Lets a node or a model call in the event loop wait. LangChain calls it after `Callbacks`, which runs inline."""
+
+    def __init__(self) -> None:
+        self.waits: dict[UUID, _Wait] = {}
+        self.loop = asyncio.get_running_loop()
+
+    raise_error = True
+    ignore_llm = ignore_agent = ignore_retriever = True
+
+    async def on_chain_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
+        wait = self.waits.pop(run_id, None)
+        # For code that blocks the event loop, LangChain runs this in another loop.
+        if wait and asyncio.get_running_loop() is self.loop:
+            await wait()
+
+    on_chat_model_start = on_chain_start

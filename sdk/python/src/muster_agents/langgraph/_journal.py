@@ -1,0 +1,320 @@
+"""Puts what a running graph does in the order in which steps may record it. It does no I/O, and serves any thread.
+
+A step makes all output before it final, and the graph resumes from whatever rows are recorded. So these wait:
+
+- A checkpoint, until a node runs from it. A resumed graph passes the static interrupts at its last checkpoint, and
+  from the one before it comes to them again.
+- A node's `interrupt()`, until the graph has stopped. Up to then the earlier answers fit the recorded rows.
+- The output of a node that runs beside others, until its writes.
+- Everything else while a model's reply is being streamed, so that no step keeps half of it.
+"""
+
+import threading
+from collections.abc import Callable, Hashable, Set
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+
+from langchain_core.messages import BaseMessage
+from langgraph.constants import START
+
+from .._messages.history import text_of
+from .._shared.values import Object
+from ._saver import Writes
+from ._view import Output, View, content_parts
+
+_ERROR = "__error__"
+# Accompanies the error of a node that has an error handler.
+_ERROR_SOURCE = "__error_source_node__"
+_INTERRUPT = "__interrupt__"
+
+
+@dataclass
+class Node:
+    """One run of a node or of a `@task`, which LangGraph calls a task."""
+
+    id: str
+    name: str
+    # The namespace of its graph.
+    ns: str
+    # Its own id, and those of the nodes that it runs in.
+    lineage: frozenset[str]
+    is_private: bool
+    counters: Object = field(default_factory=dict)
+    # Whether running it again would repeat a model call, or a tool other than the one that it is in.
+    has_effects: bool = False
+    has_called_tool: bool = False
+
+
+@dataclass
+class Entry:
+    """What no step may end within."""
+
+    output: Output = field(default_factory=Output)
+    rows: list[Object] = field(default_factory=list)
+    # Why the graph has stopped, or failed.
+    stop: Object | None = None
+    error: BaseException | None = None
+
+    @property
+    def ends_step(self) -> bool:
+        return bool(self.rows or self.stop)
+
+    def extend(self, later: "Entry") -> None:
+        self.output.extend(later.output)
+        self.rows += later.rows
+        self.stop, self.error = later.stop or self.stop, later.error or self.error
+
+
+class Journal:
+    def __init__(self, view: View, on_change: Callable[[], object]) -> None:
+        self._view = view
+        self._on_change = on_change
+        self._lock = threading.RLock()
+        self._earlier_texts = dict(view.unfinished_texts)
+        self._nodes: dict[str, Node] = {}
+        self._running: dict[str, Node] = {}
+        # The nodes that have ended, and whose writes have not come.
+        self._unwritten: dict[str, Node] = {}
+        # For the next step, and what follows the reply that is being streamed.
+        self._ready: list[Entry] = []
+        self._deferred: list[Entry] = []
+        self._streaming: Hashable = None
+        self._streamed: set[Hashable] = set()
+        # By the model call or write that it comes from.
+        self._held: dict[Hashable, tuple[Node, Output]] = {}
+        # By namespace, what waits for its next node; and the node that runs that subgraph.
+        self._before_node: dict[str, Entry] = {}
+        self._owners: dict[str, str] = {}
+        self._before_stop = Entry()
+        self._interrupts: list[str] = []
+        self._stopped_subgraphs: dict[str, None] = {}
+        # By their keys, the requests of started children that no row has yet.
+        self._started: dict[str, tuple[Node, Object]] = {}
+        # Completes once the last ready rows are stored.
+        self._stored: Future[None] | None = None
+        # Whether rows will come soon that could share a step with the ready ones.
+        self.expects_rows = True
+
+    # Nodes
+
+    def start_node(self, node: Node) -> Future[None] | None:
+        """Returns what the node has to wait for, so that nothing before it can run again."""
+        with self._lock:
+            self._nodes[node.id] = self._running[node.id] = node
+            if node.name == START:
+                return None
+            if entry := self._before_node.pop(node.ns, None):
+                self._add(entry)
+            self.expects_rows = not self._has_rows()
+            self._on_change()
+            return self._stored
+
+    def end_node(self, node: Node, has_failed: bool) -> None:
+        with self._lock:
+            self._running.pop(node.id, None)
+            if has_failed:
+                self._held = {key: held for key, held in self._held.items() if node.id not in held[0].lineage}
+            elif node.name != START:
+                self._unwritten[node.id] = node
+            self._on_change()
+
+    def is_idle_but_for(self, ids: Set[str]) -> bool:
+        """Whether nothing runs except these nodes, and those that they run in."""
+        with self._lock:
+            return self._running.keys() <= {outer for id in ids for outer in self._nodes[id].lineage}
+
+    def can_resume_at(self, ids: Set[str]) -> bool:
+        """Whether a replay would repeat nothing if the graph ended before these nodes have begun."""
+        with self._lock:
+            is_recorded = not (self._ready or self._deferred or self._unwritten)
+            has_effects = any(node.has_effects for node in self._running.values())
+            return is_recorded and not has_effects and self.is_idle_but_for(ids)
+
+    def stop_subgraph(self, node: Node) -> None:
+        """A static interrupt passes through a node. It is that node's own if its subgraph has not left a checkpoint."""
+        with self._lock:
+            if any(self._owners.get(ns) == node.id for ns in self._before_node):
+                self._stopped_subgraphs[node.name] = None
+
+    def note_started(self, node_id: str, request: Object) -> None:
+        """A child is recorded with its node's writes, so a retry either runs that node again or continues the child."""
+        with self._lock:
+            self._started[request["key"]] = (self._nodes[node_id], request)
+
+    # Rows
+
+    def add_checkpoint(self, row: Object, owner: str) -> None:
+        with self._lock:
+            self._before_node.setdefault(row["ns"], Entry()).rows.append(row)
+            self._owners[row["ns"]] = owner
+
+    def add_writes(self, row: Object, writes: Writes) -> None:
+        channels = dict(writes)
+        # LangGraph would take a node for finished if its edge has failed, and the next try has to run it again.
+        if _ERROR in channels and _ERROR_SOURCE not in channels:
+            return
+        with self._lock:
+            node = self._nodes.get(row["task"])
+            if keys := [key for key, (by, _) in self._started.items() if row["task"] in by.lineage]:
+                row = {**row, "started": [self._started.pop(key)[1] for key in keys]}
+            self._note_written(row["task"], is_finished=_INTERRUPT not in channels)
+            if _INTERRUPT in channels:
+                self._before_stop.rows.append(row)
+                self._interrupts += [it.id for it in channels[_INTERRUPT]]
+            elif node and node.name != START:
+                self._finish_node(node, {**row, "counters": node.counters} if node.counters else row, writes)
+            else:
+                # The graph's input, or the writes of a node from its cache.
+                entry = self._before_node.setdefault(row["ns"], Entry())
+                entry.rows.append(row)
+                owner = self._nodes.get(self._owners.get(row["ns"], ""))
+                if node or not row["path"]:
+                    self._view.note_state(channels)
+                elif not (owner and owner.is_private):
+                    entry.output.extend(self._view.of_writes(writes))
+
+    def stop(self, result: str) -> None:
+        with self._lock:
+            self._end_streaming()
+            entry = Entry(self._release(lambda _: True))
+            for waiting in (*self._before_node.values(), self._before_stop):
+                entry.extend(waiting)
+            subgraphs = list(self._stopped_subgraphs)
+            entry.stop = {"result": result, "interrupts": self._interrupts, "subgraphs": subgraphs}
+            self._end_with(entry)
+
+    def fail(self, error: BaseException) -> None:
+        with self._lock:
+            self._end_streaming()
+            self._end_with(Entry(error=error))
+
+    # Output
+
+    def add_chunk(self, node: Node, call: Hashable, chunk: BaseMessage) -> None:
+        if self._view.streams and (parts := content_parts(chunk)):
+            with self._lock:
+                self._streamed.add(call)
+                if self._may_stream(node):
+                    self._streaming = call
+                self._add_output(node, call, Output(parts))
+
+    def end_call(self, node: Node, call: Hashable, reply: BaseMessage | None) -> None:
+        """Without a reply, the call has failed."""
+        with self._lock:
+            if reply is None:
+                self._held.pop(call, None)
+            else:
+                self._add_output(node, call, self._view.of_reply(reply, call in self._streamed))
+            self._streamed.discard(call)
+            if self._streaming == call:
+                self._end_streaming()
+
+    def write(self, node_id: str, part: Object) -> None:
+        """For a node that writes to the task itself."""
+        with self._lock:
+            # Before Python 3.11, LangGraph cannot tell which async node is calling.
+            node = self._nodes.get(node_id) or next(reversed(self._nodes.values()))
+            self._add_output(node, object(), Output([part]))
+
+    # Steps
+
+    def is_ready(self) -> bool:
+        return bool(self._ready)
+
+    def would_end_step_early(self) -> bool:
+        with self._lock:
+            return self.expects_rows and self._has_rows()
+
+    def take(self) -> tuple[Entry, Future[None] | None]:
+        """The ready entries up to the last with rows, and what to complete once a step has stored those."""
+        with self._lock:
+            ends = [place for place, entry in enumerate(self._ready, 1) if entry.ends_step]
+            count = ends[-1] if ends else len(self._ready)
+            taken = Entry()
+            for entry in self._ready[:count]:
+                taken.extend(entry)
+            del self._ready[:count]
+            self.expects_rows = True
+            return taken, self._stored if ends else None
+
+    def _note_written(self, id: str, is_finished: bool) -> None:
+        """An interrupted node is recorded only when the graph stops. One without effects may as well run again."""
+        for node in list(self._unwritten.values()):
+            if id in node.lineage and (is_finished or not node.has_effects):
+                del self._unwritten[node.id]
+        self._on_change()
+
+    def _has_rows(self) -> bool:
+        return any(entry.ends_step for entry in self._ready)
+
+    def _add(self, entry: Entry) -> None:
+        if self._streaming is not None:
+            self._deferred.append(entry)
+            return
+        if entry.ends_step and not self._has_rows():
+            self._stored = Future()
+            # So that a node which is cancelled does not cancel it for the others.
+            self._stored.set_running_or_notify_cancel()
+        self._ready.append(entry)
+        self._on_change()
+
+    def _end_with(self, entry: Entry) -> None:
+        self.expects_rows = False
+        self._add(entry)
+
+    def _finish_node(self, node: Node, row: Object, writes: Writes) -> None:
+        entry = Entry(self._release(lambda inner: node.id in inner.lineage))
+        for ns in [ns for ns in self._before_node if self._owners.get(ns) == node.id]:
+            entry.extend(self._before_node.pop(ns))
+        if not node.is_private:
+            entry.output.extend(self._view.of_writes(writes))
+        entry.output.texts[node.id] = None
+        entry.rows.append(row)
+        self._add(entry)
+
+    def _may_stream(self, node: Node) -> bool:
+        is_alone = self._streaming is None and self._running.keys() <= node.lineage
+        has_held = any(holder is node for holder, _ in self._held.values())
+        return is_alone and not has_held and node.id not in self._earlier_texts
+
+    def _add_output(self, node: Node, source: Hashable, output: Output) -> None:
+        if self._streaming == source or self._may_stream(node):
+            output.texts[node.id] = text_of(output.parts)
+            self._ready.append(Entry(output))
+            self._on_change()
+        else:
+            self._held.setdefault(source, (node, Output()))[1].extend(output)
+
+    def _end_streaming(self) -> None:
+        self._streaming = None
+        deferred, self._deferred = self._deferred, []
+        for entry in deferred:
+            self._add(entry)
+
+    def _release(self, is_due: Callable[[Node], bool]) -> Output:
+        """The held output of some nodes, node by node."""
+        by_node: dict[str, Output] = {}
+        for source in [source for source, (node, _) in self._held.items() if is_due(node)]:
+            node, output = self._held.pop(source)
+            by_node.setdefault(node.id, Output()).extend(output)
+        released = Output()
+        for id, output in by_node.items():
+            output.parts = _without_repeated(output.parts, self._earlier_texts.get(id, ""))
+            output.texts[id] = text_of(output.parts)
+            released.extend(output)
+        return released
+
+
+def _without_repeated(parts: list[Object], earlier_text: str) -> list[Object]:
+    """A node runs again from its top after an `interrupt()`, and may begin with the text that it has written before."""
+    if not earlier_text or not text_of(parts).startswith(earlier_text):
+        return parts
+    left, rest = len(earlier_text), []
+    for part in parts:
+        text = text_of([part])
+        if not left:
+            rest.append(part)
+        elif len(text) > left:
+            rest.append({**part, "text": text[left:]})
+        left = max(0, left - len(text))
+    return rest

@@ -1,0 +1,57 @@
+"""Lets a graph's limits go on counting after a lost worker or a failed try. LangGraph would begin anew at a resume."""
+
+from collections import Counter, defaultdict
+from typing import Any
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import CheckpointTuple
+
+from .._shared.values import Object
+
+# The channels in which LangChain's middleware counts towards a `run_limit`. No checkpoint has them.
+_COUNTERS = ("run_model_call_count", "run_tool_call_count")
+# LangGraph applies the writes with this id to a checkpoint as it loads it.
+_NO_TASK = "00000000-0000-0000-0000-000000000000"
+
+
+def counters_in(update: Any) -> Object:
+    return {name: update[name] for name in _COUNTERS if name in update} if isinstance(update, dict) else {}
+
+
+class _RecursionLimit(int):
+    """Is lower only for the graph that resumes, which adds it to its step. Subgraphs inherit the whole limit."""
+
+    used = 0
+
+    def __radd__(self, step: int) -> int:
+        used, self.used = self.used, 0
+        return step + int(self) - used
+
+
+class Limits:
+    """What earlier attempts have used, by namespace."""
+
+    def __init__(self) -> None:
+        self._supersteps: Counter[str] = Counter()
+        self._counters: defaultdict[str, Object] = defaultdict(dict)
+
+    def count(self, row: Object) -> None:
+        if row.get("is_input"):
+            self.forget(row["ns"])
+        self._supersteps[row["ns"]] += "checkpoint" in row
+        self._counters[row["ns"]] |= row.get("counters", {})
+
+    def forget(self, ns: str) -> None:
+        self._supersteps.pop(ns, None)
+        self._counters.pop(ns, None)
+
+    def restore(self, config: RunnableConfig, saved: CheckpointTuple) -> CheckpointTuple:
+        """For a graph that loads its checkpoint. It passes its own `config`, and reads the limit afterwards."""
+        if "recursion_limit" not in config:
+            return saved
+        ns = saved.config["configurable"]["checkpoint_ns"]
+        if used := self._supersteps.pop(ns, 0):
+            config["recursion_limit"] = limit = _RecursionLimit(config["recursion_limit"])
+            limit.used = used
+        counters = [(_NO_TASK, name, count) for name, count in self._counters.pop(ns, {}).items()]
+        return saved._replace(pending_writes=[*(saved.pending_writes or ()), *counters])

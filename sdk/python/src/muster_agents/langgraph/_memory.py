@@ -1,0 +1,161 @@
+"""Decides under which name a graph's state passes from turn to turn, and what the graph is given on top of it."""
+
+from collections.abc import Mapping
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from langchain_core.messages import AIMessage, ToolMessage
+from langgraph.channels import AnyValue, EphemeralValue, LastValue
+from langgraph.pregel import Pregel
+
+from .._attempt.attempt import Attempt
+from .._frameworks.kept_files import KeptFiles
+from .._messages.exchanges import NO_MESSAGE
+from .._messages.history import History, openai_file
+from .._messages.reasoning import object_at
+from .._operations.task_files import read_turns
+from .._shared.errors import Fatal, make_fatal
+from .._shared.values import Object
+from .._worker.task import Task
+from ._messages import messages_in
+from ._saver import Saver
+
+Graph = Pregel[Any, Any, Any, Any]
+"""A compiled graph."""
+
+_NO_RESULT = "[No result]"
+_NO_ANSWER = "[No answer]"
+# The error of LangChain's `PIIMiddleware`, which would raise it again in each turn that has the same message.
+_BLOCKED = "PIIDetectionError"
+# The names that a turn's runs have taken.
+_taken: WeakKeyDictionary[Attempt, set[str]] = WeakKeyDictionary()
+
+
+class Memory:
+    """`name` is `...` if the caller has chosen none."""
+
+    def __init__(self, task: Task, graph: Graph, input: Any, name: Any) -> None:
+        self._task = task
+        self._graph = graph
+        self._kept: Object = {}
+        self._is_loaded = False
+        self._reads_conversation = input is None
+        # Those that the graph's input is made of.
+        self._turns: list[Object] = []
+        attempt = task._attempt
+        self._files = KeptFiles(attempt, openai_file, lambda text: {"type": "text", "text": text})
+        self._taken = _taken.setdefault(attempt, set())
+        if not attempt.task.get("conversation_id") or attempt.scope() is not attempt.replay.root:
+            name = None
+        elif name is ...:
+            own = f"langgraph:{graph.get_name()}"
+            name = None if own in self._taken or _has_answers(input) else own
+        elif name in self._taken:
+            raise Fatal(f"two runs in one turn cannot both have memory={name!r}")
+        self._name: str | None = name
+        if name is not None:
+            self._taken.add(name)
+
+    async def load(self, saver: Saver) -> None:
+        if self._is_loaded:
+            return
+        if self._name is not None:
+            self._kept = await self._task.state(self._name)
+        # Also in a replay, whose records have only the notes of the turns' files.
+        if self._reads_conversation:
+            after = self.upto if self._continues else None
+            self._turns = await read_turns(self._task._attempt, self._files.attachments, after=after)
+        await self._files.load(self._kept, restores_new=True)
+        saver.values.files = self._files
+        saver.load(self._kept)
+        self._is_loaded = True
+
+    @property
+    def _continues(self) -> bool:
+        """Whether the graph's state has the earlier messages."""
+        return self._name is not None and _collects_messages(self._graph)
+
+    @property
+    def upto(self) -> str | None:
+        """The turn whose state the graph has got."""
+        return self._kept.get("upto")
+
+    def skip(self) -> None:
+        """For a run that an older library has begun, without any state."""
+        self._is_loaded = True
+
+    async def conversation(self) -> Object:
+        """The default input: the messages that the graph's state does not have yet."""
+        self._turns = self._turns or await read_turns(self._task._attempt, after=self.upto)
+        if not self._continues:
+            return {"messages": History.of(self._turns).openai()}
+        history = self._unseen_turns()
+        # Model APIs refuse a call without a result.
+        results = [
+            {"role": "tool", "tool_call_id": id, "content": _NO_RESULT} for id in self._kept.get("open", ())
+        ]
+        return {"messages": [*results, *history.openai()]}
+
+    def _unseen_turns(self) -> History:
+        *turns, own = self._turns
+        earlier = [_without_message(turn) if self._was_blocked(turn) else turn for turn in turns]
+        exchanges = History.of(earlier).exchanges()
+        if exchanges and exchanges[-1].role == "user" and exchanges[-1].text != NO_MESSAGE:
+            # Otherwise both would be one message, and nodes that read the last would act on the earlier again.
+            earlier[-1] = {**earlier[-1], "parts": [{"type": "text", "text": _NO_ANSWER}]}
+        return History.of([*earlier, own])
+
+    def _was_blocked(self, turn: Object) -> bool:
+        return object_at(turn, "error").get("type") == _BLOCKED or turn["id"] in self._kept.get("blocked", ())
+
+    def keep(self, saver: Saver, state: Any) -> None:
+        if self._name is not None:
+            kept = {"upto": self._task.id, "open": _open_calls(state), **saver.compact()}
+            self._task.keep({**kept, **self._files.field()}, self._name)
+
+    async def give_up(self, error: Exception) -> None:
+        """After an error, so that the handler may run the graph again, or complete the turn without it."""
+        self._taken.discard(self._name or "")
+        if type(error).__name__ != _BLOCKED:
+            return
+        # Another try would get the same verdict.
+        make_fatal(error)
+        if self._name is not None:
+            kept = await self._task.state(self._name)
+            self._task.keep({**kept, "blocked": [*kept.get("blocked", ()), self._task.id]}, self._name)
+
+
+def _without_message(turn: Object) -> Object:
+    context = [message for message in turn["context"] or [] if message["role"] in ("system", "developer")]
+    return {**turn, "context": context, "message": None, "parts": []}
+
+
+def _has_answers(input: Any) -> bool:
+    """Whether an input brings its own history, which the kept state would double."""
+    messages = input.get("messages") if isinstance(input, Mapping) else input
+    return isinstance(messages, list) and any(map(_is_answer, messages))
+
+
+def _is_answer(message: Any) -> bool:
+    match message:
+        case AIMessage() | {"role": "assistant" | "ai"} | {"type": "ai"} | ("assistant" | "ai", _):
+            return True
+    return False
+
+
+def _collects_messages(graph: Graph) -> bool:
+    """Whether the state has the earlier messages: in a channel with a reducer, or in an entrypoint's `previous`."""
+    if channel := graph.channels.get("messages"):
+        return not isinstance(channel, LastValue | EphemeralValue | AnyValue)
+    return any("previous" in getattr(node.bound, "func_accepts", ()) for node in graph.nodes.values())
+
+
+def _open_calls(state: Any) -> list[str | None]:
+    """The calls at the end of the state's messages that have no result, as after a denied `interrupt_before`."""
+    answered = set()
+    for _, message in reversed(messages_in(state)):
+        if not isinstance(message, ToolMessage):
+            calls = message.tool_calls if isinstance(message, AIMessage) else []
+            return [call["id"] for call in calls if call["id"] not in answered]
+        answered.add(message.tool_call_id)
+    return []

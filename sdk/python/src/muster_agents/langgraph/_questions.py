@@ -1,0 +1,72 @@
+"""Asks the questions of a graph's interrupts, and gives the answers in the form that the graph expects."""
+
+from dataclasses import dataclass
+from typing import Any
+
+from langgraph.types import Interrupt
+
+from .._shared.encoding import checked_json
+from .._shared.values import Object, as_text
+from .._worker.task import Respondent, Task
+from ._view import View
+
+
+@dataclass
+class Questions:
+    task: Task
+    view: View
+    to: Respondent
+    # Whether the requests of `HumanInTheLoopMiddleware` become approvals.
+    approvals: bool
+
+    async def ask(self, interrupt: Interrupt) -> Any:
+        # Older versions of LangGraph have no schemas.
+        schema = getattr(interrupt, "response_schema", None)
+        match interrupt.value:
+            case {"action_requests": list(requests), "review_configs": list(reviews)} if self._approves(
+                reviews
+            ):
+                return {"decisions": await self._decide_each(interrupt.id, requests)}
+            case {"type": "tool_approval", "tool_call_id": str(call)} as request if self._approves_by(schema):
+                return await self._decide(interrupt.id, request, call if self.view.is_open(call) else None)
+            case value:
+                return await self.ask_plainly(value, interrupt.id, schema)
+
+    async def ask_plainly(self, value: Any, id: str | None = None, schema: Object | None = None) -> Any:
+        match value:
+            case {"approve": str(prompt)}:
+                return await self.task.approve(prompt, id, self.to)
+            case _:
+                return await self.task.ask(
+                    as_text(checked_json("an interrupt's value", value)), id, self.to, schema
+                )
+
+    def _approves(self, reviews: list[Object]) -> bool:
+        return self.approvals and all({"approve", "reject"} <= {*it["allowed_decisions"]} for it in reviews)
+
+    def _approves_by(self, schema: Object | None) -> bool:
+        """A request for a single call has its decisions only in its schema."""
+        decisions = (schema or {}).get("discriminator", {}).get("mapping", {})
+        return self._approves([{"allowed_decisions": decisions}])
+
+    async def _decide_each(self, id: str, requests: list[Object]) -> list[Object]:
+        decisions, taken = [], set()
+        for number, request in enumerate(requests, 1):
+            calls = self.view.open_calls(request["name"], request["args"])
+            call = next((call for call in calls if call not in taken), None)
+            taken.add(call)
+            decisions.append(await self._decide(f"{id}.{number}", request, call))
+        return decisions
+
+    async def _decide(self, id: str, request: Object, call: str | None) -> Object:
+        """`call` is None for a call that is not shown, such as that of an agent inside a tool."""
+        prompt = request.get("description") or f"Run {request['name']} with {as_text(request['args'])}?"
+        if await self.task.approve(prompt, id, self.to, call=call):
+            return {"type": "approve"}
+        if call:
+            self.view.denied.add(call)
+            # In a step, since graphs may run in parallel.
+            await self.task.step(
+                "denial", self.task.part, {"type": "tool_result", "call": call, "denied": True}
+            )
+        return {"type": "reject"}

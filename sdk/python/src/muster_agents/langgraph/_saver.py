@@ -1,0 +1,259 @@
+"""LangGraph's checkpointer for a task. Each change is a *row* of JSON, from which another saver makes the same change.
+
+A row has the checkpoint's namespace in `ns`, and either a `checkpoint` or a task's `writes`. In place of a value it
+has a *reference*: the serializer's name for the format, and the id of the value's pieces.
+"""
+
+import base64
+import copy
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import (
+    BaseCheckpointSaver,
+    ChannelVersions,
+    Checkpoint,
+    CheckpointMetadata,
+    CheckpointTuple,
+    get_checkpoint_metadata,
+)
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.checkpoint.serde import types as serde_types
+from langgraph.checkpoint.serde.base import SerializerProtocol
+
+from .._frameworks.kept_files import KeptFiles
+from .._shared.values import Object
+from ._pieces import Pieces
+
+Writes = Sequence[tuple[str, Any]]
+
+_BY_REFERENCE = "muster"
+# Of the values from which a kept delta channel is rebuilt. No channel has this version otherwise.
+_SEED_VERSION = "0"
+
+
+class Listener(Protocol):
+    """Its methods are called in any thread."""
+
+    def on_load(self, config: RunnableConfig, saved: CheckpointTuple) -> CheckpointTuple: ...
+
+    def on_checkpoint(self, config: RunnableConfig, row: Object) -> None: ...
+
+    def on_writes(self, row: Object, writes: Writes) -> None: ...
+
+
+@dataclass(frozen=True)
+class _Stored:
+    """Stands for a value that need not be read."""
+
+    reference: str
+
+
+@dataclass
+class _Serializer:
+    """Lets `InMemorySaver` hold references in place of bytes."""
+
+    inner: SerializerProtocol
+    pieces: Pieces
+    is_lazy: bool = False
+    files: KeptFiles | None = None
+
+    def store(self, value: Any) -> str:
+        if isinstance(value, _Stored):
+            return value.reference
+        format, data = self.inner.dumps_typed(self.files.stripped(value) if self.files else value)
+        return f"{format} {self.pieces.add(bytes(data), format == 'msgpack')}"
+
+    def read(self, reference: str) -> Any:
+        format, _, id = reference.rpartition(" ")
+        value = self.inner.loads_typed((format, self.pieces.read(id)))
+        return self.files.restored(value) if self.files else value
+
+    def dumps_typed(self, obj: Any) -> tuple[str, bytes]:
+        if isinstance(obj, _Stored):
+            return _BY_REFERENCE, obj.reference.encode()
+        return self.inner.dumps_typed(obj)
+
+    def loads_typed(self, data: tuple[str, bytes]) -> Any:
+        if data[0] != _BY_REFERENCE:
+            return self.inner.loads_typed(data)
+        return _Stored(data[1].decode()) if self.is_lazy else self.read(data[1].decode())
+
+
+class Saver(InMemorySaver):
+    """The rows of `thread` do not name it, so that a retry or a later turn may call it otherwise."""
+
+    def __init__(self, thread: str, serde: SerializerProtocol | None = None) -> None:
+        self.pieces = Pieces()
+        self.values = _Serializer(serde or BaseCheckpointSaver.serde, self.pieces)
+        super().__init__(serde=self.values)
+        self.thread = thread
+        self.listener: Listener | None = None
+        # By thread and namespace. Ids do not tell which is the latest, since they come from several workers' clocks.
+        self._latest_ids: dict[tuple[str, str], str] = {}
+
+    def with_allowlist(self, extra_allowlist: Collection[tuple[str, ...]]) -> "Saver":
+        self.values.inner = InMemorySaver(serde=self.values.inner).with_allowlist(extra_allowlist).serde
+        return self
+
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        given = config["configurable"]
+        thread, ns = given["thread_id"], given.get("checkpoint_ns", "")
+        id = given.get("checkpoint_id") or self._latest_ids.get((thread, ns))
+        saved = super().get_tuple(_address(thread, ns, id))
+        return self.listener.on_load(config, saved) if saved and self.listener else saved
+
+    def put(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        row = self._checkpoint_row(
+            config, checkpoint, get_checkpoint_metadata(config, metadata), new_versions
+        )
+        address = self._put_checkpoint(row)
+        if self.listener:
+            self.listener.on_checkpoint(config, row)
+        return address
+
+    def put_writes(self, config: RunnableConfig, writes: Writes, task_id: str, task_path: str = "") -> None:
+        row = self._writes_row(config, writes, task_id, task_path)
+        self._put_writes(row)
+        if self.listener:
+            self.listener.on_writes(row, writes)
+
+    def delete_thread(self, thread_id: str) -> None:
+        super().delete_thread(thread_id)
+        self._latest_ids = {key: id for key, id in self._latest_ids.items() if key[0] != thread_id}
+
+    def load(self, stored: Object) -> None:
+        """Takes the `rows` and `pieces` of a step or of an earlier turn."""
+        self.pieces.load(stored.get("pieces", ()))
+        for row in stored.get("rows", ()):
+            if "checkpoint" in row:
+                self._put_checkpoint(row)
+            else:
+                self._put_writes(row)
+
+    def load_tables(self, cells: list[Any]) -> None:
+        """Takes a step of an older library, which has recorded the paths and values in `InMemorySaver`'s tables."""
+        for cell in cells:
+            place, value = _from_older_json(cell)
+            name, first = place[:2]
+            # A table's key is the thread, or begins with it.
+            path = [self.thread if isinstance(first, str) else (self.thread, *first[1:]), *place[2:]]
+            table = getattr(self, name)
+            for key in path[:-1]:
+                table = table[key] if getattr(table, "default_factory", None) else table.setdefault(key, {})
+            table[path[-1]] = value
+
+    def compact(self) -> Object:
+        """What a later turn needs: the latest checkpoint of the graph, and of each subgraph that has its own memory."""
+        reader = copy.copy(self)
+        reader.serde, reader.listener = replace(self.values, is_lazy=True), None
+        # The namespace of any other subgraph has a task's id, after a colon.
+        lasting = [ns for ns in self.storage[self.thread] if ":" not in ns]
+        rows = [row for ns in lasting for row in reader._latest_rows(ns)]
+        ids = (reference.rpartition(" ")[2] for row in rows for reference in _references_in(row))
+        return {"rows": rows, "pieces": self.pieces.needed_by(ids)}
+
+    def _latest_rows(self, ns: str) -> Iterator[Object]:
+        if not (saved := self.get_tuple(_address(self.thread, ns))):
+            return
+        checkpoint, parent = saved.checkpoint, _address(self.thread, ns)
+        counted = saved.metadata.get("counters_since_delta_snapshot", {})
+        if saved.parent_config and (deltas := sorted(counted.keys() - checkpoint["channel_values"].keys())):
+            # A delta channel is an earlier value and the writes since, which all go into one parent.
+            histories = self.get_delta_channel_history(config=saved.config, channels=deltas)
+            seeds = {name: history["seed"] for name, history in histories.items() if "seed" in history}
+            ancestor = checkpoint.copy()
+            ancestor["id"] = saved.parent_config["configurable"]["checkpoint_id"]
+            ancestor["channel_values"] = seeds
+            ancestor["channel_versions"] = dict.fromkeys(seeds, _SEED_VERSION)
+            yield self._whole_row(parent, ancestor, {})
+            parent = saved.parent_config
+            writes = [(name, value) for history in histories.values() for _, name, value in history["writes"]]
+            yield self._writes_row(parent, writes, ancestor["id"], "")
+        yield self._whole_row(parent, checkpoint, saved.metadata)
+
+    def _whole_row(
+        self, parent: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata
+    ) -> Object:
+        values = checkpoint["channel_values"]
+        for name, value in values.items():
+            if _is_transcript(value):
+                entries = self.get_transcript(config=parent, ref=value).entries
+                values[name] = serde_types._TranscriptWrite(value.transcript_id, 0, value.head, entries)
+        return self._checkpoint_row(parent, checkpoint, metadata, checkpoint["channel_versions"])
+
+    def _row(self, config: RunnableConfig) -> Object:
+        given = config["configurable"]
+        row = {"ns": given.get("checkpoint_ns", ""), "at": given.get("checkpoint_id")}
+        return row if given["thread_id"] == self.thread else {**row, "thread": given["thread_id"]}
+
+    def _address_of(self, row: Object) -> RunnableConfig:
+        return _address(row.get("thread", self.thread), row["ns"], row["at"])
+
+    def _checkpoint_row(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> Object:
+        store = self.values.store
+        row = self._row(config)
+        row["checkpoint"] = store([{**checkpoint, "channel_values": {}}, metadata, new_versions])
+        row["values"] = {}
+        for name, value in checkpoint["channel_values"].items():
+            if name in new_versions and _is_transcript(value):
+                entries = [[entry.seq, entry.message_id, entry.value] for entry in value.entries]
+                row.setdefault("transcripts", {})[name] = store({**value._asdict(), "entries": entries})
+            elif name in new_versions:
+                row["values"][name] = store(value)
+        return {**row, "is_input": True} if metadata.get("source") == "input" else row
+
+    def _put_checkpoint(self, row: Object) -> RunnableConfig:
+        checkpoint, metadata, new_versions = self.values.read(row["checkpoint"])
+        values = checkpoint["channel_values"]
+        values.update((name, _Stored(reference)) for name, reference in row["values"].items())
+        for name, reference in row.get("transcripts", {}).items():
+            fields = self.values.read(reference)
+            entries = [serde_types._TranscriptEntry(*entry) for entry in fields["entries"]]
+            values[name] = serde_types._TranscriptWrite(**{**fields, "entries": entries})
+        address = super().put(self._address_of(row), checkpoint, metadata, new_versions)
+        self._latest_ids[row.get("thread", self.thread), row["ns"]] = checkpoint["id"]
+        return address
+
+    def _writes_row(self, config: RunnableConfig, writes: Writes, task_id: str, task_path: str) -> Object:
+        references = [[channel, self.values.store(value)] for channel, value in writes]
+        return {**self._row(config), "task": task_id, "path": task_path, "writes": references}
+
+    def _put_writes(self, row: Object) -> None:
+        writes = [(channel, _Stored(reference)) for channel, reference in row["writes"]]
+        super().put_writes(self._address_of(row), writes, row["task"], row["path"])
+
+
+def _address(thread: str, ns: str, checkpoint_id: str | None = None) -> RunnableConfig:
+    return {"configurable": {"thread_id": thread, "checkpoint_ns": ns, "checkpoint_id": checkpoint_id}}
+
+
+def _is_transcript(value: Any) -> bool:
+    """What a `TranscriptChannel` puts into a checkpoint. Its classes are private, and not in every version."""
+    return isinstance(value, tuple) and hasattr(value, "transcript_id")
+
+
+def _references_in(row: Object) -> list[str]:
+    if "writes" in row:
+        return [reference for _, reference in row["writes"]]
+    return [row["checkpoint"], *row["values"].values(), *row.get("transcripts", {}).values()]
+
+
+def _from_older_json(value: Any) -> Any:
+    if isinstance(value, dict):
+        return base64.b64decode(value["base64"])
+    return tuple(map(_from_older_json, value)) if isinstance(value, list) else value

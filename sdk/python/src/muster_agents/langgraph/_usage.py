@@ -1,0 +1,142 @@
+"""Counts the model calls of a graph, and holds its nodes while a budget is spent.
+
+A held node has not begun. Once the graph has nothing else under way and all is recorded, its step parks the task, and
+the replay begins with that node.
+"""
+
+import asyncio
+import time
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Any
+
+from langchain_core.outputs import ChatGeneration, LLMResult
+
+from .._attempt.attempt import Attempt
+from .._frameworks.model_usage import ModelMeter, ModelUsage, stated_usage, warn_of_unstated_usage
+from .._operations.meters import has_room, wait_for_budget
+from .._shared.notifier import Notifier
+from ._journal import Journal, Node
+
+# How often a graph that cannot be parked yet asks whether its held nodes may begin.
+_ASK_SECONDS = 1
+
+
+@dataclass
+class Request:
+    """A model call that is under way."""
+
+    meter: ModelMeter
+    model: str | None
+    is_acquired: bool = False
+    # From its chunks, since LangChain gives none for a stream that breaks off.
+    streamed: ModelUsage | None = None
+
+    async def acquire(self) -> None:
+        await self.meter.acquire_in_place()
+        self.is_acquired = True
+
+    def add_chunk(self, chunk: Any) -> None:
+        if stated := getattr(chunk, "usage_metadata", None):
+            earlier = self.streamed or ModelUsage(0, 0)
+            self.streamed = stated_usage(
+                earlier.input_tokens + stated["input_tokens"], earlier.output_tokens + stated["output_tokens"]
+            )
+
+    async def report(self, result: LLMResult | None) -> None:
+        """Without a result, the call has failed."""
+        usage = self._usage_in(result) if result else self.streamed
+        await self.meter.report(self.model, usage, requests=int(not self.is_acquired))
+
+    def _usage_in(self, result: LLMResult) -> ModelUsage | None:
+        first = next((it for choices in result.generations for it in choices), None)
+        stated = getattr(first.message, "usage_metadata", None) if isinstance(first, ChatGeneration) else None
+        if stated and stated.get("total_cost") == 0:
+            # LangChain's mark on a reply from its cache.
+            return None
+        if stated:
+            usage = stated_usage(stated.get("input_tokens"), stated.get("output_tokens"))
+        else:
+            older = (result.llm_output or {}).get("token_usage") or {}
+            usage = stated_usage(older.get("prompt_tokens"), older.get("completion_tokens"))
+        if not usage:
+            warn_of_unstated_usage(self.model)
+        return usage
+
+
+class Usage:
+    """`changed` is notified of each change in the graph's journal."""
+
+    def __init__(self, attempt: Attempt, changed: Notifier) -> None:
+        self._attempt = attempt
+        self._changed = changed
+        self._reports: set[Future[None]] = set()
+        self._refusal: Exception | None = None
+        self._held: set[str] = set()
+        self._released = Notifier()
+        self._next_ask = 0.0
+        # Whether only held nodes were running at the last ask.
+        self._was_idle = False
+
+    def report(self, request: Request, result: LLMResult | None) -> None:
+        """In any thread. It does not wait."""
+        reporting = asyncio.run_coroutine_threadsafe(self._report(request, result), self._attempt.loop)
+        self._reports.add(reporting)
+        reporting.add_done_callback(self._reports.discard)
+
+    async def await_reports(self) -> None:
+        """Waits for those that have begun."""
+        if reports := list(self._reports):
+            await asyncio.wait([asyncio.wrap_future(it) for it in reports])
+
+    def raise_if_refused(self) -> None:
+        if self._refusal:
+            raise self._refusal
+
+    async def admit(self, node: Node) -> None:
+        """Returns when the node may begin."""
+        await self.await_reports()
+        attempt = self._attempt
+        if not attempt.is_spent and (not attempt.checks_budget or await has_room(attempt)):
+            return
+        self._held.add(node.id)
+        self._changed.notify()
+        try:
+            await self._released.wait()
+        except asyncio.CancelledError:
+            self._held.discard(node.id)
+            raise
+
+    async def until_ready(self, journal: Journal) -> None:
+        """Within a step: waits for the journal's next entry, and meanwhile for the budget."""
+        attempt = self._attempt
+        while not journal.is_ready():
+            if not self._held:
+                await self._changed.wait()
+            elif journal.can_resume_at(self._held):
+                await wait_for_budget(attempt, attempt.scope())
+                self._release()
+            elif (left := self._next_ask - time.monotonic()) > 0:
+                await self._changed.wait(left)
+            else:
+                await self._ask(journal)
+
+    async def _report(self, request: Request, result: LLMResult | None) -> None:
+        try:
+            await request.report(result)
+        except Exception as error:
+            self._refusal = error
+
+    async def _ask(self, journal: Journal) -> None:
+        """A graph that stays idle, but would lose work by parking, goes on until it would not."""
+        is_free = await has_room(self._attempt)
+        is_idle = journal.is_idle_but_for(self._held) and not journal.can_resume_at(self._held)
+        if is_free or (is_idle and self._was_idle):
+            self._release()
+        else:
+            self._next_ask, self._was_idle = time.monotonic() + _ASK_SECONDS, is_idle
+
+    def _release(self) -> None:
+        self._held.clear()
+        self._next_ask, self._was_idle = 0, False
+        self._released.notify()

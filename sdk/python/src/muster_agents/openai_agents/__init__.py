@@ -1,0 +1,118 @@
+"""Runs an agent of the OpenAI Agents SDK for a task. Each model request and each tool's call is a step."""
+
+from types import EllipsisType
+from typing import Any
+
+from agents import (
+    Agent,
+    InputGuardrailTripwireTriggered,
+    MaxTurnsExceeded,
+    ModelBehaviorError,
+    ModelRefusalError,
+    OutputGuardrailTripwireTriggered,
+    RunConfig,
+    Runner,
+    ToolInputGuardrailTripwireTriggered,
+    ToolOutputGuardrailTripwireTriggered,
+    TResponseInputItem,
+)
+
+from .._frameworks.model_usage import Cost, ModelUsage, metering
+from .._messages.files import File
+from .._shared.errors import make_fatal
+from .._worker.task import Respondent, Task
+from ._memory import Memory
+from ._recorder import Recorder
+from ._refusals import refuse_agents, refuse_options
+from ._steps import Steps
+
+__all__ = ["ModelUsage", "run"]
+
+# Another try would replay the same verdict of a guardrail, or the same turns.
+_FINAL_ERRORS = (
+    InputGuardrailTripwireTriggered,
+    MaxTurnsExceeded,
+    OutputGuardrailTripwireTriggered,
+    ToolInputGuardrailTripwireTriggered,
+    ToolOutputGuardrailTripwireTriggered,
+)
+
+
+async def run(
+    task: Task,
+    agent: Agent[Any],
+    *,
+    approver: Respondent = "client",
+    input: str | list[TResponseInputItem] | None = None,
+    memory: str | EllipsisType | None = ...,
+    use_last_agent: bool = True,
+    cost: Cost | None = None,
+    **options: Any,
+) -> Any:
+    """Answers the conversation, or else `input`, and returns the final output. `options` are those of `Runner.run`.
+
+    `context` is the task by default. A tool that needs approval asks the `approver`. The next turn gets this run's
+    items from the state named `memory`, and with `use_last_agent` begins at the agent that has answered.
+    `cost` gives the cost of a model's request.
+    """
+    options = {"context": task, **options}
+    given = options.pop("run_config", None)
+    config = given if isinstance(given, RunConfig) else RunConfig(**(given or {}))
+    steps = Steps(task, options["context"], [agent.name, input])
+    if not steps.began_in_checkpoint:
+        refuse_options(options, config, has_input=input is not None)
+        refuse_agents(agent)
+    if memory is ...:
+        memory = f"openai_agents:{agent.name}" if input is None else None
+    if steps.began_in_checkpoint or steps.is_inside_step:
+        memory = None
+    recorder = Recorder(steps, approver, config)
+    try:
+        with metering(task._attempt, cost):
+            return await _answer(recorder, agent, input, Memory(task, memory, agent), use_last_agent, options)
+    finally:
+        # The SDK closes only a provider that it has made itself.
+        if not isinstance(given, RunConfig) and "model_provider" not in (given or {}):
+            await config.model_provider.aclose()
+
+
+async def _answer(
+    recorder: Recorder,
+    agent: Agent[Any],
+    input: str | list[TResponseInputItem] | None,
+    memory: Memory,
+    use_last_agent: bool,
+    options: dict[str, Any],
+) -> Any:
+    await memory.read()
+    first = memory.last_agent() if use_last_agent else agent
+    if first is not agent:
+        # A handoff in an earlier turn must not open a way around these.
+        recorder.add_input_guardrails(
+            [it for it in agent.input_guardrails if it not in first.input_guardrails]
+        )
+    if options.get("auto_previous_response_id"):
+        options["previous_response_id"] = options.get("previous_response_id") or memory.continue_response()
+    if input is None:
+        input = await memory.with_history(
+            File.suits_responses if recorder.uses_responses(first) else File.suits_openai
+        )
+    else:
+        input = await memory.with_input(input)
+    try:
+        result = await recorder.run(Runner.run, first, input, options)
+    except _FINAL_ERRORS as error:
+        if isinstance(error, InputGuardrailTripwireTriggered):
+            memory.keep_without_message()
+        make_fatal(error)
+        raise
+    except (ModelBehaviorError, ModelRefusalError) as error:
+        # Unless a step has failed, another try would replay the answer that the SDK has objected to.
+        if error is not recorder.steps.last_error:
+            make_fatal(error)
+        raise
+    await recorder.view.show_end(result)
+    memory.keep(
+        result, recorder.original_of(result.last_agent), bool(options.get("auto_previous_response_id"))
+    )
+    return result.final_output

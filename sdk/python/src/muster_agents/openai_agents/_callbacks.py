@@ -1,0 +1,71 @@
+"""Guardrails and hooks of the OpenAI Agents SDK whose calls are steps."""
+
+import copy
+import functools
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from agents import Agent
+from agents.lifecycle import AgentHooksBase, RunHooksBase
+
+from .._shared.errors import Fatal
+from ._context import Snapshot
+from ._steps import Steps, as_json, call, is_recordable
+
+Guardrail = TypeVar("Guardrail")
+
+
+def recorded_guardrails(steps: Steps, guardrails: list[Guardrail] | None) -> list[Guardrail]:
+    """A guardrail often asks a model, which might judge otherwise in a replay."""
+    return [_recorded_guardrail(steps, guardrail, place) for place, guardrail in enumerate(guardrails or [])]
+
+
+def _recorded_guardrail(steps: Steps, original: Any, place: int) -> Any:
+    async def check(*args: Any) -> Any:
+        verdict = copy.copy(await call(original.guardrail_function, *args))
+        if not is_recordable(verdict.output_info):
+            verdict.output_info = as_json(verdict.output_info)
+        return verdict
+
+    def id_of(first: Any, *_: Any) -> object:
+        return place, _call_id(getattr(first, "context", None))
+
+    guardrail = copy.copy(original)
+    guardrail.name = original.get_name()
+    guardrail.guardrail_function = steps.callback(f"guardrail {guardrail.name}", check, id_of)
+    if hasattr(guardrail, "run_in_parallel"):
+        # Beside an input guardrail that trips, the model would have streamed its answer already.
+        guardrail.run_in_parallel = False
+    return guardrail
+
+
+def recorded_hooks(steps: Steps, original: Any) -> Any:
+    """Only the methods that the application has overridden become steps."""
+    if not isinstance(original, RunHooksBase | AgentHooksBase) or steps.began_in_checkpoint:
+        return original
+    is_of_run = isinstance(original, RunHooksBase)
+    base: type = RunHooksBase if is_of_run else AgentHooksBase
+    hooks = copy.copy(original)
+    for name, default in vars(base).items():
+        if (
+            name.startswith("on_")
+            and getattr(method := getattr(original, name), "__func__", None) is not default
+        ):
+            label = f"{'run' if is_of_run else 'agent'} hook {name}"
+            vars(hooks)[name] = steps.callback(label, functools.partial(_call_hook, label, method), _call_id)
+    return hooks
+
+
+async def _call_hook(label: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
+    before = Snapshot([given for given in (*args, *kwargs.values()) if isinstance(given, Agent | list)])
+    await call(hook, *args, **kwargs)
+    # Hooks that are a dataclass are reached through their agent, and may change their own fields.
+    if any("hooks" not in path[:-1] for _, path, _ in before.changes()):
+        raise Fatal(
+            f"the {label} has changed its agent or items, which a replay would not do: "
+            "use is_enabled, dynamic instructions or call_model_input_filter"
+        )
+
+
+def _call_id(context: Any, *_: Any, **__: Any) -> str | None:
+    return getattr(context, "tool_call_id", None)

@@ -1,0 +1,180 @@
+"""What an agent of the OpenAI Agents SDK keeps for the next turn, and the input that it gets from that.
+
+The state has:
+
+    upto                the turn that has kept it
+    items               the conversation, from `to_input_list()`
+    files               the stored files whose notes are in the items
+    agent, namesake     the name of the agent that has answered, and its place among agents of that name
+    response_id, sent   with `auto_previous_response_id`: the last response, and how many of the items OpenAI has
+"""
+
+import functools
+import itertools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from agents import Agent, InputGuardrailTripwireTriggered, ItemHelpers, RunResult
+
+from .._attempt.attempt import log
+from .._frameworks.kept_files import KeptFiles
+from .._messages.exchanges import NO_MESSAGE, Exchange
+from .._messages.files import File
+from .._messages.history import History
+from .._messages.reasoning import object_at
+from .._operations.task_files import read_turns
+from .._shared.values import Object, as_text
+from .._worker.task import Task
+from ._refusals import reachable
+
+
+class Memory:
+    """Without a name it keeps nothing, and the agent reads the conversation as it was shown."""
+
+    def __init__(self, task: Task, name: str | None, agent: Agent[Any]) -> None:
+        self._task = task
+        self._name = name
+        self._agent = agent
+        self._state: Object = {}
+        self._items: list[Any] = []
+        # How many of the items this run need not send.
+        self._sent = 0
+        # The turns since the kept items, with this one, and which of their files the model takes.
+        self._turns: list[Object] = []
+        self._suits: Callable[[File], bool] = File.suits_openai
+
+    @functools.cached_property
+    def _files(self) -> KeptFiles:
+        return KeptFiles(self._task._attempt, _file, lambda text: {"type": "input_text", "text": text})
+
+    async def read(self) -> None:
+        if self._name is not None:
+            self._state = await self._task.state(self._name)
+            self._items = self._state.get("items", [])
+
+    def last_agent(self) -> Agent[Any]:
+        if "agent" not in self._state:
+            return self._agent
+        name, place = self._state["agent"], self._state["namesake"]
+        namesakes = self._named(name)
+        if place is not None and place < len(namesakes):
+            return namesakes[place]
+        log.warning("task %s: no handoff names %r, so %r answers", self._task.id, name, self._agent.name)
+        return self._agent
+
+    def continue_response(self) -> str | None:
+        """The response that OpenAI continues. The input then lacks the items up to it."""
+        self._sent = self._state.get("sent", 0)
+        return self._state.get("response_id")
+
+    async def with_input(self, input: str | list[Any]) -> str | list[Any]:
+        unsent = await self._unsent()
+        return [*unsent, *ItemHelpers.input_to_new_input_list(input)] if unsent else input
+
+    async def with_history(self, suits: Callable[[File], bool]) -> list[Any]:
+        # `task.history()` does not tell why a turn has failed.
+        self._turns = await read_turns(
+            self._task._attempt, self._files.attachments, after=self._state.get("upto")
+        )
+        self._suits = suits
+        return [*await self._unsent(), *self._items_of(_without_rejected(self._turns))]
+
+    async def _unsent(self) -> list[Any]:
+        await self._files.load(self._state)
+        return self._files.restored(self._items[self._sent :])
+
+    def _keep(self, state: Object, items: list[Any], name: str) -> None:
+        self._task.keep({**state, "items": self._files.stripped(items), **self._files.field()}, name)
+
+    def keep(self, result: RunResult, last_agent: Agent[Any], has_response_ids: bool) -> None:
+        if self._name is None:
+            return
+        items = [*self._items[: self._sent], *result.to_input_list()]
+        places = (place for place, agent in enumerate(self._named(last_agent.name)) if agent is last_agent)
+        state = {"upto": self._task.id, "agent": last_agent.name, "namesake": next(places, None)}
+        if has_response_ids and result.last_response_id and _ends_with_response(result):
+            state |= {"response_id": result.last_response_id, "sent": len(items)}
+        self._keep(state, items, self._name)
+
+    def keep_without_message(self) -> None:
+        """For a handler that catches an input guardrail's error, and completes the turn."""
+        if self._name is not None:
+            added = self._items_of(_without_rejected(self._turns, is_last_rejected=True))
+            if added[-1:] == [{"role": "user", "content": NO_MESSAGE}]:
+                added.pop()
+            self._keep({**self._state, "upto": self._task.id}, [*self._items, *added], self._name)
+
+    def _named(self, name: str) -> list[Agent[Any]]:
+        return [agent for agent in reachable(self._agent) if agent.name == name]
+
+    def _items_of(self, turns: list[Object]) -> list[Any]:
+        exchanges = History.of(turns).exchanges(self._suits)
+        calls = [call for exchange in exchanges for call in exchange.calls]
+        # Of two calls with one id, the SDK would send only one.
+        kept_ids = {item.get("call_id") for item in self._items}
+        taken = kept_ids | {call.id for call in calls}
+        unused = (id for number in itertools.count() if (id := f"call{number:05}") not in taken)
+        for call in calls:
+            if call.id in kept_ids:
+                call.id = next(unused)
+        return [item for exchange in exchanges for item in _items(exchange)]
+
+
+def _without_rejected(turns: list[Object], is_last_rejected: bool = False) -> list[Object]:
+    """A guardrail has judged a message together with the unanswered ones before it, which would trip it for ever."""
+    kept: list[Object] = []
+    is_rejected = is_last_rejected
+    for turn in reversed(turns):
+        is_rejected = _was_rejected(turn) or (is_rejected and _is_unanswered(turn))
+        kept.append(_without_message(turn) if is_rejected else turn)
+    return kept[::-1]
+
+
+def _is_unanswered(turn: Object) -> bool:
+    has_output = any(part["type"] in ("text", "tool_call") for part in turn["parts"])
+    return turn["status"] != "completed" and not has_output
+
+
+def _was_rejected(turn: Object) -> bool:
+    return object_at(turn, "error").get("type") == InputGuardrailTripwireTriggered.__name__
+
+
+def _without_message(turn: Object) -> Object:
+    context = [message for message in turn["context"] or [] if message["role"] in ("system", "developer")]
+    return {**turn, "context": context, "message": None, "parts": []}
+
+
+def _ends_with_response(result: RunResult) -> bool:
+    """Otherwise a tool or an error handler has ended the run, with items that OpenAI has not seen."""
+    output = result.raw_responses[-1].output
+    return bool(output and result.new_items) and result.new_items[-1].raw_item == output[-1]
+
+
+def _items(exchange: Exchange) -> Iterator[Any]:
+    text = exchange.text
+    if exchange.files:
+        texts = [{"type": "input_text", "text": text}] if text else []
+        yield {"role": exchange.role, "content": [*texts, *map(_file, exchange.files)]}
+    elif not exchange.calls:
+        yield {"role": exchange.role, "content": text}
+    elif text:
+        # For chat completions, the SDK joins only this form of a message with the calls that follow.
+        content = [{"type": "output_text", "text": text, "annotations": []}]
+        yield {"type": "message", "role": "assistant", "status": "completed", "content": content}
+    for call in exchange.calls:
+        yield {
+            "type": "function_call",
+            "call_id": call.id,
+            "name": call.name,
+            "arguments": as_text(call.arguments),
+        }
+    for call in exchange.calls:
+        yield {"type": "function_call_output", "call_id": call.id, "output": call.result}
+
+
+def _file(file: File) -> Object:
+    if file.is_image:
+        return {"type": "input_image", "image_url": file.url, "detail": "auto"}
+    if file.link:
+        return {"type": "input_file", "file_url": file.link}
+    return {"type": "input_file", "file_data": file.url, "filename": file.name or "file"}

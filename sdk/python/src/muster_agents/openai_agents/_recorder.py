@@ -1,0 +1,248 @@
+"""Copies agents of the OpenAI Agents SDK for one run, so that all that they do happens in a task's steps."""
+
+import copy
+import dataclasses
+import weakref
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from agents import (
+    Agent,
+    FunctionTool,
+    Handoff,
+    InputGuardrail,
+    Model,
+    OpenAIResponsesModel,
+    RunConfig,
+    RunContextWrapper,
+    RunResult,
+    Tool,
+    ToolApprovalItem,
+)
+from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
+from agents.tool_context import ToolContext
+
+from .._frameworks.model_usage import current_meter
+from .._shared.errors import Fatal
+from .._shared.values import Object
+from .._worker.task import Respondent
+from ._callbacks import recorded_guardrails, recorded_hooks
+from ._model import RecordedModel, RecordedProvider
+from ._refusals import STORE_OPTIONS, target_of
+from ._steps import Steps, as_json, call
+from ._tools import Tools
+from ._usage import MeteringHooks
+from ._view import View, arguments_of
+
+# Set while an agent that is used as a tool begins its run.
+_calling: ContextVar["Recorder | None"] = ContextVar("muster_calling_recorder", default=None)
+
+
+@contextmanager
+def _called_by(recorder: "Recorder | None") -> Iterator[None]:
+    token = _calling.set(recorder)
+    try:
+        yield
+    finally:
+        _calling.reset(token)
+
+
+class Recorder:
+    def __init__(
+        self, steps: Steps, approver: Respondent, config: RunConfig, is_nested: bool = False
+    ) -> None:
+        self.steps = steps
+        self.view = View(steps, is_hidden=is_nested)
+        self._tools = Tools(steps, self.view, self._invoke)
+        self._approver = approver
+        self._config = config
+        self._input_guardrails = list(config.input_guardrails or [])
+        self._handles_invalid_output = False
+        # By the id of an agent: that agent, and its copy.
+        self._copies: dict[int, tuple[Agent[Any], Agent[Any]]] = {}
+
+    def uses_responses(self, agent: Agent[Any]) -> bool:
+        model = self._config.model or agent.model
+        if not isinstance(model, Model):
+            model = self._config.model_provider.get_model(model)
+        return isinstance(model, OpenAIResponsesModel)
+
+    def add_input_guardrails(self, guardrails: list[InputGuardrail[Any]]) -> None:
+        self._input_guardrails += guardrails
+
+    def original_of(self, agent: Agent[Any]) -> Agent[Any]:
+        """An agent that is no copy is returned itself."""
+        return next((original for original, copied in self._copies.values() if copied is agent), agent)
+
+    async def run(
+        self, runner: Callable[..., Awaitable[RunResult]], original: Agent[Any], input: Any, options: Object
+    ) -> RunResult:
+        """Runs an agent to its end, and asks for each approval."""
+        _Runner.install()
+        agent, options = self._agent(original), self._options(options)
+        # A resumed run has its context from the state, with the approvals.
+        context = options.pop("context", None)
+        try:
+            result = await runner(agent, input, context=context, **options)
+            while result.interruptions:
+                state = result.to_state()
+                for item in result.interruptions:
+                    if await self._approve(item):
+                        state.approve(item)
+                    else:
+                        state.reject(item)
+                result = await runner(agent, state, **options)
+        except Exception:
+            self.steps.raise_if_fatal()
+            raise
+        self.steps.raise_if_fatal()
+        if isinstance(context, RunContextWrapper):
+            # A resumed run counts in a copy.
+            vars(context.usage).update(vars(result.context_wrapper.usage))
+        return result
+
+    def nested(self, agent: Agent[Any], options: Object) -> "Recorder":
+        steps = Steps(self.steps.task, options.get("context"), agent.name, self.steps)
+        return Recorder(steps, self._approver, options.get("run_config") or self._config, is_nested=True)
+
+    def _options(self, options: Object) -> Object:
+        # Models that are named stay names, since the SDK takes their default settings from those.
+        config = dataclasses.replace(
+            self._config,
+            model=self._model(self._config.model),
+            model_provider=RecordedProvider(self._config.model_provider, self.steps, self.view),
+            input_guardrails=recorded_guardrails(self.steps, self._input_guardrails),
+            output_guardrails=recorded_guardrails(self.steps, self._config.output_guardrails),
+        )
+        handlers = {kind: it for kind, it in (options.get("error_handlers") or {}).items() if it}
+        self._handles_invalid_output = "invalid_final_output" in handlers
+        return {
+            **options,
+            "run_config": config,
+            "hooks": recorded_hooks(self.steps, options.get("hooks")),
+            "error_handlers": {kind: self._error_handler(kind, it) for kind, it in handlers.items()},
+        }
+
+    def _error_handler(self, kind: str, original: Callable[..., Any]) -> Callable[..., Any]:
+        async def handle(data: Any) -> Any:
+            self.view.has_handled_error = True
+            return await call(self.steps.callback(f"error handler {kind}", original), data)
+
+        return handle
+
+    async def _approve(self, item: ToolApprovalItem) -> bool:
+        if self.original_of(item.agent) is item.agent:
+            # Its run is one step, so a replay could not continue it.
+            raise self.steps.fatal(
+                f"{item.name} needs approval, so its agent cannot be a tool with on_stream, "
+                + ", ".join(STORE_OPTIONS)
+            )
+        is_as_before = self.steps.began_in_checkpoint
+        arguments = (item.arguments or "{}") if is_as_before else arguments_of(as_json(item.raw_item))
+        id, prompt = str(item.call_id), f"Run {item.name} with {arguments}?"
+        if self.view.is_hidden:
+            return await self.steps.task.approve(prompt, id, self._approver)
+        is_approved = await self.steps.task.approve(prompt, id, self._approver, call=id)
+        if not is_approved:
+            await self.view.show_denial(id)
+        return is_approved
+
+    def _model(self, model: str | Model | None) -> str | Model | None:
+        return RecordedModel(model, self.steps, self.view) if isinstance(model, Model) else model
+
+    def _agent(self, original: Agent[Any]) -> Agent[Any]:
+        if id(original) in self._copies:
+            return self._copies[id(original)][1]
+        agent = copy.copy(original)
+        self._copies[id(original)] = original, agent
+
+        async def get_all_tools(context: RunContextWrapper[Any]) -> list[Tool]:
+            # The SDK lists an agent's tools, with those of MCP servers, before each call of a model.
+            self.view.begin_response(agent, self._may_reject_answer(agent))
+            return [self._tools.recorded(tool) for tool in await type(agent).get_all_tools(agent, context)]
+
+        vars(agent)["get_all_tools"] = get_all_tools
+        agent.model = self._model(agent.model)
+        agent.hooks = recorded_hooks(self.steps, agent.hooks)
+        agent.input_guardrails = recorded_guardrails(self.steps, agent.input_guardrails)
+        agent.output_guardrails = recorded_guardrails(self.steps, agent.output_guardrails)
+        agent.tools = [self._tools.recorded(tool) for tool in agent.tools]
+        agent.handoffs = [
+            self._agent(to) if isinstance(to, Agent) else self._handoff(to) for to in agent.handoffs
+        ]
+        return agent
+
+    def _may_reject_answer(self, agent: Agent[Any]) -> bool:
+        may_replace = self._handles_invalid_output and agent.output_type not in (None, str)
+        return bool(self._config.output_guardrails or agent.output_guardrails or may_replace)
+
+    def _handoff(self, original: Handoff[Any, Any]) -> Handoff[Any, Any]:
+        target = target_of(original)
+
+        async def invoke_as_step(context: RunContextWrapper[Any], arguments: str) -> None:
+            if await original.on_invoke_handoff(context, arguments) is not target:
+                raise Fatal(f"{original.tool_name} has chosen another agent than handoff() was given")
+
+        async def invoke(context: RunContextWrapper[Any], arguments: str) -> Agent[Any]:
+            if not target:
+                # No record can hold an agent, so a replay has to choose again.
+                return self._agent(await original.on_invoke_handoff(context, arguments))
+            await self.steps.callback(f"handoff {original.tool_name}", invoke_as_step)(context, arguments)
+            return self._agent(target)
+
+        handoff = dataclasses.replace(original, on_invoke_handoff=invoke)
+        if target:
+            handoff._agent_ref = weakref.ref(self._agent(target))
+        return handoff
+
+    async def _invoke(self, tool: FunctionTool, context: ToolContext[Any], arguments: str) -> Any:
+        # A run that the tool begins has its own steps, or none.
+        context.run_config = self._config
+        with _called_by(self if tool._is_agent_tool and not self._began_unrecorded() else None):
+            return await tool.on_invoke_tool(context, arguments)
+
+    def _began_unrecorded(self) -> bool:
+        """An older library ran an agent tool as one step, so its own tools' operations are directly inside that."""
+        attempt = self.steps.task._attempt
+        inside = attempt.replay.records.inside(attempt.scope().key) if self.steps.began_in_checkpoint else []
+        return bool(inside) and all(record["name"] != "model" for record in inside)
+
+
+class _Runner(AgentRunner):
+    """Records an agent that is used as a tool. Nothing but the SDK's default runner gets to see that agent's run."""
+
+    def __init__(self, inner: AgentRunner) -> None:
+        self._inner = inner
+
+    @classmethod
+    def install(cls) -> None:
+        if not isinstance(runner := get_default_agent_runner(), cls):
+            set_default_agent_runner(cls(runner))
+
+    async def run(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResult:
+        caller = _calling.get()
+        with _called_by(None):
+            # A replay would add to a history outside Muster again, so such a run stays within the tool's step.
+            if not caller or any(options.get(name) is not None for name in STORE_OPTIONS):
+                return await self._inner.run(starting_agent, input, **_metered(options))
+            recorder = caller.nested(starting_agent, options)
+            return await recorder.run(self._inner.run, starting_agent, input, options)
+
+    def run_sync(self, *args: Any, **options: Any) -> Any:
+        return self._inner.run_sync(*args, **options)
+
+    def run_streamed(self, *args: Any, **options: Any) -> Any:
+        # The streamed run inherits this context, and its own inner runs are no tool's.
+        with _called_by(None):
+            return self._inner.run_streamed(*args, **_metered(options))
+
+
+def _metered(options: Object) -> Object:
+    """The options of a run that may have begun inside a recorded one, and has no steps that count its requests."""
+    meter, config = current_meter.get(None), options.get("run_config")
+    is_recorded = isinstance(getattr(config, "model_provider", None), RecordedProvider)
+    if not meter or is_recorded or not meter.attempt.is_own_thread():
+        return options
+    return {**options, "hooks": MeteringHooks(meter, options.get("hooks"), config)}

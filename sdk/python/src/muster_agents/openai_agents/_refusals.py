@@ -1,0 +1,55 @@
+"""What the OpenAI Agents SDK has that a replay could not continue."""
+
+from typing import Any
+
+from agents import Agent, AsyncComputer, Computer, ComputerTool, Handoff, RunConfig
+from agents.sandbox import SandboxAgent
+
+from .._shared.errors import Fatal
+from .._shared.values import Object
+
+STORE_OPTIONS = ("session", "conversation_id", "previous_response_id")
+"""The options of a run that name a history outside Muster."""
+
+
+def target_of(handoff: Agent[Any] | Handoff[Any, Any]) -> Agent[Any] | None:
+    """None for a `Handoff` that chooses its agent when it is invoked."""
+    target = handoff if isinstance(handoff, Agent) else handoff._agent_ref and handoff._agent_ref()
+    return target if isinstance(target, Agent) else None
+
+
+def reachable(first: Agent[Any], *, through_tools: bool = False) -> list[Agent[Any]]:
+    """An agent and those that it can hand off to, nearest first."""
+    found = [first]
+    for agent in found:
+        others = [target_of(handoff) for handoff in agent.handoffs]
+        if through_tools:
+            others += [getattr(tool, "_agent_instance", None) for tool in agent.tools]
+        for other in others:
+            if other and not any(other is known for known in found):
+                found.append(other)
+    return found
+
+
+def refuse_options(options: Object, config: RunConfig, has_input: bool) -> None:
+    if options.get("session") is not None:
+        raise Fatal(
+            "session is not supported: a replay would add its items again, and Muster keeps them itself"
+        )
+    for name in STORE_OPTIONS:
+        if options.get(name) is not None and not has_input:
+            raise Fatal(f"{name} would give the model the conversation twice: use auto_previous_response_id")
+    if config.sandbox is not None:
+        raise Fatal("run_config.sandbox is not supported, since a replay would get an empty workspace")
+
+
+def refuse_agents(first: Agent[Any]) -> None:
+    for agent in reachable(first, through_tools=True):
+        if isinstance(agent, SandboxAgent):
+            raise Fatal(f"{agent.name} is a SandboxAgent, whose workspace a replay would not have")
+        for tool in agent.tools:
+            if isinstance(tool, ComputerTool) and not isinstance(tool.computer, Computer | AsyncComputer):
+                raise Fatal(
+                    f"the ComputerTool of {agent.name} would create a new computer in a replay: "
+                    "give it one that outlasts the worker"
+                )

@@ -1,0 +1,50 @@
+"""Counts the requests of the OpenAI Agents SDK's models."""
+
+from typing import Any
+
+from agents import Agent, Model, ModelResponse, RunConfig, RunHooks
+from agents.lifecycle import RunHooksBase
+
+from .._frameworks.model_usage import ModelMeter, ModelUsage, stated_usage, warn_of_unstated_usage
+
+
+def name_of(model: str | Model | None) -> str | None:
+    name = getattr(model, "model", model)
+    return name if isinstance(name, str) else None
+
+
+def usage_of(stated: Any) -> ModelUsage | None:
+    """Takes the SDK's `Usage`, that of the Responses API, or None."""
+    return stated_usage(stated.input_tokens, stated.output_tokens) if stated else None
+
+
+async def report_response(meter: ModelMeter, model: str | None, stated: Any) -> None:
+    if not (usage := usage_of(stated)):
+        warn_of_unstated_usage(model)
+    await meter.report(model, usage)
+
+
+class MeteringHooks(RunHooks[Any]):
+    """For a run whose requests are no steps, as `Runner.run` in a guardrail. It passes all on to that run's `hooks`."""
+
+    def __init__(self, meter: ModelMeter, hooks: RunHooks[Any] | None, config: object) -> None:
+        self._meter = meter
+        self._hooks = hooks or RunHooks()
+        self._model = config.model if isinstance(config, RunConfig) else None
+        for name in vars(RunHooksBase).keys() - vars(MeteringHooks).keys():
+            if name.startswith("on_"):
+                setattr(self, name, getattr(self._hooks, name))
+
+    async def on_llm_start(self, context: Any, agent: Agent[Any], *args: Any, **kwargs: Any) -> None:
+        await self._hooks.on_llm_start(context, agent, *args, **kwargs)
+        if self._counts(agent):
+            await self._meter.acquire_in_place()
+
+    async def on_llm_end(self, context: Any, agent: Agent[Any], response: ModelResponse) -> None:
+        if self._counts(agent):
+            await report_response(self._meter, name_of(self._model or agent.model), response.usage)
+        await self._hooks.on_llm_end(context, agent, response)
+
+    def _counts(self, agent: Agent[Any]) -> bool:
+        """A callback may run the copy of an agent that it was given, whose model counts its own requests."""
+        return not getattr(self._model or agent.model, "counts_requests", False)

@@ -1,0 +1,127 @@
+"""What the task's readers are shown of a run of the OpenAI Agents SDK."""
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from agents import Agent, RunResult, Tool
+
+from .._messages.files import without_files
+from .._shared.values import Object, as_text
+from ._steps import Steps, as_json
+
+# The types of the calls that the application runs or approves, with a name for those that have none.
+_CALLS = {
+    "function_call": "",
+    "custom_tool_call": "",
+    "mcp_approval_request": "",
+    "apply_patch_call": "apply_patch",
+    "computer_call": "computer",
+    "local_shell_call": "local_shell",
+    "shell_call": "shell",
+}
+
+
+class View:
+    """An agent that is used as a tool answers its caller, so its view `is_hidden`."""
+
+    def __init__(self, steps: Steps, is_hidden: bool) -> None:
+        self.is_hidden = is_hidden
+        self._steps = steps
+        self._task = steps.task
+        # The agent that was last asked, and whether a guardrail or an error handler may yet reject its answer.
+        self._agent: Agent[Any] | None = None
+        self.may_reject = False
+        # The last response's text, if that is why it was not streamed.
+        self.withheld_text = ""
+        self.has_handled_error = False
+        # The ids of the calls that were shown, and whose results were not.
+        self.open_calls: set[str] = set()
+
+    def begin_response(self, agent: Agent[Any], may_reject: bool) -> None:
+        self._agent, self.may_reject = agent, may_reject
+
+    @property
+    def may_reject_results(self) -> bool:
+        """Whether a tool's result can become the answer, and be rejected as that."""
+        return (
+            self.may_reject and self._agent is not None and self._agent.tool_use_behavior != "run_llm_again"
+        )
+
+    async def show_output(self, output: list[Object], tools: list[Tool]) -> list[str]:
+        """Shows a response's calls and images, and returns the calls' ids."""
+        names = {tool.name for tool in tools}
+        ids = []
+        for item in output:
+            kind = item["type"]
+            if kind == "image_generation_call" and item.get("result"):
+                media_type = f"image/{item.get('output_format') or 'png'}"
+                url = f"data:{media_type};base64,{item['result']}"
+                await self._task.part({"type": "file", "url": url, "media_type": media_type})
+            # A handoff is a function's call too, but no tool's.
+            elif kind in _CALLS and (kind != "function_call" or item["name"] in names):
+                ids.append(id := item.get("call_id") or item["id"])
+                name = item.get("name") or _CALLS[kind]
+                await self._task.part(
+                    {"type": "tool_call", "id": id, "name": name, "arguments": arguments_of(item)}
+                )
+        return ids
+
+    async def show_result(self, call: str, output: Any) -> None:
+        if not self.is_hidden:
+            await self._task.part(_result(call, output))
+
+    async def show_denial(self, call: str) -> None:
+        self.open_calls.discard(call)
+        await self._steps.callback("denial", self._task.part)(
+            {"type": "tool_result", "call": call, "denied": True}
+        )
+
+    async def show_open_results(self, items: Sequence[Any]) -> None:
+        """Shows results as the model gets them, which is after guardrails, timeouts and the SDK's error handling."""
+        parts = []
+        for item in reversed(items) if self.open_calls else ():
+            call = item.get("call_id") or item.get("approval_request_id")
+            if call in self.open_calls and item.get("type") not in _CALLS:
+                self.open_calls.remove(call)
+                parts.append(_result(call, _output_of(item)))
+        if parts and not self.is_hidden:
+            await self._steps.run("results", lambda: self._show_all(reversed(parts)))
+
+    async def show_end(self, result: RunResult) -> None:
+        if self.open_calls:
+            await self.show_open_results(
+                [item.to_input_item() for item in result.new_items if item.type != "tool_approval_item"]
+            )
+        if self.withheld_text or self.has_handled_error:
+            text = as_text(as_json(result.final_output))
+            await self._steps.run("answer", lambda: self._task.write(text))
+
+    async def _show_all(self, parts: Iterable[Object]) -> None:
+        for part in parts:
+            await self._task.part(part)
+
+
+def arguments_of(call: Object) -> str:
+    if "arguments" in call:
+        return as_text(call["arguments"] or {})
+    names = ("input", "action", "actions", "operation", "operations")
+    return as_text({name: call[name] for name in names if call.get(name) is not None})
+
+
+def _output_of(item: Object) -> Any:
+    if "approve" in item:
+        return "approved" if item["approve"] else "denied"
+    return item.get("output", item.get("status"))
+
+
+def _result(call: str, output: Any) -> Object:
+    return {"type": "tool_result", "call": call, "output": without_files(_without_file_data(as_json(output)))}
+
+
+def _without_file_data(output: Any) -> Any:
+    """A file's base64 may come without the `data:` and the type by which `without_files` knows it."""
+    if isinstance(output, list):
+        return [_without_file_data(item) for item in output]
+    if isinstance(output, dict) and output.get("type") in ("file", "input_file"):
+        return {name: value for name, value in output.items() if name != "file_data"}
+    return output

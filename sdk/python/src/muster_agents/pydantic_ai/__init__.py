@@ -1,0 +1,111 @@
+"""Runs a pydantic-ai agent for a task. Its model requests, tool calls and output functions are steps."""
+
+from collections.abc import Sequence
+from contextvars import ContextVar
+from types import EllipsisType
+from typing import Any, TypeVar
+
+from pydantic_ai import Agent, UserContent
+from pydantic_ai.capabilities import ReinjectSystemPrompt
+from pydantic_ai.exceptions import (
+    ContentFilterError,
+    RunCancelled,
+    UnexpectedModelBehavior,
+    UsageLimitExceeded,
+    UserError,
+)
+
+from .._frameworks.kept_files import KeptFiles
+from .._frameworks.model_usage import Cost, ModelUsage, metering
+from .._shared.errors import Fatal, make_fatal
+from .._shared.values import Object
+from .._worker.task import Respondent, Task
+from ._memory import input_of, keep_messages, kept_files, read_conversation
+from ._model import RecordModel
+from ._output import RecordOutput
+from ._run import RecordRun
+from ._steps import Steps
+from ._tools import RecordTools
+from ._usage import counted_by_steps
+from ._view import View
+
+__all__ = ["ModelUsage", "Output", "run"]
+
+Output = TypeVar("Output")
+"""The type of the agent's output."""
+
+# Whether the caller is a hook or a tool of another run.
+_is_in_run: ContextVar[bool] = ContextVar("muster_pydantic_ai_run", default=False)
+
+
+async def run(
+    task: Task,
+    agent: Agent[Any, Output],
+    *,
+    approver: Respondent = "client",
+    memory: str | EllipsisType | None = ...,
+    prompt: str | Sequence[UserContent] | None = None,
+    cost: Cost | None = None,
+    **options: Any,
+) -> Output:
+    """Answers the conversation, and returns the agent's output. `options` are those of `agent.run`.
+
+    `deps` is the task by default. A tool that requires approval asks the `approver`. The agent's messages are kept
+    for the next turn under the name `memory`. With a `prompt` or a `message_history`, the agent gets only those.
+    `cost` gives the cost of a model's request.
+    """
+    if "conversation" in options:
+        raise Fatal(
+            "run() takes no `conversation`, since it keeps the messages itself: pass `message_history`"
+        )
+    if prompt is not None:
+        options = {"message_history": None, **options, "user_prompt": prompt}
+    has_own_input = "message_history" in options
+    is_nested = _is_in_run.get() or task._attempt.scope() is not task._attempt.replay.root
+    if has_own_input or is_nested:
+        memory = None
+    elif isinstance(memory, EllipsisType):
+        memory = f"pydantic_ai:{agent.name}" if agent.name else "pydantic_ai"
+    # The name that pydantic-ai would infer is that of this function's parameter.
+    options = {"deps": task, "infer_name": False, **options}
+    options["capabilities"] = list(options.get("capabilities") or ())
+    files = kept_files(task)
+    if not has_own_input:
+        await _add_conversation(task, memory, options, files)
+
+    steps = Steps(task, [agent.name, memory, options.get("user_prompt")])
+    view = View(steps, agent, options.get("output_type"), is_private=is_nested and has_own_input)
+    options["capabilities"] += [
+        RecordRun(steps),
+        RecordModel(steps, view),
+        RecordTools(steps, view, approver),
+        RecordOutput(steps, view),
+    ]
+    token = _is_in_run.set(True)
+    try:
+        with metering(task._attempt, cost), counted_by_steps(options) as counted:
+            result = await agent.run(**counted)
+    except (UsageLimitExceeded, ContentFilterError, RunCancelled, UserError) as error:
+        make_fatal(error)
+        raise
+    except UnexpectedModelBehavior as error:
+        steps.reject_responses(error)
+        raise
+    finally:
+        _is_in_run.reset(token)
+    output: Output = result.output
+    await view.show_answer(output)
+    if memory is not None:
+        keep_messages(task, memory, result.all_messages(), files)
+    return output
+
+
+async def _add_conversation(task: Task, memory: str | None, options: Object, files: KeptFiles) -> None:
+    kept, exchanges = await read_conversation(task, memory, files)
+    messages, options["user_prompt"] = input_of(
+        kept, exchanges, options.get("user_prompt"), has_results=bool(options.get("deferred_tool_results"))
+    )
+    options["message_history"] = messages
+    if messages and not kept:
+        # pydantic-ai expects a history to have the agent's system prompts already.
+        options["capabilities"].append(ReinjectSystemPrompt())

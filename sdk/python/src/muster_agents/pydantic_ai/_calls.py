@@ -1,0 +1,83 @@
+"""Makes a step of a function that gets a pydantic-ai run's context, and repeats in a replay what it did to the run."""
+
+from collections.abc import Awaitable, Callable
+from copy import copy
+from dataclasses import replace
+from typing import Any
+
+from pydantic_ai import RunContext, RunUsage
+from pydantic_ai.durable_exec import CallToolResult
+
+# How pydantic-ai's own engines record a call. The public way to these, `BaseDurabilityCapability`, refuses a toolset
+# without an id and a model that is not registered, and makes no steps of a run's own toolsets.
+from pydantic_ai.durable_exec._toolset import (
+    apply_unit_side_effects,
+    guard_run_context,
+    guarding_run_context,
+    record_tool_call_result,
+    tool_call_side_effects,
+    unwrap_tool_call_result,
+)
+
+from .._shared.values import Object
+from ._changes import Changes
+from ._steps import CALL_RESULT, USAGE
+from ._usage import counting_delegates
+
+Work = Callable[[RunContext[Any]], Awaitable[Any]]
+
+# For pydantic-ai's messages about what a function may not do with its context.
+_NOUNS = {"unit_noun": "step", "container_noun": "handler"}
+
+
+class Call:
+    def __init__(self, changes: Changes, work: Work) -> None:
+        self._changes = changes
+        self._ctx = changes.ctx
+        self._work = work
+        self._has_run = False
+
+    async def run(self, name: str, *about: object) -> Any:
+        """`about` tells the call from others of its name."""
+
+        async def record() -> Object:
+            recorded, _ = await self.execute()
+            return recorded
+
+        return await self.finish(await self._changes.steps.run(name, record, *about))
+
+    async def execute(self, is_watched: Callable[[], bool] = lambda: True) -> tuple[Object, CallToolResult]:
+        """Within the step. Returns its record, and the result as the function gave it."""
+        self._has_run = True
+        ctx = self._ctx
+        before, usage = self._changes.digests(), copy(ctx.usage)
+        # With a copy, what the function's own agents use can be told from what parallel tools use.
+        own = guard_run_context(replace(ctx, usage=copy(usage)), **_NOUNS)
+        try:
+            async with counting_delegates(own.usage):
+                # Only this second guard refuses `submit_output`.
+                with guarding_run_context(own, **_NOUNS):
+                    result = await record_tool_call_result(self._work(own))
+        except Exception:
+            ctx.usage.incr(own.usage - usage)
+            raise
+        recorded = {"result": CALL_RESULT.dump(result)}
+        if (used := own.usage - usage) != RunUsage():
+            recorded["usage"] = USAGE.dump(used)
+        if is_watched():
+            recorded |= self._changes.since(before)
+        return recorded, result
+
+    async def finish(
+        self, recorded: Object, on_result: Callable[[CallToolResult], None] = lambda _: None
+    ) -> Any:
+        """After the step, and so in a replay too. Returns or raises as the function did."""
+        if not self._has_run:
+            self._changes.check_replay(recorded)
+        if "usage" in recorded:
+            self._ctx.usage.incr(USAGE.load(recorded["usage"]))
+        result = CALL_RESULT.load(recorded["result"])
+        on_result(result)
+        if effects := tool_call_side_effects(result):
+            await apply_unit_side_effects(self._ctx, effects, run_here=set())
+        return unwrap_tool_call_result(result)

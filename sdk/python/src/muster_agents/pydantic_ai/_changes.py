@@ -1,0 +1,74 @@
+"""Notices what a step has changed around a pydantic-ai run. A replay skips the step, and would lack that change."""
+
+import dataclasses
+import enum
+import hashlib
+from typing import Any
+
+from pydantic_ai import AbstractToolset, FunctionToolset, RunContext
+
+from .._attempt.attempt import log
+from .._shared.encoding import SCALARS, is_model
+from .._shared.values import Object
+from ._steps import Steps
+
+
+@dataclasses.dataclass
+class Changes:
+    steps: Steps
+    ctx: RunContext[Any]
+    # For messages: what the step runs, and how to do without the change.
+    subject: str
+    advice: str
+
+    def digests(self) -> dict[str, str]:
+        names: list[str] = []
+
+        def add_names(toolset: AbstractToolset[Any]) -> None:
+            if isinstance(toolset, FunctionToolset):
+                names.extend(toolset.tools)
+
+        if self.ctx.tool_manager:
+            self.ctx.tool_manager.toolset.apply(add_names)
+        watched = {"`deps`": self.ctx.deps, "`metadata`": self.ctx.metadata, "a toolset": names}
+        return {
+            what: hashlib.sha256(_describe(it, set()).encode()).hexdigest()[:24]
+            for what, it in watched.items()
+        }
+
+    def since(self, before: dict[str, str]) -> Object:
+        """The fields for the step's record."""
+        changed = {what: digest for what, digest in self.digests().items() if digest != before[what]}
+        for what in changed:
+            log.warning("task %s: %s", self.steps.task.id, self._about(what))
+        return {"changed": changed} if changed else {}
+
+    def check_replay(self, recorded: Object) -> None:
+        for what, digest in recorded.get("changed", {}).items():
+            if digest != self.digests()[what]:
+                self.steps.diverge(self._about(what))
+
+    def _about(self, what: str) -> str:
+        return f"{self.subject} has changed {what}, which a replay does not repeat: {self.advice}"
+
+
+def _describe(value: Any, around: set[int]) -> str:
+    """All plain data, dataclasses and models, but no other objects, such as clients, whose state may vary."""
+    if value is None or isinstance(value, (str, bytes, bytearray, int, float, enum.Enum, *SCALARS)):
+        return ascii(value)
+    if id(value) in around:
+        return "?"
+    around = around | {id(value)}
+    if isinstance(value, list | tuple):
+        return f"[{','.join(_describe(item, around) for item in value)}]"
+    # The order of a set varies from process to process.
+    if isinstance(value, set | frozenset):
+        return f"{{{','.join(sorted(_describe(item, around) for item in value))}}}"
+    if isinstance(value, dict):
+        items = (f"{_describe(key, around)}:{_describe(item, around)}" for key, item in list(value.items()))
+        return f"{{{','.join(sorted(items))}}}"
+    if is_model(type(value)):
+        return _describe(vars(value) | (value.model_extra or {}), around)
+    if dataclasses.is_dataclass(type(value)):
+        return _describe({it.name: getattr(value, it.name, None) for it in dataclasses.fields(value)}, around)
+    return "?"

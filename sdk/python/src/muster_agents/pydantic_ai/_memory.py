@@ -1,0 +1,124 @@
+"""Keeps a pydantic-ai agent's messages for the next turn, and joins them with the turns that came after."""
+
+import itertools
+import json
+from collections.abc import Sequence
+
+from pydantic_ai import messages as ai
+
+from .._attempt.attempt import log
+from .._frameworks.kept_files import KeptFiles
+from .._messages.exchanges import NO_MESSAGE, Exchange
+from .._messages.files import File
+from .._messages.history import History
+from .._operations.task_files import read_turns
+from .._worker.task import Task
+
+Prompt = str | Sequence[ai.UserContent]
+
+_SYSTEM_ROLES = ("system", "developer")
+_URL_KINDS: dict[str, type[ai.ImageUrl | ai.AudioUrl | ai.VideoUrl | ai.DocumentUrl]] = {
+    "image": ai.ImageUrl,
+    "audio": ai.AudioUrl,
+    "video": ai.VideoUrl,
+}
+
+
+def kept_files(task: Task) -> KeptFiles:
+    return KeptFiles(task._attempt, _file, str)
+
+
+def keep_messages(task: Task, name: str, messages: list[ai.ModelMessage], files: KeptFiles) -> None:
+    if name in task._attempt.states:
+        # Neither run has all of the turn, and one agent must not get the other's system prompt.
+        log.warning(
+            "task %s: two runs share the memory %r, so it is dropped. Give each its own.", task.id, name
+        )
+        task.keep({}, name)
+    else:
+        # A model gets a tool's result under its aliases.
+        text = ai.ModelMessagesTypeAdapter.dump_json(files.stripped(messages), by_alias=True)
+        task.keep({"upto": task.id, "messages": json.loads(text), **files.field()}, name)
+
+
+async def read_conversation(
+    task: Task, name: str | None, files: KeptFiles
+) -> tuple[list[ai.ModelMessage], list[Exchange]]:
+    """The messages that were kept under a name, and what was shown since."""
+    state = {} if name is None else await task.state(name)
+    history = History.of(await read_turns(task._attempt, files.attachments, after=state.get("upto")))
+    await files.load(state)
+    kept = ai.ModelMessagesTypeAdapter.validate_python(state.get("messages", []))
+    return files.restored(kept), history.exchanges()
+
+
+def input_of(
+    kept: list[ai.ModelMessage],
+    exchanges: list[Exchange],
+    prompt: Prompt | None = None,
+    *,
+    has_results: bool = False,
+) -> tuple[list[ai.ModelMessage], Prompt | None]:
+    """A run's `message_history` and `user_prompt`. `has_results`: it also gets those of the deferred calls."""
+    if prompt is None and exchanges and exchanges[-1].role == "user":
+        *exchanges, last = exchanges
+        prompt = _content(last)
+    parts = [part for message in kept for part in message.parts]
+    # A client may send its system message with every turn.
+    known = [part.content for part in parts if isinstance(part, ai.SystemPromptPart)]
+    exchanges = [it for it in exchanges if it.role not in _SYSTEM_ROLES or it.text not in known]
+    _rename_calls(exchanges, {part.tool_call_id for part in parts if isinstance(part, ai.ToolCallPart)})
+    messages = [*kept, *([] if has_results else _missing_results(kept))]
+    messages += [message for exchange in exchanges for message in _messages(exchange)]
+    if prompt is None and not has_results and messages and isinstance(messages[-1], ai.ModelResponse):
+        # The agent would return that response as its own, without asking the model.
+        prompt = NO_MESSAGE
+    return messages, prompt
+
+
+def _rename_calls(exchanges: list[Exchange], kept_ids: set[str]) -> None:
+    """Anthropic refuses two calls with one id."""
+    calls = [call for exchange in exchanges for call in exchange.calls]
+    taken = kept_ids | {call.id for call in calls}
+    free = (id for number in itertools.count() if (id := f"call{number:05}") not in taken)
+    for call in calls:
+        if call.id in kept_ids:
+            call.id = next(free)
+
+
+def _missing_results(kept: list[ai.ModelMessage]) -> list[ai.ModelMessage]:
+    """For a run that has ended with deferred calls. pydantic-ai would refuse every later message."""
+    answered = set()
+    for message in reversed(kept):
+        if isinstance(message, ai.ModelResponse):
+            results = [
+                ai.ToolReturnPart(call.tool_name, "[No result]", call.tool_call_id, outcome="failed")
+                for call in message.tool_calls
+                if call.tool_call_id not in answered
+            ]
+            return [ai.ModelRequest(results)] if results else []
+        answered |= {part.tool_call_id for part in message.parts if isinstance(part, ai.ToolReturnPart)}
+    return []
+
+
+def _messages(exchange: Exchange) -> list[ai.ModelMessage]:
+    if exchange.role in _SYSTEM_ROLES:
+        return [ai.ModelRequest([ai.SystemPromptPart(exchange.text)])]
+    if exchange.role != "assistant":
+        return [ai.ModelRequest([ai.UserPromptPart(_content(exchange))])]
+    texts = [ai.TextPart(exchange.text)] if exchange.text else []
+    calls = [ai.ToolCallPart(call.name, call.arguments, call.id) for call in exchange.calls]
+    results = [ai.ToolReturnPart(call.name, call.result, call.id) for call in exchange.calls]
+    response = ai.ModelResponse([*texts, *calls])
+    return [response, ai.ModelRequest(results)] if results else [response]
+
+
+def _content(exchange: Exchange) -> Prompt:
+    return [*filter(None, [exchange.text]), *map(_file, exchange.files)] if exchange.files else exchange.text
+
+
+def _file(file: File) -> ai.UserContent:
+    if not file.link:
+        return ai.BinaryContent.from_data_uri(file.url)
+    kind = _URL_KINDS.get(file.media_type.partition("/")[0], ai.DocumentUrl)
+    return kind(file.link, media_type=file.media_type)

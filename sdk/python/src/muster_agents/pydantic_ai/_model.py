@@ -1,0 +1,128 @@
+"""Makes a step of each request to a pydantic-ai model."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from pydantic_ai import ModelMessage, ModelResponse, RunContext
+from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
+from pydantic_ai.models import CompletedStreamedResponse, Model, ModelRequestParameters, StreamedResponse
+from pydantic_ai.models.fallback import FallbackModel
+from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.models.wrapper import WrapperModel
+from pydantic_ai.settings import ModelSettings
+
+from .._frameworks.model_usage import current_meter
+from .._shared.values import Object
+from ._steps import Codec, Steps
+from ._usage import report_request
+from ._view import View
+
+_RESPONSE = Codec(ModelResponse)
+
+
+@dataclass
+class RecordModel(AbstractCapability[Any]):
+    steps: Steps
+    view: View
+
+    def get_ordering(self) -> CapabilityOrdering:
+        # What other capabilities wrap around the model is then inside the step.
+        return CapabilityOrdering(position="outermost")
+
+    def get_wrapper_model(self, model: Model) -> Model:
+        return _RecordedModel(model, self.steps, self.view)
+
+    async def before_run(self, ctx: RunContext[Any]) -> None:
+        self.view.look_at_hooks(ctx.root_capability)
+
+
+def _can_stream(model: Model) -> bool:
+    """Whether a streamed request gives the response that a plain one would."""
+    if isinstance(model, FallbackModel):
+        # It does not judge a streamed response.
+        judges = any(rule for name, rule in vars(model._predicates).items() if name != "exception_handlers")
+        return not judges and all(map(_can_stream, model.models))
+    if isinstance(model, FunctionModel):
+        return model.stream_function is not None
+    if isinstance(model, WrapperModel):
+        wraps_request = type(model).request is not WrapperModel.request
+        wraps_stream = type(model).request_stream is not WrapperModel.request_stream
+        return (wraps_stream or not wraps_request) and _can_stream(model.wrapped)
+    return type(model).request_stream is not Model.request_stream
+
+
+class _RecordedModel(WrapperModel):
+    def __init__(self, model: Model, steps: Steps, view: View) -> None:
+        super().__init__(model)
+        self._steps = steps
+        self._view = view
+
+    async def request(
+        self,
+        messages: list[ModelMessage],
+        model_settings: ModelSettings | None,
+        model_request_parameters: ModelRequestParameters,
+    ) -> ModelResponse:
+        return await self._recorded(messages, model_settings, model_request_parameters, None)
+
+    @asynccontextmanager
+    async def request_stream(
+        self,
+        messages: list[ModelMessage],
+        model_settings: ModelSettings | None,
+        model_request_parameters: ModelRequestParameters,
+        run_context: RunContext[Any] | None = None,
+    ) -> AsyncIterator[StreamedResponse]:
+        """For the agent's event handlers, which thus get the same events in a replay."""
+        response = await self._recorded(messages, model_settings, model_request_parameters, run_context)
+        _, prepared = self.wrapped.prepare_request(model_settings, model_request_parameters)
+        yield CompletedStreamedResponse(response, model_request_parameters=prepared, replay_events=True)
+
+    async def _recorded(
+        self,
+        messages: list[ModelMessage],
+        settings: ModelSettings | None,
+        parameters: ModelRequestParameters,
+        context: RunContext[Any] | None,
+    ) -> ModelResponse:
+        view = self._view
+        tools = [*parameters.function_tools, *parameters.output_tools]
+
+        def offered(response: ModelResponse) -> list[str]:
+            return sorted({call.tool_name for call in response.tool_calls} & {tool.name for tool in tools})
+
+        async def ask() -> Object:
+            await current_meter.get().acquire()
+            events = None
+            try:
+                if is_streamed := _can_stream(self.wrapped):
+                    async with self.wrapped.request_stream(messages, settings, parameters, context) as events:
+                        async for event in events:
+                            await view.write_event(event)
+                    response = events.get()
+                else:
+                    response = await self.wrapped.request(messages, settings, parameters)
+            except (Exception, asyncio.CancelledError) as error:
+                await report_request(self.wrapped, events.get() if events else None, error)
+                raise
+            await report_request(self.wrapped, response, None)
+            shown = await view.write_from_model(response, tools, is_streamed)
+            return {"response": _RESPONSE.dump(response), "shown": shown, "tools": offered(response)}
+
+        recorded = await self._steps.request(ask)
+        self._steps.is_of_older_library = isinstance(recorded, list)
+        if self._steps.is_of_older_library:
+            recorded = {"response": recorded[0], "shown": True}
+        response: ModelResponse = _RESPONSE.load(recorded["response"])
+        # The agent would tell the model that a tool is unknown although it has run, or run one that was withheld.
+        if "tools" in recorded and (names := set(recorded["tools"]) ^ set(offered(response))):
+            self._steps.diverge(
+                f"the model has called {min(names)!r}, and a replay differs in whether the agent has that tool"
+            )
+        view.is_response_shown = recorded["shown"]
+        if recorded["shown"]:
+            view.note_calls(response, tools)
+        return response

@@ -1,0 +1,81 @@
+"""Makes a step of a pydantic-ai agent's output function and validators, which may act and may vary."""
+
+from contextlib import suppress
+from copy import copy
+from dataclasses import dataclass
+from typing import Any
+
+from pydantic_ai import ModelRequest, RunContext
+from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, WrapOutputProcessHandler
+from pydantic_ai.durable_exec._toolset import unwrap_tool_call_result, wrap_tool_call_result
+from pydantic_ai.exceptions import ToolRetryError
+from pydantic_ai.output import OutputContext
+
+from .._shared.encoding import Declared, decode_result, encode_result
+from .._shared.errors import Fatal
+from .._shared.values import Object
+from ._changes import Changes
+from ._steps import CALL_RESULT, USAGE, Codec, Steps
+from ._view import View
+
+_REQUEST = Codec(ModelRequest)
+
+
+@dataclass
+class RecordOutput(AbstractCapability[Any]):
+    steps: Steps
+    view: View
+
+    def get_ordering(self) -> CapabilityOrdering:
+        return CapabilityOrdering(position="innermost")
+
+    async def wrap_output_process(
+        self,
+        ctx: RunContext[Any],
+        *,
+        output_context: OutputContext,
+        output: Any,
+        handler: WrapOutputProcessHandler,
+    ) -> Any:
+        if self.steps.is_of_older_library or not (output_context.has_function or self.view.has_validators):
+            return await handler(output)
+        declared = Declared(is_exact=True, classes={type(output).__name__: type(output)})
+        changes = Changes(self.steps, ctx, "an output function or validator", "make it part of the output")
+        has_run = False
+        # The output itself, unless this is a replay or the output was rejected.
+        values: list[Any] = []
+
+        async def act() -> None:
+            values.append(await handler(output))
+
+        async def process() -> Object:
+            nonlocal has_run
+            has_run, usage, before = True, copy(ctx.usage), changes.digests()
+            recorded: Object = {}
+            try:
+                result = await wrap_tool_call_result(act())
+            except ToolRetryError as error:
+                recorded["feedback"] = _REQUEST.dump(ModelRequest([error.tool_retry]))
+            else:
+                if values:
+                    # pydantic-ai allows any object as an output. One that cannot be kept is made again in a replay.
+                    with suppress(Fatal):
+                        recorded["value"] = encode_result("an output", values[0], declared)
+                else:
+                    recorded["error"] = CALL_RESULT.dump(result)
+            recorded["usage"] = USAGE.dump(ctx.usage - usage)
+            return recorded | changes.since(before)
+
+        recorded = await self.steps.run("output", process)
+        if recorded.keys().isdisjoint(("value", "feedback", "error")):
+            self.steps.note_progress()
+            return values[0] if values else await handler(output)
+        if not has_run:
+            changes.check_replay(recorded)
+            ctx.usage.incr(USAGE.load(recorded["usage"]))
+        if "feedback" in recorded:
+            raise ToolRetryError(_REQUEST.load(recorded["feedback"]).parts[0])
+        if "error" in recorded:
+            return unwrap_tool_call_result(CALL_RESULT.load(recorded["error"]))
+        self.steps.note_progress()
+        return values[0] if values else decode_result(recorded["value"], declared)

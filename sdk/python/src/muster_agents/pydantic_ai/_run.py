@@ -1,0 +1,136 @@
+"""What pydantic-ai asks of a durable engine for a whole run: lasting ids, refusals, and steps for capabilities."""
+
+import json
+import uuid
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from pydantic_ai import RunContext
+from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls, ModelFromCredentials
+from pydantic_ai.capabilities.abstract import leaf_capabilities
+from pydantic_ai.durable_exec import DurabilityEngineSpec, conversation_id_from_run_id
+from pydantic_ai.durable_exec._capability_operation import (
+    CapabilityMethodDeclaration,
+    _declares_durable_operations,
+    bind_declaration_body,
+    collect_capability_operations,
+    operation_capability,
+)
+from pydantic_ai.exceptions import UserError
+
+from .._replay.scope import Scope
+from .._shared.values import Object
+from ._calls import Call
+from ._changes import Changes
+from ._steps import Codec, Steps
+
+# Parking cancels the handler, and with it what a capability runs in the background.
+_ENGINE = DurabilityEngineSpec(
+    engine_name="Muster",
+    durable_unit_noun="step",
+    durable_container_noun="handler",
+    _suspends_by_ending_run=True,
+)
+
+# How many runs of each identity have begun in a handler, or in one try of a step.
+_runs: WeakKeyDictionary[Scope, Counter[tuple[int, str]]] = WeakKeyDictionary()
+
+
+@dataclass
+class RecordRun(AbstractCapability[Any]):
+    steps: Steps
+
+    def __post_init__(self) -> None:
+        self._scope = self.steps.task._attempt.scope()
+        counts, key = _runs.setdefault(self._scope, Counter()), (self._scope.generation, self.steps.identity)
+        counts[key] += 1
+        name = json.dumps([self.steps.task.id, self._scope.key, self.steps.identity, counts[key]])
+        self._run_id = str(uuid.uuid5(uuid.NAMESPACE_OID, name))
+
+    def get_default_run_id(self) -> str:
+        return self._run_id
+
+    def get_default_conversation_id(self, run_id: str) -> str:
+        return conversation_id_from_run_id(run_id)
+
+    def _prepare_run_context(self, ctx: RunContext[Any]) -> None:
+        """pydantic-ai calls this before all hooks, and looks for a `@durable_operation` in `_durable_operations`."""
+        assert ctx.root_capability and ctx._durable_operations is not None
+        for capability in leaf_capabilities(ctx.root_capability):
+            operations = _operations_of(capability)
+            for reason in _refusals(capability, operations):
+                self._refuse(f"the capability `{type(capability).__name__}`", reason)
+            for name, operation in operations.items():
+                if capability.id and not operation.model_request_hook:
+                    ctx._durable_operations[capability.id, name] = partial(self._call, capability, operation)
+
+    async def before_run(self, ctx: RunContext[Any]) -> None:
+        if ctx.workspace.attached and ctx.workspace.ref is None:
+            advice = "create it in a step, and pass its `WorkspaceRef` as `workspace`"
+            self._refuse("a new `workspace`", f"each replay would create another: {advice}")
+
+    def _refuse(self, what: str, reason: str) -> None:
+        # An older library has let this task begin, so it may end.
+        if not self.steps.was_begun_by_older_library():
+            raise UserError(f"Muster cannot run {what}: {reason}")
+
+    async def _call(
+        self,
+        capability: AbstractCapability[Any],
+        operation: CapabilityMethodDeclaration,
+        ctx: RunContext[Any],
+        args: tuple[object, ...],
+        kwargs: Object,
+    ) -> Any:
+        body = bind_declaration_body(operation, capability)
+        if self.steps.task._attempt.scope() is not self._scope:
+            # The step around it has the result.
+            return await body(*args, **kwargs)
+        codec = Codec(operation.result_type)
+
+        def with_context(own: RunContext[Any] | None) -> tuple[list[object], Object]:
+            return (
+                [own if it is ctx else it for it in args],
+                {name: own if it is ctx else it for name, it in kwargs.items()},
+            )
+
+        async def work(own: RunContext[Any]) -> str:
+            positional, named = with_context(own)
+            # As text, since pydantic-ai would look for files in other JSON.
+            return json.dumps(codec.dump(await body(*positional, **named)))
+
+        name = f"{capability.id} {operation.name}"
+        changes = Changes(
+            self.steps, ctx, f"the operation {name!r}", "return the change, and make it in the caller"
+        )
+        text = await Call(changes, work).run(name, ctx.tool_call_id, *with_context(None))
+        return codec.load(json.loads(text))
+
+
+def _operations_of(capability: AbstractCapability[Any]) -> dict[str, CapabilityMethodDeclaration]:
+    declaring = operation_capability(capability)
+    # The one operation of that capability is for a handler with a token.
+    if isinstance(declaring, HandleDeferredToolCalls) or not _declares_durable_operations(type(declaring)):
+        return {}
+    return collect_capability_operations(declaring)
+
+
+def _refusals(
+    capability: AbstractCapability[Any], operations: dict[str, CapabilityMethodDeclaration]
+) -> Iterator[str]:
+    # Other engines rebuild a model for each request. A replay here needs only the recorded response.
+    if not isinstance(capability, ModelFromCredentials) and (
+        reason := capability.durable_unsupported_reason(_ENGINE)
+    ):
+        yield reason
+    if isinstance(capability, HandleDeferredToolCalls) and capability._takes_token(capability.handler):
+        yield "the answer to a token is lost in a replay: take no token, and use `task.approve` or `task.ask`"
+    if operations and not capability.id:
+        yield "it needs an `id`, which names the steps of its durable operations"
+    for name, operation in operations.items():
+        if operation.model_request_hook:
+            yield f"its durable operation {name!r} takes a `ModelRequestContext`: pass it only the data that it needs"

@@ -1,0 +1,146 @@
+"""Makes a step of each call to a pydantic-ai tool or its `args_validator`, and a question of each approval."""
+
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from pydantic import ValidationError
+from pydantic_ai import (
+    AbstractToolset,
+    CallToolsNode,
+    DeferredToolRequests,
+    DeferredToolResults,
+    ModelRequestNode,
+    RunContext,
+    ToolReturn,
+    ToolReturnPart,
+    ToolsetTool,
+    WrapperToolset,
+)
+from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
+from pydantic_ai.durable_exec import CallToolResult
+from pydantic_ai.durable_exec._toolset import run_args_validator, unwrap_tool_call_result
+from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ModelRetry, RunCancelled, ToolFailed
+
+from .._shared.values import Object
+from .._worker.task import Respondent
+from ._calls import Call
+from ._changes import Changes
+from ._steps import Codec, Steps
+from ._view import View
+
+_OLDER_RESULT = Codec(ToolReturn)
+_ADVICE = "give the tool durable=False, and put its other effects into steps"
+
+
+@dataclass
+class RecordTools(AbstractCapability[Any]):
+    steps: Steps
+    view: View
+    approver: Respondent
+
+    def get_ordering(self) -> CapabilityOrdering:
+        # Hooks then run in a replay too, and so rebuild their state. The agent's own handlers of approvals come first.
+        return CapabilityOrdering(position="innermost")
+
+    def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
+        return _RecordedToolset(toolset, self.steps, self.view, set())
+
+    async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
+        # A node that comes with results has the response of an earlier run.
+        if isinstance(node, CallToolsNode) and node.tool_call_results is None:
+            await self.view.show_response(node.model_response, list(ctx.tools.values()))
+        return node
+
+    async def after_node_run(self, ctx: RunContext[Any], *, node: Any, result: Any) -> Any:
+        if isinstance(node, CallToolsNode):
+            message = result.request if isinstance(result, ModelRequestNode) else ctx.messages[-1]
+            results = [part for part in message.parts if isinstance(part, ToolReturnPart)]
+            await self.view.show_results(results)
+            if any(part.outcome not in ("retried", "skipped") for part in results):
+                self.steps.note_progress()
+        return result
+
+    async def handle_deferred_tool_calls(
+        self, ctx: RunContext[Any], *, requests: DeferredToolRequests
+    ) -> DeferredToolResults:
+        results = DeferredToolResults()
+        for call in requests.approvals:
+            id = call.tool_call_id
+            await self.view.show_call(call)
+            self.steps.note_progress()
+            question = f"Run {call.tool_name} with {call.args_as_json_str()}?"
+            results.approvals[id] = await self.steps.task.approve(question, id, self.approver, call=id)
+            if not results.approvals[id]:
+                await self.view.show_denial(id)
+        return results
+
+
+@dataclass
+class _RecordedToolset(WrapperToolset[Any]):
+    steps: Steps
+    view: View
+    # The run's steps, as pydantic-ai counts them, in which a tool with `durable=False` may have changed `deps`.
+    with_plain_calls: set[int]
+
+    async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
+        tools = dict(await self.wrapped.get_tools(ctx))
+        for name, tool in tools.items():
+            if tool.args_validator_func and tool.tool_def.durable is not False:
+                tools[name] = replace(tool, args_validator_func=partial(self._validate, tool))
+        return tools
+
+    async def _validate(self, tool: ToolsetTool[Any], ctx: RunContext[Any], /, **arguments: Any) -> None:
+        """A validator may look at what the tool changes, and would then refuse in a replay a call that was made."""
+        changes = Changes(self.steps, ctx, f"the `args_validator` of {tool.tool_def.name!r}", _ADVICE)
+        await Call(changes, partial(run_args_validator, tool, arguments)).run(f"validate {ctx.tool_call_id}")
+
+    async def call_tool(
+        self, name: str, tool_args: Object, ctx: RunContext[Any], tool: ToolsetTool[Any]
+    ) -> Any:
+        if tool.tool_def.durable is False:
+            self.with_plain_calls.add(ctx.run_step)
+            return await self.wrapped.call_tool(name, tool_args, ctx, tool)
+        id = str(ctx.tool_call_id)
+        changes = Changes(self.steps, ctx, f"the tool {name!r}", _ADVICE)
+        call = Call(changes, lambda own: self.wrapped.call_tool(name, tool_args, own, tool))
+
+        async def execute() -> Object:
+            recorded, result = await call.execute(lambda: ctx.run_step not in self.with_plain_calls)
+            outcome = _outcome_of(_value_or_error(result))
+            return recorded | {"shown": bool(outcome) and await self.view.write_from_tool(id, outcome)}
+
+        recorded = await self.steps.run(f"tool {id}", execute)
+        if recorded.get("shown", True):
+            self.view.note_result(id)
+        if "result" not in recorded:
+            return self._from_older_library(recorded)
+        return await call.finish(recorded, self._note_progress)
+
+    def _note_progress(self, result: CallToolResult) -> None:
+        if not isinstance(_value_or_error(result), ModelRetry | ValidationError):
+            self.steps.note_progress()
+
+    def _from_older_library(self, recorded: Object) -> Any:
+        if "retry" in recorded:
+            raise ModelRetry(recorded["retry"])
+        self.steps.note_progress()
+        if "failed" in recorded:
+            raise ToolFailed(recorded["failed"])
+        return _OLDER_RESULT.load(recorded)
+
+
+def _value_or_error(result: CallToolResult) -> Any:
+    try:
+        return unwrap_tool_call_result(result)
+    except (ApprovalRequired, CallDeferred, ModelRetry, RunCancelled, ToolFailed, ValidationError) as error:
+        return error
+
+
+def _outcome_of(value: Any) -> Object:
+    """The fields of a `tool_result` part. It is empty while the call is open, or if a hook may handle the error."""
+    if isinstance(value, ApprovalRequired | CallDeferred | ValidationError):
+        return {}
+    if isinstance(value, Exception):
+        return {"error": str(value)}
+    return {"output": value.return_value if isinstance(value, ToolReturn) else value}

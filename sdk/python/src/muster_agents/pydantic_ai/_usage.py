@@ -1,0 +1,78 @@
+"""Counts the requests of pydantic-ai's models, and those of delegates that run without steps."""
+
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from copy import copy
+from dataclasses import dataclass
+
+from pydantic_ai import ModelResponse, RequestUsage, RunUsage
+from pydantic_ai._model_request_attempts import carried_attempts
+from pydantic_ai.exceptions import FallbackExceptionGroup
+from pydantic_ai.models import Model
+
+from .._frameworks.model_usage import ModelUsage, current_meter, stated_usage, warn_of_unstated_usage
+from .._shared.values import Object
+
+
+@dataclass
+class _Delegated:
+    """A tool's `ctx.usage`, and how much of that is counted already."""
+
+    usage: RunUsage
+    counted: RunUsage
+
+
+_delegated: ContextVar[_Delegated | None] = ContextVar("muster_delegated_usage", default=None)
+
+
+def _usage_of(stated: RequestUsage | RunUsage | None) -> ModelUsage | None:
+    return stated_usage(stated.input_tokens, stated.output_tokens) if stated else None
+
+
+async def report_request(model: Model, response: ModelResponse | None, error: BaseException | None) -> None:
+    """After an error, `response` is what has come of it. A `FallbackModel` has acquired only its first request."""
+    meter, name = current_meter.get(), model.model_name
+    if response:
+        failed = response.failed_attempts or []
+    elif isinstance(error, FallbackExceptionGroup):
+        failed = list(error.attempts)
+    else:
+        failed = carried_attempts(error) if error else []
+    is_exhausted = not response and isinstance(error, FallbackExceptionGroup)
+    for number, attempt in enumerate(failed, 1):
+        has_successor = number < len(failed) or not is_exhausted
+        await meter.report(attempt.model_name, _usage_of(attempt.usage), requests=int(has_successor))
+    if response:
+        usage = _usage_of(response.usage)
+        if not usage and not error:
+            warn_of_unstated_usage(name)
+        await meter.report(response.model_name if name.startswith("fallback:") else name, usage)
+
+
+@asynccontextmanager
+async def counting_delegates(usage: RunUsage) -> AsyncIterator[None]:
+    """Around a function that may pass `usage` to `agent.run`."""
+    delegated = _Delegated(usage, copy(usage))
+    token = _delegated.set(delegated)
+    try:
+        yield
+    finally:
+        _delegated.reset(token)
+        used = usage - delegated.counted
+        await current_meter.get().report(None, _usage_of(used), used.requests)
+
+
+@contextmanager
+def counted_by_steps(options: Object) -> Iterator[Object]:
+    """Gives the options for a run that counts its own requests, which the tool around it must not count again."""
+    delegated = _delegated.get()
+    if not delegated or options.get("usage") is not delegated.usage:
+        yield options
+        return
+    before, own = copy(delegated.usage), copy(delegated.usage)
+    try:
+        yield {**options, "usage": own}
+    finally:
+        delegated.usage.incr(own - before)
+        delegated.counted.incr(own - before)

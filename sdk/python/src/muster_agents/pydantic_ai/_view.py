@@ -1,0 +1,216 @@
+"""What a task's readers see of a pydantic-ai run. Nothing is written that the agent may still reject or change."""
+
+from collections.abc import Iterable, Sequence
+from types import UnionType
+from typing import Any, Union, get_args, get_origin
+
+from pydantic_ai import Agent, ToolDefinition
+from pydantic_ai import messages as ai
+from pydantic_ai.capabilities import AbstractCapability, Hooks, Instrumentation, WrapperCapability
+from pydantic_core import to_json, to_jsonable_python
+
+from .._messages.files import without_files
+from .._shared.values import Object
+from ._steps import Steps
+
+# The hooks that can reject or change a model's response, the run's output, and a tool's result.
+_RESPONSE_HOOKS = ("after_model_request", "wrap_model_request", "on_model_request_error")
+_OUTPUT_HOOKS = (
+    "before_node_run",
+    "wrap_node_run",
+    "after_node_run",
+    "before_output_validate",
+    "wrap_output_validate",
+    "after_output_validate",
+    "on_output_validate_error",
+    "before_output_process",
+    "wrap_output_process",
+    "after_output_process",
+    "wrap_run",
+    "after_run",
+)
+_RESULT_HOOKS = ("after_tool_execute", "wrap_tool_execute", "get_wrapper_toolset")
+# With these, pydantic-ai's own capabilities change no text and no result.
+_HARMLESS_IF_BUILT_IN = ("wrap_run", "get_wrapper_toolset")
+_REDACTED = "[Not shown]"
+
+
+class View:
+    def __init__(self, steps: Steps, agent: Agent[Any, Any], output_type: Any, is_private: bool) -> None:
+        """Of a private run, readers see only the tool calls, which they may have to approve."""
+        self._steps = steps
+        self._task = steps.task
+        self._is_private = is_private
+        self._takes_any_text = _takes_any_text(output_type or agent.output_type)
+        while hasattr(agent, "wrapped"):
+            agent = agent.wrapped
+        self.has_validators = bool(agent._output_validators)
+        self._may_change_response = self._may_change_output = self._may_change_results = False
+        # Whether the step of the last request has written its response.
+        self.is_response_shown = False
+        # The text of the last response, if the agent has yet to accept it.
+        self._withheld_text = ""
+        # The calls that are shown without a result, and whether readers may see that.
+        self._open_calls: dict[str, bool] = {}
+
+    def look_at_hooks(self, root: AbstractCapability[Any] | None) -> None:
+        self._may_change_response = _has_hook(root, _RESPONSE_HOOKS)
+        self._may_change_output = self.has_validators or _has_hook(root, _OUTPUT_HOOKS)
+        self._may_change_results = _has_hook(root, _RESULT_HOOKS)
+
+    @property
+    def _streams_text(self) -> bool:
+        return self._takes_any_text and not (self._may_change_response or self._may_change_output)
+
+    # Within the step of a request or of a tool
+
+    async def write_event(self, event: ai.ModelResponseStreamEvent) -> None:
+        if isinstance(event, ai.PartStartEvent | ai.PartDeltaEvent):
+            await self._write_piece(event.part if isinstance(event, ai.PartStartEvent) else event.delta)
+
+    async def write_from_model(
+        self, response: ai.ModelResponse, tools: Sequence[ToolDefinition], is_streamed: bool
+    ) -> bool:
+        """Writes the rest of a response, if that is safe already. Returns whether it is."""
+        for part in () if is_streamed else response.parts:
+            await self._write_piece(part)
+        if self._may_change_response or not (self._streams_text or response.tool_calls):
+            return False
+        await self._write_response(response, tools, with_text=not self._streams_text)
+        return True
+
+    async def write_from_tool(self, id: str, outcome: Object) -> bool:
+        """Writes a call's `output` or `error`, if that is safe already. Returns whether it is."""
+        if self._may_change_results or id not in self._open_calls:
+            return False
+        await self._write_result(id, outcome)
+        return True
+
+    # After such a step, and so in a replay too
+
+    def note_calls(self, response: ai.ModelResponse, tools: Sequence[ToolDefinition]) -> None:
+        self._open_calls |= {call.tool_call_id: is_public for call, is_public in _visible(response, tools)}
+
+    def note_result(self, id: str) -> None:
+        self._open_calls.pop(id, None)
+
+    # In steps of their own, since agents may run in parallel
+
+    async def show_response(self, response: ai.ModelResponse, tools: Sequence[ToolDefinition]) -> None:
+        """Once the hooks have passed a response, or have made it themselves."""
+        is_shown, self.is_response_shown = self.is_response_shown, False
+        self._withheld_text = "" if is_shown or response.tool_calls else _text_of(response)
+        if response.tool_calls and not is_shown:
+            await self._steps.run("calls", lambda: self._write_response(response, tools, with_text=True))
+            self.note_calls(response, tools)
+
+    async def show_call(self, call: ai.ToolCallPart) -> None:
+        """An approval needs its call, even if the tool is private."""
+        if call.tool_call_id not in self._open_calls:
+            await self._steps.run("calls", lambda: self._write_call(call))
+            self._open_calls[call.tool_call_id] = False
+
+    async def show_denial(self, id: str) -> None:
+        await self._steps.run("results", lambda: self._write_result(id, {"denied": True}))
+        self.note_result(id)
+
+    async def show_results(self, results: Iterable[ai.ToolReturnPart]) -> None:
+        """Those that no tool's step has written, as of a call with wrong arguments."""
+
+        async def write() -> None:
+            for result in missing:
+                await self._write_result(result.tool_call_id, _outcome_of(result))
+
+        if missing := [result for result in results if result.tool_call_id in self._open_calls]:
+            await self._steps.run("results", write)
+        self._open_calls.clear()
+
+    async def show_answer(self, output: Any) -> None:
+        if not self._withheld_text or self._is_private:
+            return
+        if isinstance(output, str):
+            text = output
+        elif self._may_change_output:
+            text = to_json(output, serialize_unknown=True, bytes_mode="base64").decode()
+        else:
+            text = self._withheld_text
+        await self._steps.run("answer", lambda: self._task.write(text))
+
+    async def _write_piece(self, piece: ai.ModelResponsePart | ai.ModelResponsePartDelta) -> None:
+        if self._is_private:
+            return
+        match piece:
+            case ai.TextPart(content=text) | ai.TextPartDelta(content_delta=text) if self._streams_text:
+                await self._task.write(text)
+            case ai.ThinkingPart(content=thought) | ai.ThinkingPartDelta(content_delta=str(thought)):
+                await self._task.part({"type": "reasoning", "text": thought})
+
+    async def _write_response(
+        self, response: ai.ModelResponse, tools: Sequence[ToolDefinition], with_text: bool
+    ) -> None:
+        if with_text and not self._is_private:
+            await self._task.write(_text_of(response))
+        for call, _ in _visible(response, tools):
+            await self._write_call(call)
+
+    async def _write_call(self, call: ai.ToolCallPart) -> None:
+        names = {"id": call.tool_call_id, "name": call.tool_name}
+        part: Object = {"type": "tool_call", **names, "arguments": call.args_as_json_str()}
+        await self._task.part(part)
+
+    async def _write_result(self, id: str, outcome: Object) -> None:
+        if not self._open_calls[id] and "denied" not in outcome:
+            outcome = dict.fromkeys(outcome, _REDACTED)
+        plain = to_jsonable_python(outcome, bytes_mode="base64", inf_nan_mode="null")
+        part: Object = {"type": "tool_result", "call": id, **without_files(plain)}
+        await self._task.part(part)
+
+
+def _text_of(response: ai.ModelResponse) -> str:
+    return "".join(part.content for part in response.parts if isinstance(part, ai.TextPart))
+
+
+def _visible(
+    response: ai.ModelResponse, tools: Sequence[ToolDefinition]
+) -> list[tuple[ai.ToolCallPart, bool]]:
+    """The calls that readers may see, each with whether they may see its result."""
+    hidden = {tool.name for tool in tools if tool.kind == "output" or tool.ui_visibility == "private"}
+    redacted = {tool.name for tool in tools if tool.ui_visibility == "redacted"}
+    return [
+        (call, call.tool_name not in redacted) for call in response.tool_calls if call.tool_name not in hidden
+    ]
+
+
+def _outcome_of(result: ai.ToolReturnPart) -> Object:
+    if result.outcome == "success":
+        return {"output": result.content}
+    if result.outcome == "denied":
+        return {"denied": True}
+    return {"error": result.model_response_str(wrap_if_error=False)}
+
+
+def _takes_any_text(output_type: Any) -> bool:
+    if get_origin(output_type) in (Union, UnionType):
+        return _takes_any_text(get_args(output_type))
+    if isinstance(output_type, list | tuple):
+        return any(map(_takes_any_text, output_type))
+    return output_type is str
+
+
+def _has_hook(root: AbstractCapability[Any] | None, names: Sequence[str]) -> bool:
+    capabilities: list[AbstractCapability[Any]] = []
+    if root:
+        root.apply(capabilities.append)
+    return any(_implements(capability, name) for capability in capabilities for name in names)
+
+
+def _implements(capability: AbstractCapability[Any], name: str) -> bool:
+    method = getattr(type(capability), name)
+    if isinstance(capability, WrapperCapability) and method is getattr(WrapperCapability, name):
+        return _has_hook(capability.wrapped, [name])
+    if isinstance(capability, Hooks) and method is getattr(Hooks, name):
+        return bool(capability._registry.get(name))
+    if method.__module__.startswith("pydantic_ai.") and name in _HARMLESS_IF_BUILT_IN:
+        return False
+    is_ours = method.__module__.startswith(f"{__package__}.")
+    return not is_ours and method not in (getattr(AbstractCapability, name), getattr(Instrumentation, name))

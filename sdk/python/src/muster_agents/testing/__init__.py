@@ -1,0 +1,398 @@
+"""Runs handlers in a test, on a real node that lasts as long as that test."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import dataclasses
+import itertools
+import math
+import os
+import shutil
+import subprocess
+import sysconfig
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, cast, overload
+
+from .._check.attempt import ReadOnlyApi
+from .._check.check import Check
+from .._client.sync_client import Client, TaskHandle, _loop
+from .._rest.api import Api
+from .._rest.schedules import time_of
+from .._rest.settings import read_env_file
+from .._shared import values
+from .._shared.encoding import to_json
+from .._shared.errors import MusterError, NotFound, TaskFailed
+from .._shared.options import SubmitOptions
+from .._shared.parts import Part
+from .._shared.threads import block_on
+from .._shared.values import Duration, Object, milliseconds, now_ms
+from .._typed.task_type import Input, Output, Typed
+from .._worker.handler import Handler
+from .._worker.worker import Worker
+from ._worker import Controls, TestWorker
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+__all__ = ["Outcome", "RunOptions", "TestServer"]
+
+Answers = Iterable[Any] | Callable[[Object], Any]
+"""The answers to a task's questions in their order, or a function of the question."""
+
+_POLL_SECONDS = 0.01
+# The parts that Muster writes itself.
+_SERVERS_PARTS = ("step", "wait", "answer", "task")
+
+
+class RunOptions(SubmitOptions, total=False):
+    """The options of `TestServer.run`."""
+
+    conversation: str | None
+    user: str | None
+    events: Mapping[str, Sequence[Any]]
+    """For each name, the bodies of the events that the task gets when it waits for them."""
+
+
+@dataclass(frozen=True)
+class Outcome(Generic[Output]):
+    """A completed task: what its handler has returned, and written."""
+
+    result: Output
+    text: str
+    parts: list[Part]
+    task: TaskHandle[Output] = dataclasses.field(compare=False, repr=False)
+
+
+class _Parked(NamedTuple):
+    # What each open task waits for, by its id.
+    waits: dict[str, list[str]]
+    first_wake_ms: float
+
+
+def _find_binary() -> str:
+    # An environment's scripts are not on the PATH unless it is activated.
+    folders = os.pathsep.join([sysconfig.get_path("scripts"), os.environ.get("PATH", "")])
+    if found := os.environ.get("MUSTER_BIN") or shutil.which("muster", path=folders):
+        return os.path.abspath(found)
+    raise MusterError("Install the package muster-server, or name the binary in MUSTER_BIN.", "no_server")
+
+
+class TestServer:
+    """Starts a temporary Muster node, on which a test runs a worker's handlers.
+
+    `settings` are the node's, as in "queue.grace_ms=200". A method fails after waiting for `timeout`.
+    """
+
+    # Keeps pytest from taking this class for a test.
+    __test__ = False
+
+    def __init__(self, *settings: str, timeout: Duration = 30) -> None:
+        command = [_find_binary(), "dev"]
+        # The flag would win against the setting.
+        if not any(setting.startswith("http.listen=") for setting in settings):
+            command += ["--listen", "127.0.0.1:0"]
+        command += [f"--set={setting}" for setting in ("drills.enabled=true", *settings)]
+        self._timeout = milliseconds(timeout) / 1000
+        self._controls = Controls()
+        self._serving: list[tuple[Worker, Future[None]]] = []
+        self._closers: list[Callable[[], object]] = []
+        self._folder = Path(tempfile.mkdtemp(prefix="muster-test-"))
+        # A developer's own store and keys must stay out.
+        env = {name: value for name, value in os.environ.items() if not name.startswith("MUSTER_")}
+        with (self._folder / "log").open("wb") as log:
+            self._node = subprocess.Popen(command, cwd=self._folder, env=env, stdout=log, stderr=log)
+        atexit.register(self.close)
+        try:
+            self._until(lambda: "Console:" in self._log(), lambda: f"the node to start: {self._log()}")
+        except BaseException:
+            self.close()
+            raise
+        self._keys = read_env_file(self._folder / ".env")
+        self.url: str = self._keys["MUSTER_URL"]
+        self.env: dict[str, str] = dict(self._keys)
+        """The node's address and keys, as variables for a program that the test starts."""
+        self.client = Client(self.url, self._keys["MUSTER_CLIENT_KEY"])
+        """A client of this node."""
+        self._operator = Api(
+            self.url, (self._folder / ".muster/operator-token").read_text(), "MUSTER_ADMIN_TOKEN"
+        )
+        self._closers += [self.client.close, lambda: block_on(_loop(), self._operator.close())]
+
+    def serve(
+        self,
+        worker: Worker,
+        *,
+        children: Mapping[str, Handler] | None = None,
+        steps: Mapping[str, Callable[..., Any]] | None = None,
+    ) -> None:
+        """Runs a worker's handlers. `children` stand in for capabilities, and `steps` for the functions of steps."""
+        serving = TestWorker(self.url, self._keys["MUSTER_KEY"], self._controls, steps or {})
+        serving.take_handlers(worker, children or {})
+        self._serving.append((serving, serving.start()))
+
+    @overload
+    def run(
+        self,
+        target: Typed[Input, Output],
+        input: Input,
+        *,
+        answers: Answers = (),
+        **options: Unpack[RunOptions],
+    ) -> Outcome[Output]: ...
+
+    @overload
+    def run(
+        self, target: str, input: Any = None, *, answers: Answers = (), **options: Unpack[RunOptions]
+    ) -> Outcome[Any]: ...
+
+    def run(
+        self, target: str | Typed, input: Any = None, *, answers: Answers = (), **options: Unpack[RunOptions]
+    ) -> Outcome:
+        """Runs a task to its end, and skips its sleeps. Raises `TaskFailed`.
+
+        `answers` are for its questions in their order, or a function of the question. `events` has the bodies for each
+        name. The next is sent when the task or a child waits for that name; if none is left, the wait times out.
+        """
+        events = {name: _bodies(name, bodies) for name, bodies in options.pop("events", {}).items()}
+        return self._finish(
+            self.client.submit(target, input, **cast(SubmitOptions, options)), answers, events
+        )
+
+    def _finish(self, task: TaskHandle, answers: Answers, events: dict[str, list[Any]]) -> Outcome:
+        answer_to = answers if callable(answers) else _in_order(answers)
+        while task.id in (parked := self._settle()).waits:
+            if questions := task.questions():
+                task.answer(questions[0]["id"], answer_to(questions[0]))
+            elif self._send_event(task, parked, events):
+                continue
+            elif parked.first_wake_ms < math.inf:
+                self._advance_to(parked.first_wake_ms)
+            else:
+                waits = " and ".join(parked.waits[task.id])
+                raise AssertionError(f"the task waits for {waits}, which will not come")
+        result = task.result(self._timeout)
+        parts = block_on(_loop(), self.client._client._api.turn(task.id))["parts"]
+        written = [part for part in parts if part["type"] not in _SERVERS_PARTS]
+        return Outcome(result, "".join(task.text_stream()), written, task)
+
+    @overload
+    def run_with_crashes(
+        self,
+        target: Typed[Input, Output],
+        input: Input,
+        *,
+        answers: Answers = (),
+        **options: Unpack[RunOptions],
+    ) -> Outcome[Output]: ...
+
+    @overload
+    def run_with_crashes(
+        self, target: str, input: Any = None, *, answers: Answers = (), **options: Unpack[RunOptions]
+    ) -> Outcome[Any]: ...
+
+    def run_with_crashes(
+        self, target: str | Typed, input: Any = None, *, answers: Answers = (), **options: Unpack[RunOptions]
+    ) -> Outcome:
+        """Like `run`, and then again with a crash at each operation in turn. Fails if any outcome differs.
+
+        With a `conversation`, each further run has one of its own, named `<conversation>-crash-<number>`.
+        """
+        conversation = options.get("conversation")
+        answers = answers if callable(answers) else list(answers)
+        expected = self.run(target, input, answers=answers, **options)
+        for number in itertools.count(1):
+            if conversation is not None:
+                options["conversation"] = f"{conversation}-crash-{number}"
+            self._controls.crash_at(number)
+            try:
+                outcome = self.run(target, input, answers=answers, **options)
+            except (TaskFailed, AssertionError) as error:
+                raise AssertionError(f"{self._controls.describe_run()}, the task failed: {error}") from error
+            finally:
+                self._controls.countdown = 0
+            if (before := _comparable(expected)) != (after := _comparable(outcome)):
+                raise AssertionError(f"{self._controls.describe_run()}, {before} became {after}")
+            if not self._controls.crashed_at:
+                break
+        return expected
+
+    def check(self, worker: Worker, *, added: Mapping[str, Any] | None = None) -> list[Object]:
+        """Waits until all tasks are parked, and checks a worker against them as `muster-agents check` does."""
+        self._settle()
+        check = Check(list(worker._handlers.values()), added or {}, self._timeout)
+        checking = check.run([ReadOnlyApi(self.url, self._keys["MUSTER_KEY"], "MUSTER_KEY")])
+        # In a thread, since the test may have an event loop.
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(asyncio.run, checking).result()
+
+    def skip(self, duration: Duration) -> None:
+        """Lets time pass, for the node and the handlers. Sleeps, timeouts and schedules come in their turn."""
+        parked = self._settle()
+        self._skip_until(now_ms() + milliseconds(duration), parked)
+
+    def skip_to(
+        self,
+        name: str,
+        user: str | None = None,
+        *,
+        answers: Answers = (),
+        events: Mapping[str, Sequence[Any]] | None = None,
+    ) -> Outcome[Any]:
+        """Skips to the next time of a schedule, and runs that time's task to its end as `run` does."""
+        unsent = {event: _bodies(event, bodies) for event, bodies in (events or {}).items()}
+        parked = self._settle()
+        schedule = self.client.get_schedule(name, user=user)
+        if not schedule["next_times"]:
+            fault = "is paused" if schedule["paused"] else "has no next time"
+            raise AssertionError(f"the schedule {name!r} {fault}")
+        due_at = schedule["next_times"][0]
+        self._skip_until(_ms_of(due_at), parked)
+        # Not the newest run, since a short interval may have come again.
+        runs = [run for run in self.client.get_schedule(name, user=user)["runs"] if run["due_at"] == due_at]
+        if not runs:
+            raise AssertionError(f"the schedule {name!r} was changed before {due_at}")
+        if not runs[0]["task_id"]:
+            raise AssertionError(f"the run of {name!r} was {runs[0]['outcome']}: {runs[0]['reason']}")
+        return self._finish(self.client.task(runs[0]["task_id"]), answers, unsent)
+
+    def close(self) -> None:
+        """Stops the workers and the node, and deletes its data."""
+        atexit.unregister(self.close)
+        for worker, serving in self._serving:
+            worker.stop()
+            serving.exception()
+        while self._closers:
+            self._closers.pop()()
+        self._serving = []
+        self._node.kill()
+        self._node.wait()
+        shutil.rmtree(self._folder, ignore_errors=True)
+        values.skipped_ms = 0
+
+    def __enter__(self) -> TestServer:
+        """A `with` block closes the server at its end."""
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _log(self) -> str:
+        return (self._folder / "log").read_text(errors="replace")
+
+    def _until(self, condition: Callable[[], object], what: Callable[[], str]) -> None:
+        end = time.monotonic() + self._timeout
+        while not condition():
+            for _, serving in self._serving:
+                if serving.done():
+                    serving.result()
+            if self._node.poll() is not None:
+                raise MusterError(f"The node has ended: {self._log()}", "no_server")
+            if time.monotonic() > end:
+                raise TimeoutError(f"waited in vain for {what()}")
+            time.sleep(_POLL_SECONDS)
+
+    def _settle(self) -> _Parked:
+        """Waits until all open tasks are parked."""
+        tasks: list[Object] = []
+        wakes_ms: dict[str, int] = {}
+
+        def busy() -> list[Object]:
+            return [task for task in tasks if not self._controls.is_parked(task)]
+
+        def has_settled() -> bool:
+            nonlocal tasks, wakes_ms
+            # Asking the node while a handler runs would only slow that down.
+            running = [attempt.task for worker, _ in self._serving for attempt in worker._attempts()]
+            if running:
+                tasks = [
+                    {**task, "status": "in_progress", "waiting": False, "waiting_for": []} for task in running
+                ]
+                return False
+            wakes_ms = self._controls.wakes_ms.copy()
+            pages = block_on(_loop(), self._operator.pages("/api/v1/admin/tasks", status="open", limit=100))
+            tasks = [task for page in pages for task in page]
+            # The list is stale if a worker has taken or parked a task meanwhile.
+            return not busy() and wakes_ms == self._controls.wakes_ms
+
+        self._until(has_settled, lambda: ", ".join(map(_describe, busy())))
+        first_wake_ms = min((wakes_ms.get(task["id"], math.inf) for task in tasks), default=math.inf)
+        return _Parked({task["id"]: task["waiting_for"] for task in tasks}, first_wake_ms)
+
+    def _send_event(self, root: TaskHandle, parked: _Parked, events: dict[str, list[Any]]) -> bool:
+        """Sends one event that a task of this run waits for. Returns whether there was one."""
+        # Ids begin with their time, so an older task belongs to an earlier run.
+        for id in sorted(id for id in parked.waits if id >= root.id):
+            for name in self._controls.awaited_events.get(id, ()):
+                if events.get(name):
+                    event = {"name": name, "body": to_json(events[name].pop(0))}
+                    block_on(_loop(), self._operator.request("POST", f"/api/v1/tasks/{id}/events", event))
+                    return True
+        return False
+
+    def _schedules(self) -> list[Object]:
+        """Those of all clients and end users."""
+        try:
+            pages = block_on(_loop(), self._operator.pages("/api/v1/admin/schedules", limit=100))
+        except NotFound:
+            # An older server has no schedules.
+            return []
+        return [schedule for page in pages for schedule in page]
+
+    def _skip_until(self, end_ms: int, parked: _Parked) -> None:
+        while True:
+            due_ms = [_ms_of(time) for schedule in self._schedules() for time in schedule["next_times"]]
+            if (next_ms := min([parked.first_wake_ms, *due_ms])) > end_ms:
+                return self._advance_to(end_ms)
+            self._advance_to(next_ms)
+            parked = self._settle()
+
+    def _advance_to(self, ms: float) -> None:
+        step_ms = max(0, round(ms) - now_ms())
+        values.skipped_ms += step_ms
+        block_on(
+            _loop(), self._operator.request("POST", "/api/v1/admin/drills/clock", {"advance_ms": step_ms})
+        )
+
+
+def _ms_of(text: str) -> int:
+    return round(time_of(text).timestamp() * 1000)
+
+
+def _describe(task: Object) -> str:
+    return f"{'a worker' if task['waiting'] else 'the handler'} of {task['capability']!r}"
+
+
+def _comparable(outcome: Outcome) -> Outcome:
+    """Without what differs from task to task: the parts' places and ids, and where a step has divided a text."""
+    parts: list[Any] = []
+    for part in outcome.parts:
+        fields: Object = {name: value for name, value in part.items() if name not in ("seq", "id", "call")}
+        is_text = fields["type"] in ("text", "reasoning")
+        if is_text and parts and {**parts[-1], "text": ""} == {**fields, "text": ""}:
+            parts[-1]["text"] += fields["text"]
+        else:
+            parts.append(fields)
+    return dataclasses.replace(outcome, parts=parts)
+
+
+def _bodies(name: str, bodies: Sequence[Any]) -> list[Any]:
+    if not isinstance(bodies, list | tuple):
+        raise TypeError(f"events[{name!r}] must be a list of bodies")
+    return list(bodies)
+
+
+def _in_order(answers: Iterable[Any]) -> Callable[[Object], Any]:
+    left = list(answers)
+
+    def answer_to(question: Object) -> Any:
+        if not left:
+            raise AssertionError(f"no answer is left for the question {question.get('prompt')!r}")
+        return left.pop(0)
+
+    return answer_to

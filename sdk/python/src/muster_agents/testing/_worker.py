@@ -1,0 +1,115 @@
+"""The worker of the test kit. It parks every wait at once, has stand-ins for steps, and crashes on request."""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from threading import Thread
+from typing import Any
+
+from .._attempt.attempt import Attempt
+from .._rest.api import Api
+from .._shared.threads import run_into
+from .._shared.values import Object, now_ms
+from .._worker.consumer import Consumer
+from .._worker.handler import Handler, Registration
+from .._worker.worker import Worker
+
+StandIns = Mapping[str, Callable[..., Any]]
+
+
+class Controls:
+    """What a test and its workers share."""
+
+    def __init__(self) -> None:
+        # The worker crashes at the commit that brings this to 0.
+        self.countdown = 0
+        self.crashed_at = ""
+        # When the tasks wake that are parked for a time or a retry, by their ids.
+        self.wakes_ms: dict[str, int] = {}
+        # The names of the events that the parked tasks wait for, by their ids.
+        self.awaited_events: dict[str, list[str]] = {}
+        # When questions time out, by their tasks' and their own ids.
+        self._timeouts_ms: dict[tuple[str, str], int] = {}
+
+    def note_times(self, payload: Object) -> None:
+        """Learns from a worker's request when its task goes on by itself, and for which events."""
+        task = payload["task_id"]
+        self.awaited_events[task] = list(payload.get("events") or ())
+        for question in payload["questions"] if payload.get("expires_ms") else ():
+            self._timeouts_ms[task, question["id"]] = now_ms() + payload["expires_ms"]
+        times = [self._timeouts_ms.get((task, question)) for question in payload.get("unanswered", ())]
+        times += [
+            now_ms() + payload[name] for name in ("sleep_ms", "retry_in_ms") if payload.get(name) is not None
+        ]
+        if first := min(filter(None, times), default=None):
+            self.wakes_ms[task] = first
+
+    def crash_at(self, number: int) -> None:
+        self.countdown, self.crashed_at = number, ""
+
+    def describe_run(self) -> str:
+        return f"after a crash at {self.crashed_at}" if self.crashed_at else "in another run without a crash"
+
+    def is_parked(self, task: Object) -> bool:
+        """Whether a task of the operator's list goes on only after an answer, or once time has passed."""
+        wake_ms = self.wakes_ms.get(task["id"])
+        waits = bool(task["waiting_for"]) if wake_ms is None else wake_ms > now_ms()
+        if self.awaited_events.get(task["id"]) and "event" not in task["waiting_for"]:
+            return False
+        return waits and task["status"] == "pending" and not task["waiting"]
+
+
+class TestWorker(Worker):
+    def __init__(self, url: str, key: str, controls: Controls, steps: StandIns) -> None:
+        super().__init__(url, key, drain_timeout=0)
+        self._controls = controls
+        self._steps = steps
+
+    def take_handlers(self, worker: Worker, stand_ins: Mapping[str, Handler]) -> None:
+        for capability, handler in stand_ins.items():
+            self.task(capability)(handler)
+        self._handlers = {**worker._handlers, **self._handlers}
+
+    def start(self) -> Future[None]:
+        """Serves in a thread of its own, so that a test needs no asyncio."""
+        serving: Future[None] = Future()
+        Thread(target=run_into, args=(serving, lambda: asyncio.run(self.serve())), daemon=True).start()
+        return serving
+
+    def _consumer(self, api: Api, agent_id: str, served: Registration, slots: int) -> Consumer:
+        consumer = _TestConsumer(api, agent_id, served, slots, lambda: 0)
+        consumer.controls, consumer.steps = self._controls, self._steps
+        return consumer
+
+
+class _TestConsumer(Consumer):
+    controls: Controls
+    steps: StandIns
+
+    def needs_slot(self) -> bool:
+        return True
+
+    async def send(self, action: str, payload: Object) -> None:
+        controls = self.controls
+        if controls.countdown and (payload.get("records") or action == "complete"):
+            controls.countdown -= 1
+            if not controls.countdown:
+                return await self._crash(payload)
+        controls.note_times(payload)
+        await super().send(action, payload)
+
+    async def _crash(self, payload: Object) -> None:
+        """Loses the commit and the attempt. The release stands for the end of a dead worker's claim."""
+        attempt = self._by_task[payload["task_id"]]
+        records = [record for record in payload.get("records", []) if record["kind"] != "handler"]
+        place = f"the {records[-1]['kind']} {records[-1]['name']!r}" if records else "the end"
+        self.controls.crashed_at = f"{place} of {attempt.task['capability']!r}"
+        # The attempt cancels its own tasks as it ends.
+        releasing = asyncio.create_task(super().send("release", {**attempt.claim, "delay_ms": 0}))
+        attempt.end(is_lost=True)
+        await asyncio.shield(releasing)
+
+    async def _run_attempt(self, attempt: Attempt) -> None:
+        self.controls.wakes_ms.pop(attempt.task["id"], None)
+        attempt.stand_ins = self.steps
+        await super()._run_attempt(attempt)
