@@ -48,8 +48,7 @@ export class Check {
     tolerateInterruptions();
     const parked = new Map<string, [ReadOnlyApi, ParkedTask]>();
     for (const api of apis) {
-      const pages = await api.pages<ParkedTask>("/api/v1/queues/parked?limit=100");
-      for (const task of pages.flat()) parked.set(task.id, [api, task]);
+      for (const task of await api.list<ParkedTask>("/api/v1/queues/parked")) parked.set(task.id, [api, task]);
     }
     return Promise.all(
       [...parked.values()].map(async ([api, task]) => ({ ...task, ...(await this.#check(api, task)) })),

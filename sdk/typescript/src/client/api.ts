@@ -14,6 +14,7 @@ const SILENCE_MAX_MS = 40_000;
 /** `fetch` does not tell how far an upload is, so one gets the time that it needs at this rate. */
 const UPLOAD_BYTES_PER_MS_MIN = 16;
 const CONCURRENT_REQUESTS = 32;
+const PAGE_ITEMS_MAX = 100;
 const ERROR_CLASSES: Record<number, typeof MusterError> = {
   401: Unauthorized,
   403: Unauthorized,
@@ -138,11 +139,18 @@ export class Api {
 
   /** All pages of a history, oldest turn first. */
   async turns(path: string): Promise<Turn[]> {
-    return (await this.pages<Turn>(path)).reverse().flat();
+    return (await this.#pages<Turn>(path)).reverse().flat();
+  }
+
+  /** The items of a list, or the first `limit` of them. */
+  async list<T>(path: string, limit = Infinity): Promise<T[]> {
+    const [route, filter] = path.split("?");
+    const query = `${filter ? `${filter}&` : ""}limit=${Math.min(limit, PAGE_ITEMS_MAX)}`;
+    return (await this.#pages<T>(`${route}?${query}`, limit)).flat().slice(0, limit);
   }
 
   /** All pages of a list, or as many as have `enough` items. */
-  async pages<T>(path: string, enough = Infinity): Promise<T[][]> {
+  async #pages<T>(path: string, enough = Infinity): Promise<T[][]> {
     const pages: T[][] = [];
     for (let page = path, count = 0; ; ) {
       const { data, meta } = await this.#envelope("GET", page);

@@ -55,8 +55,6 @@ export type { ScheduleOwner, ScheduleRun, ScheduleTerms, ScheduleView };
 export type { TaskUsage, UsageQuery, UsageSum } from "./usage.js";
 export type { BulkOptions, BulkResult, NotifyOptions, Rule, RuleView, Tags, TaskFilter, TaskView };
 
-const PAGE_CONVERSATIONS = 100;
-
 /** The options of `submit`. Those of a turn need a `conversation`. */
 export interface SubmitOptions extends TaskOptions, TurnOptions {
   /** Makes the task a turn of the conversation with this name. */
@@ -130,11 +128,10 @@ export class Client {
     search?: string | undefined;
     limit?: number | undefined;
   } = {}): Promise<ConversationView[]> {
-    const query = new URLSearchParams({ limit: `${Math.min(limit, PAGE_CONVERSATIONS)}` });
+    const query = new URLSearchParams();
     if (user !== undefined && user !== null) query.set("external_client", user);
     if (search) query.set("search", search);
-    const pages = await this.#api.pages<ConversationView>(`/api/v1/conversations?${query.toString()}`, limit);
-    return pages.flat().slice(0, limit);
+    return this.#api.list(`/api/v1/conversations?${query.toString()}`, limit);
   }
 
   /** Stores a file, for a message's `files` or for an input. It expires after a day unless a task gets it. */

@@ -8,7 +8,6 @@ import { taskRequest } from "./submission.js";
 import { resolve, type TaskType } from "./task-type.js";
 import type { Fields } from "./values.js";
 
-const PAGE_SCHEDULES = 100;
 const OWN_OPTIONS = [
   "cron",
   "every_ms",
@@ -115,8 +114,7 @@ export function scheduleRequest(
 }
 
 export async function listSchedules(api: Api, path: string): Promise<ScheduleView[]> {
-  const pages = await api.pages<ScheduleView>(`${path}${path.includes("?") ? "&" : "?"}limit=${PAGE_SCHEDULES}`);
-  return pages.flat().sort((a, b) => (a.name < b.name ? -1 : 1));
+  return (await api.list<ScheduleView>(path)).sort((a, b) => (a.name < b.name ? -1 : 1));
 }
 
 export async function deleteSchedule(api: Api, path: string): Promise<boolean> {

@@ -5,8 +5,6 @@ import { Conflict } from "./errors.js";
 import type { Tags } from "./options.js";
 import { type Fields, type OpenQuestion, randomKey, type TaskView } from "./values.js";
 
-const PAGE_TASKS = 100;
-
 /** Selects tasks. A time may also be a text: a day, or an age such as `2h`. */
 export interface TaskFilter {
   capability?: string;
@@ -89,14 +87,14 @@ export function fieldsOf(filter: object, names: Record<string, string> = FIELDS)
 
 export async function listTasks(api: Api, options: TaskListOptions): Promise<TaskView[]> {
   const { limit = 100, descendants, ...filter } = options;
-  const query = new URLSearchParams({ ...fieldsOf(filter), limit: `${Math.min(limit, PAGE_TASKS)}` });
+  const query = new URLSearchParams(fieldsOf(filter));
   if (descendants) query.set("descendants", "true");
-  return (await api.pages<TaskView>(`/api/v1/tasks?${query.toString()}`, limit)).flat().slice(0, limit);
+  return api.list(`/api/v1/tasks?${query.toString()}`, limit);
 }
 
 export async function listQuestions(api: Api, filter: QuestionFilter): Promise<OpenQuestion[]> {
-  const query = new URLSearchParams({ ...fieldsOf(filter, QUESTION_FIELDS), limit: `${PAGE_TASKS}` });
-  return (await api.pages<OpenQuestion>(`/api/v1/questions?${query.toString()}`)).flat();
+  const query = new URLSearchParams(fieldsOf(filter, QUESTION_FIELDS));
+  return api.list(`/api/v1/questions?${query.toString()}`);
 }
 
 export async function bulk(api: Api, action: string, options: BulkOptions): Promise<BulkResult> {

@@ -168,7 +168,7 @@ export class TaskHandle<Output = Json> {
 
   /** Its steps, questions, calls and sleeps so far, without their results. */
   async steps(): Promise<StepView[]> {
-    return (await this.#api.pages<StepView>(`${this.#path}/steps?limit=100`)).flat();
+    return this.#api.list(`${this.#path}/steps`);
   }
 
   /** What the task has used, by meter. */

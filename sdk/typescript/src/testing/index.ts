@@ -292,7 +292,7 @@ export class TestServer {
       tasks = this.#controls.running();
       if (tasks.length > 0) return false;
       wakesMs = new Map(this.#controls.wakesMs);
-      tasks = (await this.#operator.pages<TaskRow>("/api/v1/admin/tasks?status=open&limit=100")).flat();
+      tasks = await this.#operator.list<TaskRow>("/api/v1/admin/tasks?status=open");
       // The list is stale if a worker has taken or parked a task meanwhile.
       return busy().length === 0 && isDeepStrictEqual(wakesMs, this.#controls.wakesMs);
     };
@@ -317,7 +317,7 @@ export class TestServer {
   /** Those of all clients and end users. */
   async #schedules(): Promise<ScheduleView[]> {
     try {
-      return (await this.#operator.pages<ScheduleView>("/api/v1/admin/schedules?limit=100")).flat();
+      return await this.#operator.list<ScheduleView>("/api/v1/admin/schedules");
     } catch (error) {
       // An older server has no schedules.
       if (error instanceof NotFound) return [];
