@@ -2,7 +2,6 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { sized } from "../harness/size.mjs";
 import { pytest } from "./lib/pytest.mjs";
 
 const FILES = [
@@ -19,5 +18,5 @@ const FILES = [
 test("LangGraph: its patterns, tries and turns, the checkpointer, an upgrade, and the example", {
   timeout: 1_800_000,
 }, async (t) => {
-  assert.ok((await pytest(t, FILES, { TEST_FULL_SIZE: sized("", "1") })) >= 53);
+  assert.ok((await pytest(t, FILES)) >= 53);
 });

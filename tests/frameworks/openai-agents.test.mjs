@@ -13,5 +13,5 @@ const FILES = [
 ];
 
 test("the OpenAI Agents SDK's patterns, and its example", { timeout: sized(600_000, 3_600_000) }, async (t) => {
-  assert.ok((await pytest(t, FILES, { TEST_FULL_SIZE: sized("", "1") })) >= 42);
+  assert.ok((await pytest(t, FILES)) >= 42);
 });

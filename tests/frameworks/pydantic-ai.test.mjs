@@ -2,7 +2,6 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { sized } from "../harness/size.mjs";
 import { pytest } from "./lib/pytest.mjs";
 
 const FILES = [
@@ -18,5 +17,5 @@ const FILES = [
 test("pydantic-ai: its patterns, later tries and turns, an upgrade, and the example", {
   timeout: 3_600_000,
 }, async (t) => {
-  assert.ok((await pytest(t, FILES, { TEST_FULL_SIZE: sized("", "1") })) >= 45);
+  assert.ok((await pytest(t, FILES)) >= 45);
 });

@@ -4,17 +4,18 @@ import assert from "node:assert/strict";
 import path from "node:path";
 import { inRepository } from "../../harness/manual.mjs";
 import { binary } from "../../harness/server.mjs";
+import { sized } from "../../harness/size.mjs";
 import { Project, PYTHON } from "../../libraries/lib/project.mjs";
 import { FRAMEWORK_ENV } from "./python-env.mjs";
 
 /** Fails unless all tests pass. Returns how many there were. */
-export async function pytest(t, files, env = {}) {
+export async function pytest(t, files) {
   const options = ["-m", "pytest", "-q", "-p", "muster_agents._pytest_plugin", "-p", "no:cacheprovider"];
   const settings = {
     MUSTER_BIN: path.resolve(binary()),
     PYTEST_DISABLE_PLUGIN_AUTOLOAD: "1",
+    TEST_FULL_SIZE: sized("", "1"),
     ...FRAMEWORK_ENV,
-    ...env,
   };
   const project = await Project.empty(t);
   const program = project.start([PYTHON, ...options, ...files.map((file) => inRepository(file))], settings);
