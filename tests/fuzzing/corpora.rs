@@ -1,32 +1,26 @@
-//! Every file of the fuzzer's corpora holds, in the ordinary tests too: what was written by hand, what the fuzzer kept
+//! Every input of the fuzzer's corpora holds, in the ordinary tests too: what was written by hand, what the fuzzer kept
 //! because it reached new code, and what once broke something. And some bytes around them, at random.
 #![allow(clippy::disallowed_methods, reason = "tests read the environment")]
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
 
+mod packs;
+
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
 use muster_fuzzing::TARGETS;
 use muster_tests::root;
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 
-/// Files of one corpus at most, and their bytes: it is cloned by everybody.
-const FILES_MAX: usize = 200;
+/// Inputs of one corpus at most, and their bytes: it is cloned by everybody.
+const INPUTS_MAX: usize = 200;
 const BYTES_MAX: usize = 200 * 1024;
 /// Random inputs of one target, unless `PROPTEST_CASES` says otherwise.
 const CASES: u32 = 200;
 
-/// The files of a target, by name.
+/// The inputs of a target, by name.
 fn corpus(target: &str) -> Vec<(String, Vec<u8>)> {
-    let folder: PathBuf = root().join("tests/fuzz/corpus").join(target);
-    let entries = std::fs::read_dir(&folder).unwrap_or_else(|_| panic!("{target} has no corpus"));
-    let mut files: Vec<(String, Vec<u8>)> = entries
-        .map(|entry| entry.unwrap())
-        .map(|entry| (entry.file_name().to_string_lossy().into_owned(), std::fs::read(entry.path()).unwrap()))
-        .collect();
-    files.sort();
-    files
+    packs::read(&root().join(format!("tests/fuzz/corpus/{target}.txt")))
 }
 
 #[test]
@@ -39,23 +33,23 @@ fn corpora_hold() {
             }
         }
     }
-    assert!(broken.is_empty(), "files that break what must hold: {broken:?}");
+    assert!(broken.is_empty(), "inputs that break what must hold: {broken:?}");
 }
 
 #[test]
 fn corpora_are_there_and_small() {
     for (target, _) in TARGETS {
-        let files = corpus(target);
-        let bytes: usize = files.iter().map(|(_, bytes)| bytes.len()).sum();
+        let inputs = corpus(target);
+        let bytes: usize = inputs.iter().map(|(_, bytes)| bytes.len()).sum();
         assert!(
-            files.len() <= FILES_MAX && bytes <= BYTES_MAX,
-            "{target}: {} files, {bytes} bytes",
-            files.len()
+            inputs.len() <= INPUTS_MAX && bytes <= BYTES_MAX,
+            "{target}: {} inputs, {bytes} bytes",
+            inputs.len()
         );
         // What the fuzzer keeps is named by a hash: something must have been thought of as well.
-        let by_hand = files.iter().filter(|(name, _)| name.contains('_') || name.len() < 40).count();
+        let by_hand = inputs.iter().filter(|(name, _)| name.contains('_') || name.len() < 40).count();
         assert!(by_hand >= 10, "{target} has {by_hand} seeds with a name");
-        assert!(files.iter().any(|(_, bytes)| bytes.len() > 16), "{target} has no message");
+        assert!(inputs.iter().any(|(_, bytes)| bytes.len() > 16), "{target} has no message");
     }
 }
 
@@ -69,11 +63,11 @@ fn corpora_binaries_and_targets_are_the_same() {
         .skip(1)
         .map(|section| section.split('"').nth(1).unwrap().to_owned())
         .collect();
-    let folders = std::fs::read_dir(root().join("tests/fuzz/corpus")).unwrap();
-    let folders: BTreeSet<String> =
-        folders.map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned()).collect();
+    let files = std::fs::read_dir(root().join("tests/fuzz/corpus")).unwrap();
+    let files: BTreeSet<String> =
+        files.map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned()).collect();
     assert_eq!(targets, binaries);
-    assert_eq!(targets, folders);
+    assert_eq!(files, targets.iter().map(|target| format!("{target}.txt")).collect::<BTreeSet<_>>());
     for target in &targets {
         let binary = root().join(format!("tests/fuzz/fuzz_targets/{target}.rs"));
         let text = std::fs::read_to_string(binary).unwrap();
@@ -81,12 +75,12 @@ fn corpora_binaries_and_targets_are_the_same() {
     }
 }
 
-/// A file of the corpus with a part replaced, or bytes of nobody.
+/// An input of the corpus with a part replaced, or bytes of nobody.
 #[test]
 fn corpora_hold_with_random_changes() {
     let cases = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(CASES);
     for (target, run) in TARGETS {
-        let files: Vec<Vec<u8>> = corpus(target).into_iter().map(|(_, bytes)| bytes).collect();
+        let inputs: Vec<Vec<u8>> = corpus(target).into_iter().map(|(_, bytes)| bytes).collect();
         let input = (
             any::<prop::sample::Index>(),
             any::<prop::sample::Index>(),
@@ -101,9 +95,9 @@ fn corpora_hold_with_random_changes() {
             ..ProptestConfig::default()
         };
         let mut runner = TestRunner::new(config);
-        let outcome = runner.run(&input, |(file, at, cut, new, alone)| {
+        let outcome = runner.run(&input, |(seed, at, cut, new, alone)| {
             run(&alone);
-            let mut bytes = files[file.index(files.len())].clone();
+            let mut bytes = inputs[seed.index(inputs.len())].clone();
             let from = at.index(bytes.len() + 1);
             let to = bytes.len().min(from + cut);
             bytes.splice(from..to, new);
