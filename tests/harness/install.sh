@@ -8,10 +8,15 @@ litestream_version=0.5.10
 seaweedfs_version=4.18
 uv_version=0.14.0
 
+packages_are_installed=0
+
 # What a build needs.
 install_compilers() {
   # SQLite and jemalloc are built from source. Without root, a missing package should end the run before the build.
-  if ((EUID != 0)) || ! command -v cc >/dev/null || ! command -v make >/dev/null; then install_packages; fi
+  if ((EUID != 0)) || ! command -v cc >/dev/null || ! command -v make >/dev/null; then
+    install_packages
+    packages_are_installed=1
+  fi
   wants lint || return 0
   # rustup installs what rust-toolchain.toml names, unless that toolchain was there before without these.
   if ! cargo fmt --version >/dev/null 2>&1 || ! cargo clippy --version >/dev/null 2>&1; then
@@ -21,7 +26,7 @@ install_compilers() {
 
 # What a build does not need, so that it can be installed meanwhile.
 install_clients_and_tools() {
-  install_packages
+  ((packages_are_installed)) || install_packages
   if wants rust faults; then install_nextest; fi
   if wants lint; then install_linters; fi
   if wants lint || wants_javascript; then install_npm sdk/typescript tests; fi

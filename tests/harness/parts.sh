@@ -1,6 +1,6 @@
 # Which files of JavaScript tests belong to which part of scripts/test. A file that no heavy part names is in `clients`.
 
-heavy_parts=(protocols hosted postgres cluster operations examples packages deploy browsers scale faults)
+heavy_parts=(protocols access hosted postgres cluster operations examples packages deploy browsers scale faults)
 
 # files_of PART: one line for each run, in the form that run.mjs takes.
 files_of() {
@@ -15,6 +15,7 @@ files_of() {
       lines tests/mcp/{sessions,resuming}.test.mjs tests/doors/{mcp-conformance,versions,relay-faults}.test.mjs
       lines tests/streams/{event-source,rates,chunk-lines}.test.mjs tests/{messages/retries,agents/offline-agents}.test.mjs
       ;;
+    access) lines tests/access/{access,tenants,shared-address,end-user-defaults,end-user-shares}.test.mjs ;;
     hosted)
       lines tests/hosted/{durable,hooks,instances,marketplace,owners,rust}.test.mjs tests/libraries/{hosted,steps-hosted}.test.mjs
       lines tests/projects/{differential,library-agent}.test.mjs
@@ -52,10 +53,10 @@ files_of() {
       lines tests/libraries/language-features.test.mjs
       ;;
     scale)
-      lines tests/{console/scale,hosted/scale,access/tenants,cluster/joins,bench/peer}.test.mjs
-      lines tests/{doors/attachments,rest/large-documents,phoenix/longpoll-load,access/shared-address}.test.mjs
+      lines tests/{console/scale,hosted/scale,cluster/joins,bench/peer}.test.mjs
+      lines tests/{doors/attachments,rest/large-documents,phoenix/longpoll-load}.test.mjs
       lines tests/streams/{slow-readers,fan-out}.test.mjs tests/realtime/{large-rooms,untracked-subscribers}.test.mjs
-      lines tests/{access/{access,end-user-defaults,end-user-shares},doors/random,hosted/limits,phoenix/socket-limits}.test.mjs
+      lines tests/{doors/random,hosted/limits,phoenix/socket-limits}.test.mjs
       ;;
     faults)
       lines tests/chaos/*.test.mjs tests/hosted/{partition,failures}.test.mjs tests/cluster/rolling-restart.test.mjs
