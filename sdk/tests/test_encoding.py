@@ -18,7 +18,8 @@ from server import over_the_wire
 from muster_agents import Fatal
 from muster_agents._operations.annotations import declared_by
 from muster_agents._replay.digests import digest_of_arguments
-from muster_agents._shared.encoding import UNDECLARED, checked_json, decode_result, encode_result
+from muster_agents._replay.results import UNDECLARED, decode_result, encode_result
+from muster_agents._shared.encoding import checked_json
 from muster_agents._shared.values import digest
 
 DAY = date(2026, 1, 2)

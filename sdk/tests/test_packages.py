@@ -13,7 +13,7 @@ from pathlib import Path
 
 import muster_agents
 from muster_agents._frameworks.model_usage import ModelUsage
-from muster_agents._shared.encoding import Declared, decode_result, encode_result
+from muster_agents._replay.results import Declared, decode_result, encode_result
 
 ROOT = Path(muster_agents.__file__).parent
 

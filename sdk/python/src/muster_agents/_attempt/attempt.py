@@ -8,19 +8,25 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
 
+from .._replay.frames import Action, Assignment, Claim, Frame, FrameFields
 from .._replay.inboxes import Inboxes
-from .._replay.records import Record, state_of
+from .._replay.records import Record, RecordChanges, state_of
 from .._replay.replay import Replay
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import Api, path_of
+from .._shared.documents import TaskRequest, TaskView, UsageAnswer, UsageReport
 from .._shared.errors import Fatal, MusterError, ReplayDiverged
 from .._shared.notifier import Notifier
-from .._shared.values import Object, now_ms
+from .._shared.parts import Part, WorkerPart
+from .._shared.values import now_ms
 from .anchoring import Anchoring, began_in_set_order
 from .children import Children
 from .outcomes import Outcomes
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 T = TypeVar("T")
 
@@ -38,7 +44,7 @@ _LONG_STEP_MS = 2_000
 class Transport(Protocol):
     api: Api
 
-    async def send(self, action: str, payload: Object) -> None: ...
+    async def send(self, action: Action, payload: Frame) -> None: ...
 
     def needs_slot(self) -> bool: ...
 
@@ -56,25 +62,27 @@ class Place(NamedTuple):
 
 current_place: ContextVar[Place | None] = ContextVar("muster_place", default=None)
 # Takes the output of a graph's nodes, which run beside the steps that record them and so have no scope.
-node_output: ContextVar[Callable[[Object], None] | None] = ContextVar("muster_node_output", default=None)
+node_output: ContextVar[Callable[[WorkerPart], None] | None] = ContextVar("muster_node_output", default=None)
 # Gives the idempotency key of the node that calls it.
 node_key: ContextVar[Callable[[], str] | None] = ContextVar("muster_node_key", default=None)
 # Takes the request of each child that a node has started.
-node_started: ContextVar[Callable[[Object], None] | None] = ContextVar("muster_node_started", default=None)
+node_started: ContextVar[Callable[[TaskRequest], None] | None] = ContextVar(
+    "muster_node_started", default=None
+)
 
 
 class Attempt:
     # Whether it only checks a replay, and may change nothing on the server.
     is_check = False
 
-    def __init__(self, transport: Transport, claim: Object) -> None:
+    def __init__(self, transport: Transport, claim: Assignment) -> None:
         self.transport = transport
         self.api = transport.api
         self.loop = asyncio.get_running_loop()
-        self.task: Object = claim["task"]
+        self.task: TaskView = claim["task"]
         self.number: int = claim["attempt"]
         self.conversation: str | None = claim.get("conversation")
-        self.claim = {"task_id": self.task["id"], "attempt": self.number}
+        self.claim: Claim = {"task_id": self.task["id"], "attempt": self.number}
         self.has_earlier_output = claim["last_seq"] > 0
         self.replay = Replay([], None, self.number, now_ms)
         self.outcomes = Outcomes(self)
@@ -103,7 +111,7 @@ class Attempt:
         # By a step's name, what a test runs in place of its function.
         self.stand_ins: Mapping[str, Callable[..., Any]] = {}
         self._has_budget: bool = claim.get("check_budget", False)
-        self._saved = claim
+        self._saved = claim.get("records"), claim.get("checkpoint")
         self._thread = threading.get_ident()
         self._written = Notifier()
         self._is_lost = False
@@ -125,8 +133,8 @@ class Attempt:
 
     async def load(self) -> None:
         """Reads the records that did not fit into the claim."""
-        first, checkpoint = self._saved.get("records"), self._saved.get("checkpoint")
-        self._saved = {}
+        first, checkpoint = self._saved
+        self._saved = None, None
         if first or checkpoint:
             records = await self.outcomes.read_records(first) if first else []
             self.replay = Replay(records, checkpoint and checkpoint["state"], self.number, now_ms)
@@ -258,7 +266,7 @@ class Attempt:
             self.replay.set_wait(scope, None)
             self.changed.notify()
 
-    async def write(self, part: Object) -> None:
+    async def write(self, part: WorkerPart) -> None:
         if take := node_output.get():
             return take(part)
         outbox = self.replay.outbox
@@ -285,12 +293,12 @@ class Attempt:
         self._wake_blocked()
         await self._stored(scope, number)
 
-    async def begin(self, scope: Scope, changes: Object, part: Object | None = None) -> None:
+    async def begin(self, scope: Scope, changes: RecordChanges, part: Part | None = None) -> None:
         """Commits that an operation has begun to wait."""
         scope.held += [part] if part else []
         await self.commit(scope, lambda: [self.replay.record(scope, {**changes, "status": "waiting"})["key"]])
 
-    async def finish(self, scope: Scope, changes: Object, part: Object | None = None) -> None:
+    async def finish(self, scope: Scope, changes: RecordChanges, part: Part | None = None) -> None:
         """Commits an operation's end."""
         scope.held += [part] if part else []
         await self.commit(scope, lambda: [self.replay.finish(scope, changes)["key"]])
@@ -333,15 +341,16 @@ class Attempt:
             replay.save()
         self.send_outbox()
 
-    async def send(self, action: str, **fields: Any) -> None:
+    async def send(self, action: Action, **fields: "Unpack[FrameFields]") -> None:
         if self._is_lost:
             return
         self.sent_at = time.monotonic()
         with self.ending_if_lost():
             await self.transport.send(action, {**self.claim, **fields})
 
-    async def report_usage(self, report: Object) -> Object:
-        return dict(await self.api.request("POST", f"{path_of('tasks', self.task['id'])}/usage", report))
+    async def report_usage(self, report: UsageReport) -> UsageAnswer:
+        path = f"{path_of('tasks', self.task['id'])}/usage"
+        return cast(UsageAnswer, await self.api.request("POST", path, report))
 
     @contextmanager
     def ending_if_lost(self) -> Iterator[None]:

@@ -9,8 +9,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from .._rest.api import path_of
+from .._shared.documents import Child, ChildRequest, CreatedChild, Refusal
 from .._shared.errors import MusterError, error_class
-from .._shared.values import Object, encode
+from .._shared.values import encode
 
 if TYPE_CHECKING:
     from .attempt import Attempt
@@ -23,19 +24,24 @@ _UNWANTED = "its call was abandoned"
 _STATUSES = {"not_found": 404, "forbidden": 403}
 
 
-def has_ended(child: Object) -> bool:
+def has_ended(child: Child) -> bool:
     return child["status"] not in ("pending", "in_progress")
 
 
-def refusal_error(refusal: Object) -> MusterError:
-    code: str = refusal["reason"]
+def refusal_error(refusal: Refusal) -> MusterError:
+    code = refusal["reason"]
     return error_class(_STATUSES.get(code, 400), code)(refusal.get("message", code), code, refusal)
+
+
+async def request_children(attempt: "Attempt", requests: list[ChildRequest]) -> list[CreatedChild]:
+    path = f"{path_of('tasks', attempt.task['id'])}/children"
+    return list(await attempt.api.request("POST", path, {"children": requests}))
 
 
 @dataclass
 class Creation:
-    request: Object
-    done: Callable[[Object | MusterError], None]
+    request: ChildRequest
+    done: Callable[[Child | MusterError], None]
     # Whether the child is still needed.
     is_wanted: Callable[[], bool]
 
@@ -89,8 +95,7 @@ class Children:
     async def _send(self, batch: list[Creation]) -> None:
         attempt, ends_before = self._attempt, self._ends
         self._room -= len(batch)
-        body = {"children": [creation.request for creation in batch]}
-        answers = await attempt.api.request("POST", f"{path_of('tasks', attempt.task['id'])}/children", body)
+        answers = await request_children(attempt, [creation.request for creation in batch])
         deferred: list[Creation] = []
         for creation, answer in zip(batch, answers, strict=True):
             child, refusal = answer.get("child"), answer.get("refusal") or {}

@@ -2,12 +2,13 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
+from .._replay.frames import RecordPage
 from .._replay.records import Record
 from .._rest.api import path_of
+from .._shared.documents import Answer, Child
 from .._shared.errors import MusterError
-from .._shared.values import Object
 
 if TYPE_CHECKING:
     from .attempt import Attempt
@@ -21,15 +22,15 @@ class Outcomes:
         self.has_new_messages = False
         self._attempt = attempt
         # By `question:<id>` or `child:<id>`.
-        self._known: dict[str, Object] = {}
+        self._known: dict[str, Answer | Child] = {}
         self._listeners: dict[str, Callable[[], None]] = {}
 
-    def answer(self, id: str) -> Object:
+    def answer(self, id: str) -> Answer:
         """Empty until it is known, as is a child."""
-        return self._known.get(f"question:{id}", {})
+        return cast(Answer, self._known.get(f"question:{id}", {}))
 
-    def child(self, id: str) -> Object:
-        return self._known.get(f"child:{id}", {})
+    def child(self, id: str) -> Child:
+        return cast(Child, self._known.get(f"child:{id}", {}))
 
     def listen(self, name: str, listener: Callable[[], None]) -> None:
         """Calls `listener` once the outcome is known, which may be at once."""
@@ -38,15 +39,17 @@ class Outcomes:
         else:
             self._listeners[name] = listener
 
-    def answered(self, question: str, answer: Object | None) -> None:
+    def answered(self, question: str, answer: Answer | None) -> None:
         """An event leaves a large answer out."""
         if answer:
             self._announce(f"question:{question}", answer)
         else:
             self.refresh_soon()
 
-    def child_ended(self, child: Object) -> None:
-        if self._announce(f"child:{child['id']}", {name: child.get(name) for name in _CHILD_FIELDS}):
+    def child_ended(self, child: Child) -> None:
+        if self._announce(
+            f"child:{child['id']}", cast(Child, {name: child.get(name) for name in _CHILD_FIELDS})
+        ):
             self._attempt.children.note_end()
 
     def note_messages(self) -> None:
@@ -67,23 +70,24 @@ class Outcomes:
         if self._listeners:
             self._attempt.spawn(refresh())
 
-    async def read_records(self, page: Object, **query: Any) -> list[Record]:
+    async def read_records(self, page: RecordPage, **query: Any) -> list[Record]:
         """All records from a page on. Takes their outcomes."""
         records: list[Record] = []
         while True:
             for record in page["records"]:
                 outcome = record.pop("outcome", None)
                 if outcome and "question" in record:
-                    self.answered(record["question"], outcome)
+                    self.answered(record["question"], cast(Answer, outcome))
                 elif outcome:
-                    self.child_ended(outcome)
+                    self.child_ended(cast(Child, outcome))
             records += page["records"]
             if page["next"] is None:
                 return records
             path = f"{path_of('tasks', self._attempt.task['id'])}/records"
-            page = await self._attempt.api.request("GET", path, **query, **{"from": page["next"]})
+            query["from"] = page["next"]
+            page = await self._attempt.api.request("GET", path, **query)
 
-    def _announce(self, name: str, outcome: Object) -> bool:
+    def _announce(self, name: str, outcome: Answer | Child) -> bool:
         """Returns whether it is news."""
         if name in self._known:
             return False

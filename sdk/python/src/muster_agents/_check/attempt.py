@@ -8,11 +8,13 @@ from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 from .._attempt.attempt import Attempt
+from .._replay.frames import Action, Assignment, Frame
 from .._replay.records import ROOT, STARTED, Record, is_finished, is_open, state_of
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import Api
+from .._shared.documents import UsageAnswer, UsageReport
 from .._shared.errors import MusterError
-from .._shared.values import Object
+from .._shared.parts import Part, WorkerPart
 
 T = TypeVar("T")
 
@@ -21,7 +23,9 @@ _HOLD_SECONDS = 2
 
 
 class ReadOnlyApi(Api):
-    async def request(self, method: str, path: str, body: Object | None = None, **query: Any) -> Any:
+    async def request(
+        self, method: str, path: str, body: Mapping[str, object] | None = None, **query: Any
+    ) -> Any:
         # Signing a file's address stores nothing.
         if path.startswith("/api/v1/files/") and path.endswith("/url"):
             return await super().request(method, path, body, **query)
@@ -35,7 +39,7 @@ class ReadOnlyApi(Api):
 class _NoTransport:
     api: Api
 
-    async def send(self, action: str, payload: Object) -> None:
+    async def send(self, action: Action, payload: Frame) -> None:
         pass
 
     def needs_slot(self) -> bool:
@@ -61,13 +65,13 @@ def _must_be_reached(record: Record) -> bool:
 class CheckAttempt(Attempt):
     is_check = True
 
-    def __init__(self, api: ReadOnlyApi, claim: Object, added: Mapping[str, Any]) -> None:
+    def __init__(self, api: ReadOnlyApi, claim: Assignment, added: Mapping[str, Any]) -> None:
         """`added` has a result for each step that the new code has added, by its name."""
         super().__init__(_NoTransport(api), claim)
         # The records as the server has them, by their keys.
         self.stored: dict[str, Record] = {}
         # What the handler has written that a replay takes to be in the stream already.
-        self.dropped: list[Object] = []
+        self.dropped: list[Part] = []
         self.has_returned = False
         self.error: BaseException | None = None
         # The operation that has raised `ReplayDiverged`.
@@ -126,7 +130,7 @@ class CheckAttempt(Attempt):
             return cast(T, self._added[scope.operation.label])
         return await super().run_in(scope, work)
 
-    async def report_usage(self, report: Object) -> Object:
+    async def report_usage(self, report: UsageReport) -> UsageAnswer:
         return {"wait_ms": 0, "is_spent": False}
 
     @asynccontextmanager
@@ -148,7 +152,7 @@ class CheckAttempt(Attempt):
     async def wait(self, scope: Scope, wait: Wait, condition: Callable[[], object]) -> None:
         await (super().wait(scope, wait, condition) if self._may_pass(scope) else self._stop(scope, wait))
 
-    async def write(self, part: Object) -> None:
+    async def write(self, part: WorkerPart) -> None:
         if self.scope().is_replaying:
             self.dropped.append(part)
         await super().write(part)

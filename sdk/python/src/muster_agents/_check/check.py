@@ -6,7 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
+from .._replay.frames import Assignment
 from .._rest.api import path_of
+from .._shared.documents import ParkedTask
 from .._shared.errors import InvalidRequest, NotFound
 from .._shared.values import Object
 from .._worker.handler import Registration, call_handler
@@ -32,18 +34,17 @@ class Check:
 
     async def run(self, apis: Sequence[ReadOnlyApi]) -> list[Object]:
         """Each task that one of these keys may replay, with its finding."""
-        parked: dict[str, tuple[ReadOnlyApi, Object]] = {}
+        parked: dict[str, tuple[ReadOnlyApi, ParkedTask]] = {}
         try:
             for api in apis:
-                pages = await api.pages("/api/v1/queues/parked", limit=100)
-                parked |= {task["id"]: (api, task) for page in pages for task in page}
+                parked |= {task["id"]: (api, task) for task in await api.items("/api/v1/queues/parked")}
             findings = await asyncio.gather(*(self._check(api, task) for api, task in parked.values()))
         finally:
             for api in apis:
                 await api.close()
         return [task | asdict(finding) for (_, task), finding in zip(parked.values(), findings, strict=True)]
 
-    async def _check(self, api: ReadOnlyApi, task: Object) -> Finding:
+    async def _check(self, api: ReadOnlyApi, task: ParkedTask) -> Finding:
         capability, version = task["capability"], task["version"]
         alike = [served for served in self._registrations if _is_same(served.capability, capability)]
         serving = [served for served in alike if version in (None, served.version, *served.continues)]
@@ -59,7 +60,7 @@ class Check:
     async def _replay(self, api: ReadOnlyApi, id: str, served: Registration) -> Finding:
         path = f"{path_of('tasks', id)}/replay"
         async with self._slots:
-            claim = await api.request("GET", path)
+            claim: Assignment = await api.request("GET", path)
             # Such a task begins anew. Its handler would do all its work here, with nothing to compare.
             if not claim.get("records") and not claim.get("checkpoint"):
                 return OK

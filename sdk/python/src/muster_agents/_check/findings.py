@@ -7,7 +7,7 @@ from typing import Literal
 from .._messages.history import text_of
 from .._replay.records import ROOT, Record, state_of
 from .._shared.errors import Conflict, Fatal, NotFound, ReplayDiverged, Retry, Unauthorized, Unavailable
-from .._shared.values import Object
+from .._shared.parts import Part
 from .attempt import CheckAttempt, has_function
 
 Verdict = Literal["ok", "diverges", "unchecked", "unserved", "resumed"]
@@ -43,7 +43,7 @@ def unreadable(error: BaseException) -> Finding:
     return Finding("unchecked", "unreadable", None, f"A request failed: {error}", advice)
 
 
-def judge(attempt: CheckAttempt, streamed: list[Object]) -> Finding:
+def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
     """`streamed` are the parts that readers have for good."""
     unreached = attempt.unreached
     if attempt.has_ended and not attempt.fault:

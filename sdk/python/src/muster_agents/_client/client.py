@@ -17,6 +17,7 @@ from .._rest.settings import KeyFunction
 from .._rest.submissions import task_request, turn_request
 from .._rest.transfers import Destination, Transfers
 from .._rest.uploads import FileData
+from .._shared.documents import StreamEvent, TaskView, Turn
 from .._shared.encoding import to_json
 from .._shared.errors import NotFound, Restarted, TaskFailed, Unauthorized
 from .._shared.file_values import FileLike, StoredFile
@@ -120,7 +121,7 @@ class AsyncTaskHandle(Generic[Output]):
 
     async def questions(self) -> list[Object]:
         """The questions that are open now, those of its children included."""
-        return list((await self._api.turn(self.id))["questions"])
+        return cast(list[Object], (await self._api.turn(self.id))["questions"])
 
     async def answer(self, id: str, value: Any) -> None:
         """Answers the question with this id."""
@@ -158,18 +159,19 @@ class AsyncTaskHandle(Generic[Output]):
 
     async def steps(self) -> list[Object]:
         """Its steps, questions, calls and sleeps so far, without their results."""
-        return [step for page in await self._api.pages(f"{self._path}/steps", limit=100) for step in page]
+        return await self._api.items(f"{self._path}/steps")
 
 
 def _handle_of(
-    api: Api, task: Object, options: Mapping[str, Any], task_type: TaskType | None
+    api: Api, task: TaskView, options: Mapping[str, Any], task_type: TaskType | None
 ) -> AsyncTaskHandle:
     # Muster knows a random key only from an earlier try of this very submission.
     return AsyncTaskHandle(api, task["id"], bool(options.get("key") and task.get("existed")), task_type)
 
 
-def _part_of(chunk: Object) -> Part:
-    part = {"type": "text", **chunk.get("part", {}), "seq": chunk["seq"]}
+def _part_of(chunk: StreamEvent) -> Part:
+    fields: Mapping[str, object] = chunk.get("part", {})
+    part = {"type": "text", **fields, "seq": chunk["seq"]}
     return cast(Part, {**part, "text": chunk["content"]} if part["type"] == "text" else part)
 
 
@@ -228,9 +230,9 @@ class AsyncConversation:
 
     async def turns(self) -> list[Object]:
         """All turns, oldest first; none before the first was sent."""
-        return await self._turns(None)
+        return cast(list[Object], await self._turns(None))
 
-    async def _turns(self, files: str | None) -> list[Object]:
+    async def _turns(self, files: str | None) -> list[Turn]:
         try:
             return await self._api.turns(f"{self._path}/turns", external_client=self._user, files=files)
         except NotFound as error:
@@ -242,7 +244,9 @@ class AsyncConversation:
         """The chat as its end user sees it: of a turn with an instruction, only the answer."""
         attachments = Attachments(Transfers(self._api), files)
         turns = await self._turns("reference")
-        seen = [{**turn, "message": None} if turn.get("is_instruction") else turn for turn in turns]
+        seen: list[Turn] = [
+            {**turn, "message": None} if turn.get("is_instruction") else turn for turn in turns
+        ]
         return History.of(await attachments.load_turns(seen))
 
     async def rename(self, title: str) -> None:
@@ -329,10 +333,7 @@ class AsyncClient:
 
         With `search`, only those whose title has all its words. It gives at most `limit`.
         """
-        pages = await self._api.pages(
-            "/api/v1/conversations", limit, external_client=user, search=search, limit=min(limit, 100)
-        )
-        return [conversation for page in pages for conversation in page][:limit]
+        return await self._api.items("/api/v1/conversations", limit, external_client=user, search=search)
 
     async def upload(
         self, data: FileData, name: str | None = None, media_type: str | None = None
@@ -360,11 +361,13 @@ class AsyncClient:
         self, *, limit: int = 100, descendants: bool = False, **filter: Unpack[TaskFilter]
     ) -> list[Object]:
         """The newest tasks that match a filter. `descendants` also lists the descendants of this client's tasks."""
-        return await selection.list_tasks(self._api, limit, descendants, filter)
+        query = selection.fields_of(filter)
+        return await self._api.items("/api/v1/tasks", limit, **query, descendants=descendants or None)
 
     async def questions(self, **filter: Unpack[QuestionFilter]) -> list[OpenQuestion]:
         """The questions that wait for staff in this client's tasks and their descendants, newest task first."""
-        return await selection.list_questions(self._api, filter)
+        query = selection.fields_of(filter, QuestionFilter.__optional_keys__)
+        return await self._api.items("/api/v1/questions", **query)
 
     async def bulk(
         self,

@@ -4,7 +4,7 @@ import uuid
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Literal, TypedDict, cast
+from typing import Any, Literal, TypedDict
 
 from .._rest.api import Api
 from .._shared.class_paths import pin_class_paths
@@ -15,8 +15,6 @@ from .._shared.values import Object, as_text
 
 BulkAction = Literal["retry", "cancel", "answer"]
 """What `bulk` does with each task."""
-
-_PAGE_TASKS = 100
 
 
 class QuestionFilter(TypedDict, total=False):
@@ -89,18 +87,6 @@ def fields_of(given: Mapping[str, Any], names: Container[str] = TaskFilter.__opt
         text = value.astimezone().isoformat() if isinstance(value, datetime) else value
         fields["external_client" if name == "user" else name] = as_text(text)
     return fields
-
-
-async def list_tasks(api: Api, limit: int, descendants: bool, given: Mapping[str, Any]) -> list[Object]:
-    query = {**fields_of(given), "descendants": descendants or None}
-    pages = await api.pages("/api/v1/tasks", limit, limit=min(limit, _PAGE_TASKS), **query)
-    return [task for page in pages for task in page][:limit]
-
-
-async def list_questions(api: Api, given: Mapping[str, Any]) -> list[OpenQuestion]:
-    query = fields_of(given, QuestionFilter.__optional_keys__)
-    pages = await api.pages("/api/v1/questions", limit=_PAGE_TASKS, **query)
-    return [cast(OpenQuestion, question) for page in pages for question in page]
 
 
 async def bulk(

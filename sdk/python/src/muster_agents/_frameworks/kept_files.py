@@ -7,16 +7,23 @@ or is beyond the history's budget, and a library that does not know the list sti
 import copy
 import math
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, TypedDict, TypeVar, cast
 
 from .._attempt.attempt import Attempt
 from .._messages.files import File
 from .._operations.task_files import transfers_of
 from .._rest.attachments import FILES_MAX, Attachments
 from .._shared.file_values import reference_to
-from .._shared.values import Object
+from .._shared.parts import FilePart
 
 T = TypeVar("T")
+
+
+class KeptState(TypedDict, total=False):
+    """The fields that every framework keeps for the next turn."""
+
+    upto: str  # The turn that kept the state.
+    files: list[FilePart]  # The stored files whose notes are in the messages.
 
 
 class KeptFiles:
@@ -28,12 +35,12 @@ class KeptFiles:
         # For the new turns. They are read first, since the budget goes to the newest files.
         self.attachments = Attachments(transfers_of(attempt))
         # For the next state, oldest first.
-        self.references: list[Object] = []
+        self.references: list[FilePart] = []
         self._as_file, self._as_text = as_file, as_text
         # For each file that is loaded: its item, its note's item, and how often it may be restored.
         self._forms: list[tuple[Any, Any, float]] = []
 
-    async def load(self, state: Object, *, restores_new: bool = False) -> None:
+    async def load(self, state: KeptState, *, restores_new: bool = False) -> None:
         """`restores_new`: the messages for `restored` have those of the new turns too."""
         new = [part for part in self.attachments.loaded if File.of(part, True).suits_frameworks()]
         earlier = copy.deepcopy(state.get("files", []))
@@ -47,7 +54,7 @@ class KeptFiles:
             note = File.of(reference).note.removesuffix("not shown]") + "no longer shown]"
             self._forms.append((self._as_file(File.of(part)), self._as_text(note), times))
 
-    def field(self) -> Object:
+    def field(self) -> KeptState:
         """What `load` needs in the next turn's state."""
         return {"files": self.references} if self.references else {}
 
@@ -70,7 +77,7 @@ class KeptFiles:
         return cast(T, _with_items(value, restore)) if self._forms else value
 
 
-def _reference_of(part: Object) -> Object:
+def _reference_of(part: FilePart) -> FilePart:
     url = reference_to(part["file_id"])
     return {"type": "file", "url": url, "name": part.get("name", ""), "media_type": part["media_type"]}
 

@@ -6,10 +6,11 @@ the assistant answers it may call tools, and each call has an id of its own and 
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from .._shared.class_paths import pin_class_paths
+from .._shared.parts import Part, ToolCallPart
 from .._shared.values import Object, as_text
 from .files import File, without_files
 from .reasoning import Reasoning, is_reasoning, object_at
@@ -29,7 +30,7 @@ _VISIBLE = re.compile(r"[^\s\ufeff]")
 
 @dataclass
 class ToolCall:
-    part: Object
+    part: ToolCallPart
     id: str
     result: str = _NO_RESULT
     is_error: bool = True
@@ -50,7 +51,7 @@ class ToolCall:
             return {}
         return object_at(arguments)
 
-    def end(self, result: Object) -> None:
+    def end(self, result: Mapping[str, object]) -> None:
         error = "denied" if result.get("denied") else result.get("error")
         text = as_text(without_files(result.get("output") if error is None else error))
         self.has_result, self.is_error = True, error is not None
@@ -151,15 +152,14 @@ class _Reader:
             if any(call.part["id"] == id and not call.has_result for call in caller.calls)
         }
 
-    def _read_content(self, role: str, part: Object, is_last: bool) -> None:
-        kind, text = part["type"], part.get("text", "")
-        if kind == "text":
-            self._add_text(role, text)
-        elif kind == "message" and not _is_blank(text):
+    def _read_content(self, role: str, part: Part, is_last: bool) -> None:
+        if part["type"] == "text":
+            self._add_text(role, part.get("text", ""))
+        elif part["type"] == "message" and not _is_blank(text := part.get("text", "")):
             self._add_paragraph("user", text)
-        elif kind == "data" and (role != "assistant" or part["name"] == "output"):
+        elif part["type"] == "data" and (role != "assistant" or part["name"] == "output"):
             self._add_paragraph(role, as_text(part["data"]))
-        elif kind == "file":
+        elif part["type"] == "file":
             file = File.of(part, is_last)
             if self._is_suspect:
                 self._exchange(role).paragraphs.append(file.as_text(_HARMLESS_LENGTH_MAX))
@@ -169,30 +169,35 @@ class _Reader:
                 self._is_in_text = False
             else:
                 self._add_paragraph(role, file.as_text())
-        elif kind == "reasoning" and role == "assistant":
+        elif part["type"] == "reasoning" and role == "assistant":
             self._exchange(role).reasoning.add(part)
-        elif kind == "raw" and role == "user" and part["protocol"] in ("openai", "ag-ui"):
+        elif part["type"] == "raw" and role == "user" and part["protocol"] in ("openai", "ag-ui"):
             # These doors keep an attachment that has no URL as a raw part.
             self._add_paragraph(role, "[Attachment, not shown]")
-        elif kind == "raw" and role == "assistant" and part["protocol"] == "openai":
+        elif part["type"] == "raw" and role == "assistant" and part["protocol"] == "openai":
             delta = object_at(part, "event", "delta")
             if is_reasoning(delta):
                 self._reply().reasoning.deltas.append(delta)
 
-    def _read_tools(self, part: Object) -> None:
-        kind = part["type"]
-        if kind == "tool_call":
+    def _read_tools(self, part: Part) -> None:
+        if part["type"] == "tool_call":
             self._add_call(part)
-        elif kind == "tool_result":
+        elif part["type"] == "tool_result":
             self._add_result(part["call"], part)
-        elif kind == "wait" and isinstance(part.get("questions"), list):
+        elif part["type"] == "wait" and isinstance(part.get("questions"), list):
             for question in map(object_at, part["questions"]):
                 id, call = question.get("id"), question.get("call")
                 is_own_tool = question.get("kind") == "tool" and question.get("task_id") is None
                 if is_own_tool and isinstance(id, str) and isinstance(call, str):
                     self._asked[id] = call
-        elif kind == "answer" and isinstance(id := part.get("question"), str) and id in self._asked:
-            self._add_result(self._asked.pop(id), {"output": part.get("value"), "error": part.get("error")})
+        elif (
+            part["type"] == "answer"
+            and isinstance(asked := part.get("question"), str)
+            and asked in self._asked
+        ):
+            self._add_result(
+                self._asked.pop(asked), {"output": part.get("value"), "error": part.get("error")}
+            )
 
     def _last(self, role: str) -> Exchange | None:
         return self.exchanges[-1] if self._is_open and self.exchanges[-1].role == role else None
@@ -233,7 +238,7 @@ class _Reader:
         paragraphs.append(self._shown(paragraphs.pop() + text if self._is_in_text else text))
         self._is_in_text = True
 
-    def _add_call(self, part: Object) -> None:
+    def _add_call(self, part: ToolCallPart) -> None:
         id, number = part["id"], len(self._ids)
         while id in self._ids or not _CALL_ID.fullmatch(id):
             # Nine letters and digits, which is the only form that Mistral takes.
@@ -242,10 +247,10 @@ class _Reader:
         caller = self._callers[part["id"]] = self._reply()
         caller.calls.append(ToolCall(part, id))
 
-    def _add_result(self, id: str, result: Object) -> None:
+    def _add_result(self, id: str, result: Mapping[str, object]) -> None:
         if id not in self._callers:
             # No API takes a result without a call, and as a user's message it would pass for an instruction.
-            self._add_call({"id": id})
+            self._add_call({"type": "tool_call", "id": id})
         calls = [call for call in self._callers[id].calls if call.part["id"] == id]
         own = next((call for call in calls if not call.has_result), calls[-1])
         own.end(result)

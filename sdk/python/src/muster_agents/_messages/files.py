@@ -12,7 +12,7 @@ from .._shared.class_paths import pin_class_paths
 from .._shared.errors import InvalidRequest
 from .._shared.file_values import reference_to
 from .._shared.media_types import UNKNOWN_TYPE as _UNKNOWN
-from .._shared.values import Object
+from .._shared.parts import FilePart
 
 _PDF = "application/pdf"
 # The formats that every provider takes. Anthropic refuses a file whose bytes are of another format than its type.
@@ -55,8 +55,8 @@ class File:
     reference: str | None = None
 
     @classmethod
-    def of(cls, part: Object, is_in_last_message: bool = False) -> "File":
-        url, name, declared = part["url"], part.get("name", ""), part["media_type"].lower()
+    def of(cls, part: FilePart, is_in_last_message: bool = False) -> "File":
+        url, name, declared = part["url"], part.get("name") or "", part["media_type"].lower()
         reference = reference_to(part["file_id"]) if isinstance(part.get("file_id"), str) else None
         if url[:5].lower() != "data:":
             is_other_image = _essence(declared) == "image/*" and _OTHER_IMAGE_URL.match(url.lower())
@@ -174,7 +174,7 @@ def without_files(output: Any) -> Any:
 def _encoded_as_text(encoded: str, media_type: str) -> str | None:
     if not _BASE64.fullmatch(encoded):
         return None
-    return File.of({"url": f"data:;base64,{encoded}", "media_type": media_type}).as_text()
+    return File.of({"type": "file", "url": f"data:;base64,{encoded}", "media_type": media_type}).as_text()
 
 
 def _essence(media_type: str) -> str:

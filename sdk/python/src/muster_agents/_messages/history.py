@@ -1,9 +1,11 @@
 """A conversation as messages, and as the message lists of model providers."""
 
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, cast
 
 from .._shared.class_paths import pin_class_paths
+from .._shared.documents import Message, Turn
+from .._shared.parts import Part
 from .._shared.values import Object, as_text
 from .exchanges import Exchange, exchanges_of
 from .files import File
@@ -14,9 +16,9 @@ class History(list[Object]):
     """A conversation's messages as `{role, text, parts}`, oldest first."""
 
     @classmethod
-    def of(cls, turns: list[Object]) -> "History":
+    def of(cls, turns: list[Turn] | list[Object]) -> "History":
         """:meta private:"""
-        history = cls()
+        history, turns = cls(), cast(list[Turn], turns)
         for turn, is_suspect in zip(turns, _are_suspect(turns), strict=True):
             mark = {"suspect": True} if is_suspect else {}
             messages = [(message["role"], _parts_in_context(message)) for message in turn["context"] or []]
@@ -49,11 +51,16 @@ class History(list[Object]):
         return [message for exchange in self.exchanges() for message in _ai_sdk(exchange)]
 
 
-def text_of(parts: list[Object]) -> str:
+def text_of(parts: Iterable[Part]) -> str:
     return "".join(part.get("text", "") for part in parts if part["type"] == "text" and "parent" not in part)
 
 
-def _are_suspect(turns: list[Object]) -> list[bool]:
+def without_message(turn: Turn) -> Turn:
+    context = [message for message in turn["context"] or [] if message["role"] in ("system", "developer")]
+    return {**turn, "context": context, "message": None, "parts": []}
+
+
+def _are_suspect(turns: list[Turn]) -> list[bool]:
     """Which turns may have what a model refuses: each failed one, and those before it back to a completed one."""
     marks, has_failed = [], False
     for turn in reversed(turns):
@@ -63,9 +70,9 @@ def _are_suspect(turns: list[Object]) -> list[bool]:
     return marks[::-1]
 
 
-def _parts_in_context(message: Object) -> list[Object]:
+def _parts_in_context(message: Message) -> list[Part]:
     """The OpenAI door keeps reasoning beside a message's parts. Here it becomes a part, as in a relayed answer."""
-    parts: list[Object] = message["parts"]
+    parts = message["parts"]
     delta = object_at(message, "extra", "openai")
     if message["role"] == "assistant" and is_reasoning(delta):
         return [{"type": "raw", "protocol": "openai", "event": {"delta": delta}}, *parts]

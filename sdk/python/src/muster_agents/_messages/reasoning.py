@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from .._shared.class_paths import pin_class_paths
+from .._shared.parts import Part, ReasoningPart, ToolCallPart
 from .._shared.values import Object
 
 # Where servers of OpenAI's protocol put reasoning: as text, and as lists of signed blocks.
@@ -19,7 +20,7 @@ class Reasoning:
     # Pieces of a message in OpenAI's form.
     deltas: list[Object] = field(default_factory=list)
 
-    def add(self, part: Object) -> None:
+    def add(self, part: ReasoningPart) -> None:
         text = part.get("text", "")
         if options := provider_options(part):
             self.parts.append({"type": "reasoning", "text": text, "providerOptions": options})
@@ -67,7 +68,7 @@ def is_reasoning(delta: Object) -> bool:
     return any(delta.get(name) is not None for name in (*_TEXT_FIELDS, *_BLOCK_FIELDS))
 
 
-def provider_options(part: Object) -> Object:
+def provider_options(part: Part) -> Object:
     """What providers have attached to a part, by provider.
 
     An `itemId` is left out: OpenAI refuses one without the items that stood around it.
@@ -81,7 +82,7 @@ def provider_options(part: Object) -> Object:
     return {provider: fields for provider, fields in options.items() if fields}
 
 
-def openai_signature(call: Object) -> Object:
+def openai_signature(call: ToolCallPart) -> Object:
     return {name: value for name, value in object_at(call, "extra", "openai").items() if name in _CALL_FIELDS}
 
 

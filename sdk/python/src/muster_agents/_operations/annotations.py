@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
-from .._shared.encoding import UNDECLARED, Declared, can_keep, is_model
+from .._replay.results import UNDECLARED, Declared
+from .._shared.encoding import can_keep, is_model
 from .._shared.errors import Fatal
 
 

@@ -7,10 +7,12 @@ from typing import Any
 
 from .._attempt.attempt import Attempt, node_output, node_started
 from .._replay.digests import digest_of_arguments
+from .._replay.results import UNDECLARED
 from .._rest import schedules as rest_schedules
 from .._rest.api import path_of
 from .._rest.submissions import task_request, turn_request
-from .._shared.encoding import UNDECLARED, checked_json
+from .._shared.documents import TaskRequest
+from .._shared.encoding import checked_json
 from .._shared.errors import Fatal, MusterError
 from .._shared.file_values import identity_of
 from .._shared.values import Object, digest
@@ -21,7 +23,7 @@ from .steps import Step, StepRun, idempotency_key
 _TITLE_CHARS_MAX = 200
 
 
-async def _once(attempt: Attempt, step: Step, work: Callable[[], Awaitable[Any]], *arguments: Any) -> Any:
+async def run_once(attempt: Attempt, step: Step, work: Callable[[], Awaitable[Any]], *arguments: Any) -> Any:
     # A graph's node can have no steps, but a finished one never runs again.
     if node_output.get():
         attempt.raise_if_ended()
@@ -58,13 +60,15 @@ async def start(
     identity = identity_of(input, options.get("files"))
 
     async def create() -> Object:
-        request = {**task, "key": await _key(attempt, target, id or identity)}
+        request: TaskRequest = {**task, "key": await _key(attempt, target, id or identity)}
         child = await ensure_child(attempt, request)
         if note := node_started.get():
             note(request)
         return {"child": child, "request": request}
 
-    started = await _once(attempt, Step(f"start {target}", id=f"{id or digest(identity)}{ID_SUFFIX}"), create)
+    started = await run_once(
+        attempt, Step(f"start {target}", id=f"{id or digest(identity)}{ID_SUFFIX}"), create
+    )
     # In a retry, the step's result names the child of an earlier task.
     return recorded_child(attempt, started["request"]) or str(started["child"])
 
@@ -76,7 +80,9 @@ async def post(
     conversation: str | None,
     options: Mapping[str, Any],
 ) -> None:
-    turn = checked_json("an instruction", turn_request("instruction", instruction, target, options))
+    turn: TaskRequest = checked_json(
+        "an instruction", turn_request("instruction", instruction, target, options)
+    )
     arguments = [turn["instruction"], turn.get("capability"), turn.get("provider_agent_id"), conversation]
 
     async def send() -> None:
@@ -92,7 +98,7 @@ async def post(
             if error.code != "idempotency_mismatch" or options.get("key"):
                 raise
 
-    await _once(attempt, Step("post an instruction"), send, *arguments)
+    await run_once(attempt, Step("post an instruction"), send, *arguments)
 
 
 async def set_title(attempt: Attempt, given: str) -> None:
@@ -107,7 +113,7 @@ async def set_title(attempt: Attempt, given: str) -> None:
             advice = "pass `conversation` when you submit it or its root"
             raise Fatal(f"this task is in no conversation: {advice}") from error
 
-    await _once(attempt, Step("set the title"), patch, title)
+    await run_once(attempt, Step("set the title"), patch, title)
 
 
 async def schedule(
@@ -124,15 +130,15 @@ async def schedule(
         "a schedule", rest_schedules.schedule_request(target, input, conversation, options)
     )
     declare = functools.partial(attempt.api.request, "PUT", _schedule_path(attempt, name), request)
-    return dict(await _once(attempt, Step(f"schedule {name}"), declare, request))
+    return dict(await run_once(attempt, Step(f"schedule {name}"), declare, request))
 
 
 async def schedules(attempt: Attempt) -> list[Object]:
     read = functools.partial(rest_schedules.list_schedules, attempt.api, f"{_task_path(attempt)}/schedules")
     # With an id, parallel lists are only numbered.
-    return list(await _once(attempt, Step("list schedules", id="schedules"), read))
+    return list(await run_once(attempt, Step("list schedules", id="schedules"), read))
 
 
 async def delete_schedule(attempt: Attempt, name: str) -> bool:
     delete = functools.partial(rest_schedules.delete_schedule, attempt.api, _schedule_path(attempt, name))
-    return bool(await _once(attempt, Step(f"delete schedule {name}"), delete, name))
+    return bool(await run_once(attempt, Step(f"delete schedule {name}"), delete, name))

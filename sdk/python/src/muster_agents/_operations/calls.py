@@ -9,15 +9,18 @@ from typing import Any, Generic
 from .._attempt.attempt import Attempt
 from .._attempt.children import Creation, has_ended
 from .._messages.history import text_of
-from .._replay.records import Record, state_of
+from .._replay.records import Record, RecordChanges, state_of
+from .._replay.results import decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import path_of
 from .._rest.submissions import task_request
 from .._shared.class_paths import pin_class_paths
-from .._shared.encoding import checked_json, decode_result, encode_result
+from .._shared.documents import Child, ChildRequest, TaskRequest
+from .._shared.encoding import checked_json
 from .._shared.errors import ChildFailed, Fatal, MusterError, ReplayDiverged, TaskFailed, TypeMismatch
 from .._shared.file_values import Files, identity_of
-from .._shared.values import Object, digest, encode
+from .._shared.parts import Part
+from .._shared.values import digest, encode
 from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, encode_input, resolve
 
 # A pull ends with the result that passes this size, so that its commit fits a request.
@@ -36,7 +39,7 @@ class MapResult(Generic[Input, Output]):
     error: TaskFailed | None = None
 
 
-def _task_part(child: Object) -> Object:
+def _task_part(child: Child) -> Part:
     return {
         "type": "task",
         "id": child["id"],
@@ -58,14 +61,14 @@ def _check_input(record: Record, asked: str, name: object) -> None:
         )
 
 
-def _request_of(task: Object, key: str, record: Record) -> Object:
+def _request_of(task: TaskRequest, key: str, record: Record) -> ChildRequest:
     """The key makes a lost answer harmless. A call that was withdrawn needs another."""
     suffix = f"-{record['tries']}" if record.get("status") == "withdrawn" else ""
     number = record["number"] if record.get("status") == "pending" else None
     return {"task": {**task, "key": digest(key) + suffix}, "record": number}
 
 
-async def _end_of(attempt: Attempt, child: Object, text: str | None = None) -> Object:
+async def _end_of(attempt: Attempt, child: Child, text: str | None = None) -> RecordChanges:
     if child["status"] != "completed":
         return {"status": "caught", "error": child["error"]}
     if child.get("output_omitted"):
@@ -79,10 +82,10 @@ async def _end_of(attempt: Attempt, child: Object, text: str | None = None) -> O
     }
 
 
-async def _create(attempt: Attempt, scope: Scope, request: Object) -> Object:
-    created: list[Object | MusterError] = []
+async def _create(attempt: Attempt, scope: Scope, request: ChildRequest) -> Child:
+    created: list[Child | MusterError] = []
 
-    def done(outcome: Object | MusterError) -> None:
+    def done(outcome: Child | MusterError) -> None:
         created.append(outcome)
         attempt.wake(scope)
 
@@ -93,7 +96,7 @@ async def _create(attempt: Attempt, scope: Scope, request: Object) -> Object:
     return created[0]
 
 
-async def _run(attempt: Attempt, scope: Scope, task: Object, record: Record) -> None:
+async def _run(attempt: Attempt, scope: Scope, task: TaskRequest, record: Record) -> None:
     outcomes = attempt.outcomes
     if record.get("status") == "waiting":
         id = record["child"]
@@ -161,7 +164,7 @@ class _Mapping:
         inputs: list[Any],
         limit: int,
         id: str | None,
-        task_of: Callable[[Any], Object],
+        task_of: Callable[[Any], TaskRequest],
         files: Files | None,
     ) -> None:
         self.is_closed = False
@@ -177,7 +180,7 @@ class _Mapping:
         self._unended = 0
         # By the pull that has yielded them in an earlier attempt.
         self._recorded: defaultdict[int, list[int]] = defaultdict(list)
-        self._created: list[tuple[int, Object | MusterError]] = []
+        self._created: list[tuple[int, Child | MusterError]] = []
         self._ended: deque[str] = deque()
         self._pulling: Scope | None = None
         for index in range(len(inputs)):
@@ -216,7 +219,7 @@ class _Mapping:
         self._open[child] = index
         self._attempt.outcomes.listen(f"child:{child}", note_end)
 
-    def _note_creation(self, index: int, outcome: Object | MusterError) -> None:
+    def _note_creation(self, index: int, outcome: Child | MusterError) -> None:
         self._created.append((index, outcome))
         self._wake()
 
@@ -261,21 +264,21 @@ class _Mapping:
         replay = self._attempt.replay
         created, self._created = self._created, []
 
-        def write(index: int, child: Object) -> str:
-            own = {
+        def write(index: int, child: Child) -> str:
+            own: RecordChanges = {
                 "kind": "call",
                 "name": f"{self._label}[{index}]",
                 "digest": self._digests[index],
                 "child": child["id"],
             }
-            begun = {
+            begun: RecordChanges = {
                 "status": "waiting",
                 "tries": self.record(index).get("tries", 0) + 1,
                 "started_ms": replay.now(),
             }
             scope.held.append(_task_part(child))
             self._watch(index, child["id"])
-            return str(replay.put(self._parent, self._key_of(index), own | begun)["key"])
+            return replay.put(self._parent, self._key_of(index), own | begun)["key"]
 
         if children := [(index, child) for index, child in created if isinstance(child, dict)]:
             await self._attempt.commit(scope, lambda: [write(*pair) for pair in children])
@@ -285,7 +288,7 @@ class _Mapping:
 
     async def _commit_ended(self, scope: Scope, pull: int) -> list[int]:
         replay = self._attempt.replay
-        ends: list[tuple[int, Object, Object]] = []
+        ends: list[tuple[int, Part, RecordChanges]] = []
         size = 0
         while self._ended and size < _PULL_BYTES:
             child = self._attempt.outcomes.child(self._ended.popleft())
@@ -295,11 +298,16 @@ class _Mapping:
         self._unended -= len(ends)
         self._create_more()
 
-        def write(index: int, part: Object, end: Object) -> str:
-            changes = {**end, **replay.ending(), "output": [part], "state": {**state_of(end), "pull": pull}}
+        def write(index: int, part: Part, end: RecordChanges) -> str:
+            changes: RecordChanges = {
+                **end,
+                **replay.ending(),
+                "output": [part],
+                "state": {**state_of(end), "pull": pull},
+            }
             scope.held.append(part)
             replay.set_order(scope, changes["order"])
-            return str(replay.put(self._parent, self._key_of(index), changes)["key"])
+            return replay.put(self._parent, self._key_of(index), changes)["key"]
 
         await self._attempt.commit(scope, lambda: [write(*ended) for ended in ends])
         return [index for index, _, _ in ends]

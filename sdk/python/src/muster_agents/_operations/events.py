@@ -9,13 +9,14 @@ from typing import Any
 
 from .._attempt.attempt import Attempt
 from .._replay.inboxes import Inbox
-from .._replay.records import Record, is_finished, state_of
+from .._replay.records import Record, RecordState, is_finished, state_of
+from .._replay.results import UNDECLARED
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import path_of
 from .._shared.class_paths import pin_class_paths
-from .._shared.encoding import UNDECLARED
+from .._shared.documents import TaskEvent
 from .._shared.errors import Fatal, InvalidRequest, MusterError, TimedOut, describe
-from .._shared.values import Duration, Object, milliseconds, now_ms, without_none
+from .._shared.values import Duration, milliseconds, now_ms
 from .steps import Step, StepRun, await_same_cancellation
 from .waits import make_time
 
@@ -33,7 +34,7 @@ class Event:
     """A callback's headers, by their names in lower case."""
 
 
-def _event_of(stored: Object) -> Event:
+def _event_of(stored: TaskEvent) -> Event:
     raw = stored["text"].encode() if "text" in stored else base64.b64decode(stored["base64"])
     try:
         body = json.loads(raw)
@@ -66,7 +67,7 @@ async def receive(attempt: Attempt, name: str, timeout: Duration | None, default
     except asyncio.CancelledError:
         if own and not attempt.has_ended and not own.is_aborted:
             # Without this record a replay would take a later event, and go another way.
-            state = {"cancelled_after": time.monotonic() - began}
+            state: RecordState = {"cancelled_after": time.monotonic() - began}
             attempt.replay.record(own, {"status": "withdrawn", "event": None, "state": state})
         raise
     finally:
@@ -93,7 +94,7 @@ async def _run(
         until = None if timeout is None else now_ms() + milliseconds(timeout)
         if timeout is not None:
             await make_time(attempt, milliseconds(timeout))
-        await attempt.begin(scope, {"state": without_none(until=until)})
+        await attempt.begin(scope, {"state": {} if until is None else {"until": until}})
     event = await _await_event(attempt, scope, inbox, until)
     inbox.receivers.remove(scope)
     if event:
@@ -112,7 +113,7 @@ async def _run(
     return replay.records.get(scope.key)
 
 
-async def _await_event(attempt: Attempt, scope: Scope, inbox: Inbox, until: int | None) -> Object | None:
+async def _await_event(attempt: Attempt, scope: Scope, inbox: Inbox, until: int | None) -> TaskEvent | None:
     is_over = asyncio.Event()
 
     def end() -> None:

@@ -8,9 +8,10 @@ from contextvars import ContextVar
 
 from .._attempt.attempt import Attempt
 from .._replay.scope import Reports, Scope, Wait
+from .._shared.documents import UsageReport
 from .._shared.errors import Fatal, MusterError
 from .._shared.options import Amount
-from .._shared.values import Object, digest, now_ms
+from .._shared.values import digest, now_ms
 from .waits import wait_until
 
 # A task keeps its slot for a wait up to this long. One that cannot be parked asks again so often.
@@ -89,11 +90,11 @@ def _reports_of(scope: Scope) -> Reports:
     return scope.reports
 
 
-def _filled(given: Mapping[str, Amount | None]) -> Object:
+def _filled(given: Mapping[str, Amount | None]) -> dict[str, str]:
     return {meter: str(amount) for meter, amount in given.items() if amount is not None}
 
 
-def _new_report(attempt: Attempt, given: Mapping[str, Amount | None]) -> Object:
+def _new_report(attempt: Attempt, given: Mapping[str, Amount | None]) -> UsageReport:
     scope = _scope_of(attempt)
     step = scope.operation.label if scope and scope.parent else None
     return {"id": str(uuid.uuid4()), "amounts": _filled(given), "step": step}
@@ -118,10 +119,10 @@ def _is_passed_through(attempt: Attempt, scope: Scope) -> bool:
 
 def _report(
     attempt: Attempt, scope: Scope | None, given: Mapping[str, Amount | None], *, is_acquiring: bool
-) -> Object | None:
+) -> UsageReport | None:
     """None for code that a replay or a retry only passes through."""
     amounts = _filled(given)
-    report: Object = {"id": str(uuid.uuid4()), "amounts": amounts}
+    report: UsageReport = {"id": str(uuid.uuid4()), "amounts": amounts}
     if not scope:
         return report
     reports = _reports_of(scope)
@@ -141,7 +142,7 @@ def _report(
     return report | {"step": scope.operation.label if scope.parent else None}
 
 
-async def _wait_for_room(attempt: Attempt, parkable: Scope | None, report: Object) -> None:
+async def _wait_for_room(attempt: Attempt, parkable: Scope | None, report: UsageReport) -> None:
     while ms := await _ask(attempt, report):
         if not parkable or parkable.open or parkable.wait or ms <= _SHORT_WAIT_MS:
             await asyncio.sleep(min(ms, _SHORT_WAIT_MS) / 1000)
@@ -152,13 +153,13 @@ async def _wait_for_room(attempt: Attempt, parkable: Scope | None, report: Objec
         attempt.raise_if_ended(parkable)
 
 
-async def _ask(attempt: Attempt, report: Object) -> int:
+async def _ask(attempt: Attempt, report: UsageReport) -> int:
     """Returns how long to wait."""
     try:
         with attempt.ending_if_lost():
             answer = await attempt.report_usage({**report, "acquire": True})
             attempt.is_spent = answer["is_spent"]
-            return int(answer["wait_ms"])
+            return answer["wait_ms"]
     except MusterError as error:
         if error.code != "budget_spent":
             raise

@@ -3,20 +3,22 @@
 from typing import Any
 
 from .._attempt.attempt import Attempt
-from .._replay.records import Record, is_finished
+from .._replay.records import Kind, Record, RecordChanges, is_finished
+from .._replay.results import decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
-from .._shared.encoding import decode_result, encode_result
+from .._shared.documents import Answer, Question
 from .._shared.errors import Fatal, MusterError, ReplayDiverged
-from .._shared.values import Duration, Object, as_text, digest, milliseconds
+from .._shared.parts import ToolCallPart, ToolResultPart
+from .._shared.values import Duration, as_text, digest, milliseconds
 
 # Leaves room for a suffix within the server's 128.
 _QUESTION_ID_CHARS = 120
 
 
-async def ask(attempt: Attempt, id: str | None, question: Object, timeout: Duration | None) -> Any:
+async def ask(attempt: Attempt, id: str | None, question: Question, timeout: Duration | None) -> Any:
     asked = digest(question)
     name = str(id or asked)
-    kind = "approval" if question["kind"] == "approval" else "question"
+    kind: Kind = "approval" if question["kind"] == "approval" else "question"
     async with attempt.operation(Operation(f"question:{name}", kind, str(id or kind), asked)) as (
         scope,
         record,
@@ -36,9 +38,9 @@ async def ask(attempt: Attempt, id: str | None, question: Object, timeout: Durat
 
 
 async def _run(
-    attempt: Attempt, scope: Scope, record: Record, name: str, question: Object, timeout: Duration | None
+    attempt: Attempt, scope: Scope, record: Record, name: str, question: Question, timeout: Duration | None
 ) -> None:
-    call = None
+    call: ToolCallPart | None = None
     if question["kind"] == "approval" and "call" not in question:
         suffix = f"-{scope.tries}" if scope.tries > 1 else ""
         question = {**question, "call": f"approval_{digest([attempt.task['id'], scope.key])}{suffix}"}
@@ -51,9 +53,16 @@ async def _run(
         id = _unused_id(attempt, name[:_QUESTION_ID_CHARS])
         await attempt.begin(scope, {"question": id}, call)
     answer = await _await_answer(attempt, scope, {**question, "id": id, "ends_step": False}, timeout)
-    outcome = {"output": "approved"} if answer.get("value") else {"denied": True}
-    changes = {"status": "caught" if "error" in answer else "completed", **encode_result("an answer", answer)}
-    await attempt.finish(scope, changes, call and {"type": "tool_result", "call": call["id"], **outcome})
+    changes: RecordChanges = {
+        "status": "caught" if "error" in answer else "completed",
+        **encode_result("an answer", answer),
+    }
+    await attempt.finish(scope, changes, _approval_result(call["id"], answer) if call else None)
+
+
+def _approval_result(call: str, answer: Answer) -> ToolResultPart:
+    part: ToolResultPart = {"type": "tool_result", "call": call}
+    return {**part, "output": "approved"} if answer.get("value") else {**part, "denied": True}
 
 
 def _unused_id(attempt: Attempt, name: str) -> str:
@@ -65,7 +74,9 @@ def _unused_id(attempt: Attempt, name: str) -> str:
     return id
 
 
-async def _await_answer(attempt: Attempt, scope: Scope, question: Object, timeout: Duration | None) -> Object:
+async def _await_answer(
+    attempt: Attempt, scope: Scope, question: Question, timeout: Duration | None
+) -> Answer:
     id, outcomes = question["id"], attempt.outcomes
     outcomes.listen(f"question:{id}", lambda: attempt.wake(scope))
     if not outcomes.answer(id) and all(asked["id"] != id for asked in attempt.task.get("questions") or ()):

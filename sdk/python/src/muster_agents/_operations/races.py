@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 from .._attempt.attempt import Attempt
 from .._replay.namesakes import PARTIAL
 from .._replay.records import is_finished
+from .._replay.results import Declared
 from .._replay.scope import Operation, Scope
 from .._shared.class_paths import pin_class_paths
-from .._shared.encoding import Declared
 from .._shared.errors import ReplayDiverged, describe
 from .steps import Step, StepRun, Work
 

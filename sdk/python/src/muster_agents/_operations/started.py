@@ -8,41 +8,47 @@ import json
 from collections.abc import Iterator
 
 from .._attempt.attempt import Attempt
-from .._attempt.children import refusal_error
-from .._replay.records import STARTED, Record, Records, is_finished, state_of, stem_of
+from .._attempt.children import refusal_error, request_children
+from .._replay.records import STARTED, Record, RecordChanges, Records, is_finished, state_of, stem_of
+from .._replay.results import decode_result
 from .._replay.scope import Scope
-from .._rest.api import path_of
-from .._shared.encoding import decode_result
+from .._shared.documents import TaskRequest
 from .._shared.errors import Fatal, MusterError
-from .._shared.values import Object
 
 ID_SUFFIX = ":$start"
 """Ends the id of a step that has started a child."""
 
 
-def _call_key(request: Object) -> str:
+def _call_key(request: TaskRequest) -> str:
     return f"{STARTED}{request['key']}#1"
 
 
-def recorded_child(attempt: Attempt, request: Object) -> str | None:
+def recorded_child(attempt: Attempt, request: TaskRequest) -> str | None:
     """The child that this task has for a request."""
     record = attempt.replay.records.get(_call_key(request))
     return record["child"] if record.get("status") == "waiting" else None
 
 
-async def ensure_child(attempt: Attempt, request: Object) -> str:
+async def ensure_child(attempt: Attempt, request: TaskRequest) -> str:
     """Creates or continues the child, unless this task has it. The request's key makes this safe to repeat."""
     if child := recorded_child(attempt, request):
         return child
     replay, key = attempt.replay, _call_key(request)
-    body = {"children": [{"task": request, "record": replay.records.get(key).get("number")}]}
-    [answer] = await attempt.api.request("POST", f"{path_of('tasks', attempt.task['id'])}/children", body)
+    number = replay.records.get(key).get("number")
+    [answer] = await request_children(attempt, [{"task": request, "record": number}])
     if not answer.get("child"):
         raise refusal_error(answer["refusal"])
-    child = str(answer["child"]["id"])
+    child = answer["child"]["id"]
     name = f"started {request.get('capability') or request['provider_agent_id']}"
     # A retry's `from` drops what began after its step, so this call begins before all.
-    call = {"kind": "call", "name": name, "status": "waiting", "child": child, "tries": 1, "began": 0}
+    call: RecordChanges = {
+        "kind": "call",
+        "name": name,
+        "status": "waiting",
+        "child": child,
+        "tries": 1,
+        "began": 0,
+    }
     replay.put(replay.root, key, call)
     return child
 
@@ -65,7 +71,7 @@ async def continue_children_in(attempt: Attempt, scope: Scope) -> None:
         attempt.raise_if_ended()
 
 
-def _requests_in(records: Records, outer: Record) -> Iterator[Object]:
+def _requests_in(records: Records, outer: Record) -> Iterator[TaskRequest]:
     if outer["status"] == "completed" and stem_of(outer["key"]).endswith(ID_SUFFIX):
         yield decode_result(outer)["request"]
     yield from json.loads(state_of(outer).get("started", "[]"))

@@ -8,13 +8,13 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable
 from dataclasses import KW_ONLY, dataclass
-from typing import Any
+from typing import Any, TypedDict
 
 from .._attempt.attempt import Attempt, node_key
-from .._replay.records import Record, is_finished, state_of
+from .._replay.records import Record, RecordChanges, RecordState, is_finished, state_of
+from .._replay.results import Declared, decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
 from .._shared.class_paths import pin_class_paths
-from .._shared.encoding import Declared, decode_result, encode_result
 from .._shared.errors import Fatal, Retry, RetryLater, TimedOut, describe
 from .._shared.values import Duration, Object, copy_json, milliseconds, now_ms, without_none
 from .meters import check_budget
@@ -94,7 +94,7 @@ class StepRun:
         self.attempt.replay.note_failure(scope, error)
         raise error
 
-    async def _result(self, scope: Scope, record: Record) -> Object:
+    async def _result(self, scope: Scope, record: Record) -> RecordChanges:
         began, status, state = time.monotonic(), record.get("status"), state_of(record)
         try:
             if status == "waiting":
@@ -112,8 +112,8 @@ class StepRun:
                     await self._retry_or_raise(scope, error)
         except asyncio.CancelledError as error:
             self.attempt.raise_if_ended(scope)
-            cancelled = {"status": "withdrawn", "state": {"cancelled_after": time.monotonic() - began}}
-            self.attempt.replay.note_failure(scope, error, cancelled)
+            state = {"cancelled_after": time.monotonic() - began}
+            self.attempt.replay.note_failure(scope, error, {"status": "withdrawn", "state": state})
             raise
 
     async def _try_once(self, scope: Scope) -> Any:
@@ -148,8 +148,9 @@ class StepRun:
         delay_ms = self._delay_ms(error, failures)
         if delay_ms is None:
             self.on_settled(scope)
-            is_exhausted = self.step.retries is not None and not isinstance(error, Fatal)
-            state = without_none(thrown=json.dumps(_copy_of(error)), exhausted=is_exhausted or None)
+            state: RecordState = {"thrown": json.dumps(_copy_of(error))}
+            if self.step.retries is not None and not isinstance(error, Fatal):
+                state["exhausted"] = True
             replay.note_failure(scope, error, {"error": describe(error), "state": state})
             raise error
         attempt.aborted(replay.abandon_try(scope))
@@ -188,10 +189,16 @@ async def idempotency_key(attempt: Attempt) -> str:
         attempt.replay.record(scope, {"status": "running"})
     await attempt.flush()
     attempt.raise_if_ended(scope)
-    return str(scope.state["idempotency_key"])
+    return scope.state["idempotency_key"]
 
 
-def _copy_of(error: Exception) -> Object:
+class _Thrown(TypedDict, total=False):
+    classes: list[list[str]]
+    attributes: Object
+    message: str
+
+
+def _copy_of(error: Exception) -> _Thrown:
     attributes: Object = {"args": [str(error)]}
     built_in = without_none(
         **{name: getattr(error, name, None) for name in ("args", "errno", "strerror", "filename")}
@@ -203,7 +210,7 @@ def _copy_of(error: Exception) -> Object:
     return {"classes": classes, "attributes": attributes, "message": str(error)}
 
 
-def _restore(described: Object) -> Exception:
+def _restore(described: _Thrown) -> Exception:
     """An exception of the nearest class that is loaded. Nothing is imported, and no `__init__` runs."""
     for module, name in described.get("classes", []):
         found = getattr(sys.modules.get(module), name, None)

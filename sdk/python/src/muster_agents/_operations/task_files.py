@@ -7,9 +7,10 @@ from .._rest.api import path_of
 from .._rest.attachments import Attachments
 from .._rest.transfers import Transfers
 from .._rest.uploads import FileData, name_of
+from .._shared.documents import Turn
 from .._shared.file_values import StoredFile, part_of
-from .._shared.values import Object
-from .background import _once
+from .._shared.parts import FilePart
+from .background import run_once
 from .steps import Step
 
 
@@ -19,7 +20,7 @@ def transfers_of(attempt: Attempt) -> Transfers:
 
 async def read_turns(
     attempt: Attempt, attachments: Attachments | None = None, *, after: str | None, last: int | None = None
-) -> list[Object]:
+) -> list[Turn]:
     """The earlier turns, and this one without its output."""
     path = f"{path_of('tasks', attempt.task['id'])}/history"
     *earlier, own = await attempt.api.turns(path, after=after, last=last, files="reference")
@@ -36,8 +37,8 @@ async def upload(
     async def store() -> StoredFile:
         file = await transfers_of(attempt).upload(data, name, media_type)
         if is_shown:
-            await attempt.write(part_of(file))
+            await attempt.write(cast(FilePart, part_of(file)))
         return file
 
     step = Step("write a file" if is_shown else "upload a file")
-    return cast(StoredFile, await _once(attempt, step, store, name))
+    return cast(StoredFile, await run_once(attempt, step, store, name))

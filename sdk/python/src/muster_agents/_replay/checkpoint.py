@@ -1,22 +1,24 @@
 """Reads the checkpoint of a task that an older library has parked, as step records."""
 
 import re
+from typing import cast
 
-from .._shared.encoding import encode_result
+from .._shared.documents import TaskError
 from .._shared.values import Object, as_text
-from .records import Record, Records
+from .records import Kind, Record, RecordChanges, Records
+from .results import encode_result
 
 # The key of the scope around it, then the kind and name of the operation itself.
 _KEY = re.compile(r"(.*#\d+|)/(step|question|call|sleep|messages):?(.*?)#\d+(?:/\d+)?", re.DOTALL)
 
 
-def _changes_of(entry: Object) -> Object:
+def _changes_of(entry: Object) -> RecordChanges:
     match entry:
         case {"message": message, "value": text}:
             return {"kind": "message", "status": "completed", "result": text, "state": {"message": message}}
         case {"question": question, "digest": digest, "answer": answer}:
-            kind = "approval" if isinstance(answer.get("value"), bool) else "question"
-            own = {"kind": kind, "status": "completed", "question": question, "digest": digest}
+            kind: Kind = "approval" if isinstance(answer.get("value"), bool) else "question"
+            own: RecordChanges = {"kind": kind, "status": "completed", "question": question, "digest": digest}
             return own | encode_result("an answer", answer)
         case {"question": question, "digest": digest}:
             return {"status": "waiting", "question": question, "digest": digest}
@@ -25,7 +27,7 @@ def _changes_of(entry: Object) -> Object:
         case {"until": until}:
             return {"status": "completed" if "order" in entry else "waiting", "state": {"until": until}}
         case {"error": error}:
-            described = {"message": error.get("message")}
+            described: TaskError = {"message": error.get("message")}
             return {"status": "caught", "error": described, "state": {"thrown": as_text(error)}}
         case {"cancelled_after": seconds}:
             return {"status": "withdrawn", "state": {"cancelled_after": seconds}}
@@ -44,8 +46,13 @@ def import_entries(records: Records, entries: dict[str, Object], attempt: int, n
         add(parent_key)
         entry = entries.get(key, {})
         order = entry.get("order")
-        times = {"started_ms": now, "ended_ms": order and now, "began": (order or 1) - 1, "order": order}
-        own = {"kind": kind, "name": name, "tries": 1, "attempt": attempt}
+        times: RecordChanges = {
+            "started_ms": now,
+            "ended_ms": order and now,
+            "began": (order or 1) - 1,
+            "order": order,
+        }
+        own: RecordChanges = {"kind": cast(Kind, kind), "name": name, "tries": 1, "attempt": attempt}
         records.put(key, own | times | _changes_of(entry), parent_key)
 
     for key in entries:

@@ -8,7 +8,7 @@ import bisect
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from .._shared.values import Object
+from .._shared.documents import TaskEvent
 from .records import Records, is_open
 from .scope import Scope
 
@@ -19,7 +19,7 @@ class Inbox:
 
     receivers: list[Scope] = field(default_factory=list)
     # Those that are read and not taken, by their numbers.
-    events: list[Object] = field(default_factory=list)
+    events: list[TaskEvent] = field(default_factory=list)
     # The highest number that was read, and the highest that a record has taken.
     read_to: int = 0
     taken_to: int = 0
@@ -28,11 +28,11 @@ class Inbox:
     is_current: bool = False
     reading: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    def event_for(self, scope: Scope) -> Object | None:
+    def event_for(self, scope: Scope) -> TaskEvent | None:
         place = self.receivers.index(scope) if scope in self.receivers else len(self.events)
         return self.events[place] if place < len(self.events) else None
 
-    def add(self, event: Object) -> None:
+    def add(self, event: TaskEvent) -> None:
         bisect.insort(self.events, event, key=lambda known: known["number"])
 
 
@@ -40,7 +40,7 @@ class Inboxes:
     def __init__(self) -> None:
         self.by_name: defaultdict[str, Inbox] = defaultdict(Inbox)
         # The events that operations have taken, and that their callers have not got yet.
-        self.held: dict[Scope, Object] = {}
+        self.held: dict[Scope, TaskEvent] = {}
 
     def restore(self, records: Records) -> None:
         for record in records.all():
@@ -85,7 +85,7 @@ class Inboxes:
             woken += self.withdraw_inside(loser["key"], records)
         return woken
 
-    def _give_back(self, key: str, event: Object, records: Records) -> None:
+    def _give_back(self, key: str, event: TaskEvent, records: Records) -> None:
         inbox = self.by_name[event["name"]]
         inbox.add(event)
         # The server leaves out only what is taken, so it may list this event again once that is stored.

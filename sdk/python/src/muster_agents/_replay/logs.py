@@ -2,7 +2,8 @@
 
 from collections import Counter, deque
 
-from .._shared.values import Object, digest
+from .._shared.values import digest
+from .frames import LogLine
 from .scope import Scope
 
 # The server keeps no more.
@@ -14,7 +15,7 @@ _TAKEN_CHARS_MAX = 100_000
 
 class Logs:
     def __init__(self) -> None:
-        self._unsent: deque[Object] = deque(maxlen=_LINES_MAX)
+        self._unsent: deque[LogLine] = deque(maxlen=_LINES_MAX)
         self._occurrences: Counter[str] = Counter()
 
     @property
@@ -31,14 +32,14 @@ class Logs:
         if len(self._occurrences) >= _LINES_MAX:
             self._occurrences.clear()
         self._occurrences[place] = occurrence
-        writer = {"key": scope.key, "step": scope.operation.label} if scope.parent else {}
-        self._unsent.append(
-            {"id": f"{place}-{occurrence}", **writer, "at_ms": now, "level": level, "message": message}
-        )
+        line: LogLine = {"id": f"{place}-{occurrence}", "at_ms": now, "level": level, "message": message}
+        if scope.parent:
+            line["key"], line["step"] = scope.key, scope.operation.label
+        self._unsent.append(line)
 
-    def take(self) -> list[Object]:
+    def take(self) -> list[LogLine]:
         """The oldest lines."""
-        taken: list[Object] = []
+        taken: list[LogLine] = []
         chars = 0
         while self._unsent and (chars := chars + len(self._unsent[0]["message"])) <= _TAKEN_CHARS_MAX:
             taken.append(self._unsent.popleft())

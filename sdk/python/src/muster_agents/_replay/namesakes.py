@@ -9,8 +9,7 @@ from collections import Counter, deque
 from itertools import pairwise
 
 from .._shared.errors import ReplayDiverged
-from .._shared.values import Object
-from .records import Record, state_of
+from .records import Record, RecordState, state_of
 
 PARTIAL = "?"
 """Begins the digest of arguments that do not tell all: there are none, or some cannot be compared."""
@@ -61,10 +60,10 @@ class Namesakes:
     def end(self) -> None:
         self._open -= 1
 
-    def state(self, digest: str) -> Object:
+    def state(self, digest: str) -> RecordState:
         """What a replay has to know of the operations so far."""
-        flags = {"unordered": self._is_unordered, "repeated": self._calls[digest] > 1}
-        return {name: True for name, is_set in flags.items() if is_set}
+        state: RecordState = {"unordered": True} if self._is_unordered else {}
+        return {**state, "repeated": True} if self._calls[digest] > 1 else state
 
     def key_by_place(self, place: int) -> str:
         key = f"{self._stem}#{place}"
@@ -73,7 +72,7 @@ class Namesakes:
     def key_by_digest_or_place(self, place: int, digest: str) -> str:
         """For sleeps, whose durations are often computed from the clock. So they tell apart only those that overlap."""
         is_by_place = not self._has_overlapped or self._at_place(place).get("digest") == digest
-        match = {} if is_by_place else self._match(digest)
+        match: Record = {} if is_by_place else self._match(digest)
         return self._take(match["key"]) if match else self.key_by_place(place)
 
     def key_of_step(self, place: int, digest: str, name: str, has_waited: bool) -> str:

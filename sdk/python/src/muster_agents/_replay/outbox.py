@@ -1,11 +1,13 @@
 """The unsent chunks and records of one attempt. One request is in flight, so sending it again cannot reorder them."""
 
 from collections import deque
-from collections.abc import MutableSequence, Sequence
+from collections.abc import Mapping, MutableSequence, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
-from .._shared.values import Object, encode
+from .._shared.parts import Part
+from .._shared.values import encode
+from .frames import Action, FrameFields, LogLine
 from .records import Record
 
 # At most 64 KiB as UTF-8, which is the server's limit for a chunk.
@@ -16,12 +18,12 @@ _JOINED_SIZE_MAX = 64 * 1024
 _TEXT_FIELDS = {"text": "text", "reasoning": "text", "tool_call": "arguments"}
 
 
-def _size(part: Object) -> int:
+def _size(part: Mapping[str, Any]) -> int:
     name = _TEXT_FIELDS.get(part["type"])
     return len(part.get(name) or "") if name else len(encode(part))
 
 
-def append(parts: MutableSequence[Any], part: Object) -> None:
+def append(parts: MutableSequence[Any], part: Mapping[str, Any]) -> None:
     """Adds a part to a list. It joins the last, if readers would fold the two into one anyway."""
     name = _TEXT_FIELDS.get(part["type"])
     last = parts[-1] if parts else None
@@ -33,10 +35,10 @@ def append(parts: MutableSequence[Any], part: Object) -> None:
     parts.append(part)
 
 
-def _chunk_of(part: Object) -> Object:
+def _chunk_of(part: Part) -> FrameFields:
     if part["type"] != "text":
         return {"part": part}
-    rest = {name: value for name, value in part.items() if name != "text"}
+    rest = cast(Part, {name: value for name, value in part.items() if name != "text"})
     return {"content": part["text"]} if len(rest) == 1 else {"content": part["text"], "part": rest}
 
 
@@ -45,7 +47,7 @@ class _Commit:
     # Whether it goes with a `step` part, which makes all output before it final.
     is_step: bool
     records: list[Record] = field(default_factory=list)
-    logs: list[Object] = field(default_factory=list)
+    logs: list[LogLine] = field(default_factory=list)
     size: int = 0
     number: int = 0
     # A commit that has joined a later one stands in the queue twice, and is sent at its last place.
@@ -54,10 +56,10 @@ class _Commit:
 
 class Outbox:
     def __init__(self) -> None:
-        self._unsent: deque[Object | _Commit] = deque()
+        self._unsent: deque[Part | _Commit] = deque()
         self._last_commit: _Commit | None = None
         self._size = 0
-        self._in_flight: Object | _Commit | None = None
+        self._in_flight: Part | _Commit | None = None
         self.sent_chunks = 0
         self.added_commits = 0
         # The number of the last commit that the server has acknowledged.
@@ -76,7 +78,7 @@ class Outbox:
     def records_in_flight(self) -> list[Record]:
         return self._in_flight.records if isinstance(self._in_flight, _Commit) else []
 
-    def add(self, part: Object) -> None:
+    def add(self, part: Part) -> None:
         self._size += _size(part)
         if part["type"] == "text" and len(text := part["text"]) > _CHUNK_CHARS:
             *pieces, rest = (text[at : at + _CHUNK_CHARS] for at in range(0, len(text), _CHUNK_CHARS))
@@ -86,7 +88,7 @@ class Outbox:
         else:
             append(self._unsent, part)
 
-    def add_commit(self, is_step: bool, records: list[Record], logs: Sequence[Object] = ()) -> int:
+    def add_commit(self, is_step: bool, records: list[Record], logs: Sequence[LogLine] = ()) -> int:
         """Returns its number. It takes over an unsent one of its kind, so that parallel branches share a request."""
         commit = self._last_commit
         if not (commit and commit.places and commit.is_step == is_step and commit.size < _JOINED_SIZE_MAX):
@@ -99,7 +101,7 @@ class Outbox:
         self._unsent.append(commit)
         return commit.number
 
-    def take(self) -> tuple[str, Object]:
+    def take(self) -> tuple[Action, FrameFields]:
         """The next action on the claim, and its fields."""
         while isinstance(item := self._unsent.popleft(), _Commit):
             item.places -= 1
@@ -107,7 +109,9 @@ class Outbox:
                 break
         self._in_flight = item
         if isinstance(item, _Commit):
-            fields = {"records": item.records, **({"logs": item.logs} if item.logs else {})}
+            fields: FrameFields = {"records": item.records}
+            if item.logs:
+                fields["logs"] = item.logs
             return self._chunk({"part": {"type": "step"}, **fields}) if item.is_step else ("renew", fields)
         self._size -= _size(item)
         return self._chunk(_chunk_of(item))
@@ -117,6 +121,6 @@ class Outbox:
             self.stored_commits = self._in_flight.number
         self._in_flight = None
 
-    def _chunk(self, fields: Object) -> tuple[str, Object]:
+    def _chunk(self, fields: FrameFields) -> tuple[Action, FrameFields]:
         self.sent_chunks += 1
         return "stream_chunk", {**fields, "idempotency_key": str(self.sent_chunks)}

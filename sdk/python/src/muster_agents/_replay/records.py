@@ -1,25 +1,11 @@
-"""A task's step records: those that came with the claim, and those that are still to be sent. It does no I/O.
-
-The server's manual describes a record's fields. Only the library reads its `state`:
-
-    tagged, as_text       how `result` is encoded
-    unordered, repeated   what `Namesakes` knew when the record was written
-    until                 the end of a sleep, a backoff or the wait for an event
-    failures, exhausted   the tries that count against a step's own retries, and whether those are used up
-    thrown                the copy of a step's exception, as JSON text
-    final                 how many items of a failed step's `output` a `step` part had made final
-    cancelled_after       the seconds after which a step or the wait for an event was cancelled from outside
-    former_ids            the ids under which a question was withdrawn, which the server knows as answered
-    message               the id of a steering message
-    pull                  the pull of a `map` that has yielded the child
-    started               the requests of the children that a graph's nodes have started, as JSON text
-    text                  from a checkpoint: the child's end is in the stream, and this is its text
-"""
+"""A task's step records: those that came with the claim, and those that are still to be sent. It does no I/O."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from typing import Any, Literal, TypedDict, cast
 
-from .._shared.values import Object
+from .._shared.documents import Answer, Child, TaskError
+from .._shared.parts import Part
 
 ROOT = ""
 """The key of the handler's own scope."""
@@ -27,8 +13,82 @@ ROOT = ""
 STARTED = "/started:"
 """Begins the key of the call that names a started child. No operation reaches it."""
 
-Record = Object
-"""It is replaced and never changed, since the outbox shares it. One that does not exist is empty."""
+Kind = Literal[
+    "step", "question", "approval", "call", "sleep", "message", "event", "race", "branch", "handler", ""
+]
+"""The kind is empty for a scope that has no record of its own, such as the pull of a `map`."""
+
+
+class RecordState(TypedDict, total=False):
+    """The part of a record that only the library reads."""
+
+    tagged: bool  # `result` contains tagged values.
+    as_text: bool  # `result` is JSON text.
+    unordered: bool  # Steps of this name began in an order that can vary.
+    repeated: bool  # Several steps of this name had these arguments.
+    until: int  # The end of a sleep, a backoff or the wait for an event.
+    failures: int  # The tries that count against a step's own retries.
+    exhausted: bool  # Those retries are used up.
+    thrown: str  # The copy of a step's exception, as JSON text.
+    final: int  # How many items of a failed step's `output` a `step` part had made final.
+    output_omitted: bool  # The step's output was too large for its record.
+    idempotency_key: str
+    cancelled_after: float  # The seconds after which the operation was cancelled from outside.
+    former_ids: list[str]  # The ids under which a question was withdrawn, which the server knows as answered.
+    message: str  # The id of a steering message.
+    pull: int  # The pull of a `map` that yielded the child.
+    started: str  # The requests of the children that a graph's nodes started, as JSON text.
+    text: str | None  # From a checkpoint: the child's end is in the stream, and this is its text.
+
+
+class Marks(TypedDict):
+    at: int
+    scopes: dict[str, str | None]
+
+
+class _RecordFields(TypedDict, total=False):
+    kind: Kind
+    name: str
+    status: Literal["pending", "running", "waiting", "completed", "caught", "failed", "withdrawn"]
+    tries: int
+    attempt: int
+    started_ms: int
+    began: int
+    question: str
+    child: str
+    left_behind: bool
+    cleanup: bool
+    result: Any
+    error: TaskError | None
+    state: RecordState | None
+
+
+class Record(_RecordFields, total=False):
+    """The server's `StepRecord`. It is never changed in place, since the outbox shares it. A missing one is empty."""
+
+    number: int
+    revision: int
+    key: str
+    parent: int
+    digest: str
+    ended_ms: int
+    order: int
+    event: int
+    marks: Marks
+    output: list[Part]
+    # The server adds this to a waiting record whose wait is over.
+    outcome: Answer | Child
+
+
+class RecordChanges(_RecordFields, total=False):
+    """New values for a record's fields. None removes a field."""
+
+    digest: str | None
+    ended_ms: int | None
+    order: int | None
+    event: int | None
+    marks: Marks | None
+    output: list[Part] | None
 
 
 def is_finished(record: Record) -> bool:
@@ -40,7 +100,7 @@ def is_open(record: Record) -> bool:
     return record.get("status") in ("running", "waiting")
 
 
-def state_of(record: Record) -> Object:
+def state_of(record: Record | RecordChanges) -> RecordState:
     return record.get("state") or {}
 
 
@@ -61,7 +121,7 @@ class Records:
         self._pending: dict[str, Record] = {}
         self._revision: int = max((record["revision"] for record in stored), default=0)
         self._last_number = 0
-        keys = {record["number"]: record["key"] for record in stored}
+        keys: dict[int | None, str] = {record["number"]: record["key"] for record in stored}
         for record in stored:
             self._add(record, keys.get(record.get("parent"), ROOT))
         all_marks = [record["marks"] for record in stored if "marks" in record]
@@ -92,11 +152,11 @@ class Records:
     def with_stem(self, stem: str) -> list[Record]:
         return [self._by_key[key] for key in self._by_stem.get(stem, ())]
 
-    def marks_of(self, scopes: Iterable[str] = ()) -> Object:
+    def marks_of(self, scopes: Iterable[str] = ()) -> Marks:
         """The present marks of these scopes, as a record carries them."""
         return {"at": self._revision + 1, "scopes": {scope: self.marks.get(scope) for scope in scopes}}
 
-    def put(self, key: str, changes: Object, parent_key: str = ROOT) -> Record:
+    def put(self, key: str, changes: RecordChanges, parent_key: str = ROOT) -> Record:
         """Changes a record, or adds it inside one that exists. None removes a field. The next commit sends it."""
         identity = self._by_key.get(key) or {
             "number": 0 if key == ROOT else self._last_number + 1,
@@ -105,7 +165,8 @@ class Records:
         }
         self._revision += 1
         fields = {**identity, **changes, "revision": self._revision}
-        record = self._pending[key] = {name: value for name, value in fields.items() if value is not None}
+        record = cast(Record, {name: value for name, value in fields.items() if value is not None})
+        self._pending[key] = record
         self._add(record, parent_key)
         return record
 

@@ -18,13 +18,24 @@ import itertools
 from collections.abc import Callable, Iterable, Sequence
 
 from .._shared.errors import Fatal, ReplayDiverged
-from .._shared.values import Object, encode
+from .._shared.parts import Part
+from .._shared.values import encode
 from .checkpoint import import_entries
 from .failures import Failures
 from .logs import Logs
 from .namesakes import Namesakes
 from .outbox import Outbox, append
-from .records import ROOT, STARTED, Record, Records, is_finished, is_open, state_of
+from .records import (
+    ROOT,
+    STARTED,
+    Record,
+    RecordChanges,
+    Records,
+    RecordState,
+    is_finished,
+    is_open,
+    state_of,
+)
 from .scope import Operation, Scope, Wait
 
 # A step's output is left out of a record that would be too large for a request with it.
@@ -32,7 +43,7 @@ _RECORD_BYTES_MAX = 7 * 1024 * 1024
 _OUTPUT_BYTES_ALWAYS_KEPT = 256 * 1024
 
 
-def _extend(parts: list[Object], more: Iterable[Object]) -> list[Object]:
+def _extend(parts: list[Part], more: Iterable[Part]) -> list[Part]:
     for part in more:
         append(parts, part)
     return parts
@@ -200,7 +211,7 @@ class Replay:
 
     # Output
 
-    def write(self, scope: Scope, part: Object) -> None:
+    def write(self, scope: Scope, part: Part) -> None:
         self.failures.note_write(scope)
         if scope.is_replaying:
             scope.has_dropped = True
@@ -236,8 +247,8 @@ class Replay:
 
     def take_message(self, scope: Scope, key: str, id: str, text: str) -> None:
         """Taking a message ends no step, since a listener takes messages in the middle of other output."""
-        output = [{"type": "message", "id": id, "text": text}]
-        own = {"kind": "message", "name": "", "status": "completed", "ended_ms": self.now()}
+        output: list[Part] = [{"type": "message", "id": id, "text": text}]
+        own: RecordChanges = {"kind": "message", "name": "", "status": "completed", "ended_ms": self.now()}
         self.show_message(
             self.put(scope, key, {**own, "output": output, "result": text, "state": {"message": id}})
         )
@@ -251,48 +262,60 @@ class Replay:
 
     # Records
 
-    def record(self, scope: Scope, changes: Object) -> Record:
+    def record(self, scope: Scope, changes: RecordChanges) -> Record:
         """Changes a scope's record, which is sent with the next commit."""
         operation = scope.operation
-        known = (
+        known: RecordState = (
             scope.among.state(operation.digest or "")
             if scope.among and operation.recognition == "step"
             else {}
         )
-        own = {
+        own: RecordChanges = {
             "kind": operation.kind,
             "name": operation.label,
             "digest": operation.digest,
             "tries": scope.tries,
         }
-        times = {"started_ms": scope.started_ms, "began": scope.began, "ended_ms": None, "order": None}
-        state = {**scope.state, **known, **changes.get("state", {})}
+        times: RecordChanges = {
+            "started_ms": scope.started_ms,
+            "began": scope.began,
+            "ended_ms": None,
+            "order": None,
+        }
+        state: RecordState = {**scope.state, **known, **state_of(changes)}
         scope.is_recorded = True
-        fields = {**own, **times, "output": None, "result": None, **changes, "state": state or None}
+        fields: RecordChanges = {
+            **own,
+            **times,
+            "output": None,
+            "result": None,
+            **changes,
+            "state": state or None,
+        }
         return self.put(scope.parent or self.root, scope.key, fields)
 
-    def put(self, parent: Scope, key: str, changes: Object) -> Record:
+    def put(self, parent: Scope, key: str, changes: RecordChanges) -> Record:
         """Changes any record directly inside a scope. The steps around it are recorded too, for a replay to know."""
         if parent.parent and not parent.is_recorded:
             self.record(parent, {"status": "running"})
-        times = (
+        times: RecordChanges = (
             {}
             if self.records.get(key)
             else {"tries": 1, "started_ms": self.now(), "began": self.records.last_order}
         )
         return self.records.put(key, {**times, "attempt": self._attempt, **changes}, parent.key)
 
-    def ending(self) -> Object:
+    def ending(self) -> RecordChanges:
         """The fields of an operation that ends now."""
         self.records.last_order += 1
         return {"ended_ms": self.now(), "order": self.records.last_order}
 
-    def finish(self, scope: Scope, changes: Object) -> Record:
+    def finish(self, scope: Scope, changes: RecordChanges) -> Record:
         """Records an operation's end, and its output for a retry."""
         parts = _extend([], [*scope.final, *scope.unfinished, *scope.held])
         size = len(encode(parts)) if parts else 0
         if size > _OUTPUT_BYTES_ALWAYS_KEPT and size + len(encode(changes)) > _RECORD_BYTES_MAX:
-            changes = {**changes, "state": {**changes.get("state", {}), "output_omitted": True}}
+            changes = {**changes, "state": {**state_of(changes), "output_omitted": True}}
         # A race always replays its winner, which has the output.
         elif parts and scope.operation.kind != "race":
             changes = {**changes, "output": parts}
@@ -304,7 +327,7 @@ class Replay:
         """Gives a failed operation, whose error was held back, its place after those that have ended meanwhile."""
         self.set_order(scope, self.records.put(scope.key, {"order": self.ending()["order"]})["order"])
 
-    def note_failure(self, scope: Scope, error: BaseException, changes: Object | None = None) -> None:
+    def note_failure(self, scope: Scope, error: BaseException, changes: RecordChanges | None = None) -> None:
         """If the handler deals with the error and goes on, a replay has to take the same way."""
         if changes:
             scope.has_discarded, scope.held = bool(scope.held), []
@@ -315,7 +338,7 @@ class Replay:
             if scope.operation.kind == "event":
                 # The beginning of the wait has made output final, which only these marks tell a replay.
                 marks = record.get("marks", marks)
-            state = {**state_of(record), "final": len(scope.final)}
+            state: RecordState = {**state_of(record), "final": len(scope.final)}
             self.records.put(scope.key, {"output": output, "marks": marks, "state": state})
             if scope.unfinished:
                 self._unfinished_records[scope.key] = None

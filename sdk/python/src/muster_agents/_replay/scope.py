@@ -5,8 +5,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Literal
 
-from .._shared.values import Object
+from .._shared.parts import Part
 from .namesakes import Namesakes
+from .records import Kind, RecordState
 
 
 @dataclass(frozen=True)
@@ -27,7 +28,7 @@ class Wait:
 class Operation:
     # The last part of its key, without the number.
     name: str
-    kind: str = ""
+    kind: Kind = ""
     # Its name for people.
     label: str = ""
     digest: str | None = None
@@ -68,9 +69,9 @@ class Scope:
         # It has failed with held output. So its mark stays, even if an operation inside it goes on and commits.
         self.has_discarded = False
         # Its output: what a `step` part has made final, what was sent since, and what waits for the scope's end.
-        self.final: list[Object] = []
-        self.unfinished: list[Object] = []
-        self.held: list[Object] = []
+        self.final: list[Part] = []
+        self.unfinished: list[Part] = []
+        self.held: list[Part] = []
 
         self.wait: Wait | None = None
         # Its place among the operations that have ended, once it has one.
@@ -91,7 +92,7 @@ class Scope:
         self.started_ms = 0
         self.began = 0
         # The part of its record's state that outlasts a try.
-        self.state: Object = {}
+        self.state: RecordState = {}
 
     @property
     def is_open(self) -> bool:

@@ -6,15 +6,17 @@ import json
 import math
 import random
 import ssl
+import sys
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 from urllib.parse import quote
 
 import httpx
 
+from .._shared.documents import FileMetadata, StreamEvent, Turn
 from .._shared.errors import InvalidRequest, MusterError, Unauthorized, Unavailable, error_class
 from .._shared.values import Object, encode, without_none
 from .proxy import find_proxy
@@ -27,6 +29,7 @@ OUTAGE_SECONDS = 300
 # An idle event stream gets a comment every 15 seconds.
 _TIMEOUT = httpx.Timeout(40, connect=5)
 _CONCURRENT_REQUESTS = 32
+_PAGE_ITEMS = 100
 
 tls_context = functools.cache(httpx.create_ssl_context)
 
@@ -101,14 +104,16 @@ class Api:
         if pool := self._pools.pop(asyncio.get_running_loop(), None):
             await pool[0].aclose()
 
-    async def request(self, method: str, path: str, body: Object | None = None, **query: Any) -> Any:
+    async def request(
+        self, method: str, path: str, body: Mapping[str, object] | None = None, **query: Any
+    ) -> Any:
         envelope = await self._envelope(method, path, body, query)
         return envelope.get("data", envelope)
 
-    async def upload(self, path: str, content: Content, media_type: str, **query: Any) -> Object:
+    async def upload(self, path: str, content: Content, media_type: str, **query: Any) -> FileMetadata:
         """Muster takes the same upload twice as one."""
         headers = {"content-type": media_type, "content-length": str(content.size)}
-        return dict((await self._exchange("POST", path, content, query, headers))["data"])
+        return cast(FileMetadata, (await self._exchange("POST", path, content, query, headers))["data"])
 
     async def download(self, path: str, size: int, **query: Any) -> AsyncGenerator[bytes, None]:
         """Exactly `size` bytes. After an interruption it asks for the rest."""
@@ -135,13 +140,18 @@ class Api:
                 if given < size:
                     await self._recover(error, tries)
 
-    async def turns(self, path: str, **query: Any) -> list[Object]:
+    async def turns(self, path: str, **query: Any) -> list[Turn]:
         """All pages of a history, oldest turn first."""
-        return [turn for page in reversed(await self.pages(path, **query)) for turn in page]
+        return [turn for page in reversed(await self._pages(path, **query)) for turn in page]
 
-    async def pages(self, path: str, enough: float = math.inf, /, **query: Any) -> list[list[Object]]:
+    async def items(self, path: str, limit: int = sys.maxsize, **query: Any) -> list[Any]:
+        """Reads a paginated list, up to `limit` items."""
+        pages = await self._pages(path, limit, limit=min(limit, _PAGE_ITEMS), **query)
+        return [item for page in pages for item in page][:limit]
+
+    async def _pages(self, path: str, enough: float = math.inf, /, **query: Any) -> list[list[Any]]:
         """All pages of a list, or as many as have `enough` items."""
-        pages: list[list[Object]] = []
+        pages: list[list[Any]] = []
         while True:
             page = await self._envelope("GET", path, None, query)
             pages.append(page["data"])
@@ -150,11 +160,11 @@ class Api:
             if not query["cursor"] or enough <= 0:
                 return pages
 
-    async def turn(self, task_id: str) -> Object:
-        turns: list[Object] = await self.request("GET", f"{path_of('tasks', task_id)}/history", limit=1)
+    async def turn(self, task_id: str) -> Turn:
+        turns: list[Turn] = await self.request("GET", f"{path_of('tasks', task_id)}/history", limit=1)
         return turns[-1]
 
-    async def events(self, path: str, after: str) -> AsyncGenerator[tuple[str, Object], None]:
+    async def events(self, path: str, after: str) -> AsyncGenerator[tuple[str, StreamEvent], None]:
         """Resumes after every interruption, so the caller decides when the stream has ended."""
         tries = _Tries(await self.key.current())
         while True:
@@ -175,7 +185,9 @@ class Api:
             except (httpx.RequestError, Unauthorized, Unavailable) as error:
                 await self._recover(error, tries)
 
-    async def _envelope(self, method: str, path: str, body: Object | None, query: Object) -> Object:
+    async def _envelope(
+        self, method: str, path: str, body: Mapping[str, object] | None, query: Object
+    ) -> Object:
         return await self._exchange(method, path, None if body is None else encode(body), query, {})
 
     async def _exchange(

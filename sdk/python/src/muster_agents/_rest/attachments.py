@@ -6,12 +6,13 @@ A replay decides alike, since only the files' order and their sizes count, and a
 import asyncio
 import base64
 import re
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from typing import Literal, TypeVar
 
+from .._shared.documents import FileMetadata, Turn
 from .._shared.errors import MusterError
 from .._shared.file_values import referenced_id
-from .._shared.values import Object
+from .._shared.parts import FilePart, Part
 from .transfers import Transfers
 
 T = TypeVar("T")
@@ -32,19 +33,19 @@ class Attachments:
         if mode not in ("content", "reference", "url"):
             raise ValueError('files is "content", "reference" or "url"')
         # The parts that have got their content, oldest first.
-        self.loaded: list[Object] = []
+        self.loaded: list[FilePart] = []
         self._transfers = transfers
         self._mode = mode
         self._bytes_left = _BYTES_MAX
         self._files_left = 0 if mode == "reference" else FILES_MAX
 
-    async def load_turns(self, turns: list[Object]) -> list[Object]:
+    async def load_turns(self, turns: list[Turn]) -> list[Turn]:
         """Changes the turns' messages. What a handler has written stays a reference."""
         messages = [it for turn in turns for it in [*(turn["context"] or []), turn["message"]] if it]
         await self.load([part for message in messages for part in message["parts"]])
         return turns
 
-    async def load(self, parts: list[Object]) -> None:
+    async def load(self, parts: Sequence[Part]) -> None:
         """Changes parts, which are given oldest first. A later call gets what is left of the budget."""
         stored = [
             (part, id) for part in parts if part["type"] == "file" and (id := referenced_id(part["url"]))
@@ -62,13 +63,13 @@ class Attachments:
         await asyncio.gather(*map(_unless_deleted, loads))
         self.loaded[:0] = [part for part, _ in reversed(newest) if part["url"].startswith("data:")]
 
-    async def _sign(self, part: Object, file: Object) -> None:
-        part.update(url=await self._transfers.url(file), file_id=file["id"])
+    async def _sign(self, part: FilePart, file: FileMetadata) -> None:
+        part["url"], part["file_id"] = await self._transfers.url(file), file["id"]
 
-    async def _fill(self, part: Object, file: Object) -> None:
+    async def _fill(self, part: FilePart, file: FileMetadata) -> None:
         content = base64.b64encode(await self._transfers.content(file)).decode()
         media_type = re.sub("[, ]", "", file["media_type"])
-        part.update(url=f"data:{media_type};base64,{content}", file_id=file["id"])
+        part["url"], part["file_id"] = f"data:{media_type};base64,{content}", file["id"]
 
 
 async def _unless_deleted(request: Awaitable[T]) -> T | None:

@@ -15,8 +15,6 @@ from .._typed.task_type import Typed, encode_input, resolve
 from .api import Api
 from .submissions import task_request
 
-_PAGE_SCHEDULES = 100
-
 
 def time_of(text: str) -> datetime:
     # Python 3.10 reads no "Z".
@@ -74,8 +72,7 @@ def schedule_request(
 
 
 async def list_schedules(api: Api, path: str, user: str | None = None) -> list[Object]:
-    pages = await api.pages(path, limit=_PAGE_SCHEDULES, external_client=user)
-    return sorted((schedule for page in pages for schedule in page), key=lambda schedule: schedule["name"])
+    return sorted(await api.items(path, external_client=user), key=lambda schedule: schedule["name"])
 
 
 async def delete_schedule(api: Api, path: str, user: str | None = None) -> bool:

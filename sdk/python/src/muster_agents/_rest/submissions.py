@@ -3,8 +3,9 @@
 import re
 import uuid
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
+from .._shared.documents import TaskRequest
 from .._shared.encoding import to_json
 from .._shared.errors import InvalidRequest
 from .._shared.file_values import Files, part_of
@@ -17,13 +18,14 @@ from .._typed.task_type import Typed, encode_input, resolve
 _AGENT_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 
 
-def _submission(target: str | None, fields: Object) -> Object:
+def _submission(target: str | None, fields: Object) -> TaskRequest:
     body = {"provider_agent_id" if _AGENT_ID.fullmatch(target or "") else "capability": target, **fields}
     body["key"] = body.get("key") or uuid.uuid4().hex
     body["metadata"] = with_trace(body.get("metadata"))
     body |= {name: to_json(body.get(name)) for name in ("budget", "user_budget_max")}
     # Only there does null differ from a missing field: it starts a conversation over.
-    return {name: value for name, value in body.items() if value is not None or name == "previous_task_id"}
+    body = {name: value for name, value in body.items() if value is not None or name == "previous_task_id"}
+    return cast(TaskRequest, body)
 
 
 def _message_with(message: Any, files: Files) -> Object:
@@ -42,7 +44,7 @@ def _input_with(input: Any, files: Files) -> Object:
     return {**(input or {}), "files": [{**file, **part_of(file)} for file in files]}
 
 
-def task_request(target: str, input: Any, given: Mapping[str, Any], *, is_typed: bool) -> Object:
+def task_request(target: str, input: Any, given: Mapping[str, Any], *, is_typed: bool) -> TaskRequest:
     warn_of_unknown("task", given)
     fields = dict(given)
     files = fields.pop("files", None)
@@ -59,7 +61,9 @@ def task_request(target: str, input: Any, given: Mapping[str, Any], *, is_typed:
     return _submission(target, {**fields, "input": input})
 
 
-def turn_request(field: str, message: Any, target: "str | Typed | None", given: Mapping[str, Any]) -> Object:
+def turn_request(
+    field: str, message: Any, target: "str | Typed | None", given: Mapping[str, Any]
+) -> TaskRequest:
     """`field` is "message" or "instruction"."""
     warn_of_unknown("turn", given)
     name, task_type = (None, None) if target is None else resolve(target)

@@ -7,12 +7,14 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import dataclass
 from pathlib import Path
+from typing import cast
 
 from .._messages.files import inline_bytes
+from .._shared.documents import FileMetadata
 from .._shared.errors import InvalidRequest
 from .._shared.file_values import FileLike, StoredFile, id_of, url_of
 from .._shared.media_types import media_type_of
-from .._shared.values import Duration, Object, milliseconds, without_none
+from .._shared.values import Duration, milliseconds, without_none
 from .api import Api, path_of
 from .uploads import FileData, name_of, opened
 
@@ -44,10 +46,11 @@ class Transfers:
             "size": file["size"],
         }
 
-    async def metadata(self, id: str) -> Object:
-        return dict(await self.api.request("GET", f"{path_of('files', id)}/metadata", task_id=self.task_id))
+    async def metadata(self, id: str) -> FileMetadata:
+        path = f"{path_of('files', id)}/metadata"
+        return cast(FileMetadata, await self.api.request("GET", path, task_id=self.task_id))
 
-    async def content(self, metadata: Object) -> bytes:
+    async def content(self, metadata: FileMetadata) -> bytes:
         return b"".join([piece async for piece in self._pieces(metadata)])
 
     async def read(self, file: FileLike) -> bytes:
@@ -79,7 +82,7 @@ class Transfers:
         path = f"{path_of('files', _stored_id(file))}/url"
         return str((await self.api.request("POST", path, body, task_id=self.task_id))["url"])
 
-    def _pieces(self, metadata: Object) -> AsyncGenerator[bytes, None]:
+    def _pieces(self, metadata: FileMetadata) -> AsyncGenerator[bytes, None]:
         return self.api.download(path_of("files", metadata["id"]), metadata["size"], task_id=self.task_id)
 
 

@@ -1,29 +1,16 @@
-"""Turns values into JSON: plain JSON for other programs, and a form for records that gives a replay the same value."""
+"""Turns values into plain JSON for other programs."""
 
 import base64
 import dataclasses
 import enum
 import json
-import math
-import re
-import sys
-from collections import Counter, OrderedDict
-from collections.abc import Callable
-from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import date, time, timedelta
 from decimal import Decimal
-from pathlib import Path, PurePath
+from pathlib import PurePath
 from typing import Any
 from uuid import UUID
-from zoneinfo import ZoneInfo
 
 from .errors import Fatal
-from .values import Object
-
-_TAG = "$muster"
-# The server takes JSON of 64 levels, and a record lies within a request.
-_DEPTH_MAX = 40
-_SURROGATE = re.compile("[\ud800-\udfff]")
 
 SCALARS = (date, time, timedelta, Decimal, UUID, PurePath)
 _KEPT = (
@@ -52,7 +39,7 @@ def can_keep(cls: type) -> bool:
     return issubclass(cls, _KEPT) or is_model(cls) or dataclasses.is_dataclass(cls)
 
 
-def _plain(value: Any) -> Any:
+def plain_form(value: Any) -> Any:
     if is_model(type(value)):
         return value.model_dump(mode="json")
     if dataclasses.is_dataclass(type(value)):
@@ -76,7 +63,7 @@ def _plain(value: Any) -> Any:
     raise TypeError(f"a {type(value).__name__} has no JSON form")
 
 
-_PLAIN = json.JSONEncoder(allow_nan=False, default=_plain)
+_PLAIN = json.JSONEncoder(allow_nan=False, default=plain_form)
 
 
 def to_json(value: Any) -> Any:
@@ -89,226 +76,3 @@ def checked_json(what: str, value: Any) -> Any:
         return to_json(value)
     except (TypeError, ValueError, RecursionError) as error:
         raise Fatal(f"{what} must be JSON: {error}") from None
-
-
-@dataclasses.dataclass(frozen=True)
-class Declared:
-    """What is known of a result's type before the step runs."""
-
-    # Without a declared type, what JSON takes comes back as from JSON: a tuple as a list, a key as a str.
-    is_exact: bool = False
-    # By their names. Others are found in the modules that are loaded.
-    classes: dict[str, type] = dataclasses.field(default_factory=dict)
-
-    def find(self, module: str, name: str) -> Any:
-        """Nothing is imported, since the names come from the server."""
-        found: Any = sys.modules.get(module)
-        for part in name.split("."):
-            found = getattr(found, part, None)
-        return found if isinstance(found, type) else self.classes.get(name.rpartition("<locals>.")[2])
-
-
-UNDECLARED = Declared()
-
-
-class _Writer:
-    def __init__(self, declared: Declared) -> None:
-        self.state: Object = {}
-        self._declared = declared
-
-    def write(self, value: Any, is_exact: bool, depth: int) -> Any:
-        if depth > _DEPTH_MAX:
-            self.state["as_text"] = True
-        if is_exact and isinstance(value, enum.Enum):
-            return self._instance("enum", value, value.value, depth)
-        if value is None or isinstance(value, bool):
-            return value
-        if isinstance(value, str):
-            # The server would replace half of a surrogate pair.
-            if not value.isascii() and _SURROGATE.search(value):
-                self.state["as_text"] = True
-            return str.__str__(value)
-        if isinstance(value, int):
-            return int(value) if abs(value) < 2**63 else self._tag("int", hex(value), depth)
-        if isinstance(value, float):
-            return float(value) if math.isfinite(value) else self._tag("float", str(value), depth)
-        if isinstance(value, list) or (isinstance(value, tuple) and not is_exact):
-            return [self.write(item, is_exact, depth + 1) for item in value]
-        if isinstance(value, dict):
-            return self._dict(value, is_exact, depth)
-        return self._other(value, depth)
-
-    def _dict(self, value: dict[Any, Any], is_exact: bool, depth: int) -> Any:
-        if is_exact and type(value) in (Counter, OrderedDict):
-            return self._tag(type(value).__name__, dict(value), depth)
-        if is_exact and type(value) is not dict and type(value) in self._declared.classes.values():
-            raise TypeError(f"a {type(value).__name__} would come back as a dict")
-        if all(type(key) is str for key in value):
-            names = list(value)
-        else:
-            is_json = not is_exact and all(isinstance(key, str | int | float | None) for key in value)
-            names = list(json.loads(json.dumps(dict.fromkeys(value)))) if is_json else []
-        if len(names) < len(value) or _TAG in value:
-            return self._tag("dict", [[key, item] for key, item in value.items()], depth)
-        items = zip(names, value.values(), strict=True)
-        return {self.write(name, False, depth): self.write(item, is_exact, depth + 1) for name, item in items}
-
-    def _other(self, value: Any, depth: int) -> Any:
-        if is_model(type(value)):
-            return self._model(value, depth)
-        if dataclasses.is_dataclass(type(value)):
-            fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-            return self._instance("dataclass", value, getattr(value, "__dict__", {}) | fields, depth)
-        match value:
-            case enum.Enum():
-                return self._instance("enum", value, value.value, depth)
-            case tuple() if hasattr(value, "_fields"):
-                return self._instance("namedtuple", value, list(value), depth)
-            case datetime():
-                return self._tag("datetime", [value.isoformat(), getattr(value.tzinfo, "key", None)], depth)
-            case timedelta():
-                return self._tag("timedelta", [value.days, value.seconds, value.microseconds], depth)
-            case tuple() | set() | frozenset():
-                return self._tag(_tag_of(value), list(value), depth)
-        return self._tag(_tag_of(value), _plain(value), depth)
-
-    def _model(self, value: Any, depth: int) -> Any:
-        """By its attributes, since its JSON may hide a field, and a validator may change one a second time."""
-        try:
-            fields = {name: item for name, item in vars(value).items() if name in type(value).model_fields}
-            form = [
-                fields | (value.model_extra or {}),
-                sorted(value.model_fields_set),
-                value.__pydantic_private__,
-            ]
-            return self._instance("model", value, form, depth)
-        except TypeError:
-            text = value.model_dump_json(by_alias=True, round_trip=True)
-            if vars(type(value).model_validate_json(text)) != vars(value):
-                raise
-            return self._instance("model_json", value, text, depth)
-
-    def _instance(self, tag: str, value: Any, form: Any, depth: int) -> Any:
-        cls = type(value)
-        if self._declared.find(cls.__module__, cls.__qualname__) is not cls:
-            raise TypeError(
-                f"a replay could not find the class {cls.__name__}: name it in the function's annotation"
-            )
-        return {**self._tag(tag, form, depth), "class": [cls.__module__, cls.__qualname__]}
-
-    def _tag(self, tag: str, form: Any, depth: int) -> Object:
-        self.state["tagged"] = True
-        return {_TAG: tag, "value": self.write(form, True, depth + 1)}
-
-
-def _tag_of(value: Any) -> str:
-    names = ("Path" if cls is PurePath else cls.__name__ for cls in type(value).__mro__)
-    return next((name for name in names if name in _READERS), "")
-
-
-def _read_datetime(form: list[Any]) -> datetime:
-    moment, zone = datetime.fromisoformat(form[0]), form[1]
-    return moment.astimezone(ZoneInfo(zone)) if zone else moment
-
-
-_READERS: dict[str, Callable[[Any], Any]] = {
-    "int": lambda form: int(form, 16),
-    "float": float,
-    "dict": dict,
-    "Counter": Counter,
-    "OrderedDict": OrderedDict,
-    "tuple": tuple,
-    "set": set,
-    "frozenset": frozenset,
-    "bytes": base64.b64decode,
-    "bytearray": lambda form: bytearray(base64.b64decode(form)),
-    "datetime": _read_datetime,
-    "date": date.fromisoformat,
-    "time": time.fromisoformat,
-    "timedelta": lambda form: timedelta(*form),
-    "Decimal": Decimal,
-    "UUID": UUID,
-    "Path": Path,
-}
-
-
-def _read_dataclass(cls: Any, form: Object) -> Any:
-    """No `__init__` runs. A field that a deploy has added gets its default."""
-    instance = cls.__new__(cls)
-    for field in dataclasses.fields(cls):
-        if field.name not in form and field.default_factory is not dataclasses.MISSING:
-            form[field.name] = field.default_factory()
-        elif field.name not in form and field.default is not dataclasses.MISSING:
-            form[field.name] = field.default
-    for name, item in form.items():
-        with suppress(AttributeError):
-            object.__setattr__(instance, name, item)
-    return instance
-
-
-def _read_model(cls: Any, fields: Object, given: list[str], private: Object | None) -> Any:
-    """As from a pickle, so no hook runs. A field that a deploy has added gets its default."""
-    own = {
-        name: fields.pop(name) if name in fields else field.get_default(call_default_factory=True)
-        for name, field in cls.model_fields.items()
-        if name in fields or not field.is_required()
-    }
-    extra = fields if cls.model_config.get("extra") == "allow" else None
-    instance = cls.__new__(cls)
-    instance.__setstate__(
-        {
-            "__dict__": own,
-            "__pydantic_extra__": extra,
-            "__pydantic_fields_set__": set(given),
-            "__pydantic_private__": private,
-        }
-    )
-    return instance
-
-
-def _read_instance(tag: str, cls: Any, form: Any) -> Any:
-    if tag == "model" and is_model(cls):
-        return _read_model(cls, *form)
-    if tag == "model_json" and is_model(cls):
-        return cls.model_validate_json(form)
-    if tag == "dataclass" and dataclasses.is_dataclass(cls):
-        return _read_dataclass(cls, form)
-    if tag == "enum" and issubclass(cls, enum.Enum):
-        return cls(form)
-    if tag == "namedtuple" and hasattr(cls, "_fields") and issubclass(cls, tuple):
-        return cls(*form)
-    raise TypeError(f"{cls.__name__} is no {tag} any more")
-
-
-def encode_result(what: str, value: Any, declared: Declared = UNDECLARED) -> Object:
-    """The fields of a record that hold a value."""
-    writer = _Writer(declared)
-    try:
-        result = writer.write(value, declared.is_exact, 0)
-    except (TypeError, ValueError, RecursionError) as error:
-        raise Fatal(f"{what} must be JSON: {error}") from None
-    return {"result": json.dumps(result) if "as_text" in writer.state else result, "state": writer.state}
-
-
-def decode_result(encoded: Object, declared: Declared = UNDECLARED) -> Any:
-    """A copy of its own each time, since the handler may change it."""
-    result, state = encoded.get("result"), encoded.get("state") or {}
-    if not state.get("as_text") and not isinstance(result, dict | list):
-        return result
-
-    def read(item: Object) -> Any:
-        if _TAG not in item:
-            return item
-        if "class" not in item:
-            return _READERS[item[_TAG]](item["value"])
-        if not (cls := declared.find(*item["class"])):
-            raise TypeError(
-                f"{'.'.join(item['class'])} is not imported, nor named in the function's annotation"
-            )
-        return _read_instance(item[_TAG], cls, item["value"])
-
-    text = str(result) if state.get("as_text") else json.dumps(result)
-    try:
-        return json.loads(text, object_hook=read if state.get("tagged") else None)
-    except (TypeError, ValueError, KeyError) as error:
-        raise Fatal(f"the recorded result of {encoded.get('name')!r} cannot be read: {error}") from None

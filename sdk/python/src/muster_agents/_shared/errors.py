@@ -4,7 +4,8 @@ import traceback
 from typing import Any
 
 from .class_paths import pin_class_paths
-from .values import Duration, Object, as_text, milliseconds, without_none
+from .documents import TaskError
+from .values import Duration, as_text, milliseconds, without_none
 
 _ERROR_CHARS_MAX = 6_000
 
@@ -45,7 +46,7 @@ class TaskFailed(MusterError):
     @classmethod
     def of(cls, error: Any) -> "TaskFailed":
         """:meta private:"""
-        fields: Object = error if isinstance(error, dict) else {}
+        fields = error if isinstance(error, dict) else {}
         message = as_text(fields.get("message") or error)
         return cls(message, as_text(fields.get("type", "failed")), fields.get("details"))
 
@@ -102,7 +103,7 @@ def make_fatal(error: Exception) -> None:
         error.__class__ = type(own.__name__, (own, Fatal), {"__module__": own.__module__})
 
 
-def describe(error: BaseException, step: str | None = None) -> Object:
+def describe(error: BaseException, step: str | None = None) -> TaskError:
     name = "replay_diverged" if isinstance(error, ReplayDiverged) else type(error).__name__
     if isinstance(error, MusterError) and not isinstance(error, TaskFailed):
         step = step or error.details.get("step")

@@ -3,7 +3,7 @@
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-from .values import Object
+from .documents import TaskView
 
 try:
     from opentelemetry import trace
@@ -15,13 +15,13 @@ except ImportError:
 
 
 def with_trace(metadata: Any) -> Any:
-    carrier: Object = {}
+    carrier: dict[str, str] = {}
     if _IS_INSTALLED and isinstance(metadata, dict | None):
         TraceContextTextMapPropagator().inject(carrier)
     return carrier | (metadata or {}) if carrier else metadata
 
 
-def handler_span(task: Object) -> AbstractContextManager[object]:
+def handler_span(task: TaskView) -> AbstractContextManager[object]:
     if not _IS_INSTALLED:
         return nullcontext()
     metadata = task["metadata"] if isinstance(task.get("metadata"), dict) else {}

@@ -5,6 +5,7 @@ import itertools
 import json
 import math
 from collections.abc import Awaitable, Callable
+from typing import Literal, TypedDict
 
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
@@ -30,6 +31,11 @@ _RETRYABLE = {
 _FIRST_CONNECTS_MAX = 6
 
 
+class _Reply(TypedDict):
+    status: Literal["ok", "error"]
+    response: Object
+
+
 def _refusal(error: InvalidStatus) -> Unauthorized:
     try:
         reason = json.loads(error.response.body or b"")["errors"][0]["message"]
@@ -45,7 +51,7 @@ class Channel:
         self._api = api
         self._topic = f"agent:{agent_id}"
         self._refs = itertools.count(1)
-        self._replies: dict[str, asyncio.Future[Object]] = {}
+        self._replies: dict[str, asyncio.Future[_Reply]] = {}
         self._socket: ClientConnection | None = None
 
     async def run(
@@ -148,8 +154,8 @@ class Channel:
             )
         except ConnectionClosed as error:
             raise self._api.unreachable("disconnected") from error
-        reply = await pending
-        response: Object = reply["response"]
+        reply: _Reply = await pending
+        response = reply["response"]
         if reply["status"] == "ok":
             return response
         code: str = response["reason"]

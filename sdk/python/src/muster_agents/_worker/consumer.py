@@ -4,9 +4,12 @@ import asyncio
 import itertools
 import time
 from collections.abc import Callable
+from typing import cast
 
 from .._attempt.attempt import Attempt, log
+from .._replay.frames import Action, Assignment, Frame
 from .._rest.api import Api, path_of
+from .._shared.documents import Child
 from .._shared.errors import MusterError, Unavailable
 from .._shared.values import Object, encode
 from .channel import Channel
@@ -66,7 +69,7 @@ class Consumer:
     def needs_slot(self) -> bool:
         return len(self.attempts) >= self._slots
 
-    async def send(self, action: str, payload: Object) -> None:
+    async def send(self, action: Action, payload: Frame) -> None:
         encoded = encode(payload)
         fits = len(encoded) <= _FRAME_BYTES_MAX
         if not (fits and await self.channel.push(f"task.{action}", encoded, _DISCONNECTS_MAX)):
@@ -111,7 +114,7 @@ class Consumer:
         match event, payload:
             case "task.assigned", {"task": {"id": task_id}, "attempt": number}:
                 self._revoke(task_id, number - 1)
-                attempt = self._by_task[task_id] = Attempt(self, payload)
+                attempt = self._by_task[task_id] = Attempt(self, cast(Assignment, payload))
                 self.attempts[attempt] = asyncio.create_task(self._run_attempt(attempt))
             case "task.revoked", {"task_id": task_id, "attempt": number}:
                 self._revoke(task_id, number)
@@ -123,7 +126,7 @@ class Consumer:
             case "task.completed" | "task.failed" | "task.cancelled", {
                 "task": {"parent_task_id": parent} as child
             } if parent in self._by_task:
-                self._by_task[parent].outcomes.child_ended(dict(child))
+                self._by_task[parent].outcomes.child_ended(cast(Child, child))
             case "new_message", {"payload": {"task_id": str(task_id)}} if task_id in self._by_task:
                 self._by_task[task_id].outcomes.note_messages()
 

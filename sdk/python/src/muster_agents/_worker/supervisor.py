@@ -9,7 +9,7 @@ from .._attempt.attempt import Attempt, log
 from .._operations.meters import check_budget
 from .._operations.states import send_states
 from .._operations.waits import make_time
-from .._replay.records import state_of
+from .._replay.records import Record, state_of
 from .._replay.scope import Wait
 from .._shared.encoding import checked_json
 from .._shared.errors import Fatal, MusterError, Retry, RetryLater, TimedOut, describe
@@ -197,7 +197,7 @@ def _report(attempt: Attempt, error: BaseException) -> None:
 
 
 async def _fail(attempt: Attempt, error: BaseException) -> None:
-    failed, *_ = attempt.replay.failures.prepare_retry(error, attempt.replay.root) or [{}]
+    failed, *_ = attempt.replay.failures.prepare_retry(error, attempt.replay.root) or [Record()]
     await _flush(attempt)
     if isinstance(error, RetryLater):
         await make_time(attempt, error.after_ms)

@@ -6,7 +6,7 @@ import functools
 import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, cast, overload
 
 from .._attempt.attempt import Attempt
 from .._messages.history import History
@@ -23,6 +23,7 @@ from .._rest.attachments import Attachments, HistoryFiles
 from .._rest.schedules import ScheduledBy, time_of
 from .._rest.transfers import Destination
 from .._rest.uploads import FileData
+from .._shared.documents import Question
 from .._shared.encoding import checked_json
 from .._shared.errors import Fatal
 from .._shared.file_values import FileLike, StoredFile, TaskFile, files_of
@@ -197,7 +198,7 @@ class Task(TaskFields):
         days) the answer is `default`; without one the task fails.
         """
         question = without_none(kind="approval", prompt=prompt, to=to, call=call, default=default)
-        return await questions.ask(self._attempt, id, question, timeout) is True
+        return await questions.ask(self._attempt, id, cast(Question, question), timeout) is True
 
     async def ask(
         self,
@@ -388,7 +389,7 @@ async def run_step(
     return await StepRun(attempt, step, lambda: run(call), declared_by(step.name, function)).run(operation)
 
 
-def _checked_part(given: object) -> Object:
+def _checked_part(given: object) -> WorkerPart:
     part = checked_json("a part", given)
     if not isinstance(part, dict) or not isinstance(part.get("type"), str) or part["type"] == "step":
         raise Fatal("a part is a dict with a type other than 'step', which task.step() writes")
@@ -396,7 +397,7 @@ def _checked_part(given: object) -> Object:
         part["text"] = _checked_text(part.get("text") or "")
     if part.get("arguments") is not None:
         part["arguments"] = as_text(part["arguments"])
-    return part
+    return cast(WorkerPart, part)
 
 
 def _checked_text(text: object) -> str:

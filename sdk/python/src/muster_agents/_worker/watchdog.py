@@ -7,13 +7,13 @@ from collections.abc import Callable
 
 import httpx
 
+from .._replay.frames import Claim
 from .._rest.api import Api, path_of
-from .._shared.values import Object
 
 _CHECK_SECONDS = 1.5
 
 
-async def watch_loop(api: Api, claims: Callable[[], list[Object]]) -> None:
+async def watch_loop(api: Api, claims: Callable[[], list[Claim]]) -> None:
     """Runs until it is cancelled."""
     has_run = threading.Event()
     is_over = threading.Event()

@@ -30,6 +30,7 @@ from ._callbacks import Callbacks, node_id_in
 from ._journal import Entry, Journal
 from ._limits import Limits
 from ._memory import Graph, Memory
+from ._records import Row, StepResult, Stop
 from ._saver import Saver, Writes
 from ._usage import Usage
 from ._view import View
@@ -74,7 +75,7 @@ class Invocation:
         self._running: asyncio.Task[None] | None = None
         self._stored: Future[None] | None = None
 
-    async def until_stop(self) -> Object | None:
+    async def until_stop(self) -> Stop | None:
         """Returns the journal's stop, or None after a step of an older library, which is one superstep."""
         run = self._run
         # The graph's nodes wait for a budget, in place of the steps that record them.
@@ -83,7 +84,7 @@ class Invocation:
             while True:
                 # By its arguments a replay tells the first step from those of the task's other runs.
                 arguments = () if run.id else (run.graph.get_name(), _comparable(self._input))
-                record: Object | list[Any] = await run.task.step(
+                record: StepResult | list[Any] = await run.task.step(
                     Step(_STEP, id=run.id), self._step, *arguments
                 )
                 if isinstance(record, list):
@@ -101,7 +102,7 @@ class Invocation:
                 if stop := record.get("stop"):
                     if not self._journal:
                         self._check_due_nodes()
-                    return dict(stop)
+                    return stop
         finally:
             # The garbage collector closes an abandoned coroutine in another context.
             with suppress(ValueError):
@@ -119,15 +120,15 @@ class Invocation:
             self._run.view.note_state({channel: value})
         return self._limits.restore(config, saved)
 
-    def on_checkpoint(self, config: RunnableConfig, row: Object) -> None:
+    def on_checkpoint(self, config: RunnableConfig, row: Row) -> None:
         if self._journal:
             self._journal.add_checkpoint(row, node_id_in(config.get("metadata")))
 
-    def on_writes(self, row: Object, writes: Writes) -> None:
+    def on_writes(self, row: Row, writes: Writes) -> None:
         if self._journal:
             self._journal.add_writes(row, writes)
 
-    def _replay(self, record: Object) -> None:
+    def _replay(self, record: StepResult) -> None:
         if "run" in record and record.get("after") != self._run.memory.upto:
             raise ReplayDiverged("the graph began from another state: its name or `memory` has changed")
         self._has_replayed = True
@@ -168,8 +169,11 @@ class Invocation:
         self._usage.raise_if_refused()
         if started := [request for row in recorded.rows for request in row.pop("started", ())]:
             self._run.task._attempt.scope().state["started"] = json.dumps(started)
-        fields = {
-            **({} if self._run.id else {"run": uuid.uuid4().hex[:8], "after": self._run.memory.upto}),
+        identity: StepResult = (
+            {} if self._run.id else {"run": uuid.uuid4().hex[:8], "after": self._run.memory.upto}
+        )
+        fields: StepResult = {
+            **identity,
             "rows": recorded.rows,
             "pieces": self._run.saver.pieces.take_added(),
             "stop": recorded.stop,

@@ -18,7 +18,10 @@ from langchain_core.messages import BaseMessage
 from langgraph.constants import START
 
 from .._messages.history import text_of
+from .._shared.documents import TaskRequest
+from .._shared.parts import WorkerPart
 from .._shared.values import Object
+from ._records import Row, Stop
 from ._saver import Writes
 from ._view import Output, View, content_parts
 
@@ -50,9 +53,9 @@ class Entry:
     """What no step may end within."""
 
     output: Output = field(default_factory=Output)
-    rows: list[Object] = field(default_factory=list)
+    rows: list[Row] = field(default_factory=list)
     # Why the graph has stopped, or failed.
-    stop: Object | None = None
+    stop: Stop | None = None
     error: BaseException | None = None
 
     @property
@@ -89,7 +92,7 @@ class Journal:
         self._interrupts: list[str] = []
         self._stopped_subgraphs: dict[str, None] = {}
         # By their keys, the requests of started children that no row has yet.
-        self._started: dict[str, tuple[Node, Object]] = {}
+        self._started: dict[str, tuple[Node, TaskRequest]] = {}
         # Completes once the last ready rows are stored.
         self._stored: Future[None] | None = None
         # Whether rows will come soon that could share a step with the ready ones.
@@ -136,19 +139,19 @@ class Journal:
             if any(self._owners.get(ns) == node.id for ns in self._before_node):
                 self._stopped_subgraphs[node.name] = None
 
-    def note_started(self, node_id: str, request: Object) -> None:
+    def note_started(self, node_id: str, request: TaskRequest) -> None:
         """A child is recorded with its node's writes, so a retry either runs that node again or continues the child."""
         with self._lock:
             self._started[request["key"]] = (self._nodes[node_id], request)
 
     # Rows
 
-    def add_checkpoint(self, row: Object, owner: str) -> None:
+    def add_checkpoint(self, row: Row, owner: str) -> None:
         with self._lock:
             self._before_node.setdefault(row["ns"], Entry()).rows.append(row)
             self._owners[row["ns"]] = owner
 
-    def add_writes(self, row: Object, writes: Writes) -> None:
+    def add_writes(self, row: Row, writes: Writes) -> None:
         channels = dict(writes)
         # LangGraph would take a node for finished if its edge has failed, and the next try has to run it again.
         if _ERROR in channels and _ERROR_SOURCE not in channels:
@@ -209,7 +212,7 @@ class Journal:
             if self._streaming == call:
                 self._end_streaming()
 
-    def write(self, node_id: str, part: Object) -> None:
+    def write(self, node_id: str, part: WorkerPart) -> None:
         """For a node that writes to the task itself."""
         with self._lock:
             # Before Python 3.11, LangGraph cannot tell which async node is calling.
@@ -262,7 +265,7 @@ class Journal:
         self.expects_rows = False
         self._add(entry)
 
-    def _finish_node(self, node: Node, row: Object, writes: Writes) -> None:
+    def _finish_node(self, node: Node, row: Row, writes: Writes) -> None:
         entry = Entry(self._release(lambda inner: node.id in inner.lineage))
         for ns in [ns for ns in self._before_node if self._owners.get(ns) == node.id]:
             entry.extend(self._before_node.pop(ns))
@@ -305,7 +308,7 @@ class Journal:
         return released
 
 
-def _without_repeated(parts: list[Object], earlier_text: str) -> list[Object]:
+def _without_repeated(parts: list[WorkerPart], earlier_text: str) -> list[WorkerPart]:
     """A node runs again from its top after an `interrupt()`, and may begin with the text that it has written before."""
     if not earlier_text or not text_of(parts).startswith(earlier_text):
         return parts
@@ -314,7 +317,7 @@ def _without_repeated(parts: list[Object], earlier_text: str) -> list[Object]:
         text = text_of([part])
         if not left:
             rest.append(part)
-        elif len(text) > left:
+        elif part["type"] == "text" and len(text) > left:
             rest.append({**part, "text": text[left:]})
         left = max(0, left - len(text))
     return rest

@@ -7,6 +7,7 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import CheckpointTuple
 
 from .._shared.values import Object
+from ._records import Row
 
 # The channels in which LangChain's middleware counts towards a `run_limit`. No checkpoint has them.
 _COUNTERS = ("run_model_call_count", "run_tool_call_count")
@@ -35,7 +36,7 @@ class Limits:
         self._supersteps: Counter[str] = Counter()
         self._counters: defaultdict[str, Object] = defaultdict(dict)
 
-    def count(self, row: Object) -> None:
+    def count(self, row: Row) -> None:
         if row.get("is_input"):
             self.forget(row["ns"])
         self._supersteps[row["ns"]] += "checkpoint" in row

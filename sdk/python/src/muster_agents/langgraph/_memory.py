@@ -11,13 +11,15 @@ from langgraph.pregel import Pregel
 from .._attempt.attempt import Attempt
 from .._frameworks.kept_files import KeptFiles
 from .._messages.exchanges import NO_MESSAGE
-from .._messages.history import History, openai_file
+from .._messages.history import History, openai_file, without_message
 from .._messages.reasoning import object_at
 from .._operations.task_files import read_turns
+from .._shared.documents import Turn
 from .._shared.errors import Fatal, make_fatal
 from .._shared.values import Object
 from .._worker.task import Task
 from ._messages import messages_in
+from ._records import GraphState
 from ._saver import Saver
 
 Graph = Pregel[Any, Any, Any, Any]
@@ -37,11 +39,11 @@ class Memory:
     def __init__(self, task: Task, graph: Graph, input: Any, name: Any) -> None:
         self._task = task
         self._graph = graph
-        self._kept: Object = {}
+        self._kept: GraphState = {}
         self._is_loaded = False
         self._reads_conversation = input is None
         # Those that the graph's input is made of.
-        self._turns: list[Object] = []
+        self._turns: list[Turn] = []
         attempt = task._attempt
         self._files = KeptFiles(attempt, openai_file, lambda text: {"type": "text", "text": text})
         self._taken = _taken.setdefault(attempt, set())
@@ -98,20 +100,20 @@ class Memory:
 
     def _unseen_turns(self) -> History:
         *turns, own = self._turns
-        earlier = [_without_message(turn) if self._was_blocked(turn) else turn for turn in turns]
+        earlier = [without_message(turn) if self._was_blocked(turn) else turn for turn in turns]
         exchanges = History.of(earlier).exchanges()
         if exchanges and exchanges[-1].role == "user" and exchanges[-1].text != NO_MESSAGE:
             # Otherwise both would be one message, and nodes that read the last would act on the earlier again.
             earlier[-1] = {**earlier[-1], "parts": [{"type": "text", "text": _NO_ANSWER}]}
         return History.of([*earlier, own])
 
-    def _was_blocked(self, turn: Object) -> bool:
+    def _was_blocked(self, turn: Turn) -> bool:
         return object_at(turn, "error").get("type") == _BLOCKED or turn["id"] in self._kept.get("blocked", ())
 
     def keep(self, saver: Saver, state: Any) -> None:
         if self._name is not None:
-            kept = {"upto": self._task.id, "open": _open_calls(state), **saver.compact()}
-            self._task.keep({**kept, **self._files.field()}, self._name)
+            kept: GraphState = {"upto": self._task.id, "open": _open_calls(state)}
+            self._task.keep({**kept, **saver.compact(), **self._files.field()}, self._name)
 
     async def give_up(self, error: Exception) -> None:
         """After an error, so that the handler may run the graph again, or complete the turn without it."""
@@ -123,11 +125,6 @@ class Memory:
         if self._name is not None:
             kept = await self._task.state(self._name)
             self._task.keep({**kept, "blocked": [*kept.get("blocked", ()), self._task.id]}, self._name)
-
-
-def _without_message(turn: Object) -> Object:
-    context = [message for message in turn["context"] or [] if message["role"] in ("system", "developer")]
-    return {**turn, "context": context, "message": None, "parts": []}
 
 
 def _has_answers(input: Any) -> bool:

@@ -24,8 +24,8 @@ from langgraph.checkpoint.serde import types as serde_types
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from .._frameworks.kept_files import KeptFiles
-from .._shared.values import Object
 from ._pieces import Pieces
+from ._records import Row, SavedRows
 
 Writes = Sequence[tuple[str, Any]]
 
@@ -39,9 +39,9 @@ class Listener(Protocol):
 
     def on_load(self, config: RunnableConfig, saved: CheckpointTuple) -> CheckpointTuple: ...
 
-    def on_checkpoint(self, config: RunnableConfig, row: Object) -> None: ...
+    def on_checkpoint(self, config: RunnableConfig, row: Row) -> None: ...
 
-    def on_writes(self, row: Object, writes: Writes) -> None: ...
+    def on_writes(self, row: Row, writes: Writes) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -130,7 +130,7 @@ class Saver(InMemorySaver):
         super().delete_thread(thread_id)
         self._latest_ids = {key: id for key, id in self._latest_ids.items() if key[0] != thread_id}
 
-    def load(self, stored: Object) -> None:
+    def load(self, stored: SavedRows) -> None:
         """Takes the `rows` and `pieces` of a step or of an earlier turn."""
         self.pieces.load(stored.get("pieces", ()))
         for row in stored.get("rows", ()):
@@ -151,7 +151,7 @@ class Saver(InMemorySaver):
                 table = table[key] if getattr(table, "default_factory", None) else table.setdefault(key, {})
             table[path[-1]] = value
 
-    def compact(self) -> Object:
+    def compact(self) -> SavedRows:
         """What a later turn needs: the latest checkpoint of the graph, and of each subgraph that has its own memory."""
         reader = copy.copy(self)
         reader.serde, reader.listener = replace(self.values, is_lazy=True), None
@@ -161,7 +161,7 @@ class Saver(InMemorySaver):
         ids = (reference.rpartition(" ")[2] for row in rows for reference in _references_in(row))
         return {"rows": rows, "pieces": self.pieces.needed_by(ids)}
 
-    def _latest_rows(self, ns: str) -> Iterator[Object]:
+    def _latest_rows(self, ns: str) -> Iterator[Row]:
         if not (saved := self.get_tuple(_address(self.thread, ns))):
             return
         checkpoint, parent = saved.checkpoint, _address(self.thread, ns)
@@ -180,9 +180,7 @@ class Saver(InMemorySaver):
             yield self._writes_row(parent, writes, ancestor["id"], "")
         yield self._whole_row(parent, checkpoint, saved.metadata)
 
-    def _whole_row(
-        self, parent: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata
-    ) -> Object:
+    def _whole_row(self, parent: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata) -> Row:
         values = checkpoint["channel_values"]
         for name, value in values.items():
             if _is_transcript(value):
@@ -190,12 +188,12 @@ class Saver(InMemorySaver):
                 values[name] = serde_types._TranscriptWrite(value.transcript_id, 0, value.head, entries)
         return self._checkpoint_row(parent, checkpoint, metadata, checkpoint["channel_versions"])
 
-    def _row(self, config: RunnableConfig) -> Object:
+    def _row(self, config: RunnableConfig) -> Row:
         given = config["configurable"]
-        row = {"ns": given.get("checkpoint_ns", ""), "at": given.get("checkpoint_id")}
+        row: Row = {"ns": given.get("checkpoint_ns", ""), "at": given.get("checkpoint_id")}
         return row if given["thread_id"] == self.thread else {**row, "thread": given["thread_id"]}
 
-    def _address_of(self, row: Object) -> RunnableConfig:
+    def _address_of(self, row: Row) -> RunnableConfig:
         return _address(row.get("thread", self.thread), row["ns"], row["at"])
 
     def _checkpoint_row(
@@ -204,7 +202,7 @@ class Saver(InMemorySaver):
         checkpoint: Checkpoint,
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
-    ) -> Object:
+    ) -> Row:
         store = self.values.store
         row = self._row(config)
         row["checkpoint"] = store([{**checkpoint, "channel_values": {}}, metadata, new_versions])
@@ -217,7 +215,7 @@ class Saver(InMemorySaver):
                 row["values"][name] = store(value)
         return {**row, "is_input": True} if metadata.get("source") == "input" else row
 
-    def _put_checkpoint(self, row: Object) -> RunnableConfig:
+    def _put_checkpoint(self, row: Row) -> RunnableConfig:
         checkpoint, metadata, new_versions = self.values.read(row["checkpoint"])
         values = checkpoint["channel_values"]
         values.update((name, _Stored(reference)) for name, reference in row["values"].items())
@@ -229,11 +227,11 @@ class Saver(InMemorySaver):
         self._latest_ids[row.get("thread", self.thread), row["ns"]] = checkpoint["id"]
         return address
 
-    def _writes_row(self, config: RunnableConfig, writes: Writes, task_id: str, task_path: str) -> Object:
+    def _writes_row(self, config: RunnableConfig, writes: Writes, task_id: str, task_path: str) -> Row:
         references = [[channel, self.values.store(value)] for channel, value in writes]
         return {**self._row(config), "task": task_id, "path": task_path, "writes": references}
 
-    def _put_writes(self, row: Object) -> None:
+    def _put_writes(self, row: Row) -> None:
         writes = [(channel, _Stored(reference)) for channel, reference in row["writes"]]
         super().put_writes(self._address_of(row), writes, row["task"], row["path"])
 
@@ -247,7 +245,7 @@ def _is_transcript(value: Any) -> bool:
     return isinstance(value, tuple) and hasattr(value, "transcript_id")
 
 
-def _references_in(row: Object) -> list[str]:
+def _references_in(row: Row) -> list[str]:
     if "writes" in row:
         return [reference for _, reference in row["writes"]]
     return [row["checkpoint"], *row["values"].values(), *row.get("transcripts", {}).values()]

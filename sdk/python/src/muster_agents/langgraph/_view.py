@@ -8,8 +8,10 @@ from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langgraph.constants import END
 
 from .._messages.files import without_files
-from .._shared.values import Object, as_text, digest
+from .._shared.parts import ToolResultPart, WorkerPart
+from .._shared.values import as_text, digest
 from ._messages import id_of, items_in, messages_in
+from ._records import StepResult
 from ._saver import Writes
 
 # The channels that hold the conversation: of a state with fields, of one without, and of an entrypoint.
@@ -23,7 +25,7 @@ _PREVIOUS = "__previous__"
 class Output:
     """Parts, with what a later attempt has to know about them."""
 
-    parts: list[Object] = field(default_factory=list)
+    parts: list[WorkerPart] = field(default_factory=list)
     # The keys of the messages and texts that are shown.
     keys: list[str] = field(default_factory=list)
     # By a tool call's id, the hash of its name and arguments; None once it has a result.
@@ -38,7 +40,7 @@ class Output:
         for node, text in later.texts.items():
             self.texts[node] = None if text is None else (self.texts.get(node) or "") + text
 
-    def record(self) -> Object:
+    def record(self) -> StepResult:
         texts = {node: text for node, text in self.texts.items() if text}
         return {"shown": self.keys, "calls": self.calls, "texts": texts}
 
@@ -57,7 +59,7 @@ class View:
         # The given or shown messages that have no id, by their address. Holding them keeps that from being used again.
         self._known_objects: dict[int, Any] = {}
 
-    def load(self, record: Object) -> None:
+    def load(self, record: StepResult) -> None:
         """Takes a step's result."""
         self._keys.update(record.get("shown", ()))
         for id, hash in record.get("calls", {}).items():
@@ -129,8 +131,9 @@ class View:
         return output
 
     def _of_result(self, message: ToolMessage) -> Output:
-        call, outcome = message.tool_call_id, "error" if message.status == "error" else "output"
-        part = {"type": "tool_result", "call": call, outcome: without_files(message.content)}
+        call, content = message.tool_call_id, without_files(message.content)
+        part: ToolResultPart = {"type": "tool_result", "call": call}
+        part["error" if message.status == "error" else "output"] = content
         return Output([] if call in self.denied else [part], self._note(_key_of(message)), {call: None})
 
     def _note(self, *keys: str) -> list[str]:
@@ -142,7 +145,7 @@ def _key_of(message: BaseMessage) -> str:
     return f"message {message.id or digest(str(message.text))}"
 
 
-def content_parts(message: BaseMessage) -> list[Object]:
+def content_parts(message: BaseMessage) -> list[WorkerPart]:
     """The text and reasoning of a message, or of a chunk of one."""
     blocks: list[Any] = message.content_blocks
     texts = ((block["type"], block.get(block["type"])) for block in blocks)

@@ -1,13 +1,4 @@
-"""What an agent of the OpenAI Agents SDK keeps for the next turn, and the input that it gets from that.
-
-The state has:
-
-    upto                the turn that has kept it
-    items               the conversation, from `to_input_list()`
-    files               the stored files whose notes are in the items
-    agent, namesake     the name of the agent that has answered, and its place among agents of that name
-    response_id, sent   with `auto_previous_response_id`: the last response, and how many of the items OpenAI has
-"""
+"""What an agent of the OpenAI Agents SDK keeps for the next turn, and the input that it gets from that."""
 
 import functools
 import itertools
@@ -17,15 +8,24 @@ from typing import Any
 from agents import Agent, InputGuardrailTripwireTriggered, ItemHelpers, RunResult
 
 from .._attempt.attempt import log
-from .._frameworks.kept_files import KeptFiles
+from .._frameworks.kept_files import KeptFiles, KeptState
 from .._messages.exchanges import NO_MESSAGE, Exchange
 from .._messages.files import File
-from .._messages.history import History
+from .._messages.history import History, without_message
 from .._messages.reasoning import object_at
 from .._operations.task_files import read_turns
+from .._shared.documents import Turn
 from .._shared.values import Object, as_text
 from .._worker.task import Task
 from ._refusals import reachable
+
+
+class _State(KeptState, total=False):
+    items: list[Any]  # The conversation, from `to_input_list()`.
+    agent: str  # The name of the agent that answered.
+    namesake: int | None  # Its position among the agents of that name.
+    response_id: str  # The last response, with `auto_previous_response_id`.
+    sent: int  # How many of the items OpenAI has.
 
 
 class Memory:
@@ -35,12 +35,12 @@ class Memory:
         self._task = task
         self._name = name
         self._agent = agent
-        self._state: Object = {}
+        self._state: _State = {}
         self._items: list[Any] = []
         # How many of the items this run need not send.
         self._sent = 0
         # The turns since the kept items, with this one, and which of their files the model takes.
-        self._turns: list[Object] = []
+        self._turns: list[Turn] = []
         self._suits: Callable[[File], bool] = File.suits_openai
 
     @functools.cached_property
@@ -83,7 +83,7 @@ class Memory:
         await self._files.load(self._state)
         return self._files.restored(self._items[self._sent :])
 
-    def _keep(self, state: Object, items: list[Any], name: str) -> None:
+    def _keep(self, state: _State, items: list[Any], name: str) -> None:
         self._task.keep({**state, "items": self._files.stripped(items), **self._files.field()}, name)
 
     def keep(self, result: RunResult, last_agent: Agent[Any], has_response_ids: bool) -> None:
@@ -91,7 +91,7 @@ class Memory:
             return
         items = [*self._items[: self._sent], *result.to_input_list()]
         places = (place for place, agent in enumerate(self._named(last_agent.name)) if agent is last_agent)
-        state = {"upto": self._task.id, "agent": last_agent.name, "namesake": next(places, None)}
+        state: _State = {"upto": self._task.id, "agent": last_agent.name, "namesake": next(places, None)}
         if has_response_ids and result.last_response_id and _ends_with_response(result):
             state |= {"response_id": result.last_response_id, "sent": len(items)}
         self._keep(state, items, self._name)
@@ -107,7 +107,7 @@ class Memory:
     def _named(self, name: str) -> list[Agent[Any]]:
         return [agent for agent in reachable(self._agent) if agent.name == name]
 
-    def _items_of(self, turns: list[Object]) -> list[Any]:
+    def _items_of(self, turns: list[Turn]) -> list[Any]:
         exchanges = History.of(turns).exchanges(self._suits)
         calls = [call for exchange in exchanges for call in exchange.calls]
         # Of two calls with one id, the SDK would send only one.
@@ -120,28 +120,23 @@ class Memory:
         return [item for exchange in exchanges for item in _items(exchange)]
 
 
-def _without_rejected(turns: list[Object], is_last_rejected: bool = False) -> list[Object]:
+def _without_rejected(turns: list[Turn], is_last_rejected: bool = False) -> list[Turn]:
     """A guardrail has judged a message together with the unanswered ones before it, which would trip it for ever."""
-    kept: list[Object] = []
+    kept: list[Turn] = []
     is_rejected = is_last_rejected
     for turn in reversed(turns):
         is_rejected = _was_rejected(turn) or (is_rejected and _is_unanswered(turn))
-        kept.append(_without_message(turn) if is_rejected else turn)
+        kept.append(without_message(turn) if is_rejected else turn)
     return kept[::-1]
 
 
-def _is_unanswered(turn: Object) -> bool:
+def _is_unanswered(turn: Turn) -> bool:
     has_output = any(part["type"] in ("text", "tool_call") for part in turn["parts"])
     return turn["status"] != "completed" and not has_output
 
 
-def _was_rejected(turn: Object) -> bool:
+def _was_rejected(turn: Turn) -> bool:
     return object_at(turn, "error").get("type") == InputGuardrailTripwireTriggered.__name__
-
-
-def _without_message(turn: Object) -> Object:
-    context = [message for message in turn["context"] or [] if message["role"] in ("system", "developer")]
-    return {**turn, "context": context, "message": None, "parts": []}
 
 
 def _ends_with_response(result: RunResult) -> bool:

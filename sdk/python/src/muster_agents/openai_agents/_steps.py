@@ -10,7 +10,7 @@ from agents import RunContextWrapper
 from pydantic_core import to_jsonable_python
 
 from .._replay.records import is_finished
-from .._shared.encoding import Declared, encode_result
+from .._replay.results import Declared, encode_result
 from .._shared.errors import Fatal
 from .._shared.values import Object, digest
 from .._worker.task import Task

@@ -6,6 +6,7 @@ from typing import Any
 from agents import Agent, RunResult, Tool
 
 from .._messages.files import without_files
+from .._shared.parts import ToolResultPart
 from .._shared.values import Object, as_text
 from ._steps import Steps, as_json
 
@@ -96,7 +97,7 @@ class View:
             text = as_text(as_json(result.final_output))
             await self._steps.run("answer", lambda: self._task.write(text))
 
-    async def _show_all(self, parts: Iterable[Object]) -> None:
+    async def _show_all(self, parts: Iterable[ToolResultPart]) -> None:
         for part in parts:
             await self._task.part(part)
 
@@ -114,7 +115,7 @@ def _output_of(item: Object) -> Any:
     return item.get("output", item.get("status"))
 
 
-def _result(call: str, output: Any) -> Object:
+def _result(call: str, output: Any) -> ToolResultPart:
     return {"type": "tool_result", "call": call, "output": without_files(_without_file_data(as_json(output)))}
 
 

@@ -19,9 +19,8 @@ from pydantic_ai.durable_exec._toolset import (
     unwrap_tool_call_result,
 )
 
-from .._shared.values import Object
 from ._changes import Changes
-from ._steps import CALL_RESULT, USAGE
+from ._steps import CALL_RESULT, USAGE, StepResult
 from ._usage import counting_delegates
 
 Work = Callable[[RunContext[Any]], Awaitable[Any]]
@@ -40,13 +39,15 @@ class Call:
     async def run(self, name: str, *about: object) -> Any:
         """`about` tells the call from others of its name."""
 
-        async def record() -> Object:
+        async def record() -> StepResult:
             recorded, _ = await self.execute()
             return recorded
 
         return await self.finish(await self._changes.steps.run(name, record, *about))
 
-    async def execute(self, is_watched: Callable[[], bool] = lambda: True) -> tuple[Object, CallToolResult]:
+    async def execute(
+        self, is_watched: Callable[[], bool] = lambda: True
+    ) -> tuple[StepResult, CallToolResult]:
         """Within the step. Returns its record, and the result as the function gave it."""
         self._has_run = True
         ctx = self._ctx
@@ -61,7 +62,7 @@ class Call:
         except Exception:
             ctx.usage.incr(own.usage - usage)
             raise
-        recorded = {"result": CALL_RESULT.dump(result)}
+        recorded: StepResult = {"result": CALL_RESULT.dump(result)}
         if (used := own.usage - usage) != RunUsage():
             recorded["usage"] = USAGE.dump(used)
         if is_watched():
@@ -69,7 +70,7 @@ class Call:
         return recorded, result
 
     async def finish(
-        self, recorded: Object, on_result: Callable[[CallToolResult], None] = lambda _: None
+        self, recorded: StepResult, on_result: Callable[[CallToolResult], None] = lambda _: None
     ) -> Any:
         """After the step, and so in a replay too. Returns or raises as the function did."""
         if not self._has_run:

@@ -9,8 +9,7 @@ from pydantic_ai import AbstractToolset, FunctionToolset, RunContext
 
 from .._attempt.attempt import log
 from .._shared.encoding import SCALARS, is_model
-from .._shared.values import Object
-from ._steps import Steps
+from ._steps import StepResult, Steps
 
 
 @dataclasses.dataclass
@@ -36,14 +35,14 @@ class Changes:
             for what, it in watched.items()
         }
 
-    def since(self, before: dict[str, str]) -> Object:
+    def since(self, before: dict[str, str]) -> StepResult:
         """The fields for the step's record."""
         changed = {what: digest for what, digest in self.digests().items() if digest != before[what]}
         for what in changed:
             log.warning("task %s: %s", self.steps.task.id, self._about(what))
         return {"changed": changed} if changed else {}
 
-    def check_replay(self, recorded: Object) -> None:
+    def check_replay(self, recorded: StepResult) -> None:
         for what, digest in recorded.get("changed", {}).items():
             if digest != self.digests()[what]:
                 self.steps.diverge(self._about(what))

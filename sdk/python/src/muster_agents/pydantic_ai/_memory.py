@@ -3,11 +3,12 @@
 import itertools
 import json
 from collections.abc import Sequence
+from typing import Any
 
 from pydantic_ai import messages as ai
 
 from .._attempt.attempt import log
-from .._frameworks.kept_files import KeptFiles
+from .._frameworks.kept_files import KeptFiles, KeptState
 from .._messages.exchanges import NO_MESSAGE, Exchange
 from .._messages.files import File
 from .._messages.history import History
@@ -22,6 +23,10 @@ _URL_KINDS: dict[str, type[ai.ImageUrl | ai.AudioUrl | ai.VideoUrl | ai.Document
     "audio": ai.AudioUrl,
     "video": ai.VideoUrl,
 }
+
+
+class _State(KeptState, total=False):
+    messages: list[Any]
 
 
 def kept_files(task: Task) -> KeptFiles:
@@ -45,7 +50,7 @@ async def read_conversation(
     task: Task, name: str | None, files: KeptFiles
 ) -> tuple[list[ai.ModelMessage], list[Exchange]]:
     """The messages that were kept under a name, and what was shown since."""
-    state = {} if name is None else await task.state(name)
+    state: _State = {} if name is None else await task.state(name)
     history = History.of(await read_turns(task._attempt, files.attachments, after=state.get("upto")))
     await files.load(state)
     kept = ai.ModelMessagesTypeAdapter.validate_python(state.get("messages", []))

@@ -15,8 +15,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.settings import ModelSettings
 
 from .._frameworks.model_usage import current_meter
-from .._shared.values import Object
-from ._steps import Codec, Steps
+from ._steps import Codec, StepResult, Steps
 from ._usage import report_request
 from ._view import View
 
@@ -94,7 +93,7 @@ class _RecordedModel(WrapperModel):
         def offered(response: ModelResponse) -> list[str]:
             return sorted({call.tool_name for call in response.tool_calls} & {tool.name for tool in tools})
 
-        async def ask() -> Object:
+        async def ask() -> StepResult:
             await current_meter.get().acquire()
             events = None
             try:

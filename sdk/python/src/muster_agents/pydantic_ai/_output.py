@@ -11,11 +11,10 @@ from pydantic_ai.durable_exec._toolset import unwrap_tool_call_result, wrap_tool
 from pydantic_ai.exceptions import ToolRetryError
 from pydantic_ai.output import OutputContext
 
-from .._shared.encoding import Declared, decode_result, encode_result
+from .._replay.results import Declared, decode_result, encode_result
 from .._shared.errors import Fatal
-from .._shared.values import Object
 from ._changes import Changes
-from ._steps import CALL_RESULT, USAGE, Codec, Steps
+from ._steps import CALL_RESULT, USAGE, Codec, StepResult, Steps
 from ._view import View
 
 _REQUEST = Codec(ModelRequest)
@@ -48,10 +47,10 @@ class RecordOutput(AbstractCapability[Any]):
         async def act() -> None:
             values.append(await handler(output))
 
-        async def process() -> Object:
+        async def process() -> StepResult:
             nonlocal has_run
             has_run, usage, before = True, copy(ctx.usage), changes.digests()
-            recorded: Object = {}
+            recorded: StepResult = {}
             try:
                 result = await wrap_tool_call_result(act())
             except ToolRetryError as error:
@@ -66,7 +65,7 @@ class RecordOutput(AbstractCapability[Any]):
             recorded["usage"] = USAGE.dump(ctx.usage - usage)
             return recorded | changes.since(before)
 
-        recorded = await self.steps.run("output", process)
+        recorded: StepResult = await self.steps.run("output", process)
         if recorded.keys().isdisjoint(("value", "feedback", "error")):
             self.steps.note_progress()
             return values[0] if values else await handler(output)

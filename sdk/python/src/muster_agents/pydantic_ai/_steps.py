@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Awaitable, Callable
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypedDict
 
 from pydantic import ConfigDict, TypeAdapter
 from pydantic_ai import RunUsage
@@ -10,9 +10,27 @@ from pydantic_ai.durable_exec import CallToolResult
 from pydantic_core import PydanticSerializationError
 
 from .._replay.digests import digest_of_arguments
+from .._replay.records import RecordChanges
 from .._replay.scope import Scope
 from .._shared.errors import Fatal, ReplayDiverged, make_fatal
 from .._worker.task import Task
+
+
+class StepResult(TypedDict, total=False):
+    """What a run's steps record. The fields of type `Any` come from a `Codec`."""
+
+    shown: bool
+    usage: Any
+    changed: dict[str, str]
+    # For a model request.
+    response: Any
+    tools: list[str]
+    # For a tool or another function.
+    result: Any
+    # For an output function, which has at most one of these.
+    value: RecordChanges
+    feedback: Any
+    error: Any
 
 
 class Codec:

@@ -26,7 +26,7 @@ from .._shared.values import Object
 from .._worker.task import Respondent
 from ._calls import Call
 from ._changes import Changes
-from ._steps import Codec, Steps
+from ._steps import Codec, StepResult, Steps
 from ._view import View
 
 _OLDER_RESULT = Codec(ToolReturn)
@@ -105,7 +105,7 @@ class _RecordedToolset(WrapperToolset[Any]):
         changes = Changes(self.steps, ctx, f"the tool {name!r}", _ADVICE)
         call = Call(changes, lambda own: self.wrapped.call_tool(name, tool_args, own, tool))
 
-        async def execute() -> Object:
+        async def execute() -> StepResult:
             recorded, result = await call.execute(lambda: ctx.run_step not in self.with_plain_calls)
             outcome = _outcome_of(_value_or_error(result))
             return recorded | {"shown": bool(outcome) and await self.view.write_from_tool(id, outcome)}

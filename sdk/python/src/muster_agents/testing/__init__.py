@@ -26,6 +26,7 @@ from .._rest.api import Api
 from .._rest.schedules import time_of
 from .._rest.settings import read_env_file
 from .._shared import values
+from .._shared.documents import TaskRow, TaskSummary
 from .._shared.encoding import to_json
 from .._shared.errors import MusterError, NotFound, TaskFailed
 from .._shared.options import SubmitOptions
@@ -299,24 +300,25 @@ class TestServer:
 
     def _settle(self) -> _Parked:
         """Waits until all open tasks are parked."""
-        tasks: list[Object] = []
+        tasks: list[TaskRow] = []
         wakes_ms: dict[str, int] = {}
 
-        def busy() -> list[Object]:
+        def busy() -> list[TaskRow]:
             return [task for task in tasks if not self._controls.is_parked(task)]
 
         def has_settled() -> bool:
             nonlocal tasks, wakes_ms
             # Asking the node while a handler runs would only slow that down.
-            running = [attempt.task for worker, _ in self._serving for attempt in worker._attempts()]
+            running: list[TaskSummary] = [
+                attempt.task for worker, _ in self._serving for attempt in worker._attempts()
+            ]
             if running:
                 tasks = [
                     {**task, "status": "in_progress", "waiting": False, "waiting_for": []} for task in running
                 ]
                 return False
             wakes_ms = self._controls.wakes_ms.copy()
-            pages = block_on(_loop(), self._operator.pages("/api/v1/admin/tasks", status="open", limit=100))
-            tasks = [task for page in pages for task in page]
+            tasks = block_on(_loop(), self._operator.items("/api/v1/admin/tasks", status="open"))
             # The list is stale if a worker has taken or parked a task meanwhile.
             return not busy() and wakes_ms == self._controls.wakes_ms
 
@@ -338,11 +340,10 @@ class TestServer:
     def _schedules(self) -> list[Object]:
         """Those of all clients and end users."""
         try:
-            pages = block_on(_loop(), self._operator.pages("/api/v1/admin/schedules", limit=100))
+            return block_on(_loop(), self._operator.items("/api/v1/admin/schedules"))
         except NotFound:
             # An older server has no schedules.
             return []
-        return [schedule for page in pages for schedule in page]
 
     def _skip_until(self, end_ms: int, parked: _Parked) -> None:
         while True:
@@ -364,7 +365,7 @@ def _ms_of(text: str) -> int:
     return round(time_of(text).timestamp() * 1000)
 
 
-def _describe(task: Object) -> str:
+def _describe(task: TaskRow) -> str:
     return f"{'a worker' if task['waiting'] else 'the handler'} of {task['capability']!r}"
 
 

@@ -7,9 +7,11 @@ from threading import Thread
 from typing import Any
 
 from .._attempt.attempt import Attempt
+from .._replay.frames import Action, Frame, FrameFields
 from .._rest.api import Api
+from .._shared.documents import TaskRow
 from .._shared.threads import run_into
-from .._shared.values import Object, now_ms
+from .._shared.values import now_ms
 from .._worker.consumer import Consumer
 from .._worker.handler import Handler, Registration
 from .._worker.worker import Worker
@@ -31,15 +33,16 @@ class Controls:
         # When questions time out, by their tasks' and their own ids.
         self._timeouts_ms: dict[tuple[str, str], int] = {}
 
-    def note_times(self, payload: Object) -> None:
+    def note_times(self, payload: Frame) -> None:
         """Learns from a worker's request when its task goes on by itself, and for which events."""
         task = payload["task_id"]
         self.awaited_events[task] = list(payload.get("events") or ())
-        for question in payload["questions"] if payload.get("expires_ms") else ():
-            self._timeouts_ms[task, question["id"]] = now_ms() + payload["expires_ms"]
+        if expires_ms := payload.get("expires_ms"):
+            for question in payload["questions"]:
+                self._timeouts_ms[task, question["id"]] = now_ms() + expires_ms
         times = [self._timeouts_ms.get((task, question)) for question in payload.get("unanswered", ())]
         times += [
-            now_ms() + payload[name] for name in ("sleep_ms", "retry_in_ms") if payload.get(name) is not None
+            now_ms() + ms for ms in (payload.get("sleep_ms"), payload.get("retry_in_ms")) if ms is not None
         ]
         if first := min(filter(None, times), default=None):
             self.wakes_ms[task] = first
@@ -50,7 +53,7 @@ class Controls:
     def describe_run(self) -> str:
         return f"after a crash at {self.crashed_at}" if self.crashed_at else "in another run without a crash"
 
-    def is_parked(self, task: Object) -> bool:
+    def is_parked(self, task: TaskRow) -> bool:
         """Whether a task of the operator's list goes on only after an answer, or once time has passed."""
         wake_ms = self.wakes_ms.get(task["id"])
         waits = bool(task["waiting_for"]) if wake_ms is None else wake_ms > now_ms()
@@ -89,7 +92,7 @@ class _TestConsumer(Consumer):
     def needs_slot(self) -> bool:
         return True
 
-    async def send(self, action: str, payload: Object) -> None:
+    async def send(self, action: Action, payload: Frame) -> None:
         controls = self.controls
         if controls.countdown and (payload.get("records") or action == "complete"):
             controls.countdown -= 1
@@ -98,14 +101,14 @@ class _TestConsumer(Consumer):
         controls.note_times(payload)
         await super().send(action, payload)
 
-    async def _crash(self, payload: Object) -> None:
+    async def _crash(self, payload: Frame) -> None:
         """Loses the commit and the attempt. The release stands for the end of a dead worker's claim."""
         attempt = self._by_task[payload["task_id"]]
         records = [record for record in payload.get("records", []) if record["kind"] != "handler"]
         place = f"the {records[-1]['kind']} {records[-1]['name']!r}" if records else "the end"
         self.controls.crashed_at = f"{place} of {attempt.task['capability']!r}"
         # The attempt cancels its own tasks as it ends.
-        releasing = asyncio.create_task(super().send("release", {**attempt.claim, "delay_ms": 0}))
+        releasing = asyncio.create_task(super().send("release", {**attempt.claim, **FrameFields(delay_ms=0)}))
         attempt.end(is_lost=True)
         await asyncio.shield(releasing)
 

@@ -1,0 +1,79 @@
+"""What the server and a worker send each other about one attempt."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Literal, TypedDict
+
+from .._shared.documents import Question, TaskError, TaskView
+from .._shared.parts import Part
+from .records import Record
+
+if TYPE_CHECKING:
+    from typing_extensions import NotRequired
+
+
+Action = Literal["stream_chunk", "renew", "release", "complete", "fail"]
+
+
+class RecordPage(TypedDict):
+    records: list[Record]
+    next: int | None
+
+
+class _Checkpoint(TypedDict):
+    state: object
+
+
+class Assignment(TypedDict):
+    task: TaskView
+    attempt: int
+    last_seq: int
+    conversation: NotRequired[str | None]
+    check_budget: NotRequired[bool]
+    records: NotRequired[RecordPage | None]
+    checkpoint: NotRequired[_Checkpoint | None]
+
+
+class LogLine(TypedDict):
+    id: str
+    at_ms: int
+    level: str
+    message: str
+    key: NotRequired[str]
+    step: NotRequired[str]
+
+
+class Claim(TypedDict):
+    task_id: str
+    attempt: int
+
+
+class FrameFields(TypedDict, total=False):
+    records: list[Record]
+    logs: list[LogLine]
+    # For `stream_chunk`. A text part has its text in `content`.
+    content: str
+    part: Part
+    idempotency_key: str
+    # For `renew`.
+    questions: list[Question]
+    expires_ms: int | None
+    needs_ms: int
+    # For `release`.
+    wake_at_first: bool
+    tasks: list[str]
+    unanswered: list[str]
+    events: dict[str, int] | None
+    sleep_ms: int | None
+    delay_ms: int
+    reason: str
+    # For `complete` and `fail`.
+    output: Any
+    error: TaskError
+    retry: bool
+    retry_in_ms: int | None
+    exhausted: bool
+
+
+class Frame(Claim, FrameFields):
+    """The payload of an `Action`."""

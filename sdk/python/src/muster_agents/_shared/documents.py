@@ -1,0 +1,163 @@
+"""The server's JSON documents, with the fields that the library uses. docs/openapi.json describes them in full.
+
+Public methods return `Object` instead, because type checkers reject a TypedDict where a program expects a `dict`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Literal, TypedDict
+
+from .parts import Part
+from .values import Object
+
+if TYPE_CHECKING:
+    from typing_extensions import NotRequired
+
+
+TaskStatus = Literal["pending", "in_progress", "completed", "failed", "cancelled"]
+
+
+class TaskError(TypedDict, total=False):
+    type: str
+    message: str
+    details: Object
+
+
+class Question(TypedDict, total=False):
+    id: str
+    kind: Literal["approval", "input", "tool"]
+    prompt: str
+    call: str
+    ends_step: bool
+
+
+class Answer(TypedDict, total=False):
+    value: Any
+    error: Any
+
+
+class TaskSummary(TypedDict):
+    id: str
+    capability: str
+    status: TaskStatus
+
+
+class _Schedule(TypedDict):
+    name: str
+    due_at: str
+
+
+class TaskView(TaskSummary, total=False):
+    input: Any
+    metadata: Any
+    claims: Object | None
+    tags: dict[str, str] | None
+    external_client: str | None
+    conversation_id: str | None
+    is_instruction: bool
+    schedule: _Schedule | None
+    questions: list[Question]
+    deadline_at: str | None
+    tries: int | None
+    existed: bool
+
+
+class TaskRow(TaskSummary):
+    """A task in the operator's list."""
+
+    waiting: bool
+    waiting_for: list[str]
+
+
+class ParkedTask(TypedDict):
+    id: str
+    capability: str
+    version: int | None
+
+
+class Child(TaskSummary, total=False):
+    output: Any
+    output_omitted: bool | None
+    error: Any
+
+
+class TaskRequest(TypedDict, total=False):
+    """Creates a task or a turn. It also carries the caller's options."""
+
+    key: str
+    capability: str
+    provider_agent_id: str
+    instruction: Any
+
+
+class ChildRequest(TypedDict):
+    task: TaskRequest
+    record: int | None
+
+
+class Refusal(TypedDict, total=False):
+    reason: str
+    message: str
+    setting: str
+    limit: int
+
+
+class CreatedChild(TypedDict, total=False):
+    child: Child
+    refusal: Refusal
+
+
+class TaskEvent(TypedDict):
+    number: int
+    name: str
+    text: NotRequired[str]
+    base64: NotRequired[str]
+    headers: NotRequired[dict[str, str]]
+
+
+class Message(TypedDict):
+    role: str
+    parts: list[Part]
+
+
+class Turn(TypedDict):
+    id: str
+    status: TaskStatus
+    context: list[Message] | None
+    message: Message | None
+    parts: list[Part]
+    questions: list[Question]
+    is_instruction: NotRequired[bool]
+
+
+class StreamEvent(TypedDict, total=False):
+    """The data of a server-sent event. The event's name decides which fields it has."""
+
+    seq: int
+    keep_seq: int
+    truncated: bool
+    content: str
+    part: Part
+    result: Any
+    error: Any
+
+
+class FileMetadata(TypedDict):
+    id: str
+    url: str
+    name: str
+    media_type: str
+    size: int
+
+
+class UsageReport(TypedDict, total=False):
+    id: str
+    amounts: dict[str, str]
+    step: str | None
+    ticket: str
+    acquire: bool
+
+
+class UsageAnswer(TypedDict):
+    wait_ms: int
+    is_spent: bool
