@@ -8,3 +8,6 @@ export function clockAt(date) {
   const FAKETIME = `@${date.toISOString().slice(0, 19).replace("T", " ")}`;
   return { TZ: "UTC", FAKETIME, FAKETIME_DONT_FAKE_MONOTONIC: "1", LD_PRELOAD };
 }
+
+/** The time of a node that has `drills.enabled`, which includes all moves of its clock. */
+export const timeOf = async (server) => new Date((await server.advanceClock(0)).now);

@@ -25,6 +25,12 @@ const contentOf = async (store) =>
     ? (await pgDump(store)).replace(/^\\(un)?restrict.*$/gm, "")
     : (await filesIn(store)).filter(({ name }) => name !== "copied");
 
+/** A copy treats the step records of all libraries alike, so only the library that takes the least CPU replays them. */
+const withOneLibrary = ({ stepValues, stepRecords, ...others } = {}) => ({
+  ...others,
+  stepRecords: stepRecords?.filter(({ language }) => language === "rust"),
+});
+
 async function copy(from, to) {
   const before = await contentOf(from);
   const { code, stdout, stderr } = await tryCopy(from, to);
@@ -59,7 +65,7 @@ describeUnless(!process.env.TEST_MUSTER_STORE_URL && "needs PostgreSQL", "a copy
           body: { to_agent_id: cleo.id, type: "note", payload: {} },
         });
         assert.equal((await server.ok("GET", "/api/v1/messages", { key: cleo.key }))[0].id, message.id);
-        await finish(t, opened, todaysLibraries());
+        await finish(t, { ...opened, unfinished: withOneLibrary(opened.unfinished) }, todaysLibraries());
       });
     }
   }

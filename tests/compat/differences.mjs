@@ -34,6 +34,8 @@ export function differences(then, now, at = "") {
     return then.flatMap((item, n) => differences(item, now[n], `${at}.${n}`));
   }
   return Object.entries(then).flatMap(([name, value]) => {
+    // The duration of a step grows while it waits.
+    if (name === "duration_ms" && then.status === "waiting" && typeof now?.[name] === "number") return [];
     const has = now !== null && typeof now === "object" && name in now;
     if (!has) return value === null ? [] : [`${at}.${name} is gone`];
     return differences(value, now[name], `${at}.${name}`);

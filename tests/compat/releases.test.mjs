@@ -27,6 +27,9 @@ const SAID_WRONGLY = new Map([
   ],
 ]);
 
+/** What a release served is recorded on SQLite, and a node on PostgreSQL has never had this metric. */
+const ONLY_ON_SQLITE = process.env.TEST_MUSTER_STORE_URL ? ["metric muster_store_free_bytes is gone"] : [];
+
 const none = (wrong) => assert.equal(wrong.join("\n"), "");
 
 /** After the story, since a metric shows its labels only once it has been counted. */
@@ -75,7 +78,7 @@ for (const archive of archives) {
 
     test("programs that were written against it find all that they use", async () => {
       today ??= todaysSurface();
-      none(lost(then, await today).filter((line) => !SAID_WRONGLY.has(line)));
+      none(lost(then, await today).filter((line) => !SAID_WRONGLY.has(line) && !ONLY_ON_SQLITE.includes(line)));
       none(uncounted(then, await today));
     });
 

@@ -7,10 +7,18 @@ import { continueApps, fillApps } from "./apps.mjs";
 import { continueConversations, fillConversations } from "./conversations.mjs";
 import { continueDoors, fillDoors } from "./doors.mjs";
 import { continueEndUsers, fillEndUsers } from "./end-users.mjs";
+import { continueEvents, fillEvents } from "./events.mjs";
+import { continueFiles, fillFiles } from "./files.mjs";
+import { fillFrameworks } from "./frameworks.mjs";
 import { continueHosted, fillHosted } from "./hosted.mjs";
 import { continuePackedStreams, fillPackedStreams, packChunks } from "./packed-streams.mjs";
 import { continueParked, fillParked } from "./parked.mjs";
 import { continueQueues, fillQueues } from "./queues.mjs";
+import { continueRules, fillRules } from "./rules.mjs";
+import { continueSchedules, fillSchedules } from "./schedules.mjs";
+import { continueStepRecords, fillStepRecords } from "./step-records.mjs";
+import { continueStepValues, fillStepValues } from "./step-values.mjs";
+import { continueUsage, fillUsage } from "./usage.mjs";
 import { continueWaits, fillWaits } from "./waits.mjs";
 
 /**
@@ -24,6 +32,15 @@ export async function tell(server, libraries) {
   await packChunks(server);
   const parts = {
     packedStreams,
+    // These take the longest, so they come before the parts whose leases and tokens expire.
+    frameworks: await fillFrameworks(server, libraries),
+    stepRecords: await fillStepRecords(server, libraries),
+    stepValues: await fillStepValues(server, libraries),
+    rules: await fillRules(server),
+    usage: await fillUsage(server),
+    schedules: await fillSchedules(server),
+    events: await fillEvents(server),
+    files: await fillFiles(server),
     first: await fillFirst(server),
     queues: await fillQueues(server, open),
     apps: await fillApps(server),
@@ -53,6 +70,7 @@ export async function tellBriefly(server) {
 /**
  * Goes on with what a release left unfinished, in a subtest of `t` for each part that its archive has. `libraries` are
  * today's. `keptLibrary` is the folder of the release's TypeScript library, if that is to host its instance too.
+ * The frameworks are slow to import, so ../frameworks.test.mjs continues their part.
  */
 export async function finish(t, { server, who, unfinished = {} }, libraries, keptLibrary) {
   const steps = {
@@ -62,6 +80,14 @@ export async function finish(t, { server, who, unfinished = {} }, libraries, kep
     conversations: ["conversations branch, and free their held turn", (left) => continueConversations(server, left)],
     endUsers: ["end users' tokens reach what they own, and no more", (left) => continueEndUsers(server, left)],
     doors: ["the doors answer scripted runs as they did", (left) => continueDoors(server, left)],
+    rules: ["rules still hold their tasks, and free them when there is room", (left) => continueRules(server, left)],
+    usage: ["usage counts on, and spent budgets can be raised", (left) => continueUsage(server, left)],
+    events: ["events are kept, and callback URLs still deliver", (left) => continueEvents(server, left)],
+    files: ["files keep their bytes, readers and signed addresses", (left) => continueFiles(server, left)],
+    stepValues: [
+      "recorded values and errors keep their classes",
+      (left) => continueStepValues(server, left, libraries),
+    ],
     // These move the node's clock, which ends the leases and tokens of those above.
     hosted: [
       "a hosted instance has its state, database and timers",
@@ -69,6 +95,11 @@ export async function finish(t, { server, who, unfinished = {} }, libraries, kep
     ],
     waits: ["parked tasks wake at answers, children's ends and times", (left) => continueWaits(server, left)],
     parked: ["each library finishes the tasks that it parked", (left) => continueParked(server, left, libraries)],
+    stepRecords: [
+      "each library replays step records of every kind",
+      (left) => continueStepRecords(server, left, libraries),
+    ],
+    schedules: ["schedules run at their recorded times", (left) => continueSchedules(server, left)],
   };
   for (const [part, [title, step]] of Object.entries(steps))
     if (unfinished[part]) await t.test(title, () => step(unfinished[part]));

@@ -1,20 +1,12 @@
 // Tasks that a worker of each library parks after a step, and that the same handler finishes with today's library.
 
 import assert from "node:assert/strict";
-import { fileURLToPath } from "node:url";
 import { answers, textOf } from "../../harness/conversations.mjs";
-import { NODE } from "../../harness/javascript.mjs";
-import { interpreter } from "../../harness/python.mjs";
-import { until } from "../../harness/server.mjs";
 import { HOUR_MS } from "../../harness/time.mjs";
-import { Program } from "../../libraries/lib/project.mjs";
 import { clockAt } from "../clock.mjs";
-import { projectWith } from "../libraries.mjs";
 import { Parties, UNLISTED, identity } from "./parties.mjs";
+import { LANGUAGES, notesOfWorker, scriptWorker } from "./workers.mjs";
 
-const LANGUAGES = ["python", "typescript", "rust"];
-const TYPESCRIPT_FILES = ["libraries/programs/program.mjs", "libraries/lib/script.mjs"];
-const PYTHON_PROGRAM = fileURLToPath(new URL("../../libraries/programs/program.py", import.meta.url));
 /** Longer than the earlier parts of the story move the clock. */
 const SLEEP_MS = 12 * HOUR_MS;
 
@@ -44,36 +36,10 @@ const CASES = {
   },
 };
 
-/** Runs `use` beside a library's worker, and gives the notes that its handlers have made. */
-async function notesOfWorker({ server, language, libraries, key, env }, use) {
-  const project = await projectWith(libraries.typescript, TYPESCRIPT_FILES);
-  const command = {
-    python: [interpreter("library"), PYTHON_PROGRAM],
-    typescript: [...NODE, TYPESCRIPT_FILES[0]],
-    rust: [libraries.rustWorker],
-  }[language];
-  const settings = JSON.stringify({ capability: language, slots: 10, drainMs: 1_000 });
-  const variables = { MUSTER_URL: server.url, MUSTER_KEY: key, PYTHONPATH: libraries.python, ...env };
-  const worker = new Program([...command, settings], project.folder, variables);
-  try {
-    await worker.says(/Serving/);
-    await use();
-  } catch (error) {
-    throw new Error(`the ${language} worker: ${error.message}\n${worker.err}`, { cause: error });
-  } finally {
-    await worker.kill("SIGTERM");
-    await project.remove();
-  }
-  return worker.lines.map(({ note }) => note);
-}
-
 async function parkTask(parties, capability, { wait, waitingFor, answer, output }) {
   const options = [["write", "Before. "], PAY, wait, ["write", "After."]];
   const { id } = await parties.give({ capability, input: { options } });
-  const parked = await until("the task is parked", async () => {
-    const task = await parties.show({ id });
-    return task.status === "pending" && task.waiting_for?.length > 0 && task;
-  });
+  const parked = await parties.parked({ id });
   assert.deepEqual(parked.waiting_for, waitingFor);
   return { id, question: parked.questions?.[0]?.id, answer, output };
 }
@@ -83,7 +49,8 @@ export async function fillParked(server, libraries) {
   async function parkAll(language) {
     const worker = identity(await parties.agent({ capabilities: [language], ...UNLISTED }));
     let tasks;
-    const notes = await notesOfWorker({ server, language, libraries, key: worker.key }, async () => {
+    const command = scriptWorker(language, libraries, { capability: language });
+    const notes = await notesOfWorker({ server, command, libraries, key: worker.key }, async () => {
       tasks = await Promise.all(Object.values(CASES).map((one) => parkTask(parties, language, one)));
     });
     assert.equal(notes.length, tasks.length, "each handler has paid once");
@@ -108,11 +75,7 @@ async function endWaits(parties, task) {
 }
 
 async function assertFinished(parties, task, children) {
-  const ended = await until("the task ends", async () => {
-    const shown = await parties.show(task);
-    return ["completed", "failed"].includes(shown.status) && shown;
-  });
-  assert.equal(ended.status, "completed", JSON.stringify(ended.error));
+  const ended = await parties.completed(task);
   assert.deepEqual(ended.output, task.output);
   const [turn] = await parties.ok(parties.client, `GET /${task.id}/history`);
   assert.equal(textOf(turn), "Before. After.");
@@ -127,7 +90,8 @@ export async function continueParked(server, { parties: kept, workers, awakeAt }
   // A library compares the end of a sleep with its own clock.
   const env = clockAt(new Date(awakeAt));
   for (const { language, key, tasks } of workers) {
-    const notes = await notesOfWorker({ server, language, libraries, key, env }, async () => {
+    const command = scriptWorker(language, libraries, { capability: language });
+    const notes = await notesOfWorker({ server, command, libraries, key, env }, async () => {
       for (const task of tasks) await assertFinished(parties, task, children.get(task));
     });
     assert.deepEqual(notes, [], `the ${language} worker runs no step again`);

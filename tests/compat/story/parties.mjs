@@ -1,6 +1,7 @@
 // A client and a worker who speak REST, so that the story decides when each thing happens.
 
 import assert from "node:assert/strict";
+import { answers } from "../../harness/conversations.mjs";
 import { Fleet } from "../../harness/queues.mjs";
 import { until } from "../../harness/server.mjs";
 import { HOUR_MS } from "../../harness/time.mjs";
@@ -60,6 +61,44 @@ export class Parties extends Fleet {
     await this.write(claim, ...outputs);
     await this.end(claim, "complete");
     return task;
+  }
+
+  /** Waits until a task is parked, and returns it. */
+  parked(task) {
+    return this.#settles(task, "parked", ({ status, waiting_for }) => status === "pending" && waiting_for?.length > 0);
+  }
+
+  completed(task) {
+    return this.#settles(task, "completed", ({ status }) => status === "completed");
+  }
+
+  failed(task) {
+    return this.#settles(task, "failed", ({ status }) => status === "failed");
+  }
+
+  /** Unlike `reaches`, this fails at once, with the task's error, if the task ends in another way. */
+  #settles(task, state, isReached) {
+    return until(`the task ${task.name ?? task.id} is ${state}`, async () => {
+      const shown = await this.show(task);
+      if (isReached(shown)) return shown;
+      const problem = `the task ${task.name ?? task.id} is ${shown.status}: ${JSON.stringify(shown.error)}`;
+      assert.ok(!["completed", "failed", "cancelled"].includes(shown.status), problem);
+      return false;
+    });
+  }
+
+  /** Answers a task's first open question as soon as it has one. */
+  async answer(task, value) {
+    const question = await until("a question", async () => (await this.show(task)).questions?.[0]);
+    await this.ok(this.client, `POST /${task.id}/answers`, answers(question.id, value));
+  }
+
+  notify({ id }, name, body, key) {
+    return this.ok(this.client, `POST /${id}/events`, { name, body, key });
+  }
+
+  retry({ id }, from) {
+    return this.ok(this.client, `POST /${id}/retry`, { from });
   }
 
   history({ id }) {
