@@ -1,10 +1,10 @@
 //! What every service of a node needs, shared as one value.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::limits::Limits;
 use muster_protocol::step_records::writes::StepWrites;
@@ -18,6 +18,7 @@ use crate::ports::store::Store;
 use crate::pubsub::PubSub;
 use crate::quotas::Quotas;
 use crate::runtime::cache::Cache;
+use crate::upgrade_gate::UpgradeGate;
 
 const COUNTED_TASKS_MAX: usize = 16_384;
 
@@ -37,12 +38,7 @@ pub struct Context {
     pub erased: broadcast::Sender<Vec<[u8; 16]>>,
     /// Notified when any node has erased an agent.
     pub agent_erased: Notify,
-    /// Stays true, since an older node cannot start on a newer store.
-    is_upgraded: AtomicBool,
-    /// Likewise, for step records.
-    has_records: AtomicBool,
-    /// Likewise, for files.
-    has_files: AtomicBool,
+    pub upgrades: UpgradeGate,
     /// By task: the bytes of its records when they were counted, and all that this node has admitted since.
     step_bytes: Cache<TaskId, usize>,
 }
@@ -63,6 +59,7 @@ impl Context {
         Arc::new(Self {
             journals: JournalClearing::start(store.clone(), &environment, &metrics),
             quotas: Quotas::new(store.clone(), environment.clone(), limits.clone()),
+            upgrades: UpgradeGate::new(store.clone(), cluster.is_alone()),
             store,
             cluster,
             environment,
@@ -71,53 +68,28 @@ impl Context {
             pubsub,
             erased: broadcast::Sender::new(ERASED_BATCHES_MAX),
             agent_erased: Notify::new(),
-            is_upgraded: AtomicBool::new(false),
-            has_records: AtomicBool::new(false),
-            has_files: AtomicBool::new(false),
             step_bytes: Cache::new(COUNTED_TASKS_MAX),
         })
     }
 
-    /// Refuses parts, waits, children, conversations and erasure while a node runs that would drop or misread them.
     pub async fn require_upgraded(&self) -> Result<(), Refusal> {
-        if !self.is_upgraded.load(Ordering::Relaxed) {
-            if !self.cluster.is_alone() && self.store.has_nodes_without_waits().await? {
-                return Err(ErrorCode::UpgradePending.into());
-            }
-            self.is_upgraded.store(true, Ordering::Relaxed);
-        }
-        Ok(())
+        self.upgrades.require(Feature::Waits).await
     }
 
-    /// Refuses step records while a node runs that would give their tasks to any worker.
     pub async fn require_records(&self) -> Result<(), Refusal> {
-        if !self.knows_records() {
-            if !self.cluster.is_alone() && self.store.has_nodes_without_records().await? {
-                return Err(ErrorCode::UpgradePending.into());
-            }
-            self.has_records.store(true, Ordering::Relaxed);
-        }
-        Ok(())
+        self.upgrades.require(Feature::StepRecords).await
     }
 
-    /// Whether every node knows stored files.
     pub(crate) async fn has_files(&self) -> Result<bool, Refusal> {
-        if !self.has_files.load(Ordering::Relaxed) {
-            if !self.cluster.is_alone() && self.store.has_nodes_without_files().await? {
-                return Ok(false);
-            }
-            self.has_files.store(true, Ordering::Relaxed);
-        }
-        Ok(true)
+        Ok(self.upgrades.allows(Feature::Files).await?)
     }
 
     pub(crate) async fn require_files(&self) -> Result<(), Refusal> {
-        if self.has_files().await? { Ok(()) } else { Err(ErrorCode::UpgradePending.into()) }
+        self.upgrades.require(Feature::Files).await
     }
 
-    /// Whether [`Self::require_records`] has succeeded.
     pub(crate) fn knows_records(&self) -> bool {
-        self.has_records.load(Ordering::Relaxed)
+        self.upgrades.has_allowed(Feature::StepRecords)
     }
 
     /// Counts records against their task's limit. Rewritten ones count again, until the limit has the store count.

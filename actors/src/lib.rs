@@ -11,7 +11,8 @@
 //! * [`egress`]: writes frames to connections; [`connections`]: the registry of open connections
 //! * [`runtime`]: supervisors, inboxes, per-record actors and rate limits
 //! * [`pubsub`]: topics and subscribers; [`presence`]: who is on a topic, and which agents are online
-//! * [`quotas`]: stored bytes by owner; [`context`]: the dependencies that all services share
+//! * [`quotas`]: stored bytes by owner; [`upgrade_gate`]: features that wait for a rolling upgrade
+//! * [`context`]: the dependencies that all services share
 //! * [`reports`] (analytics, alerts), [`webhooks`], [`idempotency`], [`deadlines`], [`maintenance`]
 //! * [`files`]: the bytes of files, and their deletion
 //! * [`streams`]: the ordered, resumable output of tasks; [`cluster_usage`]: cluster-wide limits
@@ -55,4 +56,5 @@ pub mod settings;
 pub mod streams;
 pub mod tasks;
 pub mod teams;
+pub mod upgrade_gate;
 pub mod webhooks;

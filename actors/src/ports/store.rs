@@ -46,6 +46,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, ConversationId, CredentialId, HiringId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::Clocks;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limits::Limit;
 use muster_protocol::signing::PublicKey;
 use muster_protocol::tasks::bulk::Action;
@@ -450,6 +451,8 @@ pub trait Store:
     async fn check(&self, now: Timestamp) -> StoreResult<()>;
     /// The earliest deadline of any payment channel, negotiation, vote, intervention or schedule.
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>>;
+    /// Whether a node that does not support the feature has used the store within the last minute.
+    async fn has_nodes_without(&self, feature: Feature) -> StoreResult<bool>;
     /// Releases what this node no longer needs in a shared store. Call it twice a minute.
     async fn clean_up(&self) -> StoreResult<()>;
 

@@ -38,6 +38,7 @@ use muster_actors::ports::store::{Store, StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::Clocks;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limits::Limits;
 
 use self::sql::{Execution, Statements, Transaction, Typed, transaction};
@@ -169,6 +170,14 @@ impl Store for SqlStore {
 
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>> {
         self.read(transaction!(|sql| deadlines::next(sql).await)).await
+    }
+
+    async fn has_nodes_without(&self, feature: Feature) -> StoreResult<bool> {
+        if let Database::Embedded(_) = self.database {
+            return Ok(false);
+        }
+        let query = format!("SELECT 1 WHERE {}", postgres::clocks::any_node_without(feature));
+        self.read(transaction!(|sql| sql.exists(&query, &[]).await)).await
     }
 
     async fn clean_up(&self) -> StoreResult<()> {

@@ -15,6 +15,7 @@
 //! * [`usage`]: cluster-wide limits
 
 pub mod clocks;
+pub mod feature;
 pub mod frame;
 mod hash;
 pub mod interest;

@@ -128,7 +128,4 @@ pub trait FileStore: Send + Sync + 'static {
 
     /// Deletes some pieces of a discarded file, or else its record. Returns whether the file is gone.
     async fn delete_file_rows(&self, id: FileId) -> StoreResult<bool>;
-
-    /// Whether a node runs that would show references in place of inline files, and delete tasks without their files.
-    async fn has_nodes_without_files(&self) -> StoreResult<bool>;
 }

@@ -48,6 +48,4 @@ pub trait StepStore: Send + Sync + 'static {
         owner: Option<UserId>,
         page: PageRequest,
     ) -> StoreResult<Page<Task>>;
-    /// Whether a node runs that knows no step records, or no states of turns.
-    async fn has_nodes_without_records(&self) -> StoreResult<bool>;
 }

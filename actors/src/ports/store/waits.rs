@@ -23,6 +23,4 @@ pub trait WaitStore: Send + Sync + 'static {
     async fn message_id_of_turn(&self, task: TaskId) -> StoreResult<Option<String>>;
     /// The folded output of a child whose chunks have expired while its parent could still need it.
     async fn kept_fold(&self, task: TaskId) -> StoreResult<Option<Folded>>;
-    /// Whether a node runs that knows no parts, waits, children or conversations.
-    async fn has_nodes_without_waits(&self) -> StoreResult<bool>;
 }

@@ -3,6 +3,7 @@
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::Clocks;
+use muster_protocol::cluster::feature::Feature;
 
 use crate::migrations;
 use crate::sql::Dialect;
@@ -24,6 +25,15 @@ pub fn any_writer_before(format: usize) -> String {
     let has_written =
         format!("SELECT FROM writes WHERE writer < {} AND {IS_ACTIVE}", first_writer_of(format));
     format!("({} OR EXISTS ({has_written}))", any_node_before(format))
+}
+
+/// A condition: whether an active node does not support the feature.
+pub fn any_node_without(feature: Feature) -> String {
+    match feature {
+        Feature::Waits => any_node_before(35),
+        Feature::StepRecords => any_writer_before(43),
+        Feature::Files => any_writer_before(47),
+    }
 }
 
 /// Measures how far the node's clock is ahead of the database's, and the uncertainty, in milliseconds.

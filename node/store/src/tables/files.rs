@@ -14,12 +14,8 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::files::file::StoredFile;
 
 use crate::SqlStore;
-use crate::postgres::clocks::any_writer_before;
 use crate::sql::row::broken;
 use crate::sql::{Dialect, Failure, Row, Sql, transaction, values};
-
-/// The first format of PostgreSQL that has files.
-const FORMAT: usize = 47;
 
 const COLUMNS: &str =
     "id, client, external_client, name, media_type, size, sha256, piece_bytes, is_in_bucket, created_at";
@@ -196,13 +192,5 @@ impl FileStore for SqlStore {
 
     async fn delete_file_rows(&self, id: FileId) -> StoreResult<bool> {
         self.write(transaction!(|sql| deletion::delete_some(sql, id).await)).await
-    }
-
-    async fn has_nodes_without_files(&self) -> StoreResult<bool> {
-        let query = format!("SELECT 1 WHERE {}", any_writer_before(FORMAT));
-        self.read(transaction!(
-            |sql| Ok(sql.dialect() == Dialect::Postgres && sql.exists(&query, &[]).await?)
-        ))
-        .await
     }
 }

@@ -16,12 +16,9 @@ use super::task_columns::{WITHOUT_INPUT, read_task};
 use crate::SqlStore;
 use crate::append::steps::{DOCUMENTS, OUTLINE, hash_of};
 use crate::damage::Damage;
-use crate::postgres::clocks::any_writer_before;
 use crate::sql::pages::{self, before, page_rows};
-use crate::sql::{Dialect, Failure, Row, Sql, transaction, values};
+use crate::sql::{Failure, Row, Sql, transaction, values};
 
-/// PostgreSQL's format since step records and the states of turns exist. No release has only the first.
-const FORMAT: usize = 43;
 const PAGE_RECORDS_MAX: usize = 1_000;
 /// A page ends with the record that passes this size.
 const PAGE_BYTES: usize = 2 * 1024 * 1024;
@@ -203,13 +200,5 @@ impl StepStore for SqlStore {
 
     async fn log_lines(&self, task: TaskId, key: Option<String>) -> StoreResult<Vec<(AgentId, LogLine)>> {
         self.read(transaction!(|sql| log_lines(sql, task, key.as_deref()).await)).await
-    }
-
-    async fn has_nodes_without_records(&self) -> StoreResult<bool> {
-        let query = format!("SELECT 1 WHERE {}", any_writer_before(FORMAT));
-        self.read(transaction!(
-            |sql| Ok(sql.dialect() == Dialect::Postgres && sql.exists(&query, &[]).await?)
-        ))
-        .await
     }
 }

@@ -25,12 +25,9 @@ use crate::append::checkpoints;
 use crate::damage::Damage;
 use crate::logs::reading::Log;
 use crate::logs::rows;
-use crate::postgres::clocks::any_node_before;
 use crate::sql::row::broken;
-use crate::sql::{Dialect, Failure, Row, Sql, Value, transaction, values};
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
-/// PostgreSQL's format since waits exist.
-const FORMAT: usize = 35;
 /// Takes the place of a damaged part of the server.
 const LOST_PART: &str = r#"{"type":"data","data":{},"id":"lost","name":"chunks_lost"}"#;
 
@@ -179,13 +176,5 @@ impl WaitStore for SqlStore {
 
     async fn children_among(&self, parent: TaskId, tasks: Vec<TaskId>) -> StoreResult<Vec<TaskId>> {
         self.read(transaction!(|sql| children_among(sql, parent, &tasks).await)).await
-    }
-
-    async fn has_nodes_without_waits(&self) -> StoreResult<bool> {
-        let query = format!("SELECT 1 WHERE {}", any_node_before(FORMAT));
-        self.read(transaction!(
-            |sql| Ok(sql.dialect() == Dialect::Postgres && sql.exists(&query, &[]).await?)
-        ))
-        .await
     }
 }

@@ -1,0 +1,45 @@
+//! Keeps each [`Feature`] off until every running node supports it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::cluster::feature::Feature;
+
+use crate::ports::store::{Store, StoreResult};
+
+pub struct UpgradeGate {
+    store: Arc<dyn Store>,
+    is_single_node: bool,
+    /// One bit for each feature. A bit stays set, because an older node cannot start on a newer store.
+    allowed: AtomicU64,
+}
+
+impl UpgradeGate {
+    #[must_use]
+    pub fn new(store: Arc<dyn Store>, is_single_node: bool) -> Self {
+        Self { store, is_single_node, allowed: AtomicU64::new(0) }
+    }
+
+    /// Whether every running node supports the feature. This asks the store until the answer is yes.
+    pub async fn allows(&self, feature: Feature) -> StoreResult<bool> {
+        if !self.has_allowed(feature) {
+            if !self.is_single_node && self.store.has_nodes_without(feature).await? {
+                return Ok(false);
+            }
+            self.allowed.fetch_or(1 << feature as u8, Ordering::Relaxed);
+        }
+        Ok(true)
+    }
+
+    /// Fails with `upgrade_pending` unless every running node supports the feature.
+    pub async fn require(&self, feature: Feature) -> Result<(), Refusal> {
+        if self.allows(feature).await? { Ok(()) } else { Err(ErrorCode::UpgradePending.into()) }
+    }
+
+    /// Whether an earlier check allowed the feature. This is for callers that cannot wait for the store.
+    #[must_use]
+    pub fn has_allowed(&self, feature: Feature) -> bool {
+        self.allowed.load(Ordering::Relaxed) & (1 << feature as u8) != 0
+    }
+}

@@ -1,0 +1,12 @@
+//! The features that must stay off during a rolling upgrade, because a node of an older release would mishandle their data.
+
+/// To gate a new feature, add a variant. The compiler then asks for the store's first format that has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Feature {
+    /// Parts, waits, children, conversations and erasure. An older node would drop or misread them.
+    Waits,
+    /// Step records, states of turns, events, rules, usage and schedules. An older node would ignore them.
+    StepRecords,
+    /// Stored files. An older node would show references in place of inline files, and delete tasks without their files.
+    Files,
+}
