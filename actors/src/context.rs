@@ -6,7 +6,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
-use muster_protocol::limits::Limits;
+use muster_protocol::limits::{Estimate, Limits};
 use muster_protocol::step_records::writes::StepWrites;
 use tokio::sync::{Notify, broadcast};
 
@@ -39,8 +39,8 @@ pub struct Context {
     /// Notified when any node has erased an agent.
     pub agent_erased: Notify,
     pub upgrades: UpgradeGate,
-    /// By task: the bytes of its records when they were counted, and all that this node has admitted since.
-    step_bytes: Cache<TaskId, usize>,
+    /// The size of each task's step records.
+    step_bytes: Cache<TaskId, Estimate>,
 }
 
 impl Context {
@@ -95,19 +95,24 @@ impl Context {
     /// Counts records against their task's limit. Rewritten ones count again, until the limit has the store count.
     pub(crate) async fn admit_steps(&self, task: TaskId, writes: &StepWrites) -> Result<(), Refusal> {
         self.require_records().await?;
-        let (limit, more) = (limit!(self.limits, step_bytes_per_task_max), writes.record_bytes());
+        let (limit, more) = (limit!(self.limits, step_bytes_per_task_max), writes.record_bytes() as u64);
+        if more == 0 {
+            return Ok(());
+        }
+        let fits = |bytes: &Estimate| bytes.fits(more, limit.value as u64);
         let is_first = writes.records.iter().any(|record| record.revision <= 1);
-        let bytes = match self.step_bytes.get(&task).or(is_first.then_some(0)) {
-            _ if more == 0 => return Ok(()),
-            Some(bytes) if bytes + more <= limit.value => bytes,
-            _ => self.store.step_bytes(task).await?,
-        };
-        if bytes + more > limit.value {
+        let known = self.step_bytes.get(&task).or_else(|| is_first.then(Estimate::default)).filter(fits);
+        let mut bytes = known.unwrap_or_default();
+        if known.is_none() {
+            bytes.set_count(self.store.step_bytes(task).await? as u64);
+        }
+        if !fits(&bytes) {
             return Err(
                 Refusal::field(ErrorCode::LimitReached, "records", "are too large for one task").at(&limit)
             );
         }
-        self.step_bytes.insert(task, bytes + more);
+        bytes.add(more);
+        self.step_bytes.insert(task, bytes);
         Ok(())
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limit;
-use muster_protocol::limits::{Limit, Limits};
+use muster_protocol::limits::{Estimate, Limit, Limits};
 use parking_lot::Mutex;
 
 use crate::ports::environment::Environment;
@@ -28,9 +28,8 @@ const EXCESS_BYTES_MIN: u64 = 8 * 1024 * 1024;
 const FRESH_MS: u64 = 1_000;
 /// How long a request waits for a read or a count, before the estimate decides.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// After a count, so many times its duration pass before the next: usually, and for an owner at the quota.
+/// The pause before an owner's next periodic count, as a multiple of the last count's duration.
 const PAUSE_PER_COUNT: u64 = 100;
-const PAUSE_PER_COUNT_AT_QUOTA: u64 = 10;
 /// The shortest time between usual counts of an owner whose data changes, and of one whose data does not.
 const CHANGED_EVERY_MS: u64 = 5_000;
 const UNCHANGED_EVERY_MS: u64 = 3_600_000;
@@ -39,9 +38,8 @@ const COUNT_TIMEOUT_MS: i64 = 600_000;
 
 #[derive(Default)]
 struct CachedUsage {
-    bytes: u64,
-    fresh_until_ms: u64,
-    next_count_ms: u64,
+    /// The store's sum, and what this node has flushed since reading it.
+    bytes: Estimate,
     /// Whether this node's last count reached the quota, and nothing was deleted since.
     is_counted_full: bool,
     /// Held while the owner's usage is read or counted for a request.
@@ -87,7 +85,7 @@ impl Quotas {
     /// Has an owner counted again, because rows were deleted or have changed hands.
     pub fn changed(&self, owner: QuotaOwner) {
         self.add(owner, 0);
-        self.usage.with(&owner, |usage| (usage.next_count_ms, usage.is_counted_full) = (0, false));
+        self.usage.with(&owner, |usage| (usage.bytes.paused_until_ms, usage.is_counted_full) = (0, false));
     }
 
     /// Notes the bytes of new work, or refuses it if the owner is at the quota.
@@ -120,7 +118,7 @@ impl Quotas {
     pub async fn admit_running(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
         let Err(refusal) = self.admit(owner, bytes).await else { return Ok(()) };
         let quota = self.of(owner).map_or(0, |limit| limit.value);
-        if self.estimate(owner).saturating_sub(quota) >= quota.max(EXCESS_BYTES_MIN) {
+        if self.estimate(owner).total().saturating_sub(quota) >= quota.max(EXCESS_BYTES_MIN) {
             return Err(refusal);
         }
         self.add(owner, bytes);
@@ -145,25 +143,20 @@ impl Quotas {
 
     /// The owner's quota, if the estimate has reached it.
     fn reached(&self, owner: QuotaOwner) -> Option<Limit<u64>> {
-        self.of(owner).filter(|limit| self.estimate(owner) >= limit.value)
+        self.of(owner).filter(|limit| self.estimate(owner).total() >= limit.value)
     }
 
-    fn estimate(&self, owner: QuotaOwner) -> u64 {
-        let stored = self.usage.with(&owner, |usage| usage.bytes).unwrap_or(0);
-        stored + self.added.lock().get(&owner).copied().unwrap_or(0)
-    }
-
-    fn has_passed(&self, owner: QuotaOwner, time_ms: fn(&mut CachedUsage) -> u64) -> bool {
-        self.usage.with(&owner, time_ms).unwrap_or(0) <= self.environment.monotonic_ms()
-    }
-
-    fn needs_count(&self, owner: QuotaOwner) -> bool {
-        self.reached(owner).is_some() && self.has_passed(owner, |usage| usage.next_count_ms)
+    fn estimate(&self, owner: QuotaOwner) -> Estimate {
+        let mut bytes = self.usage.with(&owner, |usage| usage.bytes).unwrap_or_default();
+        bytes.add(self.added.lock().get(&owner).copied().unwrap_or(0));
+        bytes
     }
 
     fn needs_refresh(&self, owner: QuotaOwner) -> bool {
-        self.of(owner).is_some()
-            && (self.has_passed(owner, |usage| usage.fresh_until_ms) || self.needs_count(owner))
+        self.of(owner).is_some_and(|limit| {
+            let bytes = self.estimate(owner);
+            bytes.needs_count(bytes.total() >= limit.value, self.environment.monotonic_ms())
+        })
     }
 
     /// In a task of its own, since a count may outlast the request that began it.
@@ -181,28 +174,27 @@ impl Quotas {
     }
 
     async fn refresh(&self, owner: QuotaOwner) -> StoreResult<()> {
-        if self.has_passed(owner, |usage| usage.fresh_until_ms) {
+        if self.estimate(owner).is_expired(self.environment.monotonic_ms()) {
             self.read(owner).await?;
         }
-        if !self.needs_count(owner) {
+        let began_ms = self.environment.monotonic_ms();
+        if self.reached(owner).is_none() || self.estimate(owner).is_paused(began_ms) {
             return Ok(());
         }
-        let began_ms = self.environment.monotonic_ms();
         let counted = self.count(owner).await;
         let ended_ms = self.environment.monotonic_ms();
-        self.usage.with(&owner, |usage| {
-            usage.next_count_ms = ended_ms + (ended_ms - began_ms) * PAUSE_PER_COUNT_AT_QUOTA
-        });
+        self.usage.with(&owner, |usage| usage.bytes.pause_after_count(ended_ms - began_ms, ended_ms));
         counted
     }
 
     async fn read(&self, owner: QuotaOwner) -> StoreResult<()> {
         // First, so that other requests do not wait for it.
-        self.usage.with(&owner, |usage| usage.fresh_until_ms = self.environment.monotonic_ms() + FRESH_MS);
+        self.usage
+            .with(&owner, |usage| usage.bytes.expires_at_ms = self.environment.monotonic_ms() + FRESH_MS);
         // Wait for a running flush, or the bytes on their way to the store would be in neither sum.
         let _flushed = self.flushing.lock().await;
         let bytes = self.store.stored_bytes(owner).await?;
-        self.usage.with(&owner, |usage| usage.bytes = bytes);
+        self.usage.with(&owner, |usage| usage.bytes.set_count(bytes));
         Ok(())
     }
 
@@ -211,7 +203,7 @@ impl Quotas {
         let _alone = self.flushing.lock().await;
         let added = std::mem::take(&mut *self.added.lock());
         for (owner, bytes) in &added {
-            self.usage.with(owner, |usage| usage.bytes += bytes);
+            self.usage.with(owner, |usage| usage.bytes.add(*bytes));
         }
         if added.is_empty() { Ok(()) } else { self.store.add_usage(added).await }
     }

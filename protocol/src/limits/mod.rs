@@ -3,6 +3,7 @@
 
 mod defaults;
 mod document;
+mod estimate;
 mod limit;
 pub mod rate_limiter;
 mod tenant;
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::defaults::REPEATED_INPUT_BYTES_MAX;
 pub use self::document::check_document;
+pub use self::estimate::Estimate;
 pub use self::limit::Limit;
 use self::rate_limiter::Rate;
 pub use self::tenant::Tenant;

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::limits::Limit;
+use muster_protocol::limits::{Estimate, Limit};
 use parking_lot::Mutex;
 
 use crate::context::Context;
@@ -15,17 +15,10 @@ const RECOUNT_MS: u64 = 250;
 const ESTIMATED_ROOM_MIN: u64 = 128;
 const KEPT_MS: u64 = 60_000;
 
-#[derive(Default)]
-struct Open {
-    counted: u64,
-    added: u64,
-    at_ms: Option<u64>,
-}
-
 pub(crate) struct Quota {
     context: Arc<Context>,
     pub open_max: u64,
-    owners: Mutex<HashMap<[u8; 16], Open>>,
+    owners: Mutex<HashMap<[u8; 16], Estimate>>,
 }
 
 impl Quota {
@@ -34,53 +27,50 @@ impl Quota {
     }
 
     pub(super) fn forget_old(&self, now_ms: u64) {
-        self.owners.lock().retain(|_, open| open.at_ms.is_some_and(|at_ms| now_ms < at_ms + KEPT_MS));
+        self.owners.lock().retain(|_, open| !open.is_expired(now_ms));
     }
 
-    /// Whether to recount an owner's open work: each time this node has used a quarter of the remaining quota.
-    pub(super) fn wants_count(&self, owner: [u8; 16]) -> bool {
+    /// Begins a count if the last one has expired or `is_needed` says so. If this returns true, the caller must recount.
+    fn begin_count_if(&self, owner: [u8; 16], is_needed: impl FnOnce(&Estimate, u64) -> bool) -> bool {
         let now_ms = self.context.environment.monotonic_ms();
         let mut owners = self.owners.lock();
         let open = owners.entry(owner).or_default();
-        let is_due = match (open.at_ms, self.open_max.saturating_sub(open.counted)) {
-            (None, _) => true,
-            (Some(at_ms), 0) => now_ms >= at_ms + RECOUNT_MS,
-            (Some(_), room) => open.added > room / 4,
-        };
+        let is_due = open.is_expired(now_ms) || is_needed(open, now_ms);
         if is_due {
-            *open = Open { counted: open.counted + open.added, added: 0, at_ms: Some(now_ms) };
+            open.begin_count();
+            (open.paused_until_ms, open.expires_at_ms) = (now_ms + RECOUNT_MS, now_ms + KEPT_MS);
         }
         is_due
     }
 
+    /// Whether to recount an owner's open work: each time this node has used a quarter of the remaining quota.
+    pub(super) fn wants_count(&self, owner: [u8; 16]) -> bool {
+        self.begin_count_if(owner, |open, now_ms| {
+            if open.counted() < self.open_max {
+                open.is_near(0, self.open_max)
+            } else {
+                !open.is_paused(now_ms)
+            }
+        })
+    }
+
     pub(super) async fn recount(&self, owner: [u8; 16]) -> Result<(), Refusal> {
         let counted = self.context.store.count_open(owner).await?;
-        self.owners.lock().entry(owner).or_default().counted = counted;
+        self.owners.lock().entry(owner).or_default().finish_count(counted);
         Ok(())
     }
 
     pub(super) fn is_half_full(&self, owner: [u8; 16]) -> bool {
-        self.owners.lock().get(&owner).is_some_and(|open| open.counted + open.added > self.open_max / 2)
+        self.owners.lock().get(&owner).is_some_and(|open| open.total() > self.open_max / 2)
     }
 
     /// How many tasks may be added by work that can wait. It leaves the last tenth of the limit to requests, which cannot.
     pub(crate) async fn spare_room(&self, owner: [u8; 16]) -> Result<u64, Refusal> {
-        let room_of =
-            |open: &Open| (self.open_max - self.open_max / 10).saturating_sub(open.counted + open.added);
-        let now_ms = self.context.environment.monotonic_ms();
-        let needs_count = {
-            let mut owners = self.owners.lock();
-            let open = owners.entry(owner).or_default();
-            let needs_count = match (open.at_ms, room_of(open)) {
-                (None, _) => true,
-                (Some(at_ms), 0) => now_ms >= at_ms + RECOUNT_MS,
-                (Some(_), room) => room < ESTIMATED_ROOM_MIN,
-            };
-            if needs_count {
-                *open = Open { counted: open.counted + open.added, added: 0, at_ms: Some(now_ms) };
-            }
-            needs_count
-        };
+        let room_of = |open: &Estimate| (self.open_max - self.open_max / 10).saturating_sub(open.total());
+        let needs_count = self.begin_count_if(owner, |open, now_ms| match room_of(open) {
+            0 => !open.is_paused(now_ms),
+            room => room < ESTIMATED_ROOM_MIN,
+        });
         if needs_count {
             self.recount(owner).await?;
         }
@@ -91,15 +81,15 @@ impl Quota {
     pub(super) fn try_add(&self, owner: [u8; 16], more: u64) -> bool {
         let mut owners = self.owners.lock();
         let open = owners.entry(owner).or_default();
-        let fits = open.counted + open.added < self.open_max;
-        open.added += if fits { more } else { 0 };
+        let fits = open.fits(1, self.open_max);
+        open.add(if fits { more } else { 0 });
         fits
     }
 
     /// Lowers an owner's count for a task that has ended, so that a queue that keeps up is seldom counted again.
     pub(super) fn remove(&self, owner: [u8; 16]) {
         if let Some(open) = self.owners.lock().get_mut(&owner) {
-            open.added = open.added.saturating_sub(1);
+            open.remove(1);
         }
     }
 

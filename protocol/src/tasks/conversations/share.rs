@@ -1,10 +1,8 @@
 //! What one end user may keep in the store, so that none of them uses up their app's quotas.
-//!
-//! Counting a user's tasks takes linear time, so a node adds to its last count, and counts again before it refuses.
 
 use super::end_user::EndUserSettings;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::limits::Limit;
+use crate::limits::{self, Limit};
 
 const STORED_BYTES: u64 = 1 << 30;
 const OPEN_TURNS: u64 = 1_000;
@@ -14,8 +12,8 @@ const USERS_PER_QUOTA: u64 = 8;
 const COUNT_KEPT_MS: u64 = 600_000;
 /// What a turn's answer is taken to add, until it is counted.
 const ANSWER_BYTES: u64 = 64 * 1024;
-/// After a count, so many times its duration pass before the next.
-const PAUSE_PER_COUNT: u64 = 10;
+/// A count that takes no longer than this may be repeated at once.
+const QUICK_COUNT_MS: u64 = 50;
 
 /// What an end user has, or is about to add.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,42 +50,40 @@ impl EndUserShare {
 /// One node's estimate of an end user's usage.
 #[derive(Debug, Default)]
 pub struct Estimate {
-    counted: EndUserUsage,
-    added: EndUserUsage,
-    /// When a count may begin at the earliest, and when it has to. Both are 0 before the first.
-    earliest_ms: u64,
-    due_ms: u64,
+    /// One query counts both amounts, so the times of this estimate apply to both.
+    bytes: limits::Estimate,
+    open_turns: limits::Estimate,
 }
 
 impl Estimate {
-    /// Whether to count before `more` is added: each time this node has used a quarter of the room that was left.
+    /// Whether to count before `more` is added.
     #[must_use]
     pub const fn needs_count(&self, share: &EndUserShare, more: EndUserUsage, now_ms: u64) -> bool {
-        let turns = self.added.open_turns + more.open_turns;
-        let bytes = self.added.bytes + more.bytes + self.added.open_turns * ANSWER_BYTES;
-        let is_near = bytes > share.bytes.value.saturating_sub(self.counted.bytes) / 4
-            || turns > share.open_turns.value.saturating_sub(self.counted.open_turns) / 4;
-        now_ms >= self.due_ms || is_near && now_ms >= self.earliest_ms
+        let bytes = more.bytes + self.open_turns.added() * ANSWER_BYTES;
+        let is_near = self.bytes.is_near(bytes, share.bytes.value)
+            || self.open_turns.is_near(more.open_turns, share.open_turns.value);
+        self.bytes.needs_count(is_near, now_ms)
     }
 
-    pub fn set_count(&mut self, counted: EndUserUsage, began_ms: u64, now_ms: u64) {
-        let earliest_ms = now_ms + now_ms.saturating_sub(began_ms).saturating_sub(50) * PAUSE_PER_COUNT;
-        *self = Self { counted, earliest_ms, due_ms: earliest_ms + COUNT_KEPT_MS, ..Self::default() };
+    pub const fn set_count(&mut self, counted: EndUserUsage, began_ms: u64, now_ms: u64) {
+        self.bytes.set_count(counted.bytes);
+        self.open_turns.set_count(counted.open_turns);
+        self.bytes.pause_after_count(now_ms.saturating_sub(began_ms + QUICK_COUNT_MS), now_ms);
+        self.bytes.expires_at_ms = self.bytes.paused_until_ms + COUNT_KEPT_MS;
     }
 
     /// Notes `more`, or refuses it if it does not fit.
     pub fn add(&mut self, share: &EndUserShare, more: EndUserUsage) -> Result<(), Refusal> {
-        if self.counted.bytes + self.added.bytes + more.bytes > share.bytes.value {
+        if !self.bytes.fits(more.bytes, share.bytes.value) {
             let message = "this does not fit into what one end user may store; delete a conversation";
             return Err(Refusal::saying(ErrorCode::QuotaExceeded, message).at(&share.bytes));
         }
-        let open_turns = self.counted.open_turns + self.added.open_turns;
-        if more.open_turns > 0 && open_turns >= share.open_turns.value {
+        if more.open_turns > 0 && !self.open_turns.fits(1, share.open_turns.value) {
             let message = "this end user has too many open turns; stop some, or wait for them";
             return Err(Refusal::saying(ErrorCode::LimitReached, message).at(&share.open_turns));
         }
-        self.added.bytes += more.bytes;
-        self.added.open_turns += more.open_turns;
+        self.bytes.add(more.bytes);
+        self.open_turns.add(more.open_turns);
         Ok(())
     }
 }

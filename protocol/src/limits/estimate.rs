@@ -1,0 +1,145 @@
+//! Estimates an amount in the store, such as an owner's bytes, so that a limit on it needs no counter row.
+//!
+//! Counting rows takes linear time. A node therefore adds what it admits to its last count, and counts again when that
+//! count has expired or the limit is near. All times are monotonic.
+
+/// The pause after a count, as a multiple of the count's duration.
+const PAUSE_PER_COUNT: u64 = 10;
+
+/// The default has never been counted, so it is expired.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Estimate {
+    counted: u64,
+    added: u64,
+    /// A count misses deletions and other nodes' writes, so it is only trusted until this time.
+    pub expires_at_ms: u64,
+    /// Being near the limit causes no count before this time.
+    pub paused_until_ms: u64,
+}
+
+impl Estimate {
+    #[must_use]
+    pub const fn counted(&self) -> u64 {
+        self.counted
+    }
+
+    #[must_use]
+    pub const fn added(&self) -> u64 {
+        self.added
+    }
+
+    #[must_use]
+    pub const fn total(&self) -> u64 {
+        self.counted + self.added
+    }
+
+    #[must_use]
+    pub const fn fits(&self, more: u64, limit: u64) -> bool {
+        self.total() + more <= limit
+    }
+
+    /// Whether adding `more` would use over a quarter of the room that the last count left. Other nodes use the same room.
+    #[must_use]
+    pub const fn is_near(&self, more: u64, limit: u64) -> bool {
+        self.added + more > limit.saturating_sub(self.counted) / 4
+    }
+
+    #[must_use]
+    pub const fn is_expired(&self, now_ms: u64) -> bool {
+        now_ms >= self.expires_at_ms
+    }
+
+    #[must_use]
+    pub const fn is_paused(&self, now_ms: u64) -> bool {
+        now_ms < self.paused_until_ms
+    }
+
+    #[must_use]
+    pub const fn needs_count(&self, is_near: bool, now_ms: u64) -> bool {
+        self.is_expired(now_ms) || is_near && !self.is_paused(now_ms)
+    }
+
+    pub const fn add(&mut self, amount: u64) {
+        self.added += amount;
+    }
+
+    /// Never goes below the last count, which may already reflect the removal.
+    pub const fn remove(&mut self, amount: u64) {
+        self.added = self.added.saturating_sub(amount);
+    }
+
+    /// Replaces the estimate with a count that includes everything added so far.
+    pub const fn set_count(&mut self, counted: u64) {
+        (self.counted, self.added) = (counted, 0);
+    }
+
+    /// Begins a count during which more may be added. [`Self::finish_count`] keeps those additions.
+    pub const fn begin_count(&mut self) {
+        self.set_count(self.total());
+    }
+
+    pub const fn finish_count(&mut self, counted: u64) {
+        self.counted = counted;
+    }
+
+    /// Keeps a client that stays near its limit from occupying the store with counts.
+    pub const fn pause_after_count(&mut self, took_ms: u64, now_ms: u64) {
+        self.paused_until_ms = now_ms + took_ms * PAUSE_PER_COUNT;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn estimate(counted: u64, added: u64) -> Estimate {
+        Estimate { counted, added, expires_at_ms: 1_000, paused_until_ms: 0 }
+    }
+
+    #[test]
+    fn an_amount_fits_up_to_and_including_the_limit() {
+        assert_eq!([30, 31].map(|more| estimate(60, 10).fits(more, 100)), [true, false]);
+    }
+
+    #[test]
+    fn the_limit_is_near_after_a_quarter_of_the_remaining_room() {
+        assert_eq!([6, 7].map(|more| estimate(60, 4).is_near(more, 100)), [false, true]);
+        assert!(estimate(120, 0).is_near(1, 100));
+    }
+
+    #[test]
+    fn a_count_is_needed_at_first_and_when_the_last_one_expires() {
+        assert!(Estimate::default().needs_count(false, 0));
+        assert_eq!([999, 1_000].map(|now_ms| estimate(0, 0).needs_count(false, now_ms)), [false, true]);
+    }
+
+    #[test]
+    fn a_slow_count_postpones_the_next_one_but_not_past_the_expiry() {
+        let mut estimate = estimate(0, 0);
+        estimate.pause_after_count(20, 100);
+        assert_eq!([299, 300].map(|now_ms| estimate.needs_count(true, now_ms)), [false, true]);
+        estimate.pause_after_count(500, 600);
+        assert!(estimate.needs_count(true, 1_000));
+    }
+
+    #[test]
+    fn a_count_replaces_earlier_additions_and_keeps_concurrent_ones() {
+        let mut estimate = estimate(60, 10);
+        estimate.begin_count();
+        estimate.add(5);
+        assert_eq!(estimate.total(), 75);
+        estimate.finish_count(40);
+        assert_eq!(estimate.total(), 45);
+        estimate.set_count(30);
+        assert_eq!(estimate.total(), 30);
+    }
+
+    #[test]
+    fn a_removal_stops_at_the_last_count() {
+        let mut estimate = estimate(60, 10);
+        estimate.remove(4);
+        assert_eq!(estimate.total(), 66);
+        estimate.remove(50);
+        assert_eq!(estimate.total(), 60);
+    }
+}
