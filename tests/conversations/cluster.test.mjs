@@ -16,6 +16,7 @@ import {
   textOf,
   write,
 } from "../harness/conversations.mjs";
+import { dataUrl, Files, KIB, partFor } from "../harness/files.mjs";
 import { inBatches, range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { Fleet } from "../harness/queues.mjs";
@@ -44,6 +45,21 @@ describe("conversations on a cluster", () => {
     const refused = await reasons();
     await postgres.query("DELETE FROM clocks WHERE node = 'older'");
     assert.deepEqual([refused, await reasons()], [Array(4).fill("upgrade_pending"), Array(4).fill(undefined)]);
+  });
+
+  test("uploads are refused and inline files stay in their turns while a node without files is active", async () => {
+    const [fleet, { postgres }] = [await newFleet(), world.cluster];
+    const part = partFor({ url: dataUrl(Buffer.alloc(32 * KIB)), media_type: "application/pdf" });
+    const sendFiles = async () => {
+      const upload = await new Files(world.one, fleet.client).tryUpload("contract");
+      await new Chat(fleet).send({ parts: [part] });
+      return { error: upload.error?.code, stored: Number(await postgres.query("SELECT count(*) FROM files")) };
+    };
+    await postgres.query("INSERT INTO clocks (node, ahead_ms, at, format) VALUES ('older', 0, now(), 46)");
+    const duringUpgrade = await sendFiles();
+    await postgres.query("DELETE FROM clocks WHERE node = 'older'");
+    assert.deepEqual(duringUpgrade, { error: "UPGRADE_PENDING", stored: 0 });
+    assert.deepEqual(await sendFiles(), { error: undefined, stored: 2 });
   });
 
   test("of two answers at two nodes, one wins", async () => {
