@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test ends by panicking")]
 
+mod clock;
 mod fixtures;
 mod queues;
 mod streams_of_several_nodes;
+mod test_node;
+mod timing;

@@ -99,7 +99,7 @@ impl Sweeper {
     }
 
     /// Processes due work and returns the delay until the next sweep.
-    async fn sweep(&self) -> StoreResult<Duration> {
+    pub async fn sweep(&self) -> StoreResult<Duration> {
         let now = self.state.now();
         let horizon = now.plus_ms(SWEEP_MS);
         let found = self.state.context.store.work_due(horizon, BATCH_MAX).await;

@@ -1,0 +1,148 @@
+//! One node's services on an embedded store, with a user who owns a client agent and a provider agent.
+//!
+//! Requests have the same JSON as in the REST API. No periodic job runs by itself: [`TestNode::advance`] moves the clock
+//! and runs what is due. `timing.rs` has examples.
+
+use std::sync::Arc;
+
+use muster_actors::node::Actors;
+use muster_actors::ports::cluster::SingleNode;
+use muster_actors::ports::store::Store;
+use muster_actors::services::Core;
+use muster_actors::tasks::queues::Queues;
+use muster_actors::tasks::schedules::Declarer;
+use muster_protocol::agents::account::User;
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{TaskId, UserId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::node_key::NodeKey;
+use muster_protocol::limits::Limits;
+use muster_protocol::tasks::conversations::conversation::ConversationOwner;
+use muster_protocol::tasks::lifecycle::event::Act;
+use muster_protocol::tasks::queues::request::{Release, WorkRequest};
+use muster_protocol::tasks::task::{Ending, Task};
+use muster_store::{SqlFigures, SqlStore};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::clock::TestClock;
+use crate::fixtures::{add_agent, parts, principal};
+
+const SWEEPS_MAX: usize = 100;
+
+pub struct TestNode {
+    pub core: Arc<Core>,
+    pub store: Arc<dyn Store>,
+    pub owner: UserId,
+    pub client: Agent,
+    pub provider: Agent,
+    clock: Arc<TestClock>,
+    _actors: Arc<Actors>,
+    _folder: tempfile::TempDir,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Claim {
+    pub task: TaskId,
+    pub attempt: u32,
+}
+
+fn parse<T: DeserializeOwned>(request: &Value) -> T {
+    serde_json::from_str(&request.to_string()).unwrap()
+}
+
+impl TestNode {
+    pub async fn start() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let store: Arc<dyn Store> = Arc::new(SqlStore::embedded(folder.path(), &Limits::default()).unwrap());
+        let figures = Arc::new(SqlFigures::embedded(folder.path()).unwrap());
+        let cluster = Arc::new(SingleNode::new(NodeKey { name: "a".into(), incarnation: 1 }));
+        let clock = Arc::new(TestClock::default());
+        let mut parts = parts(store.clone(), figures, cluster, Limits::default());
+        parts.environment.clock = clock.clone();
+        parts.ledger.required = true;
+        let now = parts.environment.now();
+        let actors = Actors::start(parts).await.unwrap();
+
+        let owner = UserId::new(now, [3; 10]);
+        let user = User { id: owner, name: "Owner".into(), created_at: now, suspended_at: None };
+        store.create_user(user).await.unwrap();
+        let client = store.claim_agent(add_agent(&*store, 1, now).await.id, owner, now).await.unwrap();
+        let provider = store.claim_agent(add_agent(&*store, 2, now).await.id, owner, now).await.unwrap();
+        let core = actors.core.clone();
+        Self { core, store, owner, client, provider, clock, _actors: actors, _folder: folder }
+    }
+
+    /// Moves the clock in one jump, and then handles the schedules, tasks and rules that are due.
+    pub async fn advance(&self, ms: u64) {
+        self.clock.advance(ms);
+        if self.core.deadlines.check().await.unwrap() {
+            Box::pin(self.core.schedules.sweep()).await.unwrap();
+        }
+        for _ in 0..SWEEPS_MAX {
+            if !self.core.sweeper.sweep().await.unwrap().is_zero() {
+                return;
+            }
+        }
+        panic!("work is still due after {SWEEPS_MAX} sweeps");
+    }
+
+    pub fn queues(&self) -> &Queues {
+        &self.core.tasks.queues
+    }
+
+    /// Creates a task for the provider's capability, with any other fields of a task request.
+    pub async fn try_submit(&self, mut request: Value) -> Result<Task, Refusal> {
+        request["capability"] = json!("code");
+        Ok(Box::pin(self.core.tasks.create(&self.client, parse(&request), None)).await?.task)
+    }
+
+    pub async fn submit(&self, request: Value) -> TaskId {
+        self.try_submit(request).await.unwrap().id
+    }
+
+    /// Claims the next available task under a lease, without waiting for one.
+    pub async fn claim(&self) -> Option<Claim> {
+        let (key, request) = (principal(&self.provider).credential, WorkRequest::default());
+        let jobs = self.queues().workers.claim(self.provider.id, key, &request, std::future::pending()).await;
+        jobs.unwrap().pop().map(|job| Claim { task: job.id, attempt: job.work.attempt })
+    }
+
+    pub async fn act(&self, claim: Claim, act: Act) -> Result<(), ErrorCode> {
+        let call = self.queues().calls.call(self.provider.id.into(), claim.task, Some(claim.attempt), act);
+        call.await.map(drop).map_err(|refusal| refusal.code)
+    }
+
+    /// Releases a claim with something to wait for, such as `sleep_ms`, `questions` or `events`.
+    pub async fn park(&self, claim: Claim, release: Value) {
+        let (_, act) = parse::<Release>(&release).read(&self.core.limits).unwrap();
+        self.act(claim, act).await.unwrap();
+    }
+
+    pub async fn complete(&self, claim: Claim, output: Value) -> Result<(), ErrorCode> {
+        self.act(claim, Act::Complete(Json::of(&output))).await
+    }
+
+    pub async fn cancel(&self, task: TaskId) {
+        self.core.tasks.finish(task, Ending::cancelled(None), None, None).await.unwrap();
+    }
+
+    /// The task's output or error, or `None` if it has not ended.
+    pub async fn result(&self, task: TaskId) -> Option<Result<Value, Value>> {
+        let task = self.store.task(task).await.unwrap();
+        task.status.is_final().then(|| task.error.map_or(Ok(json!(task.output)), |error| Err(json!(error))))
+    }
+
+    pub async fn set_rule(&self, name: &str, rule: Value) {
+        self.core.tasks.set_rule(self.owner, name.into(), parse(&rule)).await.unwrap();
+    }
+
+    /// Declares a schedule whose tasks are for the provider's capability.
+    pub async fn schedule(&self, name: &str, mut request: Value) {
+        request["task"]["capability"] = json!("code");
+        let owner = ConversationOwner { client: self.client.id, external_client: None };
+        let declarer = Declarer { client: &self.client, owner, by: None };
+        Box::pin(self.core.schedules.declare(declarer, name.into(), parse(&request))).await.unwrap();
+    }
+}
