@@ -17,7 +17,9 @@
 //! * [`files`]: the bytes of files, and their deletion
 //! * [`streams`]: the ordered, resumable output of tasks; [`cluster_usage`]: cluster-wide limits
 //! * [`agents`]: accounts, agent records and blocks
-//! * [`tasks`]: lifecycle, task channels, work queues and conversations; [`money`]: ledger, negotiations and payment channels
+//! * [`queues`]: batches, workers and claims; [`tasks`]: the services that create, change and read tasks
+//! * [`conversations`], [`schedules`], [`rules`], [`usage`]: the subjects that build on tasks
+//! * [`money`]: ledger, negotiations and payment channels
 //! * [`messages`]: durable messages between agents; [`teams`]
 //! * [`services`]: all of the above as one value, for handlers; [`requests`]: the calls that sockets and MCP share
 //! * [`phoenix`]: Phoenix sockets and channels
@@ -30,6 +32,7 @@ pub mod agents;
 pub mod cluster_usage;
 pub mod connections;
 pub mod context;
+pub mod conversations;
 pub mod deadlines;
 pub mod egress;
 pub mod erasure;
@@ -46,15 +49,19 @@ pub mod phoenix;
 pub mod ports;
 pub mod presence;
 pub mod pubsub;
+pub mod queues;
 pub mod quotas;
 pub mod realtime;
 pub mod reports;
 pub mod requests;
+pub mod rules;
 pub mod runtime;
+pub mod schedules;
 pub mod services;
 pub mod settings;
 pub mod streams;
 pub mod tasks;
 pub mod teams;
 pub mod upgrade_gate;
+pub mod usage;
 pub mod webhooks;

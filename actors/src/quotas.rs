@@ -14,7 +14,7 @@ use muster_protocol::limits::{Estimate, Limit, Limits};
 use parking_lot::Mutex;
 
 use crate::ports::environment::Environment;
-use crate::ports::store::usage::{Count, QuotaOwner, UsageTotals};
+use crate::ports::store::storage::{Count, QuotaOwner, UsageTotals};
 use crate::ports::store::{Store, StoreResult};
 use crate::runtime;
 use crate::runtime::cache::Cache;

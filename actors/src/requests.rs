@@ -6,22 +6,22 @@ use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::base::unknown_fields::read;
+use muster_protocol::conversations::attachments::FileForm;
+use muster_protocol::conversations::conversation::{Conversation, ConversationOwner};
+use muster_protocol::conversations::listing::TitleSearch;
+use muster_protocol::conversations::request::Stop;
+use muster_protocol::conversations::view::ConversationView;
+use muster_protocol::conversations::window::Window;
 use muster_protocol::limits::Limits;
-use muster_protocol::tasks::conversations::attachments::FileForm;
-use muster_protocol::tasks::conversations::conversation::{Conversation, ConversationOwner};
-use muster_protocol::tasks::conversations::listing::TitleSearch;
-use muster_protocol::tasks::conversations::request::Stop;
-use muster_protocol::tasks::conversations::view::ConversationView;
-use muster_protocol::tasks::conversations::window::Window;
-use muster_protocol::tasks::queues::request::ClaimRef;
+use muster_protocol::queues::request::ClaimRef;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::conversations::listing::ListRequest;
+use crate::conversations::{HistoryPage, HistoryParams};
 use crate::ports::store::PageRequest;
 use crate::services::Core;
-use crate::tasks::access::Requester;
-use crate::tasks::conversations::listing::ListRequest;
-use crate::tasks::conversations::{HistoryPage, HistoryParams, Sender};
+use crate::tasks::access::{Requester, Sender};
 
 #[derive(Clone, Copy)]
 pub enum AgentRequest {
@@ -81,18 +81,23 @@ impl AgentRequest {
                 Json::of(
                     &core
                         .tasks
+                        .submitter
                         .create_with_key(agent, read(payload)?, idempotency_key.as_deref())
                         .await?
                         .view(),
                 )
             }
-            Self::Answer => Json::of(&core.tasks.answer(requester, task()?, read(payload)?).await?),
+            Self::Answer => Json::of(&core.tasks.replies.answer(requester, task()?, read(payload)?).await?),
             Self::Message => Json::of(
-                &core.tasks.send_message(requester, task()?, read::<NewMessage>(payload)?.content).await?,
+                &core
+                    .tasks
+                    .replies
+                    .send_message(requester, task()?, read::<NewMessage>(payload)?.content)
+                    .await?,
             ),
-            Self::Cancel => {
-                Json::of(&core.tasks.withdraw(requester, task()?, read(payload)?).await?.client_view())
-            }
+            Self::Cancel => Json::of(
+                &core.tasks.cancellation.withdraw(requester, task()?, read(payload)?).await?.client_view(),
+            ),
             Self::History => {
                 let params: HistoryParams = read(payload)?;
                 let page = core

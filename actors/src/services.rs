@@ -15,6 +15,7 @@ use crate::cluster_usage::ClusterUsage;
 use crate::connections::Connections;
 use crate::connections::rejoins::RejoinCache;
 use crate::context::Context;
+use crate::conversations::Conversations;
 use crate::deadlines::Deadlines;
 use crate::files::Files;
 use crate::idempotency::Idempotency;
@@ -27,23 +28,65 @@ use crate::money::payments::Payments;
 use crate::ports::cluster::Polls;
 use crate::presence::Presence;
 use crate::presence::online::Online;
+use crate::queues::{Queues, Sweeper};
 use crate::reports::alerts::Alerts;
 use crate::reports::analytics::Analytics;
 use crate::reports::global_stats::GlobalStats;
+use crate::rules::Rules;
 use crate::runtime::rate_limits::Buckets;
 use crate::runtime::supervisor::DynamicSupervisor;
+use crate::schedules::Schedules;
 use crate::settings::FigureSettings;
 use crate::streams::Streams;
-use crate::tasks::Tasks;
+use crate::tasks::access::TaskAccess;
+use crate::tasks::assignments::Assignments;
+use crate::tasks::bulk::BulkActions;
+use crate::tasks::cancellation::Cancellation;
 use crate::tasks::channel::TaskChannels;
-use crate::tasks::conversations::Conversations;
+use crate::tasks::children::Children;
+use crate::tasks::effects::EffectPublisher;
+use crate::tasks::endings::Endings;
+use crate::tasks::events::Events;
+use crate::tasks::files::TaskFiles;
 use crate::tasks::handoffs::Handoffs;
+use crate::tasks::hirings::Hirings;
 use crate::tasks::news::News;
-use crate::tasks::queues::Sweeper;
-use crate::tasks::schedules::Schedules;
+use crate::tasks::notes::Notes;
+use crate::tasks::queries::TaskQueries;
+use crate::tasks::reassignment::Reassignment;
+use crate::tasks::replies::Replies;
+use crate::tasks::retention::Retention;
+use crate::tasks::retries::Retries;
 use crate::tasks::stalls::Stalls;
+use crate::tasks::steps::Steps;
+use crate::tasks::submitter::Submitter;
+use crate::tasks::traces::Traces;
 use crate::teams::Teams;
+use crate::usage::Usage;
 use crate::webhooks::Webhooks;
+
+/// The task services that handlers call.
+pub struct Tasks {
+    pub queries: Arc<TaskQueries>,
+    pub access: Arc<TaskAccess>,
+    pub traces: Arc<Traces>,
+    pub retention: Arc<Retention>,
+    pub endings: Arc<Endings>,
+    pub cancellation: Arc<Cancellation>,
+    pub assignments: Arc<Assignments>,
+    pub files: Arc<TaskFiles>,
+    pub children: Arc<Children>,
+    pub submitter: Arc<Submitter>,
+    pub retries: Arc<Retries>,
+    pub hirings: Arc<Hirings>,
+    pub reassignment: Arc<Reassignment>,
+    pub notes: Arc<Notes>,
+    pub replies: Arc<Replies>,
+    pub steps: Arc<Steps>,
+    pub events: Arc<Events>,
+    pub bulk: Arc<BulkActions>,
+    pub(crate) effects: Arc<EffectPublisher>,
+}
 
 /// Dereferences to its [`Context`], so that handlers write `core.limits`.
 pub struct Core {
@@ -61,7 +104,10 @@ pub struct Core {
     pub news: Arc<News>,
     pub tasks: Arc<Tasks>,
     pub conversations: Arc<Conversations>,
-    pub schedules: Schedules,
+    pub schedules: Arc<Schedules>,
+    pub rules: Arc<Rules>,
+    pub usage: Arc<Usage>,
+    pub queues: Arc<Queues>,
     pub sweeper: Sweeper,
     pub handoffs: Arc<Handoffs>,
     pub stalls: Stalls,
@@ -81,7 +127,7 @@ pub struct Core {
     pub maintenance: Maintenance,
     pub deadlines: Deadlines,
     pub connections: Arc<Connections>,
-    pub usage: ClusterUsage,
+    pub cluster_usage: ClusterUsage,
     /// Receives long-poll requests that other nodes forward; set by the front end.
     pub polls: OnceLock<Arc<dyn Polls>>,
     pub versions: protocol_version::Table,
@@ -106,7 +152,7 @@ impl Core {
     /// Stops accepting new work and notifies the cluster.
     pub fn start_draining(&self) {
         self.draining.store(true, Ordering::Relaxed);
-        self.tasks.queues.drain();
+        self.queues.drain();
         self.cluster.drain();
     }
 

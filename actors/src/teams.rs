@@ -26,7 +26,7 @@ use crate::context::Context;
 use crate::money::ledger::{Ledger, Order};
 use crate::money::payments::CAPABILITY;
 use crate::ports::environment::Environment;
-use crate::ports::store::usage::RECORD_BYTES;
+use crate::ports::store::storage::RECORD_BYTES;
 use crate::ports::store::{Page, PageRequest, StoreError, StoreResult};
 use crate::reports::analytics::Analytics;
 use crate::runtime::rate_limits::Buckets;

@@ -346,7 +346,7 @@ impl Node {
             tracing::warn!(%error, "cannot store the latest usage counts of apps");
         }
         if let Some(traces) = traces {
-            let _late = tokio::time::timeout(LAST_TRACES_TIMEOUT, app.core.tasks.export_traces()).await;
+            let _late = tokio::time::timeout(LAST_TRACES_TIMEOUT, app.core.tasks.traces.export()).await;
             traces.close().await;
         }
         app.core.analytics.store().close_figures().await;

@@ -14,9 +14,9 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::base::trace_parent::{TraceParent, span_id};
 use muster_protocol::tasks::lifecycle::periods::{Period, PeriodKind};
-use muster_protocol::tasks::metering::amounts::{Amounts, ONE};
+use muster_protocol::tasks::record::TaskStatus;
+use muster_protocol::tasks::record::amounts::{Amounts, ONE};
 use muster_protocol::tasks::steps::view::StepView;
-use muster_protocol::tasks::task::TaskStatus;
 use opentelemetry::trace::{
     SpanContext, SpanId, SpanKind, Status, TraceContextExt, TraceFlags, TraceId, TraceState,
 };

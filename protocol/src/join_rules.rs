@@ -4,7 +4,7 @@
 use crate::agents::account::{CredentialKind, Principal, Scope};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, UserId};
-use crate::tasks::task::TaskParties;
+use crate::tasks::record::TaskParties;
 use crate::wire::topic::{AnalyticsScope, Mount, Topic};
 
 /// Whether a principal may open this socket. An agent's key and its session are treated alike.

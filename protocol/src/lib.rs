@@ -14,7 +14,9 @@
 //! * [`streams`]: a task's output log, where a chunk gets its seq
 //! * [`files`]: stored files, and references to them
 //! * [`money`]: ledger, negotiations, payment channels
-//! * [`tasks`]: tasks, hirings, task channels, work queues, questions, conversations
+//! * [`tasks`]: the task record and its lifecycle
+//! * [`conversations`], [`rules`], [`usage`], [`schedules`]: the subjects that build on tasks
+//! * [`queues`]: assigns tasks to workers
 //! * [`doors`]: the AI SDK, AG-UI, A2A, OpenAI and MCP, mapped to and from turns and parts
 //! * [`messages`]: messages between agents, their retries, handoffs
 //! * [`teams`]: teams and their votes
@@ -30,6 +32,7 @@ pub mod admin;
 pub mod agents;
 pub mod base;
 pub mod cluster;
+pub mod conversations;
 pub mod doors;
 pub mod files;
 pub mod hosted;
@@ -37,12 +40,16 @@ pub mod join_rules;
 pub mod limits;
 pub mod messages;
 pub mod money;
+pub mod queues;
 pub mod realtime;
 pub mod reports;
+pub mod rules;
+pub mod schedules;
 pub mod signing;
 pub mod step_records;
 pub mod streams;
 pub mod tasks;
 pub mod teams;
+pub mod usage;
 pub mod webhooks;
 pub mod wire;

@@ -100,7 +100,7 @@ impl Admin {
     /// The workers that are connected to this node, by normalized capability.
     #[must_use]
     pub fn local_workers(&self) -> HashMap<String, usize> {
-        let pools = self.core.tasks.queues.stats.pools(|_| true);
+        let pools = self.core.queues.stats.pools(|_| true);
         pools.into_iter().map(|(capability, pool)| (capability, pool.workers)).collect()
     }
 }

@@ -40,12 +40,8 @@ impl Admin {
                     LiveList::Alerts => self.alerts(filter, &visible),
                     LiveList::Nodes => Vec::from_iter(self.node(filter)),
                     LiveList::Pools => {
-                        let pools = self
-                            .core
-                            .tasks
-                            .queues
-                            .stats
-                            .pools(|agent| visible.includes_either(Some(agent), None));
+                        let pools =
+                            self.core.queues.stats.pools(|agent| visible.includes_either(Some(agent), None));
                         pools.into_iter().map(|(name, pool)| (key_of(&name), LiveRow::Pool(pool))).collect()
                     }
                 };

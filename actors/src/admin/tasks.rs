@@ -6,12 +6,11 @@ use muster_protocol::admin::{AgentRef, Filter, StoredList};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::tasks::lifecycle::periods::{Period, periods};
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 
 use super::Admin;
 use crate::ports::store::{PageRequest, StepSelection, StoreResult};
-use crate::tasks::access::Role;
-use crate::tasks::steps::Inspector;
+use crate::tasks::access::{Inspector, Role};
 
 const PERIODS_MAX: usize = 500;
 const CHILDREN_MAX: usize = 100;
@@ -30,7 +29,7 @@ impl Admin {
         own.retain(|row| row.id == task.id);
         let (children, child_count) =
             self.task_rows(Filter { parent: Some(task.id), ..Filter::all(user) }).await?;
-        let mut periods = periods(&self.core.tasks.timeline_for(task.id, roles).await?);
+        let mut periods = periods(&self.core.tasks.queries.timeline_for(task.id, roles).await?);
         periods.drain(..periods.len().saturating_sub(PERIODS_MAX));
         let names = self.names(periods.iter().filter_map(|period| period.agent_id).collect(), user).await?;
         let now = self.core.environment.now();
@@ -49,13 +48,13 @@ impl Admin {
         let answer = Box::pin(self.core.conversations.view_of(task)).await?;
         let (tasks, inspector) = (&self.core.tasks, user.map_or(Inspector::Operator, Inspector::User));
         let (steps, step_count) =
-            tasks.steps(task, StepSelection::Notable { limit: STEPS_MAX }, inspector).await?;
-        let events = Box::pin(tasks.event_previews(task, inspector)).await?;
+            tasks.steps.list(task, StepSelection::Notable { limit: STEPS_MAX }, inspector).await?;
+        let events = Box::pin(tasks.events.previews(task, inspector)).await?;
         Ok(TaskReport {
             steps,
             step_count,
-            usage: tasks.usage(task).await?,
-            logs: tasks.log_lines(task.id, None, inspector).await?,
+            usage: self.core.usage.of_task(task).await?,
+            logs: tasks.steps.log_lines(task.id, None, inspector).await?,
             failed_step: task.view().failed_step,
             row: own.pop().ok_or(ErrorCode::NotFound)?,
             schedule: task.schedule().cloned(),

@@ -12,7 +12,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::reports::analytics::Interval;
 use muster_protocol::tasks::lifecycle::event::Act;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::{event, team_member_topic, team_topic};
 use smol_str::SmolStr;
 
@@ -97,13 +97,8 @@ impl Erasure {
             return self.cancel(task.id, "its provider was deleted").await;
         };
         let release = Act::Release { delay_ms: None, message: None };
-        let released = self
-            .core
-            .tasks
-            .queues
-            .calls
-            .call(task.provider.into(), task.id, Some(record.attempt), release)
-            .await;
+        let released =
+            self.core.queues.calls.call(task.provider.into(), task.id, Some(record.attempt), release).await;
         match released {
             // The ban may have ended the claim first.
             Err(refusal)
@@ -127,7 +122,7 @@ impl Erasure {
                 let payload = Json::of(&serde_json::json!({ "agent_id": member }));
                 self.core.pubsub.publish(&team_topic(team), event::MEMBER_REMOVED, payload);
                 self.core.pubsub.dismiss(&team_member_topic(team, member));
-                self.core.tasks.queues.hints.agent_changed(member);
+                self.core.queues.hints.agent_changed(member);
             }
         }
         while pacer.run(store.erase_account_rows(accounts.to_vec())).await? {}

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::tasks::conversations::conversation::ConversationOwner;
+use muster_protocol::conversations::conversation::ConversationOwner;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 

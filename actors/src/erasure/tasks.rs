@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::tasks::task::{Ending, Task};
+use muster_protocol::tasks::record::{Ending, Task};
 use smol_str::SmolStr;
 
 use super::Erasure;
@@ -68,7 +68,7 @@ impl Erasure {
         while let Some(batch) = pacer.run(self.core.store.erase_tasks(selection.clone())).await? {
             match batch {
                 TaskBatch::Deleted(deleted) => {
-                    self.core.tasks.notify_deleted(&deleted);
+                    self.core.tasks.retention.notify_deleted(&deleted);
                     erased.tasks += deleted.len();
                     let room = CAPABILITIES_MAX - erased.capabilities.len();
                     erased.capabilities.extend(deleted.into_iter().map(|task| task.capability).take(room));
@@ -86,6 +86,6 @@ impl Erasure {
     }
 
     pub(super) async fn cancel(&self, task: TaskId, reason: &str) -> Result<(), Refusal> {
-        unless_gone(self.core.tasks.finish(task, Ending::cancelled(Some(reason)), None, None).await)
+        unless_gone(self.core.tasks.endings.finish(task, Ending::cancelled(Some(reason)), None, None).await)
     }
 }

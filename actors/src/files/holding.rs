@@ -5,7 +5,7 @@ use muster_protocol::base::ids::{AgentId, FileId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::files::references::files_in;
 use muster_protocol::limit;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 
 use crate::context::Context;
 use crate::ports::store::StoreError;

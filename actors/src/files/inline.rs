@@ -2,13 +2,13 @@
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::json::Json;
+use muster_protocol::conversations::attachments::{Attachments, FileForm};
+use muster_protocol::conversations::request::TurnInput;
+use muster_protocol::conversations::view::TurnView;
 use muster_protocol::files::data_urls::{DataUrl, encoded_bytes};
 use muster_protocol::files::references::Reference;
 use muster_protocol::streams::part::Part;
-use muster_protocol::tasks::conversations::attachments::{Attachments, FileForm};
-use muster_protocol::tasks::conversations::request::TurnInput;
-use muster_protocol::tasks::conversations::view::TurnView;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 
 use super::Files;
 

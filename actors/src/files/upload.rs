@@ -4,9 +4,9 @@ use bytes::Bytes;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::FileId;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::files::file::{StoredFile, stored_name, stored_type};
 use muster_protocol::files::pieces::{self, CHECKSUM_BYTES};
-use muster_protocol::tasks::conversations::conversation::ConversationOwner;
 use sha2::{Digest, Sha256};
 
 use super::Files;

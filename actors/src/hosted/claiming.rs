@@ -7,25 +7,25 @@ use std::time::Duration;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::hosted::relay::Failure;
+use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::tasks::lifecycle::event::Act;
-use muster_protocol::tasks::queues::matching::WorkFilter;
-use muster_protocol::tasks::queues::request::Closing;
-use muster_protocol::tasks::queues::suspects::Load;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::lifecycle::suspects::Load;
+use muster_protocol::tasks::outcome::Closing;
+use muster_protocol::tasks::record::Task;
 use tokio_util::sync::CancellationToken;
 
 use super::marketplace::{Running, StandIn};
 use super::task_runner::refused;
 use crate::files::holding::attach_output;
+use crate::queues::{Caller, WorkSource, WorkerEvent};
 use crate::runtime;
-use crate::tasks::queues::{Caller, WorkSource, WorkerEvent};
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Claims tasks until the stand-in ends, then keeps running claims until they finish.
 pub(super) async fn take_claims(stand_in: Arc<StandIn>) {
     let StandIn { marketplace, key, .. } = &*stand_in;
-    let (worker, mut events) = marketplace.core.tasks.queues.workers.register(stand_in.agent);
+    let (worker, mut events) = marketplace.core.queues.workers.register(stand_in.agent);
     let mut claims = HashMap::<(TaskId, u32), CancellationToken>::new();
     let mut slots = 0;
     let mut reads_records = false;
@@ -91,20 +91,21 @@ impl StandIn {
     }
 
     async fn work_under(&self, caller: Caller, task: &Task, attempt: u32) {
-        let tasks = &self.marketplace.core.tasks;
+        let core = &self.marketplace.core;
         let usual = Closing::default();
         let release = Act::Release { delay_ms: Some(1_000), message: None };
         let tried = async {
-            let ended =
-                self.try_once(&*tasks.for_worker(task, None).await?, attempt > 1, Some(attempt)).await?;
+            let ended = self
+                .try_once(&*core.tasks.assignments.for_worker(task, None).await?, attempt > 1, Some(attempt))
+                .await?;
             if let Ok(ending) = &ended {
-                attach_output(&tasks.context, caller.agent, task.id, &ending.document).await?;
+                attach_output(&core.context, caller.agent, task.id, &ending.document).await?;
             }
             Ok::<_, Refusal>(ended)
         };
         let act = match tried.await {
             Ok(Ok(ending)) => {
-                usual.act(ending.within(&tasks.context.limits).unwrap_or_else(|refusal| refused(&refusal)))
+                usual.act(ending.within(&core.context.limits).unwrap_or_else(|refusal| refused(&refusal)))
             }
             Ok(Err(Failure::Moved | Failure::NotRun)) => Ok(release),
             // The worker table fills in the load.
@@ -114,7 +115,7 @@ impl StandIn {
             Err(refusal) => usual.act(refused(&refusal)),
         };
         let Ok(act) = act else { return };
-        let report = || tasks.queues.calls.call(caller, task.id, Some(attempt), act.clone());
+        let report = || core.queues.calls.call(caller, task.id, Some(attempt), act.clone());
         while report().await.is_err_and(|refusal| refusal.code.retryable()) {
             tokio::time::sleep(RETRY_DELAY).await;
         }

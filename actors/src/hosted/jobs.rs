@@ -16,7 +16,7 @@ use super::handover::Handovers;
 use super::relay::Relay;
 use super::timers::Timers;
 use crate::context::Context;
-use crate::ports::store::usage::QuotaOwner;
+use crate::ports::store::storage::QuotaOwner;
 use crate::ports::store::{NewTimer, StoreError, StoreResult};
 use crate::runtime::cache::Cache;
 

@@ -17,7 +17,7 @@ use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::relay::Offer;
 use muster_protocol::limits::Tenant;
 use muster_protocol::realtime::bridge::{self, Reply, ServerMessage};
-use muster_protocol::tasks::queues::suspects::Load;
+use muster_protocol::tasks::lifecycle::suspects::Load;
 use muster_protocol::wire::phoenix::event as phoenix;
 use muster_protocol::wire::topic::{Mount, agent_topic, event, messages_topic};
 use parking_lot::Mutex;
@@ -53,7 +53,7 @@ pub(super) struct Marketplace {
 
 pub(super) struct Running {
     pub key: Key,
-    /// Set while the task runs again after an interruption; see [`muster_protocol::tasks::queues::suspects`].
+    /// Set while the task runs again after an interruption; see [`muster_protocol::tasks::lifecycle::suspects`].
     pub suspect_limit: Option<u32>,
 }
 

@@ -11,8 +11,9 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::hosted::event::Event;
 use muster_protocol::hosted::relay::{Failure, Inquiry, Part};
-use muster_protocol::tasks::queues::suspects::limit_after;
-use muster_protocol::tasks::task::{ChunkRequest, Ending, Task, TaskStatus};
+use muster_protocol::tasks::chunk_request::ChunkRequest;
+use muster_protocol::tasks::lifecycle::suspects::limit_after;
+use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
 use serde_json::json;
 use tokio::sync::oneshot;
 
@@ -269,7 +270,8 @@ impl StandIn {
 
     async fn finish(&self, id: TaskId, mut ending: Ending) {
         let by = Some(self.agent);
-        while let Err(refusal) = self.marketplace.core.tasks.finish(id, ending.clone(), by, by).await {
+        while let Err(refusal) = self.marketplace.core.tasks.endings.finish(id, ending.clone(), by, by).await
+        {
             if self.own_task(id).await.is_none() {
                 return;
             }

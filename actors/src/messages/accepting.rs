@@ -13,7 +13,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::messages::handoff::Handoff;
 use muster_protocol::messages::message::{Message, Receipt};
 use muster_protocol::reports::analytics::Event;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::{agent_topic, event};
 
 use super::StatusNotifier;

@@ -26,7 +26,7 @@ use serde_json::json;
 
 use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::context::Context;
-use crate::ports::store::usage::RECORD_BYTES;
+use crate::ports::store::storage::RECORD_BYTES;
 use crate::ports::store::{NegotiationFilter, Page, PageRequest, StoreError, StoreResult};
 use crate::runtime::session::{Decision, Rules, Sessions};
 use crate::runtime::supervisor::ChildSpec;

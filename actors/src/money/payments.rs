@@ -23,12 +23,12 @@ use muster_protocol::money::payment_channel::machine::{Action, Audience, Command
 use muster_protocol::money::payment_channel::request::{OpenRequest, Resolution};
 use muster_protocol::money::payment_channel::{Channel, ChannelStatus};
 use muster_protocol::reports::analytics::Event;
-use muster_protocol::tasks::escrow::RequestHash;
+use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::wire::topic::{part, payment_topic};
 
 use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::context::Context;
-use crate::ports::store::usage::RECORD_BYTES;
+use crate::ports::store::storage::RECORD_BYTES;
 use crate::ports::store::{Page, PageRequest, Store, StoreError, StoreResult};
 use crate::reports::analytics::Analytics;
 use crate::runtime::session::{Decision, Rules, Sessions};

@@ -28,12 +28,12 @@ impl Receiver for Dispatcher {
             }
             Event::Down(node) => {
                 actors.core.presence.node_down(node.clone());
-                actors.core.usage.node_down(&node);
+                actors.core.cluster_usage.node_down(&node);
                 actors.core.pubsub.node_down(&node);
                 actors.core.streams.node_changed(&node);
                 actors.polls_missed(&node);
                 actors.realtime.rooms.handle_loss();
-                actors.core.tasks.queues.hints.missed();
+                actors.core.queues.hints.missed();
                 actors.hosted.node_lost(&node);
             }
         }
@@ -53,7 +53,7 @@ impl Actors {
             }
             Message::Notice(notice) => self.core.notices.receive(notice),
             Message::Usage(usage) => {
-                self.core.usage.receive(&node, usage, self.core.environment.monotonic_ms())
+                self.core.cluster_usage.receive(&node, usage, self.core.environment.monotonic_ms())
             }
             Message::Stream(message) => self.core.streams.hear(node, message),
             Message::Mail(mail) => self.core.mailboxes.hear(mail),
@@ -79,10 +79,10 @@ impl Actors {
         self.core.streams.node_changed(node);
         self.core.task_channels.missed();
         self.realtime.rooms.handle_loss();
-        self.core.tasks.queues.hints.missed();
+        self.core.queues.hints.missed();
         self.core.notices.missed();
         self.core.mailboxes.missed();
-        self.core.usage.node_up();
+        self.core.cluster_usage.node_up();
         self.hosted.node_up(node);
         self.polls_missed(node);
     }

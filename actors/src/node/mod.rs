@@ -3,6 +3,7 @@
 mod dispatch;
 pub mod parts;
 mod services;
+mod task_services;
 
 use std::sync::Arc;
 
@@ -40,7 +41,7 @@ impl Actors {
             core.streams.child(),
             core.sockets.child(),
             core.mailboxes.child(),
-            crate::tasks::queues::Dispatcher::child(&core.tasks),
+            crate::queues::Dispatcher::child(&core.queues, core.tasks.effects.clone()),
             core.payments.child(),
             core.negotiations.child(),
             core.teams.child(),
@@ -53,7 +54,7 @@ impl Actors {
         let actors = Arc::new(Self { core, realtime, hosted, admin, erasure, supervisor });
         actors.join_cluster();
         actors.realtime.join_nodes().await;
-        actors.core.tasks.queues.join_nodes().await;
+        actors.core.queues.join_nodes().await;
         actors.admin.join_nodes().await;
         Ok(actors)
     }

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use muster_protocol::files::signed_urls::Signer;
 
 use super::parts::Parts;
+use super::task_services::{self, Dependencies, TaskServices};
 use crate::agents::accounts::Accounts;
 use crate::agents::addresses::Addresses;
 use crate::agents::blocks::Blocks;
@@ -27,6 +28,7 @@ use crate::money::negotiations::Negotiations;
 use crate::money::payments::Payments;
 use crate::presence::Presence;
 use crate::presence::online::Online;
+use crate::queues::{Queues, Sweeper};
 use crate::reports::alerts::Alerts;
 use crate::reports::analytics::Analytics;
 use crate::reports::global_stats::GlobalStats;
@@ -34,13 +36,8 @@ use crate::runtime::rate_limits::Buckets;
 use crate::runtime::supervisor::DynamicSupervisor;
 use crate::services::Core;
 use crate::streams::Streams;
-use crate::tasks::Tasks;
 use crate::tasks::channel::TaskChannels;
-use crate::tasks::conversations::Conversations;
-use crate::tasks::handoffs::Handoffs;
 use crate::tasks::news::News;
-use crate::tasks::queues::{Queues, Sweeper};
-use crate::tasks::schedules::Schedules;
 use crate::tasks::stalls::Stalls;
 use crate::teams::Teams;
 use crate::webhooks::Webhooks;
@@ -71,29 +68,26 @@ pub(super) fn build(parts: Parts) -> Core {
     let task_channels = TaskChannels::new(&context);
     let files = Files::new(&context, parts.bucket, Signer::new(parts.server_key.derive("file addresses")));
     let news = News::new(&context, files.clone());
-    let tasks = Arc::new(Tasks {
-        context: context.clone(),
-        queues: Queues::new(&context, &streams, online.clone(), parts.queue),
-        news: news.clone(),
-        files: files.clone(),
-        streams: streams.clone(),
-        online: online.clone(),
-        notices: notices.clone(),
-        analytics: analytics.clone(),
-        ledger: parts.ledger.clone(),
-        settings: parts.tasks,
-        traces: Default::default(),
-        ended_since_purge: 0.into(),
-        end_user_estimates: crate::tasks::Estimates::default(),
-    });
-    let queues = tasks.queues.clone();
-    let _once = notices.on_agent_changed.set(Box::new(move |agent| queues.hints.agent_changed(agent)));
-    let handoffs = Arc::new(Handoffs::new(tasks.clone()));
+    let queues = Queues::new(&context, &streams, online.clone(), parts.queue, parts.tasks.require_base_price);
+    let hints = queues.hints.clone();
+    let _once = notices.on_agent_changed.set(Box::new(move |agent| hints.agent_changed(agent)));
+    let dependencies = Dependencies {
+        context: &context,
+        files: &files,
+        streams: &streams,
+        online: &online,
+        notices: &notices,
+        news: &news,
+        analytics: &analytics,
+        queues: &queues,
+        ledger: &parts.ledger,
+        settings: &parts.tasks,
+    };
+    let TaskServices { tasks, handoffs, conversations, schedules, rules, usage } =
+        task_services::build(dependencies, parts.conversations);
     let mailboxes = Mailboxes::new(&context, analytics.clone());
     Core {
-        conversations: Conversations::new(&tasks, parts.conversations),
-        schedules: Schedules::new(&tasks),
-        sweeper: Sweeper::new(&tasks),
+        sweeper: Sweeper::new(&queues, &online, &notices),
         accounts: Accounts::new(&context, notices.clone()),
         agents: Directory::new(&context, notices.clone()),
         stalls: Stalls::new(
@@ -121,7 +115,7 @@ pub(super) fn build(parts: Parts) -> Core {
         negotiations: Negotiations::new(&context, parts.negotiation, parts.server_key),
         teams: Teams::new(&context),
         idempotency: Idempotency::new(&context),
-        usage: ClusterUsage::new(&context, connections.clone(), streams.clone()),
+        cluster_usage: ClusterUsage::new(&context, connections.clone(), streams.clone()),
         polls: OnceLock::new(),
         drills: parts.drills,
         sockets: DynamicSupervisor::new("sockets", "socket", context.metrics.clone()),
@@ -138,7 +132,12 @@ pub(super) fn build(parts: Parts) -> Core {
         streams,
         task_channels,
         news,
+        queues,
         tasks,
+        conversations,
+        schedules,
+        rules,
+        usage,
         handoffs,
         mailboxes,
         analytics,

@@ -17,7 +17,6 @@ mod input_schemas;
 mod interventions;
 mod ledger;
 mod messages;
-mod metering;
 mod negotiations;
 mod news;
 mod payments;
@@ -25,11 +24,12 @@ mod rules;
 pub mod schedules;
 mod stalls;
 mod steps;
+pub mod storage;
 mod stream_tickets;
 mod streams;
 mod task_channel;
 mod teams;
-pub mod usage;
+mod usage;
 mod waits;
 mod webhooks;
 mod work;
@@ -50,11 +50,11 @@ use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limits::Limit;
 use muster_protocol::signing::PublicKey;
 use muster_protocol::tasks::bulk::Action;
-use muster_protocol::tasks::escrow::RequestHash;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
-use muster_protocol::tasks::queues::terms::QueueAudience;
+use muster_protocol::tasks::record::payment::RequestHash;
+use muster_protocol::tasks::record::terms::QueueAudience;
+use muster_protocol::tasks::record::{Ending, Note, Task, TaskStatus, TimelineEntry};
 use muster_protocol::tasks::selection::Selection;
-use muster_protocol::tasks::task::{Ending, Note, Task, TaskStatus, TimelineEntry};
 
 pub use self::admin::{AdminQuery, AdminStore};
 pub use self::app_history::{AppHistoryStore, ChannelSpan, SavedPosition, SubscriptionKey};
@@ -73,7 +73,6 @@ pub use self::ledger::LedgerStore;
 pub use self::messages::{
     Accepted, Mail, MessageFilter, MessageStore, NewMessage, Outcome, Party, Settle, Waiting, queued_bytes,
 };
-pub use self::metering::MeterStore;
 pub use self::negotiations::{NegotiationFilter, NegotiationStore};
 pub use self::news::NewsStore;
 pub use self::payments::PaymentStore;
@@ -84,6 +83,7 @@ pub use self::stream_tickets::{StreamTicket, StreamTicketStore};
 pub use self::streams::{Append, AppendDone, Saved, StreamHead, StreamStore, TaskSteps, Urgency};
 pub use self::task_channel::{ChannelState, ChunkRange, CloseStream, NOBODY, StoredChunk, TaskChannelStore};
 pub use self::teams::TeamStore;
+pub use self::usage::UsageStore;
 pub use self::waits::WaitStore;
 pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookScope, WebhookStore};
 pub use self::work::{DueWork, LaneCount, Orphan, WorkGroup, WorkStore};
@@ -436,7 +436,7 @@ pub trait Store:
     + WorkStore
     + RuleStore
     + schedules::ScheduleStore
-    + MeterStore
+    + UsageStore
     + WaitStore
     + StepStore
     + EventStore
@@ -444,7 +444,7 @@ pub trait Store:
     + ConversationStore
     + InputSchemaStore
     + erasure::ErasureStore
-    + usage::UsageStore
+    + storage::StorageStore
 {
     async fn count_agents(&self) -> StoreResult<u64>;
     /// Health check: performs a write and a read.

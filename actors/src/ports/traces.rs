@@ -4,9 +4,9 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::base::trace_parent::TraceParent;
 use muster_protocol::tasks::lifecycle::periods::Period;
-use muster_protocol::tasks::metering::amounts::Amounts;
+use muster_protocol::tasks::record::TaskStatus;
+use muster_protocol::tasks::record::amounts::Amounts;
 use muster_protocol::tasks::steps::view::StepView;
-use muster_protocol::tasks::task::TaskStatus;
 
 pub struct EndedTask {
     pub id: TaskId,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use muster_protocol::agents::account::{Credential, Owner};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::{AppId, CredentialId, UserId};
+use muster_protocol::conversations::end_user::{EndUserSettings, Identity, Issuer};
 use muster_protocol::realtime::app::KeyKind;
-use muster_protocol::tasks::conversations::end_user::{EndUserSettings, Identity, Issuer};
 
 use super::keys::Keys;
 use crate::connections::Connections;

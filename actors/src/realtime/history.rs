@@ -9,17 +9,17 @@ use muster_protocol::realtime::frame::{Message, with_kept};
 use muster_protocol::realtime::log::{ChannelId, Publication, Stored, channel_id};
 use muster_protocol::realtime::namespace::{Retention, Start};
 use muster_protocol::realtime::problem::Problem;
-use muster_protocol::tasks::queues::position;
+use muster_protocol::tasks::position;
 use smol_str::SmolStr;
 
 use super::publishing::Fanout;
 use super::replay::replay_start;
 use crate::context::Context;
 use crate::ports::store::{ChannelSpan, StoreResult};
+use crate::queues::Queues;
 use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
 use crate::runtime::reply::{Reply, Unanswered};
 use crate::runtime::shares::{Share, Shares};
-use crate::tasks::queues::Queues;
 
 const BOUNDS: Bounds = Bounds { rows_max: 256, bytes_max: 1024 * 1024, ..Bounds::NONE };
 /// Bytes of messages that may wait for the store; one app gets half.

@@ -50,24 +50,25 @@ use self::directory::{Directory, peer_of_topic};
 use self::end_users::EndUsers;
 use self::expiry::Expiries;
 use self::groups::Groups;
-pub use self::history::History;
 use self::history::HistoryWriter;
 use self::interventions::Interventions;
 use self::keys::Keys;
 use self::node_requests::{Envelope, NodeRequest, Nodes, PresenceBarrier, REPLY, REQUEST, ROUTED};
 use self::patterns::Patterns;
-pub use self::peer::{Admission, Peer, RATE};
 use self::publishing::{Fanout, Publisher};
-pub use self::publishing::{PeerMessage, Publish};
 use self::resuming::{PositionWriter, Positions};
 use self::rooms::Rooms;
 use self::usage::Meters;
 use crate::context::Context;
 use crate::pubsub::Listener;
+use crate::queues::Queues;
 use crate::runtime;
 use crate::runtime::group_commit::{self, Bounds, Queue};
 use crate::services::Core;
-use crate::tasks::queues::Queues;
+
+pub use self::history::History;
+pub use self::peer::{Admission, Peer, RATE};
+pub use self::publishing::{PeerMessage, Publish};
 
 /// Event for a message published on a channel.
 const MESSAGE: &str = "message";
@@ -96,7 +97,7 @@ impl Realtime {
     #[must_use]
     pub fn new(core: &Arc<Core>) -> Arc<Self> {
         let Core { context, presence, connections, .. } = &**core;
-        let queues = core.tasks.queues.clone();
+        let queues = core.queues.clone();
         let nodes = Arc::new(Nodes::new(context.clone()));
         let keys = Arc::new(Keys::new(context, connections.clone()));
         let end_users = Arc::new(EndUsers::new(context, connections.clone(), keys.clone()));

@@ -22,10 +22,10 @@ use super::patterns::Patterns;
 use super::rooms::{Rooms, channel_topic};
 use super::usage::{Features, Meter};
 use crate::ports::environment::Environment;
-use crate::ports::store::usage::ROW_BYTES;
+use crate::ports::store::storage::ROW_BYTES;
 use crate::pubsub::PubSub;
+use crate::queues::Queues;
 use crate::quotas::Quotas;
-use crate::tasks::queues::Queues;
 
 /// How a publish ended; with the message's place if its channel has history.
 pub type Outcome = Result<Option<Stored>, Problem>;

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_protocol::base::idempotency::id_of;
 use muster_protocol::realtime::namespace::Start;
-use muster_protocol::tasks::queues::id_of;
 
 use super::peer::Peer;
 use crate::context::Context;

@@ -5,22 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::idempotency::id_of;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::realtime::frame::{Message, add_delivery};
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::request::Delivery;
 use muster_protocol::tasks::lifecycle::event::{Act, Event};
 use muster_protocol::tasks::lifecycle::job::{Job, Subject};
-use muster_protocol::tasks::queues::{Lane, id_of};
+use muster_protocol::tasks::record::terms::Lane;
 use muster_protocol::wire::websocket::encoder;
 
 use super::peer::Peer;
 use super::subscribing::SubscribeRequest;
 use crate::egress::{Class, Outcome};
+use crate::queues::{Answered, Caller, WorkSource, WorkerEvent, WorkerHandle};
 use crate::runtime::reply::Reply;
 use crate::runtime::span;
-use crate::tasks::queues::Answered;
-use crate::tasks::queues::{Caller, WorkSource, WorkerEvent, WorkerHandle};
 
 /// How often an idle member marks its group as in use.
 const STILL_HERE: Duration = Duration::from_secs(60);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use muster_protocol::realtime::namespace::SubscribeOptions;
 use muster_protocol::realtime::problem::Problem;
-use muster_protocol::tasks::queues::Lane;
+use muster_protocol::tasks::record::terms::Lane;
 use smol_str::SmolStr;
 use tokio::sync::OnceCell;
 
@@ -15,7 +15,7 @@ use super::room::Room;
 use super::slots::Slots;
 use crate::ports::store::SubscriptionKey;
 use crate::presence::Tracked;
-use crate::tasks::queues::Caller;
+use crate::queues::Caller;
 
 /// Subscriptions per connection.
 pub const CHANNELS_MAX: usize = 100;

@@ -12,12 +12,11 @@ use std::sync::Arc;
 
 use muster_protocol::base::ids::{AgentId, MessageId};
 use muster_protocol::base::json::Json;
-use muster_protocol::reports::alerts;
 use muster_protocol::reports::alerts::{
-    ActiveAlerts, AlertSettings, Change, Kind, Lasting, Severity, Subject, WINDOW_MINUTES,
+    self, ActiveAlerts, AlertSettings, Change, Kind, Lasting, Severity, Subject, WINDOW_MINUTES,
 };
 use muster_protocol::reports::analytics::{Figures, Interval};
-use muster_protocol::tasks::task::TaskStatus;
+use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::wire::topic::{AnalyticsScope, Topic, event};
 use parking_lot::Mutex;
 use serde_json::json;

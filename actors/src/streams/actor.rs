@@ -34,20 +34,20 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::stream::StreamPeerMessage;
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::streams::log::{Retain, StreamLog};
-use muster_protocol::tasks::task::{Ending, Task};
+use muster_protocol::tasks::record::{Ending, Task};
 use ractor::ActorRef;
 
 use self::linger::Gathering;
-pub(super) use self::scheduling::{Parked, StreamActor};
-pub use self::stalling::stall_event;
 use super::ack::Ack;
 use super::command::Command;
 use super::reader::Reader;
 use super::{Handle, Registry, Tail};
 use crate::egress::Roster;
-use crate::ports::store::Saved;
-use crate::ports::store::{StoreError, StreamHead};
+use crate::ports::store::{Saved, StoreError, StreamHead};
 use crate::runtime::inbox::Wake;
+
+pub(super) use self::scheduling::{Parked, StreamActor};
+pub use self::stalling::stall_event;
 
 /// This node's role for the stream.
 enum Role {

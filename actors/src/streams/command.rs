@@ -7,7 +7,7 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::stream::StreamPeerMessage;
 use muster_protocol::streams::chunk::NewChunk;
-use muster_protocol::tasks::task::{Ending, Task};
+use muster_protocol::tasks::record::{Ending, Task};
 use smol_str::SmolStr;
 use tokio::sync::oneshot;
 

@@ -11,7 +11,7 @@ use muster_protocol::join_rules;
 use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
 use muster_protocol::streams::part::PartKind;
-use muster_protocol::tasks::task::ChunkRequest;
+use muster_protocol::tasks::chunk_request::ChunkRequest;
 
 use super::ack::Ack;
 use super::command::Command;

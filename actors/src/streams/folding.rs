@@ -8,7 +8,7 @@ use muster_protocol::streams::chunk::{Chunk, Header};
 use muster_protocol::streams::fold::{Fold, KeptText};
 use muster_protocol::streams::part::{Part, PartKind};
 use muster_protocol::streams::summary::Summary;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 
 use super::Streams;
 use super::registry::Registry;

@@ -12,7 +12,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::streams::chunk::restart_before;
-use muster_protocol::tasks::task::Ending;
+use muster_protocol::tasks::record::Ending;
 use tokio::sync::watch;
 use tokio::time::timeout;
 

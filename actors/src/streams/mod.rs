@@ -28,17 +28,13 @@ use muster_protocol::cluster::owner::owner_with_producer;
 use muster_protocol::limit;
 use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::tasks::task::{Ending, Task, TaskParties};
+use muster_protocol::tasks::record::{Ending, Task, TaskParties};
 use muster_protocol::wire::phoenix::Ref;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OnceCell, oneshot, watch};
 
 use self::actor::Parked;
-pub use self::actor::stall_event;
 use self::command::Command;
-pub use self::command::Reading;
-pub use self::follow::StreamEvent;
-pub use self::reader::ReaderOptions;
 use self::reader::{Joining, lost_ending};
 use self::registry::Registry;
 use crate::context::Context;
@@ -49,6 +45,11 @@ use crate::runtime::inbox::{Inbox, Refused};
 use crate::runtime::rate_limits::Buckets;
 use crate::runtime::supervisor::{ChildSpec, DynamicSupervisor};
 use crate::settings::StreamSettings;
+
+pub use self::actor::stall_event;
+pub use self::command::Reading;
+pub use self::follow::StreamEvent;
+pub use self::reader::ReaderOptions;
 
 /// Inbox capacity per stream. Further chunks are rejected with `overloaded`.
 const INBOX_COMMANDS_MAX: usize = 8_192;

@@ -6,8 +6,7 @@ use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
-use muster_protocol::tasks::queues::NOBODY;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::{NOBODY, Task};
 
 use super::Streams;
 use super::ack::Ack;

@@ -10,7 +10,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::streams::chunk::{Chunk, events_of};
-use muster_protocol::tasks::task::Ending;
+use muster_protocol::tasks::record::Ending;
 use muster_protocol::wire::phoenix::Ref;
 
 use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId};

@@ -2,7 +2,7 @@
 //! so opening one needs neither a read nor a claim. One that is forgotten here is opened from the store like any other.
 
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::tasks::task::{Task, TaskParties};
+use muster_protocol::tasks::record::{Task, TaskParties};
 
 use crate::ports::store::StreamHead;
 use crate::runtime::cache::Cache;

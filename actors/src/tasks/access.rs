@@ -1,16 +1,21 @@
 //! Decides what a caller is to a task. All doors ask here.
 
-use muster_protocol::agents::account::Principal;
-use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, TaskId};
-use muster_protocol::join_rules::ReaderIdentity;
-use muster_protocol::tasks::conversations::end_user::{EndUser, general_ending, without_backend_fields};
-use muster_protocol::tasks::questions::Respondent;
-use muster_protocol::tasks::queues::NOBODY;
-use muster_protocol::tasks::task::{Ending, Task, TaskStatus};
+use std::sync::Arc;
 
-use super::Tasks;
-use crate::ports::store::StoreError;
+use muster_protocol::agents::account::Principal;
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, TaskId, UserId};
+use muster_protocol::conversations::end_user::{EndUser, general_ending, without_backend_fields};
+use muster_protocol::conversations::request::TurnRequest;
+use muster_protocol::join_rules::ReaderIdentity;
+use muster_protocol::tasks::record::questions::Respondent;
+use muster_protocol::tasks::record::{Ending, NOBODY, Task, TaskRequest, TaskStatus};
+use muster_protocol::tasks::worker_check::check_provider;
+
+use crate::context::Context;
+use crate::ports::store::{StoreError, StoreResult};
+use crate::streams::Streams;
 
 /// The caller that asks about a task.
 #[derive(Clone, Copy)]
@@ -20,7 +25,7 @@ pub enum Requester<'a> {
 }
 
 impl Requester<'_> {
-    pub(super) fn agent(self) -> Option<AgentId> {
+    pub(crate) fn agent(self) -> Option<AgentId> {
         match self {
             Self::Account(principal) => principal.agent,
             Self::EndUser(user) => Some(user.agent.id),
@@ -57,7 +62,58 @@ pub enum Role {
     RootClient,
 }
 
-impl Tasks {
+/// Who asks for results or logs.
+#[derive(Clone, Copy)]
+pub enum Inspector {
+    Operator,
+    User(UserId),
+    Agent(AgentId),
+}
+
+impl Inspector {
+    #[must_use]
+    pub fn of(principal: &Principal) -> Self {
+        principal.acting_user().map_or(Self::Agent(principal.agent.unwrap_or(NOBODY)), Self::User)
+    }
+}
+
+/// The agent that holds a task, or held it last.
+fn last_worker(task: &Task) -> Option<AgentId> {
+    let earlier = || task.queue.as_ref()?.workers.first().copied();
+    Some(task.provider).filter(|provider| *provider != NOBODY).or_else(earlier)
+}
+
+/// The sender of a turn.
+#[derive(Clone, Copy)]
+pub enum Sender<'a> {
+    /// An agent, which sends for itself or for the request's `external_client`.
+    Agent(&'a Agent),
+    EndUser(&'a EndUser),
+}
+
+impl<'a> Sender<'a> {
+    pub(crate) fn agent(self) -> &'a Agent {
+        match self {
+            Self::Agent(agent) => agent,
+            Self::EndUser(user) => &user.agent,
+        }
+    }
+
+    pub(crate) const fn end_user(self) -> Option<&'a EndUser> {
+        if let Self::EndUser(user) = self { Some(user) } else { None }
+    }
+
+    pub(crate) fn task(self, request: &TurnRequest) -> Result<TaskRequest, Refusal> {
+        self.end_user().map_or_else(|| Ok(request.task()), |user| user.task(request))
+    }
+}
+
+pub struct TaskAccess {
+    pub(crate) context: Arc<Context>,
+    pub(crate) streams: Streams,
+}
+
+impl TaskAccess {
     /// None for a stranger.
     pub async fn roles(&self, requester: Requester<'_>, task: &Task) -> Result<Vec<Role>, Refusal> {
         let principal = match requester {
@@ -71,7 +127,8 @@ impl Tasks {
             principal.agent == Some(task.client) || user.is_some() && user == task.client_owner;
         if let Some(parent) = task.parent().filter(|_| !is_client) {
             // Another agent of the pool may have taken the parent over.
-            is_client = principal.agent == Some(self.get_without_input(parent).await?.provider);
+            is_client =
+                principal.agent == Some(self.context.store.task_without_input(parent).await?.provider);
         }
         let is_provider = match user.filter(|_| task.provider != NOBODY) {
             Some(user) => self.context.store.agent(task.provider).await?.owner == Some(user),
@@ -95,18 +152,18 @@ impl Tasks {
 
     /// A task without its input, and the caller's roles in the task. `not_found` if the caller has no role.
     pub async fn as_party(&self, requester: Requester<'_>, id: TaskId) -> Result<(Task, Vec<Role>), Refusal> {
-        let task = self.get_without_input(id).await?;
+        let task = self.context.store.task_without_input(id).await?;
         let roles = self.roles(requester, &task).await?;
         if roles.is_empty() { Err(ErrorCode::NotFound.into()) } else { Ok((task, roles)) }
     }
 
     /// A task without its input, for its parties and for whoever may replay it. Otherwise `not_found`.
-    pub(super) async fn with_history_for(
+    pub(crate) async fn with_history_for(
         &self,
         requester: Requester<'_>,
         id: TaskId,
     ) -> Result<Task, Refusal> {
-        let task = self.get_without_input(id).await?;
+        let task = self.context.store.task_without_input(id).await?;
         let may_read = match requester {
             _ if !self.roles(requester, &task).await?.is_empty() => true,
             Requester::Account(Principal { agent: Some(agent), .. }) => {
@@ -124,9 +181,9 @@ impl Tasks {
     }
 
     /// A descendant's root without its input, or else the task itself.
-    pub(super) async fn root_of(&self, task: Task) -> Result<Task, StoreError> {
+    pub(crate) async fn root_of(&self, task: Task) -> Result<Task, StoreError> {
         match task.root() {
-            Some(root) => self.get_without_input(root).await,
+            Some(root) => self.context.store.task_without_input(root).await,
             None => Ok(task),
         }
     }
@@ -134,21 +191,21 @@ impl Tasks {
     /// A descendant's root, if the clients of both have the same owner.
     async fn own_root(&self, task: &Task) -> Result<Option<Task>, Refusal> {
         let Some(root) = task.root().filter(|_| task.client_owner.is_some()) else { return Ok(None) };
-        match self.get_without_input(root).await {
+        match self.context.store.task_without_input(root).await {
             Err(StoreError::NotFound) => Ok(None),
             root => Ok(Some(root?).filter(|root| root.client_owner == task.client_owner)),
         }
     }
 
     /// Like [`Self::as_client`], but also for the end user of the task's root, if `admits` the task and that root.
-    pub(super) async fn as_client_or_roots_user(
+    pub(crate) async fn as_client_or_roots_user(
         &self,
         requester: Requester<'_>,
         id: TaskId,
         admits: fn(&Task, &Task) -> bool,
     ) -> Result<Task, Refusal> {
         let Requester::EndUser(user) = requester else { return self.as_client(requester, id).await };
-        let task = self.get_without_input(id).await?;
+        let task = self.context.store.task_without_input(id).await?;
         let is_theirs = user.owns(&task)
             || self.own_root(&task).await?.is_some_and(|root| user.owns(&root) && admits(&task, &root));
         if is_theirs { Ok(task) } else { Err(ErrorCode::NotFound.into()) }
@@ -160,7 +217,63 @@ impl Tasks {
             Requester::Account(principal) => return self.streams.authorize(principal, id).await,
             Requester::EndUser(user) => user,
         };
-        let root = self.root_of(self.get_without_input(id).await?).await?;
+        let root = self.root_of(self.context.store.task_without_input(id).await?).await?;
         if user.owns(&root) { Ok(ReaderIdentity::GRANTED) } else { Err(ErrorCode::NotFound.into()) }
+    }
+
+    /// A result may hold the worker's secrets, so the task's client sees it only if both have one owner.
+    pub(crate) async fn may_see_results(&self, task: &Task, inspector: Inspector) -> StoreResult<bool> {
+        let worker = last_worker(task).unwrap_or(NOBODY);
+        let is_of_owner = match inspector {
+            Inspector::Agent(agent) => {
+                let owner = self.owner_of(agent).await?;
+                owner.is_some() && owner == self.owner_of(worker).await?
+            }
+            Inspector::Operator | Inspector::User(_) => false,
+        };
+        Ok(is_of_owner || self.speaks_for(inspector, worker).await?)
+    }
+
+    pub async fn speaks_for_last_worker(&self, inspector: Inspector, task: &Task) -> StoreResult<bool> {
+        self.speaks_for(inspector, last_worker(task).unwrap_or(NOBODY)).await
+    }
+
+    pub(crate) async fn speaks_for(&self, inspector: Inspector, worker: AgentId) -> StoreResult<bool> {
+        Ok(match inspector {
+            Inspector::Operator => true,
+            Inspector::User(user) => self.owner_of(worker).await? == Some(user),
+            Inspector::Agent(agent) => agent == worker && agent != NOBODY,
+        })
+    }
+
+    async fn owner_of(&self, agent: AgentId) -> StoreResult<Option<UserId>> {
+        match self.context.store.agent(agent).await {
+            Err(StoreError::NotFound) => Ok(None),
+            found => Ok(found?.owner),
+        }
+    }
+
+    /// Whether the task waits to be continued, and this agent or another of its owner has held it last.
+    pub async fn may_replay(&self, task: &Task, agent: AgentId) -> StoreResult<bool> {
+        let last = task.queue.as_ref().and_then(|record| record.workers.first());
+        let is_left_by_last = last.is_some_and(|last| [NOBODY, *last].contains(&task.provider));
+        Ok(task.status == TaskStatus::Pending
+            && is_left_by_last
+            && self.may_see_results(task, Inspector::Agent(agent)).await?)
+    }
+
+    /// An open task that the agent works on. A refusal names `field`.
+    pub(crate) async fn held_task(
+        &self,
+        worker: &Agent,
+        id: TaskId,
+        field: &'static str,
+    ) -> Result<Task, Refusal> {
+        let refused = |code| Refusal::field(code, field, "must be a task that this agent works on");
+        let task = match self.context.store.task_without_input(id).await {
+            Err(StoreError::NotFound) => return Err(refused(ErrorCode::NotFound)),
+            found => found?,
+        };
+        check_provider(&task, worker.id, refused).map(|()| task)
     }
 }

@@ -1,23 +1,34 @@
 //! Decides whether a client may give a task to a provider, and how it pays.
 
+use std::sync::Arc;
+
 use muster_protocol::agents::agent::{Agent, require_capabilities};
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::idempotency::KEPT_MS;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::money::ledger::Account;
-use muster_protocol::tasks::escrow::Payment;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::payment::Payment;
 
-use super::Tasks;
+use super::files::TaskFiles;
 use crate::agents::counterpart::{Acquaintance, counterpart};
-use crate::ports::store::usage::RECORD_BYTES;
+use crate::context::Context;
+use crate::ports::store::storage::RECORD_BYTES;
+use crate::settings::{LedgerSettings, TaskSettings};
 
-impl Tasks {
+pub struct Admission {
+    pub(crate) context: Arc<Context>,
+    pub(crate) ledger: LedgerSettings,
+    pub(crate) settings: TaskSettings,
+    pub(crate) task_files: Arc<TaskFiles>,
+}
+
+impl Admission {
     /// Counts a new task against the quota of its client's owner, and lets it hold its files.
-    pub(super) async fn admit(&self, task: &Task) -> Result<(), Refusal> {
+    pub(crate) async fn admit(&self, task: &Task) -> Result<(), Refusal> {
         self.admit_bytes(task).await?;
-        self.attach_input(task).await
+        self.task_files.attach_input(task).await
     }
 
     async fn admit_bytes(&self, task: &Task) -> Result<(), Refusal> {
@@ -35,7 +46,7 @@ impl Tasks {
     }
 
     /// Loads the provider and checks that this client may give it tasks.
-    pub(super) async fn provider(&self, client: &Agent, provider: AgentId) -> Result<Agent, Refusal> {
+    pub(crate) async fn provider(&self, client: &Agent, provider: AgentId) -> Result<Agent, Refusal> {
         counterpart(
             self.context.store.as_ref(),
             self.context.environment.now(),
@@ -47,7 +58,7 @@ impl Tasks {
         .await
     }
 
-    pub(super) fn require_capabilities(&self, provider: &Agent, capability: &str) -> Result<(), Refusal> {
+    pub(crate) fn require_capabilities(&self, provider: &Agent, capability: &str) -> Result<(), Refusal> {
         if !self.settings.verify_capabilities {
             return Ok(());
         }
@@ -56,7 +67,7 @@ impl Tasks {
 
     /// Builds a task's payment. The price is held in escrow if the client's account was ever funded or the ledger is
     /// required.
-    pub(super) async fn payment(
+    pub(crate) async fn payment(
         &self,
         client: &Agent,
         price: Option<Amount>,
@@ -73,7 +84,7 @@ impl Tasks {
         Payment::new(price, price_max, self.ledger.platform_fee_bps, is_held)
     }
 
-    pub(super) async fn provider_if_named(
+    pub(crate) async fn provider_if_named(
         &self,
         client: &Agent,
         provider: Option<AgentId>,
@@ -84,7 +95,7 @@ impl Tasks {
         }
     }
 
-    pub(super) fn require_price(&self, provider: &Agent, task: &Task) -> Result<(), Refusal> {
+    pub(crate) fn require_price(&self, provider: &Agent, task: &Task) -> Result<(), Refusal> {
         if self.settings.require_base_price { task.require_base_price(provider) } else { Ok(()) }
     }
 }

@@ -8,21 +8,31 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::tasks::bulk::{Action, BulkRefusal, BulkRequest, BulkResult};
 use muster_protocol::tasks::outcome::Withdrawal;
+use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::steps::retry::RetryRequest;
-use muster_protocol::tasks::task::Task;
 
-use super::Tasks;
 use super::access::Requester;
+use super::cancellation::Cancellation;
+use super::replies::Replies;
+use super::retries::Retries;
+use crate::context::Context;
 use crate::ports::store::{PageRequest, TaskFilter};
 
 const PAGE_TASKS: usize = 100;
 const AT_ONCE: usize = 16;
 
-impl Tasks {
+pub struct BulkActions {
+    pub(crate) context: Arc<Context>,
+    pub(crate) cancellation: Arc<Cancellation>,
+    pub(crate) retries: Arc<Retries>,
+    pub(crate) replies: Arc<Replies>,
+}
+
+impl BulkActions {
     /// Acts on the tasks whose client is the principal's agent, or else its user's; with neither, on everybody's.
     /// Also returns where the next page begins.
-    pub async fn bulk(
-        self: &Arc<Self>,
+    pub async fn apply(
+        &self,
         principal: &Principal,
         request: BulkRequest,
         after: Option<[u8; 16]>,
@@ -38,8 +48,11 @@ impl Tasks {
             admits: Some(action.clone()),
             ..TaskFilter::default()
         };
-        let page =
-            self.list(filter, PageRequest { limit: if is_dry_run { 1 } else { PAGE_TASKS }, after }).await?;
+        let page = self
+            .context
+            .store
+            .tasks(filter, PageRequest { limit: if is_dry_run { 1 } else { PAGE_TASKS }, after })
+            .await?;
         let mut result = BulkResult { matching: page.total, done: 0, refused: Vec::new(), cursor: None };
         if is_dry_run {
             return Ok((result, None));
@@ -58,23 +71,23 @@ impl Tasks {
         Ok((result, page.next))
     }
 
-    async fn act_on(
-        self: &Arc<Self>,
-        principal: &Principal,
-        action: &Action,
-        task: Task,
-    ) -> Result<(), BulkRefusal> {
+    async fn act_on(&self, principal: &Principal, action: &Action, task: Task) -> Result<(), BulkRefusal> {
         let task_id = task.id;
         let outcome = match action {
             Action::Retry => Box::pin(self.retry_once(task)).await,
-            Action::Cancel => match self.withdraw_as(principal.agent, task_id, Withdrawal::default()).await {
-                // It has ended with its parent, or by itself.
-                Err(refusal) if refusal.code == ErrorCode::TaskNotActive => Ok(()),
-                cancelled => cancelled.map(drop),
-            },
+            Action::Cancel => {
+                match self.cancellation.withdraw_as(principal.agent, task_id, Withdrawal::default()).await {
+                    // It has ended with its parent, or by itself.
+                    Err(refusal) if refusal.code == ErrorCode::TaskNotActive => Ok(()),
+                    cancelled => cancelled.map(drop),
+                }
+            }
             Action::Answer(answer) => {
                 let client = Principal { agent: Some(task.client), ..principal.clone() };
-                self.answer(Requester::Account(&client), task_id, Action::answers(answer)).await.map(drop)
+                self.replies
+                    .answer(Requester::Account(&client), task_id, Action::answers(answer))
+                    .await
+                    .map(drop)
             }
         };
         outcome.map_err(|refusal| BulkRefusal {
@@ -84,13 +97,13 @@ impl Tasks {
         })
     }
 
-    async fn retry_once(self: &Arc<Self>, task: Task) -> Result<(), Refusal> {
+    async fn retry_once(&self, task: Task) -> Result<(), Refusal> {
         let client = self.context.store.agent(task.client).await?;
         if !client.status.may_connect() {
             return Err(ErrorCode::AgentUnavailable.into());
         }
         // For two requests that have found the same task.
         let key = hash(&[b"bulk retry", task.id.as_bytes()]);
-        self.again(&client, task, &RetryRequest::default(), Some(key)).await.map(drop)
+        self.retries.retry(&client, task, &RetryRequest::default(), Some(key)).await.map(drop)
     }
 }

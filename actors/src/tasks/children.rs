@@ -8,22 +8,26 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limit;
-use muster_protocol::tasks::escrow::RequestHash;
-use muster_protocol::tasks::lifecycle::machine::claim_lost;
-use muster_protocol::tasks::lifecycle::waits::Links;
+use muster_protocol::tasks::record::links::Links;
+use muster_protocol::tasks::record::payment::RequestHash;
+use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
 use muster_protocol::tasks::steps::children::{ChildOutcome, ChildRequest, ChildrenRequest, CreatedChild};
 use muster_protocol::tasks::steps::retry::RetryRequest;
-use muster_protocol::tasks::task::{Task, TaskAction, TaskRequest, TaskStatus};
 
-use super::queues::Submission;
-use super::{Created, Tasks};
+use super::access::TaskAccess;
+use super::admission::Admission;
+use super::continuation::Continuation;
+use super::factory::{Created, TaskFactory};
+use super::traces::Traces;
+use crate::context::Context;
 use crate::ports::store::{StoreError, StoreResult};
+use crate::queues::{Submission, Submissions};
 
 const FIELD: &str = "parent_task_id";
 
 /// What the store keeps of a child's idempotency key. It is scoped to the parent and not to the agent, so that any later
 /// attempt finds the same child, and it does not expire.
-fn child_key(parent: TaskId, key: &str) -> RequestHash {
+pub(super) fn child_key(parent: TaskId, key: &str) -> RequestHash {
     hash(&[b"child", parent.as_bytes(), key.as_bytes()])
 }
 
@@ -55,25 +59,19 @@ impl Prepared {
     }
 }
 
-impl Tasks {
-    /// Like [`Self::create`], for doors that have an idempotency key as text.
-    pub async fn create_with_key(
-        self: &Arc<Self>,
-        client: &Agent,
-        request: TaskRequest,
-        key: Option<&str>,
-    ) -> Result<Created, Refusal> {
-        let key = request.key.as_deref().or(key).filter(|key| !key.is_empty()).map(|key| {
-            match request.parent_task_id {
-                Some(parent) => child_key(parent, key),
-                None => hash(&[b"task", client.id.as_bytes(), key.as_bytes()]),
-            }
-        });
-        self.create(client, request, key).await
-    }
+pub struct Children {
+    pub(crate) context: Arc<Context>,
+    pub(crate) submissions: Arc<Submissions>,
+    pub(crate) access: Arc<TaskAccess>,
+    pub(crate) traces: Arc<Traces>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) factory: Arc<TaskFactory>,
+    pub(crate) continuation: Arc<Continuation>,
+}
 
-    pub(super) async fn create_child(
-        self: &Arc<Self>,
+impl Children {
+    pub(crate) async fn create(
+        &self,
         worker: &Agent,
         parent: TaskId,
         request: TaskRequest,
@@ -84,8 +82,8 @@ impl Tasks {
     }
 
     /// Creates children in one batch. Each is refused on its own, unless the refusal may pass.
-    pub async fn create_children(
-        self: &Arc<Self>,
+    pub async fn create_many(
+        &self,
         worker: &Agent,
         parent: TaskId,
         request: ChildrenRequest,
@@ -115,20 +113,20 @@ impl Tasks {
     }
 
     async fn create_all(
-        self: &Arc<Self>,
+        &self,
         worker: &Agent,
         parent: TaskId,
         wanted: Vec<Wanted>,
     ) -> Result<Vec<Result<Created, Refusal>>, Refusal> {
         self.context.require_upgraded().await?;
-        let parent = self.held_task(worker, parent, FIELD).await?;
+        let parent = self.access.held_task(worker, parent, FIELD).await?;
         let keys: Vec<_> = wanted.iter().map(|child| child.key).collect();
         let mut prepared = Vec::new();
         for child in wanted {
             prepared.push(self.prepare_child(worker, &parent, child).await);
         }
         let new: Vec<&Submission> = prepared.iter().flatten().filter_map(Prepared::submission).collect();
-        let mut answers = self.queues.submissions.submit_children(self, parent.id, &new).await.into_iter();
+        let mut answers = self.submissions.submit_children(parent.id, &new).await.into_iter();
         let mut children = Vec::new();
         for (child, key) in prepared.into_iter().zip(keys) {
             let child = child.and_then(|child| match child {
@@ -166,7 +164,8 @@ impl Tasks {
             Some(former) if !former.status.is_final() => Err(ErrorCode::Overloaded.into()),
             Some(former) => {
                 let child = self.build_child(worker, parent, wanted).await?;
-                let continued = Box::pin(self.continuing(child, &former, &RetryRequest::default())).await;
+                let continued =
+                    Box::pin(self.continuation.prepare(child, &former, &RetryRequest::default())).await;
                 let (new, copied_bytes) = continued.map_err(|refusal| match refusal.field.as_deref() {
                     Some("from") => not_continued(former.id, "ran a step after its failure"),
                     _ => refusal,
@@ -187,7 +186,7 @@ impl Tasks {
         }
         let Some(record) = wanted.record else { return Ok(None) };
         let Some(id) = self.context.store.former_child(parent.id, record).await? else { return Ok(None) };
-        match self.get_without_input(id).await {
+        match self.context.store.task_without_input(id).await {
             Err(StoreError::NotFound) => Err(not_continued(id, "was deleted")),
             found => Ok(Some(found?)),
         }
@@ -219,35 +218,13 @@ impl Tasks {
         let (has_budget, budget_depth) = (depth.is_some(), depth.unwrap_or_default());
         let links = Links { conversation, ancestors, has_budget, budget_depth, ..Links::default() };
         let span = self.traces.for_child(parent);
-        let child = span.instrument(self.build(worker, request, key, Some(links))).await?;
+        let child = span.instrument(self.factory.build(worker, request, key, Some(links))).await?;
         if let Some(((own, _), above)) = child.budget().zip(budget_root) {
-            let above = self.get_without_input(above).await?;
+            let above = self.context.store.task_without_input(above).await?;
             above.budget().iter().try_for_each(|(above, _)| own.check_replaces(above))?;
         }
-        self.admit(&child).await?;
+        self.admission.admit(&child).await?;
         Ok(child)
-    }
-
-    /// An open task that the agent works on. A refusal names `field`.
-    pub(super) async fn held_task(
-        &self,
-        worker: &Agent,
-        id: TaskId,
-        field: &'static str,
-    ) -> Result<Task, Refusal> {
-        let refused = |code| Refusal::field(code, field, "must be a task that this agent works on");
-        let task = match self.get_without_input(id).await {
-            Err(StoreError::NotFound) => return Err(refused(ErrorCode::NotFound)),
-            found => found?,
-        };
-        if task.provider == worker.id {
-            return task.status.after(TaskAction::Emit).map(|_| task);
-        }
-        Err(match task.queue.filter(|record| record.workers.contains(&worker.id)) {
-            Some(record) => claim_lost(record.attempt),
-            None if task.client == worker.id => refused(ErrorCode::Forbidden),
-            None => refused(ErrorCode::NotFound),
-        })
     }
 
     async fn child_of_key(&self, key: Option<RequestHash>) -> StoreResult<Option<Task>> {

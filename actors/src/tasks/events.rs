@@ -9,24 +9,25 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limit;
+use muster_protocol::queues::batch::Batch;
 use muster_protocol::tasks::bulk::BulkRefusal;
+use muster_protocol::tasks::damage;
 use muster_protocol::tasks::events::event::{Callback, NewEvent, StoredEvent, check_name};
 use muster_protocol::tasks::events::inbox::{Arrival, Delivery};
 use muster_protocol::tasks::events::view::{EventReceipt, NotifyResult, TaskEvent};
 use muster_protocol::tasks::lifecycle::event::Event;
-use muster_protocol::tasks::lifecycle::machine::claim_lost;
-use muster_protocol::tasks::queues::NOBODY;
-use muster_protocol::tasks::queues::batch::Batch;
-use muster_protocol::tasks::task::{Task, TaskAction};
+use muster_protocol::tasks::record::{NOBODY, Task};
+use muster_protocol::tasks::worker_check::check_provider;
 use muster_protocol::wire::topic::agent_topic;
 use muster_protocol::wire::topic::event::TASK_EVENT;
 use serde_json::json;
 
-use super::Tasks;
-use super::queues::{apply_alone, damage};
-use super::steps::Inspector;
-use crate::ports::store::usage::ROW_BYTES;
+use super::access::{Inspector, TaskAccess};
+use super::endings::Endings;
+use crate::context::Context;
+use crate::ports::store::storage::ROW_BYTES;
 use crate::ports::store::{EventFilter, Recipients, StoreResult};
+use crate::queues::SeparateBatches;
 
 /// A batch has so many of the tasks that one event reaches, and no more copies than fit these bytes.
 const BATCH_TASKS_MAX: usize = 100;
@@ -38,9 +39,28 @@ const PREVIEWS_MAX: usize = 100;
 
 type Outcome = Result<EventReceipt, (TaskId, Refusal)>;
 
-impl Tasks {
+fn count(result: &mut NotifyResult, outcome: Outcome) {
+    match outcome {
+        Ok(_) => result.tasks += 1,
+        // The task has ended or was deleted since it was listed.
+        Err((_, refusal)) if matches!(refusal.code, ErrorCode::TaskEnded | ErrorCode::NotFound) => {}
+        Err((task_id, refusal)) => {
+            let message = refusal.sentence().to_owned();
+            result.refused.push(BulkRefusal { task_id, code: refusal.code.reason(), message });
+        }
+    }
+}
+
+pub struct Events {
+    pub(crate) context: Arc<Context>,
+    pub(crate) batches: Arc<SeparateBatches>,
+    pub(crate) access: Arc<TaskAccess>,
+    pub(crate) endings: Arc<Endings>,
+}
+
+impl Events {
     /// Stores an event for a task, or for its retry. The caller has checked the sender's right to it.
-    pub async fn send_event(self: &Arc<Self>, task: &Task, event: NewEvent) -> Result<EventReceipt, Refusal> {
+    pub async fn send(&self, task: &Task, event: NewEvent) -> Result<EventReceipt, Refusal> {
         self.context.require_records().await?;
         self.context.quotas.admit_running(task.client_owner, ROW_BYTES + event.bytes()).await?;
         let outcome = self.deliver(vec![task.id], &Arc::new(event)).await?.pop();
@@ -49,7 +69,7 @@ impl Tasks {
 
     /// Stores an event for the next of its recipients. Also returns the id after which a further request goes on.
     pub async fn notify_tagged(
-        self: &Arc<Self>,
+        &self,
         recipients: Recipients,
         event: NewEvent,
         mut after: [u8; 16],
@@ -83,15 +103,11 @@ impl Tasks {
     }
 
     /// Takes a request to the callback URL with this secret.
-    pub async fn call_back(
-        self: &Arc<Self>,
-        secret: String,
-        callback: Callback,
-    ) -> Result<EventReceipt, Refusal> {
+    pub async fn call_back(&self, secret: String, callback: Callback) -> Result<EventReceipt, Refusal> {
         let (task, name) = self.context.store.callback_target(secret).await?;
         let event = NewEvent::callback(name, callback, &self.context.limits)?;
-        let task = self.get_without_input(task).await?;
-        Box::pin(self.send_event(&task, event)).await
+        let task = self.context.store.task_without_input(task).await?;
+        Box::pin(self.send(&task, event)).await
     }
 
     /// The secret of a task's callback URL, for its worker. It is the same in every attempt, and in a retry.
@@ -101,15 +117,8 @@ impl Tasks {
         id: TaskId,
         name: String,
     ) -> Result<String, Refusal> {
-        let task = self.get_without_input(id).await?;
-        if task.provider != worker {
-            return Err(match task.queue.filter(|record| record.workers.contains(&worker)) {
-                Some(record) => claim_lost(record.attempt),
-                None if task.client == worker => ErrorCode::Forbidden.into(),
-                None => ErrorCode::NotFound.into(),
-            });
-        }
-        task.status.after(TaskAction::Emit)?;
+        let task = self.context.store.task_without_input(id).await?;
+        check_provider(&task, worker, Refusal::from)?;
         check_name(&name, "name")?;
         let context = &self.context;
         context.require_records().await?;
@@ -120,7 +129,7 @@ impl Tasks {
     }
 
     /// The first events that match.
-    pub async fn events(
+    pub async fn list(
         &self,
         task: &Task,
         filter: EventFilter,
@@ -131,13 +140,13 @@ impl Tasks {
         let is_worker =
             matches!(inspector, Inspector::Agent(agent) if agent == task.provider && agent != NOBODY);
         if is_worker && events.iter().filter_map(|event| event.headers.as_ref()).any(damage::is_lost) {
-            return Err(self.end_damaged(task.id).await);
+            return Err(self.endings.end_damaged(task.id).await);
         }
         let may_see = is_worker || self.may_see_callbacks(task, &events, inspector).await?;
         Ok(events.into_iter().map(|event| TaskEvent::of(event, may_see)).collect())
     }
 
-    pub async fn event_previews(&self, task: &Task, inspector: Inspector) -> StoreResult<Vec<TaskEvent>> {
+    pub async fn previews(&self, task: &Task, inspector: Inspector) -> StoreResult<Vec<TaskEvent>> {
         let events = self.context.store.event_previews(task.id, PREVIEWS_MAX).await?;
         let may_see = self.may_see_callbacks(task, &events, inspector).await?;
         Ok(events.into_iter().map(|event| TaskEvent::preview(event, may_see)).collect())
@@ -150,22 +159,18 @@ impl Tasks {
         inspector: Inspector,
     ) -> StoreResult<bool> {
         let has_callbacks = events.iter().any(|event| event.headers.is_some());
-        Ok(has_callbacks && self.may_see_results(task, inspector).await?)
+        Ok(has_callbacks && self.access.may_see_results(task, inspector).await?)
     }
 
     /// One outcome for each task, in any order.
-    async fn deliver(
-        self: &Arc<Self>,
-        mut tasks: Vec<TaskId>,
-        event: &Arc<NewEvent>,
-    ) -> Result<Vec<Outcome>, Refusal> {
+    async fn deliver(&self, mut tasks: Vec<TaskId>, event: &Arc<NewEvent>) -> Result<Vec<Outcome>, Refusal> {
         let mut outcomes = Vec::new();
         for _ in 0..FORWARDS_MAX {
             if tasks.is_empty() {
                 break;
             }
             let events = tasks.iter().map(|task| (*task, Event::Deliver(event.clone()))).collect();
-            let result = Box::pin(apply_alone(self, Batch { events, ..Batch::default() })).await?;
+            let result = Box::pin(self.batches.apply(Batch { events, ..Batch::default() })).await?;
             let answers = std::mem::take(&mut tasks).into_iter().zip(result.answers);
             outcomes.extend(answers.filter_map(|(task, answer)| Some(Err((task, answer.err()?)))));
             for Delivery { task, provider, arrival, .. } in result.deliveries {
@@ -186,17 +191,5 @@ impl Tasks {
             }
         }
         if tasks.is_empty() { Ok(outcomes) } else { Err(ErrorCode::Overloaded.into()) }
-    }
-}
-
-fn count(result: &mut NotifyResult, outcome: Outcome) {
-    match outcome {
-        Ok(_) => result.tasks += 1,
-        // The task has ended or was deleted since it was listed.
-        Err((_, refusal)) if matches!(refusal.code, ErrorCode::TaskEnded | ErrorCode::NotFound) => {}
-        Err((task_id, refusal)) => {
-            let message = refusal.sentence().to_owned();
-            result.refused.push(BulkRefusal { task_id, code: refusal.code.reason(), message });
-        }
     }
 }

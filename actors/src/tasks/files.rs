@@ -1,32 +1,33 @@
 //! Decides who may upload, read and attach files, and whose they are.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{FileId, TaskId, UserId};
 use muster_protocol::base::json::Json;
+use muster_protocol::conversations::attachments::Attachments;
+use muster_protocol::conversations::conversation::ConversationOwner;
+use muster_protocol::conversations::end_user::EndUser;
+use muster_protocol::conversations::request::TurnInput;
+use muster_protocol::conversations::share::EndUserUsage;
 use muster_protocol::files::data_urls::{DataUrl, header_for, type_in};
 use muster_protocol::files::file::StoredFile;
 use muster_protocol::files::references::{Reference, files_in};
 use muster_protocol::limit;
 use muster_protocol::streams::part::Part;
-use muster_protocol::tasks::conversations::attachments::Attachments;
-use muster_protocol::tasks::conversations::conversation::ConversationOwner;
-use muster_protocol::tasks::conversations::end_user::EndUser;
-use muster_protocol::tasks::conversations::request::TurnInput;
-use muster_protocol::tasks::conversations::share::EndUserUsage;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 
-use super::Tasks;
-use super::access::Requester;
-use super::conversations::Sender;
-use super::end_user_shares::Admitted;
+use super::access::{Requester, Sender, TaskAccess};
+use super::end_user_shares::{Admitted, EndUserShares};
+use crate::context::Context;
 use crate::files::holding::{attach, reader_for, unreadable};
-use crate::files::{NewFile, Upload};
+use crate::files::{Files, NewFile, Upload};
 use crate::ports::store::StoreResult;
 use crate::ports::store::files::{FileParty, FileReader, FileSelection, Sameness};
-use crate::ports::store::usage::RECORD_BYTES;
+use crate::ports::store::storage::RECORD_BYTES;
 use crate::runtime::failure_log::FailureLog;
 
 /// An upload of unknown size is counted against the quotas in steps of this size.
@@ -68,10 +69,19 @@ fn party_of(requester: Requester<'_>) -> Result<FileParty, Refusal> {
     }
 }
 
-impl Tasks {
+pub struct TaskFiles {
+    pub(crate) context: Arc<Context>,
+    pub(crate) files: Arc<Files>,
+    pub(crate) access: Arc<TaskAccess>,
+    pub(crate) end_user_shares: Arc<EndUserShares>,
+}
+
+impl TaskFiles {
     async fn admit_file(&self, uploader: &Uploader<'_>, bytes: u64) -> Result<Option<Admitted>, Refusal> {
         let admitted = match uploader.end_user {
-            Some(user) => Some(self.admit_end_user(user, EndUserUsage { bytes, open_turns: 0 }).await?),
+            Some(user) => {
+                Some(self.end_user_shares.admit(user, EndUserUsage { bytes, open_turns: 0 }).await?)
+            }
             None => None,
         };
         let quotas = &self.context.quotas;
@@ -137,13 +147,13 @@ impl Tasks {
         new: &NewFile,
         body: FileBody<'_>,
     ) -> Result<StoredFile, Refusal> {
-        let task = self.held_task(worker, task, "task_id").await?;
-        let root = self.root_of(task.clone()).await?;
+        let task = self.access.held_task(worker, task, "task_id").await?;
+        let root = self.access.root_of(task.clone()).await?;
         let owner = ConversationOwner { client: root.client, external_client: root.external_client };
         let uploader = Uploader { owner, quota_owner: root.client_owner, end_user: None, is_for_task: true };
         let file = Box::pin(self.upload(&uploader, new, body)).await?;
         // The task may have ended meanwhile, and lost its content.
-        self.held_task(worker, task.id, "task_id").await?;
+        self.access.held_task(worker, task.id, "task_id").await?;
         attach(&self.context, task.id, vec![file.id], uploader.party().into()).await.map(|()| file)
     }
 
@@ -165,7 +175,7 @@ impl Tasks {
     }
 
     /// Replaces the inline files of a turn with references, and likewise the signed addresses that a page sends back.
-    pub(super) async fn store_attachments(
+    pub(crate) async fn store_attachments(
         &self,
         uploader: &Uploader<'_>,
         input: &mut TurnInput,
@@ -222,7 +232,7 @@ impl Tasks {
     }
 
     /// Lets a task that is about to be stored hold the files of its input.
-    pub(super) async fn attach_input(&self, task: &Task) -> Result<(), Refusal> {
+    pub(crate) async fn attach_input(&self, task: &Task) -> Result<(), Refusal> {
         let files = files_in(&task.input);
         if files.is_empty() {
             return Ok(());
@@ -230,7 +240,7 @@ impl Tasks {
         let attaching = async {
             let client = FileParty::Agent(task.client);
             let reader = match task.parent() {
-                Some(parent) => reader_for(client, &self.get_without_input(parent).await?),
+                Some(parent) => reader_for(client, &self.context.store.task_without_input(parent).await?),
                 None => client.into(),
             };
             attach(&self.context, task.id, files, reader).await
@@ -239,8 +249,8 @@ impl Tasks {
     }
 
     /// Lets a retry hold the files to which the steps that it takes over may refer.
-    pub(super) async fn inherit_files(&self, retry: &Task, old: &Task) -> Result<(), Refusal> {
-        let files: Vec<FileId> = self.files_of(old.id).await?.iter().map(|file| file.id).collect();
+    pub(crate) async fn inherit_files(&self, retry: &Task, old: &Task) -> Result<(), Refusal> {
+        let files: Vec<FileId> = self.of_task(old.id).await?.iter().map(|file| file.id).collect();
         if files.is_empty() {
             return Ok(());
         }
@@ -248,7 +258,7 @@ impl Tasks {
     }
 
     /// A file that the caller may read, by itself or as the worker of `task`. Otherwise `not_found`.
-    pub async fn readable_file(
+    pub async fn readable(
         &self,
         requester: Requester<'_>,
         id: FileId,
@@ -256,18 +266,18 @@ impl Tasks {
     ) -> Result<StoredFile, Refusal> {
         let mut reader = FileReader::from(party_of(requester)?);
         if let Some(task) = task {
-            reader = reader_for(reader.party, &self.with_history_for(requester, task).await?);
+            reader = reader_for(reader.party, &self.access.with_history_for(requester, task).await?);
         }
         Ok(self.context.store.file(id, Some(reader)).await?.ok_or(ErrorCode::NotFound)?)
     }
 
-    pub async fn files_of(&self, task: TaskId) -> StoreResult<Vec<StoredFile>> {
+    pub async fn of_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>> {
         self.context.store.files_of_task(task).await
     }
 
     /// Deletes a file that no task holds, as its owner.
-    pub async fn delete_file(&self, requester: Requester<'_>, id: FileId) -> Result<(), Refusal> {
-        let file = self.readable_file(requester, id, None).await?;
+    pub async fn delete(&self, requester: Requester<'_>, id: FileId) -> Result<(), Refusal> {
+        let file = self.readable(requester, id, None).await?;
         let is_owner = match party_of(requester)? {
             FileParty::Agent(agent) => agent == file.client,
             FileParty::User(user) => self.context.store.agent(file.client).await?.owner == Some(user),

@@ -14,41 +14,36 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
 use muster_protocol::messages::handoff::{Answer, Handoff, HandoffRequest, HandoffState};
 use muster_protocol::messages::message::Message;
-use muster_protocol::tasks::task::{Ending, Task};
-use muster_protocol::wire::topic::{event, messages_topic};
+use muster_protocol::tasks::record::{Ending, Task};
 
+use super::admission::Admission;
+use super::announcer::{Announcer, publish_handoff};
+use super::endings::Endings;
+use super::factory::TaskFactory;
+use super::files::TaskFiles;
+use crate::context::Context;
 use crate::ports::store::StoreError;
-use crate::pubsub::PubSub;
-use crate::tasks::Tasks;
 
 /// Declined handoffs whose tasks are cancelled in one round.
 const CANCELLED_AT_ONCE: usize = 100;
 
 pub struct Handoffs {
-    tasks: Arc<Tasks>,
-}
-
-/// Publishes a handoff's state to both parties.
-pub(crate) fn tell(pubsub: &PubSub, handoff: &Handoff, task: &Task) {
-    let update = handoff.update(task);
-    for party in [handoff.from, handoff.to] {
-        pubsub.publish(&messages_topic(party), event::HANDOFF_UPDATED, update.clone());
-    }
+    pub(crate) context: Arc<Context>,
+    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) endings: Arc<Endings>,
+    pub(crate) task_files: Arc<TaskFiles>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) factory: Arc<TaskFactory>,
 }
 
 impl Handoffs {
-    #[must_use]
-    pub fn new(tasks: Arc<Tasks>) -> Self {
-        Self { tasks }
-    }
-
     /// Builds the task and handoff to be stored with a message.
     ///
     /// # Errors
     /// The payload is invalid; the recipient is the sender, is inactive or lacks a required capability; a referenced
     /// task is not the sender's; the price exceeds the sender's maximum.
     pub(crate) async fn prepare(&self, message: &Message) -> Result<(Task, Handoff), Refusal> {
-        let (store, limits) = (&self.tasks.context.store, &self.tasks.context.limits);
+        let (store, limits) = (&self.context.store, &self.context.limits);
         check_other(message.from, message.to, "to_agent_id")?;
         let payload = message.payload.as_ref().ok_or(ErrorCode::Internal)?;
         let request = HandoffRequest::read(payload, limits)?;
@@ -66,16 +61,16 @@ impl Handoffs {
             }
         }
         let new = request.new_task(recipient.id, named.as_ref(), limits)?;
-        let task = self.tasks.paid_ahead(&sender, new)?;
-        self.tasks.require_price(&recipient, &task)?;
-        self.tasks.attach_input(&task).await?;
+        let task = self.factory.paid_ahead(&sender, new)?;
+        self.admission.require_price(&recipient, &task)?;
+        self.task_files.attach_input(&task).await?;
         let handoff = request.handoff(message.id, task.id, sender.id, recipient.id, message.inserted_at);
         Ok((task, handoff))
     }
 
     /// Loads a task that the agent is a party to. Any other task is reported as not found.
     async fn task_of(&self, agent: AgentId, field: &'static str, id: TaskId) -> Result<Task, Refusal> {
-        match self.tasks.context.store.task(id).await {
+        match self.context.store.task(id).await {
             Ok(task) if [task.client, task.provider].contains(&agent) => Ok(task),
             Ok(_) | Err(StoreError::NotFound) => {
                 Err(Refusal::field(ErrorCode::NotFound, field, "you have no such task"))
@@ -86,7 +81,7 @@ impl Handoffs {
 
     /// Announces the task created by a handoff message.
     pub(crate) fn created(&self, task: &Task) {
-        self.tasks.notify_created(task);
+        self.announcer.notify_created(task);
     }
 
     /// Loads a message's handoff and its task. The caller must check authorisation.
@@ -94,8 +89,8 @@ impl Handoffs {
     /// # Errors
     /// `not_found`: the message has no handoff.
     pub async fn of(&self, id: MessageId) -> Result<(Handoff, Task), Refusal> {
-        let handoff = self.tasks.context.store.handoff(id).await?;
-        let task = self.tasks.context.store.task(handoff.task).await?;
+        let handoff = self.context.store.handoff(id).await?;
+        let task = self.context.store.task(handoff.task).await?;
         Ok((handoff, task))
     }
 
@@ -109,9 +104,9 @@ impl Handoffs {
         answer: Answer,
         by: Option<AgentId>,
     ) -> Result<(Handoff, Task), Refusal> {
-        let now = self.tasks.context.environment.now();
+        let now = self.context.environment.now();
         let (before, task) = self.of(id).await?;
-        let handoff = match self.tasks.context.store.answer_handoff(id, answer.clone(), now).await {
+        let handoff = match self.context.store.answer_handoff(id, answer.clone(), now).await {
             Ok(handoff) => handoff,
             Err(StoreError::Conflict) => {
                 // The conflicting change is committed by now.
@@ -123,7 +118,7 @@ impl Handoffs {
         };
         match answer {
             Answer::Accept if before.accepted_at.is_none() => {
-                tell(&self.tasks.context.pubsub, &handoff, &task)
+                publish_handoff(&self.context.pubsub, &handoff, &task)
             }
             Answer::Accept => {}
             Answer::Decline(_) => self.cancel(&handoff, by).await?,
@@ -134,7 +129,7 @@ impl Handoffs {
     /// Cancels a declined handoff's task, which refunds the escrow.
     async fn cancel(&self, handoff: &Handoff, by: Option<AgentId>) -> Result<(), Refusal> {
         let ending = Ending::cancelled(handoff.reason.as_deref());
-        match self.tasks.finish(handoff.task, ending, by, Some(handoff.to)).await {
+        match self.endings.finish(handoff.task, ending, by, Some(handoff.to)).await {
             Ok(_) => {}
             // The task has already ended, possibly by an earlier call, or was reassigned.
             Err(refusal)
@@ -144,7 +139,7 @@ impl Handoffs {
                 ) => {}
             Err(refusal) => return Err(refusal),
         }
-        self.tasks.context.store.handoff_cancelled(handoff.message).await.map_err(Refusal::from)
+        self.context.store.handoff_cancelled(handoff.message).await.map_err(Refusal::from)
     }
 
     /// Ends the task of an accepted handoff.
@@ -159,7 +154,7 @@ impl Handoffs {
     ) -> Result<(Handoff, Task), Refusal> {
         let (handoff, task) = self.of(id).await?;
         handoff.must_be(HandoffState::Accepted, &task)?;
-        match self.tasks.finish(handoff.task, ending, by, Some(handoff.to)).await {
+        match self.endings.finish(handoff.task, ending, by, Some(handoff.to)).await {
             Ok(task) => Ok((handoff, task)),
             Err(refusal) if refusal.code == ErrorCode::TaskNotActive => {
                 let (handoff, task) = self.of(id).await?;
@@ -172,7 +167,7 @@ impl Handoffs {
 
     /// Cancels the tasks of declined handoffs whose node crashed before doing so.
     pub async fn sweep(&self) -> Result<(), Refusal> {
-        let declined = self.tasks.context.store.handoffs_to_cancel(CANCELLED_AT_ONCE).await?;
+        let declined = self.context.store.handoffs_to_cancel(CANCELLED_AT_ONCE).await?;
         for id in declined {
             let (handoff, _) = self.of(id).await?;
             self.cancel(&handoff, Some(handoff.to)).await?;

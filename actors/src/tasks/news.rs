@@ -17,19 +17,19 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::channel::Side;
 use muster_protocol::tasks::channel::task_view::task_payload;
 use muster_protocol::tasks::hiring::{Hiring, HiringView};
-use muster_protocol::tasks::news;
-use muster_protocol::tasks::news::{About, Change, NoticeCursor, TaskNews, topic_of};
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::news::{self, About, Change, NoticeCursor, TaskNews, topic_of};
+use muster_protocol::tasks::record::Task;
 use parking_lot::Mutex;
 use serde::Serialize;
 use smol_str::SmolStr;
 
-pub use self::feed::Joined;
 use crate::context::Context;
 use crate::egress::Outlet;
 use crate::egress::liveness::PeerLiveness;
 use crate::files::Files;
 use crate::ports::store::StoreResult;
+
+pub use self::feed::Joined;
 
 /// Missed tasks replayed to one join, per kind (assigned, withdrawn, ended). The newest are sent.
 const MISSED_MAX: usize = 1_000;

@@ -1,29 +1,39 @@
 //! Messages about a task, from one of its parties to the others.
 
+use std::sync::Arc;
+
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId, UserId};
 use muster_protocol::base::json::Json;
+use muster_protocol::conversations::steering::is_steering;
 use muster_protocol::limit;
 use muster_protocol::reports::analytics::Event;
-use muster_protocol::tasks::conversations::steering::is_steering;
 use muster_protocol::tasks::lifecycle::event::Event as WorkEvent;
-use muster_protocol::tasks::queues::NOBODY;
-use muster_protocol::tasks::task::{Note, Task, check_note};
+use muster_protocol::tasks::record::{NOBODY, Note, Task, check_note};
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
 use serde_json::json;
 
-use super::Tasks;
-use crate::ports::store::usage::ROW_BYTES;
+use crate::context::Context;
+use crate::ports::store::StoreResult;
+use crate::ports::store::storage::ROW_BYTES;
+use crate::queues::Queues;
+use crate::reports::analytics::Analytics;
 
 /// Notes are delivered as messages of this protocol version.
 const NOTE_PROTOCOL_VERSION: &str = "1.1.0";
 
-impl Tasks {
+pub struct Notes {
+    pub(crate) context: Arc<Context>,
+    pub(crate) analytics: Arc<Analytics>,
+    pub(crate) queues: Arc<Queues>,
+}
+
+impl Notes {
     /// Adds a note to a task; the other parties get it as a message.
     ///
     /// # Errors
     /// The text is invalid, or the task has reached its note limit.
-    pub async fn add_note(
+    pub async fn add(
         &self,
         task: &Task,
         agent: Option<AgentId>,
@@ -51,15 +61,15 @@ impl Tasks {
     }
 
     /// The notes of the client's side that answered no question.
-    pub async fn steering_notes(&self, id: TaskId) -> Result<Vec<Note>, Refusal> {
-        let mut notes = self.notes(id).await?;
+    pub async fn steering(&self, id: TaskId) -> Result<Vec<Note>, Refusal> {
+        let mut notes = self.list(id).await?;
         // Read second, so that it knows of every note that was an answer.
-        let task = self.get_without_input(id).await?;
+        let task = self.context.store.task_without_input(id).await?;
         notes.retain(|note| is_steering(&task, note));
         Ok(notes)
     }
 
-    pub(super) fn new_note(
+    pub(crate) fn new_note(
         &self,
         agent: Option<AgentId>,
         user: Option<UserId>,
@@ -76,7 +86,7 @@ impl Tasks {
         })
     }
 
-    pub(super) async fn notify_note(&self, task: &Task, note: &Note) -> Result<(), Refusal> {
+    pub(crate) async fn notify_note(&self, task: &Task, note: &Note) -> Result<(), Refusal> {
         let Note { from_agent_id: agent, from_user_id: user, .. } = *note;
         // The user's id is disclosed only to that user's own agents.
         let message = |user: Option<UserId>| {
@@ -107,5 +117,9 @@ impl Tasks {
             self.context.pubsub.publish(&hirer_topic(owner), event::NEW_MESSAGE, message(None));
         }
         Ok(())
+    }
+
+    pub async fn list(&self, task: TaskId) -> StoreResult<Vec<Note>> {
+        self.context.store.notes(task).await
     }
 }

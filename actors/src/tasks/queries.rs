@@ -1,19 +1,25 @@
 //! Reads of tasks and hirings. The caller decides who may see the result.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use muster_protocol::agents::account::Owner;
 use muster_protocol::base::error_code::Refusal;
-use muster_protocol::base::ids::{HiringId, TaskId};
-use muster_protocol::tasks::channel::Checkpoint;
-use muster_protocol::tasks::hiring::Hiring;
-use muster_protocol::tasks::task::{Note, Task, TimelineEntry};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::tasks::record::progress::Checkpoint;
+use muster_protocol::tasks::record::{Task, TimelineEntry};
 
-use super::Tasks;
 use super::access::Role;
-use crate::ports::store::{HiringFilter, Page, PageRequest, StoreResult, TaskFilter};
+use crate::context::Context;
+use crate::files::Files;
+use crate::ports::store::{Page, PageRequest, StoreResult, TaskFilter};
 
-impl Tasks {
+pub struct TaskQueries {
+    pub(crate) context: Arc<Context>,
+    pub(crate) files: Arc<Files>,
+}
+
+impl TaskQueries {
     /// The task with its input as that was sent.
     pub async fn with_input<'a>(&self, task: &'a Task) -> Result<Cow<'a, Task>, Refusal> {
         if !task.lacks_input() {
@@ -82,23 +88,7 @@ impl Tasks {
         Ok(timeline)
     }
 
-    pub async fn notes(&self, task: TaskId) -> StoreResult<Vec<Note>> {
-        self.context.store.notes(task).await
-    }
-
     pub async fn dead_letters(&self, of: Owner, page: PageRequest) -> StoreResult<Page<Task>> {
         self.context.store.dead_letters(of, page).await
-    }
-
-    pub async fn hiring(&self, id: HiringId) -> StoreResult<Hiring> {
-        self.context.store.hiring(id).await
-    }
-
-    pub async fn hirings(&self, filter: HiringFilter, page: PageRequest) -> StoreResult<Page<Hiring>> {
-        self.context.store.hirings(filter, page).await
-    }
-
-    pub async fn notes_of_hiring(&self, hiring: HiringId) -> StoreResult<Vec<Note>> {
-        self.context.store.notes_of_hiring(hiring, self.context.limits.notes_per_task_max).await
     }
 }

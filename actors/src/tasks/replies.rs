@@ -1,32 +1,37 @@
-//! What a client does with an open task: answers its questions, writes to it, or cancels it.
+//! Takes a client's answers and messages for an open task.
+
+use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, TaskId};
-use muster_protocol::tasks::conversations::request::TurnInput;
-use muster_protocol::tasks::conversations::share::EndUserUsage;
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::conversations::request::TurnInput;
+use muster_protocol::conversations::share::EndUserUsage;
 use muster_protocol::tasks::lifecycle::event::Event;
-use muster_protocol::tasks::lifecycle::waits::NOT_OPEN;
-use muster_protocol::tasks::outcome::Withdrawal;
-use muster_protocol::tasks::questions::{
+use muster_protocol::tasks::record::questions::{
     AnswersRequest, OpenQuestions, QuestionKind, Respondent, asking_task,
 };
-use muster_protocol::tasks::task::{Ending, Note, Task};
+use muster_protocol::tasks::record::waits::NOT_OPEN;
+use muster_protocol::tasks::record::{Note, Task};
 
-use super::Tasks;
-use super::access::{Requester, Role};
-use super::queued::task_of;
+use super::access::{Requester, Role, TaskAccess};
+use super::end_user_shares::EndUserShares;
+use super::notes::Notes;
+use crate::context::Context;
 use crate::ports::store::StoreError;
+use crate::queues::{Queues, task_of};
 
-pub(super) const CANCELLED_AT_ONCE: usize = 500;
 /// An end user whose share of the store is full can still approve, and give a short answer.
 const UNCOUNTED_ANSWER_BYTES: usize = 4 * 1024;
 
-/// An end user may cancel only such a child. A parent that still waits might take the child's end for a check that has passed.
-fn runs_in_background(task: &Task, root: &Task) -> bool {
-    task.parent() == Some(root.id) && root.status.is_final()
+pub struct Replies {
+    pub(crate) context: Arc<Context>,
+    pub(crate) queues: Arc<Queues>,
+    pub(crate) access: Arc<TaskAccess>,
+    pub(crate) end_user_shares: Arc<EndUserShares>,
+    pub(crate) notes: Arc<Notes>,
 }
 
-impl Tasks {
+impl Replies {
     /// Stores answers, or none of them if one is refused.
     pub async fn answer(
         &self,
@@ -34,7 +39,7 @@ impl Tasks {
         id: TaskId,
         mut request: AnswersRequest,
     ) -> Result<OpenQuestions, Refusal> {
-        let task = Box::pin(self.as_client_or_roots_user(requester, id, |_, _| true)).await?;
+        let task = Box::pin(self.access.as_client_or_roots_user(requester, id, |_, _| true)).await?;
         request.check(&self.context.limits)?;
         if task.queue.is_none() {
             return Err(Refusal::field(ErrorCode::InvalidPayload, "answers[0].question", NOT_OPEN));
@@ -48,12 +53,14 @@ impl Tasks {
             request.options.take_if(|_| !task.has_end_users_options());
             if request.bytes() > UNCOUNTED_ANSWER_BYTES {
                 let more = EndUserUsage { bytes: request.bytes() as u64, open_turns: 0 };
-                admitted = Some(self.admit_end_user(user, more).await?);
+                admitted = Some(self.end_user_shares.admit(user, more).await?);
             }
         }
         if let Some(options) = &request.options {
-            let input =
-                TurnInput { options: Some(options.clone()), ..TurnInput::of_task(&self.get(id).await?) };
+            let input = TurnInput {
+                options: Some(options.clone()),
+                ..TurnInput::of_task(&self.context.store.task(id).await?)
+            };
             input.check_size("options", &self.context.limits)?;
         }
         let questions: Vec<&str> = request.answers.iter().map(|answer| answer.question.as_str()).collect();
@@ -78,7 +85,7 @@ impl Tasks {
             is_repeated || open.any(|open| open.task_id.is_none() || open.admits(Respondent::Client))
         };
         for asking in questions.iter().filter(|id| !is_for_anybody(id)).filter_map(|id| asking_task(id)) {
-            let asking = match self.get_without_input(asking).await {
+            let asking = match self.context.store.task_without_input(asking).await {
                 Err(StoreError::NotFound) => continue,
                 found => found?,
             };
@@ -97,7 +104,7 @@ impl Tasks {
         id: TaskId,
         content: String,
     ) -> Result<Note, Refusal> {
-        let (task, roles) = self.as_party(requester, id).await?;
+        let (task, roles) = self.access.as_party(requester, id).await?;
         if let Requester::EndUser(user) = requester {
             // A steering message may become a turn for the same target.
             let is_answer = task
@@ -110,15 +117,16 @@ impl Tasks {
                 ));
             }
             drop(
-                self.admit_end_user(user, EndUserUsage { bytes: content.len() as u64, open_turns: 0 })
+                self.end_user_shares
+                    .admit(user, EndUserUsage { bytes: content.len() as u64, open_turns: 0 })
                     .await?,
             );
         }
         let user = if let Requester::Account(principal) = requester { principal.user } else { None };
         if !roles.contains(&Role::Client) || task.turn_of().is_none() && task.questions().next().is_none() {
-            return self.add_note(&task, requester.agent(), user, content).await;
+            return self.notes.add(&task, requester.agent(), user, content).await;
         }
-        let note = self.new_note(requester.agent(), user, content)?;
+        let note = self.notes.new_note(requester.agent(), user, content)?;
         let first = task.questions().find(|question| question.kind == QuestionKind::Input);
         let respondent = match first {
             Some(question) => self.respondent_to(requester, &task, &[question.id.as_str()]).await?,
@@ -126,53 +134,7 @@ impl Tasks {
         };
         let event = Event::Message(Box::new(note.clone()), respondent);
         let task = task_of(self.queues.calls.apply_and_show(id, event).await?)?;
-        self.notify_note(&task, &note).await?;
+        self.notes.notify_note(&task, &note).await?;
         Ok(note)
-    }
-
-    pub async fn cancel(
-        &self,
-        requester: Requester<'_>,
-        id: TaskId,
-        reason: Option<&str>,
-    ) -> Result<Task, Refusal> {
-        self.as_client(requester, id).await?;
-        self.finish(id, Ending::cancelled(reason), requester.agent(), None).await
-    }
-
-    /// Like [`Self::cancel`], as a request has it. Repeating one for the descendants finishes what it has begun.
-    pub async fn withdraw(
-        &self,
-        requester: Requester<'_>,
-        id: TaskId,
-        request: Withdrawal,
-    ) -> Result<Task, Refusal> {
-        Box::pin(self.as_client_or_roots_user(requester, id, runs_in_background)).await?;
-        self.withdraw_as(requester.agent(), id, request).await
-    }
-
-    /// Like [`Self::withdraw`], for a caller whose right to it is checked.
-    pub async fn withdraw_as(
-        &self,
-        by: Option<AgentId>,
-        id: TaskId,
-        request: Withdrawal,
-    ) -> Result<Task, Refusal> {
-        let reaches_descendants = request.reaches_descendants();
-        let task = match self.finish(id, Ending::cancelled(request.reason().as_deref()), by, None).await {
-            cancelled if !reaches_descendants => return cancelled,
-            Err(refusal) if refusal.code == ErrorCode::TaskNotActive => self.get(id).await?,
-            cancelled => cancelled?,
-        };
-        while self.cancel_each(self.context.store.open_descendants(id, CANCELLED_AT_ONCE).await?).await? {}
-        Ok(task)
-    }
-
-    /// Cancels descendants. Returns whether there were any.
-    pub(super) async fn cancel_each(&self, tasks: Vec<TaskId>) -> Result<bool, Refusal> {
-        let ending = Ending::cancelled(Some("a task above it was cancelled"));
-        let events = tasks.iter().map(|task| (*task, Event::End(ending.clone(), None))).collect();
-        let mut refusals = self.queues.calls.apply_all(events).await.into_iter().filter_map(Result::err);
-        refusals.find(|refusal| refusal.code != ErrorCode::TaskNotActive).map_or(Ok(!tasks.is_empty()), Err)
     }
 }

@@ -1,23 +1,34 @@
 //! Deletes the tasks that ended longer ago than `tasks.retention_ms`.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use tokio_util::sync::CancellationToken;
 
-use super::Tasks;
+use crate::context::Context;
 use crate::ports::store::StoreResult;
 use crate::ports::store::erasure::DeletedTask;
+use crate::queues::Queues;
 use crate::runtime::pacing::Pacer;
+use crate::settings::TaskSettings;
 
 /// Tasks deleted in one transaction. Few, so that no request waits long behind the transaction; more only if tasks end
 /// faster than they are deleted.
 const BATCH_MIN: usize = 32;
 const BATCH_MAX: usize = 2_048;
 
-impl Tasks {
+pub struct Retention {
+    pub(crate) context: Arc<Context>,
+    pub(crate) settings: TaskSettings,
+    pub(crate) queues: Arc<Queues>,
+    /// Tasks that have ended on this node since the last batch.
+    pub(crate) ended_since_purge: AtomicUsize,
+}
+
+impl Retention {
     pub async fn purge(&self, stop: &CancellationToken) -> Result<(), Refusal> {
         let now = self.context.environment.now();
         let kept_ms =
@@ -58,5 +69,9 @@ impl Tasks {
         self.queues.hints.erased(deleted.iter().map(|task| task.id).collect());
         deleted.iter().for_each(|task| self.context.quotas.changed(task.owner));
         self.context.metrics.tasks_deleted.inc_by(deleted.len() as u64);
+    }
+
+    pub(super) fn note_ended(&self) {
+        self.ended_since_purge.fetch_add(1, Ordering::Relaxed);
     }
 }

@@ -7,15 +7,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::channel::Side;
-use muster_protocol::tasks::task::{Task, TaskView};
+use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
 use parking_lot::Mutex;
-use serde::Serialize;
 
-use super::channel::TaskChannels;
+use super::channel::{TaskChannels, stall_payload};
 use crate::agents::notices::Notices;
 use crate::context::Context;
 use crate::ports::store::{StoreResult, UnattendedTask};
@@ -92,12 +90,6 @@ impl StallWatch {
         self.tasks.retain(|_, quiet| quiet.round == round);
         self.round += 1;
     }
-}
-
-#[derive(Serialize)]
-struct StallPayload<'a> {
-    since: Timestamp,
-    task: TaskView<'a>,
 }
 
 impl Stalls {
@@ -200,7 +192,7 @@ impl Stalls {
 
     /// Notifies the client, on its own topic and on the task's channel, and the client's owner.
     fn tell(&self, event: &'static str, task: &Task, since: Timestamp) {
-        let told = told(task, since);
+        let told = stall_payload(task, since);
         self.task_channels.relay(task.id, Side::Client, event, told.clone());
         self.context.pubsub.publish(&agent_topic(task.client), event, told.clone());
         if let Some(owner) = task.client_owner {
@@ -212,11 +204,6 @@ impl Stalls {
 /// The cursor for the next page, or `None` to start over after the last.
 fn next(found: &[UnattendedTask]) -> Option<TaskId> {
     found.last().filter(|_| found.len() == TASKS_AT_ONCE).map(|last| last.task)
-}
-
-/// The payload of the stalled and resumed events.
-pub(crate) fn told(task: &Task, since: Timestamp) -> Json {
-    Json::of(&StallPayload { since, task: task.client_view() })
 }
 
 #[cfg(test)]

@@ -1,44 +1,30 @@
 //! Shows a task's steps, their results and its handler's log, each to those who may see it.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
-use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, TaskId, UserId};
+use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::step_records::log::LogLine;
 use muster_protocol::step_records::record::{RecordPage, StepKind, StepRecord, StepStatus};
-use muster_protocol::tasks::queues::NOBODY;
+use muster_protocol::tasks::damage;
+use muster_protocol::tasks::record::{Task, TaskStatus};
 use muster_protocol::tasks::steps::view::{EndedWait, StepDetail, StepView};
-use muster_protocol::tasks::task::{Task, TaskStatus};
 
-use super::Tasks;
-use super::queues::damage;
-use crate::ports::store::{StepList, StepSelection, StoreError, StoreResult};
+use super::access::{Inspector, TaskAccess};
+use super::endings::Endings;
+use crate::context::Context;
+use crate::ports::store::{StepList, StepSelection, StoreResult};
 
-/// Who asks for results or logs.
-#[derive(Clone, Copy)]
-pub enum Inspector {
-    Operator,
-    User(UserId),
-    Agent(AgentId),
+pub struct Steps {
+    pub(crate) context: Arc<Context>,
+    pub(crate) access: Arc<TaskAccess>,
+    pub(crate) endings: Arc<Endings>,
 }
 
-impl Inspector {
-    #[must_use]
-    pub fn of(principal: &Principal) -> Self {
-        principal.acting_user().map_or(Self::Agent(principal.agent.unwrap_or(NOBODY)), Self::User)
-    }
-}
-
-/// The agent that holds a task, or held it last.
-fn last_worker(task: &Task) -> Option<AgentId> {
-    let earlier = || task.queue.as_ref()?.workers.first().copied();
-    Some(task.provider).filter(|provider| *provider != NOBODY).or_else(earlier)
-}
-
-impl Tasks {
+impl Steps {
     /// The steps, and how many the task has in all. An error that the handler has dealt with is as private as a result.
-    pub async fn steps(
+    pub async fn list(
         &self,
         task: &Task,
         selection: StepSelection,
@@ -48,7 +34,7 @@ impl Tasks {
         let now = self.context.environment.now();
         let is_private = |record: &StepRecord| record.error.is_some() && record.status != StepStatus::Failed;
         let hides = steps.iter().any(|(record, _)| is_private(record))
-            && !self.may_see_results(task, inspector).await?;
+            && !self.access.may_see_results(task, inspector).await?;
         let view = |(mut record, child): (StepRecord, Option<EndedWait>)| {
             if hides && is_private(&record) {
                 record.error = None;
@@ -63,26 +49,13 @@ impl Tasks {
         Ok((steps.into_iter().map(view).collect(), total))
     }
 
-    pub async fn step(&self, task: &Task, number: u32, inspector: Inspector) -> Result<StepDetail, Refusal> {
+    pub async fn get(&self, task: &Task, number: u32, inspector: Inspector) -> Result<StepDetail, Refusal> {
         let record = self.context.store.step_record(task.id, number).await?;
-        let (mut steps, _) = self.steps(task, StepSelection::From { number, limit: 1 }, inspector).await?;
+        let (mut steps, _) = self.list(task, StepSelection::From { number, limit: 1 }, inspector).await?;
         let step = steps.pop().filter(|_| record.kind != StepKind::Handler).ok_or(ErrorCode::NotFound)?;
-        let result_hidden = !self.may_see_results(task, inspector).await?;
+        let result_hidden = !self.access.may_see_results(task, inspector).await?;
         let logs = self.log_lines(task.id, Some(record.key), inspector).await?;
         Ok(StepDetail { step, result: record.result.filter(|_| !result_hidden), result_hidden, logs })
-    }
-
-    /// A result may hold the worker's secrets, so the task's client sees it only if both have one owner.
-    pub(super) async fn may_see_results(&self, task: &Task, inspector: Inspector) -> StoreResult<bool> {
-        let worker = last_worker(task).unwrap_or(NOBODY);
-        let is_of_owner = match inspector {
-            Inspector::Agent(agent) => {
-                let owner = self.owner_of(agent).await?;
-                owner.is_some() && owner == self.owner_of(worker).await?
-            }
-            Inspector::Operator | Inspector::User(_) => false,
-        };
-        Ok(is_of_owner || self.speaks_for(inspector, worker).await?)
     }
 
     /// The lines that the inspector's own workers have written; with a key, only in that step.
@@ -97,7 +70,7 @@ impl Tasks {
         for (agent, line) in self.context.store.log_lines(task, key).await? {
             let may_see = match is_own.get(&agent) {
                 Some(known) => *known,
-                None => self.speaks_for(inspector, agent).await?,
+                None => self.access.speaks_for(inspector, agent).await?,
             };
             is_own.insert(agent, may_see);
             lines.extend(may_see.then_some(line));
@@ -113,33 +86,14 @@ impl Tasks {
         from: u32,
         only_waiting: bool,
     ) -> Result<RecordPage, Refusal> {
-        if agent != task.provider && !self.may_replay(task, agent).await? {
+        if agent != task.provider && !self.access.may_replay(task, agent).await? {
             return Err(ErrorCode::Forbidden.into());
         }
         self.context.require_records().await?;
         let page = self.context.store.step_records(task.id, from, only_waiting).await?;
         if damage::in_records(&page) {
-            return Err(self.end_damaged(task.id).await);
+            return Err(self.endings.end_damaged(task.id).await);
         }
         Ok(page)
-    }
-
-    pub async fn speaks_for_last_worker(&self, inspector: Inspector, task: &Task) -> StoreResult<bool> {
-        self.speaks_for(inspector, last_worker(task).unwrap_or(NOBODY)).await
-    }
-
-    async fn speaks_for(&self, inspector: Inspector, worker: AgentId) -> StoreResult<bool> {
-        Ok(match inspector {
-            Inspector::Operator => true,
-            Inspector::User(user) => self.owner_of(worker).await? == Some(user),
-            Inspector::Agent(agent) => agent == worker && agent != NOBODY,
-        })
-    }
-
-    async fn owner_of(&self, agent: AgentId) -> StoreResult<Option<UserId>> {
-        match self.context.store.agent(agent).await {
-            Err(StoreError::NotFound) => Ok(None),
-            found => Ok(found?.owner),
-        }
     }
 }

@@ -9,12 +9,12 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::trace_parent::{TraceParent, span_id};
 use muster_protocol::step_records::record::StepRecord;
 use muster_protocol::tasks::lifecycle::periods::periods;
+use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::steps::view::StepView;
-use muster_protocol::tasks::task::Task;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::Tasks;
+use crate::context::Context;
 use crate::ports::store::{StepSelection, StoreResult};
 use crate::ports::traces::{EndedTask, TraceExporter};
 use crate::runtime::span::Span;
@@ -30,8 +30,8 @@ struct ErrorType {
     r#type: String,
 }
 
-#[derive(Default)]
 pub struct Traces {
+    context: Arc<Context>,
     pub exporter: OnceLock<Arc<dyn TraceExporter>>,
     ended: Mutex<Vec<EndedTask>>,
     /// The tasks that an export has taken. A drain's last export waits for the periodic one, or takes over what it left.
@@ -43,6 +43,15 @@ fn caller_of(task: &Task) -> Option<TraceParent> {
 }
 
 impl Traces {
+    pub(crate) fn new(context: Arc<Context>) -> Arc<Self> {
+        Arc::new(Self {
+            context,
+            exporter: OnceLock::new(),
+            ended: Mutex::default(),
+            exporting: Default::default(),
+        })
+    }
+
     /// The task's own span, if spans are exported.
     fn own_span(&self, task: &Task) -> Option<TraceParent> {
         let exporter = self.exporter.get()?;
@@ -88,15 +97,13 @@ impl Traces {
             });
         }
     }
-}
 
-impl Tasks {
     /// Exports the tasks that have ended since the last call.
-    pub async fn export_traces(&self) -> StoreResult<()> {
-        let Some(exporter) = self.traces.exporter.get() else { return Ok(()) };
-        let mut exporting = self.traces.exporting.lock().await;
+    pub async fn export(&self) -> StoreResult<()> {
+        let Some(exporter) = self.exporter.get() else { return Ok(()) };
+        let mut exporting = self.exporting.lock().await;
         self.export_each(exporter.as_ref(), &mut exporting).await?;
-        *exporting = std::mem::take(&mut *self.traces.ended.lock());
+        *exporting = std::mem::take(&mut *self.ended.lock());
         if exporting.len() >= ENDED_MAX {
             tracing::warn!("tasks end faster than they can be traced; sample fewer with OTEL_TRACES_SAMPLER");
         }
@@ -114,7 +121,7 @@ impl Tasks {
     }
 
     async fn export_trace(&self, exporter: &dyn TraceExporter, task: &EndedTask) -> StoreResult<()> {
-        let mut timeline = self.timeline(task.id).await?;
+        let mut timeline = self.context.store.timeline(task.id).await?;
         timeline.iter_mut().for_each(|entry| entry.message = None);
         let steps =
             self.context.store.steps(task.id, StepSelection::Notable { limit: STEPS_MAX }).await?.steps;

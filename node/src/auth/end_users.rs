@@ -14,11 +14,11 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AppId, AppKeyId, CredentialId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::end_user::{EndUser, Identity, Issuer};
 use muster_protocol::limits::Tenant;
 use muster_protocol::realtime::app::{KeyKind, named_by_token};
 use muster_protocol::realtime::grant::{Claims, Denied};
-use muster_protocol::tasks::conversations::end_user::{EndUser, Identity, Issuer};
-use muster_protocol::tasks::tags::Tags;
+use muster_protocol::tasks::record::tags::Tags;
 use serde::Deserialize;
 
 use super::jwks::Jwks;

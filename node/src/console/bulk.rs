@@ -12,8 +12,8 @@ use super::respond;
 use crate::app::App;
 use crate::http::answer::Refused;
 use crate::rest::admin::administrator::Administrator;
-use crate::rest::bulk::act_for;
 use crate::rest::extract::read_body;
+use crate::rest::tasks::bulk::act_for;
 
 const FIELDS: [&str; 11] = [
     "action",

@@ -4,8 +4,7 @@
 //! registers for that owner, and it never writes in anybody else's conversation.
 
 use muster_actors::ports::store::{PageRequest, StoreError};
-use muster_actors::tasks::access::Requester;
-use muster_actors::tasks::conversations::Sender;
+use muster_actors::tasks::access::{Requester, Sender};
 use muster_protocol::admin;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::capability::normalized;
@@ -14,11 +13,11 @@ use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::{AgentId, ConversationId, UserId};
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::base::text::hex;
+use muster_protocol::conversations::conversation::Conversation;
+use muster_protocol::conversations::request::TurnRequest;
+use muster_protocol::conversations::view::TurnView;
 use muster_protocol::doors::object::Object;
-use muster_protocol::tasks::conversations::conversation::Conversation;
-use muster_protocol::tasks::conversations::request::TurnRequest;
-use muster_protocol::tasks::conversations::view::TurnView;
-use muster_protocol::tasks::task::error_reason;
+use muster_protocol::tasks::record::error_reason;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -8,7 +8,7 @@ use muster_protocol::base::json_display::indented;
 use muster_protocol::base::text::cut_middle;
 use muster_protocol::doors::object::{Object, as_text};
 use muster_protocol::files::references::Reference;
-use muster_protocol::tasks::questions::Question;
+use muster_protocol::tasks::record::questions::Question;
 use serde_json::{Value, json};
 
 use crate::app::App;

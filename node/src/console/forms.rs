@@ -7,7 +7,7 @@ use http::header::SET_COOKIE;
 use http::request::Parts;
 use muster_protocol::agents::account::{Scope, Secret};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::tasks::schedules::request::SchedulePatch;
+use muster_protocol::schedules::request::SchedulePatch;
 use muster_protocol::wire::phoenix::params::Params;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -17,13 +17,13 @@ use super::{bulk, chat, refused, respond, rules, task};
 use crate::app::App;
 use crate::http::answer::Refused;
 use crate::http::peer::Origin;
-use crate::rest::admin::actions;
 use crate::rest::admin::administrator::Administrator;
+use crate::rest::admin::{self, actions};
 use crate::rest::agents::{by_name, own_agent};
 use crate::rest::extract::{self, AgentInPath, Body, Id, Key, Operator, Pair, State, read_body};
 use crate::rest::operator::path_id;
 use crate::rest::tasks::{Role, in_role};
-use crate::rest::{admin, apps, erasure, keys};
+use crate::rest::{apps, erasure, keys};
 
 pub(super) struct Form(pub Params);
 
@@ -100,7 +100,7 @@ async fn change(app: State, who: Administrator, path: &[&str], form: &Form) -> R
         }
         ["tasks", id, "reassign"] => {
             // First, so that the answer tells nobody else whether a DID exists.
-            let client = who.standing_in_for(app.core.tasks.get(path_id(id)?).await?.client);
+            let client = who.standing_in_for(app.core.tasks.queries.get(path_id(id)?).await?.client);
             let task = in_role(&app, &client, path_id(id)?, Role::Client).await?;
             let provider = by_name(&app, form.field("provider").unwrap_or_default()).await?.id;
             actions::reassign_task(app, who, Id(task.id), body(&json!({ "provider_agent_id": provider }))?)
@@ -187,7 +187,8 @@ async fn change_schedule(app: State, who: Administrator, id: &str, verb: &str) -
 async fn delete(app: State, who: &Administrator, list: &str, id: &str) -> Result<(), Refused> {
     match list {
         "tasks" => {
-            let caller = who.standing_in_for(app.core.tasks.get_without_input(path_id(id)?).await?.client);
+            let caller =
+                who.standing_in_for(app.core.tasks.queries.get_without_input(path_id(id)?).await?.client);
             erasure::remove_task(app, caller, Id(path_id(id)?)).await?
         }
         "agents" => {

@@ -122,7 +122,7 @@ async fn stream(
 ) -> Result<Response, Refused> {
     let session = Session::of(&app, &head.headers).ok_or(ErrorCode::Unauthenticated)?;
     let who = session.authenticate(&app, origin.address, Scope::Read).await?;
-    let caller = who.standing_in_for(app.core.tasks.get(id).await?.client);
+    let caller = who.standing_in_for(app.core.tasks.queries.get(id).await?.client);
     let (task, roles) = tasks::visible(&app, &caller, id).await?;
     let mut principal = session.limit(caller.principal);
     // `read` alone can fetch the same chunks as JSON.

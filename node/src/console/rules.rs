@@ -5,8 +5,8 @@ use muster_protocol::admin::stored::StoredRow;
 use muster_protocol::admin::{Filter, StoredList};
 use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::tasks::rules::rule::Rule;
-use muster_protocol::tasks::tags::{CAPABILITY, Tags};
+use muster_protocol::rules::rule::Rule;
+use muster_protocol::tasks::record::tags::{CAPABILITY, Tags};
 use serde_json::{Map, Value, json};
 
 use super::forms::Form;
@@ -44,12 +44,12 @@ pub async fn change(app: &App, who: &Administrator, verb: &str, form: &Form) -> 
             let capability = normalized(capability);
             let name = format!("{PAUSE}{capability}");
             let rule = Rule::pause(Some(Tags::from_iter([(CAPABILITY.into(), capability)])));
-            app.core.tasks.set_rule(owner, name.clone(), rule).await?;
+            app.core.rules.set(owner, name.clone(), rule).await?;
             who.audit("set rule", &name);
         }
         "delete" => {
             let name = form.0.text("name").unwrap_or_default();
-            app.core.tasks.delete_rule(owner, name.into()).await?;
+            app.core.rules.delete(owner, name.into()).await?;
             who.audit("delete rule", &name);
         }
         _ => return Err(ErrorCode::RouteNotFound.into()),

@@ -1,8 +1,8 @@
 //! The pages of a task's steps: all of them, and one with its result.
 
-use muster_actors::tasks::steps::Inspector;
+use muster_actors::tasks::access::Inspector;
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::tasks::task::{Task, TaskStatus};
+use muster_protocol::tasks::record::{Task, TaskStatus};
 use serde_json::{Value, json};
 
 use super::content::document;
@@ -10,12 +10,12 @@ use crate::app::App;
 use crate::http::answer::{Refused, write_cursor};
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::extract::PageParams;
-use crate::rest::steps::page_of;
+use crate::rest::tasks::steps::page_of;
 use crate::rest::tasks::{self, Role};
 
 /// The task, and whether the caller may retry it.
 async fn load(app: &App, who: &Administrator, id: TaskId) -> Result<(Task, bool), Refused> {
-    let caller = who.standing_in_for(app.core.tasks.get_without_input(id).await?.client);
+    let caller = who.standing_in_for(app.core.tasks.queries.get_without_input(id).await?.client);
     let (task, roles) = tasks::visible(app, &caller, id).await?;
     let may_retry =
         roles.contains(&Role::Client) && matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled);
@@ -45,7 +45,7 @@ pub async fn list(
 pub async fn page(app: &App, who: &Administrator, id: TaskId, number: u32) -> Result<Value, Refused> {
     let (task, may_retry) = load(app, who, id).await?;
     let inspector = who.user().map_or(Inspector::Operator, Inspector::User);
-    let detail = app.core.tasks.step(&task, number, inspector).await?;
+    let detail = app.core.tasks.steps.get(&task, number, inspector).await?;
     Ok(json!({
         "view": "step", "title": "Step", "sections": [], "task_id": id, "may_retry": may_retry,
         "step": detail.step, "logs": detail.logs, "result_hidden": detail.result_hidden,

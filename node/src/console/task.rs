@@ -7,7 +7,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::files::file::StoredFile;
-use muster_protocol::tasks::questions::{Answer, AnswersRequest};
+use muster_protocol::tasks::record::questions::{Answer, AnswersRequest};
 use muster_protocol::tasks::steps::view::StepView;
 use serde_json::{Value, json};
 
@@ -25,7 +25,7 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
     let (view, usage) = (task.view(), &report.usage);
     let by_step: Vec<String> = usage.steps.iter().map(|(name, used)| format!("{name}: {used}")).collect();
     let link = |file: &StoredFile| json!({ "link": content::file_link(app, file.id, &file.name), "media_type": file.media_type, "size": file.size });
-    let files: Vec<Value> = app.core.tasks.files_of(id).await?.iter().map(link).collect();
+    let files: Vec<Value> = app.core.tasks.files.of_task(id).await?.iter().map(link).collect();
     Ok(json!({
         "files": files,
         "view": "task", "title": "Task", "task": report.row, "sections": [], "schedule": report.schedule,
@@ -105,9 +105,9 @@ pub async fn answer(
     typed: &str,
 ) -> Result<(), Refused> {
     let tasks = &app.core.tasks;
-    let caller = who.standing_in_for(tasks.get_without_input(id).await?.client);
+    let caller = who.standing_in_for(tasks.queries.get_without_input(id).await?.client);
     let requester = Requester::Account(&caller.principal);
-    let task = tasks.as_client(requester, id).await?;
+    let task = tasks.access.as_client(requester, id).await?;
     let open = task.questions().find(|open| open.id == question);
     let open = open
         .ok_or_else(|| Refusal::saying(ErrorCode::AlreadyAnswered, "this question is not open any more"))?;
@@ -115,7 +115,7 @@ pub async fn answer(
     let value =
         value.ok_or_else(|| Refusal::invalid("the answer must be JSON that fits the question's schema"))?;
     let answer = Answer { question: question.into(), value: Some(Json::of(&value)), ..Answer::default() };
-    tasks.answer(requester, id, AnswersRequest { answers: vec![answer], options: None }).await?;
+    tasks.replies.answer(requester, id, AnswersRequest { answers: vec![answer], options: None }).await?;
     who.audit("answer question", &id);
     Ok(())
 }

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 
 use http::Uri;
 use muster_protocol::base::amount::Amount;
-use muster_protocol::tasks::metering::amounts::Amounts;
-use muster_protocol::tasks::metering::view::{Interval, UsageSum};
-use muster_protocol::tasks::tags::CAPABILITY;
+use muster_protocol::tasks::record::amounts::Amounts;
+use muster_protocol::tasks::record::tags::CAPABILITY;
+use muster_protocol::usage::view::{Interval, UsageSum};
 use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::http::answer::Refused;
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::extract::read_query;
-use crate::rest::metering::{UsageParams, sums_for};
+use crate::rest::usage::{UsageParams, sums_for};
 
 const DAYS: i64 = 30;
 const ROWS_MAX: usize = 200;

@@ -20,7 +20,7 @@ use muster_protocol::doors::a2a::view::{State, TaskView};
 use muster_protocol::doors::follower::{Flow, Output, Silent};
 use muster_protocol::doors::object::Object;
 use muster_protocol::doors::target::Target;
-use muster_protocol::tasks::task::{Ending, Task};
+use muster_protocol::tasks::record::{Ending, Task};
 use muster_protocol::wire::topic::task_stream_topic;
 
 use super::client::{Client, Start, is_too_late};
@@ -106,9 +106,9 @@ async fn view(client: &Client, task: &Task, history_length: Option<usize>) -> Re
         return Ok(TaskView::of(task, context, &[], history_length));
     }
     Ok(TaskView::of(
-        &client.party.requester().shown_task(tasks.with_input(task).await?.into_owned()),
+        &client.party.requester().shown_task(tasks.queries.with_input(task).await?.into_owned()),
         context,
-        &tasks.steering_notes(task.id).await?,
+        &tasks.notes.steering(task.id).await?,
         history_length,
     ))
 }
@@ -174,7 +174,7 @@ async fn send_to_task(client: &Client, id: &str, call: &SendCall) -> Result<(Sta
         }
         answers if answers.is_empty() => {
             client.party.end_user().into_iter().try_for_each(|user| core.conversations.take_rate(user))?;
-            Box::pin(core.tasks.send_message(client.party.requester(), task.id, call.text())).await?;
+            Box::pin(core.tasks.replies.send_message(client.party.requester(), task.id, call.text())).await?;
         }
         answers => start.answered = client.answer(task.id, answers, Some((A2A, &call.options))).await?,
     }
@@ -216,7 +216,7 @@ async fn list(client: &Client, call: &ListCall) -> Result<Object, Refusal> {
         ..TaskFilter::default()
     };
     let request = PageRequest { limit: call.page_size, after: call.after.map(|task| *task.as_bytes()) };
-    let page = client.app.core.tasks.list(filter, request).await?;
+    let page = client.app.core.tasks.queries.list(filter, request).await?;
     let is_own =
         |task: &Task| client.party.end_user().map_or(task.parent().is_none(), |user| user.owns(task));
     let (listed, others): (Vec<&Task>, Vec<&Task>) =

@@ -13,7 +13,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::doors::a2a::CARD_PATH;
 use muster_protocol::doors::a2a::card::card;
 use muster_protocol::doors::target::Target;
-use muster_protocol::tasks::questions::fingerprint;
+use muster_protocol::tasks::record::questions::fingerprint;
 
 use super::json_response;
 use crate::app::App;

@@ -4,14 +4,14 @@ use axum::response::Response;
 use bytes::Bytes;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::conversations::conversation::TurnName;
+use muster_protocol::conversations::request::IfBusy;
 use muster_protocol::doors::ag_ui::AG_UI;
 use muster_protocol::doors::ag_ui::encoder::{RunEncoder, empty_run, is_up_to_date};
 use muster_protocol::doors::ag_ui::request::Run;
 use muster_protocol::doors::follower::encode;
 use muster_protocol::doors::target::Target;
-use muster_protocol::tasks::conversations::conversation::TurnName;
-use muster_protocol::tasks::conversations::request::IfBusy;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 use serde::Deserialize;
 
 use super::client::{Client, Start};
@@ -100,13 +100,13 @@ async fn answer(
 ) -> Result<Option<Entered>, Refusal> {
     let Some(id) = client.app.core.conversations.current_turn(conversation).await? else { return Ok(None) };
     // Read first, since a snapshot has to begin with the state from before the answer.
-    let task = client.app.core.tasks.get(id).await?;
+    let task = client.app.core.tasks.queries.get(id).await?;
     let start = client.answer_open(id, Some((AG_UI, &run.options)), |question| run.answer(question)).await?;
     let joined = Some(task).filter(|_| !is_up_to_date(run, id, start.output.parts()));
     Ok((!start.answered.is_empty()).then_some((start, joined)))
 }
 
 async fn join(client: &Client, id: TaskId) -> Result<Entered, Refusal> {
-    let task = client.app.core.tasks.get(id).await?;
+    let task = client.app.core.tasks.queries.get(id).await?;
     Ok((client.start(&task).await?, Some(task)))
 }

@@ -3,17 +3,17 @@
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
+use muster_actors::conversations::HistoryParams;
 use muster_actors::ports::store::PageRequest;
-use muster_actors::tasks::conversations::HistoryParams;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
+use muster_protocol::conversations::conversation::TurnName;
 use muster_protocol::doors::ai_sdk::AI_SDK;
 use muster_protocol::doors::ai_sdk::encoder::MessageEncoder;
 use muster_protocol::doors::ai_sdk::messages::ui_messages;
 use muster_protocol::doors::ai_sdk::request::{Action, Continuation, Request, unknown_answer};
 use muster_protocol::doors::history::Turn;
-use muster_protocol::tasks::conversations::conversation::TurnName;
 
 use super::client::{Client, Start};
 use super::following::Following;

@@ -8,17 +8,17 @@ use http::request::Parts;
 use muster_actors::tasks::access::Role;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::conversations::conversation::ConversationOwner;
+use muster_protocol::conversations::request::{IfBusy, TurnInput, TurnRequest};
+use muster_protocol::conversations::view::TurnView;
 use muster_protocol::doors::extra::Protocol;
 use muster_protocol::doors::follower::Output;
 use muster_protocol::doors::history::LastMessage;
 use muster_protocol::doors::object::Object;
 use muster_protocol::doors::target::Target;
 use muster_protocol::limit;
-use muster_protocol::tasks::conversations::conversation::ConversationOwner;
-use muster_protocol::tasks::conversations::request::{IfBusy, TurnInput, TurnRequest};
-use muster_protocol::tasks::conversations::view::TurnView;
-use muster_protocol::tasks::questions::{Answer, AnswersRequest, Question, Respondent};
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::questions::{Answer, AnswersRequest, Question, Respondent};
 use serde::Deserialize;
 
 use crate::app::App;
@@ -134,7 +134,7 @@ impl Client {
         // A backend passes on what its user's page has sent, which must not name another user's file.
         if self.party.end_user().is_none() {
             for document in [&request.message, &request.options, &request.context].into_iter().flatten() {
-                self.app.core.tasks.require_users_files(&self.owner, document).await?;
+                self.app.core.tasks.files.require_users_files(&self.owner, document).await?;
             }
         }
         let mut request = target.address(request);
@@ -187,7 +187,7 @@ impl Client {
 
     /// Reads a task without its input. `not_found` unless the task belongs to this client.
     pub async fn task(&self, id: TaskId) -> Result<Task, Refusal> {
-        let (task, roles) = self.app.core.tasks.as_party(self.party.requester(), id).await?;
+        let (task, roles) = self.app.core.tasks.access.as_party(self.party.requester(), id).await?;
         // A backend that names a user must get no other user's task.
         let is_of_user =
             self.owner.external_client.is_none() || self.owner.external_client == task.external_client;
@@ -217,11 +217,11 @@ impl Client {
         }
         let mut request = AnswersRequest { answers, options: None };
         if let Some((protocol, fields)) = options
-            && let Some(task) = Some(tasks.get(task).await?).filter(Task::has_message)
+            && let Some(task) = Some(tasks.queries.get(task).await?).filter(Task::has_message)
         {
             request.options = protocol.replace_in(TurnInput::of_task(&task).options.as_ref(), fields);
         }
-        Box::pin(tasks.answer(self.party.requester(), task, request)).await.map(|_| answered)
+        Box::pin(tasks.replies.answer(self.party.requester(), task, request)).await.map(|_| answered)
     }
 
     /// Gives the answers that the client has for the open questions. One that comes second is ignored.
@@ -243,6 +243,6 @@ impl Client {
     }
 
     pub async fn cancel(&self, task: TaskId) -> Result<Task, Refusal> {
-        Box::pin(self.app.core.tasks.cancel(self.party.requester(), task, None)).await
+        Box::pin(self.app.core.tasks.cancellation.cancel(self.party.requester(), task, None)).await
     }
 }

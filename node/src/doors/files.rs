@@ -11,7 +11,7 @@ use muster_protocol::files::data_urls::DataUrl;
 use muster_protocol::files::extraction::Extractor;
 use muster_protocol::limit;
 use muster_protocol::streams::part::Part;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 
 use super::client::Client;
 use crate::http::answer::Refused;
@@ -92,7 +92,9 @@ impl Client {
                 };
                 drop(url);
                 extractor.put(
-                    &Box::pin(self.app.core.tasks.store_inline(&uploader, None, inline)).await?.to_string(),
+                    &Box::pin(self.app.core.tasks.files.store_inline(&uploader, None, inline))
+                        .await?
+                        .to_string(),
                 );
             }
             if extractor.bytes() > limit.value {

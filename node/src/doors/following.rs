@@ -21,7 +21,7 @@ use muster_protocol::limits::Tenant;
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::streams::part::Part;
 use muster_protocol::streams::replaced::are_replaced;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::task_stream_topic;
 
 use super::client::{Client, Start};
@@ -139,7 +139,7 @@ impl<E: Encoder + Send + 'static> Following<E> {
                 }
                 StreamEvent::Restart(_) if E::NEEDS_HISTORY => {
                     let load = async {
-                        let task = app.core.tasks.get(self.task).await?;
+                        let task = app.core.tasks.queries.get(self.task).await?;
                         load_history(&self.client, task, &mut self.follower.encoder).await
                     };
                     Box::pin(load).await?;
@@ -147,11 +147,11 @@ impl<E: Encoder + Send + 'static> Following<E> {
                 StreamEvent::Ended { ending, .. } => {
                     if E::NEEDS_USAGE && self.follower.after().is_some() {
                         let task = Box::pin(self.client.task(self.task)).await?;
-                        let usage = Box::pin(app.core.tasks.usage(&task)).await?;
+                        let usage = Box::pin(app.core.usage.of_task(&task)).await?;
                         self.follower.encoder.set_usage(&task, &usage.tree);
                     }
                     if E::NEEDS_HISTORY && are_replaced(self.follower.output.parts()).contains(&true) {
-                        let task = Box::pin(app.core.tasks.get(self.task)).await?;
+                        let task = Box::pin(app.core.tasks.queries.get(self.task)).await?;
                         Box::pin(load_history(&self.client, task, &mut self.follower.encoder)).await?;
                     }
                     self.follower.end(&self.client.party.requester().shown_ending(ending))

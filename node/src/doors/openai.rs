@@ -10,7 +10,7 @@ use muster_protocol::doors::openai::encoder::CompletionEncoder;
 use muster_protocol::doors::openai::request::Request;
 use muster_protocol::doors::openai::{self, OPENAI};
 use muster_protocol::doors::target::Target;
-use muster_protocol::tasks::task::TaskStatus;
+use muster_protocol::tasks::record::TaskStatus;
 
 use super::client::{Client, Start, is_too_late};
 use super::files::BodyWithFiles;
@@ -87,7 +87,7 @@ async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start
         return Err(Refusal::saying(ErrorCode::TaskNotActive, "the task does not wait for these results"));
     }
     let is_trusted = client.party.end_user().is_none();
-    if request.departs_from(&client.app.core.tasks.get(id).await?, start.output.parts(), is_trusted) {
+    if request.departs_from(&client.app.core.tasks.queries.get(id).await?, start.output.parts(), is_trusted) {
         // A new task would lack the results, since an end user's context keeps only text.
         if !is_trusted {
             let message = "must come back unchanged with an end user's results, and for the same model";

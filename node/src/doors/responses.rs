@@ -6,6 +6,7 @@ use axum::Extension;
 use axum::response::Response;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::conversations::request::{IfBusy, TurnRequest};
 use muster_protocol::doors::follower::{Encoder, Output};
 use muster_protocol::doors::history::Turn;
 use muster_protocol::doors::object::Object;
@@ -16,8 +17,7 @@ use muster_protocol::doors::responses::ids::ResponseId;
 use muster_protocol::doors::responses::request::{Request, no_compaction, no_such_previous};
 use muster_protocol::doors::responses::{RESPONSES, takes_text_back};
 use muster_protocol::doors::target::Target;
-use muster_protocol::tasks::conversations::request::{IfBusy, TurnRequest};
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 use serde::Deserialize;
 
 use super::client::{Client, Start, is_too_late};
@@ -139,13 +139,13 @@ impl Client {
 
     /// The task with its stored input, as this client may see it.
     async fn shown_with_input(&self, task: &Task) -> Result<Task, Refusal> {
-        Ok(self.party.requester().shown_task(self.app.core.tasks.get(task.id).await?))
+        Ok(self.party.requester().shown_task(self.app.core.tasks.queries.get(task.id).await?))
     }
 
     /// Gives each part that names a stored file that file's type and name. A task refuses the files that are passed over.
     async fn describe_files(&self, request: &mut Request) -> Result<(), Refusal> {
         for (id, part) in request.named_files().into_iter().take(self.app.config.limits.files_per_task_max) {
-            let file = match self.app.core.tasks.readable_file(self.party.requester(), id, None).await {
+            let file = match self.app.core.tasks.files.readable(self.party.requester(), id, None).await {
                 Err(refusal) if refusal.code == ErrorCode::NotFound => continue,
                 file => file?,
             };
@@ -196,7 +196,7 @@ async fn whole(client: &Client, head: Head, id: ResponseId, output: &Output) -> 
     let mut usage = None;
     if output.ending().is_some() {
         let ended = client.task(id.task).await?;
-        usage = Some((Box::pin(client.app.core.tasks.usage(&ended)).await?.tree, ended));
+        usage = Some((Box::pin(client.app.core.usage.of_task(&ended)).await?.tree, ended));
     }
     let mut encoder = ResponseEncoder::silent(head);
     usage.iter().for_each(|(usage, ended)| encoder.set_usage(ended, usage));
@@ -236,7 +236,7 @@ async fn with_history(client: &Client, target: &Target, request: &Request) -> Re
         let answered = async {
             let task = client.task_with_output(id).await?;
             let output = client.start(&task).await?.output;
-            let own = client.app.core.tasks.get(id).await?;
+            let own = client.app.core.tasks.queries.get(id).await?;
             let Some(continuation) = request.with_history(&own, output.parts()).transpose()? else {
                 abandoned = Some(task.clone()).filter(|task| task.questions().next().is_some());
                 return Ok(None);
@@ -275,7 +275,8 @@ async fn follow(
     let output = if task.server_parts() > 0 { client.start(&task).await?.output } else { Output::default() };
     let Continuation { answers, response } = request.after(&task, output.parts())?;
     if let Some(response) = response {
-        let options = request.options_for_answers(is_trusted, &client.app.core.tasks.get(task.id).await?);
+        let options =
+            request.options_for_answers(is_trusted, &client.app.core.tasks.queries.get(task.id).await?);
         client.answer(task.id, answers, Some((RESPONSES, &options))).await?;
         return Ok(response);
     }

@@ -67,7 +67,7 @@ fn table(app: &App) -> Vec<Job<App>> {
         job!("store upkeep", EveryMs(30_000), |app| app.core.maintenance.clean_up().await?),
         job!("conversation retention", EveryMs(30_000), |app| app.core.conversations.purge(&app.closing).await?)
             .skipping(unless_first),
-        job!("task retention", EveryMs(tasks_ms), |app| app.core.tasks.purge(&app.closing).await?)
+        job!("task retention", EveryMs(tasks_ms), |app| app.core.tasks.retention.purge(&app.closing).await?)
             .skipping(in_large_cluster),
         job!("files", EveryMs(tasks_ms), |app| app.core.files.purge(&app.closing).await?)
             .skipping(unless_first),
@@ -111,7 +111,7 @@ fn table(app: &App) -> Vec<Job<App>> {
         jobs.push(job!("disk", EveryMs(alerts_ms), |app| check_disk(app).await?));
     }
     if app.core.tasks.traces.exporter.get().is_some() {
-        jobs.push(job!("traces", EveryMs(250), |app| app.core.tasks.export_traces().await?));
+        jobs.push(job!("traces", EveryMs(250), |app| app.core.tasks.traces.export().await?));
     }
     if app.nodes.is_some() {
         jobs.extend([
@@ -158,7 +158,7 @@ async fn sweep_connections(core: &Core) {
     core.connections.sweep(now, core.environment.monotonic_ms());
     core.blocks.end_due(now).await;
     core.presence.every_second();
-    core.usage.tell();
+    core.cluster_usage.tell();
 }
 
 /// Stores the last-seen time of agents that have been offline for `after_ms`, and alerts on their open tasks.

@@ -2,7 +2,7 @@
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::unknown_fields::read;
-use muster_protocol::tasks::task::TaskStatus;
+use muster_protocol::tasks::record::TaskStatus;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 

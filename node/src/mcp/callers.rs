@@ -15,7 +15,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::unknown_fields::read;
 use muster_protocol::streams::chunk::Header;
 use muster_protocol::streams::part::PartKind;
-use muster_protocol::tasks::task::TaskView;
+use muster_protocol::tasks::record::TaskView;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -200,7 +200,7 @@ async fn wait(app: &App, caller: &Caller, arguments: &str, gone: &CancellationTo
     let id = id::<OfTask, _>(arguments)?;
     let seconds =
         read::<Wait>(arguments)?.wait_seconds.unwrap_or(WAIT_SECONDS_MAX).clamp(0.0, WAIT_SECONDS_MAX);
-    app.core.usage.may_open_stream(&caller.principal)?;
+    app.core.cluster_usage.may_open_stream(&caller.principal)?;
     let waiting = app.core.connections.waiting(&caller.principal, "task", app.closing.child_token());
     tokio::select! {
         followed = until_end_or_question(app, caller, id) => followed?,
@@ -214,7 +214,7 @@ async fn wait(app: &App, caller: &Caller, arguments: &str, gone: &CancellationTo
 }
 
 async fn until_end_or_question(app: &App, caller: &Caller, id: TaskId) -> Result<(), Refused> {
-    let who = app.core.tasks.as_reader(Requester::Account(&caller.principal), id).await?;
+    let who = app.core.tasks.access.as_reader(Requester::Account(&caller.principal), id).await?;
     let mut batches =
         app.core.streams.follow(ReaderOptions { who, after: None, reads_parts: true }, id).await?.boxed();
     let may_ask = |event: &StreamEvent| match event {
@@ -223,7 +223,7 @@ async fn until_end_or_question(app: &App, caller: &Caller, id: TaskId) -> Result
     };
     while let Some(events) = batches.next().await {
         if events.iter().any(may_ask)
-            && app.core.tasks.get_without_input(id).await?.view().input_needed == Some(true)
+            && app.core.tasks.queries.get_without_input(id).await?.view().input_needed == Some(true)
         {
             break;
         }

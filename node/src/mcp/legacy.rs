@@ -36,8 +36,7 @@ use super::sessionless_presence::{appear, shows};
 use super::tools::AgentTools;
 use crate::app::App;
 use crate::auth::Caller;
-use crate::http::event_stream;
-use crate::http::event_stream::KeepAlive;
+use crate::http::event_stream::{self, KeepAlive};
 use crate::http::forwarded::prefix;
 use crate::http::upgrade::text;
 
@@ -89,7 +88,7 @@ impl LegacySessions {
         let Some(agent) = caller.principal.agent else {
             return refused(&ErrorCode::Forbidden.into());
         };
-        if let Err(refusal) = self.app.core.usage.may_open_stream(&caller.principal) {
+        if let Err(refusal) = self.app.core.cluster_usage.may_open_stream(&caller.principal) {
             return refused(&refusal);
         }
         let id = hex(&self.app.core.environment.random::<16>());

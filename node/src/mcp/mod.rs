@@ -53,8 +53,7 @@ use crate::app::App;
 use crate::auth::Caller;
 use crate::http::credentials::presented_secret;
 use crate::http::endpoint::boxed;
-use crate::http::event_stream;
-use crate::http::event_stream::KeepAlive;
+use crate::http::event_stream::{self, KeepAlive};
 use crate::http::needs::{self, Needs, Output};
 use crate::http::peer::Origin;
 use crate::http::routes::Routes;
@@ -191,7 +190,7 @@ impl Mcp {
         if stays {
             self.app
                 .core
-                .usage
+                .cluster_usage
                 .may_open_stream(&caller.principal)
                 .map_err(|refusal| Box::new(refused(&refusal)))?;
         }
@@ -273,7 +272,7 @@ impl Mcp {
         caller.acting().map_err(|refusal| refuse(&refusal))?;
         caller.principal.require(Scope::Connect).map_err(|refusal| refuse(&refusal))?;
         if let Err(refusal) =
-            self.app.core.usage.take_request(caller.principal.credential, caller.principal.tenant)
+            self.app.core.cluster_usage.take_request(caller.principal.credential, caller.principal.tenant)
         {
             let in_session = endpoint == Endpoint::Streamable
                 && generation_of(request.headers()) == McpGeneration::Sessions;

@@ -3,7 +3,7 @@
 use muster_actors::requests::Keyed;
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::base::unknown_fields::read;
-use muster_protocol::tasks::queues::request::WorkRequest;
+use muster_protocol::queues::request::WorkRequest;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -135,7 +135,7 @@ pub(super) async fn call(
             };
             let jobs = claim_for(app, caller, &request, gone, false).await?;
             match jobs.first() {
-                Some(job) => app.core.tasks.assignment(job).await?,
+                Some(job) => app.core.tasks.assignments.of_claim(job).await?,
                 None => Json::of(&json!({ "task": null })),
             }
         }
@@ -146,6 +146,7 @@ pub(super) async fn call(
             let task = app
                 .core
                 .tasks
+                .submitter
                 .create_with_key(caller.acting()?, read(arguments)?, idempotency_key.as_deref())
                 .await?;
             Json::of(&NewTask::of(app, &task).await)

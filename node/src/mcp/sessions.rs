@@ -14,9 +14,8 @@ use http::Request;
 use http::request::Parts;
 use muster_actors::connections::{Connection, Description, Registered};
 use muster_actors::presence::online::OnlineGuard;
-use muster_actors::runtime;
 use muster_actors::runtime::cache::Cache;
-use muster_actors::runtime::span;
+use muster_actors::runtime::{self, span};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::wire::websocket::CloseCode;
@@ -215,7 +214,7 @@ impl Sessions {
         if !is_left {
             return Err(ErrorCode::NotFound.into());
         }
-        self.app.core.usage.may_open_stream(&caller.principal)?;
+        self.app.core.cluster_usage.may_open_stream(&caller.principal)?;
         let (sessions, id, head) = (self.clone(), id.to_owned(), request.clone().into_parts().0);
         // Spawned, so that a disconnect cannot leave a half-initialised session.
         let taken = span::spawn(async move {

@@ -13,8 +13,8 @@ use muster_protocol::doors::mcp::{self, Arguments};
 use muster_protocol::doors::object::Object;
 use muster_protocol::doors::questions::{first_for, text_answer};
 use muster_protocol::doors::target::Target;
-use muster_protocol::tasks::questions::Question;
-use muster_protocol::tasks::task::{Task, TaskStatus};
+use muster_protocol::tasks::record::questions::Question;
+use muster_protocol::tasks::record::{Task, TaskStatus};
 use rmcp::model::{
     CacheScope, CallToolRequestParams, CallToolResponse, CancelTaskParams, CreateTaskResult,
     ElicitationSchema, GetTaskParams, GetTaskResult, Implementation, ListToolsResult, PaginatedRequestParams,

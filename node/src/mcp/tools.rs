@@ -11,9 +11,9 @@ use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::trace_parent::TraceParent;
 use muster_protocol::base::unknown_fields::read;
-use muster_protocol::tasks::outcome::{Completion, Failure, HiringFailure};
-use muster_protocol::tasks::queues::request::Closing;
-use muster_protocol::tasks::task::{ChunkRequest, Ending, TaskView};
+use muster_protocol::tasks::chunk_request::ChunkRequest;
+use muster_protocol::tasks::outcome::{Closing, Completion, Failure, HiringFailure};
+use muster_protocol::tasks::record::{Ending, TaskView};
 use parking_lot::Mutex;
 use rmcp::model::{
     CacheScope, CallToolRequestParams, CallToolResponse, CallToolResult, ContentBlock, Implementation,
@@ -265,7 +265,7 @@ impl AgentTools {
             && ["complete_task", "fail_task"].contains(&name)
             && let Ok(task) = id::<OfTask, _>(arguments)
         {
-            self.app.core.tasks.queues.calls.note_refusal(&caller.principal, task, refusal);
+            self.app.core.queues.calls.note_refusal(&caller.principal, task, refusal);
         }
         if let (Ok(answer), Some(share)) = (&outcome, share) {
             // The answer is sent twice, as text and as structured content. The permit bounds the answers that wait
@@ -298,9 +298,10 @@ impl AgentTools {
             .app
             .core
             .tasks
+            .queries
             .list(filter, PageParams { limit: Some(limit), cursor }.request(&self.app)?)
             .await?;
-        let page = self.app.core.tasks.with_inputs(page).await?;
+        let page = self.app.core.tasks.queries.with_inputs(page).await?;
         let tasks = page.items.iter().map(|task| task.view()).collect();
         Ok(Json::of(&Listed { tasks, total: page.total, cursor: page.next.map(write_cursor) }))
     }
@@ -322,13 +323,19 @@ impl AgentTools {
     async fn end_task(&self, caller: &Caller, task: TaskId, closing: Closing, ending: Ending) -> Outcome {
         let provider = provider_of(&self.app, caller, task).await?;
         let provider = Some(provider);
-        let task = self.app.core.tasks.close(task, ending, caller.principal.agent, provider, closing).await?;
+        let task = self
+            .app
+            .core
+            .tasks
+            .endings
+            .close(task, ending, caller.principal.agent, provider, closing)
+            .await?;
         Ok(Json::of(&task.view()))
     }
 
     async fn hiring_task(&self, arguments: &str) -> Result<TaskId, Refused> {
         let hiring: HiringId = id::<OfHiring, _>(arguments)?;
-        Ok(self.app.core.tasks.hiring(hiring).await?.task)
+        Ok(self.app.core.tasks.hirings.get(hiring).await?.task)
     }
 
     async fn hiring_result(&self, caller: &Caller, arguments: &str) -> Outcome {
@@ -347,7 +354,7 @@ impl AgentTools {
         let Message { content } = read(arguments)?;
         let task = self.hiring_task(arguments).await?;
         let (task, _) = visible(&self.app, caller, task).await?;
-        let note = self.app.core.tasks.add_note(&task, caller.principal.agent, None, content).await?;
+        let note = self.app.core.tasks.notes.add(&task, caller.principal.agent, None, content).await?;
         Ok(Json::of(&note))
     }
 }

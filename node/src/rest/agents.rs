@@ -4,7 +4,7 @@
 //! anyone could replay it if the old key were in force again.
 
 use muster_actors::ports::store::StoreError;
-use muster_actors::ports::store::usage::RECORD_BYTES;
+use muster_actors::ports::store::storage::RECORD_BYTES;
 use muster_protocol::agents::account::{CredentialKind, Owner, Scope};
 use muster_protocol::agents::agent::{
     Agent, AgentStatus, PricingModel, Registration, check_capabilities, merge_metadata,

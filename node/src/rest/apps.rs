@@ -6,16 +6,16 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, UserId};
 use muster_protocol::base::json::{Json, given};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::end_user::EndUserSettings;
 use muster_protocol::limit;
 use muster_protocol::realtime::app::{
     self, Action, Actions, App, AppKey, AppLimits, KEYS_MAX, KeyKind, ORIGINS_MAX, PATTERNS_MAX, Patterns,
 };
-use muster_protocol::tasks::conversations::end_user::EndUserSettings;
 use muster_protocol::wire::phoenix::handshake::OriginPattern;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::end_users;
+use super::conversations::end_users;
 use super::extract::{Body, Id, PageParams, Pair, Params, State};
 use super::views::{Envelope, Refusals, Removed};
 use crate::auth::Caller;

@@ -15,7 +15,7 @@ use muster_actors::streams::ack::Ack;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::tasks::task::ChunkRequest;
+use muster_protocol::tasks::chunk_request::ChunkRequest;
 use serde::Serialize;
 use utoipa::ToSchema;
 

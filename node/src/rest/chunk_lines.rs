@@ -23,7 +23,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::limit;
 use muster_protocol::limits::Tenant;
 use muster_protocol::streams::lines::{Lines, TooLong};
-use muster_protocol::tasks::task::ChunkRequest;
+use muster_protocol::tasks::chunk_request::ChunkRequest;
 use muster_protocol::wire::topic::task_stream_topic;
 use muster_protocol::wire::websocket::CloseCode;
 use serde::{Deserialize, Serialize};
@@ -104,7 +104,7 @@ pub async fn emit_chunks(
 ) -> Handled {
     let limits = &app.config.limits;
     let key = request_key(&headers, limits.idempotency_key_bytes_max.saturating_sub(KEY_SUFFIX_BYTES))?;
-    app.core.usage.may_open_stream(&principal)?;
+    app.core.cluster_usage.may_open_stream(&principal)?;
     let upload = Arc::new(Upload {
         task,
         has_length: body.has_length(),

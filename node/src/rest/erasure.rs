@@ -2,7 +2,7 @@
 
 use muster_actors::ports::store::erasure::Subject;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
-use muster_protocol::tasks::conversations::conversation::ConversationOwner;
+use muster_protocol::conversations::conversation::ConversationOwner;
 use serde::Serialize;
 use utoipa::ToSchema;
 

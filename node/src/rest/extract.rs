@@ -20,7 +20,7 @@ use muster_protocol::base::json::{deeper_than, read_object};
 use muster_protocol::base::unknown_fields::{sent_instead, unread};
 use muster_protocol::limit;
 use muster_protocol::limits::Limits;
-use muster_protocol::tasks::escrow::RequestHash;
+use muster_protocol::tasks::record::payment::RequestHash;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -123,10 +123,11 @@ fn choice(headers: &HeaderMap) -> Option<&str> {
 pub(super) fn admit(app: &App, principal: &Principal, scope: Scope, origin: &Origin) -> Result<(), Refusal> {
     principal.require(scope)?;
     let now_ms = app.core.environment.monotonic_ms();
-    let taken = app.core.usage.take_request(principal.credential, principal.tenant);
+    let taken = app.core.cluster_usage.take_request(principal.credential, principal.tenant);
     let burst = principal.tenant.requests(&app.config.limits).value.burst;
-    let _once =
-        origin.allowance.set((burst, app.core.usage.requests.remaining(&principal.credential, now_ms)));
+    let _once = origin
+        .allowance
+        .set((burst, app.core.cluster_usage.requests.remaining(&principal.credential, now_ms)));
     taken
 }
 

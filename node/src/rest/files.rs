@@ -72,7 +72,7 @@ pub async fn upload_file(
     let tasks = &app.core.tasks;
     let file = match (params.task_id, &party) {
         (Some(task), Party::Account(caller)) => {
-            Box::pin(tasks.upload_for_task(caller.acting()?, task, &new, body.into_stream())).await?
+            Box::pin(tasks.files.upload_for_task(caller.acting()?, task, &new, body.into_stream())).await?
         }
         (Some(_), Party::EndUser(_)) => {
             return Err(
@@ -82,7 +82,7 @@ pub async fn upload_file(
         (None, _) => {
             let uploader =
                 Uploader::new(party.sender()?, party.owner(&app, params.external_client)?.external_client);
-            Box::pin(tasks.upload(&uploader, &new, body.into_stream())).await?
+            Box::pin(tasks.files.upload(&uploader, &new, body.into_stream())).await?
         }
     };
     Answer::created(&file.view())
@@ -108,7 +108,7 @@ pub async fn download_file(
     Id(id): Id<FileId>,
     Params(of): Params<ReaderParams>,
 ) -> Result<Response, Refused> {
-    let file = app.core.tasks.readable_file(party.requester(), id, of.task_id).await?;
+    let file = app.core.tasks.files.readable(party.requester(), id, of.task_id).await?;
     let mut response = download::respond(&app, party.principal().tenant, file, &headers).await?;
     // A browser's cache would give the file to the next person who signs in.
     response
@@ -126,14 +126,14 @@ pub async fn show_file(
     Id(id): Id<FileId>,
     Params(of): Params<ReaderParams>,
 ) -> Handled {
-    Answer::ok(&app.core.tasks.readable_file(party.requester(), id, of.task_id).await?.view())
+    Answer::ok(&app.core.tasks.files.readable(party.requester(), id, of.task_id).await?.view())
 }
 
 /// Deletes a file that no task holds, as its owner.
 #[utoipa::path(delete, path = "/api/v1/files/{id}", params(("id" = FileId, Path, description = "The file.")),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove_file(app: State, party: Party, Id(id): Id<FileId>) -> Handled {
-    Box::pin(app.core.tasks.delete_file(party.requester(), id)).await?;
+    Box::pin(app.core.tasks.files.delete(party.requester(), id)).await?;
     Answer::ok(&Removed { removed: true })
 }
 
@@ -171,7 +171,7 @@ pub async fn sign_file_url(
         let message = format!("must be from 1 to {LONGEST_MS}");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "expires_in_ms", message).into());
     }
-    app.core.tasks.readable_file(party.requester(), id, of.task_id).await?;
+    app.core.tasks.files.readable(party.requester(), id, of.task_id).await?;
     let expires_at = app.core.environment.now().plus_ms(lasts_ms);
     Answer::ok(&FileUrl { url: app.core.files.signer.url(&base, id, expires_at).into(), expires_at })
 }
@@ -206,6 +206,6 @@ pub async fn download_signed_file(
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/files", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<Vec<FileView>>), Refusals))]
 pub async fn list_task_files(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
-    app.core.tasks.as_party(Requester::Account(&caller.principal), id).await?;
-    Answer::ok(&app.core.tasks.files_of(id).await?.iter().map(StoredFile::view).collect::<Vec<_>>())
+    app.core.tasks.access.as_party(Requester::Account(&caller.principal), id).await?;
+    Answer::ok(&app.core.tasks.files.of_task(id).await?.iter().map(StoredFile::view).collect::<Vec<_>>())
 }

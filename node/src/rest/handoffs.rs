@@ -8,7 +8,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::messages::handoff::{Answer as HandoffAnswer, Handoff, HandoffView};
 use muster_protocol::messages::message::Verdict;
 use muster_protocol::tasks::outcome::{Failure, Withdrawal};
-use muster_protocol::tasks::task::{Ending, Task};
+use muster_protocol::tasks::record::{Ending, Task};
 use serde::Deserialize;
 use utoipa::ToSchema;
 

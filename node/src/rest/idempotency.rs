@@ -62,7 +62,7 @@ pub async fn once<F: Future<Output = Response<Body>>>(
     let begun = app.core.idempotency.begin(keyed).await;
     if let (false, Some(credential)) = (matches!(begun, Ok(Ok(KeyDecision::Run))), owner.credential) {
         // A request that is not run still counts against the rate limit, which was checked earlier.
-        let _left = app.core.usage.take_request(credential, owner.tenant);
+        let _left = app.core.cluster_usage.take_request(credential, owner.tenant);
     }
     match begun {
         Ok(Ok(KeyDecision::Run)) => {}
@@ -183,7 +183,7 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
 
 /// Replays are rate-limited too. If a request were passed on without its key, it might be admitted and run twice.
 fn within_rate(app: &App, id: Hash, credential: CredentialId, tenant: Tenant) -> Result<KeyOwner, Refusal> {
-    if app.core.usage.requests.remaining(&credential, app.core.environment.monotonic_ms()) == 0 {
+    if app.core.cluster_usage.requests.remaining(&credential, app.core.environment.monotonic_ms()) == 0 {
         return Err(tenant.requests(&app.config.limits).exceeded(LIMITED_RETRY_MS));
     }
     Ok(KeyOwner { id, account: None, credential: Some(credential), tenant })

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{Body, Id, Operator, PageParams, Params, State, key_text};
-use super::hirings::may_spend;
+use super::tasks::hirings::may_spend;
 use super::tasks::visible;
 use super::views::{Envelope, Refusals};
 use crate::app::App;

@@ -1,4 +1,4 @@
-//! The REST routes, one file per resource. Each handler carries the documentation from which the OpenAPI document is
+//! The REST routes, one module per subject. Each handler carries the documentation from which the OpenAPI document is
 //! generated; the router is built from the same list, so no route is undocumented.
 //!
 //! Shared by all resources:
@@ -15,25 +15,19 @@ pub mod apps;
 pub mod auth;
 pub mod backlog_metrics;
 pub mod blocks;
-pub mod bulk;
 pub mod chunk;
 pub mod chunk_lines;
 pub mod conversations;
-mod delegation;
 pub mod description;
 pub mod discovery;
-mod end_users;
 pub mod erasure;
-pub mod events;
 pub mod extract;
 mod files;
 pub mod handoffs;
-pub mod hirings;
 pub mod idempotency;
 pub mod keys;
 pub mod ledger;
 pub mod messages;
-pub mod metering;
 pub mod namespaces;
 pub mod negotiations;
 pub mod operations;
@@ -41,24 +35,25 @@ pub mod operator;
 pub mod party;
 pub mod payments;
 pub mod query;
-mod questions;
 pub mod queues;
 pub mod realtime;
 pub mod request_key;
 pub mod rules;
 mod schedules;
-mod states;
-pub mod steps;
 pub mod stream_events;
 pub mod stream_tickets;
 pub mod streams;
 pub mod tasks;
 pub mod teams;
+pub mod usage;
 pub mod views;
 pub mod webhooks;
 
 use self::admin::{actions, instances, report};
+use self::conversations::states;
 use self::realtime::{history, interventions, rest as v1, tokens};
+use self::schedules::delegation;
+use self::tasks::{bulk, events, hirings, questions, steps};
 use crate::http::endpoint::endpoints;
 use crate::http::needs::{BodyLimit, Credential, Duration, Form, Idempotency, Needs, Output};
 use crate::http::routes::Routes;
@@ -180,8 +175,8 @@ fn work(routes: Routes) -> Routes {
         .endpoint(endpoints!(steps::list_parked))
         .endpoint(endpoints!(steps::replay))
         .endpoint(endpoints!(steps::create_children))
-        .endpoint(endpoints!(metering::show_task_usage, metering::report_usage))
-        .endpoint(endpoints!(metering::change_budget))
+        .endpoint(endpoints!(usage::show_task_usage, usage::report_usage))
+        .endpoint(endpoints!(usage::change_budget))
         .endpoint_with(endpoints!(states::read_state, states::keep_state), STATE)
         .endpoint_with(endpoints!(tasks::list_messages, tasks::add_message), ALSO_END_USER)
         .area("events", TASK_EVENTS)
@@ -190,7 +185,7 @@ fn work(routes: Routes) -> Routes {
         .endpoint_with(endpoints!(events::callback_url), CALLBACK_URL)
         .endpoint_with(endpoints!(events::call_back), CALLBACK)
         .area("rules", ALSO_OPERATOR)
-        .endpoint(endpoints!(metering::sum_usage))
+        .endpoint(endpoints!(usage::sum_usage))
         .endpoint(endpoints!(rules::list_rules))
         .endpoint(endpoints!(rules::show_rule, rules::set_rule, rules::remove_rule))
         .area("conversations", ALSO_END_USER)

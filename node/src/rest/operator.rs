@@ -123,8 +123,8 @@ async fn concerned(app: &App, parts: &Parts) -> Result<Option<Agent>, Refused> {
             let name = percent_decode_str(agent).decode_utf8_lossy();
             return by_name(app, &name).await.map(Some);
         }
-        ["tasks", id, ..] => app.core.tasks.get(path_id(id)?).await.map(|task| task.client),
-        ["hirings", id, ..] => app.core.tasks.hiring(path_id(id)?).await.map(|hiring| hiring.client),
+        ["tasks", id, ..] => app.core.tasks.queries.get(path_id(id)?).await.map(|task| task.client),
+        ["hirings", id, ..] => app.core.tasks.hirings.get(path_id(id)?).await.map(|hiring| hiring.client),
         ["messages", id, ..] => app.core.messages.get(path_id(id)?).await.map(|message| message.from),
         ["negotiations", id] => {
             app.core.negotiations.stored(path_id(id)?).await.map(|negotiation| negotiation.client.agent)

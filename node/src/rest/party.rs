@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use http::request::Parts;
-use muster_actors::tasks::access::Requester;
-use muster_actors::tasks::conversations::Sender;
+use muster_actors::tasks::access::{Requester, Sender};
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::tasks::conversations::conversation::ConversationOwner;
-use muster_protocol::tasks::conversations::end_user::EndUser;
+use muster_protocol::conversations::conversation::ConversationOwner;
+use muster_protocol::conversations::end_user::EndUser;
 
 use super::extract::{FrequentCaller, admit, scope_of};
 use crate::app::App;

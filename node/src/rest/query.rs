@@ -236,7 +236,7 @@ fn misfit(said: &str) -> Refusal {
 #[cfg(test)]
 mod tests {
     use muster_protocol::limits::Limits;
-    use muster_protocol::tasks::task::TaskStatus;
+    use muster_protocol::tasks::record::TaskStatus;
     use serde::Deserialize;
 
     #[derive(Debug, Default, PartialEq, Deserialize)]

@@ -15,7 +15,7 @@ use muster_actors::streams::{ReaderOptions, StreamEvent, stall_event};
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::tasks::conversations::end_user::general_ending;
+use muster_protocol::conversations::end_user::general_ending;
 use muster_protocol::wire::event_stream::{Place, write_chunk, write_event, write_retry};
 use muster_protocol::wire::topic::event::{STREAM_CHUNK, STREAM_RESTART};
 use muster_protocol::wire::topic::task_stream_topic;
@@ -23,9 +23,9 @@ use serde_json::json;
 
 use super::party::Party;
 use crate::app::App;
-use crate::http::event_stream::KeepAlive;
+use crate::http::event_stream::{self, KeepAlive};
+use crate::http::incoming;
 use crate::http::peer::Origin;
-use crate::http::{event_stream, incoming};
 
 /// The usual reconnect delay. Sent on every stream, because clients keep the last value they got.
 pub(super) const RETRY_MS: u64 = 3_000;
@@ -64,7 +64,7 @@ pub fn admit(app: &App, principal: &Principal) -> Result<(), Refusal> {
     if app.core.is_draining() {
         return Err(ErrorCode::Draining.into());
     }
-    app.core.usage.may_open_stream(principal)
+    app.core.cluster_usage.may_open_stream(principal)
 }
 
 /// Sends encoded events until they end, or the caller's credential does.

@@ -47,7 +47,7 @@ pub struct TicketView {
 pub async fn create(app: State, maker: TicketCreator, Id(task): Id<TaskId>) -> Handled {
     let TicketCreator { party, secret } = maker;
     let principal = party.principal();
-    app.core.tasks.as_reader(party.requester(), task).await?;
+    app.core.tasks.access.as_reader(party.requester(), task).await?;
     let environment = &app.core.environment;
     let (now, ticket) = (environment.now(), Secret::generate_ticket(environment.random()));
     let owner = match (principal.user, principal.agent) {
@@ -121,7 +121,7 @@ impl FromRequestParts<Arc<App>> for Reader {
         let Id(task) = Id::<TaskId>::from_request_parts(parts, app).await?;
         let from = Origin::from_request_parts(parts, app).await?.address;
         let party = by_ticket(app, &shown, task, is_resuming(&parts.uri, &parts.headers), from).await?;
-        app.core.usage.take_request(party.principal().credential, party.principal().tenant)?;
+        app.core.cluster_usage.take_request(party.principal().credential, party.principal().tenant)?;
         Ok(Self(party))
     }
 }
@@ -142,7 +142,7 @@ async fn by_ticket(
     let until = now.plus_ms(USED_MS);
     let ticket = app.core.accounts.use_stream_ticket(ticket.hash(), task, now, until).await.map_err(known)?;
     // Once the task has ended, a used ticket can resume but not start over.
-    if ticket.is_used && !is_resuming && app.core.tasks.get(task).await?.status.is_final() {
+    if ticket.is_used && !is_resuming && app.core.tasks.queries.get(task).await?.status.is_final() {
         return Err(no_ticket());
     }
     if let Some(identity) = ticket.end_user {

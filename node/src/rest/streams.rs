@@ -11,8 +11,8 @@ use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
-use muster_protocol::tasks::conversations::end_user::general_ending;
-use muster_protocol::tasks::task::Ending;
+use muster_protocol::conversations::end_user::general_ending;
+use muster_protocol::tasks::record::Ending;
 use muster_protocol::wire::event_stream::Place;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -103,7 +103,7 @@ impl From<Reading> for Part {
     fn from(reading: Reading) -> Self {
         let last = reading.chunks.last().map_or(0, |(seq, _)| *seq);
         let (result, error) = match reading.ending {
-            Some(Ending { status: muster_protocol::tasks::task::TaskStatus::Completed, document }) => {
+            Some(Ending { status: muster_protocol::tasks::record::TaskStatus::Completed, document }) => {
                 (Some(document), None)
             }
             Some(ending) => (None, Some(ending.document)),
@@ -154,7 +154,7 @@ pub async fn read_for(
     task: TaskId,
     params: &ReadParams,
 ) -> Result<axum::response::Response, Refused> {
-    let who = app.core.tasks.as_reader(party.requester(), task).await?;
+    let who = app.core.tasks.access.as_reader(party.requester(), task).await?;
     let reads_events = event_stream::is_accepted(headers);
     if reads_events {
         party.principal().require(Scope::Connect)?;

@@ -9,7 +9,7 @@ use muster_protocol::base::ids::TaskId;
 
 use crate::app::App;
 use crate::http::credentials::presented_secret;
-use crate::http::needs::{self};
+use crate::http::needs;
 
 /// A request that may carry a task's output.
 pub struct Output {
@@ -44,7 +44,7 @@ impl Output {
         else {
             return;
         };
-        let queues = &app.core.tasks.queues;
+        let queues = &app.core.queues;
         match self.task {
             Some(task) => queues.calls.note_refusal(&principal, task, refusal),
             None => queues.calls.note_refusal_on_all(&principal, refusal).await,

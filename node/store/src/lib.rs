@@ -41,11 +41,12 @@ use muster_protocol::cluster::clocks::Clocks;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limits::Limits;
 
-use self::sql::{Execution, Statements, Transaction, Typed, transaction};
+use crate::sql::{Execution, Statements, Transaction, Typed, transaction};
+use crate::tables::rules::RuleCache;
+use crate::tables::tasks::writes::begin_streaming;
+use crate::tables::{accounts, agents, deadlines};
+
 pub use self::tables::figures::SqlFigures;
-use self::tables::rules::RuleCache;
-use self::tables::tasks::begin_streaming;
-use self::tables::{accounts, agents, deadlines};
 
 /// Timeout of a health check, whose callers wait less than those of a store call.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);

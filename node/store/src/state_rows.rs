@@ -1,6 +1,6 @@
 //! Reads the rows of `turn_states`, for turns and for the check of a store.
 
-use muster_protocol::tasks::conversations::state::StoredState;
+use muster_protocol::conversations::state::StoredState;
 
 use crate::sql::{Failure, Row};
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::lifecycle::state::Work;
-use muster_protocol::tasks::queues::terms::QueueRecord;
+use muster_protocol::tasks::record::terms::QueueRecord;
 
 use crate::damage::{Damage, is_json};
 use crate::logs::reading::Log;

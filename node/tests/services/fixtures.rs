@@ -20,7 +20,7 @@ use muster_protocol::base::ids::{AgentId, CredentialId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 use muster_protocol::reports::alerts::AlertSettings;
-use muster_protocol::tasks::task::ChunkRequest;
+use muster_protocol::tasks::chunk_request::ChunkRequest;
 use muster_protocol::webhooks::WebhookSettings;
 
 pub fn parts(

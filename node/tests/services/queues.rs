@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
+use muster_actors::queues::{WorkerEvent, WorkerHandle};
 use muster_actors::streams::{ReaderOptions, StreamEvent};
-use muster_actors::tasks::queues::{WorkerEvent, WorkerHandle};
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
+use muster_protocol::queues::matching::WorkFilter;
+use muster_protocol::queues::request::ClaimRef;
 use muster_protocol::tasks::lifecycle::event::{Act, Event, Reason};
-use muster_protocol::tasks::queues::matching::WorkFilter;
-use muster_protocol::tasks::queues::request::ClaimRef;
-use muster_protocol::tasks::task::{Ending, TaskStatus};
+use muster_protocol::tasks::record::{Ending, TaskStatus};
 use serde_json::json;
 use tokio::sync::mpsc;
 

@@ -21,7 +21,7 @@ use muster_protocol::cluster::stream::{StreamMessage, StreamPeerMessage};
 use muster_protocol::cluster::{Member, Members, Message};
 use muster_protocol::limits::Limits;
 use muster_protocol::tasks::fixture::TaskBuilder;
-use muster_protocol::tasks::task::{Ending, Task, TaskStatus};
+use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
 use muster_store::{SqlFigures, SqlStore};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -656,17 +656,17 @@ async fn what_is_used_at_one_node_counts_at_the_others() {
     let now_ms = a.environment.monotonic_ms();
     let (rate, chunks) = (a.limits.requests_per_credential, a.limits.chunks_per_agent);
     for _ in 0..rate.burst {
-        a.usage.requests.take(credential, now_ms).unwrap();
+        a.cluster_usage.requests.take(credential, now_ms).unwrap();
     }
     for _ in 0..chunks.burst {
         a.streams.agent_buckets().take(agent, now_ms).unwrap();
     }
-    a.usage.tell();
+    a.cluster_usage.tell();
     wait_for_places(&b, credential, 4).await;
     let left = |core: &Core| {
         let now_ms = core.environment.monotonic_ms();
         (
-            core.usage.requests.remaining(&credential, now_ms),
+            core.cluster_usage.requests.remaining(&credential, now_ms),
             core.streams.agent_buckets().remaining(&agent, now_ms),
         )
     };
@@ -683,7 +683,7 @@ async fn what_is_used_at_one_node_counts_at_the_others() {
     let c = fleet.core("c").unwrap();
     tokio::time::timeout(Duration::from_secs(10), async {
         while places(&c, credential) != 4 {
-            a.usage.tell();
+            a.cluster_usage.tell();
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     })
@@ -695,14 +695,14 @@ async fn what_is_used_at_one_node_counts_at_the_others() {
     fleet.bus.set_cut("a", "b", false);
     tokio::time::timeout(Duration::from_secs(10), async {
         while places(&b, credential) != 4 {
-            a.usage.tell();
+            a.cluster_usage.tell();
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     })
     .await
     .unwrap();
     drop(here);
-    a.usage.tell();
+    a.cluster_usage.tell();
     wait_for_places(&b, credential, SOCKETS_MAX).await;
     wait_for_places(&c, credential, SOCKETS_MAX).await;
 }

@@ -8,20 +8,20 @@ use std::sync::Arc;
 use muster_actors::node::Actors;
 use muster_actors::ports::cluster::SingleNode;
 use muster_actors::ports::store::Store;
+use muster_actors::queues::Queues;
+use muster_actors::schedules::Declarer;
 use muster_actors::services::Core;
-use muster_actors::tasks::queues::Queues;
-use muster_actors::tasks::schedules::Declarer;
 use muster_protocol::agents::account::User;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::node_key::NodeKey;
+use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::limits::Limits;
-use muster_protocol::tasks::conversations::conversation::ConversationOwner;
+use muster_protocol::queues::request::{Release, WorkRequest};
 use muster_protocol::tasks::lifecycle::event::Act;
-use muster_protocol::tasks::queues::request::{Release, WorkRequest};
-use muster_protocol::tasks::task::{Ending, Task};
+use muster_protocol::tasks::record::{Ending, Task};
 use muster_store::{SqlFigures, SqlStore};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -89,13 +89,13 @@ impl TestNode {
     }
 
     pub fn queues(&self) -> &Queues {
-        &self.core.tasks.queues
+        &self.core.queues
     }
 
     /// Creates a task for the provider's capability, with any other fields of a task request.
     pub async fn try_submit(&self, mut request: Value) -> Result<Task, Refusal> {
         request["capability"] = json!("code");
-        Ok(Box::pin(self.core.tasks.create(&self.client, parse(&request), None)).await?.task)
+        Ok(Box::pin(self.core.tasks.submitter.create(&self.client, parse(&request), None)).await?.task)
     }
 
     pub async fn submit(&self, request: Value) -> TaskId {
@@ -125,7 +125,7 @@ impl TestNode {
     }
 
     pub async fn cancel(&self, task: TaskId) {
-        self.core.tasks.finish(task, Ending::cancelled(None), None, None).await.unwrap();
+        self.core.tasks.endings.finish(task, Ending::cancelled(None), None, None).await.unwrap();
     }
 
     /// The task's output or error, or `None` if it has not ended.
@@ -135,7 +135,7 @@ impl TestNode {
     }
 
     pub async fn set_rule(&self, name: &str, rule: Value) {
-        self.core.tasks.set_rule(self.owner, name.into(), parse(&rule)).await.unwrap();
+        self.core.rules.set(self.owner, name.into(), parse(&rule)).await.unwrap();
     }
 
     /// Declares a schedule whose tasks are for the provider's capability.

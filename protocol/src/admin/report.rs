@@ -9,10 +9,10 @@ use crate::base::json::Json;
 use crate::step_records::log::LogLine;
 use crate::tasks::events::view::TaskEvent;
 use crate::tasks::lifecycle::periods::Period;
-use crate::tasks::metering::view::TaskUsage;
-use crate::tasks::questions::Question;
-use crate::tasks::schedules::schedule::ScheduledBy;
+use crate::tasks::record::questions::Question;
+use crate::tasks::record::terms::ScheduledBy;
 use crate::tasks::steps::view::StepView;
+use crate::usage::view::TaskUsage;
 
 /// A period with its worker, and in words.
 #[derive(Debug, Serialize, ToSchema)]

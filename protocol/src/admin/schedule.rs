@@ -8,9 +8,9 @@ use super::AgentRef;
 use crate::base::ids::ConversationId;
 use crate::base::json::Json;
 use crate::base::json_display::first_words;
-use crate::tasks::schedules::schedule::Schedule;
-use crate::tasks::schedules::timing::Timing;
-use crate::tasks::schedules::view::ScheduleView;
+use crate::schedules::schedule::Schedule;
+use crate::schedules::timing::Timing;
+use crate::schedules::view::ScheduleView;
 
 const PREVIEW_CHARS: usize = 80;
 

@@ -8,10 +8,9 @@ use super::schedule::ScheduleRow;
 use crate::agents::account::{CredentialKind, Scope};
 use crate::agents::agent::AgentStatus;
 use crate::base::amount::Amount;
-use crate::base::ids::ConversationId;
 use crate::base::ids::{
-    AgentId, AgreementId, AppId, CredentialId, LedgerEntryId, MessageId, NegotiationId, PaymentChannelId,
-    TaskId, UserId, WebhookId,
+    AgentId, AgreementId, AppId, ConversationId, CredentialId, LedgerEntryId, MessageId, NegotiationId,
+    PaymentChannelId, TaskId, UserId, WebhookId,
 };
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
@@ -19,9 +18,9 @@ use crate::messages::message::MessageStatus;
 use crate::money::negotiation::Status;
 use crate::money::payment_channel::ChannelStatus;
 use crate::realtime::app::Action;
-use crate::tasks::rules::rule::RuleView;
-use crate::tasks::tags::Tags;
-use crate::tasks::task::TaskStatus;
+use crate::rules::rule::RuleView;
+use crate::tasks::record::TaskStatus;
+use crate::tasks::record::tags::Tags;
 
 #[derive(Clone, Debug, Serialize)]
 #[serde(untagged)]

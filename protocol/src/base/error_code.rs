@@ -190,6 +190,13 @@ impl Refusal {
         self
     }
 
+    /// Places the refused field below `path`, for a value that is part of a larger document.
+    #[must_use]
+    pub fn below(self, path: &str) -> Self {
+        let field = self.field.as_ref().map_or_else(|| path.to_owned(), |field| format!("{path}.{field}"));
+        self.named(field)
+    }
+
     /// A payload that is invalid as a whole.
     #[must_use]
     pub fn invalid(message: impl Into<String>) -> Self {

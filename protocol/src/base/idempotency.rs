@@ -3,8 +3,8 @@
 use sha2::{Digest, Sha256};
 
 use super::error_code::{ErrorCode, Refusal};
+use super::text_forms::text_forms;
 use super::time::Timestamp;
-use crate::base::text_forms::text_forms;
 
 /// How long a key is retained, in milliseconds: 24 hours.
 pub const KEPT_MS: i64 = 24 * 3_600_000;
@@ -103,6 +103,12 @@ pub fn begin(record: Option<&Record>, fingerprint: &Hash, now: Timestamp) -> Res
         }
         _ => Ok(KeyDecision::Run),
     }
+}
+
+/// Derives an id by hashing the parts.
+#[must_use]
+pub fn id_of(parts: &[&[u8]]) -> [u8; 16] {
+    hash(parts).first_chunk().copied().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -59,7 +59,6 @@ impl Timestamp {
     /// The start of this calendar month (UTC) and of the next.
     #[must_use]
     pub fn month(self) -> (Self, Self) {
-        const DAY_MS: i64 = 86_400_000;
         let first = |days: i64| days - civil_from_days(days).2 + 1;
         let began = first(self.0.div_euclid(DAY_MS));
         // No month has 32 days, and no two together have less than 59.
@@ -147,6 +146,8 @@ impl<'de> Deserialize<'de> for Timestamp {
         Self::parse(text.trim()).map_err(misfit)
     }
 }
+
+pub(crate) const DAY_MS: i64 = 86_400_000;
 
 #[cfg(test)]
 mod tests {

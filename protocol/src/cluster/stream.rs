@@ -14,7 +14,7 @@ use crate::base::json::{Json, as_bytes};
 use crate::base::time::Timestamp;
 use crate::streams::chunk::{Chunk, ChunkClaim, ChunkKind, ChunkPart, NewChunk};
 use crate::streams::piece::{Halves, Piece};
-use crate::tasks::task::{Ending, TaskStatus};
+use crate::tasks::record::{Ending, TaskStatus};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StreamMessage {

@@ -6,9 +6,9 @@ use super::questions::{answered_ids, asked_in, open_questions};
 use crate::streams::chunk::{Chunk, Header};
 use crate::streams::fold::{Added, Fold};
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::metering::amounts::Amounts;
-use crate::tasks::questions::Question;
-use crate::tasks::task::{Ending, Task, error_reason};
+use crate::tasks::record::amounts::Amounts;
+use crate::tasks::record::questions::Question;
+use crate::tasks::record::{Ending, Task, error_reason};
 use crate::wire::event_stream::{write_data, write_event};
 
 /// The text of the error that ends a stream before its task ends.

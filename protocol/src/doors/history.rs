@@ -7,15 +7,15 @@ use super::object::{Object, as_text};
 use crate::base::error_code::Refusal;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
+use crate::conversations::conversation::TurnName;
+use crate::conversations::request::TurnRequest;
+use crate::conversations::view::TurnView;
 use crate::files::data_urls::type_in;
 use crate::files::file::UNKNOWN_TYPE;
 use crate::files::references::Reference;
 use crate::streams::part::{Part, PartKind};
 use crate::streams::replaced::take_replaced;
-use crate::tasks::conversations::conversation::TurnName;
-use crate::tasks::conversations::request::TurnRequest;
-use crate::tasks::conversations::view::TurnView;
-use crate::tasks::task::{Task, TaskStatus};
+use crate::tasks::record::{Task, TaskStatus};
 
 /// How many of a client's earlier messages are searched for a turn of the conversation.
 const SEARCHED_MAX: usize = 200;

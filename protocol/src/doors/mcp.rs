@@ -12,14 +12,14 @@ use super::history::{Message, base64_in, data_part, text_or_data};
 use super::object::{Object, as_text, object};
 use super::questions::{answer, error_answer, prompts, text_answer};
 use crate::base::error_code::Refusal;
+use crate::base::idempotency::id_of;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::base::text::hex;
+use crate::conversations::request::TurnRequest;
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::conversations::request::TurnRequest;
-use crate::tasks::questions::{Answer, Question, QuestionKind, Respondent};
-use crate::tasks::queues::id_of;
-use crate::tasks::task::{Task, TaskStatus};
+use crate::tasks::record::questions::{Answer, Question, QuestionKind, Respondent};
+use crate::tasks::record::{Task, TaskStatus};
 
 const POLL_INTERVAL_MS: u32 = 1_000;
 const INTERNAL_ERROR: i32 = -32_603;

@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::object::{Object, as_text};
 use crate::base::json::Json;
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::{Answer, Question, QuestionKind, Respondent};
+use crate::tasks::record::questions::{Answer, Question, QuestionKind, Respondent};
 
 /// The questions of a `wait` part.
 pub(super) fn asked_in(part: &Part) -> Vec<Question> {

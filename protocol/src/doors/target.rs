@@ -1,7 +1,7 @@
 //! Whom a door's client addresses.
 
 use crate::base::ids::AgentId;
-use crate::tasks::conversations::request::TurnRequest;
+use crate::conversations::request::TurnRequest;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {

@@ -8,7 +8,7 @@ const MIB: usize = 1024 * KIB;
 const DAY_MS: u64 = 86_400_000;
 /// Room for what surrounds a document in a request or a message.
 const ENVELOPE_BYTES: usize = MIB;
-/// The largest input that an event about a task repeats; see [`crate::tasks::task::Task::input_omitted`].
+/// The largest input that an event about a task repeats; see [`crate::tasks::record::Task::input_omitted`].
 pub const REPEATED_INPUT_BYTES_MAX: usize = 2 * MIB;
 
 impl Default for Limits {

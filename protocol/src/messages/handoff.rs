@@ -21,7 +21,7 @@ use crate::base::json::{Json, read_object};
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
-use crate::tasks::task::{Task, TaskRequest, TaskStatus, TaskView};
+use crate::tasks::record::{Task, TaskRequest, TaskStatus, TaskView};
 
 text_forms! {
     /// The state of a handoff.

@@ -12,8 +12,8 @@ use crate::agents::account::{base62, without_wrapping};
 use crate::base::ids::{AppId, AppKeyId, CredentialId, UserId};
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
+use crate::conversations::end_user::EndUserSettings;
 use crate::limits::rate_limiter::Rate;
-use crate::tasks::conversations::end_user::EndUserSettings;
 use crate::wire::phoenix::handshake::{OriginPattern, OriginPolicy};
 
 /// Maximum active keys per app.

@@ -14,7 +14,7 @@ use crate::base::ids::{AppId, MessageId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::job::Job;
-use crate::tasks::queues::Lane;
+use crate::tasks::record::terms::Lane;
 
 /// Maximum history size per channel. Beyond it, old messages are dropped regardless of count and age limits.
 pub const CHANNEL_BYTES_MAX: u64 = 64 * 1024 * 1024;

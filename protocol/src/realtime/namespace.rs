@@ -1,12 +1,12 @@
 //! Namespaces enable history and work-sharing groups by channel prefix. Both extend the hosted service's protocol.
 
-use crate::base::whole_numbers;
-use crate::tasks::queues::request::SLOTS_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::names::is_printable;
 use super::problem::Problem;
 use crate::base::time::Timestamp;
+use crate::base::whole_numbers;
+use crate::queues::request::SLOTS_MAX;
 use crate::wire::phoenix::params::Params;
 
 /// Maximum namespaces per app.

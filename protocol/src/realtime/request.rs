@@ -14,9 +14,9 @@ use super::problem::Problem;
 use crate::base::ids::{InterventionId, TaskId};
 use crate::base::json::{Json, deeper_than, given, read_object};
 use crate::base::whole_numbers;
+use crate::queues::request::SLOTS_MAX;
 use crate::tasks::lifecycle::event::{Act, Report};
 use crate::tasks::lifecycle::job::MESSAGE_KEPT_MS;
-use crate::tasks::queues::request::SLOTS_MAX;
 
 const REQUEST_ID_CHARS_MAX: usize = 128;
 /// Maximum length of an `idempotencyKey`.

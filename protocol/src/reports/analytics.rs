@@ -15,12 +15,13 @@ mod view;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-pub use self::view::*;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 use crate::base::time::Timestamp;
-use crate::tasks::task::{Task, TaskStatus};
+use crate::tasks::record::{Task, TaskStatus};
+
+pub use self::view::*;
 
 macro_rules! figures {
     ($($(#[$doc:meta])* $name:ident,)*) => {

@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::questions::{Answer, AnswersRequest};
+use super::record::TaskStatus;
+use super::record::questions::{Answer, AnswersRequest};
+use super::record::tags::{CAPABILITY, Tags};
 use super::selection::{Selection, TypedSelection};
-use super::tags::{CAPABILITY, Tags};
-use super::task::TaskStatus;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::{Json, given};

@@ -1,8 +1,7 @@
 //! The builder for the tasks of tests, in this crate and in those above it.
 
-use super::queues::NOBODY;
-use super::queues::terms::QueueRecord;
-use super::task::{Task, TaskRequest};
+use super::record::terms::QueueRecord;
+use super::record::{NOBODY, Task, TaskRequest};
 use crate::base::error_code::Refusal;
 use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::time::Timestamp;

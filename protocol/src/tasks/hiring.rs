@@ -5,14 +5,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::task::{TaskRequest, TaskStatus};
+use super::record::tags::Tags;
+use super::record::{TaskRequest, TaskStatus};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, HiringId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
-use crate::tasks::tags::Tags;
 
 text_forms! {
     /// The status of a hiring, derived from its task.

@@ -1,23 +1,22 @@
-//! Tasks: their lifecycle, data channels, escrow, hirings, work queues, rules, usage, schedules, questions, conversations and notifications.
+//! The rules for a single task. [`record`] is the bottom layer, and [`lifecycle`] changes a record in response to events.
+//!
+//! Conversations, rules, usage and schedules build on this module. [`crate::queues`] assigns tasks to workers, on top of them all.
 
 pub mod bulk;
 pub mod channel;
-pub mod conversations;
+pub mod chunk_request;
+pub mod damage;
 pub mod escrow;
 pub mod events;
 #[doc(hidden)]
 pub mod fixture;
 pub mod hiring;
 pub mod lifecycle;
-pub mod metering;
 pub mod news;
 pub mod outcome;
-pub mod questions;
-pub mod queues;
-pub mod rules;
-pub mod schedules;
+pub mod position;
+pub mod record;
 pub mod selection;
 pub mod staff_questions;
 pub mod steps;
-pub mod tags;
-pub mod task;
+pub mod worker_check;

@@ -12,8 +12,7 @@ use std::collections::VecDeque;
 use serde::Deserialize;
 
 use super::hiring::HiringStatus;
-use super::queues::NOBODY;
-use super::task::{Task, TaskStatus};
+use super::record::{NOBODY, Task, TaskStatus};
 use crate::agents::account::Owner;
 use crate::base::ids::{AgentId, TaskId};
 use crate::base::json::Json;

@@ -4,8 +4,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::hiring::FailureReason;
-use super::queues::request::Closing;
-use super::task::Ending;
+use super::lifecycle::event::Act;
+use super::record::options::{DELAY_MS, within};
+use super::record::{Ending, TaskStatus};
+use crate::base::error_code::Refusal;
 use crate::base::json::{Json, LossyString};
 
 /// A task's result, in `output` or its alias `result`.
@@ -158,6 +160,31 @@ impl Withdrawal {
     #[must_use]
     pub fn reason(self) -> Option<String> {
         self.reason.or(self.message).map(|text| text.0)
+    }
+}
+
+/// The queue fields that accompany a task's result or error.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+pub struct Closing {
+    pub attempt: Option<u32>,
+    /// Whether to retry after a failure.
+    pub retry: Option<bool>,
+    pub retry_in_ms: Option<i64>,
+    #[serde(skip)]
+    pub is_exhausted: bool,
+}
+
+impl Closing {
+    /// The action for this ending. Fails if `retry_in_ms` is out of range.
+    pub fn act(self, ending: Ending) -> Result<Act, Refusal> {
+        if ending.status == TaskStatus::Completed {
+            return Ok(Act::Complete(ending.document));
+        }
+        if self.is_exhausted {
+            return Ok(Act::GiveUp(ending.document));
+        }
+        let retry_in_ms = within("retry_in_ms", self.retry_in_ms, DELAY_MS)?;
+        Ok(Act::Fail { error: ending.document, retry: self.retry, retry_in_ms })
     }
 }
 

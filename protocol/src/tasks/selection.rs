@@ -1,6 +1,6 @@
 //! The filters that all lists of tasks and the bulk actions have in common.
 
-use super::tags::Tags;
+use super::record::tags::Tags;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
 

@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use super::questions::{Question, QuestionKind, Respondent};
-use super::tags::Tags;
-use super::task::Task;
+use super::record::Task;
+use super::record::questions::{Question, QuestionKind, Respondent};
+use super::record::tags::Tags;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;

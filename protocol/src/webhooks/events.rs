@@ -20,7 +20,7 @@ use crate::money::ledger::{Account, Entry, EntryKind};
 use crate::money::payment_channel::{Channel, ChannelStatus};
 use crate::tasks::lifecycle::event::{Effect, Report};
 use crate::tasks::lifecycle::job::Job;
-use crate::tasks::task::{Task, TaskStatus, TaskView};
+use crate::tasks::record::{Task, TaskStatus, TaskView};
 
 /// An event to deliver to webhooks.
 #[derive(Clone, Debug)]

@@ -9,7 +9,6 @@ mod events;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::events::WebhookEvent;
 use crate::agents::account::Owner;
 use crate::base::backoff::Backoff;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -17,7 +16,9 @@ use crate::base::ids::{CredentialId, DeliveryId, WebhookId};
 use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
-use crate::tasks::task::TaskStatus;
+use crate::tasks::record::TaskStatus;
+
+pub use self::events::WebhookEvent;
 
 text_forms! {
     /// What a webhook can be told of.

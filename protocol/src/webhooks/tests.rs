@@ -3,10 +3,9 @@
 use super::*;
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, TaskId, UserId};
-use crate::money::ledger;
-use crate::money::ledger::{Account, Entry};
+use crate::money::ledger::{self, Account, Entry};
 use crate::tasks::fixture::TaskBuilder;
-use crate::tasks::task::Task;
+use crate::tasks::record::Task;
 
 fn at(ms: i64) -> Timestamp {
     Timestamp::from_unix_ms(1_700_000_000_000 + ms)
@@ -137,11 +136,11 @@ fn money_is_told_to_whose_it_is() {
     let (event, agents, users, payment) = told(&debit).unwrap();
     assert_eq!((event, agents, users), ("withdrawal.processed", vec![], vec![user]));
     assert_eq!(payment["amount"], "3", "not below nothing");
-    let payment = crate::tasks::escrow::Payment {
+    let payment = crate::tasks::record::payment::Payment {
         price: Some(amount("4")),
         fee: amount("1"),
-        escrow: crate::tasks::escrow::Escrow::Held,
-        ..crate::tasks::escrow::Payment::default()
+        escrow: crate::tasks::record::payment::Escrow::Held,
+        ..crate::tasks::record::payment::Payment::default()
     };
     let held = Task { payment, ..task(TaskStatus::InProgress, None) };
     let release = crate::tasks::escrow::escrow_settle(&held, TaskStatus::Completed, at(0));

@@ -2,14 +2,14 @@
 
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::request::TurnRequest;
 use muster_protocol::limits::Limits;
 use muster_protocol::streams::chunk::Header;
 use muster_protocol::streams::fold::{Fold, KeptText};
 use muster_protocol::streams::log::StreamLog;
 use muster_protocol::streams::part::PartKind;
-use muster_protocol::tasks::conversations::request::TurnRequest;
-use muster_protocol::tasks::questions::AnswersRequest;
-use muster_protocol::tasks::task::ChunkRequest;
+use muster_protocol::tasks::chunk_request::ChunkRequest;
+use muster_protocol::tasks::record::questions::AnswersRequest;
 
 use crate::echo::never_echoes;
 

@@ -3,6 +3,7 @@
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::request::TurnRequest;
 use muster_protocol::doors::a2a::card::Interface;
 use muster_protocol::doors::follower::{Encoder, Flow, Follower, Output};
 use muster_protocol::doors::history::{LastMessage, Turn};
@@ -15,9 +16,9 @@ use muster_protocol::limits::Limits;
 use muster_protocol::streams::chunk::{Chunk, ChunkClaim};
 use muster_protocol::streams::log::StreamLog;
 use muster_protocol::streams::part::Part;
-use muster_protocol::tasks::conversations::request::TurnRequest;
-use muster_protocol::tasks::questions::Respondent;
-use muster_protocol::tasks::task::{ChunkRequest, Ending, Task, TaskRequest};
+use muster_protocol::tasks::chunk_request::ChunkRequest;
+use muster_protocol::tasks::record::questions::Respondent;
+use muster_protocol::tasks::record::{Ending, Task, TaskRequest};
 
 const TASK: TaskId = TaskId::from_bytes([0; 16]);
 const DEPTH_MAX: usize = 64;

@@ -1,22 +1,24 @@
 //! What the node reads: bodies and queries of REST, messages of MCP, the configuration.
 
 use http::Uri;
+use muster::rest::tasks::hirings;
 use muster_node::addresses::{Networks, client_address, limit_key};
 use muster_node::config::{Config, combine};
 use muster_node::http::answer::write_cursor;
 use muster_node::mcp::arguments::{self, OfHiring, OfTask};
 use muster_node::mcp::envelope::{self, Kind, McpGeneration};
 use muster_node::rest::extract::{PageParams, read_body, read_cursor, read_query};
-use muster_node::rest::{admin, agents, blocks, discovery, hirings, streams, tasks};
+use muster_node::rest::{admin, agents, blocks, discovery, streams, tasks};
 use muster_protocol::agents::agent::Registration;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, HiringId, TaskId};
 use muster_protocol::base::json::{deeper_than, read_object};
 use muster_protocol::limits::Limits;
 use muster_protocol::limits::rate_limiter::TokenBucket;
+use muster_protocol::tasks::chunk_request::ChunkRequest;
 use muster_protocol::tasks::hiring::HireRequest;
 use muster_protocol::tasks::outcome;
-use muster_protocol::tasks::task::{ChunkRequest, TaskRequest};
+use muster_protocol::tasks::record::TaskRequest;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

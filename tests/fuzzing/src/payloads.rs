@@ -10,12 +10,12 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 use muster_protocol::money::negotiation::request::{AcceptRequest, OfferRequest, OpenRequest, RejectRequest};
 use muster_protocol::money::negotiation::{agreement, check_reason};
+use muster_protocol::queues::request::{Ready, Release, Renewal, WorkRequest};
 use muster_protocol::signing::ServerKey;
 use muster_protocol::streams::log::{Read, StreamLog, join_cursor};
 use muster_protocol::tasks::channel::{SEQ_MAX, payloads as on_channel};
-use muster_protocol::tasks::queues::request::{Ready, Release, Renewal, WorkRequest};
-use muster_protocol::tasks::queues::terms::QueueRecord;
-use muster_protocol::tasks::task::ChunkRequest;
+use muster_protocol::tasks::chunk_request::ChunkRequest;
+use muster_protocol::tasks::record::terms::QueueRecord;
 use serde_json::Value;
 
 use crate::conversations;

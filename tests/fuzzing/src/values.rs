@@ -14,7 +14,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::base::trace_parent::TraceParent;
 use muster_protocol::limits::Limits;
 use muster_protocol::signing::PublicKey;
-use muster_protocol::tasks::task::{TaskStatus, check_note};
+use muster_protocol::tasks::record::{TaskStatus, check_note};
 use muster_protocol::wire::topic::{Mount, Topic};
 use serde_json::Value;
 

@@ -7,7 +7,7 @@ use muster_protocol::agents::account::Owner;
 use muster_protocol::agents::discovery::View;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::{Json, read_object};
-use muster_protocol::tasks::task::ChunkRequest;
+use muster_protocol::tasks::chunk_request::ChunkRequest;
 use muster_protocol::wire::topic::event;
 
 use super::{Answer, Push, current_agent};

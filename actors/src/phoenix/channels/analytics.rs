@@ -72,7 +72,7 @@ impl AnalyticsChannel {
         let figures = &socket.core.analytics;
         if name != event::SUBSCRIBE_ALERTS {
             // Queries share the rate limit of REST.
-            socket.core.usage.take_request(socket.principal.credential, socket.principal.tenant)?;
+            socket.core.cluster_usage.take_request(socket.principal.credential, socket.principal.tenant)?;
         }
         let response = match name {
             event::REQUEST_METRICS => {

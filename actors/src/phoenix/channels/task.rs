@@ -19,8 +19,8 @@ use muster_protocol::tasks::channel::payloads::{
 use muster_protocol::tasks::channel::task_view::task_payload;
 use muster_protocol::tasks::channel::{Direction, Side};
 use muster_protocol::tasks::lifecycle::event::Act;
-use muster_protocol::tasks::queues::request::Closing;
-use muster_protocol::tasks::task::Ending;
+use muster_protocol::tasks::outcome::Closing;
+use muster_protocol::tasks::record::Ending;
 use muster_protocol::wire::topic::event;
 use serde::Deserialize;
 use serde_json::json;
@@ -66,7 +66,7 @@ impl TaskChannel {
             .join(socket.principal.acting_agent()?, socket.life(), outlet, task, request, reference)
             .await;
         if joined.as_ref().is_err_and(|refusal| refusal.code == ErrorCode::TaskNotActive) {
-            return Err(core.tasks.end_damaged(task).await);
+            return Err(core.tasks.endings.end_damaged(task).await);
         }
         Ok(Self { joined: joined?, chunks, halves: VecDeque::new(), output_of: 0 })
     }
@@ -75,7 +75,7 @@ impl TaskChannel {
         let Push { socket, .. } = push;
         let answer = self.handle(push, name).await;
         if let (Err(refusal), Some(_)) = (&answer, self.joined.claim) {
-            socket.core.tasks.queues.calls.note_refusal(&socket.principal, self.joined.task, refusal);
+            socket.core.queues.calls.note_refusal(&socket.principal, self.joined.task, refusal);
         }
         answer
     }
@@ -135,7 +135,7 @@ impl TaskChannel {
     /// Renews the worker's claim: the attempt named in the event, or else the one that held the task at join time.
     async fn renew(&mut self, socket: &Socket, name: &str, payload: &OwnedPayload) -> Result<(), Refusal> {
         self.joined.require(Side::Provider)?;
-        let (queues, &Joined { task, agent, claim, .. }) = (&socket.core.tasks.queues, &self.joined);
+        let (queues, &Joined { task, agent, claim, .. }) = (&socket.core.queues, &self.joined);
         let said: Claimed = read_object(payload.json()?.as_str())?;
         let attempt = queues.calls.renew(agent.into(), task, said.attempt.or(claim.flatten())).await?;
         if name == event::OUTPUT_STREAM && self.output_of != attempt {
@@ -215,7 +215,7 @@ impl TaskChannel {
         let closing = Closing { attempt: said.attempt.or(claim.flatten()), ..said };
         socket.core.task_channels.settle(task).await;
         let provider = (side == Side::Provider).then_some(agent);
-        let task = socket.core.tasks.close(task, ending, Some(agent), provider, closing).await?;
+        let task = socket.core.tasks.endings.close(task, ending, Some(agent), provider, closing).await?;
         Ok((Answer::Now(task_payload(&task, side)), task.status.is_final()))
     }
 }

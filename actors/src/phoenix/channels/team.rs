@@ -41,7 +41,7 @@ impl TeamChannel {
         let subscription = core.pubsub.subscribe(outlet.topic(), outlet).await;
         let record = core.teams.of_member(team, agent).await?;
         if core.teams.add_worker(team, agent).await? {
-            core.tasks.queues.hints.agent_changed(agent);
+            core.queues.hints.agent_changed(agent);
         }
         outlet.open(reference, &Json::of(&BTreeMap::from([("team", record.view())])));
         Ok(Self { team, agent, _subscription: subscription, _membership: membership })

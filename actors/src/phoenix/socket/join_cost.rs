@@ -110,7 +110,7 @@ impl Socket {
     /// `rate_limited`, or the store cannot be read.
     pub(super) async fn pay(&self, cost: &JoinCost) -> Result<(), Refusal> {
         let JoinCost::OfTask(task) = cost else { return Ok(()) };
-        let is_free = match self.core.tasks.get(*task).await {
+        let is_free = match self.core.tasks.queries.get(*task).await {
             Ok(task) => !task.status.is_final() && is_party(&self.principal, &task.parties()),
             Err(StoreError::NotFound) => false,
             Err(error) => return Err(error.into()),

@@ -4,15 +4,13 @@ use async_trait::async_trait;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::conversations::conversation::{
-    Conversation, ConversationOwner, TurnEntry, TurnName,
-};
-use muster_protocol::tasks::conversations::listing::TitleSearch;
-use muster_protocol::tasks::conversations::request::ConversationPatch;
-use muster_protocol::tasks::conversations::state::{Keeper, StoredState};
-use muster_protocol::tasks::conversations::view::Folded;
-use muster_protocol::tasks::conversations::window::Window;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::conversations::conversation::{Conversation, ConversationOwner, TurnEntry, TurnName};
+use muster_protocol::conversations::listing::TitleSearch;
+use muster_protocol::conversations::request::ConversationPatch;
+use muster_protocol::conversations::state::{Keeper, StoredState};
+use muster_protocol::conversations::view::Folded;
+use muster_protocol::conversations::window::Window;
+use muster_protocol::tasks::record::Task;
 
 use super::{Page, PageRequest, StoreResult};
 
@@ -90,6 +88,8 @@ pub trait ConversationStore: Send + Sync + 'static {
     async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>>;
     /// The turn at which this turn's path begins.
     async fn first_turn(&self, task: TaskId) -> StoreResult<TaskId>;
+    /// The newest turn on this turn's path that is not an instruction, without its input.
+    async fn last_user_turn(&self, task: TaskId) -> StoreResult<Option<Task>>;
     /// The state of the nearest completed turn before this one that has any, and before it those that it builds on.
     async fn state_chain_before(&self, key: StateKey) -> StoreResult<Vec<StoredState>>;
     /// Refused unless the keeper works on the turn, in this attempt.

@@ -8,7 +8,7 @@ use muster_protocol::base::ids::{
     AgentId, ConversationId, CredentialId, PaymentChannelId, TaskId, TeamId, UserId,
 };
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 use smol_str::SmolStr;
 
 use super::StoreResult;

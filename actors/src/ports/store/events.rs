@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use muster_protocol::agents::account::Secret;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::tasks::events::event::StoredEvent;
-use muster_protocol::tasks::tags::Tags;
+use muster_protocol::tasks::record::tags::Tags;
 
 use super::StoreResult;
 

@@ -4,8 +4,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use muster_protocol::base::ids::{AgentId, ConversationId, FileId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::files::file::StoredFile;
-use muster_protocol::tasks::conversations::conversation::ConversationOwner;
 
 use super::StoreResult;
 

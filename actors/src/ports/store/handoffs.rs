@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use muster_protocol::base::ids::{MessageId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handoff::{Answer, Handoff};
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 
 use super::{Accepted, NewMessage, StoreResult};
 

@@ -3,8 +3,8 @@
 use async_trait::async_trait;
 use muster_protocol::base::ids::UserId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::rules::rule::{Rule, RuleView};
-use muster_protocol::tasks::rules::rulebook::RuleSet;
+use muster_protocol::rules::rule::{Rule, RuleView};
+use muster_protocol::rules::rulebook::RuleSet;
 
 use super::StoreResult;
 

@@ -4,9 +4,9 @@ use async_trait::async_trait;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, ConversationId, ScheduleId, TaskId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::limits::Limit;
-use muster_protocol::tasks::conversations::conversation::ConversationOwner;
-use muster_protocol::tasks::schedules::schedule::Schedule;
+use muster_protocol::schedules::schedule::Schedule;
 
 use super::{Page, PageRequest, StoreResult};
 

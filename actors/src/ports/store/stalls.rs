@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 
 use super::StoreResult;
 

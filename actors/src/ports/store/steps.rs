@@ -4,8 +4,8 @@ use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::step_records::log::LogLine;
 use muster_protocol::step_records::record::{RecordPage, StepRecord};
+use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::steps::view::EndedWait;
-use muster_protocol::tasks::task::Task;
 
 use super::{Page, PageRequest, StoreResult};
 

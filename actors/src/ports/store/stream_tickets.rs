@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use muster_protocol::agents::account::{Owner, SecretHash};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::conversations::end_user::Identity;
+use muster_protocol::conversations::end_user::Identity;
 
 use super::StoreResult;
 

@@ -7,7 +7,7 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::step_records::writes::StepWrites;
 use muster_protocol::streams::chunk::{Chunk, NewCheckpoint};
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 use smol_str::SmolStr;
 
 use super::StoreResult;

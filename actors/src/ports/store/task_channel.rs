@@ -5,10 +5,9 @@ use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::channel::batch::PutChunk;
-use muster_protocol::tasks::channel::{
-    ChannelChunk, Checkpoint, Closing, Direction, Progress, StreamBounds, StreamState, Taken,
-};
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::channel::{ChannelChunk, Closing, Direction, StreamBounds, StreamState, Taken};
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::progress::{Checkpoint, Progress};
 
 use super::StoreResult;
 

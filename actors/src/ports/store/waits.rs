@@ -2,9 +2,9 @@
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::conversations::view::Folded;
 use muster_protocol::streams::chunk::ServerPart;
-use muster_protocol::tasks::channel::Checkpoint;
-use muster_protocol::tasks::conversations::view::Folded;
+use muster_protocol::tasks::record::progress::Checkpoint;
 
 use super::StoreResult;
 

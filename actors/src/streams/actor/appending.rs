@@ -7,7 +7,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::reports::analytics::Event;
 use muster_protocol::streams::chunk::NewChunk;
-use muster_protocol::tasks::task::TaskAction;
+use muster_protocol::tasks::record::TaskAction;
 use smol_str::SmolStr;
 
 use super::State;

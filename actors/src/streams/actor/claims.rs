@@ -13,7 +13,7 @@ use muster_protocol::streams::chunk::{ChunkClaim, ChunkPart, NewChunk};
 use muster_protocol::streams::log::StreamLog;
 use muster_protocol::streams::part::{Part, PartKind};
 use muster_protocol::tasks::lifecycle::machine::claim_lost;
-use muster_protocol::tasks::task::{Task, TaskAction, TaskStatus};
+use muster_protocol::tasks::record::{Task, TaskAction, TaskStatus};
 use ractor::ActorRef;
 
 use super::{Role, State};

@@ -6,7 +6,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::tasks::channel::Side;
 use muster_protocol::tasks::channel::task_view::task_payload;
-use muster_protocol::tasks::task::{Ending, Task, TaskAction};
+use muster_protocol::tasks::record::{Ending, Task, TaskAction};
 use muster_protocol::wire::topic::{agent_topic, event};
 use ractor::ActorRef;
 use tokio::sync::oneshot;

@@ -15,7 +15,7 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::owner::owner_with_producer;
 use muster_protocol::cluster::stream::{StreamPeerMessage, WireChunk};
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::tasks::task::{Ending, Task, TaskAction};
+use muster_protocol::tasks::record::{Ending, Task, TaskAction};
 use ractor::ActorRef;
 
 use super::forwarding::Waiting;

@@ -7,7 +7,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::cluster::stream::{Answer, Request, StreamPeerMessage, WireNewChunk};
 use muster_protocol::streams::chunk::NewChunk;
-use muster_protocol::tasks::task::{Ending, Task};
+use muster_protocol::tasks::record::{Ending, Task};
 use tokio::sync::oneshot;
 
 use super::following::Phase;

@@ -16,7 +16,7 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::stream::{Answer, Request, StreamPeerMessage, WireChunk, WireRefusal};
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::streams::log::Read;
-use muster_protocol::tasks::task::{Ending, Task};
+use muster_protocol::tasks::record::{Ending, Task};
 use ractor::ActorRef;
 
 use super::following::Following;

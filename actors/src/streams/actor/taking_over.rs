@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::tasks::task::Ending;
+use muster_protocol::tasks::record::Ending;
 use ractor::ActorRef;
 
 use super::forwarding::Waiting;

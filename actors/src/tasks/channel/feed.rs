@@ -18,7 +18,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::tasks::channel::payloads::JoinRequest;
 use muster_protocol::tasks::channel::task_view::task_payload;
 use muster_protocol::tasks::channel::{Direction, Side};
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::event;
 use parking_lot::Mutex;
 use smol_str::SmolStr;

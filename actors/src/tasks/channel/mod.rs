@@ -15,14 +15,15 @@ use std::sync::{Arc, Weak};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::streams::piece::HighSurrogate;
 use muster_protocol::tasks::channel::batch::{PutChunk, TaskFacts};
 use muster_protocol::tasks::channel::payloads::JoinRequest;
 use muster_protocol::tasks::channel::task_view::{task_payload, view};
-use muster_protocol::tasks::channel::{
-    ChannelChunk, Checkpoint, Checksum, Closing, Direction, Progress, Side, Verifier,
-};
-use muster_protocol::tasks::task::{Task, TaskStatus, TaskView};
+use muster_protocol::tasks::channel::{ChannelChunk, Checksum, Closing, Direction, Side, Verifier};
+use muster_protocol::tasks::damage;
+use muster_protocol::tasks::record::progress::{Checkpoint, Progress};
+use muster_protocol::tasks::record::{Task, TaskStatus, TaskView};
 use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::{event, part, task_channel_topic};
 use parking_lot::Mutex;
@@ -31,12 +32,10 @@ use tokio::sync::Semaphore;
 
 use self::feed::Feed;
 use self::writer::Write;
-use super::queues::damage;
-use super::stalls;
 use crate::context::Context;
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Outlet, OutletId};
-use crate::ports::store::usage::{QuotaOwner, ROW_BYTES};
+use crate::ports::store::storage::{QuotaOwner, ROW_BYTES};
 use crate::ports::store::{ChunkRange, CloseStream, StoreError};
 use crate::pubsub::{PubSub, Subscription};
 use crate::runtime::group_commit::{Queue, Weight};
@@ -294,7 +293,7 @@ impl TaskChannels {
         }
         match shared.context.store.stalled_since(task.id).await {
             Ok(Some(since)) => {
-                outlet.push(Class::Stream, event::TASK_STALLED, &stalls::told(task, since));
+                outlet.push(Class::Stream, event::TASK_STALLED, &stall_payload(task, since));
             }
             Ok(None) => {}
             Err(error) => tracing::warn!(%error, "cannot read whether a task is stalled"),
@@ -457,4 +456,15 @@ fn facts_of(task: &Task) -> TaskFacts {
 
 const fn kib(bytes: usize) -> usize {
     bytes.div_ceil(1024)
+}
+
+#[derive(Serialize)]
+struct StallPayload<'a> {
+    since: Timestamp,
+    task: TaskView<'a>,
+}
+
+/// The payload of the stalled and resumed events.
+pub(crate) fn stall_payload(task: &Task, since: Timestamp) -> Json {
+    Json::of(&StallPayload { since, task: task.client_view() })
 }

@@ -10,7 +10,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::news::{Change, KEPT_MS, Notice, NoticeCursor, TaskNews, notice_of, topic_of};
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::phoenix::event;
 use muster_protocol::wire::topic::event::{TASK_CREATED, TASK_OFFERED, TASK_REVOKED};
 use muster_protocol::wire::websocket::CloseCode;

@@ -1,7 +1,7 @@
 //! Whether an identity provider's token was issued by the app's provider, and for the app.
 
 use muster_protocol::base::json::Json;
-use muster_protocol::tasks::conversations::end_user::IdentityProvider;
+use muster_protocol::conversations::end_user::IdentityProvider;
 use serde_json::Value;
 
 /// The claims that can name the app. Only the first that a token has counts, so a token that the app has obtained for

@@ -3,12 +3,12 @@
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{ConnectionId, MessageId, ScheduleId, TaskId};
 use muster_protocol::messages::message::StatusView;
+use muster_protocol::schedules::request::SchedulePatch;
+use muster_protocol::schedules::schedule::{Run, Schedule};
+use muster_protocol::schedules::view::ScheduleView;
 use muster_protocol::tasks::outcome::Withdrawal;
-use muster_protocol::tasks::schedules::request::SchedulePatch;
-use muster_protocol::tasks::schedules::schedule::{Run, Schedule};
-use muster_protocol::tasks::schedules::view::ScheduleView;
+use muster_protocol::tasks::record::TaskView;
 use muster_protocol::tasks::steps::retry::RetryRequest;
-use muster_protocol::tasks::task::TaskView;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -17,9 +17,9 @@ use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::rest::agents::own_agent;
 use crate::rest::extract::{Body, Id, Key, State};
-use crate::rest::tasks::{NewTask, Reassignment, Role, in_role};
+use crate::rest::tasks::{self, NewTask, Reassignment, Role, in_role};
 use crate::rest::views::{Envelope, Refusals, Removed};
-use crate::rest::{messages, queues, tasks};
+use crate::rest::{messages, queues};
 
 /// Cancels a task and refunds its escrow, as the operator or the owner of its client.
 #[utoipa::path(post, path = "/api/v1/admin/tasks/{id}/cancel", request_body = Withdrawal,
@@ -31,10 +31,10 @@ pub async fn cancel_task(
     Id(id): Id<TaskId>,
     Body(body): Body<Withdrawal>,
 ) -> Handled {
-    let caller = who.standing_in_for(app.core.tasks.get(id).await?.client);
+    let caller = who.standing_in_for(app.core.tasks.queries.get(id).await?.client);
     in_role(&app, &caller, id, Role::Client).await?;
     // The timeline names no agent, because none cancelled it.
-    let task = app.core.tasks.withdraw_as(None, id, body).await?;
+    let task = app.core.tasks.cancellation.withdraw_as(None, id, body).await?;
     who.audit("cancel task", &id);
     Answer::ok(&task.client_view())
 }
@@ -50,7 +50,7 @@ pub async fn retry_task(
     Id(id): Id<TaskId>,
     body: Body<RetryRequest>,
 ) -> Handled {
-    let caller = who.standing_in_for(app.core.tasks.get(id).await?.client);
+    let caller = who.standing_in_for(app.core.tasks.queries.get(id).await?.client);
     queues::retry(app, caller, key, Id(id), body).await.inspect(|_| who.audit("retry task", &id))
 }
 
@@ -64,7 +64,7 @@ pub async fn reassign_task(
     Id(id): Id<TaskId>,
     body: Body<Reassignment>,
 ) -> Handled {
-    let caller = who.standing_in_for(app.core.tasks.get(id).await?.client);
+    let caller = who.standing_in_for(app.core.tasks.queries.get(id).await?.client);
     tasks::reassign(app, caller, Id(id), body).await.inspect(|_| who.audit("reassign task", &id))
 }
 

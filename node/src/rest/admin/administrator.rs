@@ -54,7 +54,7 @@ impl Administrator {
             return Err(Refusal::saying(ErrorCode::Forbidden, message));
         }
         caller.principal.require(scope)?;
-        app.core.usage.take_request(caller.principal.credential, caller.principal.tenant)?;
+        app.core.cluster_usage.take_request(caller.principal.credential, caller.principal.tenant)?;
         Ok(Self(caller))
     }
 

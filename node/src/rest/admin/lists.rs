@@ -10,7 +10,7 @@ use muster_protocol::admin::stored::{
 use muster_protocol::admin::{self, Filter, Listing, Overview, Typed};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
-use muster_protocol::tasks::rules::rule::RuleView;
+use muster_protocol::rules::rule::RuleView;
 use muster_protocol::tasks::selection::{Selection, TypedSelection};
 use serde::{Deserialize, Serialize};
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};

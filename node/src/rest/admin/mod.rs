@@ -183,7 +183,7 @@ pub async fn set_agent_status(
 ) -> Handled {
     let agent = app.core.agents.set_status(id, new.status).await?;
     if new.status == AgentStatus::Banned {
-        app.core.tasks.cancel_all_of(id).await?;
+        app.core.tasks.cancellation.cancel_all_of(id).await?;
     }
     Answer::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
 }
@@ -253,7 +253,7 @@ pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>)
     Box::pin(app.core.schedules.sweep()).await?;
     if request.purge {
         app.core.conversations.purge(&app.closing).await?;
-        app.core.tasks.purge(&app.closing).await?;
+        app.core.tasks.retention.purge(&app.closing).await?;
         app.core.maintenance.purge(&app.closing).await;
         app.core.maintenance.shrink(&app.closing).await?;
     }

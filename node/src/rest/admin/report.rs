@@ -2,7 +2,7 @@
 
 use muster_protocol::admin::report::TaskReport;
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 
 use super::administrator::Administrator;
 use crate::app::App;
@@ -25,7 +25,7 @@ pub async fn load(
     who: &Administrator,
     id: TaskId,
 ) -> Result<(TaskReport, Task, Vec<Role>), Refused> {
-    let caller = who.standing_in_for(app.core.tasks.get_without_input(id).await?.client);
+    let caller = who.standing_in_for(app.core.tasks.queries.get_without_input(id).await?.client);
     let (task, roles) = tasks::visible(app, &caller, id).await?;
     Ok((Box::pin(app.admin.report(&task, who.user(), &roles)).await?, task, roles))
 }

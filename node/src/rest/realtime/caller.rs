@@ -93,7 +93,7 @@ impl FromRequestParts<Arc<App>> for RealtimeCaller {
         if let Some(bearer) = bearer
             && let Some(known) = agents::known(app, bearer, from, Scope::Write).await?
         {
-            app.core.usage.take_request(known.0.principal.credential, known.0.principal.tenant)?;
+            app.core.cluster_usage.take_request(known.0.principal.credential, known.0.principal.tenant)?;
             return Ok(Self::Agent(Box::new(known)));
         }
         Backend::from_request_parts(parts, app).await.map(Self::App)
@@ -111,7 +111,7 @@ impl FromRequestParts<Arc<App>> for Backend {
         };
         let backend = Self::shown(app, &parts.headers).await?.ok_or_else(refused)?;
         let known = &backend.known;
-        app.core.usage.take_request(known.key.credential(), backend.tenant())?;
+        app.core.cluster_usage.take_request(known.key.credential(), backend.tenant())?;
         Ok(backend)
     }
 }

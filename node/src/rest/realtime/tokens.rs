@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use muster_protocol::agents::account::check_name;
 use muster_protocol::base::json::Json;
+use muster_protocol::conversations::end_user::check_targets;
 use muster_protocol::realtime::app::{App, KeyKind};
 use muster_protocol::realtime::bridge::peer_of;
 use muster_protocol::realtime::grant::{
@@ -10,8 +11,7 @@ use muster_protocol::realtime::grant::{
 };
 use muster_protocol::realtime::names::check_peer;
 use muster_protocol::realtime::problem::Problem;
-use muster_protocol::tasks::conversations::end_user::check_targets;
-use muster_protocol::tasks::tags::Tags;
+use muster_protocol::tasks::record::tags::Tags;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -12,7 +12,7 @@ use muster_actors::runtime::group_commit::Weight;
 use muster_actors::runtime::reply::Reply;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::task::TaskStatus;
+use muster_protocol::tasks::record::TaskStatus;
 
 use crate::sql::{Failure, Sql};
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use muster_actors::ports::store::TaskSteps;
+use muster_protocol::base::idempotency::id_of;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::step_records::record::StepRecord;
-use muster_protocol::tasks::queues::id_of;
 
 use crate::sql::pages::marks;
 use crate::sql::{Failure, Sql, Value, values};

@@ -9,6 +9,8 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::Limits;
+use muster_protocol::queues::batch::{Batch, BatchResult};
+use muster_protocol::queues::request::Release;
 use muster_protocol::step_records::record::{StepKind, StepRecord};
 use muster_protocol::step_records::writes::StepWrites;
 use muster_protocol::tasks::events::event::{Callback, NewEvent};
@@ -16,11 +18,9 @@ use muster_protocol::tasks::events::inbox::Arrival;
 use muster_protocol::tasks::fixture::TaskBuilder;
 use muster_protocol::tasks::lifecycle::event::{Act, Event, Report, Wait, Worker};
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::queues::batch::{Batch, BatchResult};
-use muster_protocol::tasks::queues::position::START;
-use muster_protocol::tasks::queues::request::Release;
-use muster_protocol::tasks::tags::Tags;
-use muster_protocol::tasks::task::{Task, TaskRequest};
+use muster_protocol::tasks::position::START;
+use muster_protocol::tasks::record::tags::Tags;
+use muster_protocol::tasks::record::{Task, TaskRequest};
 
 use super::{add_agent, at, entropy, user};
 

@@ -8,8 +8,8 @@ use muster_protocol::messages::handoff::{Answer, Handoff, NOT_ANSWERED};
 use muster_protocol::messages::message::{Guarantee, Message, MessageStatus, Verdict};
 use muster_protocol::money::ledger::Account;
 use muster_protocol::signing::statement::Digest;
-use muster_protocol::tasks::escrow::{Escrow, Payment};
-use muster_protocol::tasks::task::{Ending, Task, TaskStatus};
+use muster_protocol::tasks::record::payment::{Escrow, Payment};
+use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
 
 use super::streams::chunk;
 use super::{add_agent, agent, append, append_of, at, entropy, ledger, task};

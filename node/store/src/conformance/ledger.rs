@@ -5,11 +5,10 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{HiringId, UserId};
 use muster_protocol::base::json::Json;
-use muster_protocol::money::ledger;
-use muster_protocol::money::ledger::{Account, Entry, EntryKind};
-use muster_protocol::tasks::escrow::{Escrow, Payment};
+use muster_protocol::money::ledger::{self, Account, Entry, EntryKind};
 use muster_protocol::tasks::hiring::HiringStatus;
-use muster_protocol::tasks::task::{Ending, Task, TaskStatus};
+use muster_protocol::tasks::record::payment::{Escrow, Payment};
+use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
 
 use super::{add_agent, at, entropy, hiring, task, user};
 

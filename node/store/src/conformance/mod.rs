@@ -32,8 +32,7 @@ mod webhooks;
 use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
-use muster_actors::ports::store::Urgency;
-use muster_actors::ports::store::{Append, Store, StoreResult};
+use muster_actors::ports::store::{Append, Store, StoreResult, Urgency};
 use muster_protocol::agents::account::{Credential, CredentialKind, Owner, Scopes, SecretHash, User};
 use muster_protocol::agents::agent::{Agent, Registration};
 use muster_protocol::base::ids::{AgentId, CredentialId, HiringId, MessageId, TaskId, UserId};
@@ -43,7 +42,7 @@ use muster_protocol::limits::Limits;
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::fixture::TaskBuilder;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
-use muster_protocol::tasks::task::{Note, Task};
+use muster_protocol::tasks::record::{Note, Task};
 use muster_test_postgres::Server;
 use tokio::sync::oneshot;
 

@@ -3,7 +3,7 @@
 use muster_actors::ports::store::{Finish, Reassign, Store};
 use muster_protocol::agents::account::Owner;
 use muster_protocol::tasks::news::{Change, Notice, NoticeCursor};
-use muster_protocol::tasks::task::{Ending, Task};
+use muster_protocol::tasks::record::{Ending, Task};
 
 use super::{add_agent, at, task, user};
 

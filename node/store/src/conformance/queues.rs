@@ -7,17 +7,16 @@ use muster_actors::ports::store::{Store, StoreError};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
+use muster_protocol::queues::batch::{Batch, BatchResult, FreeWorker, Heartbeat};
+use muster_protocol::queues::planner::Scan;
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::fixture::TaskBuilder;
 use muster_protocol::tasks::lifecycle::event::{Act, Event, Socket, Worker};
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::queues::Lane;
-use muster_protocol::tasks::queues::batch::{Batch, BatchResult, FreeWorker, Heartbeat};
-use muster_protocol::tasks::queues::planner::Scan;
-use muster_protocol::tasks::queues::position::START;
-use muster_protocol::tasks::queues::suspects::Load;
-use muster_protocol::tasks::queues::terms::QueueAudience;
-use muster_protocol::tasks::task::{Task, TaskRequest, TaskStatus};
+use muster_protocol::tasks::lifecycle::suspects::Load;
+use muster_protocol::tasks::position::START;
+use muster_protocol::tasks::record::terms::{Lane, QueueAudience};
+use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
 
 use super::{add_agent, append, append_of, at, entropy, task, user};
 

@@ -2,7 +2,7 @@
 
 use muster_actors::ports::store::{Finish, Reassign, Store, UnattendedTask};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::tasks::task::Ending;
+use muster_protocol::tasks::record::Ending;
 
 use super::{add_agent, at, task};
 

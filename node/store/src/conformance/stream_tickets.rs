@@ -3,7 +3,7 @@
 use muster_actors::ports::store::{Finish, Store, StoreError, StoreResult, StreamTicket};
 use muster_protocol::agents::account::Owner;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
-use muster_protocol::tasks::task::Ending;
+use muster_protocol::tasks::record::Ending;
 
 use super::{add_agent, at, entropy, hash, task};
 

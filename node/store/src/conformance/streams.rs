@@ -6,7 +6,7 @@ use muster_actors::ports::store::{Append, Finish, Store, StoreError, StoreResult
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::tasks::task::{Ending, TaskStatus};
+use muster_protocol::tasks::record::{Ending, TaskStatus};
 use tokio::sync::oneshot;
 
 use super::{Fixture, add_agent, append, append_of, at, task};

@@ -8,10 +8,10 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::tasks::channel::batch::PutChunk;
 use muster_protocol::tasks::channel::{
-    ChannelChunk, Checkpoint, Checksum, Closing, Direction, Percent, Progress, StreamBounds, StreamState,
-    Taken,
+    ChannelChunk, Checksum, Closing, Direction, StreamBounds, StreamState, Taken,
 };
-use muster_protocol::tasks::task::{Ending, Task, TaskStatus};
+use muster_protocol::tasks::record::progress::{Checkpoint, Percent, Progress};
+use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
 
 use super::{Fixture, add_agent, at, task};
 

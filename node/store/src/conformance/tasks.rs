@@ -8,7 +8,7 @@ use muster_protocol::base::ids::{HiringId, MessageId};
 use muster_protocol::base::json::Json;
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
-use muster_protocol::tasks::task::{Ending, Note, Task, TaskStatus};
+use muster_protocol::tasks::record::{Ending, Note, Task, TaskStatus};
 
 use super::{add_agent, append, append_of, at, entropy, hiring, note, task, user};
 

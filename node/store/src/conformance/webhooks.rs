@@ -9,12 +9,11 @@ use muster_protocol::agents::agent::AgentStatus;
 use muster_protocol::base::ids::{DeliveryId, WebhookId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::money::ledger;
-use muster_protocol::money::ledger::{Account, Side};
+use muster_protocol::money::ledger::{self, Account, Side};
 use muster_protocol::money::payment_channel::Channel;
 use muster_protocol::money::payment_channel::machine::{Action, Command};
 use muster_protocol::money::payment_channel::request::Objection;
-use muster_protocol::tasks::task::Ending;
+use muster_protocol::tasks::record::Ending;
 use muster_protocol::webhooks::{Attempted, Delivery, Events, Next, WAITING_MAX, Webhook};
 
 use super::ledger::{amount, credit};
@@ -162,8 +161,8 @@ pub async fn what_happens_is_queued_for_those_it_concerns(store: &dyn Store) {
     assert_eq!(drain(store).await, heard(&[(2, "task.cancelled"), (5, "task.created"), (6, "task.created")]));
     store.reassign_task(to(stranger.id)).await.unwrap();
     assert_eq!(drain(store).await, heard(&[]), "it is the same again");
-    let failed = muster_protocol::tasks::task::Task {
-        status: muster_protocol::tasks::task::TaskStatus::Failed,
+    let failed = muster_protocol::tasks::record::Task {
+        status: muster_protocol::tasks::record::TaskStatus::Failed,
         ..task(2, &client, &provider)
     };
     store.create_task(failed, None).await.unwrap();

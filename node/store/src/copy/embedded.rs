@@ -17,7 +17,7 @@ use crate::sqlite::folder::{self, COPIED, FIGURES, STORE};
 use crate::sqlite::inspect::open_untouched;
 use crate::sqlite::journal::Journal;
 use crate::sqlite::{configure, vacuum};
-use crate::tables::tasks::begin_streaming;
+use crate::tables::tasks::writes::begin_streaming;
 
 fn open(file: &Path) -> Result<Embedded, Failure> {
     let opened =

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use muster_actors::ports::store::{Append, StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::tasks::task::TaskStatus;
+use muster_protocol::tasks::record::TaskStatus;
 
 use crate::append::head::Head;
 

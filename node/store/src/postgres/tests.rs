@@ -24,7 +24,7 @@ use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::tasks::task::{Ending, Task, TaskStatus};
+use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
 use muster_test_postgres::Server;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_platform::private_files;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::conversations::conversation::version_after_restore;
+use muster_protocol::conversations::conversation::version_after_restore;
 use rusqlite::{Connection, OpenFlags, params};
 
 use super::configure;

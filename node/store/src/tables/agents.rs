@@ -4,7 +4,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::LazyLock;
 
 use muster_actors::ports::store::{BlockedPairs, CapabilitySearch, Page, PageRequest, StoreError};
-use muster_actors::tasks::queues::damage::SUBSTITUTE;
 use muster_protocol::agents::account::{Credential, SecretHash};
 use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel};
 use muster_protocol::agents::audience::{Audience, Viewer};
@@ -14,12 +13,14 @@ use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::signing::PublicKey;
-use muster_protocol::tasks::queues::NOBODY;
-use muster_protocol::tasks::queues::terms::QueueAudience;
+use muster_protocol::tasks::damage::SUBSTITUTE;
+use muster_protocol::tasks::record::NOBODY;
+use muster_protocol::tasks::record::terms::QueueAudience;
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::accounts::{insert_credential, lock_issuer, lock_user};
-use super::{outcomes, row_counts, webhooks};
+use super::tasks::outcomes;
+use super::{row_counts, webhooks};
 use crate::damage::Damage;
 use crate::sql::pages::{before, marks, page, page_rows};
 use crate::sql::{Failure, Row, Sql, Value, values};

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::{app_positions, row_counts};
 use async_trait::async_trait;
 use muster_actors::ports::store::{
     AppHistoryStore, ChannelSpan, SavedPosition, StoreResult, SubscriptionKey,
@@ -17,6 +16,7 @@ use muster_protocol::realtime::log::{
 };
 use muster_protocol::realtime::namespace::Retention;
 
+use super::{app_positions, row_counts};
 use crate::SqlStore;
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
@@ -233,7 +233,8 @@ impl AppHistoryStore for SqlStore {
     ) -> StoreResult<Vec<Option<Stored>>> {
         self.write(transaction!(|sql| {
             let stored = publish(sql, &publications, channels_max).await?;
-            crate::tables::jobs::entries::add_messages(sql, &copies_of(&publications, &stored)).await?;
+            crate::tables::tasks::jobs::entries::add_messages(sql, &copies_of(&publications, &stored))
+                .await?;
             Ok(stored)
         }))
         .await

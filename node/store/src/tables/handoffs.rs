@@ -6,9 +6,11 @@ use muster_protocol::base::ids::{MessageId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handoff::{Answer, Handoff};
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 
-use super::{messages, tasks};
+use super::messages;
+use super::tasks::hirings;
+use super::tasks::reads;
 use crate::SqlStore;
 use crate::sql::pages::marks;
 use crate::sql::{Failure, Row, Sql, transaction, values};
@@ -45,7 +47,7 @@ pub async fn create(
     if accepted != Accepted::New {
         return Ok(accepted);
     }
-    tasks::create_task(sql, task, None).await?;
+    hirings::create_task(sql, task, None).await?;
     let values = values![
         handoff.message,
         handoff.task,
@@ -85,7 +87,7 @@ pub async fn answer(
     // The row lock serializes concurrent answers.
     let query = format!("SELECT {COLUMNS} FROM handoffs WHERE message = ?1 FOR UPDATE");
     let before = sql.one(&query, &values![id], read_handoff).await?;
-    let task = tasks::task(sql, before.task).await?;
+    let task = reads::task(sql, before.task).await?;
     let after = match before.answered(answer, &task, now) {
         Ok(Some(after)) => after,
         Ok(None) => return Ok(before),

@@ -11,9 +11,10 @@ use muster_actors::ports::store::{
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::money::negotiation::Status;
 use muster_protocol::money::payment_channel::ChannelStatus;
-use muster_protocol::tasks::task::TaskStatus;
+use muster_protocol::tasks::record::TaskStatus;
 
-use super::{negotiations, task_columns, task_selection};
+use super::negotiations;
+use super::tasks::{columns, selection};
 use crate::sql::pages::{before, counting, page, page_rows};
 use crate::sql::{Decode, Dialect, Failure, Sql, Value};
 
@@ -229,10 +230,9 @@ pub fn tasks(dialect: Dialect, filter: &TaskFilter) -> List {
         list.and(&format!("(client = {agent} OR EXISTS ({of_root}))"));
     }
     let mut bind = |value| list.value(value);
-    let mut conditions = task_selection::conditions("tasks", &filter.selection, &mut bind);
-    conditions
-        .extend(filter.admits.as_ref().map(|action| task_selection::admits("tasks", action, &mut bind)));
-    conditions.extend(filter.asks_owner.then(|| task_selection::asks_owner("tasks", &mut bind)));
+    let mut conditions = selection::conditions("tasks", &filter.selection, &mut bind);
+    conditions.extend(filter.admits.as_ref().map(|action| selection::admits("tasks", action, &mut bind)));
+    conditions.extend(filter.asks_owner.then(|| selection::asks_owner("tasks", &mut bind)));
     conditions.iter().for_each(|condition| list.and(condition));
     if let Some(owner) = filter.client_owner {
         let owner = list.value(Value::from(owner));
@@ -251,7 +251,7 @@ pub fn tasks(dialect: Dialect, filter: &TaskFilter) -> List {
         let phase = "coalesce((SELECT phase FROM work WHERE work.id = tasks.id), '')";
         list.and(&format!("(client = {agent} OR {phase} NOT IN ('held', 'parked', 'limited'))"));
     }
-    list.build("tasks", &task_columns::LISTED, "id")
+    list.build("tasks", &columns::LISTED, "id")
 }
 
 /// The hiring list, selecting `columns`.

@@ -16,7 +16,6 @@ use muster_actors::ports::store::{
     Accepted, Mail, MessageFilter, MessageStore, NewMessage, Outcome, Page, PageRequest, Settle, StoreError,
     StoreResult, Waiting, queued_bytes,
 };
-use muster_actors::tasks::queues::damage::SUBSTITUTE;
 use muster_protocol::base::ids::{AgentId, MessageId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handoff::NOT_ANSWERED;
@@ -24,6 +23,7 @@ use muster_protocol::messages::mailbox::{Attempt, RETRIES_MAX};
 use muster_protocol::messages::message::kinds::TASK_HANDOFF;
 use muster_protocol::messages::message::{Guarantee, Message, MessageStatus, Verdict};
 use muster_protocol::signing::statement::Digest;
+use muster_protocol::tasks::damage::SUBSTITUTE;
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::{handoffs, webhooks};

@@ -10,15 +10,14 @@ use muster_protocol::streams::fold::Fold;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
-use super::task_channels;
+use super::tasks::{channels, reads};
 use crate::append::AppendReply;
 use crate::append::head::Head;
 use crate::logs::reading::{Log, read_chunks};
 use crate::logs::{FORMAT, journals, pending};
 use crate::postgres::clocks::any_writer_before;
 use crate::sql::{Dialect, Failure, Row, Sql, transaction, values};
-use crate::sqlite::journal;
-use crate::sqlite::journal::Memtable;
+use crate::sqlite::journal::{self, Memtable};
 use crate::{Database, SqlStore};
 
 /// Locks a stream, detaches it from its journal and returns its head; `None` if it was never claimed.
@@ -43,7 +42,7 @@ pub async fn claim(
     chunks_max: usize,
     bytes_max: usize,
 ) -> Result<StreamHead, Failure> {
-    if super::task_sizes::without_input(sql, id).await?.status.is_final() {
+    if reads::without_input(sql, id).await?.status.is_final() {
         return head(sql, id, chunks_max, bytes_max).await;
     }
     let claim = |epoch: &str| {
@@ -99,7 +98,7 @@ pub async fn head(
     chunks_max: usize,
     bytes_max: usize,
 ) -> Result<StreamHead, Failure> {
-    let task = super::task_sizes::without_input(sql, id).await?;
+    let task = reads::without_input(sql, id).await?;
     let log = Log::open(sql, id).await?;
     let epoch = if task.status.is_final() { 0 } else { log.epoch() };
     let newest = Box::pin(log.newest(sql, chunks_max, bytes_max)).await?;
@@ -176,7 +175,7 @@ pub async fn drop_chunks(sql: &Sql<'_>, task: TaskId, rows_max: usize) -> Result
     let note = "UPDATE streams SET first_seq = ?2, packed_bytes = CASE WHEN ?2 > last_seq THEN 0 ELSE packed_bytes END
         WHERE task = ?1 AND first_seq <= ?2";
     sql.execute(note, &range).await?;
-    let of_channel = task_channels::purge(sql, task).await?;
+    let of_channel = channels::purge(sql, task).await?;
     let note = "UPDATE tasks SET has_chunks = ?2 OR EXISTS (SELECT 1 FROM task_channel_chunks WHERE task = ?1) WHERE id = ?1";
     sql.execute(note, &values![task, !is_emptied]).await?;
     Ok(kept_from.saturating_sub(first_seq) + of_channel)

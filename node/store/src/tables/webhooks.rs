@@ -15,14 +15,13 @@ use muster_protocol::agents::account::Owner;
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::base::ids::{AgentId, DeliveryId, WebhookId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 use muster_protocol::webhooks::{
     ATTEMPTS_KEPT, Attempted, Delivery, EventKind, Events, Next, PART_MAX, Webhook, WebhookEvent, first_due,
     part_of,
 };
 
-use super::accounts;
-use super::accounts::{lock_issuer, owner_columns, read_owner};
+use super::accounts::{self, lock_issuer, owner_columns, read_owner};
 use crate::SqlStore;
 use crate::sql::pages::{page, page_rows, whole};
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};

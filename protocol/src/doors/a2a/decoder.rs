@@ -18,7 +18,7 @@ use crate::doors::history::seq_of;
 use crate::doors::object::{Object, invalid, object};
 use crate::doors::relay::{Claimed, Decoder, Exchange, Failure, Outcome};
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::{Question, fingerprint};
+use crate::tasks::record::questions::{Question, fingerprint};
 
 /// The id of the server's task, from the `raw` part that records it.
 #[must_use]

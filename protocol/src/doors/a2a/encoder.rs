@@ -16,8 +16,8 @@ use crate::doors::history::seq_of;
 use crate::doors::object::{Object, object};
 use crate::doors::questions::open_questions;
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::Question;
-use crate::tasks::task::Ending;
+use crate::tasks::record::Ending;
+use crate::tasks::record::questions::Question;
 
 /// The JavaScript client takes events below 4 MiB, and escapes can make a text six times as long.
 const TEXT_BYTES_MAX: usize = 512 * 1024;

@@ -11,13 +11,13 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::{Json, read_object};
 use crate::base::time::Timestamp;
+use crate::conversations::request::TurnRequest;
 use crate::doors::history::{Message, text_or_data};
 use crate::doors::object::{Object, as_text, invalid, object};
 use crate::doors::questions::{answer, first_for, text_answer};
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::conversations::request::TurnRequest;
-use crate::tasks::questions::{Answer, AnswersRequest, Question, QuestionKind, Respondent};
-use crate::tasks::task::Task;
+use crate::tasks::record::Task;
+use crate::tasks::record::questions::{Answer, AnswersRequest, Question, QuestionKind, Respondent};
 
 const PAGE_SIZE: usize = 50;
 const PAGE_SIZE_MAX: usize = 100;

@@ -12,8 +12,8 @@ use crate::doors::history::{Turn, seq_of};
 use crate::doors::object::{Object, object};
 use crate::doors::questions::prompts;
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::Question;
-use crate::tasks::task::{Ending, Note, Task, TaskStatus};
+use crate::tasks::record::questions::Question;
+use crate::tasks::record::{Ending, Note, Task, TaskStatus};
 
 /// The type of the error of a task that a relayed server has rejected.
 pub(super) const REJECTED: &str = "rejected";

@@ -6,14 +6,14 @@ use super::messages::{INSTRUCTIONS, Messages};
 use super::request::{approves, read_message, result_extra};
 use super::{AG_UI, REQUEST_FIELDS, langgraph, state};
 use crate::base::error_code::Refusal;
+use crate::base::idempotency::id_of;
 use crate::doors::history::{Message, are_whole, data_part, whole_arguments};
 use crate::doors::object::{Object, invalid, object};
 use crate::doors::questions::{asked_in, open_calls};
 use crate::doors::relay::messages::{NO_ANSWER, NO_MESSAGE, alternating, joined};
 use crate::doors::relay::{Claimed, Decoder, Exchange, Failure, Outcome, tool_question};
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::{Question, QuestionKind};
-use crate::tasks::queues::id_of;
+use crate::tasks::record::questions::{Question, QuestionKind};
 
 /// The fields that are dropped from every event. They would keep deltas from being joined, and some servers put a whole
 /// model response into each `rawEvent`.

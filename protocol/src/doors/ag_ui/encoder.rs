@@ -16,8 +16,8 @@ use crate::doors::history::{Message, Turn, seq_of};
 use crate::doors::object::{Object, object};
 use crate::doors::questions::{asked_in, open_questions, own_call};
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::{Question, QuestionKind, Respondent};
-use crate::tasks::task::{Ending, TaskStatus};
+use crate::tasks::record::questions::{Question, QuestionKind, Respondent};
+use crate::tasks::record::{Ending, TaskStatus};
 
 /// Whether a client that answers has all output so far, and no result that the task lacks.
 #[must_use]

@@ -5,7 +5,7 @@ use crate::base::json::Json;
 use crate::doors::object::{Object, as_text, object};
 use crate::doors::questions::asked_in;
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::Question;
+use crate::tasks::record::questions::Question;
 
 const EVENT: &str = "on_interrupt";
 

@@ -3,12 +3,12 @@
 use super::{AG_UI, REQUEST_FIELDS, content, langgraph};
 use crate::base::error_code::Refusal;
 use crate::base::ids::TaskId;
+use crate::conversations::conversation::TurnName;
 use crate::doors::history::{LastMessage, Message, call_part, in_message, task_in, turn_name};
 use crate::doors::object::{Object, as_text, object};
 use crate::doors::questions::{answer, error_answer, own_call};
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::conversations::conversation::TurnName;
-use crate::tasks::questions::{Answer, Question, QuestionKind};
+use crate::tasks::record::questions::{Answer, Question, QuestionKind};
 
 pub struct Run {
     pub thread: String,

@@ -7,7 +7,7 @@ use crate::doors::history::seq_of;
 use crate::doors::object::{Object, object};
 use crate::doors::questions::error_text;
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::{Question, QuestionKind};
+use crate::tasks::record::questions::{Question, QuestionKind};
 
 /// The id of the call that stands for a question. The task's id makes it unique, since `addToolOutput` answers the first
 /// call with a given id in the whole chat.

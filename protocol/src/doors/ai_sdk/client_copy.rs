@@ -10,7 +10,7 @@ use crate::doors::history::seq_of;
 use crate::doors::object::Object;
 use crate::doors::questions::asked_in;
 use crate::streams::part::Part;
-use crate::tasks::questions::fingerprint;
+use crate::tasks::record::questions::fingerprint;
 
 #[derive(Default)]
 pub(super) struct ClientCopy {

@@ -14,7 +14,7 @@ use crate::doors::questions::open_calls;
 use crate::doors::relay::messages::NO_MESSAGE;
 use crate::doors::relay::{Claimed, Decoder, Exchange, FILTERED, Failure, Outcome, tool_question};
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::{Question, QuestionKind, Respondent, fingerprint};
+use crate::tasks::record::questions::{Question, QuestionKind, Respondent, fingerprint};
 
 #[must_use]
 pub fn exchange(claimed: &Claimed) -> Exchange {

@@ -16,8 +16,8 @@ use crate::doors::object::{Object, object};
 use crate::doors::questions::{ClientCalls, as_result, asked_in, own_call};
 use crate::doors::relay::ends_at_token_limit;
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::{Question, QuestionKind, Respondent};
-use crate::tasks::task::{Ending, TaskStatus};
+use crate::tasks::record::questions::{Question, QuestionKind, Respondent};
+use crate::tasks::record::{Ending, TaskStatus};
 
 /// Prefixes of the event types that no `raw` part may have, since the client throws if such an event is out of place.
 const STRUCTURAL: &[&str] = &[

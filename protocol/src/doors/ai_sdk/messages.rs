@@ -11,7 +11,7 @@ use crate::base::json::Json;
 use crate::doors::history::Message;
 use crate::doors::object::{Object, object};
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::Respondent;
+use crate::tasks::record::questions::Respondent;
 
 /// `open` are the tasks that have not ended.
 #[must_use]

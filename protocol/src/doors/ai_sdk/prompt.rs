@@ -4,7 +4,7 @@ use super::is_tool;
 use crate::doors::history::task_in;
 use crate::doors::object::{Object, object};
 use crate::doors::relay::messages::{NO_ANSWER, alternating, text_item};
-use crate::tasks::questions::fingerprint;
+use crate::tasks::record::questions::fingerprint;
 
 /// What a model gets of a step.
 #[derive(Default)]

@@ -11,7 +11,7 @@ use crate::doors::history::{LastMessage, Message, data_part, file_part};
 use crate::doors::object::{Object, invalid};
 use crate::doors::questions::{answer, error_answer, own_call};
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::{Answer, Question, QuestionKind};
+use crate::tasks::record::questions::{Answer, Question, QuestionKind};
 
 pub struct Request {
     pub conversation: String,

@@ -8,8 +8,8 @@ use super::{Arguments, elicited, needs_output, target_of, task, tool_name, tools
 use crate::base::json::Json;
 use crate::doors::fixture::*;
 use crate::doors::follower::Output;
-use crate::tasks::questions::Respondent;
-use crate::tasks::task::Ending;
+use crate::tasks::record::Ending;
+use crate::tasks::record::questions::Respondent;
 
 /// Whether a schema is an object whose fields are strings or numbers.
 fn is_form(schema: &Json) -> bool {

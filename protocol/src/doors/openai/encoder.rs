@@ -20,8 +20,8 @@ use crate::doors::object::{Object, object};
 use crate::doors::questions::prompts;
 use crate::doors::relay::ends_at_token_limit;
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::Question;
-use crate::tasks::task::{Ending, TaskStatus};
+use crate::tasks::record::questions::Question;
+use crate::tasks::record::{Ending, TaskStatus};
 
 pub struct CompletionEncoder {
     task: TaskId,

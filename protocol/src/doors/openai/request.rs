@@ -7,14 +7,14 @@ use super::{IN_CONTEXT, OPENAI, REQUEST_FIELDS, is_copy, messages};
 use crate::base::error_code::Refusal;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
+use crate::conversations::request::{TurnInput, TurnRequest};
 use crate::doors::history::{Message, read_all, seq_of};
 use crate::doors::object::{Object, invalid, object};
 use crate::doors::questions::{answer, asked_in, result_text};
 use crate::doors::target::Target;
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::conversations::request::{TurnInput, TurnRequest};
-use crate::tasks::questions::{Answer, QuestionKind};
-use crate::tasks::task::Task;
+use crate::tasks::record::Task;
+use crate::tasks::record::questions::{Answer, QuestionKind};
 
 /// The field of a message's `extra` with the digest of a request that has files, since its task has references for them.
 const SENT: &str = "sent";

@@ -10,7 +10,7 @@ use crate::base::json::Json;
 use crate::doors::history::{Message, seq_of, task_in};
 use crate::doors::questions::{as_result, asked_in, own_call, result_text};
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::{QuestionKind, fingerprint};
+use crate::tasks::record::questions::{QuestionKind, fingerprint};
 
 /// `index` counts the task's questions. OpenAI takes ids of at most 40 characters.
 pub(super) fn call_id(task: TaskId, index: usize) -> String {

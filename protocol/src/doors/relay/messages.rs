@@ -15,7 +15,7 @@ use crate::doors::object::{Object, as_text, object};
 use crate::doors::openai::is_copy;
 use crate::doors::questions::open_calls;
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::task::TaskStatus;
+use crate::tasks::record::TaskStatus;
 
 pub const NO_ANSWER: &str = "[No answer]";
 pub const NO_MESSAGE: &str = "[No message]";

@@ -18,7 +18,7 @@ use super::questions::asked_in;
 use crate::base::error_code::Refusal;
 use crate::base::json::Json;
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::{Question, QuestionKind};
+use crate::tasks::record::questions::{Question, QuestionKind};
 
 /// Options that servers are known to put in front of a model as instructions or history.
 const INSTRUCTIONS: &[&str] = &[

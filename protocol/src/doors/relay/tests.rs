@@ -3,12 +3,12 @@
 use serde_json::{Value, json};
 
 use super::*;
+use crate::conversations::request::TurnRequest;
 use crate::doors::a2a::card::Interface;
 use crate::doors::fixture::*;
 use crate::doors::history::LastMessage;
 use crate::doors::{a2a, ag_ui, ai_sdk, openai};
 use crate::limits::Limits;
-use crate::tasks::conversations::request::TurnRequest;
 
 /// A server of one protocol, and events that it might send.
 struct Server {

@@ -15,8 +15,8 @@ use crate::doors::openai::request::is_target_of;
 use crate::doors::openai::rounds::{content_of, digest_of, letters};
 use crate::doors::questions::text_answer;
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::{Answer, fingerprint};
-use crate::tasks::task::{Task, TaskStatus};
+use crate::tasks::record::questions::{Answer, fingerprint};
+use crate::tasks::record::{Task, TaskStatus};
 
 /// What a request does to the task that it follows.
 #[derive(Debug, PartialEq, Eq)]

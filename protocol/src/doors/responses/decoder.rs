@@ -13,7 +13,7 @@ use crate::doors::openai::decoder::{chat_options, refusal};
 use crate::doors::openai::{OPENAI, messages};
 use crate::doors::relay::{Claimed, Decoder, Exchange, FILTERED, Failure, Outcome, tool_question};
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::{Question, QuestionKind};
+use crate::tasks::record::questions::{Question, QuestionKind};
 
 /// Without this, a server that stores nothing cannot take its reasoning back.
 const ENCRYPTED_REASONING: &str = "reasoning.encrypted_content";

@@ -19,9 +19,9 @@ use crate::doors::openai::{error, is_refusal};
 use crate::doors::relay::ends_at_token_limit;
 use crate::files::references::Reference;
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::metering::amounts::Amounts;
-use crate::tasks::questions::Question;
-use crate::tasks::task::{Ending, Task, TaskStatus};
+use crate::tasks::record::amounts::Amounts;
+use crate::tasks::record::questions::Question;
+use crate::tasks::record::{Ending, Task, TaskStatus};
 
 const RESTARTED: &str = "the worker was lost in mid-answer, and this client cannot take text back: \
     send the request again, or send it without stream";

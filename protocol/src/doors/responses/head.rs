@@ -4,13 +4,13 @@ use super::RESPONSES;
 use super::ids::ResponseId;
 use super::rounds::{respondent_of, rounds_in};
 use crate::base::json::Json;
+use crate::conversations::request::TurnInput;
 use crate::doors::history::Message;
 use crate::doors::object::{Object, object};
 use crate::streams::part::Part;
-use crate::tasks::conversations::request::TurnInput;
-use crate::tasks::metering::amounts::{Amounts, ONE};
-use crate::tasks::questions::Respondent;
-use crate::tasks::task::{Task, TaskStatus};
+use crate::tasks::record::amounts::{Amounts, ONE};
+use crate::tasks::record::questions::Respondent;
+use crate::tasks::record::{Task, TaskStatus};
 
 /// The options that a response repeats, with their values if the request had none. Strict clients require them all.
 const REPEATED: &str = r#"{"instructions":null,"tools":[],"tool_choice":"auto","parallel_tool_calls":true,

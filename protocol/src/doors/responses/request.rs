@@ -6,6 +6,7 @@ use super::{RESPONSES, SERVER_LABEL};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::FileId;
 use crate::base::json::Json;
+use crate::conversations::request::{TurnInput, TurnRequest};
 use crate::doors::history::{Message, Turn};
 use crate::doors::object::{Object, invalid, object};
 use crate::doors::openai::is_copy;
@@ -13,8 +14,7 @@ use crate::doors::openai::request::{ENDS_WRONGLY, turn_of};
 use crate::doors::openai::rounds::digest_of;
 use crate::files::references::Reference;
 use crate::streams::part::Part;
-use crate::tasks::conversations::request::{TurnInput, TurnRequest};
-use crate::tasks::task::Task;
+use crate::tasks::record::Task;
 
 /// The option with the system messages that `instructions` includes. It is not in the message, which an end user reads.
 pub(super) const SYSTEM_TEXTS: &str = "muster_system_messages";

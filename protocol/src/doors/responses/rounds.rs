@@ -7,8 +7,8 @@ use std::slice;
 use crate::doors::history::seq_of;
 use crate::doors::questions::{asked_in, own_call, prompts};
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::questions::{Question, QuestionKind, Respondent};
-use crate::tasks::task::Task;
+use crate::tasks::record::Task;
+use crate::tasks::record::questions::{Question, QuestionKind, Respondent};
 
 /// The item in which a client gets a question.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,9 +1,10 @@
 //! Tests that every operation sums to zero and has exactly one name.
 
 use super::*;
-use crate::tasks::escrow::{Escrow, Payment, escrow_settle};
+use crate::tasks::escrow::escrow_settle;
 use crate::tasks::fixture::TaskBuilder;
-use crate::tasks::task::{Task, TaskStatus};
+use crate::tasks::record::payment::{Escrow, Payment};
+use crate::tasks::record::{Task, TaskStatus};
 
 fn at() -> Timestamp {
     Timestamp::from_unix_ms(1_700_000_000_000)

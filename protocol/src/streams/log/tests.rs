@@ -40,7 +40,7 @@ fn a_chunk_is_encoded_once_with_seq_and_time() {
 #[test]
 fn half_a_character_is_in_the_next_chunk_whatever_became_of_the_log() {
     let piece = |json: &str| {
-        let request: crate::tasks::task::ChunkRequest =
+        let request: crate::tasks::chunk_request::ChunkRequest =
             serde_json::from_str(&format!("{{\"content\":\"{json}\"}}")).unwrap();
         request.into_chunk(None, &crate::limits::Limits::default()).unwrap()
     };

@@ -6,7 +6,7 @@ use super::{ChannelChunk, Checksum, Direction, Side, StreamBounds, StreamState, 
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
 use crate::base::time::Timestamp;
-use crate::tasks::task::{TaskAction, TaskStatus};
+use crate::tasks::record::{TaskAction, TaskStatus};
 
 /// A chunk on its way to the store.
 #[derive(Clone, Debug)]

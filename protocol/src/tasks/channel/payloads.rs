@@ -1,19 +1,18 @@
 //! Parses and encodes the payloads of a task's channel.
 
-use crate::limit;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
-use super::{ChannelChunk, Checkpoint, Checksum, Closing, Direction, Percent, Progress, SEQ_MAX};
+use super::{ChannelChunk, Checksum, Closing, Direction, SEQ_MAX};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::{Json, LossyString, read_object};
-use crate::limits::Limits;
-use crate::limits::check_document;
-use crate::streams::piece;
-use crate::streams::piece::{HighSurrogate, Piece};
+use crate::limit;
+use crate::limits::{Limits, check_document};
+use crate::streams::piece::{self, HighSurrogate, Piece};
 use crate::tasks::outcome::{Completion, Failure, Withdrawal};
-use crate::tasks::task::Ending;
+use crate::tasks::record::Ending;
+use crate::tasks::record::progress::{Checkpoint, Percent, Progress};
 
 fn misfit(field: &'static str, message: impl Into<String>) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, field, message)

@@ -5,7 +5,7 @@ use serde::Serialize;
 use super::Side;
 use crate::base::json::Json;
 use crate::limits::REPEATED_INPUT_BYTES_MAX;
-use crate::tasks::task::{Task, TaskView};
+use crate::tasks::record::{Task, TaskView};
 
 #[must_use]
 pub fn view(task: &Task, side: Side) -> TaskView<'_> {

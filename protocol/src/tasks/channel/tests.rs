@@ -6,8 +6,10 @@ use super::batch::{Batch, PutChunk, TaskFacts};
 use super::payloads::*;
 use super::*;
 use crate::base::ids::{AgentId, TaskId};
+use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::tasks::task::TaskStatus;
+use crate::tasks::record::TaskStatus;
+use crate::tasks::record::progress::Checkpoint;
 
 const BOUNDS: StreamBounds = StreamBounds { bytes_max: 1_000, chunks_max: 50 };
 

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 
 use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::idempotency::id_of;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::limit;
 use crate::limits::{Limits, check_document};
-use crate::tasks::queues::id_of;
-use crate::tasks::tags::Tags;
+use crate::tasks::record::tags::Tags;
 
 const NAME_CHARS_MAX: usize = 128;
 /// The names that a parked task waits for. Its record holds them.

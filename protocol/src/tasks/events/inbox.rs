@@ -8,7 +8,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
 use crate::limit;
 use crate::limits::Limits;
-use crate::tasks::task::TaskStatus;
+use crate::tasks::record::TaskStatus;
 
 /// What a batch needs to know of a task's stored events. The store reads it once the task is locked.
 #[derive(Clone, Debug, Default)]

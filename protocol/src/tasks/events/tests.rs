@@ -10,13 +10,13 @@ use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
+use crate::queues::request::Release;
 use crate::tasks::fixture::TaskBuilder;
 use crate::tasks::lifecycle::event::{Event, Signal, Worker};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::state::Phase;
-use crate::tasks::lifecycle::waits::WaitingFor;
-use crate::tasks::queues::request::Release;
-use crate::tasks::task::{TaskRequest, TaskStatus};
+use crate::tasks::record::waits::WaitingFor;
+use crate::tasks::record::{TaskRequest, TaskStatus};
 
 fn sent(name: &str, key: Option<&str>) -> NewEvent {
     NewEvent::sent(name.into(), None, key, &Limits::default()).unwrap()

@@ -4,21 +4,20 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::suspects::Load;
 use crate::base::ids::{AgentId, TaskId};
 use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
-use crate::base::time::Timestamp;
+use crate::base::time::{DAY_MS, Timestamp};
 use crate::step_records::writes::StepWrites;
 use crate::streams::chunk::{NewCheckpoint, ServerPart};
-use crate::tasks::channel::Percent;
 use crate::tasks::events::event::{AwaitedEvents, NewEvent};
-use crate::tasks::metering::amounts::Amounts;
-use crate::tasks::questions::{Answer, AnsweredBy, AnswersRequest, Question, Respondent};
-use crate::tasks::queues::Lane;
-use crate::tasks::queues::suspects::Load;
-use crate::tasks::queues::terms::DAY_MS;
-use crate::tasks::rules::allowance::Asked;
-use crate::tasks::task::{Ending, Note};
+use crate::tasks::record::amounts::Amounts;
+use crate::tasks::record::budget::Asked;
+use crate::tasks::record::progress::Percent;
+use crate::tasks::record::questions::{Answer, AnsweredBy, AnswersRequest, Question, Respondent};
+use crate::tasks::record::terms::Lane;
+use crate::tasks::record::{Ending, Note};
 
 /// A worker's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,8 +7,8 @@ use super::job::Job;
 use crate::base::ids::AgentId;
 use crate::base::text::cut_middle;
 use crate::base::time::Timestamp;
-use crate::tasks::queues::terms::QueueAudience;
-use crate::tasks::task::TaskStatus;
+use crate::tasks::record::TaskStatus;
+use crate::tasks::record::terms::QueueAudience;
 
 const MESSAGE_CHARS_MAX: usize = 300;
 

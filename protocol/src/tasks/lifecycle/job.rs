@@ -8,24 +8,24 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 
-pub use self::assignment::Assignment;
 use super::event::{Act, Effect, Event, Reason, Signal, Wait};
-use super::machine::DEADLINE_EXCEEDED;
-use super::state::{Claim, Hold, Phase, Policy, Work};
+use super::machine::{DEADLINE_EXCEEDED, INPUT_EXPIRED, claim_lost};
+use super::state::{Claim, Hold, Phase, Work};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AppId, ConversationId, TaskId};
 use crate::base::json::Json;
-use crate::base::time::Timestamp;
+use crate::base::time::{DAY_MS, Timestamp};
 use crate::money::ledger::Entry;
-use crate::tasks::channel::{Checkpoint, Percent, Progress};
-use crate::tasks::lifecycle::machine::{INPUT_EXPIRED, claim_lost};
-use crate::tasks::lifecycle::waits::Links;
-use crate::tasks::questions::Question;
-use crate::tasks::queues::terms::{DAY_MS, QueueAudience, QueueRecord};
-use crate::tasks::queues::{Lane, NOBODY, position};
+use crate::tasks::position;
+use crate::tasks::record::links::Links;
+use crate::tasks::record::policy::Policy;
+use crate::tasks::record::progress::{Checkpoint, Percent, Progress};
+use crate::tasks::record::questions::Question;
+use crate::tasks::record::terms::{Lane, QueueAudience, QueueRecord, Recorded};
+use crate::tasks::record::{NOBODY, Task, TaskAction, TaskStatus};
 use crate::tasks::steps::retry::Inheritance;
-use crate::tasks::steps::versions::Recorded;
-use crate::tasks::task::{Task, TaskAction, TaskStatus};
+
+pub use self::assignment::Assignment;
 
 const WORKERS_MAX: usize = 32;
 /// How long a message waits for its group, and a group for its members.

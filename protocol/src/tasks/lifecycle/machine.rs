@@ -17,7 +17,7 @@ use crate::base::json::Json;
 use crate::base::text::cut_middle;
 use crate::base::time::Timestamp;
 use crate::step_records::record::failed_step;
-use crate::tasks::task::{Ending, TaskStatus, error_reason};
+use crate::tasks::record::{Ending, TaskStatus, error_reason};
 
 /// The error type of a job that misses its deadline.
 pub const DEADLINE_EXCEEDED: &str = "deadline_exceeded";

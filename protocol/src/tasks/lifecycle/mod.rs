@@ -8,7 +8,8 @@
 //!
 //! # Layout
 //! * [`state`], [`event`] and [`machine`]: phases, claims, timeouts and retries
-//! * [`waits`]: questions and links to other tasks; [`signals`]: what a task's changes mean for those
+//! * [`signals`]: what a task's changes mean for related tasks
+//! * [`suspects`]: which of a lost worker's jobs is charged a try
 //! * [`job`]: the entry point, which keeps a task's record in step with its state
 //! * [`history`]: what the effects add to timelines and to workers' records; [`periods`]: how a timeline reads
 
@@ -19,6 +20,6 @@ pub mod machine;
 pub mod periods;
 pub mod signals;
 pub mod state;
+pub mod suspects;
 #[cfg(test)]
 mod tests;
-pub mod waits;

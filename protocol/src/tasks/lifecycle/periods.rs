@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use crate::base::ids::AgentId;
 use crate::base::time::Timestamp;
-use crate::tasks::task::TimelineEntry;
+use crate::tasks::record::TimelineEntry;
 
 /// What a task did in a period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]

@@ -3,8 +3,8 @@
 use super::event::{Effect, Signal};
 use super::job::Job;
 use crate::base::ids::TaskId;
-use crate::tasks::questions::{Answer, forwarded_id, original_id};
-use crate::tasks::task::{Ending, TaskStatus};
+use crate::tasks::record::questions::{Answer, forwarded_id, original_id};
+use crate::tasks::record::{Ending, TaskStatus};
 
 /// The signals that one of a job's effects sends, each with its receiver.
 #[must_use]

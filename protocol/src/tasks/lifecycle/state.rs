@@ -3,78 +3,14 @@
 use serde::{Deserialize, Serialize};
 
 use super::event::{Act, Event, Reason, Worker};
+use super::suspects::{Load, limit_after};
 use crate::base::ids::{AgentId, MessageId, TaskId};
 use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
-use crate::tasks::lifecycle::waits::Waits;
-use crate::tasks::queues::Lane;
-use crate::tasks::queues::suspects::{Load, limit_after};
-use crate::tasks::queues::terms::DEADLINE_MS_DEFAULT;
-use crate::tasks::task::TaskStatus;
-
-/// A job's timeouts and retry limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Policy {
-    /// Whether the task names its provider, whose processes need no claim to work on it.
-    pub is_named: bool,
-    /// When the job fails if still unfinished.
-    pub deadline_at: Option<Timestamp>,
-    /// Tries until the job is a dead letter.
-    pub tries_max: u32,
-    /// The lease that the client asked for.
-    pub lease_ms: Option<i64>,
-    /// How long a socket may be inactive on the job.
-    pub quiet_ms: i64,
-    /// How long the task's price stays held after the result.
-    pub review_ms: i64,
-    /// `None` in the tasks of older nodes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub given: Option<Given>,
-}
-
-/// Which parts of the policy the client has set. The others give way to a task that makes progress or sleeps long.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Given {
-    #[serde(skip_serializing_if = "is_default")]
-    pub tries: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    pub deadline: bool,
-}
-
-impl Default for Policy {
-    fn default() -> Self {
-        Self {
-            is_named: false,
-            deadline_at: None,
-            tries_max: 3,
-            lease_ms: None,
-            quiet_ms: 600_000,
-            review_ms: 0,
-            given: None,
-        }
-    }
-}
-
-impl Policy {
-    #[must_use]
-    pub fn given(&self) -> Given {
-        self.given.unwrap_or_default()
-    }
-
-    /// Older nodes did not note what the client had set, so whatever differs from a default counts as set.
-    pub(super) fn infer_given(&mut self, created_at: Timestamp) {
-        let tries = self.tries_max != Self::default().tries_max;
-        let deadline = self.deadline_at != Some(created_at.plus_ms(DEADLINE_MS_DEFAULT));
-        self.given.get_or_insert(Given { tries, deadline });
-    }
-
-    /// Whether the client sees claim changes. Which process of a named provider holds a task is hidden by default.
-    #[must_use]
-    pub const fn shows_claims(&self) -> bool {
-        !self.is_named || self.lease_ms.is_some()
-    }
-}
+use crate::tasks::record::TaskStatus;
+use crate::tasks::record::policy::Policy;
+use crate::tasks::record::terms::Lane;
+use crate::tasks::record::waits::Waits;
 
 /// A job's lifecycle phase. Only `Queued` is assigned to workers, and only `Claimed` holds a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,15 +6,16 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::event::{Act, Effect, Event, Report, Socket, Wait, Worker};
-use super::state::{Phase, Policy, Serving, Work};
-use super::waits::Waits;
+use super::state::{Phase, Serving, Work};
+use super::suspects::Load;
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::tasks::questions::{Answer, AnswersRequest, Question, Respondent};
-use crate::tasks::queues::matching::barred_until;
-use crate::tasks::queues::suspects::Load;
-use crate::tasks::task::{Ending, TaskStatus};
+use crate::queues::matching::barred_until;
+use crate::tasks::record::policy::Policy;
+use crate::tasks::record::questions::{Answer, AnswersRequest, Question, Respondent};
+use crate::tasks::record::waits::Waits;
+use crate::tasks::record::{Ending, TaskStatus};
 
 fn at(ms: i64) -> Timestamp {
     Timestamp::from_unix_ms(ms)

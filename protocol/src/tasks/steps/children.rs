@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::{Json, is_default};
-use crate::tasks::task::{Task, TaskRequest, TaskStatus};
+use crate::tasks::record::{Task, TaskRequest, TaskStatus};
 
 const CHILDREN_MAX: usize = 100;
 

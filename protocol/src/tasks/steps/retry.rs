@@ -11,7 +11,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::step_records::record::{StepKind, StepRecord, StepStatus};
-use crate::tasks::task::TaskStatus;
+use crate::tasks::record::TaskStatus;
 
 const START: &str = "start";
 

@@ -1,19 +1,11 @@
 //! Which workers may continue a task that has records.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::json::is_default;
+use crate::tasks::record::terms::Recorded;
 
 const CONTINUES_MAX: usize = 16;
-
-/// What a task with records asks of its next worker.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recorded {
-    /// The version of the worker that wrote the first record.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub version: Option<u32>,
-}
 
 /// Says that a worker reads step records, and which versions of its handler it runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]

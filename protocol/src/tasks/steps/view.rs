@@ -7,7 +7,7 @@ use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::step_records::log::LogLine;
 use crate::step_records::record::{StepKind, StepRecord, StepStatus};
-use crate::tasks::task::{TaskStatus, error_reason};
+use crate::tasks::record::{TaskStatus, error_reason};
 
 /// A step, question, call or sleep of a task, without its result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]

@@ -32,7 +32,7 @@ pub(super) async fn run(
 ) -> Result<Answer, Refusal> {
     let core = socket.core.clone();
     let principal = socket.principal.clone();
-    core.usage.take_request(principal.credential, principal.tenant)?;
+    core.cluster_usage.take_request(principal.credential, principal.tenant)?;
     let payload = payload.json()?.clone();
     let agent = current_agent(socket).await?;
     let running =

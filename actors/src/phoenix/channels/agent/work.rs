@@ -7,11 +7,12 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::unknown_fields::read;
+use muster_protocol::queues::request::{ClaimRef, Ready, Release, Renewal};
+use muster_protocol::tasks::damage::stops;
 use muster_protocol::tasks::lifecycle::event::{Act, Event, Report};
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::outcome::{Completion, Failure};
-use muster_protocol::tasks::queues::request::{ClaimRef, Closing, Ready, Release, Renewal};
-use muster_protocol::tasks::task::Ending;
+use muster_protocol::tasks::outcome::{Closing, Completion, Failure};
+use muster_protocol::tasks::record::Ending;
 use muster_protocol::wire::phoenix::encode::Status;
 use muster_protocol::wire::topic::event;
 use muster_protocol::wire::websocket::CloseCode;
@@ -22,10 +23,9 @@ use crate::egress::Sink;
 use crate::files::holding::attach_output;
 use crate::phoenix::channels::Push;
 use crate::pubsub::Subscription;
+use crate::queues::{Answered, Caller, WorkerEvent, WorkerHandle, pool_topic, revoked, version_topic};
 use crate::runtime::reply::Reply;
 use crate::runtime::span;
-use crate::tasks::queues::damage::stops;
-use crate::tasks::queues::{Answered, Caller, WorkerEvent, WorkerHandle, pool_topic, revoked, version_topic};
 
 pub(super) const EVENTS: [&str; 6] = [
     event::WORK_READY,
@@ -60,7 +60,7 @@ impl Push<'_> {
     /// Replies asynchronously, so that the calls of one socket can share a transaction.
     async fn submit(self, task: TaskId, event: Event, response: fn(&Job) -> Json) -> Answer {
         let reply = self.reply_later(move |(job, _): &Answered| response(job));
-        self.socket.core.tasks.queues.calls.submit(task, event, reply).await;
+        self.socket.core.queues.calls.submit(task, event, reply).await;
         Answer::Later
     }
 
@@ -74,11 +74,11 @@ impl Push<'_> {
                     .task()
                     .is_some_and(|task| task.lacks_input() || stops(task, job.checkpoint.as_ref())) =>
             {
-                span::spawn(async move { reply.send(loader.assignment(&job).await) });
+                span::spawn(async move { reply.send(loader.assignments.of_claim(&job).await) });
             }
             answer => reply.send(answer.map(|(job, _)| Json::of(&job.assignment()))),
         });
-        self.socket.core.tasks.queues.calls.submit(task, Event::Claim(caller.into(), None), claimed).await;
+        self.socket.core.queues.calls.submit(task, Event::Claim(caller.into(), None), claimed).await;
         Answer::Later
     }
 
@@ -89,8 +89,7 @@ impl Push<'_> {
         attempt: Option<u32>,
         act: Act,
     ) -> Result<Answer, Refusal> {
-        let event =
-            self.socket.core.tasks.queues.calls.after_chunks_stored(caller, task, attempt, act).await?;
+        let event = self.socket.core.queues.calls.after_chunks_stored(caller, task, attempt, act).await?;
         Ok(self.submit(task, event, |_| Json::empty_object()).await)
     }
 
@@ -111,15 +110,15 @@ impl Push<'_> {
         closing: Closing,
         ending: Ending,
     ) -> Result<Answer, Refusal> {
-        let tasks = &self.socket.core.tasks;
+        let core = &self.socket.core;
         let ending = ending.within(&self.socket.core.limits)?;
-        attach_output(&tasks.context, caller.agent, task, &ending.document).await?;
-        if tasks.queues.calls.renew_in_memory(caller, task, closing.attempt).is_none() {
-            let parties = tasks.streams.parties(task).await?;
+        attach_output(&core.context, caller.agent, task, &ending.document).await?;
+        if core.queues.calls.renew_in_memory(caller, task, closing.attempt).is_none() {
+            let parties = core.streams.parties(task).await?;
             let parties = parties.filter(|parties| parties.is_queued || parties.provider == caller.agent);
             if !parties.ok_or(ErrorCode::NotFound)?.is_queued {
                 let by = Some(caller.agent);
-                return Box::pin(tasks.finish(task, ending, by, by))
+                return Box::pin(core.tasks.endings.finish(task, ending, by, by))
                     .await
                     .map(|_| Answer::Now(Json::empty_object()));
             }
@@ -137,17 +136,17 @@ impl AgentChannel {
     fn working(&mut self, Push { socket, outlet, .. }: Push<'_>) -> Result<&mut Working, Refusal> {
         let agent = socket.principal.acting_agent()?;
         Ok(self.working.get_or_insert_with(|| {
-            let (worker, mut events) = socket.core.tasks.queues.workers.register(agent);
+            let (worker, mut events) = socket.core.queues.workers.register(agent);
             let (outlet, timeout) =
                 (outlet.clone(), Duration::from_millis(socket.core.limits.reader_stall_timeout_ms));
-            let tasks = socket.core.tasks.clone();
+            let (tasks, calls) = (socket.core.tasks.clone(), socket.core.queues.calls.clone());
             span::spawn(async move {
                 while let Some(received) = events.recv().await {
                     let (event, payload) = match received {
-                        WorkerEvent::Assigned(job) => match tasks.assignment(&job).await {
+                        WorkerEvent::Assigned(job) => match tasks.assignments.of_claim(&job).await {
                             Ok(assignment) => (event::TASK_ASSIGNED, assignment),
                             Err(_) => {
-                                tasks.queues.calls.release_undelivered(&[job]).await;
+                                calls.release_undelivered(&[job]).await;
                                 continue;
                             }
                         },
@@ -186,14 +185,14 @@ impl AgentChannel {
             event::TASK_CLAIM => Ok(push.claim(caller, task).await),
             event::TASK_RENEW => {
                 let (attempt, act) = read::<Renewal>(payload)?.read(&core.limits)?;
-                if core.tasks.queues.calls.renew_in_memory(caller, task, attempt).is_some()
+                if core.queues.calls.renew_in_memory(caller, task, attempt).is_some()
                     && act == Act::Renew(Report::default())
                 {
                     return Ok(Answer::Now(Json::of(&json!({ "lease_expires_at": null }))));
                 }
                 let response =
                     |job: &Job| Json::of(&json!({ "lease_expires_at": job.work.lease_expires_at() }));
-                let event = core.tasks.queues.calls.after_chunks_stored(caller, task, attempt, act).await?;
+                let event = core.queues.calls.after_chunks_stored(caller, task, attempt, act).await?;
                 Ok(push.submit(task, event, response).await)
             }
             event::TASK_RELEASE => {
@@ -203,7 +202,7 @@ impl AgentChannel {
             _ => {
                 let ended = push.end(caller, task, name, payload).await;
                 ended.inspect_err(|refusal| {
-                    core.tasks.queues.calls.note_refusal(&push.socket.principal, task, refusal)
+                    core.queues.calls.note_refusal(&push.socket.principal, task, refusal)
                 })
             }
         }

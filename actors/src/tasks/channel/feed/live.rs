@@ -4,7 +4,7 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
 use muster_protocol::tasks::channel::{Direction, Side};
-use muster_protocol::tasks::queues::request::Closing;
+use muster_protocol::tasks::outcome::Closing;
 use muster_protocol::wire::topic::event;
 
 use super::{Cursor, Feed, HELD_EVENTS_MAX, Inner, place};

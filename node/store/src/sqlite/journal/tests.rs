@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use muster_actors::ports::store::Urgency;
-use muster_actors::ports::store::{Store, StreamStore};
+use muster_actors::ports::store::{Store, StreamStore, Urgency};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
@@ -15,7 +14,7 @@ use super::*;
 use crate::SqlStore;
 use crate::conformance::{append, template};
 use crate::sql::{Sql, ready, transaction, values};
-use crate::tables::tasks::begin_streaming;
+use crate::tables::tasks::writes::begin_streaming;
 
 fn task(number: u8) -> TaskId {
     TaskId::from_bytes([number; 16])

@@ -8,7 +8,7 @@ use muster_protocol::agents::agent::AgentStatus;
 use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::realtime::app::{App, AppKey};
-use muster_protocol::tasks::queues::NOBODY;
+use muster_protocol::tasks::record::NOBODY;
 
 use super::Rows;
 use super::select::{Order, Select};
@@ -40,7 +40,7 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         "a.id, a.name, a.did, a.owner, a.status, a.capabilities, a.last_seen_at,
         (SELECT count(*) FROM tasks t WHERE t.provider = a.id AND t.status IN ('pending', 'in_progress')),
         {}",
-        crate::tables::outcomes::columns("a")
+        crate::tables::tasks::outcomes::columns("a")
     );
     let read = |row: &mut Row<'_>| {
         Ok(StoredRow::Agent(AgentRow {

@@ -8,15 +8,14 @@ use muster_protocol::admin::stored::{FailureRow, StoredRow};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::text::cut_middle;
 use muster_protocol::step_records::record::failed_step;
-use muster_protocol::tasks::tags::error_type;
-use muster_protocol::tasks::task::{cause_of, error_reason};
+use muster_protocol::tasks::record::{cause_of, error_reason, error_type};
 
 use super::Rows;
 use super::select::{Order, page_of};
 use super::work::filtered_tasks;
 use crate::sql::{Failure, Row, Sql};
-use crate::tables::jobs::damaged;
-use crate::tables::task_selection::awaits_retry;
+use crate::tables::tasks::damaged;
+use crate::tables::tasks::selection::awaits_retry;
 
 /// Only the newest count.
 const TASKS_MAX: usize = 1_000;

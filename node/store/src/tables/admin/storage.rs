@@ -6,7 +6,7 @@ use muster_protocol::admin::stored::{StorageRow, StoredRow};
 use super::Rows;
 use super::select::Select;
 use crate::sql::{Row, Sql};
-use crate::tables::usage::OWNERLESS;
+use crate::tables::storage::OWNERLESS;
 
 pub async fn owners(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let mut select = Select::from("storage_usage s LEFT JOIN users u ON u.id = s.owner");

@@ -8,16 +8,14 @@ use muster_protocol::base::json_display::first_words;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::message::MessageStatus;
 use muster_protocol::reports::backlog::{Load, Queue, QueueLoad};
-use muster_protocol::tasks::queues::NOBODY;
-use muster_protocol::tasks::queues::terms::QueueRecord;
-use muster_protocol::tasks::task::TaskStatus;
+use muster_protocol::tasks::record::terms::QueueRecord;
+use muster_protocol::tasks::record::{NOBODY, TaskStatus};
 
 use super::Rows;
 use super::select::{Order, Select};
 use crate::sql::pages::{page_rows, place_after, place_bytes, whole};
 use crate::sql::{Failure, Row, Sql, values};
-use crate::tables::jobs::damaged;
-use crate::tables::task_selection;
+use crate::tables::tasks::{damaged, selection};
 
 const OPEN: &str = "t.status IN ('pending', 'in_progress')";
 const WAITING: &str = "w.phase = 'queued'";
@@ -63,7 +61,7 @@ pub(super) fn filtered_tasks(filter: &Filter, only_open: bool) -> Select {
     if let Some(capability) = &filter.capability {
         select.with_any_case("lower(t.capability) = ?", capability);
     }
-    let conditions = task_selection::conditions("t", &filter.selection, &mut |value| select.bind("?", value));
+    let conditions = selection::conditions("t", &filter.selection, &mut |value| select.bind("?", value));
     conditions.iter().for_each(|condition| select.and(condition));
     select
 }

@@ -3,15 +3,17 @@
 use std::collections::{BTreeMap, HashSet};
 
 use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::conversations::steering::SteeredTurn;
 use muster_protocol::money::ledger::Account;
-use muster_protocol::tasks::conversations::steering::SteeredTurn;
+use muster_protocol::queues::batch::{Batch, ConversationChanges};
+use muster_protocol::queues::relations::Relations;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::queues::batch::Batch;
-use muster_protocol::tasks::queues::relations::{ConversationChanges, Relations};
 
 use super::{INSERT, UPDATE, count, history, inserted, select, updated, versions};
 use crate::sql::{Failure, Sql, Value, Writes, values};
-use crate::tables::{ledger, row_counts, streams, tasks};
+use crate::tables::tasks::notes;
+use crate::tables::tasks::reads;
+use crate::tables::{ledger, row_counts, streams};
 
 /// Locks the conversations of these jobs and of the batch's new turns, and reads what placing those takes.
 pub async fn read(
@@ -70,9 +72,9 @@ async fn add_locked(
 
 pub async fn steered_turn(sql: &Sql<'_>, id: TaskId) -> Result<SteeredTurn, Failure> {
     streams::lock(sql, id).await?;
-    let task = tasks::task(sql, id).await?;
+    let task = reads::task(sql, id).await?;
     Ok(SteeredTurn {
-        notes: tasks::notes(sql, id).await?,
+        notes: notes::notes(sql, id).await?,
         parts: streams::fold(sql, id).await?.into_parts(),
         balance: ledger::balance(sql, Account::Agent(task.client)).await?.available,
         task,

@@ -4,14 +4,15 @@ use muster_actors::ports::store::{ErasedTasks, StoreError};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::conversations::conversation::Conversation;
-use muster_protocol::tasks::conversations::end_user::bare_error;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::conversations::conversation::Conversation;
+use muster_protocol::conversations::end_user::bare_error;
+use muster_protocol::tasks::record::Task;
 
 use super::{UPDATE, count, lock, updated, versions};
 use crate::sql::{Failure, Sql, values};
 use crate::tables::erasure::tasks;
-use crate::tables::{streams, task_sizes};
+use crate::tables::streams;
+use crate::tables::tasks::reads;
 
 /// Bounds of one transaction.
 const TASKS_MAX: usize = 32;
@@ -65,7 +66,7 @@ pub async fn erase_some(sql: &Sql<'_>, id: ConversationId) -> Result<Option<Eras
     let mut done = ErasedTasks::default();
     let mut chunks_left = CHUNKS_MAX;
     for id in tasks {
-        let task = task_sizes::without_input(sql, id).await?;
+        let task = reads::without_input(sql, id).await?;
         if !task.status.is_final() {
             done.open.push(id);
             continue;

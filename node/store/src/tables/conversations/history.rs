@@ -5,17 +5,22 @@ use std::sync::LazyLock;
 use muster_actors::ports::store::{HistoryRequest, Page, StoreError, StoredTurn};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
+use muster_protocol::conversations::conversation::{Position, TurnEntry, TurnName, stored_key};
+use muster_protocol::conversations::steering;
+use muster_protocol::conversations::view::Folded;
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::streams::fold::Fold;
-use muster_protocol::tasks::conversations::conversation::{Position, TurnEntry, TurnName, stored_key};
-use muster_protocol::tasks::conversations::steering;
-use muster_protocol::tasks::conversations::view::Folded;
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::links::Links;
 
 use crate::damage::Damage;
 use crate::sql::pages::marks;
 use crate::sql::{Failure, Row, Sql, Value, values};
-use crate::tables::task_columns::{WHOLE, read_task};
-use crate::tables::{streams, task_sizes, tasks};
+use crate::tables::streams;
+use crate::tables::tasks::columns::{WHOLE, read_task};
+use crate::tables::tasks::damaged::{self, LOST_PARTS};
+use crate::tables::tasks::notes;
+use crate::tables::tasks::reads;
 
 const COLUMNS: &str = "task, depth, conversation, previous, key, message_fingerprint, message_id, version";
 
@@ -139,9 +144,6 @@ pub(super) async fn path(sql: &Sql<'_>, request: &HistoryRequest) -> Result<Page
     Ok(Page { items: turns(sql, request, &ids).await?, total: total.into(), next })
 }
 
-/// Takes the place of a damaged fold. It is what a lost chunk folds into.
-pub const LOST_PARTS: &str = r#"[{"type":"data","data":{},"id":"lost","name":"chunks_lost","seq":1}]"#;
-
 /// In the order of `ids`.
 async fn turns(sql: &Sql<'_>, request: &HistoryRequest, ids: &[TaskId]) -> Result<Vec<StoredTurn>, Failure> {
     let list = format!(
@@ -205,11 +207,11 @@ pub async fn preserve(sql: &Sql<'_>, id: TaskId) -> Result<(), Failure> {
     if !sql.exists(is_needed, &values![id]).await? {
         return Ok(());
     }
-    let task = task_sizes::without_input(sql, id).await?;
+    let task = reads::without_input(sql, id).await?;
     if task.turn_of().is_some() {
         let mut fold = streams::fold(sql, id).await?;
         if steering::keeps_untaken(&task) {
-            steering::add_untaken(&mut fold, &task, &tasks::notes(sql, id).await?);
+            steering::add_untaken(&mut fold, &task, &notes::notes(sql, id).await?);
         }
         return save_fold(sql, id, &Folded::of_ended(fold, &task)).await;
     }
@@ -225,4 +227,24 @@ pub async fn preserve(sql: &Sql<'_>, id: TaskId) -> Result<(), Failure> {
         return Ok(());
     }
     insert_fold(sql, id, &Folded::of_ended(fold, &task)).await
+}
+
+/// A year of daily digests.
+const INSTRUCTIONS_PASSED_MAX: usize = 400;
+
+pub(super) async fn last_user_turn(sql: &Sql<'_>, task: TaskId) -> Result<Option<Task>, Failure> {
+    // The text search only ends the walk early. A question may contain the same word, so the parsed record decides.
+    let query = "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 1::bigint UNION ALL
+        SELECT (SELECT previous FROM turns WHERE task = path.id), distance + 1 FROM path
+        WHERE distance < ?2 AND (SELECT strpos(queue, 'is_instruction') FROM tasks WHERE tasks.id = path.id) > 0)
+        SELECT id, (SELECT queue FROM tasks WHERE tasks.id = path.id) FROM path WHERE id IS NOT NULL ORDER BY distance";
+    let read = |row: &mut Row<'_>| {
+        let id = row.take()?;
+        let record = damaged::record(row.cell()?, id, Links::default())?;
+        Ok(record.is_none_or(|record| !record.is_instruction).then_some(id))
+    };
+    match sql.many(query, &values![task, INSTRUCTIONS_PASSED_MAX], read).await?.into_iter().flatten().next() {
+        Some(id) => reads::without_input(sql, id).await.map(Some),
+        None => Ok(None),
+    }
 }

@@ -4,11 +4,11 @@ use muster_actors::ports::store::TurnRemoval;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::lifecycle::waits::Links;
+use muster_protocol::tasks::record::links::Links;
 
 use super::{UPDATE, erasure, history, lock, updated};
 use crate::sql::{Failure, Sql, values};
-use crate::tables::{task_sizes, tasks};
+use crate::tables::tasks::reads;
 
 pub async fn remove_turn(
     sql: &Sql<'_>,
@@ -48,13 +48,13 @@ pub async fn remove_turn(
         .and_then(|head| if head == task { turn.previous } else { Some(head) });
     conversation.head =
         history::entries(sql, "task = ?1", &values![head]).await?.pop().map(|head| head.position);
-    conversation.forget_turn(&tasks::task(sql, task).await?.input, now);
+    conversation.forget_turn(&reads::task(sql, task).await?.input, now);
     sql.execute(&UPDATE, &updated(&conversation)).await?;
     Ok(TurnRemoval::Removed)
 }
 
 async fn change_links(sql: &Sql<'_>, task: TaskId, change: impl FnOnce(&mut Links)) -> Result<(), Failure> {
-    let Some(mut record) = task_sizes::without_input(sql, task).await?.queue else { return Ok(()) };
+    let Some(mut record) = reads::without_input(sql, task).await?.queue else { return Ok(()) };
     change(&mut record.links);
     let update = "UPDATE tasks SET queue = ?2, conversation = ?3, updated_at = updated_at + 1 WHERE id = ?1";
     sql.execute(update, &values![task, Json::of(&record), record.links.conversation]).await.map(drop)

@@ -3,12 +3,13 @@
 use muster_actors::ports::store::StateKey;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::tasks::conversations::state::{NAMES_MAX, StoredState, check_worker};
+use muster_protocol::conversations::state::{NAMES_MAX, StoredState};
+use muster_protocol::tasks::worker_check::check_worker;
 
 use crate::damage::Damage;
 use crate::sql::{Failure, Sql, values};
 use crate::state_rows::{COLUMNS, read};
-use crate::tables::task_sizes;
+use crate::tables::tasks::reads;
 
 /// Whether the turn `path.id` has completed with a state of the name `?2`, for the agent `?3` or the owner `?4`.
 const HAS_STATE: &str =
@@ -41,7 +42,7 @@ pub(super) async fn keep(
 ) -> Result<Result<(), Refusal>, Failure> {
     let StateKey { task, name, keeper } = key;
     sql.lock("SELECT 1 FROM tasks WHERE id = ?1 FOR NO KEY UPDATE", &values![*task]).await?;
-    if let Err(refusal) = check_worker(&task_sizes::without_input(sql, *task).await?, keeper.agent, attempt) {
+    if let Err(refusal) = check_worker(&reads::without_input(sql, *task).await?, keeper.agent, attempt) {
         return Ok(Err(refusal));
     }
     let others = "SELECT count(*) FROM turn_states WHERE task = ?1 AND name <> ?2";

@@ -3,13 +3,12 @@
 use muster_actors::ports::store::erasure::{AccountId, Unsettled};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::realtime::app::App;
-use muster_protocol::tasks::queues::NOBODY;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::{NOBODY, Task};
 
 use super::{ROWS_MAX, ledger, list, tasks};
 use crate::catalog::{self, Erased};
 use crate::sql::{Failure, Sql, Value, values};
-use crate::tables::task_columns::{WITHOUT_INPUT, read_task};
+use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::tables::{apps, idempotency, messages};
 
 /// Rows that stay, and then name nobody (`?3`).

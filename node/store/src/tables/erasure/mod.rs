@@ -14,7 +14,7 @@ use muster_actors::ports::store::erasure::{
 };
 use muster_protocol::base::ids::{AgentId, CredentialId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::record::Task;
 
 use super::idempotency;
 use crate::sql::{Value, transaction, values};

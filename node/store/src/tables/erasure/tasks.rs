@@ -10,7 +10,8 @@ use super::list;
 use crate::catalog::{self, Erased};
 use crate::logs::{journals, pending};
 use crate::sql::{Failure, Row, Sql, Value, values};
-use crate::tables::{files, idempotency, messages, streams, task_sizes};
+use crate::tables::tasks::reads;
+use crate::tables::{files, idempotency, messages, streams};
 
 /// Tasks that one transaction erases.
 const TASKS_MAX: usize = 32;
@@ -37,7 +38,7 @@ pub async fn expired(
 
 /// The open tasks among a task, its ancestors and its descendants.
 pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, Failure> {
-    let record = task_sizes::without_input(sql, id).await?.queue;
+    let record = reads::without_input(sql, id).await?.queue;
     let ancestors = record.map(|record| record.links.ancestors).unwrap_or_default();
     let query = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ?1
             UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id)

@@ -3,20 +3,21 @@
 use std::sync::Arc;
 
 use futures_util::future::{try_join, try_join4};
+use muster_protocol::queues::assigner::Assigner;
+use muster_protocol::queues::batch::{Batch, BatchResult};
+use muster_protocol::queues::planner::Scan;
+use muster_protocol::queues::relations::Missing;
+use muster_protocol::rules::admission::RuleChanges;
+use muster_protocol::rules::rulebook::Rulebook;
 use muster_protocol::tasks::lifecycle::event::Effect;
 use muster_protocol::tasks::lifecycle::job::Job;
-use muster_protocol::tasks::queues::assigner::Assigner;
-use muster_protocol::tasks::queues::batch::{Batch, BatchResult};
-use muster_protocol::tasks::queues::planner::Scan;
-use muster_protocol::tasks::queues::relations::Missing;
-use muster_protocol::tasks::rules::admission::RuleChanges;
-use muster_protocol::tasks::rules::rulebook::Rulebook;
 
 use super::{keys, workers};
 use crate::logs::journals;
 use crate::sql::{Failure, Sql};
-use crate::tables::jobs::{self, QueueChanges, locks, positions};
-use crate::tables::{conversations, events, rules, steps, waits};
+use crate::tables::tasks::jobs::{self, QueueChanges, locks, positions};
+use crate::tables::tasks::{events, steps, waits};
+use crate::tables::{conversations, rules};
 
 /// Fails with `Conflict` if the rules are no longer the stored ones.
 pub async fn apply(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<BatchResult, Failure> {

@@ -1,8 +1,9 @@
 //! The transaction of a batch that fires schedules: it advances them, and starts their tasks.
 
-use muster_protocol::tasks::queues::batch::{Batch, BatchResult};
-use muster_protocol::tasks::rules::rulebook::Rulebook;
-use muster_protocol::tasks::schedules::firing::{self, Firing};
+use muster_protocol::queues::batch::{Batch, BatchResult};
+use muster_protocol::queues::firings;
+use muster_protocol::rules::rulebook::Rulebook;
+use muster_protocol::schedules::firing::Firing;
 
 use super::batch;
 use crate::sql::{Failure, Sql};
@@ -13,12 +14,12 @@ pub async fn apply(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bat
         schedules::try_lock(sql, batch.firings.iter().map(|firing| firing.schedule.id).collect()).await?;
     let is_current = |firing: &&Firing| versions.get(&firing.schedule.id) == Some(&firing.schedule.version);
     let firings: Vec<&Firing> = batch.firings.iter().filter(is_current).collect();
-    let starting = firing::batch_of(&firings, batch);
+    let starting = firings::batch_of(&firings, batch);
     let mut result = BatchResult::default();
     if starting.has_work() {
         result = Box::pin(batch::apply(sql, &starting, rules)).await?;
     }
-    result.fired = firing::fired(&firings, &result, batch.now);
+    result.fired = firings::fired(&firings, &result, batch.now);
     schedules::save_fired(sql, &result.fired, batch.now).await?;
     Ok(result)
 }

@@ -4,8 +4,8 @@ use std::collections::HashSet;
 
 use muster_protocol::base::idempotency::KEPT_MS;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::escrow::RequestHash;
-use muster_protocol::tasks::queues::batch::Batch;
+use muster_protocol::queues::batch::Batch;
+use muster_protocol::tasks::record::payment::RequestHash;
 
 use crate::sql::{Failure, Row, Sql, values};
 

@@ -4,15 +4,15 @@ use muster_actors::ports::store::{DueWork, LaneCount, Page, PageRequest};
 use muster_protocol::agents::account::Owner;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::queues::Lane;
-use muster_protocol::tasks::rules::rulebook::FIRST_WAIT_LANE;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::rules::rulebook::FIRST_WAIT_LANE;
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::terms::Lane;
 
 use crate::sql::pages::{before, counting, listed_ids, page, page_rows};
 use crate::sql::{Failure, Row, Sql, Value, values};
-use crate::tables::jobs::locks::claimable_direct_of;
-use crate::tables::task_columns::{LISTED, WITHOUT_INPUT, read_task};
-use crate::tables::task_sizes;
+use crate::tables::tasks::columns::{LISTED, WITHOUT_INPUT, read_task};
+use crate::tables::tasks::jobs::locks::claimable_direct_of;
+use crate::tables::tasks::reads;
 
 pub async fn due(sql: &Sql<'_>, before: Timestamp, limit: usize) -> Result<DueWork, Failure> {
     let list =
@@ -112,5 +112,5 @@ pub async fn dead_letters(sql: &Sql<'_>, of: Owner, request: &PageRequest) -> Re
         *LISTED
     );
     let items = sql.many(&list, &values![id, before(request), page_rows(request)], read_task).await?;
-    task_sizes::fill_page(sql, page(items, request.limit, total, |task| *task.id.as_bytes())).await
+    reads::fill_page(sql, page(items, request.limit, total, |task| *task.id.as_bytes())).await
 }

@@ -5,16 +5,16 @@ use std::collections::{HashMap, HashSet};
 use muster_actors::ports::store::Orphan;
 use muster_protocol::base::ids::{AgentId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::queues::matching::Candidate;
 use muster_protocol::tasks::lifecycle::state::Work;
-use muster_protocol::tasks::queues::matching::Candidate;
-use muster_protocol::tasks::queues::suspects::Load;
-use muster_protocol::tasks::queues::terms::QueueAudience;
+use muster_protocol::tasks::lifecycle::suspects::Load;
+use muster_protocol::tasks::record::terms::QueueAudience;
 use smol_str::SmolStr;
 
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::agents::{COLUMNS, read_agent};
-use crate::tables::jobs::damaged;
-use crate::tables::jobs::locks::IN_PROGRESS;
+use crate::tables::tasks::damaged;
+use crate::tables::tasks::jobs::locks::IN_PROGRESS;
 
 const TEAM_WORKERS: &str = "team_workers JOIN team_members USING (agent, team)";
 

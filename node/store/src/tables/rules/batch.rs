@@ -1,19 +1,18 @@
 //! What a batch reads and writes for the rules. One lock covers all allowances and wait lanes, since a batch learns only
 //! as it goes which of them it needs. A batch whose tasks match no rule runs none of this.
 
-use muster_actors::ports::store::StoreError;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::queues::assigner::Assigner;
-use muster_protocol::tasks::rules::admission::{RuleChanges, StoredAllowance, WaitLane};
-use muster_protocol::tasks::rules::allowance::{AllowanceId, AllowanceRow, AllowanceState};
+use muster_protocol::queues::assigner::Assigner;
+use muster_protocol::rules::admission::{RuleChanges, StoredAllowance, WaitLane};
+use muster_protocol::rules::allowance::{AllowanceId, AllowanceRow, AllowanceState};
 
-use super::VERSION;
 use crate::damage::Damage;
 use crate::sql::pages::listed_ids;
 use crate::sql::row::Cell;
 use crate::sql::{Failure, Row, Sql, Value, Writes, values};
-use crate::tables::jobs::locks;
+use crate::tables::tasks::jobs::locks;
+use crate::tables::tasks::rules_version::{VERSION, check_version};
 
 /// The key is `rules` in ASCII.
 pub const LOCK: &str = "SELECT pg_advisory_xact_lock(491261224307)";
@@ -31,11 +30,6 @@ pub fn read_state(cell: Cell<'_>) -> AllowanceState {
     let read = (!matches!(cell, Cell::Null)).then(|| serde_json::from_slice(cell.bytes()));
     let state = read.transpose().inspect_err(|_| Damage::somewhere_in("allowances").report());
     state.ok().flatten().unwrap_or_default()
-}
-
-/// Fails with `Conflict` if the rules have changed since the batch's copy.
-pub fn check_version(stored: i64, known: i64) -> Result<(), Failure> {
-    if stored == known { Ok(()) } else { Err(StoreError::Conflict.into()) }
 }
 
 fn read_allowance(row: &mut Row<'_>) -> Result<(i64, StoredAllowance), Failure> {

@@ -1,115 +1,146 @@
-//! Each owner's stored bytes: the last count, and what the nodes have added since.
+//! Counts a report for its task, its budget and its rules. It locks the rules before the budget.
 
-mod counting;
-
-use std::collections::BTreeMap;
+mod sums;
 
 use async_trait::async_trait;
-use muster_actors::ports::store::StoreResult;
-use muster_actors::ports::store::usage::{Count, QuotaOwner, Usage, UsageStore, UsageTotals};
-use muster_protocol::base::ids::{AgentId, UserId};
+use muster_actors::ports::store::{StoreError, StoreResult, UsageStore};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::conversations::share::EndUserUsage;
-use smol_str::SmolStr;
+use muster_protocol::rules::allowance::{AllowanceId, AllowanceState, Bound};
+use muster_protocol::rules::rulebook::{Need, Rulebook};
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::amounts::Amounts;
+use muster_protocol::usage::report::{Metered, Tree, UsageReport, Verdict};
+use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
+use super::rules::batch::{LOCK, read_state};
+use super::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::SqlStore;
-use crate::sql::{Dialect, Failure, Row, Sql, transaction, values};
+use crate::append::steps::hash_of;
+use crate::sql::{Failure, Row, Sql, Value, Writes, transaction, values};
 
-/// The key of all that has no owner.
-pub const OWNERLESS: UserId = UserId::from_bytes([0; 16]);
-
-/// The owner that the instances of the class `c` count against. Anybody can create instances of an open class.
-const CLASS_OWNER: &str = "CASE WHEN c.needs_credential OR c.access_min > 0
-    THEN coalesce((SELECT id FROM users WHERE id = c.owner), (SELECT a.owner FROM agents a WHERE a.id = c.owner)) END";
-
-fn key(owner: QuotaOwner) -> UserId {
-    owner.unwrap_or(OWNERLESS)
+/// The lock keeps the task from being deleted before its new rows can be seen.
+async fn task_of(sql: &Sql<'_>, id: TaskId) -> Result<Option<Task>, Failure> {
+    sql.optional(
+        &format!("SELECT {} FROM tasks WHERE id = ?1 FOR KEY SHARE", *WITHOUT_INPUT),
+        &values![id],
+        read_task,
+    )
+    .await
 }
 
-async fn add(sql: &Sql<'_>, added: &BTreeMap<QuotaOwner, u64>) -> Result<(), Failure> {
-    let add = "INSERT INTO storage_usage (owner, bytes) VALUES (?1, ?2) ON CONFLICT (owner)
-        DO UPDATE SET bytes = storage_usage.bytes + excluded.bytes, due_at = storage_usage.earliest_at";
-    let rows: Vec<_> = added.iter().map(|(owner, bytes)| Vec::from(values![key(*owner), *bytes])).collect();
-    sql.each(add, &rows).await.map(drop)
-}
-
-async fn save(sql: &Sql<'_>, owner: QuotaOwner, count: Count) -> Result<(), Failure> {
-    if owner.is_some() && !sql.exists("SELECT 1 FROM users WHERE id = ?1", &values![owner]).await? {
-        return sql.execute("DELETE FROM storage_usage WHERE owner = ?1", &values![owner]).await.map(drop);
+async fn allowances<'a>(
+    sql: &Sql<'_>,
+    rules: &'a Rulebook,
+    task: &Task,
+    now: Timestamp,
+) -> Result<Vec<Metered<'a>>, Failure> {
+    let mut needs: Vec<Need<'a>> = rules.needs(task, now).unwrap_or_default();
+    needs.retain(|need| matches!(need.bound, Bound::Use(_)));
+    if needs.is_empty() {
+        return Ok(Vec::new());
     }
-    // When two counts run at once, the first to end is kept.
-    let save = "UPDATE storage_usage SET bytes = bytes - ?2 + ?4, counted_at = greatest(?5, counted_at + 1), earliest_at = ?6,
-            due_at = CASE WHEN due_at = earliest_at THEN ?6::bigint ELSE ?7::bigint END
-        WHERE owner = ?1 AND counted_at = ?3";
-    let Count { before, bytes, at, earliest_at, due_at } = count;
-    sql.execute(save, &values![key(owner), before.bytes, before.counted_at, bytes, at, earliest_at, due_at])
-        .await
-        .map(drop)
+    sql.lock(LOCK, &[]).await?;
+    let ids = [Value::Ids(needs.iter().map(|need| need.allowance).collect())];
+    let read = |row: &mut Row<'_>| Ok((row.take()?, read_state(row.cell()?)));
+    let stored: Vec<(AllowanceId, AllowanceState)> =
+        sql.many("SELECT id, state FROM allowances WHERE id = ANY(?1)", &ids, read).await?;
+    let metered = |need: Need<'a>| {
+        let state = stored.iter().find(|(id, _)| *id == need.allowance).map(|(_, state)| state.clone());
+        Metered { state: AllowanceState { bound: Some(need.bound), ..state.unwrap_or_default() }, need }
+    };
+    Ok(needs.into_iter().map(metered).collect())
 }
 
-async fn totals(sql: &Sql<'_>, quota: u64) -> Result<UsageTotals, Failure> {
-    let size = match sql.dialect() {
-        Dialect::Sqlite => "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size",
-        Dialect::Postgres => "SELECT pg_database_size(current_database())",
+/// Writing the rows locks them, so each report sees all before it.
+async fn tree_of(sql: &Sql<'_>, root: Task) -> Result<Tree, Failure> {
+    let lock = "INSERT INTO budget_usage (task, meter, amount) VALUES (?1, ?2, 0)
+        ON CONFLICT (task, meter) DO UPDATE SET amount = budget_usage.amount RETURNING amount";
+    let mut used = Amounts::default();
+    let meters: Vec<String> = root
+        .budget()
+        .iter()
+        .flat_map(|(budget, _)| budget.amounts.iter())
+        .map(|(meter, _)| meter.into())
+        .collect();
+    for meter in meters {
+        let amount = sql.one(lock, &values![root.id, &meter], |row| row.take()).await?;
+        used.add(meter, amount);
+    }
+    Ok(Tree { root, used })
+}
+
+async fn count(
+    sql: &Sql<'_>,
+    rules: &Rulebook,
+    id: TaskId,
+    report: &UsageReport,
+    now: Timestamp,
+) -> Result<Verdict, Failure> {
+    let task = task_of(sql, id).await?.ok_or(StoreError::NotFound)?;
+    let root = match task.budget_root() {
+        Some(root) if root == id => Some(task.clone()),
+        Some(root) => task_of(sql, root).await?,
+        None => None,
     };
-    let totals = format!(
-        "SELECT coalesce(sum(bytes) FILTER (WHERE owner <> ?1), 0)::bigint, coalesce(sum(bytes) FILTER (WHERE owner = ?1), 0)::bigint,
-            count(*) FILTER (WHERE owner <> ?1 AND bytes >= ?2 AND ?2 > 0), ({size}) FROM storage_usage"
+    let mut allowances =
+        if report.is_foreign { Vec::new() } else { allowances(sql, rules, &task, now).await? };
+    let mut tree = match root {
+        Some(root) => Some(tree_of(sql, root).await?),
+        None => None,
+    };
+    let key = hash_of(&report.id);
+    let is_known =
+        sql.exists("SELECT 1 FROM task_usage WHERE task = ?1 AND report = ?2", &values![id, key]).await?;
+    let before: Vec<AllowanceState> = allowances.iter().map(|metered| metered.state.clone()).collect();
+    let verdict = report.decide(&task, is_known, &mut allowances, tree.as_mut(), now);
+
+    let mut writes = Writes::default();
+    let changed = allowances.iter().zip(before).filter(|(metered, before)| metered.state != *before);
+    // A batch sets the time anew when it comes.
+    writes.add(
+        "INSERT INTO allowances (id, owner, due_at, state) VALUES (?1, ?2, ?3, ?4)
+        ON CONFLICT (id) DO UPDATE SET due_at = coalesce(allowances.due_at, excluded.due_at), state = excluded.state",
+        changed.map(|(Metered { need, state }, _)| {
+            Vec::from(values![need.allowance, need.owner, state.ends_at(now).unwrap_or(now), Json::of(state)])
+        }),
     );
-    let read = |row: &mut Row<'_>| {
-        Ok(UsageTotals {
-            owned_bytes: row.take()?,
-            ownerless_bytes: row.take()?,
-            users_at_quota: row.take()?,
-            store_bytes: row.take()?,
-        })
-    };
-    sql.one(&totals, &values![OWNERLESS, quota], read).await
+    if matches!(verdict, Verdict::Counted { .. }) && !is_known {
+        let owner = task.client_owner.map_or(*task.client.as_bytes(), |user| *user.as_bytes());
+        let owner = if report.is_foreign { [0; 16] } else { owner };
+        let step = report.step.as_ref();
+        writes.add(
+            "INSERT INTO task_usage (task, report, meter, amount, step, owner, at) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)
+            ON CONFLICT DO NOTHING",
+            report.amounts.iter().map(|(meter, amount)| Vec::from(values![id, key, meter, amount, step, owner, now])),
+        );
+        let totals = tree
+            .iter()
+            .flat_map(|tree| tree.used.iter().map(|(meter, amount)| (tree.root.id, meter, amount)));
+        writes.add(
+            "INSERT INTO budget_usage (task, meter, amount) VALUES (?1, ?2, ?3)
+            ON CONFLICT (task, meter) DO UPDATE SET amount = excluded.amount",
+            totals.map(|(root, meter, amount)| Vec::from(values![root, meter, amount])),
+        );
+    }
+    writes.run(sql).await?;
+    Ok(verdict)
 }
 
 #[async_trait]
 impl UsageStore for SqlStore {
-    async fn stored_bytes(&self, owner: QuotaOwner) -> StoreResult<u64> {
-        const READ: &str = "SELECT coalesce(max(bytes), 0) FROM storage_usage WHERE owner = ?1";
-        self.read(transaction!(|sql| sql.count(READ, &values![key(owner)]).await)).await
-    }
-
-    async fn add_usage(&self, added: BTreeMap<QuotaOwner, u64>) -> StoreResult<()> {
-        self.write(transaction!(|sql| add(sql, &added).await)).await
-    }
-
-    async fn owner_to_count(&self, now: Timestamp) -> StoreResult<Option<QuotaOwner>> {
-        const DUE: &str =
-            "SELECT nullif(owner, ?2) FROM storage_usage WHERE due_at <= ?1 ORDER BY due_at LIMIT 1";
-        self.read(transaction!(|sql| sql.optional(DUE, &values![now, OWNERLESS], |row| row.take()).await))
+    async fn report_usage(&self, task: TaskId, report: UsageReport, now: Timestamp) -> StoreResult<Verdict> {
+        let cache = self.rules.clone();
+        self.write(transaction!(|sql| count(sql, &*cache.refresh(sql).await?, task, &report, now).await))
             .await
     }
 
-    async fn begin_count(&self, owner: QuotaOwner, until: Timestamp) -> StoreResult<Usage> {
-        // The two times are equal again if something changes during the count.
-        const BEGIN: &str = "UPDATE storage_usage SET earliest_at = ?2, due_at = ?2::bigint + 1 WHERE owner = ?1 RETURNING bytes, counted_at";
-        let read = |row: &mut Row<'_>| Ok(Usage { bytes: row.take()?, counted_at: row.take()? });
-        self.write(transaction!(|sql| sql.one(BEGIN, &values![key(owner), until], read).await)).await
+    async fn task_usage(&self, task: TaskId, with_tree: bool) -> StoreResult<TaskUsage> {
+        self.read(transaction!(|sql| sums::of_task(sql, task, with_tree).await)).await
     }
 
-    async fn count_bytes(&self, owner: QuotaOwner) -> StoreResult<u64> {
-        Box::pin(counting::count(self, owner)).await
-    }
-
-    async fn end_user_usage(&self, client: AgentId, end_user: String) -> StoreResult<EndUserUsage> {
-        Box::pin(counting::of_end_user(self, client, &end_user)).await
-    }
-
-    async fn save_count(&self, owner: QuotaOwner, count: Count) -> StoreResult<()> {
-        self.write(transaction!(|sql| save(sql, owner, count).await)).await
-    }
-
-    async fn usage_totals(&self, user_quota: u64) -> StoreResult<UsageTotals> {
-        self.read(transaction!(|sql| totals(sql, user_quota).await)).await
-    }
-
-    async fn quota_owner_of_class(&self, class: SmolStr) -> StoreResult<QuotaOwner> {
-        let query = format!("SELECT (SELECT {CLASS_OWNER} FROM hosted_classes c WHERE class = ?1)");
-        self.read(transaction!(|sql| sql.one(&query, &values![class.as_str()], |row| row.take()).await)).await
+    async fn usage_sums(&self, owner: Option<[u8; 16]>, query: UsageQuery) -> StoreResult<Vec<UsageSum>> {
+        self.read(transaction!(|sql| sums::of_owner(sql, owner, &query).await)).await
     }
 }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::doors::a2a::error::refused;
 use crate::doors::fixture::*;
-use crate::tasks::questions::AnsweredBy;
+use crate::tasks::record::questions::AnsweredBy;
 
 fn body(method: &str, params: Value) -> String {
     json!({ "jsonrpc": "2.0", "id": 7, "method": method, "params": params }).to_string()

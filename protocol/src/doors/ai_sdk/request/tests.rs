@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 
 use super::*;
+use crate::conversations::conversation::TurnName;
 use crate::doors::fixture::*;
-use crate::tasks::conversations::conversation::TurnName;
 
 fn user(id: &str) -> Value {
     json!({ "id": id, "role": "user", "parts": [text("hi")] })

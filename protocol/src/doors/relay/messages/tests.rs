@@ -10,7 +10,7 @@ use super::*;
 use crate::doors::fixture::*;
 use crate::doors::{ag_ui, ai_sdk, openai};
 use crate::limits::Limits;
-use crate::tasks::task::Ending;
+use crate::tasks::record::Ending;
 
 fn for_openai(claimed: &Claimed) -> Vec<Value> {
     parsed(openai::decoder::exchange(claimed, "small").0.json("messages"))

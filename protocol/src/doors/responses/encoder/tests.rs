@@ -10,7 +10,7 @@ use crate::doors::fixture::{
     failed, follow, input, output_of, parsed, result, seeded, step, string, task_asking, types, value, wait,
 };
 use crate::doors::follower::Follower;
-use crate::tasks::metering::amounts::ONE;
+use crate::tasks::record::amounts::ONE;
 
 fn head(number: usize) -> Head {
     Head::of(&task_asking(json!([])), number)

@@ -10,7 +10,7 @@ use crate::doors::fixture::{
 use crate::doors::responses::continuation::Continuation;
 use crate::doors::responses::ids::{APPROVAL, CALL, PROMPT};
 use crate::limits::Limits;
-use crate::tasks::task::Task;
+use crate::tasks::record::Task;
 
 const FILE: &str = "01900000-0000-7000-8000-000000000001";
 

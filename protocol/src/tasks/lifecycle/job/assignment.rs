@@ -5,8 +5,8 @@ use serde::Serialize;
 use super::Job;
 use crate::base::time::Timestamp;
 use crate::step_records::record::RecordPage;
-use crate::tasks::channel::Checkpoint;
-use crate::tasks::task::TaskView;
+use crate::tasks::record::TaskView;
+use crate::tasks::record::progress::Checkpoint;
 
 /// A claim, as its worker gets it.
 #[derive(Serialize, utoipa::ToSchema)]

@@ -1,11 +1,12 @@
 //! A job's place in its lane, or in a wait lane.
 
 use super::{Job, Placement};
+use crate::base::idempotency::id_of;
 use crate::base::ids::TaskId;
 use crate::tasks::lifecycle::event::Effect;
 use crate::tasks::lifecycle::state::Phase;
-use crate::tasks::queues::terms::Priority;
-use crate::tasks::queues::{Lane, id_of, position};
+use crate::tasks::position;
+use crate::tasks::record::terms::{Lane, Priority};
 
 impl Job {
     #[must_use]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use super::{Job, Subject};
 use crate::base::time::Timestamp;
-use crate::tasks::steps::versions::Recorded;
+use crate::tasks::record::terms::Recorded;
 
 /// A task's record is rewritten at every change, so it holds only this many answers.
 const ANSWERS_KEPT_MAX: usize = 64;

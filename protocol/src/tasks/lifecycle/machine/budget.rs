@@ -6,14 +6,13 @@ use std::slice;
 use super::Step;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
-use crate::base::time::Timestamp;
+use crate::base::time::{DAY_MS, Timestamp};
 use crate::tasks::lifecycle::event::{Effect, Reason};
 use crate::tasks::lifecycle::state::Phase;
-use crate::tasks::metering::amounts::Amounts;
-use crate::tasks::metering::budget::{RuleQuestion, declined};
-use crate::tasks::questions::{Answer, AnsweredBy, Question};
-use crate::tasks::queues::terms::DAY_MS;
-use crate::tasks::task::Ending;
+use crate::tasks::record::Ending;
+use crate::tasks::record::amounts::Amounts;
+use crate::tasks::record::budget::{RuleQuestion, declined};
+use crate::tasks::record::questions::{Answer, AnsweredBy, Question};
 
 const QUESTION_MS: i64 = 7 * DAY_MS;
 /// A root does not wake more tasks than this.

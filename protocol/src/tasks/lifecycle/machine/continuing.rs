@@ -9,9 +9,9 @@ use crate::base::json::Json;
 use crate::step_records::writes::StepWrites;
 use crate::tasks::lifecycle::event::Wait;
 use crate::tasks::lifecycle::state::Claim;
-use crate::tasks::lifecycle::waits::FirstWake;
-use crate::tasks::questions::{Answer, AnsweredBy};
-use crate::tasks::queues::terms::DEADLINE_MS_DEFAULT;
+use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
+use crate::tasks::record::questions::{Answer, AnsweredBy};
+use crate::tasks::record::waits::FirstWake;
 
 /// A parked task wakes at once when one in so many of its children has ended.
 const CHILDREN_PER_WAKE: usize = 8;

@@ -8,7 +8,7 @@ use crate::base::json::Json;
 use crate::step_records::record::failed_step;
 use crate::tasks::lifecycle::event::{Effect, Reason};
 use crate::tasks::lifecycle::state::{FailedAttempt, Phase};
-use crate::tasks::task::{Ending, TaskStatus};
+use crate::tasks::record::{Ending, TaskStatus};
 
 /// The error of a job that ran out of tries or time.
 #[derive(Serialize)]

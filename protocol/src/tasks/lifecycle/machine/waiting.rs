@@ -11,11 +11,13 @@ use crate::streams::chunk::ServerPart;
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::lifecycle::event::{Act, Effect, Reason, Signal, Wait};
 use crate::tasks::lifecycle::state::{Claim, Hold, Phase};
-use crate::tasks::lifecycle::waits::OpenQuestion;
-use crate::tasks::metering::budget::RuleQuestion;
-use crate::tasks::questions::{Answer, AnsweredBy, AnswersRequest, Question, QuestionKind, Respondent};
-use crate::tasks::queues::Lane;
-use crate::tasks::task::{Ending, Note, TaskStatus};
+use crate::tasks::record::budget::RuleQuestion;
+use crate::tasks::record::questions::{
+    Answer, AnsweredBy, AnswersRequest, Question, QuestionKind, Respondent,
+};
+use crate::tasks::record::terms::Lane;
+use crate::tasks::record::waits::OpenQuestion;
+use crate::tasks::record::{Ending, Note, TaskStatus};
 
 /// The error type of a task whose question expires without a default.
 pub const INPUT_EXPIRED: &str = "input_expired";

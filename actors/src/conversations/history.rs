@@ -1,0 +1,269 @@
+//! Reads turns with their folded output. The first read after a turn's end stores its fold.
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::conversations::attachments::FileForm;
+use muster_protocol::conversations::conversation::no_such_turn;
+use muster_protocol::conversations::request::TurnInput;
+use muster_protocol::conversations::steering;
+use muster_protocol::conversations::view::{Folded, TurnView};
+use muster_protocol::conversations::window::{Window, system_messages};
+use muster_protocol::doors::follower::Output;
+use muster_protocol::doors::history::{Turn, numbered};
+use muster_protocol::limits::Limits;
+use muster_protocol::streams::fold::Fold;
+use muster_protocol::tasks::record::{Ending, Task};
+use serde::{Deserialize, Serialize};
+
+use super::Conversations;
+use crate::ports::store::{HistoryRequest, Page, PageRequest, StoreError, StoreResult, StoredTurn};
+use crate::tasks::access::Requester;
+
+/// The turns that a door sends to replace all that its client has.
+const SNAPSHOT_TURNS_MAX: usize = 1_000;
+
+/// A page of history as sockets and MCP ask for it.
+#[derive(Deserialize)]
+pub struct HistoryParams {
+    pub task_id: TaskId,
+    limit: Option<usize>,
+    cursor: Option<TaskId>,
+}
+
+impl HistoryParams {
+    /// The turns of a page, unless the caller says otherwise.
+    pub const TURNS: usize = 50;
+
+    #[must_use]
+    pub fn page(&self, limits: &Limits) -> PageRequest {
+        PageRequest {
+            limit: self.limit.unwrap_or(Self::TURNS).min(limits.page_items_max).max(1),
+            after: self.cursor.map(|task| *task.as_bytes()),
+        }
+    }
+}
+
+/// A page of turns, in the form in which clients get it.
+#[derive(Serialize)]
+pub struct HistoryPage {
+    turns: Vec<TurnView>,
+    cursor: Option<TaskId>,
+}
+
+impl From<Page<TurnView>> for HistoryPage {
+    fn from(page: Page<TurnView>) -> Self {
+        Self { turns: page.items, cursor: page.next.map(TaskId::from_bytes) }
+    }
+}
+
+impl Conversations {
+    /// The newest turns on the path to `task`, or else to the head; oldest first.
+    pub async fn history(
+        &self,
+        requester: Requester<'_>,
+        id: ConversationId,
+        task: Option<TaskId>,
+        page: PageRequest,
+    ) -> Result<Page<TurnView>, Refusal> {
+        let head = self.get(id).await?.head.map(|head| head.task);
+        // A cursor stays valid when the head moves to another branch.
+        let task = task.or(page.after.map(TaskId::from_bytes)).or(head).ok_or(ErrorCode::NotFound)?;
+        self.views(requester, self.path(id, task, Window::default(), page).await?, None).await
+    }
+
+    /// The history of any task, for its parties and for whoever may replay it. While the task is open, its own parts are
+    /// those that a new attempt keeps.
+    pub async fn history_of_task(
+        &self,
+        requester: Requester<'_>,
+        id: TaskId,
+        window: Window,
+        page: PageRequest,
+    ) -> Result<Page<TurnView>, Refusal> {
+        let task = self.access.with_history_for(requester, id).await?;
+        let stored = match task.turn_of() {
+            Some(conversation) => self.path(conversation, id, window, page).await?,
+            None if window.after.is_some() => return Err(Window::not_on_path()),
+            None => {
+                let alone =
+                    StoredTurn { task: self.context.store.task(id).await?, siblings: vec![id], folded: None };
+                Page { items: vec![alone], total: 1, next: None }
+            }
+        };
+        let mut page = self.views(requester, stored, Some(id)).await?;
+        let is_last_page = page.next.is_none();
+        if let Some(oldest) = page.items.first_mut().filter(|oldest| oldest.previous_task_id.is_some())
+            && is_last_page
+            && window.repeats_system_messages()
+        {
+            let first = self.context.store.task(self.store().first_turn(oldest.id).await?).await?;
+            let context = TurnInput::of_task(&requester.shown_task(first)).context;
+            oldest.context = context.as_ref().and_then(system_messages);
+        }
+        Ok(page)
+    }
+
+    /// A page of history with its files in a form for clients. Inline files may end it early.
+    pub async fn present(&self, stored: Page<TurnView>, form: FileForm) -> Result<Page<TurnView>, Refusal> {
+        let mut page = Page { items: Vec::new(), ..stored };
+        let mut bytes = 0;
+        for turn in stored.items.into_iter().rev() {
+            let turn = Box::pin(self.files.present_turn(turn, form)).await?;
+            bytes += turn.bytes();
+            if bytes > self.context.limits.history_page_bytes_max && !page.items.is_empty() {
+                page.next = Some(*turn.id.as_bytes());
+                break;
+            }
+            page.items.push(turn);
+        }
+        page.items.reverse();
+        Ok(page)
+    }
+
+    /// All parts of a task so far, unless they are too many to fold, or some are lost.
+    pub async fn parts_of(&self, task: &Task) -> Result<Option<Json>, Refusal> {
+        Ok(self.view_of(task).await?.and_then(|view| view.parts))
+    }
+
+    pub(crate) async fn view_of(&self, task: &Task) -> Result<Option<TurnView>, Refusal> {
+        let stored = match task.turn_of() {
+            Some(conversation) => self.stored_turn(conversation, task.id, true).await?,
+            None => StoredTurn { task: task.without_input(), siblings: Vec::new(), folded: None },
+        };
+        match self.view(stored, false).await {
+            Err(refusal) if matches!(refusal.code, ErrorCode::StreamTooLarge | ErrorCode::ChunksLost) => {
+                Ok(None)
+            }
+            view => view.map(Some),
+        }
+    }
+
+    /// A task's output as a door shows it. It is read from the chunks while there are any, so that a client that comes
+    /// late gets the same parts as one that was always there.
+    pub async fn output(&self, requester: Requester<'_>, task: &Task) -> Result<Output, Refusal> {
+        let (fold, is_whole) = self.fold_all(task, Fold::splitting()).await?;
+        let Some(ending) = Ending::of(task).map(|ending| requester.shown_ending(ending)) else {
+            return Ok(Output::Open(fold));
+        };
+        if is_whole {
+            return Ok(Output::ended(fold, ending));
+        }
+        let stored = Box::pin(self.parts_of(task)).await?.and_then(|parts| parts.parse().ok());
+        Ok(Output::Ended(numbered(stored.unwrap_or_default()), ending))
+    }
+
+    /// The turns before a task, oldest first, as far as they fit the bytes of one page.
+    pub async fn turns_before(&self, requester: Requester<'_>, task: &Task) -> Result<Vec<Turn>, Refusal> {
+        let previous = task.queue.as_ref().and_then(|record| record.links.previous);
+        let Some((conversation, previous)) = task.turn_of().zip(previous) else { return Ok(Vec::new()) };
+        let page = PageRequest { limit: SNAPSHOT_TURNS_MAX, after: None };
+        let views = self
+            .views(requester, self.path(conversation, previous, Window::default(), page).await?, None)
+            .await?;
+        Ok(views.items.into_iter().map(Turn::from).collect())
+    }
+
+    async fn path(
+        &self,
+        conversation: ConversationId,
+        task: TaskId,
+        window: Window,
+        page: PageRequest,
+    ) -> Result<Page<StoredTurn>, Refusal> {
+        let bytes_max = self.context.limits.history_page_bytes_max;
+        match self
+            .store()
+            .history(HistoryRequest { conversation, task, window, page, bytes_max, with_parts: true })
+            .await
+        {
+            Err(StoreError::NotFound) if page.after.is_some() => {
+                Err(Refusal::field(ErrorCode::InvalidPayload, "cursor", "must be a cursor of this history"))
+            }
+            Err(StoreError::NotFound) if window.after.is_some() => Err(Window::not_on_path()),
+            Err(StoreError::NotFound) => Err(no_such_turn("task_id")),
+            found => Ok(found?),
+        }
+    }
+
+    pub(super) async fn stored_turn(
+        &self,
+        conversation: ConversationId,
+        task: TaskId,
+        with_parts: bool,
+    ) -> StoreResult<StoredTurn> {
+        let request = HistoryRequest {
+            conversation,
+            task,
+            window: Window::default(),
+            page: PageRequest { limit: 1, after: None },
+            bytes_max: 0,
+            with_parts,
+        };
+        self.store().history(request).await?.items.pop().ok_or(StoreError::NotFound)
+    }
+
+    async fn views(
+        &self,
+        requester: Requester<'_>,
+        stored: Page<StoredTurn>,
+        own: Option<TaskId>,
+    ) -> Result<Page<TurnView>, Refusal> {
+        let mut page = Page { items: Vec::new(), total: stored.total, next: stored.next };
+        let mut bytes = 0;
+        for turn in stored.items {
+            let is_own = Some(turn.task.id) == own;
+            let view =
+                self.view(StoredTurn { task: requester.shown_task(turn.task), ..turn }, is_own).await?;
+            // The store could not count the size of the turns that were not folded yet.
+            bytes += view.bytes();
+            if bytes > self.context.limits.history_page_bytes_max && !page.items.is_empty() {
+                page.next = Some(*view.id.as_bytes());
+                break;
+            }
+            page.items.push(view);
+        }
+        page.items.reverse();
+        Ok(page)
+    }
+
+    pub(super) async fn view(&self, turn: StoredTurn, kept_only: bool) -> Result<TurnView, Refusal> {
+        let folded = match turn.folded {
+            Some(folded) => folded,
+            None => Box::pin(self.fold(&turn.task, kept_only)).await?,
+        };
+        Ok(TurnView::of(&turn.task, turn.siblings).with_parts(folded))
+    }
+
+    /// Also returns whether the task still has its chunks.
+    async fn fold_all(&self, task: &Task, fold: Fold) -> Result<(Fold, bool), Refusal> {
+        let (mut fold, is_whole) = self.streams.fold(task, fold).await?;
+        if steering::keeps_untaken(task) {
+            steering::add_untaken(&mut fold, task, &self.context.store.notes(task.id).await?);
+        }
+        Ok((fold, is_whole))
+    }
+
+    async fn fold(&self, task: &Task, kept_only: bool) -> Result<Folded, Refusal> {
+        let (fold, is_whole) = self.fold_all(task, Fold::default()).await?;
+        match (task.status.is_final(), task.turn_of()) {
+            (false, _) if kept_only => {
+                Ok(Folded { last_seq: fold.keep_seq, parts: Json::of(&fold.into_kept()) })
+            }
+            (false, _) => Ok(Folded { last_seq: fold.last_seq, parts: Json::of(&fold.into_parts()) }),
+            (true, None) if is_whole || task.parent().is_none() => Ok(Folded::of_ended(fold, task)),
+            (true, None) => {
+                Ok(self.store().kept_fold(task.id).await?.unwrap_or_else(|| Folded::of_ended(fold, task)))
+            }
+            (true, Some(_)) if is_whole => {
+                let folded = Folded::of_ended(fold, task);
+                self.store().save_fold(task.id, folded.clone()).await?;
+                Ok(folded)
+            }
+            // The turn's chunks have just expired, and were folded before that.
+            (true, Some(conversation)) => {
+                Ok(self.stored_turn(conversation, task.id, true).await?.folded.ok_or(ErrorCode::NotFound)?)
+            }
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Lists an owner's conversations, and waits for that list to change.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use muster_protocol::base::json::Json;
+use muster_protocol::conversations::conversation::{Conversation, ConversationOwner};
+use muster_protocol::conversations::listing::{TitleSearch, revision};
+use tokio::sync::Notify;
+
+use super::Conversations;
+use crate::ports::store::{Page, PageRequest, StoreResult};
+use crate::pubsub::Listener;
+use crate::tasks::turn_notices::list_topic;
+
+struct Changed(Notify);
+
+impl Listener for Changed {
+    fn hear(&self, _: &str, _: &Json) {
+        self.0.notify_one();
+    }
+}
+
+/// Which conversations to list.
+#[derive(Clone)]
+pub struct ListRequest {
+    pub owner: ConversationOwner,
+    pub search: Option<TitleSearch>,
+    pub page: PageRequest,
+}
+
+impl Conversations {
+    pub async fn list(&self, request: ListRequest) -> StoreResult<Page<Conversation>> {
+        match request.search {
+            Some(search) => self.store().search_conversations(request.owner, search, request.page).await,
+            None => self.store().conversations(request.owner, request.page).await,
+        }
+    }
+
+    /// The list as soon as its revision is not `known`, or else when `deadline` resolves.
+    pub async fn list_when_changed(
+        &self,
+        request: ListRequest,
+        known: &str,
+        deadline: impl Future<Output = ()>,
+    ) -> StoreResult<Page<Conversation>> {
+        static LISTENERS: AtomicU64 = AtomicU64::new(0);
+        let (changed, number) = (Arc::new(Changed(Notify::new())), LISTENERS.fetch_add(1, Ordering::Relaxed));
+        let _subscription =
+            self.context.pubsub.listen(list_topic(&request.owner), number, changed.clone()).await;
+        let mut deadline = std::pin::pin!(deadline);
+        loop {
+            let page = self.list(request.clone()).await?;
+            if revision(&page.items, page.total) != known {
+                return Ok(page);
+            }
+            tokio::select! {
+                () = changed.0.notified() => {}
+                () = &mut deadline => return Ok(page),
+            }
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! The schemas of the inputs that targets take. Where a capability's agents differ, the one that was set last counts.
+
+use muster_protocol::agents::agent::{Agent, check_capabilities};
+use muster_protocol::agents::capability::{is_same, normalized};
+use muster_protocol::agents::input_schemas::{InputSchema, SchemaChanges};
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::UserId;
+use muster_protocol::base::json::Json;
+use muster_protocol::doors::target::Target;
+use muster_protocol::tasks::record::NOBODY;
+use muster_protocol::tasks::record::terms::QueueAudience;
+
+use super::Conversations;
+use crate::ports::store::{CapabilitySearch, StoreResult};
+use crate::tasks::access::Sender;
+
+const LISTED_MAX: usize = 100;
+
+const fn search_in(audience: QueueAudience) -> CapabilitySearch {
+    CapabilitySearch { client: NOBODY, audience, only: None, limit: LISTED_MAX }
+}
+
+impl Conversations {
+    pub async fn set_input_schemas(&self, agent: &Agent, changes: SchemaChanges) -> Result<(), Refusal> {
+        let context = &self.context;
+        let stored = self.store().input_schemas(search_in(QueueAudience::Provider(agent.id)), false).await?;
+        let growth = |(capability, schema): (&String, &Option<Json>)| {
+            let old = stored.iter().find(|old| is_same(&old.capability, capability));
+            schema.as_ref()?.as_bytes().len().checked_sub(old.map_or(0, |old| old.schema.as_bytes().len()))
+        };
+        let bytes: usize = changes.iter().filter_map(growth).sum();
+        // A worker with the same schemas must be able to start even if its owner is at the quota.
+        if bytes > 0 {
+            context.quotas.admit(agent.owner, bytes).await?;
+        }
+        Ok(self.store().set_input_schemas(agent.id, changes, context.environment.now()).await?)
+    }
+
+    /// The schema for a sender's task to this target.
+    pub async fn input_schema(&self, sender: Sender<'_>, target: &Target) -> Result<Option<Json>, Refusal> {
+        sender.task_for(target)?;
+        let found = match (target, sender.search()) {
+            (Target::Agent(agent), _) => {
+                self.input_schema_of_agent(&self.admission.provider(sender.agent(), *agent).await?).await?
+            }
+            (Target::Capability(capability), Some(search)) => self.find_schema(search, capability).await?,
+            (Target::Capability(_), None) => None,
+        };
+        Ok(found.map(|found| found.schema))
+    }
+
+    /// That of its first capability, which a door's task to the agent has.
+    pub async fn input_schema_of_agent(&self, agent: &Agent) -> StoreResult<Option<InputSchema>> {
+        let Some(capability) = agent.capabilities.first() else { return Ok(None) };
+        self.find_schema(search_in(QueueAudience::Provider(agent.id)), capability).await
+    }
+
+    /// One for each capability of a user's agents, or of all agents.
+    pub async fn input_schemas_of_user(&self, user: Option<UserId>) -> StoreResult<Vec<InputSchema>> {
+        let search = search_in(user.map_or(QueueAudience::Anybody, QueueAudience::Owner));
+        self.store().input_schemas(search, user.is_none()).await
+    }
+
+    async fn find_schema(
+        &self,
+        search: CapabilitySearch,
+        capability: &str,
+    ) -> StoreResult<Option<InputSchema>> {
+        if check_capabilities(&[capability.to_owned()], &self.context.limits).is_err() {
+            return Ok(None);
+        }
+        let search = CapabilitySearch { only: Some(normalized(capability)), limit: 1, ..search };
+        Ok(self.store().input_schemas(search, false).await?.pop())
+    }
+}

@@ -1,0 +1,217 @@
+//! Adds a turn to a conversation.
+
+use std::sync::Arc;
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::conversations::conversation::{
+    Conversation, ConversationOwner, NewTurn, Placed, TurnName, no_such_turn, stored_key,
+};
+use muster_protocol::conversations::end_user::{EndUser, keep_backend_fields, without_backend_fields};
+use muster_protocol::conversations::request::{TurnInput, TurnRequest};
+use muster_protocol::conversations::share::EndUserUsage;
+use muster_protocol::conversations::view::{Folded, TurnView};
+use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::record::links::Links;
+use muster_protocol::tasks::record::questions::{Respondent, fingerprint};
+use muster_protocol::tasks::record::{Task, TaskRequest};
+
+use super::Conversations;
+use crate::ports::store::StoreError;
+use crate::ports::store::storage::RECORD_BYTES;
+use crate::tasks::access::Sender;
+use crate::tasks::end_user_shares::Admitted;
+use crate::tasks::files::Uploader;
+
+impl Conversations {
+    /// Counts a turn or a message against an end user's rate.
+    pub fn take_rate(&self, user: &EndUser) -> Result<(), Refusal> {
+        let limit = user.settings.rate();
+        let now_ms = self.context.environment.monotonic_ms();
+        self.rates
+            .take_at(user.identity.credential(), limit.value, now_ms)
+            .map_err(|wait_ms| limit.exceeded(wait_ms))
+    }
+
+    /// Returns the turn, and whether it is new. The turns that it supersedes have ended by then.
+    pub async fn send(
+        &self,
+        sender: Sender<'_>,
+        name: &str,
+        request: TurnRequest,
+    ) -> Result<(TurnView, bool), Refusal> {
+        self.context.require_upgraded().await?;
+        let (turn, _admitted) = self.new_turn(sender, name, request).await?;
+        let id = turn.conversation.id;
+        let queues = &self.queues;
+        match self.submissions.submit_turn(turn).await? {
+            (Placed::Repeated(task), _) => {
+                let mut stored = self.stored_turn(id, task, true).await?;
+                if matches!(sender, Sender::EndUser(_)) {
+                    stored.task = without_backend_fields(stored.task);
+                }
+                Ok((TurnView { existed: true, ..self.view(stored, false).await? }, false))
+            }
+            (Placed::Added { may_have_siblings, superseded }, task) => {
+                let task = task.ok_or(ErrorCode::Internal)?;
+                queues
+                    .calls
+                    .apply_all(superseded.into_iter().map(|task| (task, Event::Tick)).collect())
+                    .await;
+                let siblings = if may_have_siblings {
+                    self.stored_turn(id, task.id, false).await?.siblings
+                } else {
+                    vec![task.id]
+                };
+                let nothing = Folded { parts: Json::of::<[(); 0]>(&[]), last_seq: 0 };
+                let shown = sender.end_user().map(|_| without_backend_fields(Task::clone(&task)));
+                Ok((TurnView::of(shown.as_ref().unwrap_or(&task), siblings).with_parts(nothing), true))
+            }
+        }
+    }
+
+    /// Makes a task with the input of a turn, but in no conversation.
+    pub async fn send_alone(&self, sender: Sender<'_>, request: &TurnRequest) -> Result<Task, Refusal> {
+        self.context.require_upgraded().await?;
+        let (input, _) = request.read(sender.end_user().is_none(), &self.context.limits)?;
+        let links = Links { has_message: true, ..Links::default() };
+        let task = self.build(sender, sender.task(request)?, input, links).await?;
+        let _admitted = self.admit_end_user(sender, &task).await?;
+        self.submitter.submit(task.into()).await
+    }
+
+    async fn admit_end_user(&self, sender: Sender<'_>, task: &Task) -> Result<Option<Admitted>, Refusal> {
+        let Sender::EndUser(user) = sender else { return Ok(None) };
+        let bytes = (RECORD_BYTES + task.input_bytes()) as u64;
+        self.end_user_shares.admit(user, EndUserUsage { bytes, open_turns: 1 }).await.map(Some)
+    }
+
+    async fn build(
+        &self,
+        sender: Sender<'_>,
+        mut task: TaskRequest,
+        mut input: TurnInput,
+        links: Links,
+    ) -> Result<Task, Refusal> {
+        // The context counts only without its files. A message must fit with them, since its worker gets them inline.
+        let limits = &self.context.limits;
+        TurnInput { context: None, ..input.clone() }.check_size("message", limits)?;
+        if let Sender::EndUser(user) = sender {
+            user.check_target(&task)?;
+            self.take_rate(user)?;
+            for document in [&input.message, &input.options, &input.context].into_iter().flatten() {
+                self.task_files.require_users_files(&user.owner(), document).await?;
+            }
+        }
+        if let Some(provider) = task.provider_agent_id.filter(|_| task.capability.is_empty()) {
+            let first =
+                self.admission.provider(sender.agent(), provider).await?.capabilities.into_iter().next();
+            task.capability = first.unwrap_or_else(|| "chat".into());
+        }
+        let claims = sender.end_user().and_then(|user| user.claims.clone());
+        let mut task = self.factory.build(sender.agent(), task, None, Some(links)).await?;
+        let uploader = Uploader::new(sender, task.external_client.clone());
+        Box::pin(self.task_files.store_attachments(&uploader, &mut input)).await?;
+        if input.context.is_some() {
+            input.check_size("message", limits)?;
+        }
+        if let Some(record) = &mut task.queue {
+            record.options_by = sender.end_user().map(|_| Respondent::Client);
+        }
+        Ok(Task { claims, input: Json::of(&input), ..task })
+    }
+
+    async fn new_turn(
+        &self,
+        sender: Sender<'_>,
+        name: &str,
+        request: TurnRequest,
+    ) -> Result<(NewTurn, Option<Admitted>), Refusal> {
+        let mut task = sender.task(&request)?;
+        let id =
+            ConversationOwner { client: sender.agent().id, external_client: task.external_client.clone() }
+                .conversation(name)?;
+        let (mut input, message_id) = request.read(sender.end_user().is_none(), &self.context.limits)?;
+        let is_instruction = request.instruction.is_some();
+        if is_instruction {
+            // An older node would show it to the end user.
+            self.context.require_records().await?;
+        }
+        if task.capability.is_empty() && task.provider_agent_id.is_none() {
+            self.inherit_target(id, request.previous_task_id.flatten(), sender.end_user(), &mut task).await?;
+        }
+        let has_backends_options = match request.replaced.filter(|_| sender.end_user().is_some()) {
+            Some(replaced) => keep_backend_fields(&mut input, &self.context.store.task(replaced).await?),
+            None => false,
+        };
+        let mut task = self.build(sender, task, input.clone(), Links::default()).await?;
+        if let Some(record) = &mut task.queue {
+            record.is_instruction = is_instruction;
+            if has_backends_options {
+                record.options_by = Some(Respondent::Owner);
+            }
+        }
+        let admitted = match self.admit_end_user(sender, &task).await {
+            Ok(admitted) => self.admission.admit(&task).await.map(|()| admitted),
+            refused => refused,
+        };
+        if let Err(refusal) = &admitted {
+            // A repeat stores nothing.
+            let names = request.key.iter().cloned().map(TurnName::Key).collect();
+            self.store().find_turn(id, names).await?.ok_or_else(|| refusal.clone())?;
+        }
+        let turn = NewTurn {
+            conversation: Conversation::new(id, name, &task, if is_instruction { "" } else { &input.text }),
+            previous: request.previous_task_id,
+            if_busy: request.when_busy(),
+            has_context: input.context.is_some(),
+            message_fingerprint: request.key.as_ref().and(input.message.as_ref()).map_or(0, fingerprint),
+            key: request.key.map(|key| stored_key(id, &key)),
+            message_id,
+            job: Job::new_task(Arc::new(task)),
+        };
+        Ok((turn, admitted.ok().flatten()))
+    }
+
+    /// Gives a turn the target of the previous turn. A new root takes the target of the conversation's head.
+    async fn inherit_target(
+        &self,
+        id: ConversationId,
+        previous: Option<TaskId>,
+        user: Option<&EndUser>,
+        task: &mut TaskRequest,
+    ) -> Result<(), Refusal> {
+        let previous = match previous {
+            None => {
+                self.store().conversation(id).await?.and_then(|conversation| Some(conversation.head?.task))
+            }
+            named => named,
+        };
+        let Some(previous) = previous else {
+            let message = "is missing: the first turn names a capability or a provider_agent_id";
+            let missing = || Refusal::field(ErrorCode::InvalidPayload, "capability", message);
+            (task.capability, task.provider_agent_id) =
+                user.and_then(EndUser::default_target).ok_or_else(missing)?;
+            return Ok(());
+        };
+        match self.context.store.task_without_input(previous).await {
+            Ok(previous) if previous.turn_of() == Some(id) => {
+                // A reply to a digest is for the agent that the person last talked to.
+                let spoken = if previous.is_instruction() {
+                    self.store().last_user_turn(previous.id).await?
+                } else {
+                    Some(previous.clone())
+                };
+                match (spoken, user.and_then(EndUser::default_target)) {
+                    (None, Some(usual)) => (task.capability, task.provider_agent_id) = usual,
+                    (spoken, _) => task.address_like(spoken.unwrap_or(previous)),
+                }
+                Ok(())
+            }
+            Ok(_) | Err(StoreError::NotFound) => Err(no_such_turn("previous_task_id")),
+            Err(error) => Err(error.into()),
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Builds the task services and the subjects on top of them. A service can use only those that are built before it.
+
+use std::sync::Arc;
+
+use muster_protocol::limits::rate_limiter::Rate;
+
+use crate::agents::notices::Notices;
+use crate::context::Context;
+use crate::conversations::Conversations;
+use crate::files::Files;
+use crate::presence::online::Online;
+use crate::queues::{Queues, Submissions};
+use crate::reports::analytics::Analytics;
+use crate::rules::Rules;
+use crate::runtime::rate_limits::Buckets;
+use crate::schedules::Schedules;
+use crate::services::Tasks;
+use crate::settings::{ConversationSettings, LedgerSettings, TaskSettings};
+use crate::streams::Streams;
+use crate::tasks::access::TaskAccess;
+use crate::tasks::admission::Admission;
+use crate::tasks::announcer::Announcer;
+use crate::tasks::assignments::Assignments;
+use crate::tasks::bulk::BulkActions;
+use crate::tasks::cancellation::Cancellation;
+use crate::tasks::children::Children;
+use crate::tasks::continuation::Continuation;
+use crate::tasks::effects::EffectPublisher;
+use crate::tasks::end_user_shares::EndUserShares;
+use crate::tasks::endings::Endings;
+use crate::tasks::events::Events;
+use crate::tasks::factory::TaskFactory;
+use crate::tasks::files::TaskFiles;
+use crate::tasks::handoffs::Handoffs;
+use crate::tasks::hirings::Hirings;
+use crate::tasks::news::News;
+use crate::tasks::notes::Notes;
+use crate::tasks::queries::TaskQueries;
+use crate::tasks::reassignment::Reassignment;
+use crate::tasks::replies::Replies;
+use crate::tasks::retention::Retention;
+use crate::tasks::retries::Retries;
+use crate::tasks::steps::Steps;
+use crate::tasks::submitter::Submitter;
+use crate::tasks::traces::Traces;
+use crate::usage::Usage;
+
+/// Builds a service from clones of the named variables, and from any further fields after the semicolon.
+macro_rules! service {
+    ($service:ident: $($shared:ident),* $(; $($field:ident: $value:expr),*)?) => {
+        Arc::new($service { $($shared: $shared.clone(),)* $($($field: $value),*)? })
+    };
+}
+
+pub(super) struct Dependencies<'a> {
+    pub context: &'a Arc<Context>,
+    pub files: &'a Arc<Files>,
+    pub streams: &'a Streams,
+    pub online: &'a Arc<Online>,
+    pub notices: &'a Arc<Notices>,
+    pub news: &'a Arc<News>,
+    pub analytics: &'a Arc<Analytics>,
+    pub queues: &'a Arc<Queues>,
+    pub ledger: &'a LedgerSettings,
+    pub settings: &'a TaskSettings,
+}
+
+pub(super) struct TaskServices {
+    pub tasks: Arc<Tasks>,
+    pub handoffs: Arc<Handoffs>,
+    pub conversations: Arc<Conversations>,
+    pub schedules: Arc<Schedules>,
+    pub rules: Arc<Rules>,
+    pub usage: Arc<Usage>,
+}
+
+pub(super) fn build(
+    dependencies: Dependencies<'_>,
+    conversation_settings: ConversationSettings,
+) -> TaskServices {
+    let Dependencies { context, files, streams, online, notices, news, analytics, queues, ledger, settings } =
+        dependencies;
+    let queries = service!(TaskQueries: context, files);
+    let access = service!(TaskAccess: context, streams);
+    let traces = Traces::new(context.clone());
+    let retention = service!(Retention: context, settings, queues; ended_since_purge: 0.into());
+    let announcer =
+        service!(Announcer: context, files, online, notices, news, analytics, queues, traces, retention);
+    let endings = service!(Endings: context, streams, queues, announcer);
+    let cancellation = service!(Cancellation: context, queues, access, endings);
+    let assignments = service!(Assignments: context, queries, access, endings);
+    let effects = service!(EffectPublisher: context, streams, analytics, announcer, assignments);
+    let batches = queues.separate_batches(effects.clone());
+    let submissions = Arc::new(Submissions::new(&batches, streams));
+    let end_user_shares = service!(EndUserShares: context, queues; estimates: Default::default());
+    let task_files = service!(TaskFiles: context, files, access, end_user_shares);
+    let admission = service!(Admission: context, ledger, settings, task_files);
+    let factory = service!(TaskFactory: context, ledger, settings, queues, traces, admission);
+    let continuation = service!(Continuation: context, task_files);
+    let children = service!(Children: context, submissions, access, traces, admission, factory, continuation);
+    let submitter = service!(Submitter: context, submissions, announcer, admission, factory, children);
+    let retries = service!(Retries: context, submissions, admission, factory, continuation, submitter);
+    let hirings = service!(Hirings: context, online, announcer, admission, factory, submitter);
+    let reassignment =
+        service!(Reassignment: context, streams, analytics, queues, queries, announcer, admission);
+    let notes = service!(Notes: context, analytics, queues);
+    let replies = service!(Replies: context, queues, access, end_user_shares, notes);
+    let steps = service!(Steps: context, access, endings);
+    let events = service!(Events: context, batches, access, endings);
+    let bulk = service!(BulkActions: context, cancellation, retries, replies);
+    // This rate is never used, because each app sets its own.
+    let rates = Buckets::new(Rate::per_minute(1));
+    TaskServices {
+        handoffs: service!(Handoffs: context, announcer, endings, task_files, admission, factory),
+        conversations: service!(Conversations: context, files, streams, queues, submissions, access,
+            endings, cancellation, end_user_shares, task_files, admission, factory, submitter;
+            settings: conversation_settings, rates: rates),
+        schedules: service!(Schedules: context, queues, batches, access, admission, factory; cursor: Default::default()),
+        rules: service!(Rules: context, queues),
+        usage: service!(Usage: context, queues),
+        tasks: Arc::new(Tasks {
+            queries,
+            access,
+            traces,
+            retention,
+            endings,
+            cancellation,
+            assignments,
+            files: task_files,
+            children,
+            submitter,
+            retries,
+            hirings,
+            reassignment,
+            notes,
+            replies,
+            steps,
+            events,
+            bulk,
+            effects,
+        }),
+    }
+}

@@ -1,0 +1,257 @@
+//! The queues' actor: plans a batch from all pending commands, has the store apply it, and replies.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::conversations::conversation::NewTurn;
+use muster_protocol::queues::batch::{Batch, BatchResult, Heartbeat};
+use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::job::Job;
+use ractor::ActorRef;
+use tokio::task::JoinSet;
+
+use super::Queues;
+use super::caller::Answered;
+use super::command::{AddedTurn, BATCH_MAX, Command, added_turn};
+use super::hints::Hints;
+use super::notifier::{BatchListener, Notifier};
+use super::state::{QueueState, new_id};
+use super::worker_table::WorkerTable;
+use crate::runtime::inbox::Wake;
+use crate::runtime::reply::Reply;
+use crate::runtime::supervisor::ChildSpec;
+use crate::runtime::worker::{self, Worker};
+
+/// Interval of the heartbeat that a node with claims writes to the store.
+const HEARTBEAT_MS: i64 = 2_000;
+/// A node without a heartbeat for this long counts as dead.
+pub(super) const DEAD_MS: i64 = 10_000;
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(250);
+
+/// New jobs that wait for a batch. Each kind has its own room there, so that a burst of messages delays no task.
+#[derive(Default)]
+struct Additions {
+    tasks: VecDeque<(Job, Reply<bool>)>,
+    children: VecDeque<(Job, TaskId, Event, Reply<Answered>)>,
+    messages: VecDeque<(Vec<Job>, Reply<()>)>,
+    turns: VecDeque<(NewTurn, Reply<AddedTurn>)>,
+    /// Those who wait for a batch to serve the allowances that are due.
+    sweeps: Vec<Reply<()>>,
+}
+
+impl Additions {
+    fn move_to(&mut self, batch: &mut Batch, replies: &mut Replies) {
+        for (job, reply) in self.tasks.drain(..self.tasks.len().min(BATCH_MAX)) {
+            replies.tasks.push((job.id, reply));
+            batch.new_jobs.push(job);
+        }
+        for (job, parent, event, reply) in self.children.drain(..self.children.len().min(BATCH_MAX)) {
+            batch.new_jobs.push(job);
+            batch.events.push((parent, event));
+            replies.events.push(reply);
+        }
+        let most = batch.new_jobs.len() + BATCH_MAX;
+        while batch.new_jobs.len() < most
+            && let Some((jobs, reply)) = self.messages.pop_front()
+        {
+            batch.new_jobs.extend(jobs);
+            replies.commits.push(reply);
+        }
+        (batch.new_turns, replies.turns) = self.turns.drain(..self.turns.len().min(BATCH_MAX)).unzip();
+        batch.has_due_allowances = !self.sweeps.is_empty();
+        replies.commits.append(&mut self.sweeps);
+    }
+}
+
+#[derive(Default)]
+struct Replies {
+    events: Vec<Reply<Answered>>,
+    tasks: Vec<(TaskId, Reply<bool>)>,
+    /// Those who learn only that the batch has committed.
+    commits: Vec<Reply<()>>,
+    turns: Vec<Reply<AddedTurn>>,
+}
+
+pub struct Dispatcher {
+    state: Arc<QueueState>,
+    hints: Arc<Hints>,
+    notifier: Notifier,
+    require_base_price: bool,
+}
+
+impl Dispatcher {
+    /// The child spec of the actor.
+    #[must_use]
+    pub(crate) fn child(queues: &Queues, listener: Arc<dyn BatchListener>) -> ChildSpec {
+        worker::child(&Arc::new(Self {
+            state: queues.state.clone(),
+            hints: queues.hints.clone(),
+            notifier: queues.notifier(listener),
+            require_base_price: queues.require_base_price,
+        }))
+    }
+
+    fn handle(&self, workers: &mut WorkerTable, command: Command, additions: &mut Additions) {
+        match command {
+            Command::Apply(task, event, reply) => workers.events.push_back((task, event, reply)),
+            Command::AddTask(job, reply) => additions.tasks.push_back((*job, reply)),
+            Command::AddChild(job, parent, event, reply) => {
+                additions.children.push_back((*job, parent, event, reply))
+            }
+            Command::AddTurn(turn, reply) => additions.turns.push_back((*turn, reply)),
+            Command::AddMessages(jobs, reply) => additions.messages.push_back((jobs, reply)),
+            Command::ServeDueAllowances(reply) => additions.sweeps.push(reply),
+            Command::Register(worker, registration) => workers.register(worker, registration),
+            Command::Ready(worker, demand) => workers.ready(worker, *demand),
+            Command::Refresh(candidates) => workers.refresh(&candidates),
+            Command::StopWaiting(worker) => workers.stop_waiting(worker),
+            Command::Unregister(worker) => workers.unregister(worker, self.state.grace_until()),
+            Command::Refused(worker, why) => workers.note_refusal(worker, &why),
+            Command::Hint(lane, position) => workers.planner.hint(lane, position),
+            Command::Polled(lanes) => {
+                for (lane, position) in lanes {
+                    workers.planner.polled(lane, position, self.state.monotonic_ms());
+                }
+            }
+            Command::Changed(tasks) => {
+                for task in tasks {
+                    workers.renewals.remove(&task);
+                    workers.confirm(task);
+                }
+            }
+            Command::Missed => {
+                workers.confirm_all();
+                self.state.changed_agents.lock().extend(workers.agents());
+            }
+            Command::CheckSilent => {
+                let now = self.state.now();
+                workers.confirm_silent(now, self.state.serving().since);
+                workers.renewals.retain(|_, renewal| renewal.is_recent(now));
+            }
+        }
+    }
+
+    fn plan(&self, additions: &mut Additions) -> Option<(Batch, Replies)> {
+        let context = &self.state.context;
+        let workers = &mut *self.state.workers.lock();
+        let has_failed = workers.unconfirmed_since_ms.take().is_some();
+        if has_failed {
+            workers.replace_holder(new_id(&context.environment));
+        }
+        for command in self.state.inbox.take() {
+            self.handle(workers, command, additions);
+        }
+        let now = self.state.now();
+        workers.end_waits(has_failed, now);
+        let silent_ms = workers.heartbeat_at.map(|at| now.ms_since(at).abs());
+        if silent_ms.is_some_and(|ms| ms > DEAD_MS - HEARTBEAT_MS) {
+            // This node was paused, and others may have declared it dead.
+            workers.confirm_all();
+        }
+        let [chance] = context.environment.random();
+        let mut batch = Batch {
+            now,
+            serving: self.state.serving(),
+            chance,
+            claims_max: self.state.settings.claims_per_agent_max,
+            require_base_price: self.require_base_price,
+            may_store_answers: context.knows_records(),
+            limits: context.limits.clone(),
+            ..Batch::default()
+        };
+        let mut replies = Replies::default();
+        while batch.events.len() < BATCH_MAX
+            && let Some((task, event, reply)) = workers.events.pop_front()
+        {
+            workers.add_event(&mut batch, task, event);
+            replies.events.push(reply);
+        }
+        additions.move_to(&mut batch, &mut replies);
+        workers.add_free_workers(&mut batch);
+        if (batch.has_work() || !workers.held.is_empty()) && silent_ms.is_none_or(|ms| ms >= HEARTBEAT_MS) {
+            batch.heartbeat =
+                Some(Heartbeat { holder: workers.holder, node: context.cluster.me().name.clone() });
+            workers.heartbeat_at = Some(now);
+        }
+        let is_needed = batch.has_work() || batch.heartbeat.is_some();
+        workers.unconfirmed_since_ms = is_needed.then(|| self.state.monotonic_ms());
+        is_needed.then_some((batch, replies))
+    }
+
+    /// Replies to a committed batch. Returns the jobs whose notifications are still to be published.
+    ///
+    /// The order matters: a stream learns of a claim before the worker does, a client
+    /// learns of a task before its claim, and a worker gets its answers before its next task.
+    fn committed(&self, batch: &Batch, replies: Replies, mut result: BatchResult) -> Vec<Arc<Job>> {
+        let grace_until = self.state.grace_until();
+        let worker_events = self.state.workers.lock().record_claims(batch, &result, grace_until);
+        self.hints.committed(&result);
+        replies.tasks.into_iter().for_each(|(task, reply)| reply.send(Ok(!result.repeated.contains(&task))));
+        replies.commits.into_iter().for_each(|reply| reply.send(Ok(())));
+        for (place, (turn, reply)) in batch.new_turns.iter().zip(replies.turns).enumerate() {
+            reply.send(added_turn(&result, place, turn.job.id));
+        }
+        self.notifier.notify_conversations(&result);
+        let (later, now): (Vec<_>, _) =
+            result.jobs.values().cloned().partition(|job| Notifier::can_wait(job));
+        self.notifier.notify(&now);
+        let answers = std::mem::take(&mut result.answers);
+        for (((task, _), reply), answer) in batch.events.iter().zip(replies.events).zip(answers) {
+            let job = result.jobs.get(task).cloned().ok_or(ErrorCode::NotFound);
+            reply.send(answer.and_then(|attempt| Ok((job?, attempt))));
+        }
+        let mut workers = self.state.workers.lock();
+        for (worker, event) in worker_events {
+            workers.notify(worker, event);
+        }
+        workers.finish_batch(batch, &result, grace_until);
+        later
+    }
+
+    async fn failed(&self, batch: &Batch, replies: Replies) {
+        let refusal = Refusal::new(ErrorCode::StoreUnavailable);
+        Reply::refuse_all(replies.events, &refusal);
+        Reply::refuse_all(replies.tasks.into_iter().map(|(_, reply)| reply).collect(), &refusal);
+        Reply::refuse_all(replies.commits, &refusal);
+        Reply::refuse_all(replies.turns, &refusal);
+        tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+        self.hints.may_have_changed(batch.events.iter().map(|(task, _)| *task));
+    }
+}
+
+impl Worker for Dispatcher {
+    const NAME: &'static str = "queues";
+
+    fn attach(&self, actor: ActorRef<Wake>) {
+        self.state.inbox.attach(actor);
+    }
+
+    async fn drain_inbox(self: &Arc<Self>, _actor: &ActorRef<Wake>, _wake: Wake) {
+        let mut additions = Additions::default();
+        let mut notifying = JoinSet::new();
+        while let Some((batch, replies)) = self.plan(&mut additions) {
+            let batch = Arc::new(batch);
+            self.state.context.metrics.work_rounds.inc();
+            let result = self.state.context.store.apply_batch(batch.clone()).await;
+            self.state.note_store(result.is_ok());
+            match result {
+                Ok(result) => {
+                    // A batch's notifications overlap the next transaction, but finish before the next batch's
+                    // notifications begin.
+                    notifying.join_next().await;
+                    let jobs = self.committed(&batch, replies, result);
+                    let notifier = self.notifier.clone();
+                    notifying.spawn(async move { notifier.notify(&jobs) });
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "the queues cannot be written");
+                    self.failed(&batch, replies).await;
+                }
+            }
+        }
+        notifying.join_next().await;
+    }
+}

@@ -1,0 +1,147 @@
+//! Groups at `/v1` whose members have slots. Every node knows them all, so messages are queued even while no member is
+//! connected.
+
+use std::sync::Arc;
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::idempotency::id_of;
+use muster_protocol::base::ids::{AppId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::realtime::log::{GroupMessage, channel_id};
+use muster_protocol::realtime::problem::Problem;
+use muster_protocol::tasks::lifecycle::job::MESSAGE_KEPT_MS;
+use muster_protocol::tasks::record::terms::Lane;
+use parking_lot::Mutex;
+
+use super::command::Command;
+use super::hints::Hints;
+use super::quota::Quota;
+use super::state::QueueState;
+use crate::ports::store::{StoreError, StoreResult, WorkGroup};
+use crate::runtime;
+use crate::runtime::reply::Reply;
+use crate::runtime::shares::Shares;
+
+/// Bytes of messages that wait for the store.
+const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
+const GROUPS_PER_APP_MAX: usize = 10_000;
+/// Each group stores its own copy of every message.
+const GROUPS_PER_CHANNEL_MAX: usize = 32;
+/// How often a group's use is recorded in the store.
+const NOTE_EVERY_MS: i64 = 60_000;
+/// A group unused for this long counts as abandoned.
+const LEFT_MS: i64 = 300_000;
+/// Overlap between incremental reads; exceeds clock skew plus transaction time.
+const LOOK_BACK_MS: i64 = 60_000;
+
+pub(crate) struct Groups {
+    state: Arc<QueueState>,
+    hints: Arc<Hints>,
+    quota: Arc<Quota>,
+    shares: Shares<AppId>,
+    read_at: Mutex<Option<Timestamp>>,
+}
+
+impl Groups {
+    pub(super) fn new(state: &Arc<QueueState>, hints: &Arc<Hints>, quota: &Arc<Quota>) -> Self {
+        let shares = Shares::new(MESSAGE_BYTES_MAX);
+        Self {
+            state: state.clone(),
+            hints: hints.clone(),
+            quota: quota.clone(),
+            shares,
+            read_at: Mutex::default(),
+        }
+    }
+
+    /// Reads the groups that other nodes have used.
+    pub(super) async fn refresh(&self) -> StoreResult<()> {
+        let now = self.state.now();
+        let oldest = now.plus_ms(-MESSAGE_KEPT_MS);
+        let since = self.read_at.lock().map_or(oldest, |at| at.plus_ms(-LOOK_BACK_MS));
+        self.state
+            .context
+            .store
+            .groups_since(since)
+            .await?
+            .into_iter()
+            .for_each(|group| self.hints.note_group(group));
+        *self.read_at.lock() = Some(now);
+        self.hints.groups.write().retain(|_, groups| {
+            groups.retain(|_, used_at| *used_at >= oldest);
+            !groups.is_empty()
+        });
+        Ok(())
+    }
+
+    /// Marks a group as in use and returns its lane.
+    pub(crate) async fn use_group(&self, app: AppId, channel: &str, group: &str) -> Result<Lane, Problem> {
+        let channel = channel_id(app, channel);
+        let used_at = self.state.now();
+        let lane = id_of(&[&channel, group.as_bytes()]);
+        let known =
+            self.hints.groups.read().get(&channel).map(|groups| (groups.get(&lane).copied(), groups.len()));
+        match known {
+            Some((Some(noted_at), _)) if used_at.ms_since(noted_at) < NOTE_EVERY_MS => return Ok(lane),
+            Some((None, GROUPS_PER_CHANNEL_MAX..)) => return Err(Problem::TooManyGroups),
+            _ => {}
+        }
+        let group = WorkGroup { lane, channel, used_at };
+        self.state.context.store.use_group(app, group, GROUPS_PER_APP_MAX).await.map_err(
+            |error| match error {
+                StoreError::LimitReached => Problem::TooManyGroups,
+                _ => Problem::BackendError,
+            },
+        )?;
+        self.hints.group_used(group);
+        Ok(lane)
+    }
+
+    /// The copies of a message for the groups of its channel.
+    pub(crate) fn copies(
+        &self,
+        app: AppId,
+        channel: &str,
+        said: impl FnOnce() -> Json,
+    ) -> Result<Vec<GroupMessage>, Problem> {
+        let known = self.hints.groups.read();
+        let Some(groups) = known.get(&channel_id(app, channel)) else { return Ok(Vec::new()) };
+        let owner = *app.as_bytes();
+        if self.quota.wants_count(owner) {
+            let quota = self.quota.clone();
+            runtime::spawn(async move { quota.recount(owner).await });
+        }
+        // An abandoned group must not fill the quota that the app's other groups share.
+        let is_tight = self.quota.is_half_full(owner);
+        let now = self.state.now();
+        let served = groups.iter().filter(|(_, used_at)| !is_tight || now.ms_since(**used_at) < LEFT_MS);
+        let lanes: Vec<Lane> = served.map(|(lane, _)| *lane).collect();
+        if !lanes.is_empty() && !self.quota.try_add(owner, lanes.len() as u64) {
+            return Err(Problem::QueueFull);
+        }
+        let said = said();
+        let id = || TaskId::new(now, self.state.context.environment.id_entropy());
+        Ok(lanes
+            .iter()
+            .map(|lane| GroupMessage { id: id(), app, lane: *lane, said: said.clone(), now })
+            .collect())
+    }
+
+    /// Enqueues the copies, in call order.
+    pub(crate) fn queue(
+        &self,
+        app: AppId,
+        copies: Vec<GroupMessage>,
+        then: impl FnOnce(Result<(), Refusal>) + Send + 'static,
+    ) {
+        let bytes = copies.iter().map(|copy| copy.said.as_bytes().len().max(1024)).sum();
+        match self.shares.try_take(app, bytes) {
+            Some(share) => self.state.send(Command::AddMessages(
+                copies.iter().map(GroupMessage::job).collect(),
+                Reply::new(then).holding(share),
+            )),
+            None => then(Err(ErrorCode::Overloaded.into())),
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Stores new queued tasks.
+//!
+//! Most join the dispatcher's next batch, where a free worker claims them before they are written. One that the store may
+//! refuse, or that is slow to write, gets a transaction of its own, so that it neither fails nor delays a batch.
+
+use std::sync::Arc;
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::conversations::conversation::{NewTurn, Placed};
+use muster_protocol::queues::batch::Batch;
+use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::position;
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::payment::Escrow;
+use muster_protocol::tasks::steps::retry::Inheritance;
+use tokio::sync::oneshot;
+
+use super::command::{AddedTurn, BATCH_MAX, Command, added_turn};
+use super::hints::Hints;
+use super::separate_batches::SeparateBatches;
+use super::state::QueueState;
+use crate::ports::store::{StoreError, StoreResult};
+use crate::runtime::reply::Reply;
+use crate::runtime::shares::Shares;
+use crate::streams::Streams;
+
+/// The largest input of a task in a batch.
+const BATCHED_INPUT_BYTES_MAX: usize = 64 * 1024;
+/// A batch that takes longer probably waits for a lock, so new tasks do not wait for it.
+const BLOCKED_MS: u64 = 250;
+/// One owner's tasks that wait for a batch.
+const WAITING_PER_OWNER: usize = BATCH_MAX / 4;
+
+/// A new task, and the records that it takes over if it is a retry.
+pub(crate) struct Submission {
+    pub task: Arc<Task>,
+    pub inheritance: Option<Arc<Inheritance>>,
+}
+
+impl From<Task> for Submission {
+    fn from(task: Task) -> Self {
+        Self { task: Arc::new(task), inheritance: None }
+    }
+}
+
+pub(crate) struct Submissions {
+    state: Arc<QueueState>,
+    streams: Streams,
+    hints: Arc<Hints>,
+    batches: Arc<SeparateBatches>,
+    shares: Shares<AgentId>,
+}
+
+impl Submissions {
+    pub fn new(batches: &Arc<SeparateBatches>, streams: &Streams) -> Self {
+        let (state, hints) = (batches.state.clone(), batches.hints.clone());
+        // All owners together are bounded by the requests in flight.
+        let shares = Shares::fixed(WAITING_PER_OWNER, usize::MAX);
+        Self { state, streams: streams.clone(), hints, batches: batches.clone(), shares }
+    }
+
+    fn job_of(&self, Submission { task, inheritance }: &Submission) -> Box<Job> {
+        let last_seq = self.streams.prepare(task).then_some(0);
+        Box::new(Job { last_seq, inheritance: inheritance.clone(), ..Job::new_task(task.clone()) })
+    }
+
+    /// Stores a task. `notify` runs once it is stored, and before its batch announces a claim on it.
+    ///
+    /// # Errors
+    /// `AlreadyExists` if another task has its key.
+    pub async fn submit(
+        &self,
+        submission: &Submission,
+        notify: impl Fn() + Clone + Send + 'static,
+    ) -> StoreResult<()> {
+        let (task, job) = (&submission.task, self.job_of(submission));
+        let give_up_ms = self.state.monotonic_ms() + self.state.context.limits.store_call_timeout_ms;
+        let stored = if self.may_join_batch(&job) {
+            match self.store_in_batch(job, position::owner_of(task), notify.clone()).await {
+                Some(true) => Ok(()),
+                Some(false) => Err(StoreError::AlreadyExists),
+                None if self.state.monotonic_ms() < give_up_ms => self.store_again(task, notify).await,
+                None => Err(StoreError::Unavailable("the queues cannot be written".into())),
+            }
+        } else {
+            self.store_alone(job, notify).await
+        };
+        match &stored {
+            Ok(()) => self.state.count("queued"),
+            Err(_) => self.streams.changed(task.id, None),
+        }
+        stored
+    }
+
+    /// Adds children to their parent, and says of each whether it was accepted. A known key is refused.
+    pub async fn submit_children(
+        &self,
+        parent: TaskId,
+        children: &[&Submission],
+    ) -> Vec<Result<(), Refusal>> {
+        let mut pending = Vec::new();
+        for child in children {
+            let (job, task) = (self.job_of(child), &child.task);
+            let event = Event::AddChild { child: task.id, by: task.client };
+            if self.may_join_batch(&job) {
+                let share = self.shares.take(AgentId::from_bytes(position::owner_of(task)), 1).await;
+                let (reply, answer) = Reply::channel();
+                self.state.send(Command::AddChild(job, parent, event, reply.holding(share)));
+                pending.push(Ok(answer));
+            } else {
+                let batch = Batch { events: vec![(parent, event)], new_jobs: vec![*job], ..Batch::default() };
+                let result = Box::pin(self.batches.apply(batch)).await.map_err(Refusal::from);
+                pending.push(Err(result.and_then(|mut result| result.answers.pop().transpose().map(drop))));
+            }
+        }
+        let mut answers = Vec::new();
+        for (child, answer) in children.iter().zip(pending) {
+            let answer = match answer {
+                Ok(in_batch) => in_batch.await.map(drop),
+                Err(alone) => alone,
+            };
+            answers.push(answer.inspect_err(|_| self.streams.changed(child.task.id, None)));
+        }
+        answers
+    }
+
+    /// Adds a turn to its conversation.
+    pub async fn submit_turn(&self, mut turn: NewTurn) -> Result<AddedTurn, Refusal> {
+        let task = turn.job.as_created.clone().ok_or(ErrorCode::Internal)?;
+        turn.job.last_seq = self.streams.prepare(&task).then_some(0);
+        let added = if self.may_join_batch(&turn.job) {
+            let share = self.shares.take(AgentId::from_bytes(position::owner_of(&task)), 1).await;
+            let (reply, added) = Reply::channel();
+            self.state.send(Command::AddTurn(Box::new(turn), reply.holding(share)));
+            added.await
+        } else {
+            let result =
+                Box::pin(self.batches.apply(Batch { new_turns: vec![turn], ..Batch::default() })).await;
+            result.map_err(Refusal::from).and_then(|result| added_turn(&result, 0, task.id))
+        };
+        if !matches!(added, Ok((Placed::Added { .. }, _))) {
+            self.streams.changed(task.id, None);
+        }
+        added
+    }
+
+    fn may_join_batch(&self, job: &Job) -> bool {
+        let may_be_refused = job.task().is_some_and(|task| task.payment.escrow != Escrow::None);
+        let is_large = job.input_bytes > BATCHED_INPUT_BYTES_MAX || job.inheritance.is_some();
+        let running_since_ms = self.state.workers.lock().unconfirmed_since_ms;
+        let is_blocked =
+            running_since_ms.is_some_and(|since_ms| self.state.monotonic_ms() > since_ms + BLOCKED_MS);
+        !may_be_refused && !is_blocked && !is_large
+    }
+
+    /// Stores a task whose batch has failed, perhaps for another task's sake, and perhaps only after its commit.
+    async fn store_again(&self, task: &Arc<Task>, notify: impl Fn() + Clone) -> StoreResult<()> {
+        self.streams.changed(task.id, None);
+        match self.store_alone(Box::new(Job::new_task(task.clone())), notify.clone()).await {
+            Err(StoreError::AlreadyExists) => {
+                match self.state.context.store.task_without_input(task.id).await {
+                    // It was the key that exists.
+                    Err(StoreError::NotFound) => Err(StoreError::AlreadyExists),
+                    found => found.map(|_| notify()),
+                }
+            }
+            stored => stored,
+        }
+    }
+
+    async fn store_alone(&self, job: Box<Job>, notify: impl FnOnce()) -> StoreResult<()> {
+        let lane = job.lane;
+        let due_at = job.work.due_at();
+        let floor = self.state.workers.lock().planner.floor(lane);
+        let position = self.state.context.store.queue_task(job, floor).await?;
+        notify();
+        if let Some(position) = position {
+            self.hints.queued(lane, position);
+        }
+        self.state.note_due(due_at);
+        Ok(())
+    }
+
+    /// Returns whether the task was added, or `None` if the batch has failed.
+    async fn store_in_batch(
+        &self,
+        job: Box<Job>,
+        owner: [u8; 16],
+        notify: impl FnOnce() + Send + 'static,
+    ) -> Option<bool> {
+        let share = self.shares.take(AgentId::from_bytes(owner), 1).await;
+        let (sender, stored) = oneshot::channel();
+        let reply = Reply::new(move |answer| {
+            let Ok(is_added) = answer else { return };
+            if is_added {
+                notify();
+            }
+            let _caller_gone = sender.send(is_added);
+        });
+        self.state.send(Command::AddTask(job, reply.holding(share)));
+        stored.await.ok()
+    }
+}

@@ -1,0 +1,76 @@
+//! Sets and shows an owner's rules. Batches apply them.
+
+use std::sync::Arc;
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::UserId;
+use muster_protocol::rules::rule::{self, Rule, RuleView};
+use muster_protocol::tasks::record::tags::comparable;
+
+use crate::context::Context;
+use crate::ports::store::StoreError;
+use crate::queues::Queues;
+
+pub struct Rules {
+    pub(crate) context: Arc<Context>,
+    pub(crate) queues: Arc<Queues>,
+}
+
+impl Rules {
+    pub async fn set(&self, owner: UserId, name: String, rule: Rule) -> Result<RuleView, Refusal> {
+        rule::check_name(&name)?;
+        let rule = rule.checked()?;
+        // An older node would ignore it.
+        self.context.require_records().await?;
+        // Programs declare their rules at every start, and a change makes all nodes repeat a batch.
+        if self.context.store.rules(owner).await?.get(&name) != Some(&rule) {
+            self.change_rule(owner, name.clone(), Some(rule.clone())).await?;
+        }
+        self.view_rule(owner, (name, rule), None).await
+    }
+
+    pub async fn delete(&self, owner: UserId, name: String) -> Result<(), Refusal> {
+        self.context.store.rules(owner).await?.get(&name).ok_or(ErrorCode::NotFound)?;
+        self.change_rule(owner, name, None).await
+    }
+
+    pub async fn get(&self, owner: UserId, name: &str, value: Option<&str>) -> Result<RuleView, Refusal> {
+        let (name, rule) =
+            self.context.store.rules(owner).await?.remove_entry(name).ok_or(ErrorCode::NotFound)?;
+        let value = match (&rule.per, value) {
+            (None, Some(_)) => {
+                return Err(Refusal::field(ErrorCode::InvalidPayload, "value", "needs a rule with per"));
+            }
+            (per, value) => per.as_ref().zip(value).map(|(per, value)| comparable(per, value).into_owned()),
+        };
+        self.view_rule(owner, (name, rule), value).await
+    }
+
+    pub async fn list(&self, owner: UserId) -> Result<Vec<RuleView>, Refusal> {
+        let mut views = Vec::new();
+        for rule in self.context.store.rules(owner).await? {
+            views.push(self.view_rule(owner, rule, None).await?);
+        }
+        Ok(views)
+    }
+
+    async fn view_rule(
+        &self,
+        owner: UserId,
+        rule: (String, Rule),
+        value: Option<String>,
+    ) -> Result<RuleView, Refusal> {
+        Ok(self.context.store.rule_view(owner, rule, value, self.context.environment.now()).await?)
+    }
+
+    async fn change_rule(&self, owner: UserId, name: String, rule: Option<Rule>) -> Result<(), Refusal> {
+        let changed = self.context.store.change_rule(owner, name, rule, self.context.environment.now()).await;
+        if matches!(changed, Err(StoreError::LimitReached)) {
+            let message =
+                "an owner has at most 100 rules, of 1 MiB together: let `per` give each value its limit";
+            return Err(Refusal::saying(ErrorCode::LimitReached, message));
+        }
+        self.queues.sweep_soon();
+        Ok(changed?)
+    }
+}

@@ -1,0 +1,64 @@
+//! Lets a worker schedule and post for the end user and the conversation of its task, without the client's key.
+
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::conversations::conversation::ConversationOwner;
+use muster_protocol::conversations::request::TurnRequest;
+use muster_protocol::tasks::record::tags::Tags;
+use muster_protocol::tasks::worker_check::check_worker;
+
+use super::{Declarer, Schedules};
+
+/// What a worker acts for: the client, end user, conversation and tags of its task's root.
+pub struct Delegation {
+    pub client: Agent,
+    pub owner: ConversationOwner,
+    pub conversation: Option<String>,
+    task: TaskId,
+    tags: Tags,
+}
+
+impl Delegation {
+    #[must_use]
+    pub fn declarer(&self) -> Declarer<'_> {
+        Declarer { client: &self.client, owner: self.owner.clone(), by: Some((self.task, self.tags.clone())) }
+    }
+
+    /// The request as the client would send it.
+    pub fn turn(&self, mut request: TurnRequest) -> Result<TurnRequest, Refusal> {
+        if request.instruction.is_none() {
+            let message = "is missing: a worker cannot write a message in a user's name";
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "instruction", message));
+        }
+        if request.external_client.is_some() && request.external_client != self.owner.external_client {
+            return Err(Refusal::field(ErrorCode::Forbidden, "external_client", "is that of the task"));
+        }
+        request.external_client.clone_from(&self.owner.external_client);
+        request.tags = Some(request.tags.unwrap_or_default().inheriting(&self.tags)?);
+        Ok(request)
+    }
+}
+
+impl Schedules {
+    pub async fn delegation(&self, worker: &Agent, id: TaskId) -> Result<Delegation, Refusal> {
+        let task = self.context.store.task_without_input(id).await?;
+        check_worker(&task, worker.id, None)?;
+        let root = self.access.root_of(task).await?;
+        let client = self.store().agent(root.client).await?;
+        if !worker.shares_owner_with(client.id, client.owner) {
+            let message = "a worker schedules and posts only for a client of its own owner";
+            return Err(Refusal::saying(ErrorCode::Forbidden, message));
+        }
+        let conversation = match root.turn_of() {
+            Some(id) => {
+                let deleted =
+                    || Refusal::saying(ErrorCode::TaskNotActive, "the task's conversation is deleted");
+                Some(self.store().conversation(id).await?.ok_or_else(deleted)?.name)
+            }
+            None => None,
+        };
+        let owner = ConversationOwner { client: client.id, external_client: root.external_client };
+        Ok(Delegation { client, owner, conversation, task: id, tags: root.tags })
+    }
+}

@@ -1,0 +1,109 @@
+//! Schedules. They have no actor and no owner node: the job for deadlines fires those that are due.
+//!
+//! * `firing`: starts their tasks
+//! * `delegation`: what a worker may do for its task's end user and conversation
+
+pub mod delegation;
+mod firing;
+
+use std::sync::Arc;
+
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{ScheduleId, TaskId};
+use muster_protocol::conversations::conversation::ConversationOwner;
+use muster_protocol::limit;
+use muster_protocol::schedules::request::ScheduleRequest;
+use muster_protocol::schedules::schedule::Schedule;
+use muster_protocol::tasks::record::tags::Tags;
+use muster_protocol::tasks::record::terms::QueueRecord;
+use tokio::sync::Mutex;
+
+use crate::context::Context;
+use crate::ports::store::schedules::{Declaration, DueCursor, ScheduleSelection};
+use crate::ports::store::storage::RECORD_BYTES;
+use crate::ports::store::{Page, PageRequest, Store, StoreError, StoreResult};
+use crate::queues::{Queues, SeparateBatches};
+use crate::tasks::access::TaskAccess;
+use crate::tasks::admission::Admission;
+use crate::tasks::factory::TaskFactory;
+
+pub struct Schedules {
+    pub(crate) context: Arc<Context>,
+    pub(crate) queues: Arc<Queues>,
+    pub(crate) batches: Arc<SeparateBatches>,
+    pub(crate) access: Arc<TaskAccess>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) factory: Arc<TaskFactory>,
+    /// Where the last sweep has stopped. A sweep holds it, since two at once would each take all spare room.
+    pub(crate) cursor: Mutex<Option<DueCursor>>,
+}
+
+/// For whom a schedule is declared.
+pub struct Declarer<'a> {
+    pub client: &'a Agent,
+    pub owner: ConversationOwner,
+    /// The task whose worker acts for the client, and the tags that the runs inherit.
+    pub by: Option<(TaskId, Tags)>,
+}
+
+impl Schedules {
+    fn store(&self) -> &dyn Store {
+        self.context.store.as_ref()
+    }
+
+    pub async fn declare(
+        &self,
+        Declarer { client, owner, by }: Declarer<'_>,
+        name: String,
+        request: ScheduleRequest,
+    ) -> Result<Schedule, Refusal> {
+        let context = &self.context;
+        let now = context.environment.now();
+        let (by, tags) = by.unzip();
+        let (definition, task) = request.read(tags.unwrap_or_default(), now, &context.limits)?;
+        // A mistake in the terms would otherwise show only at the first run.
+        QueueRecord::requested(&task, client.owner, now).map_err(|refusal| refusal.below("task"))?;
+        match self.admission.provider_if_named(client, task.provider_agent_id).await {
+            Err(refusal) if refusal.code != ErrorCode::AgentUnavailable => return Err(refusal.below("task")),
+            _ => {}
+        }
+        let schedule = Schedule::new(owner, name, definition, now)?;
+        // An older node would neither fire it nor erase it.
+        context.require_records().await?;
+        match self.store().schedule(schedule.id).await {
+            // Programs declare their schedules at every start, also when their quota is used up.
+            Ok(stored) if stored.schedule.definition == schedule.definition => return Ok(stored.schedule),
+            Ok(_) | Err(StoreError::NotFound) => {}
+            Err(error) => return Err(error.into()),
+        }
+        context.quotas.admit(client.owner, RECORD_BYTES + schedule.definition.task.as_bytes().len()).await?;
+        let declaration = Declaration {
+            schedule,
+            by,
+            per_agent: limit!(context.limits, schedules_per_agent_max),
+            per_end_user: limit!(context.limits, schedules_per_end_user_max),
+        };
+        self.store().declare_schedule(declaration).await?
+    }
+
+    pub async fn get(&self, id: ScheduleId) -> StoreResult<Schedule> {
+        Ok(self.store().schedule(id).await?.schedule)
+    }
+
+    pub async fn list(&self, owner: ConversationOwner, page: PageRequest) -> StoreResult<Page<Schedule>> {
+        self.store().schedules(owner, page).await
+    }
+
+    pub async fn set_paused(&self, id: ScheduleId, is_paused: bool) -> StoreResult<Schedule> {
+        self.store().pause_schedule(id, is_paused, self.context.environment.now()).await
+    }
+
+    /// The tasks that it has started go on.
+    pub async fn delete(&self, id: ScheduleId) -> StoreResult<()> {
+        match self.store().delete_schedules(ScheduleSelection::One(id)).await? {
+            0 => Err(StoreError::NotFound),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Publishes the effects of a batch to clients, and to workers without a socket.
+
+use std::cell::LazyCell;
+use std::sync::Arc;
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::queues::batch::ConversationChanges;
+use muster_protocol::reports::analytics::Event;
+use muster_protocol::tasks::channel::Side;
+use muster_protocol::tasks::channel::task_view::task_payload;
+use muster_protocol::tasks::damage;
+use muster_protocol::tasks::lifecycle::event::{Effect, Reason};
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::record::questions::{Answer, AnsweredBy};
+use muster_protocol::tasks::record::{Task, TaskStatus, TaskView};
+use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
+use serde::Serialize;
+
+use super::announcer::Announcer;
+use super::assignments::Assignments;
+use super::channel;
+use super::turn_notices::{notify_list_changed, notify_turn};
+use crate::context::Context;
+use crate::queues::{BatchListener, revoked};
+use crate::reports::analytics::Analytics;
+use crate::runtime;
+use crate::streams::Streams;
+
+/// A larger answer is not repeated in `task.answered`, which all sockets of the worker's agent get.
+const ANSWER_BYTES_MAX: usize = 64 * 1024;
+
+/// The payload of `task.answered`.
+#[derive(Serialize)]
+struct Answered<'a> {
+    task_id: TaskId,
+    question: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    answer: Option<Json>,
+}
+
+/// The payload of `task.requeued`.
+#[derive(Serialize)]
+struct Requeued<'a> {
+    task: TaskView<'a>,
+    reason: Reason,
+    retry_at: Timestamp,
+    message: Option<&'a str>,
+}
+
+pub(crate) struct EffectPublisher {
+    pub(crate) context: Arc<Context>,
+    pub(crate) streams: Streams,
+    pub(crate) analytics: Arc<Analytics>,
+    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) assignments: Arc<Assignments>,
+}
+
+impl EffectPublisher {
+    /// Hands a task to its named provider.
+    fn send_to_provider(&self, task: &Task) {
+        let publish = |context: &Context, task: &Task| {
+            let payload = task_payload(task, Side::Provider);
+            context.pubsub.publish(&agent_topic(task.provider), event::TASK_CREATED, payload);
+        };
+        if !task.lacks_input() && !damage::in_task(task) {
+            return publish(&self.context, task);
+        }
+        let (context, assignments, task) = (self.context.clone(), self.assignments.clone(), task.clone());
+        runtime::spawn(async move {
+            match assignments.for_worker(&task, None).await {
+                Ok(whole) => publish(&context, &whole),
+                // Without the store it is still announced, and the provider can fetch the input.
+                Err(refusal) if refusal.code.retryable() && !damage::in_task(&task) => {
+                    publish(&context, &task)
+                }
+                Err(_) => {}
+            }
+        });
+    }
+
+    /// Tells a worker that has kept its claim.
+    fn notify_answered(&self, job: &Job, answer: &Answer, by: AnsweredBy) {
+        let Some((claim, task)) = job.work.held().zip(job.task()) else { return };
+        let part = Some(Json::of(&answer.part(by))).filter(|part| part.as_bytes().len() <= ANSWER_BYTES_MAX);
+        let payload = Json::of(&Answered { task_id: job.id, question: &answer.question, answer: part });
+        let publish = move |context: &Context| {
+            context.pubsub.publish(&agent_topic(claim.agent), event::TASK_ANSWERED, payload);
+        };
+        if self.context.cluster.is_alone() {
+            return publish(&self.context);
+        }
+        let (context, streams, task) = (self.context.clone(), self.streams.clone(), task.without_input());
+        runtime::spawn(async move {
+            // The stream's owner may be another node, and has to append the answer before the worker's next chunk.
+            let _stored_anyway = streams.catch_up(&task).await;
+            publish(&context);
+        });
+    }
+}
+
+impl BatchListener for EffectPublisher {
+    fn conversations_changed(&self, changes: &ConversationChanges) {
+        let pubsub = &self.context.pubsub;
+        changes.turns.iter().for_each(|change| notify_turn(pubsub, change));
+        for conversation in changes.created.iter().chain(&changes.updated) {
+            if changes.new_turns.iter().any(|turn| turn.conversation == conversation.id) {
+                notify_list_changed(pubsub, &conversation.owner);
+            }
+        }
+    }
+
+    fn created(&self, task: &Task) {
+        self.announcer.notify_created(task);
+    }
+
+    fn changed(&self, job: &Job, task: &Task, effect: &Effect) {
+        let pubsub = &self.context.pubsub;
+        let policy = job.work.policy;
+        let notify_client = |event, payload: &dyn Fn() -> Json| {
+            let payload = LazyCell::new(payload);
+            for topic in task.client_owner.map(hirer_topic).into_iter().chain([agent_topic(task.client)]) {
+                pubsub.publish_with(&topic, event, || Json::clone(&payload));
+            }
+        };
+        // Notifies a named provider's processes that are not in its pool.
+        let resend_to_provider = || {
+            if policy.is_named && task.status == TaskStatus::Pending {
+                self.send_to_provider(task);
+            }
+        };
+        match effect {
+            Effect::Due | Effect::Woken | Effect::Admitted => resend_to_provider(),
+            Effect::Asked(..) => {
+                notify_client(event::TASK_INPUT_NEEDED, &|| task_payload(task, Side::Client))
+            }
+            Effect::Parked(_) => channel::reassigned(pubsub, task),
+            Effect::Claimed(_) if policy.shows_claims() => {
+                if !policy.is_named {
+                    self.analytics.record(Event::TaskReassigned(task));
+                }
+                notify_client(event::TASK_CLAIMED, &|| task_payload(task, Side::Client));
+            }
+            Effect::Revoked(agent, attempt, reason) => {
+                pubsub.publish(
+                    &agent_topic(*agent),
+                    event::TASK_REVOKED,
+                    revoked(task.id, *attempt, *reason),
+                );
+            }
+            Effect::Requeued(_, reason, retry_at, message) if policy.shows_claims() => {
+                let payload = Requeued {
+                    task: task.client_view(),
+                    reason: *reason,
+                    retry_at: *retry_at,
+                    message: message.as_deref(),
+                };
+                notify_client(event::TASK_REQUEUED, &|| Json::of(&payload));
+                channel::reassigned(pubsub, task);
+                if *retry_at <= task.updated_at {
+                    resend_to_provider();
+                }
+            }
+            Effect::Reported(report) => {
+                if report.input_needed == Some(true) {
+                    notify_client(event::TASK_INPUT_NEEDED, &|| task_payload(task, Side::Client));
+                }
+                if report.percent.is_some() || report.message.is_some() {
+                    channel::tell_client(pubsub, task.id, event::PROGRESS, Json::of(&task.progress));
+                }
+            }
+            Effect::OutputRestarted => {
+                channel::tell_client(
+                    pubsub,
+                    task.id,
+                    event::OUTPUT_RESTART,
+                    channel::restart(job.work.attempt),
+                );
+            }
+            Effect::Answered { answer, by, descendant: None } => self.notify_answered(job, answer, *by),
+            Effect::Ended(_, by) if task.hiring.is_some() => {
+                let (announcer, task, by) = (self.announcer.clone(), task.clone(), *by);
+                runtime::spawn(async move { announcer.notify_ended_fully(&task, by).await });
+            }
+            Effect::Ended(_, by) => self.announcer.notify_ended(task, None, *by),
+            Effect::Settle if !job.has_just_ended() => self.announcer.count_earned(task),
+            _ => {}
+        }
+    }
+}

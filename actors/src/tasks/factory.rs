@@ -1,0 +1,133 @@
+//! Validates a request and builds its task, without storing it.
+
+use std::sync::Arc;
+
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::position;
+use muster_protocol::tasks::record::links::Links;
+use muster_protocol::tasks::record::payment::{Payment, RequestHash};
+use muster_protocol::tasks::record::policy::DEADLINE_MS_MAX;
+use muster_protocol::tasks::record::terms::{QueueAudience, QueueRecord};
+use muster_protocol::tasks::record::{Task, TaskRequest, TaskView};
+
+use super::admission::Admission;
+use super::traces::Traces;
+use crate::context::Context;
+use crate::queues::Queues;
+use crate::settings::{LedgerSettings, TaskSettings};
+
+/// The task that a request has made, or that an earlier one with the same key has.
+pub struct Created {
+    pub task: Task,
+    pub existed: bool,
+}
+
+impl Created {
+    #[must_use]
+    pub fn view(&self) -> TaskView<'_> {
+        TaskView { existed: self.existed, ..self.task.client_view() }
+    }
+}
+
+pub struct TaskFactory {
+    pub(crate) context: Arc<Context>,
+    pub(crate) ledger: LedgerSettings,
+    pub(crate) settings: TaskSettings,
+    pub(crate) queues: Arc<Queues>,
+    pub(crate) traces: Arc<Traces>,
+    pub(crate) admission: Arc<Admission>,
+}
+
+impl TaskFactory {
+    /// Checks a request, and builds its task. A task with `links` is always queued.
+    pub(crate) async fn build(
+        &self,
+        client: &Agent,
+        request: TaskRequest,
+        key: Option<RequestHash>,
+        links: Option<Links>,
+    ) -> Result<Task, Refusal> {
+        request.check(&self.context.limits)?;
+        if request.budget.is_some() || request.tags.as_ref().is_some_and(|tags| !tags.is_empty()) {
+            // An older node would not pass them on to children and retries.
+            self.context.require_records().await?;
+        }
+        let is_own_child = request.parent_task_id.is_some() && request.provider_agent_id == Some(client.id);
+        let provider = if is_own_child {
+            Some(client.clone())
+        } else {
+            self.admission.provider_if_named(client, request.provider_agent_id).await?
+        };
+        provider
+            .iter()
+            .try_for_each(|provider| self.admission.require_capabilities(provider, &request.capability))?;
+        let payment = self
+            .admission
+            .payment(client, request.price.filter(|_| !is_own_child), request.max_price)
+            .await?;
+        let payment = Payment { request: key, ..payment };
+        let now = self.context.environment.now();
+        let mut terms = QueueRecord::requested(&request, client.owner, now)?;
+        let mut task = Task { payment, ..self.new_task(client, request, now) };
+        provider.iter().try_for_each(|provider| self.admission.require_price(provider, &task))?;
+        if let Some(links) = links {
+            terms.get_or_insert_with(|| QueueRecord::named(task.provider, now, None)).links = links;
+        }
+        if let Some(terms) = terms {
+            self.set_terms(&mut task, terms).await?;
+        }
+        Ok(task)
+    }
+
+    /// Builds, without storing it, a task whose price is always held in escrow.
+    ///
+    /// # Errors
+    /// The price exceeds the client's maximum.
+    pub(crate) fn paid_ahead(&self, client: &Agent, request: TaskRequest) -> Result<Task, Refusal> {
+        let payment = Payment::new(request.price, request.max_price, self.ledger.platform_fee_bps, true)?;
+        request.provider_agent_id.ok_or(ErrorCode::Internal)?;
+        // The recipient accepts or declines a handoff explicitly, so no pool may claim it.
+        Ok(Task { payment, queue: None, ..self.new_task(client, request, self.context.environment.now()) })
+    }
+
+    pub(crate) fn new_id(&self, now: Timestamp) -> TaskId {
+        TaskId::new(now, self.context.environment.id_entropy())
+    }
+
+    pub(crate) fn new_task(&self, client: &Agent, request: TaskRequest, now: Timestamp) -> Task {
+        let mut task = request.into_task(self.new_id(now), client.id, client.owner, now);
+        self.traces.begin(&mut task);
+        Task { queue: self.usual_terms(task.provider, now), ..task }
+    }
+
+    /// Default terms for a task with a named provider and no deadline; `None` without a default deadline.
+    pub(crate) fn usual_terms(&self, provider: AgentId, now: Timestamp) -> Option<Box<QueueRecord>> {
+        let ms = i64::try_from(self.settings.deadline_default_ms).unwrap_or(i64::MAX).min(DEADLINE_MS_MAX);
+        (ms > 0).then(|| QueueRecord::named(provider, now, Some(now.plus_ms(ms))))
+    }
+
+    /// Checks and applies the queue terms that the client requested.
+    pub(crate) async fn set_terms(
+        &self,
+        task: &mut Task,
+        mut asked: Box<QueueRecord>,
+    ) -> Result<(), Refusal> {
+        if let QueueAudience::Team(team) = asked.terms.audience {
+            match self.context.store.team(team).await.map_err(Refusal::from) {
+                Ok(team) if team.has(task.client) => {}
+                Err(refusal) if refusal.code.retryable() => return Err(refusal),
+                _ => return Err(Refusal::field(ErrorCode::NotFound, "audience", "you are in no such team")),
+            }
+        }
+        self.queues.quota.admit(position::owner_of(task)).await?;
+        let usual = self
+            .usual_terms(task.provider, asked.available_at)
+            .and_then(|usual| usual.terms.policy.deadline_at);
+        asked.terms.policy.deadline_at = asked.terms.policy.deadline_at.or(usual);
+        task.queue = Some(asked);
+        Ok(())
+    }
+}

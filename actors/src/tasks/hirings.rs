@@ -1,0 +1,144 @@
+//! Creates, retries and lists hirings.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{HiringId, UserId};
+use muster_protocol::base::json::Json;
+use muster_protocol::tasks::hiring::{FailureReason, HireRequest, Hiring, HiringStatus};
+use muster_protocol::tasks::record::payment::{Payment, RequestHash};
+use muster_protocol::tasks::record::{Note, Task, TaskRequest, TaskStatus};
+use serde_json::json;
+
+use super::admission::Admission;
+use super::announcer::Announcer;
+use super::factory::TaskFactory;
+use super::submitter::Submitter;
+use crate::context::Context;
+use crate::ports::store::{HiringFilter, Page, PageRequest, StoreError, StoreResult};
+use crate::presence::online::Online;
+
+/// Poll interval while waiting for an agent to reconnect.
+const LOOK_AGAIN: Duration = Duration::from_millis(25);
+
+pub struct Hirings {
+    pub(crate) context: Arc<Context>,
+    pub(crate) online: Arc<Online>,
+    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) factory: Arc<TaskFactory>,
+    pub(crate) submitter: Arc<Submitter>,
+}
+
+impl Hirings {
+    /// Creates a hiring and its task. The hiring fails if the agent is offline, unless the request sets `queue`.
+    ///
+    /// # Errors
+    /// As for `Submitter::create`; the price is the agent's, unless the request names one.
+    pub async fn hire(
+        &self,
+        user: Option<UserId>,
+        client: &Agent,
+        agent: &Agent,
+        request: HireRequest,
+        key: Option<RequestHash>,
+    ) -> Result<(Hiring, Task), Refusal> {
+        let queue = request.queue;
+        let capability = agent.capabilities.first().map_or("task", String::as_str);
+        let price = request.price.or(Some(agent.base_price));
+        let request = TaskRequest { price, ..request.task(agent.id, capability) };
+        request.check(&self.context.limits)?;
+        let agent = self.admission.provider(client, agent.id).await?;
+        if !agent.capabilities.is_empty() {
+            self.admission.require_capabilities(&agent, &request.capability)?;
+        }
+        self.await_return(&agent, queue).await;
+        let now = self.context.environment.now();
+        let id = HiringId::new(now, self.context.environment.id_entropy());
+        let payment = self.admission.payment(client, request.price, request.max_price).await?;
+        let payment = Payment { request: key, ..payment };
+        let mut task = Task { hiring: Some(id), payment, ..self.factory.new_task(client, request, now) };
+        self.admission.require_price(&agent, &task)?;
+        self.admission.admit(&task).await?;
+        self.fail_if_absent(&mut task, queue);
+        let hiring = Hiring {
+            id,
+            user: user.or(client.owner),
+            client: client.id,
+            agent: agent.id,
+            agent_did: agent.did,
+            task: task.id,
+            status: HiringStatus::from(task.status),
+            created_at: task.created_at,
+            updated_at: task.created_at,
+        };
+        let stored = self.context.store.create_task(task.clone(), Some(hiring.clone())).await;
+        if let Some(made) = self.submitter.created_earlier(&task, stored).await? {
+            let hiring = made.hiring.ok_or(ErrorCode::Internal)?;
+            return Ok((self.context.store.hiring(hiring).await?, made));
+        }
+        self.announcer.notify_submitted(&task, Some(&hiring));
+        Ok((hiring, task))
+    }
+
+    /// Tries a failed or cancelled hiring again, with a new task of the same content.
+    ///
+    /// # Errors
+    /// It is neither failed nor cancelled, or the agent cannot be hired any more.
+    pub async fn retry(
+        &self,
+        client: &Agent,
+        hiring: &Hiring,
+        queue: bool,
+    ) -> Result<(Hiring, Task), Refusal> {
+        hiring.status.check_retry()?;
+        let old = self.context.store.task(hiring.task).await?;
+        let agent = self.admission.provider(client, hiring.agent).await?;
+        self.await_return(&agent, queue).await;
+        let payment = self.admission.payment(client, old.payment.price, old.max_price).await?;
+        let now = self.context.environment.now();
+        let terms = self.factory.usual_terms(old.provider, now);
+        let mut task = Task { payment, queue: terms, ..old.retry(self.factory.new_id(now), now) };
+        self.admission.require_price(&agent, &task)?;
+        self.admission.admit(&task).await?;
+        self.fail_if_absent(&mut task, queue);
+        let hiring =
+            self.context.store.retry_hiring(hiring.id, task.clone()).await.map_err(|error| match error {
+                StoreError::Conflict => Refusal::from(ErrorCode::HiringNotActive),
+                other => other.into(),
+            })?;
+        self.announcer.notify_submitted(&task, Some(&hiring));
+        Ok((hiring, task))
+    }
+
+    /// Waits for an agent that has just lost its connection: its node was restarted, or its network changed.
+    async fn await_return(&self, agent: &Agent, queue: bool) {
+        let is_missing = || !queue && !self.online.contains(agent.id);
+        while is_missing() && self.online.may_return(agent, self.context.limits.agent_return_ms) {
+            tokio::time::sleep(LOOK_AGAIN).await;
+        }
+    }
+
+    fn fail_if_absent(&self, task: &mut Task, queue: bool) {
+        if !queue && !self.online.contains(task.provider) {
+            task.status = TaskStatus::Failed;
+            task.error = Some(Json::of(&json!({ "type": FailureReason::AgentUnresponsive.as_str() })));
+            task.ended_at = Some(task.created_at);
+            task.payment = task.payment.given_back();
+        }
+    }
+
+    pub async fn get(&self, id: HiringId) -> StoreResult<Hiring> {
+        self.context.store.hiring(id).await
+    }
+
+    pub async fn list(&self, filter: HiringFilter, page: PageRequest) -> StoreResult<Page<Hiring>> {
+        self.context.store.hirings(filter, page).await
+    }
+
+    pub async fn notes(&self, hiring: HiringId) -> StoreResult<Vec<Note>> {
+        self.context.store.notes_of_hiring(hiring, self.context.limits.notes_per_task_max).await
+    }
+}

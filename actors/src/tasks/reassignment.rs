@@ -1,0 +1,76 @@
+//! Gives a pending task to another provider.
+
+use std::sync::Arc;
+
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::reports::analytics::Event;
+use muster_protocol::tasks::channel::Side;
+use muster_protocol::tasks::channel::task_view::task_payload;
+use muster_protocol::tasks::lifecycle::event::Event as WorkEvent;
+use muster_protocol::tasks::record::{NOBODY, Task};
+use muster_protocol::wire::topic::{agent_topic, event};
+
+use super::admission::Admission;
+use super::announcer::Announcer;
+use super::channel;
+use super::queries::TaskQueries;
+use crate::context::Context;
+use crate::queues::{Queues, task_of};
+use crate::reports::analytics::Analytics;
+use crate::streams::Streams;
+
+pub struct Reassignment {
+    pub(crate) context: Arc<Context>,
+    pub(crate) streams: Streams,
+    pub(crate) analytics: Arc<Analytics>,
+    pub(crate) queues: Arc<Queues>,
+    pub(crate) queries: Arc<TaskQueries>,
+    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) admission: Arc<Admission>,
+}
+
+impl Reassignment {
+    /// Gives a pending task to another provider.
+    ///
+    /// # Errors
+    /// It is not pending, or the new provider cannot take it.
+    pub async fn reassign(&self, client: &Agent, task: TaskId, provider: AgentId) -> Result<Task, Refusal> {
+        let before = self.context.store.task_without_input(task).await?;
+        let provider = self.admission.provider(client, provider).await?;
+        self.admission.require_capabilities(&provider, &before.capability)?;
+        self.admission.require_price(&provider, &before)?;
+        let task = match before.queue {
+            Some(_) => self.reassign_queued(&before, provider.id).await?,
+            None => self.streams.reassign(task, provider.id, client.id).await?,
+        };
+        self.queues.hints.provider_named(task.provider);
+        // Unconditional: `before` may be stale, and a replaced provider must stop receiving events.
+        channel::reassigned(&self.context.pubsub, &task);
+        // The reassignment above has already notified the previous provider.
+        if !task.is_withheld() {
+            let told = task_payload(&*self.queries.with_input(&task).await?, Side::Provider);
+            self.context.pubsub.publish(&agent_topic(task.provider), event::TASK_CREATED, told);
+        }
+        if before.provider != task.provider {
+            self.announcer.notify_handoff(&task).await;
+            self.analytics.record(Event::TaskReassigned(&task));
+        }
+        Ok(task)
+    }
+
+    async fn reassign_queued(&self, before: &Task, provider: AgentId) -> Result<Task, Refusal> {
+        let task = task_of(
+            self.queues.calls.apply(before.id, WorkEvent::Reassign { provider, by: before.client }).await?,
+        )?;
+        if ![NOBODY, provider].contains(&before.provider) {
+            self.context.pubsub.publish(
+                &agent_topic(before.provider),
+                event::TASK_CANCELLED,
+                task_payload(&task, Side::Provider),
+            );
+        }
+        Ok(task)
+    }
+}

@@ -1,0 +1,108 @@
+//! Retries a failed or cancelled task as a new one, which takes over the steps that have finished.
+
+use std::sync::Arc;
+
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::conversations::conversation::NewTurn;
+use muster_protocol::conversations::request::{IfBusy, TurnInput};
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::record::payment::{Payment, RequestHash};
+use muster_protocol::tasks::record::terms::QueueRecord;
+use muster_protocol::tasks::record::{NOBODY, Task, TaskStatus};
+use muster_protocol::tasks::steps::retry::RetryRequest;
+
+use super::admission::Admission;
+use super::continuation::Continuation;
+use super::factory::TaskFactory;
+use super::submitter::Submitter;
+use crate::context::Context;
+use crate::queues::{Submission, Submissions};
+
+pub struct Retries {
+    pub(crate) context: Arc<Context>,
+    pub(crate) submissions: Arc<Submissions>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) factory: Arc<TaskFactory>,
+    pub(crate) continuation: Arc<Continuation>,
+    pub(crate) submitter: Arc<Submitter>,
+}
+
+impl Retries {
+    /// Resubmits a task with the same content and terms. A turn's retry is a new branch beside it.
+    ///
+    /// # Errors
+    /// The task has another status, or `from` does not fit its steps; otherwise as for `Submitter::create`.
+    pub async fn retry(
+        &self,
+        client: &Agent,
+        old: Task,
+        request: &RetryRequest,
+        key: Option<RequestHash>,
+    ) -> Result<Task, Refusal> {
+        if !matches!(old.status, TaskStatus::Failed | TaskStatus::Cancelled) {
+            return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, old.status.as_str()));
+        }
+        let record =
+            old.queue.clone().unwrap_or_else(|| QueueRecord::named(old.provider, old.created_at, None));
+        // The copy would be in no history, and would outlast the conversation's deletion.
+        if record.links.conversation.is_some() && old.turn_of().is_none() {
+            let message =
+                "a child in a conversation is not retried alone: retry its turn, which continues it";
+            return Err(Refusal::saying(ErrorCode::TaskNotActive, message));
+        }
+        let named = self
+            .admission
+            .provider_if_named(client, record.terms.policy.is_named.then_some(old.provider))
+            .await?;
+        let payment = Payment {
+            request: key,
+            ..self.admission.payment(client, old.payment.price, old.max_price).await?
+        };
+        let now = self.context.environment.now();
+        let mut task = Task {
+            client: client.id,
+            client_owner: client.owner,
+            provider: named.as_ref().map_or(NOBODY, |named| named.id),
+            payment,
+            hiring: None,
+            ..old.clone().retry(self.factory.new_id(now), now)
+        };
+        named.iter().try_for_each(|named| self.admission.require_price(named, &task))?;
+        self.factory.set_terms(&mut task, record.for_retry(old.id, old.created_at, now)).await?;
+        let (submission, copied_bytes) = self.continuation.prepare(task, &old, request).await?;
+        let retry = match old.turn_of() {
+            Some(_) => Box::pin(self.submit_as_branch(submission, &old)).await?,
+            None => self.submitter.submit(submission).await?,
+        };
+        // Admitting the retry may count the owner's rows, which replaces any estimate that was added before.
+        self.context.quotas.add(retry.client_owner, copied_bytes);
+        Ok(retry)
+    }
+
+    async fn submit_as_branch(&self, submission: Submission, old: &Task) -> Result<Task, Refusal> {
+        let links = old.queue.as_ref().map(|record| &record.links).ok_or(ErrorCode::Internal)?;
+        let id = links.conversation.ok_or(ErrorCode::Internal)?;
+        let conversation = self.context.store.conversation(id).await?.ok_or(ErrorCode::NotFound)?;
+        self.admission.admit(&submission.task).await?;
+        // A turn's key is kept with its conversation.
+        let key = submission.task.payment.request.and_then(|key| key.first_chunk().copied());
+        let payment = Payment { request: None, ..submission.task.payment };
+        let task = Arc::new(Task { payment, ..Task::clone(&submission.task) });
+        let turn = NewTurn {
+            job: Job { inheritance: submission.inheritance, ..Job::new_task(task) },
+            conversation,
+            previous: Some(links.previous),
+            if_busy: IfBusy::Reject,
+            has_context: TurnInput::of_task(old).context.is_some(),
+            key,
+            message_fingerprint: 0,
+            message_id: self.context.store.message_id_of_turn(old.id).await?,
+        };
+        let (placed, added) = self.submissions.submit_turn(turn).await?;
+        match placed.repeated() {
+            Some(earlier) => Ok(self.context.store.task(earlier).await?),
+            None => Ok(Arc::unwrap_or_clone(added.ok_or(ErrorCode::Internal)?)),
+        }
+    }
+}

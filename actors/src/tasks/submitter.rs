@@ -1,0 +1,96 @@
+//! Creates a task for a client: builds it, stores it and announces it.
+
+use std::sync::Arc;
+
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::idempotency::hash;
+use muster_protocol::tasks::record::payment::RequestHash;
+use muster_protocol::tasks::record::{Task, TaskRequest};
+
+use super::admission::Admission;
+use super::announcer::Announcer;
+use super::children::{Children, child_key};
+use super::factory::{Created, TaskFactory};
+use crate::context::Context;
+use crate::ports::store::{StoreError, StoreResult};
+use crate::queues::{Submission, Submissions};
+
+pub struct Submitter {
+    pub(crate) context: Arc<Context>,
+    pub(crate) submissions: Arc<Submissions>,
+    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) factory: Arc<TaskFactory>,
+    pub(crate) children: Arc<Children>,
+}
+
+impl Submitter {
+    /// Creates a task for a client agent.
+    ///
+    /// # Errors
+    /// A field is invalid; the provider is unknown, inactive, or blocks or is blocked by the client; the price exceeds
+    /// the client's maximum or balance.
+    pub async fn create(
+        &self,
+        client: &Agent,
+        request: TaskRequest,
+        key: Option<RequestHash>,
+    ) -> Result<Created, Refusal> {
+        if let Some(parent) = request.parent_task_id {
+            return Box::pin(self.children.create(client, parent, request, key)).await;
+        }
+        let new = self.factory.build(client, request, key, None).await?;
+        let id = new.id;
+        let task = self.submit(new.into()).await?;
+        Ok(Created { existed: task.id != id, task })
+    }
+
+    /// Like [`Self::create`], for doors that have an idempotency key as text.
+    pub async fn create_with_key(
+        &self,
+        client: &Agent,
+        request: TaskRequest,
+        key: Option<&str>,
+    ) -> Result<Created, Refusal> {
+        let key = request.key.as_deref().or(key).filter(|key| !key.is_empty()).map(|key| {
+            match request.parent_task_id {
+                Some(parent) => child_key(parent, key),
+                None => hash(&[b"task", client.id.as_bytes(), key.as_bytes()]),
+            }
+        });
+        self.create(client, request, key).await
+    }
+
+    /// Stores and announces a new task. Returns it as it was created, even if a worker has claimed it since.
+    pub(crate) async fn submit(&self, submission: Submission) -> Result<Task, Refusal> {
+        let task = submission.task.clone();
+        self.admission.admit(&task).await?;
+        let notify = {
+            let announcer = self.announcer.clone();
+            let task = task.clone();
+            move || announcer.notify_created(&task)
+        };
+        let stored = match task.queue {
+            Some(_) => self.submissions.submit(&submission, notify).await,
+            None => self.context.store.create_task(Task::clone(&task), None).await.map(|()| notify()),
+        };
+        drop(submission);
+        let earlier = self.created_earlier(&task, stored).await?;
+        Ok(earlier.unwrap_or_else(|| Arc::unwrap_or_clone(task)))
+    }
+
+    /// If storing failed because an earlier try of the same request has created a task: that task.
+    pub(crate) async fn created_earlier(
+        &self,
+        task: &Task,
+        stored: StoreResult<()>,
+    ) -> Result<Option<Task>, Refusal> {
+        match (stored, task.payment.request) {
+            (Err(StoreError::AlreadyExists), Some(request)) => {
+                self.context.store.task_of_request(request).await.map(Some).map_err(Refusal::from)
+            }
+            (stored, _) => stored.map(|()| None).map_err(Refusal::from),
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Counts what tasks use, and stops them at a spent budget.
+
+use std::sync::Arc;
+
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::tasks::lifecycle::event::{Event, Signal};
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::budget::BudgetChange;
+use muster_protocol::usage::report::{UNTIL_HELD_MS, UsageAnswer, UsageReport, Verdict};
+use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
+
+use crate::context::Context;
+use crate::ports::store::storage::ROW_BYTES;
+use crate::ports::store::{StoreError, StoreResult};
+use crate::queues::{Queues, task_of};
+
+/// The sleep of a task that its root will wake. It ends by itself only as a precaution.
+const UNTIL_WOKEN_MS: i64 = 3_600_000;
+/// The sleep of a task that its root has no room to remember.
+const POLL_MS: i64 = 60_000;
+
+pub struct Usage {
+    pub(crate) context: Arc<Context>,
+    pub(crate) queues: Arc<Queues>,
+}
+
+impl Usage {
+    pub async fn report(
+        &self,
+        agent: &Agent,
+        id: TaskId,
+        report: UsageReport,
+    ) -> Result<UsageAnswer, Refusal> {
+        let (report, context) = (report.checked()?, &self.context);
+        // An older node would leave the rows behind when it erases the task.
+        context.require_records().await?;
+        let task = self.context.store.task_without_input(id).await?;
+        report.check_worker(&task, agent.id)?;
+        let is_own = agent.shares_owner_with(task.client, task.client_owner);
+        let report = UsageReport { is_foreign: !is_own, ..report };
+        context.quotas.admit_running(task.client_owner, ROW_BYTES * report.amounts.iter().count()).await?;
+        match context.store.report_usage(id, report, context.environment.now()).await? {
+            Verdict::Counted { is_spent } => Ok(UsageAnswer { wait_ms: 0, is_spent }),
+            Verdict::Wait(wait_ms) => Ok(UsageAnswer { wait_ms, is_spent: true }),
+            Verdict::Stop(root) => {
+                Ok(UsageAnswer { wait_ms: self.stop_for_budget(id, &root).await?, is_spent: true })
+            }
+            Verdict::Ask(asked) => {
+                self.queues.calls.apply_and_show(id, Event::Signal(Signal::AskForRule(asked))).await?;
+                Ok(UsageAnswer { wait_ms: UNTIL_HELD_MS, is_spent: true })
+            }
+            Verdict::Refused(refusal) => Err(refusal),
+        }
+    }
+
+    /// Returns how long the stopped task is to sleep.
+    async fn stop_for_budget(&self, task: TaskId, root: &Task) -> Result<i64, Refusal> {
+        let (budget, waits) = root.budget().ok_or(ErrorCode::Internal)?;
+        let grants = waits.grants;
+        let signal =
+            Signal::Stopped { task, grants, question: budget.question(root.id, waits).map(Box::new) };
+        let (job, _) = self.queues.calls.apply_and_show(root.id, Event::Signal(signal)).await?;
+        let waits = &job.work.waits.budget;
+        Ok(match waits.stopped.contains(&task) {
+            true => UNTIL_WOKEN_MS,
+            false if waits.grants == grants && !waits.stopped.is_empty() => POLL_MS,
+            // The answer or the root's end has come meanwhile.
+            false => 1,
+        })
+    }
+
+    pub async fn change_budget(&self, task: &Task, change: &BudgetChange) -> Result<TaskUsage, Refusal> {
+        let message = "can only be changed for a task that was submitted with one";
+        let (budget, waits) =
+            task.budget().ok_or(Refusal::field(ErrorCode::InvalidPayload, "budget", message))?;
+        if task.status.is_final() {
+            return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, task.status.as_str()));
+        }
+        let signal = Signal::ChangeBudget(budget.changed(waits, change)?);
+        let root = task_of(self.queues.calls.apply_and_show(task.id, Event::Signal(signal)).await?)?;
+        Ok(self.of_task(&root).await?)
+    }
+
+    pub async fn of_task(&self, task: &Task) -> StoreResult<TaskUsage> {
+        let has_children = task.queue.as_ref().is_some_and(|record| record.links.has_children);
+        let usage = self.context.store.task_usage(task.id, has_children).await?;
+        Ok(TaskUsage { budget: task.budget().map(|(budget, waits)| budget.total(waits)), ..usage })
+    }
+
+    pub async fn sums(&self, owner: Option<[u8; 16]>, query: UsageQuery) -> Result<Vec<UsageSum>, Refusal> {
+        match self.context.store.usage_sums(owner, query).await {
+            Err(StoreError::LimitReached) => Err(Refusal::saying(
+                ErrorCode::LimitReached,
+                "that gives too many sums: ask for a shorter time",
+            )),
+            sums => Ok(sums?),
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! An app's settings for end users, as its owner sets them.
+
+use muster_actors::webhooks::Caller as _;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::base::text::hex;
+use muster_protocol::conversations::end_user::EndUserSettings;
+use muster_protocol::realtime::app::{App, KeyKind};
+
+use crate::rest::extract::State;
+
+pub(crate) async fn check(app: &State, owner: UserId, settings: &EndUserSettings) -> Result<(), Refusal> {
+    // An older node would drop these settings when it saves the app.
+    app.core.require_upgraded().await?;
+    if !settings.has_only_released_fields() {
+        app.core.require_records().await?;
+    }
+    settings.check(owner, &app.config.limits)?;
+    let Some(provider) = &settings.jwks else { return Ok(()) };
+    let checked = app.end_users.jwks.client.check(&provider.url).await;
+    checked.map_err(|problem| Refusal::field(ErrorCode::InvalidPayload, "end_users.jwks.url", problem))
+}
+
+/// Sets or removes an app's settings for end users, if `settings` is given. Either way the settings' agent must be
+/// among the app's `agents`.
+pub(crate) fn apply(
+    app: &State,
+    changed: &mut App,
+    settings: Option<&Option<EndUserSettings>>,
+    agents: &[AgentId],
+) -> Result<(), Refusal> {
+    if let Some(settings) = settings {
+        let new_key = || KeyKind::Secret(hex(&app.core.environment.random::<32>()));
+        changed.signing_key = settings.as_ref().map(|_| changed.signing_key.take().unwrap_or_else(new_key));
+        changed.end_users.clone_from(settings);
+    }
+    if changed.end_users.as_ref().is_some_and(|settings| !agents.contains(&settings.agent_id)) {
+        return Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "end_users.agent_id",
+            "must be one of the app's agents",
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,356 @@
+//! Conversations over REST: their turns, history and events.
+
+pub mod end_users;
+pub mod states;
+
+use std::time::Duration;
+
+use axum::Extension;
+use axum::response::Response;
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use http::header::HeaderMap;
+use muster_actors::conversations::HistoryParams;
+use muster_actors::conversations::listing::ListRequest;
+use muster_actors::ports::store::PageRequest;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::conversations::attachments::FileForm;
+use muster_protocol::conversations::conversation::Conversation;
+use muster_protocol::conversations::listing::{TitleSearch, revision};
+use muster_protocol::conversations::request::{ConversationPatch, Stop, TurnRequest};
+use muster_protocol::conversations::view::{ConversationView, TurnView};
+use muster_protocol::conversations::window::Window;
+use muster_protocol::wire::event_stream::{Place, write_event, write_retry};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::extract::{Body, Id, PageParams, Params, State, key_text};
+use super::party::Party;
+use super::stream_events;
+use super::views::{Envelope, Refusals, Removed};
+use crate::app::App;
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::event_stream::KeepAlive;
+use crate::http::peer::{HungUp, Origin};
+
+const WAIT_MS_MAX: u64 = 30_000;
+
+/// Names the end user whose conversation is meant.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct OwnerParams {
+    /// For an agent: that of this end user, in place of its own.
+    external_client: Option<String>,
+}
+
+fn id_of(
+    app: &App,
+    party: &Party,
+    name: &str,
+    external_client: Option<String>,
+) -> Result<ConversationId, Refusal> {
+    party.owner(app, external_client)?.conversation(name)
+}
+
+/// Which conversations.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct ListParams {
+    /// For an agent: those of this end user, in place of its own.
+    external_client: Option<String>,
+    /// Only those whose title has all these words, in any case. One request searches 10,000 titles.
+    search: Option<String>,
+    /// Maximum number of items.
+    limit: Option<usize>,
+    /// The `cursor` of the previous page.
+    cursor: Option<String>,
+    /// With `wait_ms`: the `meta.revision` of the list that the caller has.
+    after: Option<String>,
+    /// Waits up to so long, and at most 30 seconds, for the list to differ from `after`.
+    wait_ms: Option<u64>,
+}
+
+/// Lists the caller's conversations, the one with the newest turn first.
+#[utoipa::path(get, path = "/api/v1/conversations", params(ListParams),
+    responses((status = 200, body = Envelope<Vec<ConversationView>>), Refusals))]
+pub async fn list(
+    app: State,
+    party: Party,
+    Extension(HungUp(gone)): Extension<HungUp>,
+    Params(params): Params<ListParams>,
+) -> Handled {
+    let request = ListRequest {
+        owner: party.owner(&app, params.external_client)?,
+        search: params.search.as_deref().and_then(TitleSearch::new),
+        page: PageParams { limit: params.limit, cursor: params.cursor }.request(&app)?,
+    };
+    let page = match params.after.zip(params.wait_ms) {
+        None => app.core.conversations.list(request).await?,
+        Some((known, wait_ms)) => {
+            let waiting =
+                app.core.connections.waiting(party.principal(), "conversations", app.closing.child_token());
+            let deadline = async {
+                tokio::select! {
+                    () = tokio::time::sleep(Duration::from_millis(wait_ms.min(WAIT_MS_MAX))) => {}
+                    () = gone.cancelled() => {}
+                    () = waiting.ended().cancelled() => {}
+                    () = app.end_users.ended(party.end_user()) => {}
+                }
+            };
+            Box::pin(app.core.conversations.list_when_changed(request, &known, deadline)).await?
+        }
+    };
+    Ok(Answer::page(&page, Conversation::view)?.at_revision(revision(&page.items, page.total)))
+}
+
+/// Shows a conversation.
+#[utoipa::path(get, path = "/api/v1/conversations/{name}",
+    params(("name" = String, Path, description = "The conversation."), OwnerParams),
+    responses((status = 200, body = Envelope<ConversationView>), Refusals))]
+pub async fn show(
+    app: State,
+    party: Party,
+    Id(name): Id<String>,
+    Params(of): Params<OwnerParams>,
+) -> Handled {
+    Answer::ok(&app.core.conversations.get(id_of(&app, &party, &name, of.external_client)?).await?.view())
+}
+
+/// Sets a conversation's title, metadata or head.
+#[utoipa::path(patch, path = "/api/v1/conversations/{name}", request_body = ConversationPatch,
+    params(("name" = String, Path, description = "The conversation."), OwnerParams),
+    responses((status = 200, body = Envelope<ConversationView>), Refusals))]
+pub async fn update(
+    app: State,
+    party: Party,
+    Id(name): Id<String>,
+    Params(of): Params<OwnerParams>,
+    Body(patch): Body<ConversationPatch>,
+) -> Handled {
+    Answer::ok(
+        &app.core.conversations.patch(id_of(&app, &party, &name, of.external_client)?, patch).await?.view(),
+    )
+}
+
+/// Stops a conversation, and erases the input, output, chunks and messages of its turns and their children. Its schedules go too.
+#[utoipa::path(delete, path = "/api/v1/conversations/{name}",
+    params(("name" = String, Path, description = "The conversation."), OwnerParams),
+    responses((status = 200, body = Envelope<Removed>), Refusals))]
+pub async fn remove(
+    app: State,
+    party: Party,
+    Id(name): Id<String>,
+    Params(of): Params<OwnerParams>,
+) -> Handled {
+    app.core.conversations.delete(id_of(&app, &party, &name, of.external_client)?).await?;
+    Answer::ok(&Removed { removed: true })
+}
+
+/// Whose conversation gets a turn, and how the answer shows it.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct SendParams {
+    /// For an agent: that of this end user, in place of its own.
+    external_client: Option<String>,
+    /// `reference` gives the stored files that arrived inline as references, and not as `data:` URLs.
+    #[param(inline)]
+    files: Option<FileForm>,
+}
+
+/// Adds a turn; the first creates the conversation. Its answer comes on the stream of the task with the same id.
+#[utoipa::path(post, path = "/api/v1/conversations/{name}/turns", request_body = TurnRequest,
+    params(("name" = String, Path, description = "The conversation."), SendParams),
+    responses((status = 201, body = Envelope<TurnView>),
+        (status = 200, body = Envelope<TurnView>, description = "Its `key`, or `Idempotency-Key`, names this earlier turn."), Refusals))]
+pub async fn send(
+    app: State,
+    party: Party,
+    headers: HeaderMap,
+    Id(name): Id<String>,
+    Params(of): Params<SendParams>,
+    Body(mut request): Body<TurnRequest>,
+) -> Handled {
+    if of
+        .external_client
+        .as_ref()
+        .zip(request.external_client.as_ref())
+        .is_some_and(|(query, body)| query != body)
+    {
+        return Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "external_client",
+            "must be the same in query and body",
+        )
+        .into());
+    }
+    request.external_client =
+        party.owner(&app, of.external_client.or(request.external_client))?.external_client;
+    request.key = request.key.or(key_text(&app, &headers)?);
+    let (turn, is_new) = app.core.conversations.send(party.sender()?, &name, request).await?;
+    let turn = Box::pin(app.core.files.present_turn(turn, of.files.unwrap_or_default())).await?;
+    if is_new { Answer::created(&turn) } else { Answer::ok(&turn) }
+}
+
+/// Which turns.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct TurnsParams {
+    /// For an agent: the conversation of this end user, in place of its own.
+    external_client: Option<String>,
+    /// The turn whose history is read; the head if absent.
+    #[param(value_type = Option<TaskId>)]
+    task_id: Option<TaskId>,
+    /// Maximum number of items; 50 when absent. A page of large turns ends earlier.
+    limit: Option<usize>,
+    /// The `cursor` of the previous page, which leads to older turns.
+    cursor: Option<String>,
+    /// `reference` gives the stored files that arrived inline as references, and not as `data:` URLs.
+    #[param(inline)]
+    files: Option<FileForm>,
+}
+
+fn history_page(app: &App, params: &PageParams) -> Result<PageRequest, Refusal> {
+    Ok(PageRequest { limit: params.limit.unwrap_or(HistoryParams::TURNS), ..params.request(app)? })
+}
+
+/// Reads the newest turns on the path to the head, oldest first.
+#[utoipa::path(get, path = "/api/v1/conversations/{name}/turns",
+    params(("name" = String, Path, description = "The conversation."), TurnsParams),
+    responses((status = 200, body = Envelope<Vec<TurnView>>), Refusals))]
+pub async fn turns(
+    app: State,
+    party: Party,
+    Id(name): Id<String>,
+    Params(params): Params<TurnsParams>,
+) -> Handled {
+    let page = history_page(&app, &PageParams { limit: params.limit, cursor: params.cursor })?;
+    let id = id_of(&app, &party, &name, params.external_client)?;
+    let page = app.core.conversations.history(party.requester(), id, params.task_id, page).await?;
+    Answer::page(&app.core.conversations.present(page, params.files.unwrap_or_default()).await?, Json::of)
+}
+
+/// Which turns of a task's history.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct WindowParams {
+    /// Only the turns after this one.
+    #[param(value_type = Option<TaskId>)]
+    after: Option<TaskId>,
+    /// Only so many turns before the task. Without `after`, the oldest gets the first turn's system messages as its `context`.
+    last: Option<u32>,
+    /// Maximum number of items; 50 when absent. A page of large turns ends earlier.
+    limit: Option<usize>,
+    /// The `cursor` of the previous page, which leads to older turns.
+    cursor: Option<String>,
+    /// `reference` gives the stored files that arrived inline as references, and not as `data:` URLs.
+    #[param(inline)]
+    files: Option<FileForm>,
+}
+
+/// Reads the turns up to a task, oldest first, as one of its parties. A task that is no turn is its own history. While
+/// the task is open, its own parts end at its last `step` or `answer`: a new attempt continues from there.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/history", params(("id" = TaskId, Path, description = "The task."), WindowParams),
+    responses((status = 200, body = Envelope<Vec<TurnView>>), Refusals))]
+pub async fn history(
+    app: State,
+    party: Party,
+    Id(id): Id<TaskId>,
+    Params(WindowParams { after, last, limit, cursor, files }): Params<WindowParams>,
+) -> Handled {
+    let (window, page) = (Window { after, last }, history_page(&app, &PageParams { limit, cursor })?);
+    let page = app.core.conversations.history_of_task(party.requester(), id, window, page).await?;
+    Answer::page(&app.core.conversations.present(page, files.unwrap_or_default()).await?, Json::of)
+}
+
+/// A conversation was stopped.
+#[derive(Serialize, ToSchema)]
+pub struct StoppedTurns {
+    /// The turns that were open, oldest first.
+    pub cancelled: Vec<TaskId>,
+}
+
+/// Cancels all open turns, and their open children. A turn with an instruction stays if it waits behind another.
+#[utoipa::path(post, path = "/api/v1/conversations/{name}/stop", request_body = Option<Stop>,
+    params(("name" = String, Path, description = "The conversation."), OwnerParams),
+    responses((status = 200, body = Envelope<StoppedTurns>), Refusals))]
+pub async fn stop(
+    app: State,
+    party: Party,
+    Id(name): Id<String>,
+    Params(of): Params<OwnerParams>,
+    Body(request): Body<Stop>,
+) -> Handled {
+    let (conversations, id) = (&app.core.conversations, id_of(&app, &party, &name, of.external_client)?);
+    let cancelled = match request.descendants {
+        Some(true) => conversations.stop_descendants(id).await?,
+        _ => conversations.stop(id).await?,
+    };
+    Answer::ok(&StoppedTurns { cancelled })
+}
+
+/// Where events begin.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct EventsParams {
+    /// For an agent: the conversation of this end user, in place of its own.
+    external_client: Option<String>,
+    /// First sends the present state of each turn that has changed since this version.
+    after_version: Option<u64>,
+    /// Like `Last-Event-ID`, for clients that cannot set headers.
+    #[serde(rename = "lastEventId", alias = "last_event_id")]
+    last_event_id: Option<String>,
+    /// An end user's token, for clients that cannot set headers.
+    #[serde(rename = "token")]
+    _token: Option<String>,
+    /// `reference` gives the stored files that arrived inline as references, and not as `data:` URLs.
+    #[param(inline)]
+    files: Option<FileForm>,
+}
+
+/// Follows a conversation as server-sent events, also before its first turn. An event's id is the conversation's version.
+#[utoipa::path(get, path = "/api/v1/conversations/{name}/events",
+    params(("name" = String, Path, description = "The conversation."), EventsParams,
+        ("last-event-id" = Option<String>, Header, description = "Resumes after this version.")),
+    responses((status = 200, content_type = "text/event-stream", body = String, description = "Events `conversation.turn` \
+        (a turn without its parts), `conversation.updated`, `conversation.reset` (load it again: the store was restored), and \
+        `conversation.deleted`, which ends the stream."), Refusals))]
+pub async fn events(
+    app: State,
+    party: Party,
+    origin: Origin,
+    headers: HeaderMap,
+    Id(name): Id<String>,
+    Params(params): Params<EventsParams>,
+) -> Result<Response, Refused> {
+    let id = id_of(&app, &party, &name, params.external_client)?;
+    stream_events::admit(&app, party.principal())?;
+    let resumed =
+        headers.get("last-event-id").and_then(|id| id.to_str().ok()).or(params.last_event_id.as_deref());
+    let after = resumed.and_then(|id| id.trim().parse().ok()).or(params.after_version);
+    let (version, events) = app
+        .core
+        .conversations
+        .follow(id, after, party.end_user().is_some(), params.files.unwrap_or_default())
+        .await?;
+    // Send an id at once, so that a reader that is cut off before its first event resumes here.
+    let mut opening = format!("id: {version}\n").into_bytes();
+    write_retry(&mut opening, stream_events::RETRY_MS);
+    opening.push(b'\n');
+    let encoded = events.map(|event| {
+        let mut out = Vec::new();
+        write_event(&mut out, Some(Place::After(event.version)), event.name, event.data.as_bytes());
+        out
+    });
+    let encoded = stream::iter([opening]).chain(encoded).map(Bytes::from);
+    Ok(stream_events::respond(
+        &app,
+        &party,
+        &origin,
+        &headers,
+        format!("conversation:{id}"),
+        KeepAlive::COMMENT,
+        encoded,
+    ))
+}

@@ -1,0 +1,51 @@
+//! What turns keep for later turns, over REST.
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::conversations::state::{KeepRequest, StateView};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::auth::Caller;
+use crate::http::answer::{Answer, Handled};
+use crate::rest::extract::{Body, Id, Params, State};
+use crate::rest::views::{Envelope, Refusals};
+
+/// Which state.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct StateParams {
+    /// The name under which it was kept; empty by default.
+    name: Option<String>,
+}
+
+/// For a turn's worker: what the nearest completed turn before it has kept. Only the states of one owner's agents count.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/state", params(("id" = TaskId, Path, description = "The turn."), StateParams),
+    responses((status = 200, body = Envelope<StateView>), Refusals))]
+pub async fn read_state(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Params(StateParams { name }): Params<StateParams>,
+) -> Handled {
+    Answer::ok(&app.core.conversations.state_before(caller.acting()?, id, name.unwrap_or_default()).await?)
+}
+
+/// A state was accepted.
+#[derive(Serialize, ToSchema)]
+pub struct KeptState {
+    pub task_id: TaskId,
+}
+
+/// Keeps a state for later turns. Send it before completing the turn: it counts only if this attempt does that.
+#[utoipa::path(put, path = "/api/v1/tasks/{id}/state", request_body = KeepRequest,
+    params(("id" = TaskId, Path, description = "The turn.")),
+    responses((status = 200, body = Envelope<KeptState>), Refusals))]
+pub async fn keep_state(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Body(request): Body<KeepRequest>,
+) -> Handled {
+    app.core.conversations.keep_state(caller.acting()?, id, request).await?;
+    Answer::ok(&KeptState { task_id: id })
+}

@@ -1,0 +1,189 @@
+//! Work queues over REST: leased claims, dead letters and queue status.
+
+use std::sync::Arc;
+
+use axum::Extension;
+use muster_actors::ports::store::PageRequest;
+use muster_actors::tasks::factory::Created;
+use muster_protocol::agents::account::Owner;
+use muster_protocol::agents::audience::Viewer;
+use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::queues::request::{LeaseRequest, Release, Renewal, WorkRequest};
+use muster_protocol::queues::view::QueueView;
+use muster_protocol::tasks::lifecycle::event::{Event, Worker};
+use muster_protocol::tasks::lifecycle::job::{Assignment, Job};
+use muster_protocol::tasks::record::TaskView;
+use muster_protocol::tasks::steps::retry::RetryRequest;
+use serde::Serialize;
+use tokio_util::sync::CancellationToken;
+use utoipa::ToSchema;
+
+use super::extract::{Body, Id, Key, PageParams, Params, State};
+use super::tasks::{NewTask, Role, in_role, shown};
+use super::views::{Envelope, Refusals};
+use crate::app::App;
+use crate::auth::Caller;
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::peer::HungUp;
+
+/// Claims tasks, waiting at most until the caller is `gone`. With `is_repeatable`, a disconnected caller can fetch the
+/// same response again, so it keeps its claims.
+pub async fn claim_for(
+    app: &App,
+    caller: &Caller,
+    request: &WorkRequest,
+    gone: &CancellationToken,
+    is_repeatable: bool,
+) -> Result<Vec<Arc<Job>>, Refused> {
+    let (queues, agent) = (&app.core.queues, caller.acting()?.id);
+    let wait = app.core.connections.waiting(&caller.principal, "claim", app.closing.child_token());
+    let over = async { gone.run_until_cancelled(wait.ended().cancelled()).await.unwrap_or_default() };
+    let jobs = queues.workers.claim(agent, caller.principal.credential, request, over).await?;
+    if gone.is_cancelled() && (jobs.is_empty() || !is_repeatable) {
+        queues.calls.release_undelivered(&jobs).await;
+        // The caller has disconnected. This error lets a retry with the same idempotency key run again.
+        return Err(ErrorCode::ReaderStalled.into());
+    }
+    Ok(jobs)
+}
+
+/// Claims tasks for the caller's agent, optionally waiting for the first. Each call about a task renews its lease.
+#[utoipa::path(post, path = "/api/v1/tasks/claim", request_body = WorkRequest,
+    responses((status = 200, body = Envelope<Vec<Assignment<'static>>>), Refusals))]
+pub async fn claim(
+    app: State,
+    caller: Caller,
+    Key(key): Key,
+    Extension(HungUp(gone)): Extension<HungUp>,
+    Body(request): Body<WorkRequest>,
+) -> Handled {
+    let jobs = claim_for(&app, &caller, &request, &gone, key.is_some()).await?;
+    let mut assignments = Vec::new();
+    for job in &jobs {
+        match app.core.tasks.assignments.of_claim(job).await {
+            // The task was damaged, and has ended.
+            Err(refusal) if refusal.code == ErrorCode::TaskNotActive => {}
+            assignment => assignments.push(assignment?),
+        }
+    }
+    Answer::ok(&assignments)
+}
+
+/// Claims one task.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/claim", request_body = LeaseRequest,
+    params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<Assignment<'static>>), Refusals))]
+pub async fn claim_one(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Body(lease): Body<LeaseRequest>,
+) -> Handled {
+    let worker = Worker { agent: caller.acting()?.id, socket: None };
+    let (job, _) = app.core.queues.calls.apply(id, Event::Claim(worker, lease.read()?)).await?;
+    Answer::ok(&app.core.tasks.assignments.of_claim(&job).await?)
+}
+
+/// A renewed claim.
+#[derive(Serialize, ToSchema)]
+pub struct Renewed {
+    /// When the lease expires unless renewed; `null` if a socket holds it.
+    pub lease_expires_at: Option<Timestamp>,
+}
+
+pub async fn renew_for(app: &App, caller: &Caller, id: TaskId, renewal: Renewal) -> Result<Renewed, Refused> {
+    let (attempt, act) = renewal.read(&app.config.limits)?;
+    let (job, _) = app.core.queues.calls.call(caller.acting()?.id.into(), id, attempt, act).await?;
+    Ok(Renewed { lease_expires_at: job.work.lease_expires_at() })
+}
+
+/// Renews the lease on a task, and may report progress, ask questions or save a checkpoint.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/renew", request_body = Renewal,
+    params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<Renewed>), Refusals))]
+pub async fn renew(app: State, caller: Caller, Id(id): Id<TaskId>, Body(renewal): Body<Renewal>) -> Handled {
+    Answer::ok(&renew_for(&app, &caller, id, renewal).await?)
+}
+
+/// A task was given back.
+#[derive(Serialize, ToSchema)]
+pub struct Released {}
+
+pub async fn release_for(
+    app: &App,
+    caller: &Caller,
+    id: TaskId,
+    release: Release,
+) -> Result<Released, Refused> {
+    let (attempt, act) = release.read(&app.config.limits)?;
+    app.core.queues.calls.call(caller.acting()?.id.into(), id, attempt, act).await?;
+    Ok(Released {})
+}
+
+/// Returns a task to its queue without using up an attempt. With `questions`, `tasks` or `sleep_ms` it parks the task,
+/// which then holds no worker until the first of those has come.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/release", request_body = Release,
+    params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<Released>), Refusals))]
+pub async fn release(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Body(release): Body<Release>,
+) -> Handled {
+    Answer::ok(&release_for(&app, &caller, id, release).await?)
+}
+
+/// Lists the caller's tasks that ran out of tries or time and were not retried, newest first.
+#[utoipa::path(get, path = "/api/v1/tasks/dead-letters", params(PageParams),
+    responses((status = 200, body = Envelope<Vec<TaskView<'static>>>), Refusals))]
+pub async fn dead_letters(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
+    let of = caller.principal.agent.map(Owner::Agent).or(caller.principal.user.map(Owner::User));
+    let page =
+        app.core.tasks.queries.dead_letters(of.ok_or(ErrorCode::Forbidden)?, page.request(&app)?).await?;
+    Answer::page(&page, |task| Json::of(&shown(&caller, task)))
+}
+
+/// Retries a failed or cancelled task, as its client. Creates a new task with `retry_of` and escrows its price again. The
+/// new task does not run the steps again that have finished.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/retry", request_body = Option<RetryRequest>, params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 201, body = Envelope<NewTask<'static>>), Refusals))]
+pub async fn retry(
+    app: State,
+    caller: Caller,
+    Key(key): Key,
+    Id(id): Id<TaskId>,
+    Body(request): Body<RetryRequest>,
+) -> Handled {
+    let old = in_role(&app, &caller, id, Role::Client).await?;
+    let client = app.core.agents.get(old.client).await?;
+    if !client.status.may_connect() {
+        return Err(ErrorCode::AgentUnavailable.into());
+    }
+    let task = app.core.tasks.retries.retry(&client, old, &request, key).await?;
+    Answer::created(&NewTask::of(&app, &Created { task, existed: false }).await)
+}
+
+/// Accepts the result of a task with `review_ms`, as its client: the worker is paid now.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/accept", params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
+pub async fn accept(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
+    let task = in_role(&app, &caller, id, Role::Client).await?;
+    Answer::ok(&shown(&caller, &app.core.tasks.endings.accept(task).await?))
+}
+
+/// Lists the queues in which the caller's owner has open tasks, and those with tasks that its agent could take.
+/// `limit` defaults to 200.
+#[utoipa::path(get, path = "/api/v1/queues", params(PageParams), responses((status = 200, body = Envelope<Vec<QueueView>>), Refusals))]
+pub async fn list_queues(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
+    const QUEUES_PER_PAGE: usize = 200;
+    let page = PageRequest { limit: page.limit.unwrap_or(QUEUES_PER_PAGE), ..page.request(&app)? };
+    let viewer = caller
+        .agent
+        .as_ref()
+        .map_or(Viewer { agent: None, owner: caller.principal.user }, |agent| agent.viewer());
+    Answer::page(&app.core.queues.stats.list(&viewer, page).await?, Json::of)
+}

@@ -1,0 +1,113 @@
+//! What a worker does for its task's end user over REST: their schedules, instructions and titles.
+
+use muster_actors::tasks::access::Sender;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::LossyString;
+use muster_protocol::conversations::request::{ConversationPatch, TurnRequest};
+use muster_protocol::conversations::view::{ConversationView, TurnView};
+use muster_protocol::schedules::request::ScheduleRequest;
+use muster_protocol::schedules::schedule::{Schedule, schedule_id};
+use muster_protocol::schedules::view::ScheduleView;
+use serde::Deserialize;
+use utoipa::{IntoParams, ToSchema};
+
+use crate::auth::Caller;
+use crate::http::answer::{Answer, Handled};
+use crate::rest::extract::{Body, Id, PageParams, Pair, Params, State};
+use crate::rest::views::{Envelope, Refusals, Removed};
+
+/// For a task's worker: lists the schedules of the task's end user, or else of its client. Both agents must have one owner.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/schedules", params(("id" = TaskId, Path, description = "The task."), PageParams),
+    responses((status = 200, body = Envelope<Vec<ScheduleView>>), Refusals))]
+pub async fn list_task_schedules(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Params(page): Params<PageParams>,
+) -> Handled {
+    let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
+    Answer::page(&app.core.schedules.list(delegation.owner, page.request(&app)?).await?, Schedule::view)
+}
+
+/// For a task's worker: creates or replaces a schedule of the task's end user. Its runs inherit the tags of the task's root.
+#[utoipa::path(put, path = "/api/v1/tasks/{id}/schedules/{name}", request_body = ScheduleRequest,
+    params(("id" = TaskId, Path, description = "The task."), ("name" = String, Path, description = "The schedule.")),
+    responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
+pub async fn set_task_schedule(
+    app: State,
+    caller: Caller,
+    Pair(id, name): Pair<TaskId, String>,
+    Body(mut request): Body<ScheduleRequest>,
+) -> Handled {
+    let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
+    request.conversation.get_or_insert_with(|| delegation.conversation.clone());
+    Answer::ok(&Box::pin(app.core.schedules.declare(delegation.declarer(), name, request)).await?.view())
+}
+
+/// For a task's worker: deletes a schedule of the task's end user.
+#[utoipa::path(delete, path = "/api/v1/tasks/{id}/schedules/{name}",
+    params(("id" = TaskId, Path, description = "The task."), ("name" = String, Path, description = "The schedule.")),
+    responses((status = 200, body = Envelope<Removed>), Refusals))]
+pub async fn remove_task_schedule(
+    app: State,
+    caller: Caller,
+    Pair(id, name): Pair<TaskId, String>,
+) -> Handled {
+    let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
+    app.core.schedules.delete(schedule_id(&delegation.owner, &name)?).await?;
+    Answer::ok(&Removed { removed: true })
+}
+
+/// Where to post.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct PostParams {
+    /// Another conversation of the task's end user; that of the task's root when absent.
+    conversation: Option<String>,
+}
+
+/// For a task's worker: adds a turn with an `instruction` to the task's conversation. Both agents must have one owner.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/turns", request_body = TurnRequest,
+    params(("id" = TaskId, Path, description = "The task."), PostParams),
+    responses((status = 201, body = Envelope<TurnView>),
+        (status = 200, body = Envelope<TurnView>, description = "Its `key` names this earlier turn."), Refusals))]
+pub async fn post_turn(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Params(params): Params<PostParams>,
+    Body(request): Body<TurnRequest>,
+) -> Handled {
+    let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
+    let name =
+        params.conversation.as_ref().or(delegation.conversation.as_ref()).ok_or_else(no_conversation)?;
+    let sender = Sender::Agent(&delegation.client);
+    let (turn, is_new) =
+        Box::pin(app.core.conversations.send(sender, name, delegation.turn(request)?)).await?;
+    if is_new { Answer::created(&turn) } else { Answer::ok(&turn) }
+}
+
+/// A conversation's new title.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewTitle {
+    /// At most 200 characters.
+    title: LossyString,
+}
+
+/// For a task's worker: sets the title of the conversation of the task or its root. Both agents must have one owner.
+#[utoipa::path(patch, path = "/api/v1/tasks/{id}/conversation", request_body = NewTitle,
+    params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<ConversationView>), Refusals))]
+pub async fn set_title(app: State, caller: Caller, Id(id): Id<TaskId>, Body(new): Body<NewTitle>) -> Handled {
+    let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
+    let conversation =
+        delegation.owner.conversation(delegation.conversation.as_ref().ok_or_else(no_conversation)?)?;
+    let patch = ConversationPatch { title: Some(new.title), metadata: None, head_task_id: None };
+    Answer::ok(&app.core.conversations.patch(conversation, patch).await?.view())
+}
+
+fn no_conversation() -> Refusal {
+    Refusal::field(ErrorCode::InvalidPayload, "conversation", "is missing, since the task is in none")
+}

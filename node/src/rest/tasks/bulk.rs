@@ -1,0 +1,27 @@
+//! One action on all tasks that match a filter.
+
+use muster_protocol::tasks::bulk::{BulkRequest, BulkResult};
+
+use crate::app::App;
+use crate::auth::Caller;
+use crate::http::answer::{Answer, Handled, Refused, write_cursor};
+use crate::rest::extract::{Body, PageParams, State};
+use crate::rest::views::{Envelope, Refusals};
+
+pub async fn act_for(app: &App, caller: &Caller, request: BulkRequest) -> Result<BulkResult, Refused> {
+    let after = PageParams { limit: None, cursor: request.cursor.clone() }.request(app)?.after;
+    let action = request.action;
+    let (result, next) = Box::pin(app.core.tasks.bulk.apply(&caller.principal, request, after)).await?;
+    if result.done > 0 {
+        tracing::info!(?action, tasks = result.done, credential = %caller.principal.credential, "bulk action");
+    }
+    Ok(BulkResult { cursor: next.map(write_cursor), ..result })
+}
+
+/// Retries, cancels or answers the next 100 tasks that match, newest first. An agent acts on the tasks that it has
+/// submitted, a user on those of all their agents, and the operator on everybody's. Doing it again repeats nothing.
+#[utoipa::path(post, path = "/api/v1/tasks/bulk", request_body = BulkRequest,
+    responses((status = 200, body = Envelope<BulkResult>), Refusals))]
+pub async fn act_on_tasks(app: State, caller: Caller, Body(request): Body<BulkRequest>) -> Handled {
+    Answer::ok(&act_for(&app, &caller, request).await?)
+}

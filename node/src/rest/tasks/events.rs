@@ -1,0 +1,154 @@
+//! Tasks' events over REST: sending them, reading them, and the callback URLs that take them from other services.
+
+use axum::Extension;
+use bytes::Bytes;
+use http::HeaderMap;
+use muster_actors::ports::store::{EventFilter, Recipients};
+use muster_actors::tasks::access::{Inspector, Requester};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
+use muster_protocol::tasks::events::event::{
+    Callback, CallbackUrlRequest, EventRequest, NewEvent, NotifyRequest,
+};
+use muster_protocol::tasks::events::view::{EventReceipt, NotifyResult, TaskEvent};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::steps::visible;
+use crate::auth::Caller;
+use crate::http::answer::{Answer, Handled, write_cursor};
+use crate::http::credentials::reveals;
+use crate::http::public_address::PublicAddress;
+use crate::http::revealed::Revealed;
+use crate::http::unread::IgnoredFields;
+use crate::rest::extract::{Body, Id, PageParams, Params, State, key_text};
+use crate::rest::views::{Envelope, Refusals};
+
+/// Sends an event to a task, as its client. The task keeps it, and wakes if it waits for that name. A failed task keeps it
+/// for its retry, and one that has a retry passes it on. Any other ended task answers 410.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/events", request_body = EventRequest,
+    params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<EventReceipt>), Refusals))]
+pub async fn send_event(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    headers: HeaderMap,
+    Body(request): Body<EventRequest>,
+) -> Handled {
+    let task = app.core.tasks.access.as_client(Requester::Account(&caller.principal), id).await?;
+    let key = request.key.or(key_text(&app, &headers)?);
+    let event = NewEvent::sent(request.name, request.body, key.as_deref(), &app.config.limits)?;
+    Answer::ok(&Box::pin(app.core.tasks.events.send(&task, event)).await?)
+}
+
+/// Which events.
+#[derive(Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct TaskEventParams {
+    /// Only those of this name.
+    name: Option<String>,
+    /// Only those with a higher number.
+    after: Option<u32>,
+    /// Only those that no step record has taken.
+    untaken: Option<bool>,
+}
+
+/// Lists a task's first events, up to 100 or about 1 MiB. Ask again with the last one's number as `after`, until the list
+/// is empty.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/events", params(("id" = TaskId, Path, description = "The task."), TaskEventParams),
+    responses((status = 200, body = Envelope<Vec<TaskEvent>>), Refusals))]
+pub async fn list_events(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Params(params): Params<TaskEventParams>,
+) -> Handled {
+    let task = visible(&app, &caller, id).await?;
+    let filter = EventFilter {
+        name: params.name,
+        after: params.after.unwrap_or(0),
+        only_untaken: params.untaken == Some(true),
+    };
+    Answer::ok(&Box::pin(app.core.tasks.events.list(&task, filter, Inspector::of(&caller.principal))).await?)
+}
+
+/// Sends an event to up to 1,000 tasks with some tags: those that are open, or have failed and have no retry yet. An agent
+/// reaches the tasks that it has submitted and their descendants, a user those of all their agents, and the operator
+/// everybody's. With a key it is safe to repeat.
+#[utoipa::path(post, path = "/api/v1/events", request_body = NotifyRequest,
+    responses((status = 200, body = Envelope<NotifyResult>), Refusals))]
+pub async fn notify(
+    app: State,
+    caller: Caller,
+    headers: HeaderMap,
+    Body(request): Body<NotifyRequest>,
+) -> Handled {
+    request.check_tags()?;
+    let after = PageParams { limit: None, cursor: request.cursor }.request(&app)?.after.unwrap_or_default();
+    let key = request.key.or(key_text(&app, &headers)?);
+    let event = NewEvent::sent(request.name, request.body, key.as_deref(), &app.config.limits)?;
+    let owner = caller.agent.as_ref().map_or(caller.principal.user, |agent| agent.owner);
+    let recipients = Recipients { client: caller.principal.agent, owner, tags: request.tags };
+    let (result, next) = Box::pin(app.core.tasks.events.notify_tagged(recipients, event, after)).await?;
+    Answer::ok(&NotifyResult { cursor: next.map(write_cursor), ..result })
+}
+
+/// A callback URL.
+#[derive(Serialize, ToSchema)]
+pub struct CallbackUrl {
+    /// Whoever has it can send the task events of that name.
+    #[schema(value_type = String)]
+    pub url: Revealed,
+}
+
+/// Gives a task's worker the callback URL for a name. It is the same each time, and moves to the task's retry.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/callbacks", request_body = CallbackUrlRequest,
+    params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<CallbackUrl>), Refusals))]
+pub async fn callback_url(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    PublicAddress(base): PublicAddress,
+    Body(request): Body<CallbackUrlRequest>,
+) -> Handled {
+    let secret =
+        Box::pin(app.core.tasks.events.callback_secret(caller.acting()?.id, id, request.name)).await?;
+    let url = format!("{base}/api/v1/callbacks/{secret}");
+    Answer::ok(&CallbackUrl { url: url.into() })
+}
+
+/// What the sender of a callback is told.
+#[derive(Serialize, ToSchema)]
+pub struct CallbackReceipt {
+    /// True if its `webhook-id` or `Idempotency-Key` was known, so that it was dropped.
+    pub existed: bool,
+}
+
+/// Makes a request an event of the URL's task. The body may be of any type, and is kept byte for byte with the headers.
+/// A task that has completed or was cancelled answers 410.
+#[utoipa::path(post, path = "/api/v1/callbacks/{secret}", request_body = Json, security(()),
+    params(("secret" = String, Path, description = "The end of the callback URL.")),
+    responses((status = 200, body = Envelope<CallbackReceipt>), Refusals))]
+pub async fn call_back(
+    app: State,
+    Id(secret): Id<String>,
+    Extension(unread): Extension<IgnoredFields>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Handled {
+    // The whole body is used, so the answer must not list its fields as ignored.
+    unread.of_body::<Json>(Vec::new());
+    let mut kept = Vec::new();
+    for (name, value) in &headers {
+        // One character per byte, as in the Fetch API.
+        let value: String = value.as_bytes().iter().copied().map(char::from).collect();
+        if !reveals(&app, &value) {
+            kept.push((name.as_str().to_owned(), value));
+        }
+    }
+    let callback = Callback { body: body.to_vec(), headers: kept, key: key_text(&app, &headers)? };
+    let receipt = Box::pin(app.core.tasks.events.call_back(secret, callback)).await?;
+    Answer::ok(&CallbackReceipt { existed: receipt.existed })
+}

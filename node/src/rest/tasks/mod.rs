@@ -1,0 +1,465 @@
+//! Tasks over REST: creating, listing and ending them, and their messages and timelines.
+
+pub mod bulk;
+pub mod events;
+pub mod hirings;
+pub mod questions;
+pub mod steps;
+
+use http::header::HeaderMap;
+use muster_actors::ports::store::TaskFilter;
+use muster_actors::tasks::access::Requester;
+use muster_actors::tasks::factory::Created;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, HiringId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::conversations::end_user::general_error;
+use muster_protocol::queues::view::Outlook;
+use muster_protocol::tasks::damage;
+use muster_protocol::tasks::outcome::{Completion, Failure, Withdrawal};
+use muster_protocol::tasks::record::payment::Payment;
+use muster_protocol::tasks::record::progress::Checkpoint;
+use muster_protocol::tasks::record::questions::{AnswersRequest, OpenQuestions};
+use muster_protocol::tasks::record::tags::Tags;
+use muster_protocol::tasks::record::{Note, Task, TaskRequest, TaskStatus, TaskView, TimelineEntry};
+use muster_protocol::tasks::selection::TypedSelection;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use utoipa::{IntoParams, ToSchema};
+
+use super::extract::{Body, FrequentCaller, Id, Key, PageParams, Params, State, key_text};
+use super::party::Party;
+use super::views::{Envelope, Refusals};
+use crate::app::App;
+use crate::auth::Caller;
+use crate::http::answer::{Answer, Handled, Refused};
+
+pub use muster_actors::tasks::access::Role;
+
+/// The task, if the caller may see it; otherwise `not_found`.
+pub async fn visible(app: &App, caller: &Caller, id: TaskId) -> Result<(Task, Vec<Role>), Refused> {
+    let task = app.core.tasks.queries.get(id).await?;
+    let roles = roles(app, caller, &task).await?;
+    if roles.is_empty() { Err(ErrorCode::NotFound.into()) } else { Ok((task, roles)) }
+}
+
+/// Whether the caller is the task's client or that agent's owner.
+fn is_clients(caller: &Caller, task: &Task) -> bool {
+    let user = caller.principal.acting_user();
+    caller.principal.agent == Some(task.client) || user.is_some() && user == task.client_owner
+}
+
+/// Narrows a filter to the tasks that the caller has submitted, and their descendants of the same owner.
+pub fn submitted_by(caller: &Caller, filter: TaskFilter) -> TaskFilter {
+    match (caller.principal.agent, caller.agent.as_ref().and_then(|agent| agent.owner)) {
+        (Some(agent), None) => TaskFilter { agent: Some(agent), tree_of: Some(agent), ..filter },
+        (Some(agent), client_owner) => TaskFilter { client_owner, tree_of: Some(agent), ..filter },
+        (None, _) => TaskFilter { client_owner: caller.principal.user, ..filter },
+    }
+}
+
+/// A task as the caller sees it.
+pub fn shown<'a>(caller: &Caller, task: &'a Task) -> TaskView<'a> {
+    if is_clients(caller, task) { task.client_view() } else { task.view() }
+}
+
+/// Hides the user id on each note, unless it is the caller's or its owner's.
+pub fn shown_notes(caller: &Caller, notes: Vec<Note>) -> Vec<Note> {
+    let own = caller.principal.user.or_else(|| caller.agent.as_ref().and_then(|agent| agent.owner));
+    let shown =
+        |note: Note| Note { from_user_id: note.from_user_id.filter(|user| own == Some(*user)), ..note };
+    notes.into_iter().map(shown).collect()
+}
+
+async fn roles(app: &App, caller: &Caller, task: &Task) -> Result<Vec<Role>, Refusal> {
+    app.core.tasks.access.roles(Requester::Account(&caller.principal), task).await
+}
+
+/// The task, if the caller has that role in it. Another role is `forbidden`, and none is `not_found`.
+pub async fn in_role(app: &App, caller: &Caller, id: TaskId, role: Role) -> Result<Task, Refused> {
+    let (task, roles) = visible(app, caller, id).await?;
+    if roles.contains(&role) { Ok(task) } else { Err(ErrorCode::Forbidden.into()) }
+}
+
+/// The provider on whose behalf the caller ends a task. A worker that lost its lease may still be in time.
+pub async fn provider_of(app: &App, caller: &Caller, id: TaskId) -> Result<AgentId, Refused> {
+    let task = app.core.tasks.queries.get_without_input(id).await?;
+    let has_had_it =
+        |agent: &AgentId| task.queue.as_ref().is_some_and(|record| record.workers.contains(agent));
+    if let Some(worker) = caller.principal.agent.filter(has_had_it) {
+        return Ok(worker);
+    }
+    match roles(app, caller, &task).await?.as_slice() {
+        [] => Err(ErrorCode::NotFound.into()),
+        [Role::Client | Role::RootClient] => Err(ErrorCode::Forbidden.into()),
+        _ => Ok(task.provider),
+    }
+}
+
+/// A task that was just created.
+#[derive(Serialize, ToSchema)]
+pub struct NewTask<'a> {
+    #[serde(flatten)]
+    task: TaskView<'a>,
+    /// The state of its queue, if it names no provider.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    queue: Option<Outlook>,
+}
+
+impl<'a> NewTask<'a> {
+    /// As the task's client sees it.
+    pub async fn of(app: &App, created: &'a Created) -> Self {
+        Self { queue: app.core.queues.stats.outlook(&created.task).await, task: created.view() }
+    }
+}
+
+/// Whether a request is for a child, whose key belongs to its parent and not to the caller.
+pub(super) fn names_parent(body: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Child {
+        parent_task_id: Option<TaskId>,
+    }
+    serde_json::from_slice(body).is_ok_and(|Child { parent_task_id }| parent_task_id.is_some())
+}
+
+/// Creates a task for the caller's agent: for a provider, or for whoever has its capability.
+#[utoipa::path(post, path = "/api/v1/tasks", request_body = TaskRequest,
+    responses((status = 201, body = Envelope<NewTask<'static>>), Refusals))]
+pub async fn create(
+    app: State,
+    FrequentCaller(caller): FrequentCaller,
+    Key(key): Key,
+    headers: HeaderMap,
+    Body(request): Body<TaskRequest>,
+) -> Handled {
+    let (tasks, client) = (&app.core.tasks, caller.acting()?);
+    let task = if request.key.is_some() || request.parent_task_id.is_some() {
+        tasks.submitter.create_with_key(client, request, key_text(&app, &headers)?.as_deref()).await?
+    } else {
+        tasks.submitter.create(client, request, key).await?
+    };
+    Answer::created(&NewTask::of(&app, &task).await)
+}
+
+/// Which tasks.
+#[derive(Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct ListParams {
+    /// Only those in this state.
+    status: Option<TaskStatus>,
+    /// `client` or `provider`: only those in which the caller's agent is that.
+    #[param(inline)]
+    role: Option<ListRole>,
+    /// Only tasks with this provider.
+    #[param(value_type = Option<AgentId>)]
+    provider_agent_id: Option<AgentId>,
+    /// Only tasks with this client.
+    #[param(value_type = Option<AgentId>)]
+    client_agent_id: Option<AgentId>,
+    /// Only tasks with this client or provider.
+    #[param(value_type = Option<AgentId>)]
+    agent_id: Option<AgentId>,
+    /// Only tasks that ask for this capability.
+    capability: Option<String>,
+    /// Only tasks made for this external client.
+    external_client: Option<String>,
+    /// Only the tasks of this hiring.
+    #[param(value_type = Option<HiringId>)]
+    hiring_id: Option<HiringId>,
+    /// The children of this task, for its parties.
+    #[param(value_type = Option<TaskId>)]
+    parent_task_id: Option<TaskId>,
+    /// Lists the tasks that the caller has submitted, together with their descendants.
+    descendants: Option<bool>,
+    /// Only tasks with all of these tags: `name=value` with commas between several, or a JSON object.
+    tags: Option<String>,
+    /// Only tasks whose error has this `type`, or whose last try has failed with it.
+    error_type: Option<String>,
+    /// Only tasks that have failed in the step of this name.
+    failed_step: Option<String>,
+    /// Only tasks from this time on. It may also be a day, or an age such as `2h`.
+    created_after: Option<String>,
+    /// Only tasks from before this time.
+    created_before: Option<String>,
+    /// Maximum number of items. A page of large tasks ends earlier.
+    limit: Option<usize>,
+    /// The `cursor` of the previous page.
+    cursor: Option<String>,
+}
+
+/// A side of a task.
+#[derive(Clone, Copy, Deserialize, PartialEq, Eq, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum ListRole {
+    /// The agent that wants the task done.
+    Client,
+    /// The agent that does the task.
+    Provider,
+}
+
+/// Lists the caller's tasks, newest first.
+#[utoipa::path(get, path = "/api/v1/tasks", params(ListParams),
+    responses((status = 200, body = Envelope<Vec<TaskView<'static>>>), Refusals))]
+pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>) -> Handled {
+    let page = PageParams { limit: params.limit, cursor: params.cursor }.request(&app)?;
+    let typed = TypedSelection {
+        tags: params.tags.as_deref(),
+        error_type: params.error_type.as_deref(),
+        failed_step: params.failed_step.as_deref(),
+        created_after: params.created_after.as_deref(),
+        created_before: params.created_before.as_deref(),
+    };
+    let mut filter = TaskFilter {
+        selection: typed.read(app.core.environment.now())?,
+        status: params.status,
+        provider: params.provider_agent_id,
+        client: params.client_agent_id,
+        with: params.agent_id,
+        capability: params.capability,
+        external_client: params.external_client,
+        hiring: params.hiring_id,
+        parent: params.parent_task_id,
+        ..TaskFilter::default()
+    };
+    let of_parent = match params.parent_task_id {
+        Some(parent) => roles_if_any(&app, &caller, parent).await?,
+        None => Vec::new(),
+    };
+    // The parent's client does not see the tags of other owners' children, and must not find them out by filtering.
+    let of_parent = if filter.selection.tags.is_empty() { of_parent } else { Vec::new() };
+    match (caller.principal.agent, caller.principal.user) {
+        _ if !of_parent.is_empty() => {}
+        _ if params.descendants == Some(true) => filter = submitted_by(&caller, filter),
+        (Some(agent), _) => filter.agent = Some(agent),
+        (None, user) => filter.user = user,
+    }
+    match (params.role, caller.principal.agent) {
+        (None, _) => {}
+        (Some(role), Some(agent)) => {
+            let side = match role {
+                ListRole::Provider => &mut filter.provider,
+                ListRole::Client => &mut filter.client,
+            };
+            if side.replace(agent).is_some_and(|named| named != agent) {
+                let message =
+                    "cannot be combined with another agent for the same side: it names the caller's own";
+                return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
+            }
+        }
+        (Some(_), None) => {
+            let message = "needs an agent: X-Agent-ID";
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
+        }
+    }
+    let page = app.core.tasks.queries.with_inputs(app.core.tasks.queries.list(filter, page).await?).await?;
+    // Serialized here, because a view borrows its task.
+    Answer::page(&page, |task| {
+        if !matches!(of_parent[..], [Role::Client | Role::RootClient])
+            || is_clients(&caller, task)
+            || caller.principal.agent == Some(task.provider)
+        {
+            return Json::of(&shown(&caller, task));
+        }
+        // The parent's client is no party to its children, and learns little more than their streams tell it.
+        let outline = Task {
+            input: Json::null(),
+            input_omitted: true,
+            metadata: None,
+            tags: Tags::default(),
+            payment: Payment::default(),
+            ..task.clone()
+        };
+        Json::of(&TaskView { held_by: None, ..outline.view() })
+    })
+}
+
+async fn roles_if_any(app: &App, caller: &Caller, id: TaskId) -> Result<Vec<Role>, Refusal> {
+    match app.core.tasks.access.as_party(Requester::Account(&caller.principal), id).await {
+        Err(refusal) if refusal.code == ErrorCode::NotFound => Ok(Vec::new()),
+        found => found.map(|(_, roles)| roles),
+    }
+}
+
+/// A task with its latest checkpoint.
+#[derive(Serialize, ToSchema)]
+pub struct TaskWithCheckpoint<'a> {
+    #[serde(flatten)]
+    task: TaskView<'a>,
+    /// The newest checkpoint, if there is one. A client sees only those that were written on the task's channel.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    checkpoint: Option<Checkpoint>,
+}
+
+/// Shows a task to its parties.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}", params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<TaskWithCheckpoint<'static>>), Refusals))]
+pub async fn show(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
+    Answer::ok(&show_to(&app, &caller, id).await?)
+}
+
+pub async fn show_to(app: &App, caller: &Caller, id: TaskId) -> Result<Json, Refused> {
+    let (task, _) = visible(app, caller, id).await?;
+    let tasks = &app.core.tasks;
+    let is_worker = caller.principal.agent == Some(task.provider);
+    let checkpoint = if is_worker {
+        tasks.queries.worker_checkpoint(id).await?
+    } else {
+        tasks.queries.checkpoint(id).await?
+    };
+    if is_worker && damage::stops(&task, checkpoint.as_ref()) {
+        return Err(tasks.endings.end_damaged(id).await.into());
+    }
+    let task = tasks.queries.with_input(&task).await?;
+    Ok(Json::of(&TaskWithCheckpoint { task: shown(caller, &task), checkpoint }))
+}
+
+/// Completes a task, as its provider. Its stream ends with `stream.done`.
+#[utoipa::path(put, path = "/api/v1/tasks/{id}/complete", request_body = Completion,
+    params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
+pub async fn complete(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Body(done): Body<Completion>,
+) -> Handled {
+    let provider = provider_of(&app, &caller, id).await?;
+    let closing = done.closing();
+    let task = app
+        .core
+        .tasks
+        .endings
+        .close(id, done.ending(), caller.principal.agent, Some(provider), closing)
+        .await?;
+    Answer::ok(&shown(&caller, &task))
+}
+
+/// Fails a task, as its provider. Its stream ends with `stream.error`, unless its queue retries it.
+#[utoipa::path(put, path = "/api/v1/tasks/{id}/fail", request_body = Failure,
+    params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
+pub async fn fail(app: State, caller: Caller, Id(id): Id<TaskId>, Body(failure): Body<Failure>) -> Handled {
+    let provider = provider_of(&app, &caller, id).await?;
+    let closing = failure.closing();
+    let task = app
+        .core
+        .tasks
+        .endings
+        .close(id, failure.ending(), caller.principal.agent, Some(provider), closing)
+        .await?;
+    Answer::ok(&shown(&caller, &task))
+}
+
+/// Withdraws a task and its open children, as its client. Its stream ends with `stream.error` of type `cancelled`. An end
+/// user gets only the task's `id`, `status` and `error`.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/cancel", request_body = Withdrawal,
+    params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
+pub async fn cancel(app: State, party: Party, Id(id): Id<TaskId>, Body(body): Body<Withdrawal>) -> Handled {
+    let task = app.core.tasks.cancellation.withdraw(party.requester(), id, body).await?;
+    match party {
+        Party::Account(caller) => Answer::ok(&shown(&caller, &task)),
+        Party::EndUser(_) => Answer::ok(
+            &json!({ "id": id, "status": task.status, "error": task.error.as_ref().map(general_error) }),
+        ),
+    }
+}
+
+/// Answers some or all of a task's open questions, as its client. The first answer to a question counts: repeating it
+/// changes nothing, and another one is refused.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/answers", request_body = AnswersRequest,
+    params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<OpenQuestions>), Refusals))]
+pub async fn answer(
+    app: State,
+    party: Party,
+    Id(id): Id<TaskId>,
+    Body(request): Body<AnswersRequest>,
+) -> Handled {
+    Answer::ok(&app.core.tasks.replies.answer(party.requester(), id, request).await?)
+}
+
+/// The new provider of a task.
+#[derive(Deserialize, ToSchema)]
+pub struct Reassignment {
+    /// The agent.
+    provider_agent_id: AgentId,
+}
+
+/// Gives a pending task to another provider, as its client.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/reassign", request_body = Reassignment,
+    params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
+pub async fn reassign(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Body(body): Body<Reassignment>,
+) -> Handled {
+    let task = in_role(&app, &caller, id, Role::Client).await?;
+    let client = app.core.agents.get(task.client).await?;
+    let task = app.core.tasks.reassignment.reassign(&client, id, body.provider_agent_id).await?;
+    Answer::ok(&shown(&caller, &task))
+}
+
+/// What happened to a task, oldest first.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/timeline", params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<Vec<TimelineEntry>>), Refusals))]
+pub async fn timeline(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
+    let (_, roles) = visible(&app, &caller, id).await?;
+    Answer::ok(&app.core.tasks.queries.timeline_for(id, &roles).await?)
+}
+
+/// Which messages about a task.
+#[derive(Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct MessageParams {
+    /// Only those of the client's side that answered no question.
+    steering: Option<bool>,
+}
+
+/// The messages about a task, oldest first.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/messages",
+    params(("id" = TaskId, Path, description = "The task."), MessageParams),
+    responses((status = 200, body = Envelope<Vec<Note>>), Refusals))]
+pub async fn list_messages(
+    app: State,
+    party: Party,
+    Id(id): Id<TaskId>,
+    Params(params): Params<MessageParams>,
+) -> Handled {
+    let tasks = &app.core.tasks;
+    tasks.access.as_party(party.requester(), id).await?;
+    let notes = if params.steering == Some(true) {
+        tasks.notes.steering(id).await?
+    } else {
+        tasks.notes.list(id).await?
+    };
+    Answer::ok(&match party {
+        Party::Account(caller) => shown_notes(&caller, notes),
+        Party::EndUser(_) => notes.into_iter().map(|note| Note { from_user_id: None, ..note }).collect(),
+    })
+}
+
+/// A message about a task or a hiring.
+#[derive(Deserialize, Serialize, ToSchema)]
+pub struct NewMessage {
+    /// Text.
+    #[serde(alias = "message")]
+    pub(super) content: String,
+}
+
+/// Writes a message about a task to its other parties; they get it as `new_message`. A client's message answers the
+/// first open `input` question. In a turn without one it steers the worker, or becomes the next turn if that ignores it.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/messages", request_body = NewMessage,
+    params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 201, body = Envelope<Note>), Refusals))]
+pub async fn add_message(
+    app: State,
+    party: Party,
+    Id(id): Id<TaskId>,
+    Body(new): Body<NewMessage>,
+) -> Handled {
+    party.end_user().map(|user| app.core.conversations.take_rate(user)).transpose()?;
+    Answer::created(&app.core.tasks.replies.send_message(party.requester(), id, new.content).await?)
+}

@@ -1,0 +1,65 @@
+//! The open questions that wait for an owner's staff.
+
+use muster_actors::ports::store::{Page, TaskFilter};
+use muster_protocol::base::json::Json;
+use muster_protocol::tasks::selection::TypedSelection;
+use muster_protocol::tasks::staff_questions::StaffQuestion;
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use super::submitted_by;
+use crate::auth::Caller;
+use crate::http::answer::{Answer, Handled};
+use crate::rest::extract::{PageParams, Params, State};
+use crate::rest::views::{Envelope, Refusals};
+
+/// Whose questions.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct QuestionParams {
+    /// Only those of tasks that ask for this capability.
+    capability: Option<String>,
+    /// Only those of tasks made for this external client.
+    external_client: Option<String>,
+    /// Only those of tasks with all of these tags: `name=value` with commas between several, or a JSON object.
+    tags: Option<String>,
+    /// Only those of tasks from this time on. It may also be a day, or an age such as `2h`.
+    created_after: Option<String>,
+    /// Only those of tasks from before this time.
+    created_before: Option<String>,
+    /// Maximum number of tasks to look at.
+    limit: Option<usize>,
+    /// The `cursor` of the previous page.
+    cursor: Option<String>,
+}
+
+/// Lists the open questions with `to: "owner"` of the tasks that the caller has submitted and of their descendants, the
+/// newest task first. `limit` and `total_count` count the tasks that are looked at, so a page with a cursor may be empty.
+#[utoipa::path(get, path = "/api/v1/questions", params(QuestionParams),
+    responses((status = 200, body = Envelope<Vec<StaffQuestion>>), Refusals))]
+pub async fn list_staff_questions(
+    app: State,
+    caller: Caller,
+    Params(params): Params<QuestionParams>,
+) -> Handled {
+    let page = PageParams { limit: params.limit, cursor: params.cursor }.request(&app)?;
+    let typed = TypedSelection {
+        tags: params.tags.as_deref(),
+        created_after: params.created_after.as_deref(),
+        created_before: params.created_before.as_deref(),
+        ..TypedSelection::default()
+    };
+    let filter = TaskFilter {
+        selection: typed.read(app.core.environment.now())?,
+        capability: params.capability,
+        external_client: params.external_client,
+        asks_owner: true,
+        ..TaskFilter::default()
+    };
+    let Page { items, total, next } =
+        app.core.tasks.queries.list(submitted_by(&caller, filter), page).await?;
+    Answer::page(
+        &Page { items: items.iter().flat_map(StaffQuestion::all_of).collect(), total, next },
+        Json::of,
+    )
+}

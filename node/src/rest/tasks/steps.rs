@@ -1,0 +1,158 @@
+//! A task's steps over REST: their list, their results, the handler's log, and what a worker needs to continue.
+
+use muster_actors::ports::store::{Page, StepSelection};
+use muster_actors::tasks::access::{Inspector, Requester};
+use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
+use muster_protocol::step_records::log::LogLine;
+use muster_protocol::step_records::record::RecordPage;
+use muster_protocol::tasks::lifecycle::job::Assignment;
+use muster_protocol::tasks::record::{NOBODY, Task};
+use muster_protocol::tasks::steps::children::{ChildrenRequest, CreatedChild};
+use muster_protocol::tasks::steps::view::{StepDetail, StepView};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::app::App;
+use crate::auth::Caller;
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::rest::extract::{Body, Id, PageParams, Pair, Params, State};
+use crate::rest::views::{Envelope, Refusals};
+
+/// A task is for its parties, and for the side of the worker that has parked it.
+async fn check_visible(app: &App, caller: &Caller, task: &Task) -> Result<(), Refused> {
+    let tasks = &app.core.tasks;
+    let is_party = !tasks.access.roles(Requester::Account(&caller.principal), task).await?.is_empty();
+    if is_party || tasks.access.speaks_for_last_worker(Inspector::of(&caller.principal), task).await? {
+        return Ok(());
+    }
+    Err(ErrorCode::NotFound.into())
+}
+
+pub(crate) async fn visible(app: &App, caller: &Caller, id: TaskId) -> Result<Task, Refused> {
+    let task = app.core.tasks.queries.get_without_input(id).await?;
+    check_visible(app, caller, &task).await.map(|()| task)
+}
+
+/// One page of a task's steps.
+pub async fn page_of(
+    app: &App,
+    task: &Task,
+    params: &PageParams,
+    inspector: Inspector,
+) -> Result<Page<StepView>, Refused> {
+    let request = params.request(app)?;
+    let number =
+        request.after.map_or(0, |cursor| u32::try_from(u128::from_be_bytes(cursor)).unwrap_or(u32::MAX));
+    let (mut items, total) = app
+        .core
+        .tasks
+        .steps
+        .list(task, StepSelection::From { number, limit: request.limit + 1 }, inspector)
+        .await?;
+    let next = items.get(request.limit).map(|step| u128::from(step.number).to_be_bytes());
+    items.truncate(request.limit);
+    Ok(Page { items, total, next })
+}
+
+/// Lists a task's steps, questions, calls and sleeps, in the order in which they were recorded.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/steps", params(("id" = TaskId, Path, description = "The task."), PageParams),
+    responses((status = 200, body = Envelope<Vec<StepView>>), Refusals))]
+pub async fn list_steps(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Params(params): Params<PageParams>,
+) -> Handled {
+    let task = visible(&app, &caller, id).await?;
+    Answer::page(&page_of(&app, &task, &params, Inspector::of(&caller.principal)).await?, Json::of)
+}
+
+/// Shows one step. Its result is for the worker, the worker's owner, and that owner's other agents.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/steps/{number}",
+    params(("id" = TaskId, Path, description = "The task."), ("number" = u32, Path, description = "The step.")),
+    responses((status = 200, body = Envelope<StepDetail>), Refusals))]
+pub async fn show_step(app: State, caller: Caller, Pair(id, number): Pair<TaskId, u32>) -> Handled {
+    let task = visible(&app, &caller, id).await?;
+    Answer::ok(&app.core.tasks.steps.get(&task, number, Inspector::of(&caller.principal)).await?)
+}
+
+/// What the task's handler has logged, oldest first. A line is only for the worker that wrote it, and for its owner.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/logs", params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<Vec<LogLine>>), Refusals))]
+pub async fn logs(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
+    visible(&app, &caller, id).await?;
+    Answer::ok(&app.core.tasks.steps.log_lines(id, None, Inspector::of(&caller.principal)).await?)
+}
+
+/// Which records.
+#[derive(Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct RecordParams {
+    /// The `next` of the page before.
+    from: Option<u32>,
+    /// Only those that wait.
+    waiting: Option<bool>,
+}
+
+/// A page of whole step records, for the worker that holds the task or may replay it.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/records", params(("id" = TaskId, Path, description = "The task."), RecordParams),
+    responses((status = 200, body = Envelope<RecordPage>), Refusals))]
+pub async fn records(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Params(params): Params<RecordParams>,
+) -> Handled {
+    let (task, agent) =
+        (app.core.tasks.queries.get_without_input(id).await?, caller.principal.agent.unwrap_or(NOBODY));
+    if !app.core.tasks.access.may_replay(&task, agent).await? {
+        check_visible(&app, &caller, &task).await?;
+    }
+    let (from, only_waiting) = (params.from.unwrap_or(0), params.waiting == Some(true));
+    Answer::ok(&app.core.tasks.steps.records(&task, caller.acting()?.id, from, only_waiting).await?)
+}
+
+/// A task that waits to be continued.
+#[derive(Serialize, ToSchema)]
+pub struct ParkedTask {
+    pub id: TaskId,
+    pub capability: String,
+    /// The version that a worker needs to continue it.
+    pub version: Option<u32>,
+}
+
+/// Lists the tasks that wait to be continued and that the caller may replay, newest first. A page may be short or empty
+/// and still have a cursor.
+#[utoipa::path(get, path = "/api/v1/queues/parked", params(PageParams),
+    responses((status = 200, body = Envelope<Vec<ParkedTask>>), Refusals))]
+pub async fn list_parked(app: State, caller: Caller, Params(params): Params<PageParams>) -> Handled {
+    let page = app.core.tasks.assignments.parked(caller.acting()?, params.request(&app)?).await?;
+    Answer::page(&page, |task| ParkedTask {
+        id: task.id,
+        capability: task.capability.clone(),
+        version: task.view().version,
+    })
+}
+
+/// What the next claim of a waiting task would bring, without claiming it. It is for the task's last worker and the other
+/// agents of that worker's owner, who may also read its `records`, `history` and `state`.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/replay", params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<Assignment<'static>>), Refusals))]
+pub async fn replay(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
+    Answer::ok(&app.core.tasks.assignments.replay(id, caller.acting()?.id).await?)
+}
+
+/// Creates up to 100 children of a task that the caller works on. Each is created or refused on its own, so give each a `key`.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/children", request_body = ChildrenRequest,
+    params(("id" = TaskId, Path, description = "The parent.")),
+    responses((status = 200, body = Envelope<Vec<CreatedChild>>), Refusals))]
+pub async fn create_children(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Body(request): Body<ChildrenRequest>,
+) -> Handled {
+    Answer::ok(&app.core.tasks.children.create_many(caller.acting()?, id, request).await?)
+}

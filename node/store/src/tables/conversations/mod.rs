@@ -1,0 +1,308 @@
+//! Conversations. A conversation has no owner node: the lock of its row orders its turns, and is taken before their
+//! locks.
+
+pub mod batch;
+mod erasure;
+pub mod history;
+mod removal;
+pub mod states;
+mod versions;
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{
+    ConversationStore, ErasedTasks, HistoryRequest, Page, PageRequest, StateKey, StoreError, StoreResult,
+    StoredTurn, TurnRemoval,
+};
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::conversation::{
+    Conversation, ConversationOwner, Position, TurnEntry, TurnName,
+};
+use muster_protocol::conversations::listing::TitleSearch;
+use muster_protocol::conversations::request::ConversationPatch;
+use muster_protocol::conversations::state::StoredState;
+use muster_protocol::conversations::view::Folded;
+use muster_protocol::tasks::damage::SUBSTITUTE;
+use muster_protocol::tasks::record::Task;
+
+use super::row_counts;
+use crate::SqlStore;
+use crate::damage::Damage;
+use crate::sql::pages::{before, marks, page, page_rows};
+use crate::sql::row::broken;
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+
+/// Titles that one request searches: all of an end user, by default.
+const SEARCHED_MAX: usize = 10_000;
+
+const FIXED: &str = "id, client, external_client, name, created_at, base_version";
+const CHANGING: &str = "head, head_depth, last_turn, turn_count, open_turns, version, patched_version, is_deleted, updated_at, title, metadata";
+
+/// Takes [`inserted`].
+static INSERT: LazyLock<String> = LazyLock::new(|| {
+    let columns = format!("owner, {FIXED}, {CHANGING}");
+    format!("INSERT INTO conversations ({columns}) VALUES ({})", marks(&columns))
+});
+
+/// Takes [`updated`].
+static UPDATE: LazyLock<String> = LazyLock::new(|| {
+    let changes: Vec<String> =
+        CHANGING.split(", ").zip(2..).map(|(name, mark)| format!("{name} = ?{mark}")).collect();
+    format!("UPDATE conversations SET {} WHERE id IN (?1)", changes.join(", "))
+});
+
+/// The open turns of `?1`, in an order in which each gets to run: the held ones that are not cancelled come last.
+const OPEN_TURNS: &str = "SELECT task FROM turns JOIN work w ON w.id = task
+    WHERE conversation = ?1 AND w.phase <> 'in_review' ORDER BY w.phase = 'held' AND w.due_at IS NULL, depth, task";
+
+/// Also returns whether the list of open turns is intact.
+fn read(row: &mut Row<'_>) -> Result<(Conversation, bool), Failure> {
+    let mut is_intact = true;
+    let conversation = Conversation {
+        id: row.take()?,
+        owner: ConversationOwner { client: row.take()?, external_client: row.take()? },
+        name: row.take()?,
+        created_at: row.take()?,
+        base_version: row.take()?,
+        head: row.take::<Option<_>>()?.zip(row.take()?).map(|(task, depth)| Position { task, depth }),
+        last_turn: row.take()?,
+        turn_count: row.take()?,
+        open: serde_json::from_slice(row.cell()?.bytes())
+            .inspect_err(|_| is_intact = false)
+            .unwrap_or_default(),
+        version: row.take()?,
+        patched_version: row.take()?,
+        is_deleted: row.take()?,
+        updated_at: row.take()?,
+        title: row.take()?,
+        metadata: row
+            .cell()?
+            .json_or(SUBSTITUTE, Damage::somewhere_in("conversations"))
+            .ok_or_else(broken)?,
+    };
+    Ok((conversation, is_intact))
+}
+
+fn changing(conversation: &Conversation) -> impl IntoIterator<Item = Value<'_>> {
+    values![
+        conversation.head.map(|head| head.task),
+        conversation.head.map_or(0, |head| head.depth),
+        conversation.last_turn,
+        conversation.turn_count,
+        Json::of(&conversation.open),
+        conversation.version,
+        conversation.patched_version,
+        conversation.is_deleted,
+        conversation.updated_at,
+        &conversation.title,
+        &conversation.metadata,
+    ]
+}
+
+fn inserted(conversation: &Conversation) -> Vec<Value<'_>> {
+    let Conversation { id, owner, name, created_at, base_version, .. } = conversation;
+    let fixed = values![
+        owner.id(),
+        *id,
+        owner.client,
+        owner.external_client.as_ref(),
+        name,
+        *created_at,
+        *base_version
+    ];
+    fixed.into_iter().chain(changing(conversation)).collect()
+}
+
+fn updated(conversation: &Conversation) -> Vec<Value<'_>> {
+    values![conversation.id].into_iter().chain(changing(conversation)).collect()
+}
+
+async fn select(sql: &Sql<'_>, condition: &str, values: &[Value<'_>]) -> Result<Vec<Conversation>, Failure> {
+    let query = format!("SELECT {FIXED}, {CHANGING} FROM conversations WHERE {condition}");
+    let mut found = Vec::new();
+    for (mut conversation, is_intact) in sql.many(&query, values, read).await? {
+        if !is_intact {
+            Damage::of("conversations", conversation.last_turn).report();
+            let id = conversation.id;
+            conversation.open = sql.many(OPEN_TURNS, &values![id], |row| row.take()).await?;
+        }
+        found.push(conversation);
+    }
+    Ok(found)
+}
+
+/// Locks a conversation, even one that is deleted but not erased yet.
+async fn lock(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, Failure> {
+    Ok(select(sql, "id = ?1 FOR UPDATE", &values![id]).await?.pop().ok_or(StoreError::NotFound)?)
+}
+
+/// Adds `change` to the counts of these conversations' owners and agents.
+async fn count(sql: &Sql<'_>, conversations: &[Conversation], change: i64) -> Result<(), Failure> {
+    let mut changes = BTreeMap::new();
+    for Conversation { owner, .. } in conversations {
+        for id in owner.counted_as() {
+            *changes.entry(id).or_default() += change;
+        }
+    }
+    row_counts::add(sql, row_counts::CONVERSATIONS, &changes).await
+}
+
+async fn list(sql: &Sql<'_>, owner: [u8; 16], request: &PageRequest) -> Result<Page<Conversation>, Failure> {
+    // `IS NOT TRUE`, because `= false` would let the planner choose the index of all conversations by age.
+    let newest = "owner = ?1 AND last_turn < ?2 AND is_deleted IS NOT TRUE ORDER BY last_turn DESC LIMIT ?3";
+    let items = select(sql, newest, &values![owner, before(request), page_rows(request)]).await?;
+    let total = row_counts::of(sql, row_counts::CONVERSATIONS, &owner).await?;
+    Ok(page(items, request.limit, total as u64, |conversation| *conversation.last_turn.as_bytes()))
+}
+
+async fn search(
+    sql: &Sql<'_>,
+    owner: [u8; 16],
+    search: &TitleSearch,
+    request: &PageRequest,
+) -> Result<Page<Conversation>, Failure> {
+    // The two databases do not agree on the case of letters outside ASCII, so titles are compared here.
+    let titles = "SELECT id, last_turn, title FROM conversations
+        WHERE owner = ?1 AND last_turn < ?2 AND is_deleted IS NOT TRUE ORDER BY last_turn DESC LIMIT ?3";
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
+    let rows: Vec<(ConversationId, [u8; 16], String)> =
+        sql.many(titles, &values![owner, before(request), SEARCHED_MAX + 1], read).await?;
+    let searched = rows.iter().take(SEARCHED_MAX);
+    let found = searched.filter(|(_, _, title)| search.finds(title)).take(request.limit.saturating_add(1));
+    let ids = [Value::ids(found.map(|(id, ..)| *id))];
+    let items = select(sql, "id = ANY(?1) ORDER BY last_turn DESC", &ids).await?;
+    let total = items.len().min(request.limit) as u64;
+    let mut page = page(items, request.limit, total, |conversation| *conversation.last_turn.as_bytes());
+    page.next = page.next.or_else(|| (rows.len() > SEARCHED_MAX).then(|| rows[SEARCHED_MAX - 1].1));
+    Ok(page)
+}
+
+async fn patch(
+    sql: &Sql<'_>,
+    id: ConversationId,
+    patch: &ConversationPatch,
+    now: Timestamp,
+) -> Result<Result<Conversation, Refusal>, Failure> {
+    let mut conversation =
+        Some(lock(sql, id).await?).filter(|found| !found.is_deleted).ok_or(StoreError::NotFound)?;
+    let head = history::entries(sql, "task = ?1", &values![patch.head_task_id]).await?;
+    if let Err(refusal) = conversation.patch(patch, head.first(), now) {
+        return Ok(Err(refusal));
+    }
+    sql.execute(&UPDATE, &updated(&conversation)).await?;
+    Ok(Ok(conversation))
+}
+
+#[async_trait]
+impl ConversationStore for SqlStore {
+    async fn conversation(&self, id: ConversationId) -> StoreResult<Option<Conversation>> {
+        let mut found = self.read(transaction!(|sql| select(sql, "id = ?1", &values![id]).await)).await?;
+        Ok(found.pop().filter(|found| !found.is_deleted))
+    }
+
+    async fn conversations(
+        &self,
+        owner: ConversationOwner,
+        page: PageRequest,
+    ) -> StoreResult<Page<Conversation>> {
+        self.read(transaction!(|sql| list(sql, owner.id(), &page).await)).await
+    }
+
+    async fn search_conversations(
+        &self,
+        owner: ConversationOwner,
+        words: TitleSearch,
+        page: PageRequest,
+    ) -> StoreResult<Page<Conversation>> {
+        self.read(transaction!(|sql| search(sql, owner.id(), &words, &page).await)).await
+    }
+
+    async fn patch_conversation(
+        &self,
+        id: ConversationId,
+        change: ConversationPatch,
+        now: Timestamp,
+    ) -> StoreResult<Result<Conversation, Refusal>> {
+        self.write(transaction!(|sql| patch(sql, id, &change, now).await)).await
+    }
+
+    async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>> {
+        self.read(transaction!(|sql| history::path(sql, &request).await)).await
+    }
+
+    async fn last_user_turn(&self, task: TaskId) -> StoreResult<Option<Task>> {
+        self.read(transaction!(|sql| history::last_user_turn(sql, task).await)).await
+    }
+
+    async fn first_turn(&self, task: TaskId) -> StoreResult<TaskId> {
+        self.read(transaction!(|sql| history::first_turn(sql, task).await)).await
+    }
+
+    async fn state_chain_before(&self, key: StateKey) -> StoreResult<Vec<StoredState>> {
+        self.read(transaction!(|sql| states::chain_before(sql, &key).await)).await
+    }
+
+    async fn keep_state(
+        &self,
+        key: StateKey,
+        attempt: Option<u32>,
+        state: StoredState,
+    ) -> StoreResult<Result<(), Refusal>> {
+        self.write(transaction!(|sql| states::keep(sql, &key, attempt, &state).await)).await
+    }
+
+    async fn find_turn(&self, id: ConversationId, names: Vec<TurnName>) -> StoreResult<Option<TurnEntry>> {
+        self.read(transaction!(|sql| history::find(sql, id, &names).await)).await
+    }
+
+    async fn turns_changed(
+        &self,
+        id: ConversationId,
+        after_version: u64,
+        limit: usize,
+    ) -> StoreResult<Vec<TurnEntry>> {
+        const CHANGED: &str = "conversation = ?1 AND version > ?2 ORDER BY version LIMIT ?3";
+        self.read(
+            transaction!(|sql| history::entries(sql, CHANGED, &values![id, after_version, limit]).await),
+        )
+        .await
+    }
+
+    async fn save_fold(&self, task: TaskId, folded: Folded) -> StoreResult<()> {
+        self.write(transaction!(|sql| history::save_fold(sql, task, &folded).await)).await
+    }
+
+    async fn conversations_to_delete(
+        &self,
+        idle_since: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<ConversationId>> {
+        self.read(transaction!(|sql| erasure::due(sql, idle_since, limit).await)).await
+    }
+
+    async fn delete_conversation(
+        &self,
+        id: ConversationId,
+        idle_since: Option<Timestamp>,
+    ) -> StoreResult<Conversation> {
+        self.write(transaction!(|sql| erasure::mark(sql, id, idle_since).await)).await
+    }
+
+    async fn remove_turn(
+        &self,
+        id: ConversationId,
+        task: TaskId,
+        now: Timestamp,
+    ) -> StoreResult<TurnRemoval> {
+        self.write(transaction!(|sql| removal::remove_turn(sql, id, task, now).await)).await
+    }
+
+    async fn erase_conversation(&self, id: ConversationId) -> StoreResult<Option<ErasedTasks>> {
+        self.write(transaction!(|sql| erasure::erase_some(sql, id).await)).await
+    }
+}

@@ -1,0 +1,241 @@
+//! Schedules. A schedule's row is locked before any conversation or task.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use async_trait::async_trait;
+use muster_actors::ports::store::schedules::{
+    Declaration, DueCursor, ScheduleSelection, ScheduleStore, StoredSchedule,
+};
+use muster_actors::ports::store::{Page, PageRequest, StoreError, StoreResult};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, ScheduleId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::conversation::ConversationOwner;
+use muster_protocol::limits::Limit;
+use muster_protocol::schedules::request::Definition;
+use muster_protocol::schedules::schedule::Schedule;
+use muster_protocol::tasks::record::TaskStatus;
+
+use super::row_counts;
+use crate::SqlStore;
+use crate::damage::Damage;
+use crate::sql::pages::{before, counting, page, page_rows};
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+
+/// What [`read`] reads.
+pub const COLUMNS: &str =
+    "id, client, external_client, name, definition, next_at, is_paused, runs, last_task, version, updated_at";
+
+/// What [`read_stored`] reads.
+static WITH_OPEN_TASK: LazyLock<String> = LazyLock::new(|| {
+    format!("{COLUMNS}, (SELECT t.id FROM tasks t WHERE t.id = last_task AND t.ended_at IS NULL)")
+});
+
+/// Takes [`state`].
+const UPDATE_STATE: &str =
+    "UPDATE schedules SET next_at = ?2, is_paused = ?3, runs = ?4, last_task = ?5, due_at = ?6,
+    updated_at = ?7, version = ?8 WHERE id IN (?1)";
+
+pub fn read(row: &mut Row<'_>) -> Result<Schedule, Failure> {
+    let report = |_: &serde_json::Error| Damage::somewhere_in("schedules").report();
+    Ok(Schedule {
+        id: row.take()?,
+        owner: ConversationOwner { client: row.take()?, external_client: row.take()? },
+        name: row.take()?,
+        definition: serde_json::from_slice(row.cell()?.bytes())
+            .inspect_err(report)
+            .unwrap_or_else(|_| Definition::damaged()),
+        next: row.take()?,
+        is_paused: row.take()?,
+        runs: serde_json::from_slice(row.cell()?.bytes()).inspect_err(report).unwrap_or_default(),
+        last_task: row.take()?,
+        version: row.take()?,
+        updated_at: row.take()?,
+    })
+}
+
+fn read_stored(row: &mut Row<'_>) -> Result<StoredSchedule, Failure> {
+    Ok(StoredSchedule { schedule: read(row)?, open_task: row.take()? })
+}
+
+/// The id and the columns that change, with the next version.
+fn state(schedule: &Schedule) -> Vec<Value<'_>> {
+    Vec::from(values![
+        schedule.id,
+        schedule.next,
+        schedule.is_paused,
+        Json::of(&schedule.runs),
+        schedule.last_task,
+        schedule.due_at(),
+        schedule.updated_at,
+        schedule.version + 1,
+    ])
+}
+
+async fn lock(sql: &Sql<'_>, id: ScheduleId) -> Result<Option<Schedule>, Failure> {
+    sql.optional(&format!("SELECT {COLUMNS} FROM schedules WHERE id = ?1 FOR UPDATE"), &values![id], read)
+        .await
+}
+
+/// The versions of those schedules that no other transaction has locked.
+pub async fn try_lock(sql: &Sql<'_>, ids: Vec<ScheduleId>) -> Result<HashMap<ScheduleId, i64>, Failure> {
+    let query = "SELECT id, version FROM schedules WHERE id = ANY(?1) FOR UPDATE SKIP LOCKED";
+    let versions = sql.many(query, &[Value::ids(ids)], |row| Ok((row.take()?, row.take()?))).await?;
+    Ok(versions.into_iter().collect())
+}
+
+/// Writes locked schedules after their firing, and deletes those that have expired.
+pub async fn save_fired(sql: &Sql<'_>, schedules: &[Schedule], now: Timestamp) -> Result<(), Failure> {
+    let (mut expired, kept): (Vec<_>, Vec<_>) =
+        schedules.iter().partition(|schedule| schedule.has_expired(now));
+    sql.each(UPDATE_STATE, &kept.into_iter().map(state).collect::<Vec<_>>()).await?;
+    // Each deletion locks its client's count.
+    expired.sort_by_key(|schedule| schedule.owner.client);
+    for schedule in expired {
+        delete(sql, &ScheduleSelection::One(schedule.id)).await?;
+    }
+    Ok(())
+}
+
+async fn insert(sql: &Sql<'_>, schedule: &Schedule) -> Result<bool, Failure> {
+    let insert =
+        "INSERT INTO schedules (id, next_at, is_paused, runs, last_task, due_at, updated_at, version,
+            owner, client, external_client, name, conversation, definition)
+        VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14) ON CONFLICT DO NOTHING";
+    let Schedule { owner, name, definition, .. } = schedule;
+    let mut row = state(schedule);
+    row.extend(values![
+        owner.id(),
+        owner.client,
+        owner.external_client.as_ref(),
+        name,
+        schedule.conversation(),
+        Json::of(definition),
+    ]);
+    Ok(sql.execute(insert, &row).await? > 0)
+}
+
+/// The limit that a schedule exceeds which was just inserted. That has locked its client's count.
+async fn exceeded_limit(sql: &Sql<'_>, declaration: &Declaration) -> Result<Option<Limit>, Failure> {
+    let Declaration { schedule: Schedule { owner, .. }, per_agent, per_end_user, .. } = declaration;
+    if row_counts::of(sql, row_counts::SCHEDULES, owner.client.as_bytes()).await? > per_agent.value {
+        return Ok(Some(*per_agent));
+    }
+    if owner.external_client.is_none() {
+        return Ok(None);
+    }
+    let count = sql.count("SELECT count(*) FROM schedules WHERE owner = ?1", &values![owner.id()]).await?;
+    Ok(Some(*per_end_user).filter(|limit| count > limit.value as u64))
+}
+
+async fn declare(sql: &Sql<'_>, declaration: &Declaration) -> Result<Result<Schedule, Refusal>, Failure> {
+    let declared = &declaration.schedule;
+    let schedule = if insert(sql, declared).await? {
+        if let Some(limit) = exceeded_limit(sql, declaration).await? {
+            delete(sql, &ScheduleSelection::One(declared.id)).await?;
+            return Ok(Err(limit.refusal(ErrorCode::LimitReached)));
+        }
+        declared.clone()
+    } else {
+        let mut stored = lock(sql, declared.id).await?.ok_or(StoreError::Conflict)?;
+        if stored.redeclare(declared) {
+            let update = "UPDATE schedules SET conversation = ?2, definition = ?3 WHERE id = ?1";
+            sql.execute(update, &values![stored.id, stored.conversation(), Json::of(&stored.definition)])
+                .await?;
+            sql.execute(UPDATE_STATE, &state(&stored)).await?;
+        }
+        stored
+    };
+    let is_open = "SELECT 1 FROM tasks WHERE id = ?1 AND ended_at IS NULL FOR SHARE";
+    if let Some(task) = declaration.by
+        && !sql.exists(is_open, &values![task]).await?
+    {
+        return Err(StoreError::WrongStatus(TaskStatus::Cancelled).into());
+    }
+    Ok(Ok(schedule))
+}
+
+async fn pause(sql: &Sql<'_>, id: ScheduleId, is_paused: bool, now: Timestamp) -> Result<Schedule, Failure> {
+    let mut schedule = lock(sql, id).await?.ok_or(StoreError::NotFound)?;
+    schedule.set_paused(is_paused, now);
+    sql.execute(UPDATE_STATE, &state(&schedule)).await?;
+    Ok(schedule)
+}
+
+async fn delete(sql: &Sql<'_>, selection: &ScheduleSelection) -> Result<usize, Failure> {
+    let (column, value) = match selection {
+        ScheduleSelection::One(id) => ("id", *id.as_bytes()),
+        ScheduleSelection::InConversation(id) => ("conversation", *id.as_bytes()),
+        ScheduleSelection::Of(owner) => ("owner", owner.id()),
+    };
+    sql.execute(&format!("DELETE FROM schedules WHERE {column} = ?1"), &values![value]).await
+}
+
+async fn list(sql: &Sql<'_>, owner: [u8; 16], request: &PageRequest) -> Result<Page<Schedule>, Failure> {
+    let query =
+        format!("SELECT {COLUMNS} FROM schedules WHERE owner = ?1 AND id < ?2 ORDER BY id DESC LIMIT ?3");
+    let items = sql.many(&query, &values![owner, before(request), page_rows(request)], read).await?;
+    let total = sql.count(&counting("schedules WHERE owner = ?1"), &values![owner]).await?;
+    Ok(page(items, request.limit, total, |schedule| *schedule.id.as_bytes()))
+}
+
+async fn due(
+    sql: &Sql<'_>,
+    now: Timestamp,
+    after: Option<DueCursor>,
+    limit: usize,
+) -> Result<Vec<(DueCursor, StoredSchedule)>, Failure> {
+    let (due_at, client) = after.unwrap_or((Timestamp::default(), AgentId::from_bytes([0; 16])));
+    // Two ranges, since SQLite would walk through the rest of the cursor's own rows for a comparison of pairs.
+    let range = |condition: &str| {
+        format!(
+            "SELECT * FROM (SELECT due_at, client, {} FROM schedules WHERE {condition} AND due_at <= ?1
+                ORDER BY due_at, client LIMIT ?4) AS due",
+            *WITH_OPEN_TASK
+        )
+    };
+    let query = format!("{} UNION ALL {}", range("due_at = ?2 AND client > ?3"), range("due_at > ?2"));
+    let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), read_stored(row)?));
+    let mut found: Vec<(DueCursor, StoredSchedule)> =
+        sql.many(&query, &values![now, due_at, client, limit], read).await?;
+    found.sort_by_key(|(cursor, _)| *cursor);
+    found.truncate(limit);
+    Ok(found)
+}
+
+#[async_trait]
+impl ScheduleStore for SqlStore {
+    async fn schedule(&self, id: ScheduleId) -> StoreResult<StoredSchedule> {
+        let query = format!("SELECT {} FROM schedules WHERE id = ?1", *WITH_OPEN_TASK);
+        let found =
+            self.read(transaction!(|sql| sql.optional(&query, &values![id], read_stored).await)).await?;
+        found.ok_or(StoreError::NotFound)
+    }
+
+    async fn schedules(&self, owner: ConversationOwner, page: PageRequest) -> StoreResult<Page<Schedule>> {
+        self.read(transaction!(|sql| list(sql, owner.id(), &page).await)).await
+    }
+
+    async fn declare_schedule(&self, declaration: Declaration) -> StoreResult<Result<Schedule, Refusal>> {
+        self.write(transaction!(|sql| declare(sql, &declaration).await)).await
+    }
+
+    async fn pause_schedule(&self, id: ScheduleId, is_paused: bool, now: Timestamp) -> StoreResult<Schedule> {
+        self.write(transaction!(|sql| pause(sql, id, is_paused, now).await)).await
+    }
+
+    async fn delete_schedules(&self, selection: ScheduleSelection) -> StoreResult<usize> {
+        self.write(transaction!(|sql| delete(sql, &selection).await)).await
+    }
+
+    async fn due_schedules(
+        &self,
+        now: Timestamp,
+        after: Option<DueCursor>,
+        limit: usize,
+    ) -> StoreResult<Vec<(DueCursor, StoredSchedule)>> {
+        self.read(transaction!(|sql| due(sql, now, after, limit).await)).await
+    }
+}

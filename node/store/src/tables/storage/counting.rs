@@ -1,0 +1,246 @@
+//! Counts an owner's bytes, in short reads. `octet_length` does not read the values.
+
+use muster_actors::ports::store::StoreResult;
+use muster_actors::ports::store::storage::{QuotaOwner, RECORD_BYTES, ROW_BYTES};
+use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::conversations::share::EndUserUsage;
+use muster_protocol::hosted::PAGE_BYTES;
+use muster_protocol::tasks::record::terms::QueueRecord;
+
+use super::CLASS_OWNER;
+use crate::SqlStore;
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+
+/// Rows of one read.
+const ROWS_MAX: usize = 250;
+const FIRST_ID: Value<'static> = Value::Id([0; 16]);
+
+/// The bytes of these columns of a row.
+fn lengths(columns: &str) -> String {
+    columns
+        .split(", ")
+        .map(|column| format!("coalesce(octet_length({column}), 0)"))
+        .collect::<Vec<_>>()
+        .join(" + ")
+}
+
+/// The bytes of these columns in all `rows`.
+fn total(columns: &str, rows: &str) -> String {
+    format!("coalesce((SELECT sum({ROW_BYTES} + {}) FROM {rows}), 0)", lengths(columns))
+}
+
+fn task_bytes() -> String {
+    let of_task = |(columns, table)| total(columns, &format!("{table} WHERE task = tasks.id"));
+    let chunks = [("body, key", "chunks"), ("content", "task_channel_chunks")].map(of_task).join(" + ");
+    let packed = "coalesce((SELECT packed_bytes FROM streams WHERE task = tasks.id), 0)";
+    let others = [
+        ("content", "notes"),
+        ("part", "server_parts"),
+        ("state", "task_checkpoints"),
+        ("state", "worker_checkpoints"),
+        ("message", "task_logs"),
+        ("step", "task_usage"),
+        ("headers, body", "task_events"),
+        ("name", "callbacks"),
+        ("parts", "turn_parts"),
+        ("delta", "turn_states"),
+        ("context", "handoffs"),
+    ];
+    let conversation = total(
+        "title, c.metadata",
+        "conversations c WHERE c.id = tasks.conversation AND last_turn = tasks.id",
+    );
+    let steps = "coalesce((SELECT sum(bytes) FROM steps WHERE task = tasks.id), 0)";
+    let own = lengths("input, output, error, metadata, claims, tags");
+    format!(
+        "{RECORD_BYTES} + {own} + {steps} + {conversation} + CASE WHEN has_chunks THEN {chunks} + {packed} ELSE 0 END + {}",
+        others.map(of_task).join(" + ")
+    )
+}
+
+/// A file in a bucket counts too.
+fn file_bytes() -> String {
+    format!("CASE WHEN state = 'discarded' THEN 0 ELSE {RECORD_BYTES} + size END")
+}
+
+fn agent_bytes() -> String {
+    format!(
+        "{RECORD_BYTES} + {} + {} + {} + {} + coalesce((SELECT sum(octet_length(body) + entry_bytes + entries * {ROW_BYTES}) FROM teams WHERE teams.owner = agents.id), 0)",
+        lengths("metadata"),
+        total("document", "input_schemas WHERE agent = agents.id"),
+        total("public_key", "former_public_keys WHERE agent = agents.id"),
+        total("document", "payment_channels WHERE agent_a = agents.id"),
+    )
+}
+
+struct PageQuery {
+    text: String,
+    values: [Value<'static>; 2],
+}
+
+struct Measured {
+    key: Value<'static>,
+    number: u64,
+}
+
+impl PageQuery {
+    async fn run(&self, sql: &Sql<'_>) -> Result<Vec<Measured>, Failure> {
+        sql.many(&self.text, &self.values, |row| {
+            Ok(Measured { key: row.cell()?.to_value(), number: row.take()? })
+        })
+        .await
+    }
+}
+
+/// Rows that are read in the order of an index on `(by, key)`.
+struct Rows<'a> {
+    table: &'a str,
+    by: &'a str,
+    value: Value<'static>,
+    key: &'a str,
+    /// Below every key.
+    first: Value<'static>,
+}
+
+impl Rows<'_> {
+    /// Calls `visit` with each row's key, and the value of the expression `number` for it.
+    async fn each(
+        self,
+        store: &SqlStore,
+        number: &str,
+        mut visit: impl FnMut(&Value<'static>, u64),
+    ) -> StoreResult<()> {
+        let Self { table, by, value, key, first: mut after } = self;
+        let matches = if matches!(value, Value::Null) { "IS NULL AND ?1::uuid IS NULL" } else { "= ?1" };
+        let query = format!(
+            "SELECT {key}, ({number})::bigint FROM {table} WHERE {by} {matches} AND {key} > ?2 ORDER BY {by}, {key} LIMIT {ROWS_MAX}"
+        );
+        loop {
+            let page = PageQuery { text: query.clone(), values: [value.clone(), after] };
+            let rows = store.read(transaction!(|sql| page.run(sql).await)).await?;
+            rows.iter().for_each(|row| visit(&row.key, row.number));
+            let Some(Measured { key: last, .. }) = rows.into_iter().nth(ROWS_MAX - 1) else { return Ok(()) };
+            after = last;
+        }
+    }
+
+    async fn sum(self, store: &SqlStore, bytes: &str) -> StoreResult<u64> {
+        let mut sum = 0;
+        Box::pin(self.each(store, bytes, |_, bytes| sum += bytes)).await?;
+        Ok(sum)
+    }
+
+    async fn keys_where(self, store: &SqlStore, condition: &str) -> StoreResult<Vec<Value<'static>>> {
+        let mut keys = Vec::new();
+        let number = format!("CASE WHEN {condition} THEN 1 ELSE 0 END");
+        Box::pin(self.each(store, &number, |key, holds| keys.extend((holds > 0).then(|| key.clone()))))
+            .await?;
+        Ok(keys)
+    }
+}
+
+pub async fn count(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
+    let owned = |table, by| Rows { table, by, value: owner.into(), key: "id", first: FIRST_ID };
+    let mut bytes = owned("tasks", "client_owner").sum(store, &task_bytes()).await?;
+    bytes += owned("agents", "owner").sum(store, &agent_bytes()).await?;
+    let has_sent =
+        "coalesce((SELECT 1 FROM messages WHERE from_agent = agents.id ORDER BY from_agent, seq LIMIT 1),
+        (SELECT 1 FROM schedules WHERE client = agents.id ORDER BY client, id LIMIT 1),
+        (SELECT 1 FROM files WHERE client = agents.id ORDER BY client, id LIMIT 1),
+        (SELECT 1 FROM negotiations WHERE client = agents.id ORDER BY client, listed_as LIMIT 1)) = 1";
+    for agent in owned("agents", "owner").keys_where(store, has_sent).await? {
+        bytes += sent_by(store, agent).await?;
+    }
+    if owner.is_some() {
+        // A channel's `bytes` and a message's `bytes_end` count from the channel's beginning.
+        let history = format!(
+            "SELECT coalesce(sum((SELECT c.bytes - bytes_end + octet_length(said) + (c.last_seq - seq + 1) * {ROW_BYTES}
+                FROM app_messages WHERE channel = c.id ORDER BY seq LIMIT 1)), 0) FROM app_channels c WHERE app = apps.id"
+        );
+        let jobs = total("message", "work WHERE work.owner = apps.id");
+        let questions = total("body", "interventions WHERE app = apps.id");
+        bytes += owned("apps", "owner").sum(store, &format!("({history}) + {jobs} + {questions}")).await?;
+    }
+    Ok(bytes + Box::pin(instances(store, owner)).await?)
+}
+
+/// Other tasks for an end user are the backend's or a worker's doing. The user only adds messages and answers to those.
+fn has_message(record: &Json) -> bool {
+    record.parse().is_ok_and(|QueueRecord { links, .. }| links.has_message || links.turn_of().is_some())
+}
+
+pub async fn of_end_user(store: &SqlStore, client: AgentId, name: &str) -> StoreResult<EndUserUsage> {
+    let query = format!(
+        "SELECT id, ({})::bigint, CASE WHEN ended_at IS NULL THEN 1 ELSE 0 END::bigint, queue, ({} + {})::bigint FROM tasks
+        WHERE external_client = ?1 AND client = ?2 AND id > ?3 ORDER BY external_client, client, id LIMIT {ROWS_MAX}",
+        task_bytes(),
+        total("content", "notes WHERE task = tasks.id"),
+        total("part", "server_parts WHERE task = tasks.id")
+    );
+    let files = format!(
+        "SELECT coalesce(sum({}), 0)::bigint FROM files WHERE client = ?1 AND external_client = ?2",
+        file_bytes()
+    );
+    let owner = name.to_owned();
+    let bytes = store.read(transaction!(|sql| sql.count(&files, &values![client, &owner]).await)).await?;
+    let mut usage = EndUserUsage { bytes, open_turns: 0 };
+    let mut after = TaskId::from_bytes([0; 16]);
+    loop {
+        let (query, name) = (query.clone(), name.to_owned());
+        let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?, row.take()?, row.take()?));
+        let rows: Vec<(TaskId, u64, u64, Option<Json>, u64)> = store
+            .read(transaction!(|sql| sql.many(&query, &values![&name, client, after], read).await))
+            .await?;
+        for (_, bytes, open, record, reply_bytes) in &rows {
+            if record.as_ref().is_some_and(has_message) {
+                usage.bytes += bytes;
+                usage.open_turns += open;
+            } else {
+                usage.bytes += reply_bytes;
+            }
+        }
+        let Some((last, ..)) = rows.get(ROWS_MAX - 1) else { return Ok(usage) };
+        after = *last;
+    }
+}
+
+async fn sent_by(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
+    let messages =
+        Rows { table: "messages", by: "from_agent", value: agent.clone(), key: "seq", first: Value::Int(0) };
+    let schedules =
+        Rows { table: "schedules", by: "client", value: agent.clone(), key: "id", first: FIRST_ID };
+    let files = Rows { table: "files", by: "client", value: agent.clone(), key: "id", first: FIRST_ID };
+    let negotiations =
+        Rows { table: "negotiations", by: "client", value: agent, key: "listed_as", first: FIRST_ID };
+    let agreement = total("document", "agreements WHERE negotiation = negotiations.id");
+    let mut bytes = messages.sum(store, &format!("{ROW_BYTES} + {}", lengths("payload"))).await?;
+    bytes += schedules.sum(store, &format!("{RECORD_BYTES} + {}", lengths("definition"))).await?;
+    bytes += files.sum(store, &file_bytes()).await?;
+    Ok(bytes
+        + negotiations
+            .sum(store, &format!("{RECORD_BYTES} + {agreement} + {}", lengths("terms, offers")))
+            .await?)
+}
+
+async fn instances(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
+    let list = format!(
+        "SELECT class FROM hosted_classes c WHERE instances > 0 AND {CLASS_OWNER} IS NOT DISTINCT FROM ?1"
+    );
+    let classes: Vec<String> =
+        store.read(transaction!(|sql| sql.many(&list, &[owner.into()], |row| row.take()).await)).await?;
+    let timers = total("body", "hosted_timers t WHERE t.class = i.class AND t.name = i.name");
+    let instance = format!("{ROW_BYTES} + {} + pages * {PAGE_BYTES} + {timers}", lengths("state"));
+    let mut bytes = 0;
+    for class in classes {
+        let rows = Rows {
+            table: "hosted_instances i",
+            by: "class",
+            value: class.into(),
+            key: "name",
+            first: "".into(),
+        };
+        bytes += rows.sum(store, &instance).await?;
+    }
+    Ok(bytes)
+}

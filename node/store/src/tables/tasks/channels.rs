@@ -1,0 +1,375 @@
+//! Task channels: chunks in both directions, progress and checkpoints. Every change locks the task's row, so both
+//! directions, the task's status and its provider stay as they were read.
+
+use std::collections::HashMap;
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{
+    ChannelState, ChunkRange, CloseStream, NOBODY, StoreError, StoreResult, StoredChunk, TaskChannelStore,
+};
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::channel::batch::{Batch, PutChunk, TaskFacts};
+use muster_protocol::tasks::channel::{
+    ChannelChunk, Checksum, Closing, Direction, Side, StreamBounds, StreamState, Taken,
+};
+use muster_protocol::tasks::record::TaskStatus;
+use muster_protocol::tasks::record::progress::{Checkpoint, Progress};
+
+use super::{damaged, reads, writes};
+use crate::SqlStore;
+use crate::sql::pages::whole;
+use crate::sql::row::broken;
+use crate::sql::{Dialect, Failure, Row, Sql, Value, transaction, values};
+
+/// Chunks deleted per write; each can be 256 KiB.
+const PURGE_ROWS_MAX: usize = 256;
+
+fn read_direction(row: &mut Row<'_>) -> Result<Direction, Failure> {
+    Direction::of_number(row.take()?).ok_or_else(broken)
+}
+
+/// A stream's key and state, and the agent that was notified of it.
+type Stream = ((TaskId, Direction), StreamState, Option<AgentId>);
+
+fn read_stream(row: &mut Row<'_>) -> Result<Stream, Failure> {
+    let of = (row.take()?, read_direction(row)?);
+    let state = StreamState {
+        base: row.take()?,
+        last_seq: row.take()?,
+        chunks: row.take()?,
+        bytes: row.take()?,
+        closing: None,
+    };
+    let (checksum, total_size): (Option<[u8; 32]>, Option<u64>) = (row.take()?, row.take()?);
+    let closing = checksum.zip(total_size);
+    let closing =
+        closing.map(|(sum, total_size)| Closing { checksum: Checksum::from_bytes(sum), total_size });
+    Ok((of, StreamState { closing, ..state }, row.take()?))
+}
+
+async fn streams(sql: &Sql<'_>, tasks: Value<'_>) -> Result<Vec<Stream>, Failure> {
+    let list = "SELECT task, direction, base, last_seq, chunks, bytes, checksum, total_size, heard_by
+        FROM task_channel_streams WHERE task = ANY(?1)";
+    sql.many(list, &[tasks], read_stream).await
+}
+
+/// The newest checkpoint of a task.
+pub async fn checkpoint(sql: &Sql<'_>, task: TaskId) -> Result<Option<Checkpoint>, Failure> {
+    let read = |row: &mut Row<'_>| damaged::checkpoint(row, "task_checkpoints");
+    sql.optional("SELECT task, seq, state FROM task_checkpoints WHERE task = ?1", &values![task], read).await
+}
+
+/// A task and its channel.
+pub async fn channel(sql: &Sql<'_>, id: TaskId) -> Result<ChannelState, Failure> {
+    // Read the task first: if it has ended, the streams read next are final.
+    let task = reads::task(sql, id).await?;
+    let found = streams(sql, Value::ids([id])).await?;
+    let of = |direction| found.iter().find(|((_, of), ..)| *of == direction);
+    let state = |direction| of(direction).map_or_else(StreamState::default, |(_, state, _)| *state);
+    // A stream without a row has not started.
+    let heard_by = |direction| of(direction).map_or(Some(NOBODY), |(.., by)| *by);
+    Ok(ChannelState {
+        input: state(Direction::Input),
+        output: state(Direction::Output),
+        heard_by: [heard_by(Direction::Input), heard_by(Direction::Output)],
+        checkpoint: checkpoint(sql, id).await?,
+        task,
+    })
+}
+
+/// Locks and reads tasks. All transactions lock in id order.
+async fn lock(sql: &Sql<'_>, tasks: Value<'_>) -> Result<HashMap<TaskId, TaskFacts>, Failure> {
+    let query =
+        "SELECT id, status, client, provider FROM tasks WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE";
+    let read = |row: &mut Row<'_>| {
+        let id = row.take()?;
+        let status = row.named(TaskStatus::parse)?;
+        Ok((id, TaskFacts { status, client: row.take()?, provider: row.take()? }))
+    };
+    Ok(sql.many(query, &[tasks], read).await?.into_iter().collect())
+}
+
+async fn lock_one(sql: &Sql<'_>, task: TaskId) -> Result<TaskFacts, Failure> {
+    lock(sql, Value::ids([task])).await?.remove(&task).ok_or(Failure::Refused(StoreError::NotFound))
+}
+
+/// Checksums of chunks already stored at the seqs of `puts`.
+async fn known(
+    sql: &Sql<'_>,
+    puts: &[PutChunk],
+) -> Result<HashMap<(TaskId, Direction, u64), Checksum>, Failure> {
+    let query = "SELECT task, direction, seq, digest FROM task_channel_chunks
+        WHERE task = ?1 AND direction = ?2 AND seq = ?3";
+    let row = |put: &PutChunk| Vec::from(values![put.task, put.direction.number(), put.chunk.seq]);
+    let rows: Vec<_> = puts.iter().map(row).collect();
+    let read = |row: &mut Row<'_>| {
+        Ok(((row.take()?, read_direction(row)?, row.take()?), Checksum::from_bytes(row.take()?)))
+    };
+    Ok(sql.each_returning(query, &rows, read).await?.into_iter().collect())
+}
+
+/// Stores chunks of any tasks in order, by the rules of [`Batch`].
+pub async fn put_chunks(
+    sql: &Sql<'_>,
+    puts: &[PutChunk],
+    bounds: StreamBounds,
+) -> Result<Vec<Result<Taken, Refusal>>, Failure> {
+    let mut of: Vec<TaskId> = puts.iter().map(|put| put.task).collect();
+    of.sort_unstable();
+    of.dedup();
+    let of = Value::ids(of);
+    // Read after locking, to see rows that another transaction just added.
+    let tasks = lock(sql, of.clone()).await?;
+    let streams = streams(sql, of).await?.into_iter().map(|(of, state, _)| (of, state)).collect();
+    let mut batch = Batch { tasks, streams, known: known(sql, puts).await?, ..Batch::default() };
+    let results: Vec<_> = puts.iter().map(|put| batch.take(put, bounds)).collect();
+    let mut new = Vec::new();
+    for (put, result) in puts.iter().zip(&results) {
+        if let Ok(Taken::New(nth)) = result {
+            let (task, direction, chunk) = (put.task, put.direction.number(), &put.chunk);
+            let content = chunk.bytes.as_slice();
+            let row = values![task, direction, chunk.seq, *nth, &put.digest.0, chunk.is_base64, content];
+            new.push(Vec::from(row));
+        }
+    }
+    if new.is_empty() {
+        return Ok(results);
+    }
+    let insert = "INSERT INTO task_channel_chunks (task, direction, seq, nth, digest, is_base64, content)
+        VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
+    sql.each(insert, &new).await?;
+    for (task, direction) in &batch.grown {
+        if let Some(state) = batch.streams.get(&(*task, *direction)) {
+            put_stream(sql, *task, *direction, state).await?;
+        }
+    }
+    let grown = Value::ids(batch.grown.iter().map(|(task, _)| *task));
+    sql.execute("UPDATE tasks SET has_chunks = true WHERE id = ANY(?1) AND has_chunks = false", &[grown])
+        .await?;
+    if !batch.begun.is_empty() {
+        writes::begin(sql, &batch.begun).await?;
+    }
+    Ok(results)
+}
+
+async fn put_stream(
+    sql: &Sql<'_>,
+    task: TaskId,
+    direction: Direction,
+    state: &StreamState,
+) -> Result<(), Failure> {
+    let put = "INSERT INTO task_channel_streams (task, direction, base, last_seq, chunks, bytes, heard_by)
+        VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7) ON CONFLICT (task, direction) DO UPDATE
+        SET base = excluded.base, last_seq = excluded.last_seq, chunks = excluded.chunks, bytes = excluded.bytes";
+    let (direction, StreamState { base, last_seq, chunks, bytes, .. }) = (direction.number(), *state);
+    sql.execute(put, &values![task, direction, base, last_seq, chunks, bytes, NOBODY]).await?;
+    Ok(())
+}
+
+/// Chunks of a stream, at most about `bytes_max` of them but at least one if there is one.
+pub async fn read_chunks(
+    sql: &Sql<'_>,
+    task: TaskId,
+    direction: Direction,
+    range: ChunkRange,
+    bytes_max: usize,
+) -> Result<Vec<StoredChunk>, Failure> {
+    let (order, after, nth_max, than) = match range {
+        ChunkRange::BySeq { after, nth_max } => ("seq", after.map_or(-1, whole), whole(nth_max), None),
+        ChunkRange::Late { than, after, nth_max } => {
+            ("seq", after.map_or(-1, whole), whole(nth_max), Some(than))
+        }
+        ChunkRange::ByArrival { after } => ("nth", whole(after), i64::MAX, None),
+    };
+    let late = match than {
+        Some(_) => {
+            "AND seq < ?5 AND nth > (SELECT nth FROM task_channel_chunks WHERE task = ?1 AND direction = ?2 AND seq = ?5)"
+        }
+        None => "",
+    };
+    let mut values = Vec::from(values![task, direction.number(), after, nth_max]);
+    values.extend(than.map(Value::from));
+    let chunks = format!(
+        "SELECT nth, seq, is_base64, content FROM task_channel_chunks
+         WHERE task = ?1 AND direction = ?2 AND {order} > ?3 AND nth <= ?4 {late} ORDER BY {order}"
+    );
+    let read = |row: &mut Row<'_>| {
+        let (nth, seq, is_base64) = (row.take()?, row.take()?, row.take()?);
+        Ok(StoredChunk { nth, chunk: ChannelChunk { seq, is_base64, bytes: row.take()? } })
+    };
+    let query = match sql.dialect() {
+        // SQLite reads rows lazily, so the query needs no byte limit.
+        Dialect::Sqlite => chunks,
+        // PostgreSQL can sum the sizes without reading the values.
+        Dialect::Postgres => {
+            let (rows, bytes) = (values.len() + 1, values.len() + 2);
+            values.extend(values![bytes_max / ROW_BYTES + 1, bytes_max]);
+            format!(
+                "SELECT nth, seq, is_base64, content FROM (
+                    SELECT *, octet_length(content) + {ROW_BYTES} AS weight,
+                        sum(octet_length(content) + {ROW_BYTES}) OVER (ORDER BY {order}) AS bytes
+                    FROM ({chunks} LIMIT ?{rows}) x) y
+                 WHERE bytes <= ?{bytes} OR bytes = weight ORDER BY {order}"
+            )
+        }
+    };
+    // The per-row overhead bounds the number of empty chunks.
+    sql.within(&query, &values, read, |stored| stored.chunk.bytes.len() + ROW_BYTES, bytes_max).await
+}
+
+/// Overhead counted per chunk, in addition to its payload.
+const ROW_BYTES: usize = 64;
+
+/// Closes a stream, unless it has changed since it was checked.
+pub async fn close(
+    sql: &Sql<'_>,
+    close: &CloseStream,
+    now: Timestamp,
+) -> Result<Result<(), Refusal>, Failure> {
+    let CloseStream { task, direction, by, checked, closing } = *close;
+    let begins = match lock_one(sql, task).await?.admit(by, direction.sender()) {
+        Ok(begins) => begins,
+        Err(refusal) => return Ok(Err(refusal)),
+    };
+    let found = streams(sql, Value::ids([task])).await?.into_iter().find(|((_, of), ..)| *of == direction);
+    if found.map_or_else(StreamState::default, |(_, state, _)| state) != checked {
+        return Err(StoreError::Conflict.into());
+    }
+    put_stream(sql, task, direction, &checked).await?;
+    let end = "UPDATE task_channel_streams SET checksum = ?1, total_size = ?2, closed_at = ?3
+        WHERE task = ?4 AND direction = ?5";
+    sql.execute(end, &values![&closing.checksum.0, closing.total_size, now, task, direction.number()])
+        .await?;
+    if begins {
+        writes::begin(sql, &[(task, now)]).await?;
+    }
+    Ok(Ok(()))
+}
+
+/// Records that an agent was notified of a stream.
+pub async fn note_heard(
+    sql: &Sql<'_>,
+    task: TaskId,
+    direction: Direction,
+    by: AgentId,
+) -> Result<(), Failure> {
+    let note = "UPDATE task_channel_streams SET heard_by = ?1 WHERE task = ?2 AND direction = ?3";
+    sql.execute(note, &values![by, task, direction.number()]).await?;
+    Ok(())
+}
+
+/// Records the provider's progress, which also starts a pending task.
+pub async fn set_progress(
+    sql: &Sql<'_>,
+    task: TaskId,
+    by: AgentId,
+    progress: &Progress,
+    now: Timestamp,
+) -> Result<Result<(), Refusal>, Failure> {
+    match lock_one(sql, task).await?.admit(by, Side::Provider) {
+        Ok(true) => drop(writes::begin(sql, &[(task, now)]).await?),
+        Ok(false) => {}
+        Err(refusal) => return Ok(Err(refusal)),
+    }
+    let set = "UPDATE tasks SET progress_percent = ?1, progress_message = ?2, updated_at = greatest(?3, updated_at + 1)
+        WHERE id = ?4";
+    sql.execute(set, &values![progress.percent.get(), progress.message.as_ref(), now, task]).await?;
+    Ok(Ok(()))
+}
+
+/// Stores the provider's checkpoint unless a newer one exists; returns whether it is new.
+pub async fn set_checkpoint(
+    sql: &Sql<'_>,
+    task: TaskId,
+    by: AgentId,
+    new: &Checkpoint,
+    now: Timestamp,
+) -> Result<Result<bool, Refusal>, Failure> {
+    let begins = match lock_one(sql, task).await?.admit(by, Side::Provider) {
+        Ok(begins) => begins,
+        Err(refusal) => return Ok(Err(refusal)),
+    };
+    let is_new = match new.replaces(checkpoint(sql, task).await?.as_ref()) {
+        Ok(is_new) => is_new,
+        Err(refusal) => return Ok(Err(refusal)),
+    };
+    if is_new {
+        let keep = "INSERT INTO task_checkpoints (task, seq, state, updated_at) VALUES (?1, ?2, ?3, ?4)
+            ON CONFLICT (task) DO UPDATE SET seq = excluded.seq, state = excluded.state, updated_at = excluded.updated_at";
+        sql.execute(keep, &values![task, new.seq, &new.state, now]).await?;
+    }
+    if is_new && begins {
+        writes::begin(sql, &[(task, now)]).await?;
+    }
+    Ok(Ok(is_new))
+}
+
+/// Deletes up to `PURGE_ROWS_MAX` chunks of a task's channel; returns the count.
+pub async fn purge(sql: &Sql<'_>, task: TaskId) -> Result<usize, Failure> {
+    let drop = "DELETE FROM task_channel_chunks WHERE ctid = ANY(ARRAY(
+        SELECT ctid FROM task_channel_chunks WHERE task = ?1 LIMIT ?2))";
+    sql.execute(drop, &values![task, PURGE_ROWS_MAX]).await
+}
+
+#[async_trait]
+impl TaskChannelStore for SqlStore {
+    async fn task_channel(&self, task: TaskId) -> StoreResult<ChannelState> {
+        self.read(transaction!(|sql| channel(sql, task).await)).await
+    }
+
+    async fn checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
+        self.read(transaction!(|sql| checkpoint(sql, task).await)).await
+    }
+
+    async fn put_channel_chunks(
+        &self,
+        puts: Vec<PutChunk>,
+        bounds: StreamBounds,
+    ) -> StoreResult<Vec<Result<Taken, Refusal>>> {
+        self.write(transaction!(|sql| put_chunks(sql, &puts, bounds).await)).await
+    }
+
+    async fn read_channel_chunks(
+        &self,
+        task: TaskId,
+        direction: Direction,
+        range: ChunkRange,
+        bytes_max: usize,
+    ) -> StoreResult<Vec<StoredChunk>> {
+        self.read(transaction!(|sql| read_chunks(sql, task, direction, range, bytes_max).await)).await
+    }
+
+    async fn note_heard(&self, task: TaskId, direction: Direction, by: AgentId) -> StoreResult<()> {
+        self.write(transaction!(|sql| note_heard(sql, task, direction, by).await)).await
+    }
+
+    async fn close_channel_stream(
+        &self,
+        closing: CloseStream,
+        now: Timestamp,
+    ) -> StoreResult<Result<(), Refusal>> {
+        self.write(transaction!(|sql| close(sql, &closing, now).await)).await
+    }
+
+    async fn set_progress(
+        &self,
+        task: TaskId,
+        by: AgentId,
+        progress: Progress,
+        now: Timestamp,
+    ) -> StoreResult<Result<(), Refusal>> {
+        self.write(transaction!(|sql| set_progress(sql, task, by, &progress, now).await)).await
+    }
+
+    async fn set_checkpoint(
+        &self,
+        task: TaskId,
+        by: AgentId,
+        new: Checkpoint,
+        now: Timestamp,
+    ) -> StoreResult<Result<bool, Refusal>> {
+        self.write(transaction!(|sql| set_checkpoint(sql, task, by, &new, now).await)).await
+    }
+}

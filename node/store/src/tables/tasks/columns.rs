@@ -1,0 +1,224 @@
+//! The columns of a task, declared once. Reading, writing and every list of columns go through [`Columns`] by name, so
+//! a field without its column, or a column without its field or its migrations, does not compile.
+
+use std::sync::LazyLock;
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
+use muster_protocol::limits::REPEATED_INPUT_BYTES_MAX;
+use muster_protocol::tasks::record::links::Links;
+use muster_protocol::tasks::record::payment::{Escrow, Payment};
+use muster_protocol::tasks::record::progress::{Percent, Progress};
+use muster_protocol::tasks::record::{Task, TaskStatus};
+
+use super::damaged;
+use crate::migrations;
+use crate::sql::pages::marks;
+use crate::sql::row::{Cell, broken};
+use crate::sql::{Dialect, Failure, Row, Value, values};
+
+macro_rules! columns {
+    (fixed: $($fixed:ident),*; changing: $($changing:ident),*;) => {
+        /// One `T` for each column.
+        struct Columns<T> {
+            $($fixed: T,)*
+            $($changing: T,)*
+        }
+
+        const NAMES: Columns<&str> = Columns { $($fixed: stringify!($fixed),)* $($changing: stringify!($changing),)* };
+
+        const COUNT: usize = [$(NAMES.$fixed,)* $(NAMES.$changing,)*].len();
+
+        impl<T> Columns<T> {
+            fn all(self) -> Vec<T> {
+                vec![$(self.$fixed,)* $(self.$changing,)*]
+            }
+
+            fn changing(self) -> Vec<T> {
+                vec![$(self.$changing,)*]
+            }
+        }
+
+        fn cells<'r>(row: &mut Row<'r>) -> Result<Columns<Cell<'r>>, Failure> {
+            Ok(Columns { $($fixed: row.cell()?,)* $($changing: row.cell()?,)* })
+        }
+    };
+}
+
+columns! {
+    fixed: id, client, client_owner, capability, input, max_price, external_client, metadata, claims, tags, hiring, created_at, price,
+        fee, parent, root, conversation;
+    changing: status, provider, output, error, updated_at, ended_at, escrow, progress_percent, progress_message, queue;
+}
+
+/// Columns that the first migration gives a task.
+const FIRST_COLUMNS: usize = 16;
+/// Columns that are not read with a task.
+const OTHER_COLUMNS: [&str; 2] = ["request", "has_chunks"];
+
+const fn is_migrated(dialect: Dialect) -> bool {
+    let added = migrations::occurrences(dialect, "ALTER TABLE tasks ADD COLUMN ");
+    FIRST_COLUMNS + added == COUNT + OTHER_COLUMNS.len()
+}
+
+const _: () = assert!(
+    is_migrated(Dialect::Sqlite) && is_migrated(Dialect::Postgres),
+    "a new column needs its name in this file, and `ALTER TABLE tasks ADD COLUMN` in a migration for each database"
+);
+
+/// Reads any of this module's lists of columns.
+pub fn read_task(row: &mut Row<'_>) -> Result<Task, Failure> {
+    let cells = cells(row)?;
+    let id = cells.id.get()?;
+    let input = damaged::document(cells.input, id);
+    let message = cells.progress_message.get()?;
+    let percent = cells.progress_percent.get::<Option<f64>>()?;
+    let percent = percent.map(|percent| Percent::new(percent).ok_or_else(broken)).transpose()?;
+    let (root, parent): (Option<TaskId>, Option<TaskId>) = (cells.root.get()?, cells.parent.get()?);
+    let ancestors = root.into_iter().chain(parent.filter(|_| parent != root)).collect();
+    let links = Links { conversation: cells.conversation.get()?, ancestors, ..Links::default() };
+    Ok(Task {
+        id,
+        status: TaskStatus::parse(cells.status.get()?).ok_or_else(broken)?,
+        client: cells.client.get()?,
+        client_owner: cells.client_owner.get()?,
+        provider: cells.provider.get()?,
+        capability: cells.capability.get()?,
+        input_omitted: input.is_none(),
+        input: input.unwrap_or_else(Json::null),
+        output: damaged::document(cells.output, id),
+        error: damaged::document(cells.error, id),
+        max_price: cells.max_price.get()?,
+        external_client: cells.external_client.get()?,
+        metadata: damaged::document(cells.metadata, id),
+        claims: damaged::document(cells.claims, id),
+        tags: damaged::tags(cells.tags, id)?,
+        hiring: cells.hiring.get()?,
+        payment: Payment {
+            request: None,
+            price: cells.price.get()?,
+            fee: cells.fee.get()?,
+            escrow: Escrow::parse(cells.escrow.get()?).ok_or_else(broken)?,
+        },
+        created_at: cells.created_at.get()?,
+        updated_at: cells.updated_at.get()?,
+        ended_at: cells.ended_at.get()?,
+        progress: percent.map(|percent| Progress { percent, message }),
+        queue: damaged::record(cells.queue, id, links)?,
+    })
+}
+
+fn values_of(task: &Task) -> Columns<Value<'_>> {
+    let Task {
+        id,
+        status,
+        client,
+        client_owner,
+        provider,
+        capability,
+        input,
+        input_omitted: _,
+        output,
+        error,
+        max_price,
+        external_client,
+        metadata,
+        claims,
+        tags,
+        hiring,
+        payment: Payment { price, fee, escrow, request: _ },
+        created_at,
+        updated_at,
+        ended_at,
+        progress,
+        queue,
+    } = task;
+    let links = queue.as_ref().map(|record| &record.links);
+    Columns {
+        id: (*id).into(),
+        client: (*client).into(),
+        client_owner: (*client_owner).into(),
+        capability: capability.into(),
+        input: input.into(),
+        max_price: (*max_price).into(),
+        external_client: external_client.as_ref().into(),
+        metadata: metadata.as_ref().into(),
+        claims: claims.as_ref().into(),
+        tags: (!tags.is_empty()).then(|| Json::of(tags)).into(),
+        hiring: (*hiring).into(),
+        created_at: (*created_at).into(),
+        price: (*price).into(),
+        fee: (*fee).into(),
+        parent: task.parent().into(),
+        root: links.and_then(Links::root).into(),
+        conversation: links.and_then(|links| links.conversation).into(),
+        status: status.as_str().into(),
+        provider: (*provider).into(),
+        output: output.as_ref().into(),
+        error: error.as_ref().into(),
+        updated_at: (*updated_at).into(),
+        ended_at: (*ended_at).into(),
+        escrow: escrow.as_str().into(),
+        progress_percent: progress.as_ref().map(|progress| progress.percent.get()).into(),
+        progress_message: progress.as_ref().and_then(|progress| progress.message.as_ref()).into(),
+        queue: queue.as_ref().map(Json::of).into(),
+    }
+}
+
+/// A listed task with more input and output than this is read on its own.
+const LISTED_BYTES_MAX: usize = 64 * 1024;
+
+pub static WHOLE: LazyLock<String> = LazyLock::new(|| NAMES.all().join(", "));
+
+pub static WITHOUT_INPUT: LazyLock<String> =
+    LazyLock::new(|| Columns { input: "NULL::text", ..NAMES }.all().join(", "));
+
+/// The columns without an input that events do not repeat.
+pub static BRIEF: LazyLock<String> = LazyLock::new(|| brief_if("true"));
+
+/// The columns without the documents of large tasks.
+pub static LISTED: LazyLock<String> = LazyLock::new(|| {
+    let is_small = format!("octet_length(input) + coalesce(octet_length(output), 0) <= {LISTED_BYTES_MAX}");
+    let input = format!("CASE WHEN {is_small} THEN input END AS input");
+    let output = format!("CASE WHEN {is_small} THEN output END AS output");
+    Columns { input: input.as_str(), output: output.as_str(), ..NAMES }.all().join(", ")
+});
+
+/// [`BRIEF`] for the rows that meet `condition`, and [`WITHOUT_INPUT`] for the others.
+pub fn brief_if(condition: &str) -> String {
+    let input =
+        format!("CASE WHEN {condition} AND octet_length(input) <= {REPEATED_INPUT_BYTES_MAX} THEN input END");
+    Columns { input: input.as_str(), ..NAMES }.all().join(", ")
+}
+
+/// Takes [`inserted`].
+pub static INSERT: LazyLock<String> = LazyLock::new(|| {
+    let columns = format!("{}, {}", *WHOLE, OTHER_COLUMNS.join(", "));
+    format!("INSERT INTO tasks ({columns}) VALUES ({})", marks(&columns))
+});
+
+/// A task with a stream counts as having chunks from the start, so that its first chunk does not rewrite its row.
+pub fn inserted(task: &Task, has_stream: bool) -> Vec<Value<'_>> {
+    let mut row = values_of(task).all();
+    row.extend(values![task.payment.request.as_ref(), has_stream]);
+    row
+}
+
+/// Takes [`updated`].
+pub static UPDATE: LazyLock<String> = LazyLock::new(|| {
+    let names = NAMES.changing().into_iter();
+    let changes: Vec<String> = names.zip(3..).map(|(name, mark)| format!("{name} = ?{mark}")).collect();
+    format!(
+        "UPDATE tasks SET {}, has_chunks = CASE WHEN ?2 AND has_chunks
+            THEN (SELECT 1 FROM task_channel_chunks WHERE task = tasks.id LIMIT 1) IS NOT NULL ELSE has_chunks END
+        WHERE id IN (?1)",
+        changes.join(", ")
+    )
+});
+
+/// A task that ends with an empty stream has nothing to purge, unless its channel has chunks.
+pub fn updated(task: &Task, is_stream_empty: bool) -> Vec<Value<'_>> {
+    let mut row = Vec::from(values![task.id, task.status.is_final() && is_stream_empty]);
+    row.extend(values_of(task).changing());
+    row
+}

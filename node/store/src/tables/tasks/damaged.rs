@@ -1,0 +1,85 @@
+//! Substitutes for the damaged documents of a job, so that it fails no batch. A job without its state, its queue record
+//! or its input cannot go on, and is cancelled.
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::damage::{self, SUBSTITUTE};
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::lifecycle::state::{Phase, Work};
+use muster_protocol::tasks::record::links::Links;
+use muster_protocol::tasks::record::policy::Policy;
+use muster_protocol::tasks::record::progress::Checkpoint;
+use muster_protocol::tasks::record::tags::Tags;
+use muster_protocol::tasks::record::terms::QueueRecord;
+use muster_protocol::tasks::record::{NOBODY, TaskStatus};
+
+use crate::damage::Damage;
+use crate::sql::row::{Cell, broken};
+use crate::sql::{Failure, Row};
+
+/// Marks a substitute, since every real job has at least one try.
+const NO_TRIES: u32 = 0;
+
+/// Reads a document of the table `tasks`.
+pub fn document(cell: Cell<'_>, task: TaskId) -> Option<Json> {
+    cell.json_or(SUBSTITUTE, Damage::of("tasks", task))
+}
+
+/// Reads `tasks.tags`.
+pub fn tags(cell: Cell<'_>, task: TaskId) -> Result<Tags, Failure> {
+    if matches!(cell, Cell::Null) {
+        return Ok(Tags::default());
+    }
+    let substitute = || Tags::from_iter([(damage::LOST_TAGS.into(), String::new())]);
+    Ok(cell.document_unless(Damage::of("tasks", task))?.unwrap_or_else(substitute))
+}
+
+/// Reads `task, seq, state` of a table of checkpoints.
+pub fn checkpoint(row: &mut Row<'_>, table: &'static str) -> Result<Checkpoint, Failure> {
+    let damage = Damage::of(table, row.take()?);
+    Ok(Checkpoint { seq: row.take()?, state: row.cell()?.json_or(SUBSTITUTE, damage).ok_or_else(broken)? })
+}
+
+/// Reads `work.state`.
+pub fn work(cell: Cell<'_>, job: TaskId) -> Result<Work, Failure> {
+    let substitute = || Work::new(Policy { tries_max: NO_TRIES, ..Policy::default() }, Phase::Parked);
+    Ok(cell.document_unless(Damage::of("work", job))?.unwrap_or_else(substitute))
+}
+
+/// Reads `tasks.queue`. A substitute gets `links`, so that the task's end and erasure still reach its relatives.
+pub fn record(cell: Cell<'_>, task: TaskId, links: Links) -> Result<Option<Box<QueueRecord>>, Failure> {
+    if matches!(cell, Cell::Null) {
+        return Ok(None);
+    }
+    let substitute = || {
+        let mut record = QueueRecord::named(NOBODY, Timestamp::default(), None);
+        record.terms.policy.tries_max = NO_TRIES;
+        record.links = links;
+        record
+    };
+    Ok(Some(cell.document_unless(Damage::of("tasks", task))?.unwrap_or_else(substitute)))
+}
+
+/// Makes a job with a substitute due, so that the next event about it ends it.
+pub fn mark(mut job: Job) -> Job {
+    let policy = job.record().map(|record| record.terms.policy);
+    let has_lost_state = job.work.policy.tries_max == NO_TRIES;
+    let has_lost_record = policy.is_some_and(|policy| policy.tries_max == NO_TRIES);
+    if !has_lost_state && !has_lost_record && !job.task().is_some_and(damage::in_task) {
+        return job;
+    }
+    let review_ms = policy.map_or(0, |policy| policy.review_ms);
+    match (job.work.status(), job.task().and_then(|task| task.ended_at)) {
+        // A completed task keeps its entry only until its price is paid.
+        (TaskStatus::Completed, Some(ended_at)) if has_lost_state => {
+            job.work.phase = Phase::InReview(ended_at.plus_ms(review_ms));
+        }
+        (status, _) if status.is_final() => {}
+        _ => job.work.cancellation = Some((Timestamp::default(), damage::ending().document)),
+    }
+    job
+}
+
+/// Takes the place of a damaged fold. It is what a lost chunk folds into.
+pub const LOST_PARTS: &str = r#"[{"type":"data","data":{},"id":"lost","name":"chunks_lost","seq":1}]"#;

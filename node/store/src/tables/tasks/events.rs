@@ -1,0 +1,169 @@
+//! Reads tasks' events, and keeps their callback URLs.
+
+pub mod batch;
+pub mod handover;
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{EventFilter, EventStore, Recipients, StoreError, StoreResult};
+use muster_protocol::agents::account::Secret;
+use muster_protocol::base::ids::{TaskId, UserId};
+use muster_protocol::tasks::damage::SUBSTITUTE;
+use muster_protocol::tasks::events::event::StoredEvent;
+use muster_protocol::tasks::selection::Selection;
+
+use super::selection;
+use crate::SqlStore;
+use crate::append::steps::hash_of;
+use crate::damage::Damage;
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+
+const PAGE_EVENTS_MAX: usize = 100;
+/// A page ends with the event that passes this size.
+const PAGE_BYTES: usize = 1024 * 1024;
+const PREVIEW_BYTES: usize = 200;
+
+/// Whether a record of its task has taken the event `e`.
+const IS_TAKEN: &str = "EXISTS (SELECT 1 FROM steps s WHERE s.task = e.task AND s.event = e.number)";
+
+/// Selects what [`read_event`] reads.
+fn select(body: &str) -> String {
+    format!("SELECT task, number, name, at, {IS_TAKEN}, headers, {body} FROM task_events e")
+}
+
+fn read_event(row: &mut Row<'_>) -> Result<StoredEvent, Failure> {
+    let damage = Damage::of("task_events", row.take()?);
+    Ok(StoredEvent {
+        number: row.take()?,
+        name: row.take()?,
+        at: row.take()?,
+        is_taken: row.take()?,
+        headers: row.cell()?.json_or(SUBSTITUTE, damage),
+        // SQLite makes a null of any part of an empty body.
+        body: row.cell()?.bytes().to_vec(),
+    })
+}
+
+async fn page(sql: &Sql<'_>, task: TaskId, filter: &EventFilter) -> Result<Vec<StoredEvent>, Failure> {
+    let of_name = if filter.name.is_some() { "name = ?3" } else { "?3::text IS NULL" };
+    let untaken = if filter.only_untaken { format!("AND NOT {IS_TAKEN}") } else { String::new() };
+    let sizes = format!(
+        "SELECT number, octet_length(body) + coalesce(octet_length(headers), 0) FROM task_events e
+        WHERE task = ?1 AND number > ?2 AND {of_name} AND body IS NOT NULL {untaken} ORDER BY number LIMIT {PAGE_EVENTS_MAX}"
+    );
+    let asked = values![task, filter.after, filter.name.as_ref()];
+    let sizes: Vec<(i64, usize)> = sql.many(&sizes, &asked, |row| Ok((row.take()?, row.take()?))).await?;
+    let (mut numbers, mut bytes) = (Vec::new(), 0);
+    for (number, size) in sizes {
+        if bytes >= PAGE_BYTES {
+            break;
+        }
+        bytes += size;
+        numbers.push(number);
+    }
+    if numbers.is_empty() {
+        return Ok(Vec::new());
+    }
+    let list = format!("{} WHERE task = ?1 AND number = ANY(?2) ORDER BY number", select("body"));
+    sql.many(&list, &[task.into(), Value::Ints(numbers)], read_event).await
+}
+
+async fn previews(sql: &Sql<'_>, task: TaskId, limit: usize) -> Result<Vec<StoredEvent>, Failure> {
+    let select = select(&format!("substr(body, 1, {PREVIEW_BYTES})"));
+    let list = format!("{select} WHERE task = ?1 AND body IS NOT NULL ORDER BY number DESC LIMIT ?2");
+    let mut events = sql.many(&list, &values![task, limit], read_event).await?;
+    events.reverse();
+    Ok(events)
+}
+
+/// Oldest first, so that a retry which is made between two pages is on a later one.
+fn recipients_query(recipients: Recipients, after: [u8; 16], limit: usize) -> (String, Vec<Value<'static>>) {
+    let Recipients { client, owner, tags } = recipients;
+    let mut asked: Vec<Value<'static>> = vec![after.into(), limit.into()];
+    let mut bind = |value: Value<'static>| {
+        asked.push(value);
+        format!("?{}", asked.len())
+    };
+    let mut conditions =
+        selection::conditions("tasks", &Selection { tags, ..Selection::default() }, &mut bind);
+    if let Some(owner) = owner {
+        conditions.push(format!("client_owner = {}", bind(owner.into())));
+    }
+    if let Some(client) = client {
+        let client = bind(client.into());
+        conditions.push(match owner {
+            Some(_) => {
+                format!("{client} IN (client, (SELECT r.client FROM tasks r WHERE r.id = tasks.root))")
+            }
+            None => format!("client = {client}"),
+        });
+    }
+    let query = format!(
+        "SELECT id, client_owner FROM tasks WHERE id > ?1 AND status IN ('pending', 'in_progress', 'failed')
+            AND NOT EXISTS (SELECT 1 FROM retried_tasks r WHERE r.task = tasks.id) AND {} ORDER BY id LIMIT ?2",
+        conditions.join(" AND ")
+    );
+    (query, asked)
+}
+
+async fn callback_secret(
+    sql: &Sql<'_>,
+    task: TaskId,
+    name: &str,
+    new: &Secret,
+    count_max: usize,
+) -> Result<String, Failure> {
+    let lock = "SELECT 1 FROM tasks WHERE id = ?1 AND ended_at IS NULL FOR NO KEY UPDATE";
+    if !sql.exists(lock, &values![task]).await? {
+        return Err(StoreError::NotFound.into());
+    }
+    let known = "SELECT secret FROM callbacks WHERE task = ?1 AND name = ?2";
+    let known: Option<String> = sql.optional(known, &values![task, name], |row| row.take()).await?;
+    if let Some(secret) = known {
+        return Ok(secret);
+    }
+    if sql.count("SELECT count(*) FROM callbacks WHERE task = ?1", &values![task]).await? >= count_max as u64
+    {
+        return Err(StoreError::LimitReached.into());
+    }
+    let insert = "INSERT INTO callbacks (id, task, name, secret) VALUES (?1, ?2, ?3, ?4)";
+    sql.execute(insert, &values![hash_of(new.reveal()), task, name, new.reveal()]).await?;
+    Ok(new.reveal().to_owned())
+}
+
+#[async_trait]
+impl EventStore for SqlStore {
+    async fn task_events(&self, task: TaskId, filter: EventFilter) -> StoreResult<Vec<StoredEvent>> {
+        self.read(transaction!(|sql| page(sql, task, &filter).await)).await
+    }
+
+    async fn event_previews(&self, task: TaskId, limit: usize) -> StoreResult<Vec<StoredEvent>> {
+        self.read(transaction!(|sql| previews(sql, task, limit).await)).await
+    }
+
+    async fn event_recipients(
+        &self,
+        recipients: Recipients,
+        after: [u8; 16],
+        limit: usize,
+    ) -> StoreResult<Vec<(TaskId, Option<UserId>)>> {
+        let (query, asked) = recipients_query(recipients, after, limit);
+        let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
+        self.read(transaction!(|sql| sql.many(&query, &asked, read).await)).await
+    }
+
+    async fn callback_secret(
+        &self,
+        task: TaskId,
+        name: String,
+        new: Secret,
+        count_max: usize,
+    ) -> StoreResult<String> {
+        self.write(transaction!(|sql| callback_secret(sql, task, &name, &new, count_max).await)).await
+    }
+
+    async fn callback_target(&self, secret: String) -> StoreResult<(TaskId, String)> {
+        let (query, id) = ("SELECT task, name FROM callbacks WHERE id = ?1", hash_of(&secret));
+        let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
+        self.read(transaction!(|sql| sql.one(query, &values![id], read).await)).await
+    }
+}

@@ -1,0 +1,73 @@
+//! What a batch reads and writes of events. It reads them after it has locked their tasks, and so misses none.
+
+use std::collections::HashMap;
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::queues::batch::Batch;
+use muster_protocol::tasks::events::event::{AwaitedEvents, EventKey};
+use muster_protocol::tasks::events::inbox::{Arrival, Delivery, Inbox};
+use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::job::Job;
+
+use super::handover::last_retry;
+use crate::sql::{Failure, Row, Sql, Value, values};
+
+/// The inboxes of the tasks that the batch brings an event to, or parks for one. Any other batch costs no statement.
+pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &[Job]) -> Result<HashMap<TaskId, Inbox>, Failure> {
+    let mut inboxes: HashMap<TaskId, Inbox> = HashMap::new();
+    let (mut recipients, mut keys) = (Vec::new(), Vec::new());
+    for (task, event) in &batch.events {
+        if let Event::Deliver(new) = event {
+            recipients.push(*task);
+            keys.extend(new.key);
+        } else if let Some(awaited) = event.awaited_events() {
+            let newest = newest_by_name(sql, *task, awaited).await?;
+            inboxes.entry(*task).or_default().by_name.extend(newest);
+        }
+    }
+    if recipients.is_empty() {
+        return Ok(inboxes);
+    }
+    let asked = [Value::ids(recipients.iter().copied()), Value::Ids(keys)];
+    let last = "SELECT id, coalesce((SELECT max(number) FROM task_events WHERE task = tasks.id), 0) FROM tasks WHERE id = ANY(?1)";
+    let last: Vec<(TaskId, u32)> = sql.many(last, &asked[..1], |row| Ok((row.take()?, row.take()?))).await?;
+    for (task, last) in last {
+        inboxes.entry(task).or_default().last = last;
+    }
+    let known = "SELECT task, key, number FROM task_events WHERE task = ANY(?1) AND key = ANY(?2) AND key IS NOT NULL";
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
+    let known: Vec<(TaskId, EventKey, u32)> = sql.many(known, &asked, read).await?;
+    for (task, key, number) in known {
+        inboxes.entry(task).or_default().by_key.insert(key, number);
+    }
+    for job in jobs {
+        if job.work.status().is_final() && recipients.contains(&job.id) {
+            let retry = last_retry(sql, job.id).await?;
+            inboxes.entry(job.id).or_default().retry = retry;
+        }
+    }
+    Ok(inboxes)
+}
+
+async fn newest_by_name(
+    sql: &Sql<'_>,
+    task: TaskId,
+    awaited: &AwaitedEvents,
+) -> Result<Vec<(String, u32)>, Failure> {
+    let query = "SELECT name, max(number) FROM task_events WHERE task = ?1 AND name = ANY(?2) AND body IS NOT NULL GROUP BY name";
+    let asked = [task.into(), Value::Texts(awaited.keys().map(String::as_str).collect())];
+    sql.many(query, &asked, |row| Ok((row.take()?, row.take()?))).await
+}
+
+pub async fn write(sql: &Sql<'_>, deliveries: &[Delivery], now: Timestamp) -> Result<(), Failure> {
+    let mut rows = Vec::new();
+    for Delivery { task, event, arrival, .. } in deliveries {
+        if let Arrival::New(number) = *arrival {
+            let headers = event.headers.as_ref();
+            rows.push(Vec::from(values![*task, number, &event.name, event.key, now, headers, &event.body]));
+        }
+    }
+    let insert = "INSERT INTO task_events (task, number, name, key, at, headers, body) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
+    sql.each(insert, &rows).await.map(drop)
+}

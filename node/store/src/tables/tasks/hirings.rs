@@ -1,0 +1,97 @@
+//! Hirings, which are stored together with their tasks.
+
+use std::sync::Arc;
+
+use muster_actors::ports::store::{HiringFilter, Page, PageRequest, StoreError};
+use muster_protocol::base::ids::HiringId;
+use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::position::START;
+use muster_protocol::tasks::record::{Task, TaskStatus};
+
+use super::jobs;
+use super::writes::create_job;
+use crate::sql::pages::marks;
+use crate::sql::{Failure, Row, Sql, values};
+use crate::tables::lists::{self, listed};
+
+/// Triggers copy a hiring's `status` from its task.
+pub const HIRING_COLUMNS: &str =
+    "id, user_id, client, agent, agent_did, task, created_at, updated_at, status";
+
+/// Adds a task and its hiring, if any.
+pub async fn create_task(sql: &Sql<'_>, task: &Task, hiring: Option<&Hiring>) -> Result<(), Failure> {
+    Box::pin(create_job(sql, Job::new_task(Arc::new(task.clone())), START.0)).await?;
+    match hiring {
+        Some(hiring) => insert_hiring(sql, hiring).await,
+        None => Ok(()),
+    }
+}
+
+fn read_hiring(row: &mut Row<'_>) -> Result<Hiring, Failure> {
+    Ok(Hiring {
+        id: row.take()?,
+        user: row.take()?,
+        client: row.take()?,
+        agent: row.take()?,
+        agent_did: row.take()?,
+        task: row.take()?,
+        created_at: row.take()?,
+        updated_at: row.take()?,
+        status: HiringStatus::from(row.named(TaskStatus::parse)?),
+    })
+}
+
+async fn insert_hiring(sql: &Sql<'_>, hiring: &Hiring) -> Result<(), Failure> {
+    let columns = "id, user_id, client, agent, agent_did, task, created_at, updated_at";
+    let insert = format!("INSERT INTO hirings ({columns}) VALUES ({})", marks(columns));
+    let values = values![
+        hiring.id,
+        hiring.user,
+        hiring.client,
+        hiring.agent,
+        &hiring.agent_did,
+        hiring.task,
+        hiring.created_at,
+        hiring.updated_at,
+    ];
+    sql.execute(&insert, &values).await?;
+    Ok(())
+}
+
+pub async fn hiring(sql: &Sql<'_>, id: HiringId) -> Result<Hiring, Failure> {
+    sql.one(&format!("SELECT {HIRING_COLUMNS} FROM hirings WHERE id = ?1"), &values![id], read_hiring).await
+}
+
+/// Hirings, newest first.
+pub async fn hirings(
+    sql: &Sql<'_>,
+    filter: &HiringFilter,
+    request: &PageRequest,
+) -> Result<Page<Hiring>, Failure> {
+    let list = lists::hirings(sql.dialect(), HIRING_COLUMNS, filter);
+    listed(sql, &list, request, filter.skip, read_hiring, |hiring| *hiring.id.as_bytes()).await
+}
+
+/// Gives a failed or cancelled hiring a new task.
+pub async fn retry_hiring(sql: &Sql<'_>, id: HiringId, task: &Task) -> Result<Hiring, Failure> {
+    sql.lock("SELECT 1 FROM hirings WHERE id = ?1 FOR NO KEY UPDATE", &values![id]).await?;
+    hiring(sql, id).await?.status.check_retry().map_err(|_| StoreError::Conflict)?;
+    create_task(sql, task, None).await?;
+    sql.execute(
+        jobs::EXTEND_TIMELINE,
+        &values![
+            task.id,
+            1_u32,
+            task.created_at,
+            "task_retried",
+            task.client,
+            None::<String>,
+            None::<String>
+        ],
+    )
+    .await?;
+    let hire = "UPDATE hirings SET task = ?1, updated_at = greatest(?2, updated_at) WHERE id = ?3";
+    sql.execute(hire, &values![task.id, task.created_at, id]).await?;
+    hiring(sql, id).await
+}

@@ -1,0 +1,198 @@
+//! Stores what the life cycle has decided. Every creation of a task and every change of its status is written by
+//! [`save`], together with its timeline, queue entry, counts, money and webhooks.
+
+pub mod entries;
+pub mod locks;
+pub mod positions;
+mod strikes;
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::queues::batch::Heartbeat;
+use muster_protocol::tasks::lifecycle::event::Effect;
+use muster_protocol::tasks::lifecycle::history;
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::tags::{error_tag_ids, tag_id};
+use muster_protocol::webhooks::WebhookEvent;
+
+use super::{columns, events, outcomes, rules_version, steps};
+use crate::logs::journals;
+use crate::sql::{Dialect, Failure, Sql, Writes, values};
+use crate::tables::{ledger, webhooks};
+
+/// What queued jobs are written with.
+#[derive(Default)]
+pub struct QueueChanges<'a> {
+    /// The positions of the jobs that have begun to wait.
+    pub positions: HashMap<TaskId, i64>,
+    pub heartbeat: Option<&'a Heartbeat>,
+    /// The version of the rules that the jobs were decided by. The write fails with `Conflict` if they have changed.
+    pub rules_version: Option<i64>,
+}
+
+/// Writes jobs that are new or locked. Locks agents, then accounts.
+pub async fn save(
+    sql: &Sql<'_>,
+    jobs: &mut [Job],
+    queue: &QueueChanges<'_>,
+    now: Timestamp,
+) -> Result<(), Failure> {
+    let may_be_attached =
+        changed_tasks(jobs).filter(|(job, _)| job.has_just_ended() && job.last_seq.is_none());
+    let may_be_attached = may_be_attached.map(|(job, _)| job.id).collect();
+    Box::pin(journals::detach(sql, may_be_attached)).await?;
+    let has_webhooks = Box::pin(write_rows(sql, jobs, queue, now)).await?;
+    Box::pin(write_rare_rows(sql, jobs, now)).await?;
+    Box::pin(strikes::count(sql, &history::strikes(jobs), now)).await?;
+    Box::pin(move_money(sql, jobs)).await?;
+    if has_webhooks {
+        Box::pin(queue_webhooks(sql, jobs)).await?;
+    }
+    Ok(())
+}
+
+fn changed_tasks(jobs: &[Job]) -> impl Iterator<Item = (&Job, &Task)> {
+    jobs.iter().filter(|job| job.is_changed).filter_map(|job| Some((job, job.task()?)))
+}
+
+/// Writes what most tasks need, in one statement. Returns whether any webhook exists.
+async fn write_rows(
+    sql: &Sql<'_>,
+    jobs: &[Job],
+    queue: &QueueChanges<'_>,
+    now: Timestamp,
+) -> Result<bool, Failure> {
+    let mut writes = Writes::default();
+    outcomes::count(sql, &history::outcomes(jobs), &mut writes).await?;
+    write_tasks(sql.dialect(), jobs, &mut writes);
+    write_timelines(jobs, &mut writes);
+    entries::write(jobs, &queue.positions, now, &mut writes);
+    writes.add(
+        "INSERT INTO holders (id, node, seen_at) VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET seen_at = excluded.seen_at",
+        queue.heartbeat.map(|beat| Vec::from(values![beat.holder, beat.node.as_str(), now])),
+    );
+    static QUERY: LazyLock<String> =
+        LazyLock::new(|| format!("SELECT EXISTS ({}), {}", webhooks::ANY, rules_version::VERSION));
+    let found = writes.run_with(sql, &QUERY, |row| Ok((row.take()?, row.take()?))).await?;
+    let Some((has_webhooks, version)) = found else { return Ok(false) };
+    rules_version::check_version(version, queue.rules_version.unwrap_or(version))?;
+    Ok(has_webhooks)
+}
+
+fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
+    // A batch can lock a stream before its task only if the stream's row is there.
+    let has_stream = |job: &Job| job.last_seq.is_some() || dialect == Dialect::Postgres && !job.is_direct();
+    let new = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_some());
+    let stored = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_none());
+    writes.add(&columns::INSERT, new().map(|(job, task)| columns::inserted(task, has_stream(job))));
+    writes.add(&columns::UPDATE, stored().map(|(job, task)| columns::updated(task, job.last_seq == Some(0))));
+    let tags =
+        new().flat_map(|(_, task)| task.tags.iter().map(|(name, value)| (tag_id(name, value), task.id)));
+    let errors = jobs
+        .iter()
+        .filter(|job| job.has_just_ended())
+        .filter_map(|job| job.task()?.error.as_ref().zip(Some(job.id)));
+    let errors =
+        errors.flat_map(|(error, task)| error_tag_ids(error).into_iter().map(move |tag| (tag, task)));
+    writes.add(
+        "INSERT INTO task_tags (tag, task) VALUES (?1, ?2) ON CONFLICT DO NOTHING",
+        tags.chain(errors).map(|(tag, task)| Vec::from(values![tag, task])),
+    );
+    // Every claim of a stream draws an epoch above 0, and so fences off the node that created it.
+    writes.add(
+        "INSERT INTO streams (task, epoch, first_seq, last_seq) VALUES (?1, 0, 1, 0)",
+        new().filter(|(job, _)| has_stream(job)).map(|(job, _)| Vec::from(values![job.id])),
+    );
+    writes.add(
+        "UPDATE streams SET closed = true WHERE task IN (?1)",
+        stored().filter(|(job, _)| job.has_just_ended()).map(|(job, _)| Vec::from(values![job.id])),
+    );
+}
+
+fn write_timelines<'a>(jobs: &'a [Job], writes: &mut Writes<'a>) {
+    let mut first = Vec::new();
+    let mut later = Vec::new();
+    for job in jobs {
+        let rows = if job.as_created.is_some() { &mut first } else { &mut later };
+        for (nth, event) in (1_u32..).zip(history::timeline(job)) {
+            rows.push(Vec::from(values![
+                job.id,
+                nth,
+                event.at,
+                event.name,
+                event.agent,
+                event.reason,
+                event.message
+            ]));
+        }
+    }
+    writes.add("INSERT INTO timeline (task, entry, at, event, agent, reason, message) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)", first);
+    writes.add(EXTEND_TIMELINE, later);
+}
+
+/// `?2` numbers the entries that one statement adds to a task, from 1.
+pub const EXTEND_TIMELINE: &str = "INSERT INTO timeline (task, entry, at, event, agent, reason, message)
+    VALUES (?1, (SELECT coalesce(max(entry), 0) FROM timeline WHERE task = ?1) + ?2, ?3, ?4, ?5, ?6, ?7)";
+
+async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<(), Failure> {
+    let mut hirings = Vec::new();
+    let mut retried = Vec::new();
+    let mut dead = Vec::new();
+    let mut restarted = Vec::new();
+    for (job, task) in changed_tasks(jobs) {
+        if job.as_created.is_some() {
+            let retry_of = job.record().and_then(|record| record.retry_of);
+            if let Some(inheritance) = &job.inheritance {
+                Box::pin(steps::retry::copy(sql, job.id, inheritance)).await?;
+            }
+            if let Some(old) = retry_of {
+                Box::pin(events::handover::to_retry(sql, old, job.id)).await?;
+            }
+            retried.extend(retry_of.map(|old| Vec::from(values![task.client, old])));
+        } else {
+            hirings.extend(task.hiring.map(|hiring| Vec::from(values![hiring, task.provider, now])));
+        }
+        let keeps_steps = job.record().is_some_and(|record| record.recorded.is_some());
+        if !keeps_steps && job.effects.iter().any(|effect| matches!(effect, Effect::Reassigned { .. })) {
+            Box::pin(events::handover::drop_callbacks(sql, job.id)).await?;
+        }
+        if job.effects.contains(&Effect::DeadLetter) {
+            dead.push(Vec::from(values![task.client, task.id]));
+        }
+        if job.effects.contains(&Effect::OutputRestarted) {
+            restarted.push(Vec::from(values![task.id]));
+        }
+    }
+    let update_hiring =
+        "UPDATE hirings SET agent = ?2, agent_did = (SELECT did FROM agents WHERE agents.id = ?2),
+        updated_at = greatest(?3, updated_at) WHERE id = ?1";
+    sql.each(update_hiring, &hirings).await?;
+    sql.each("DELETE FROM dead_letters WHERE client = ?1 AND task = ?2", &retried).await?;
+    let originals: Vec<_> = retried.iter().map(|row| row[1..].to_vec()).collect();
+    sql.each("INSERT INTO retried_tasks (task) VALUES (?1) ON CONFLICT DO NOTHING", &originals).await?;
+    sql.each("INSERT INTO dead_letters (client, task) VALUES (?1, ?2)", &dead).await?;
+    sql.each("DELETE FROM task_channel_chunks WHERE task = ?1 AND direction = 1", &restarted).await?;
+    sql.each("DELETE FROM task_channel_streams WHERE task = ?1 AND direction = 1", &restarted).await?;
+    Ok(())
+}
+
+async fn move_money(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
+    let holds: Vec<_> =
+        jobs.iter().filter_map(|job| job.as_created.as_deref()).flat_map(Task::entries_at_creation).collect();
+    let entries: Vec<_> = holds.iter().chain(jobs.iter().filter_map(|job| job.settlement.as_ref())).collect();
+    ledger::post_all(sql, &entries).await
+}
+
+async fn queue_webhooks(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
+    locks::read_inputs(sql, jobs).await?;
+    for job in jobs {
+        for event in WebhookEvent::of_job(job) {
+            webhooks::queue(sql, &event).await?;
+        }
+    }
+    Ok(())
+}

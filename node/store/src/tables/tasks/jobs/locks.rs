@@ -1,0 +1,276 @@
+//! Locks and reads jobs. Those asked for by id are waited for, in this order: conversations, streams, the roots of their
+//! trees, task, entry. Whoever holds a conversation or a root may then lock its other tasks in any order. Those that are
+//! looked for are skipped if they are locked.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::LazyLock;
+
+use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::limits::REPEATED_INPUT_BYTES_MAX;
+use muster_protocol::queues::batch::Batch;
+use muster_protocol::queues::planner::Scan;
+use muster_protocol::tasks::lifecycle::job::{Job, QueueEntry, Subject};
+use muster_protocol::tasks::position::{Place, START};
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::terms::Lane;
+
+use super::entries;
+use crate::sql::row::broken;
+use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+use crate::tables::tasks::columns::{BRIEF, WITHOUT_INPUT, brief_if, read_task};
+use crate::tables::tasks::damaged;
+
+/// Selects the tasks that the providers `?1` work on. Under `Plans::ByKey`, ordering by provider rules out the index of
+/// all open tasks, which the planner prefers whenever its statistics show none.
+pub const IN_PROGRESS: &str = "SELECT id FROM tasks INDEXED BY tasks_by_provider_status
+    WHERE provider = ANY(?1) AND status = 'in_progress' ORDER BY provider";
+
+/// Follows a task's columns. Neither database reads a value for its length.
+const INPUT_BYTES: &str = "octet_length(input)";
+
+struct TaskRow {
+    task: Task,
+    input_bytes: usize,
+    last_seq: Option<u64>,
+}
+
+impl TaskRow {
+    fn read(row: &mut Row<'_>) -> Result<Self, Failure> {
+        Ok(Self { task: read_task(row)?, input_bytes: row.take()?, last_seq: None })
+    }
+
+    fn into_job(self, entry: Option<QueueEntry>) -> Job {
+        damaged::mark(Job {
+            input_bytes: self.input_bytes,
+            last_seq: self.last_seq,
+            ..Job::of_task(self.task, entry)
+        })
+    }
+}
+
+struct EntryRow {
+    id: TaskId,
+    message: Option<Json>,
+    entry: QueueEntry,
+}
+
+impl EntryRow {
+    async fn find(sql: &Sql<'_>, condition: &str, values: &[Value<'_>]) -> Result<Vec<Self>, Failure> {
+        let query = format!("SELECT id, message, {} FROM work w WHERE {condition}", entries::COLUMNS);
+        let read = |row: &mut Row<'_>| {
+            let id = row.take()?;
+            Ok(Self { id, message: row.take()?, entry: entries::read(row, id)?.ok_or_else(broken)? })
+        };
+        sql.many(&query, values, read).await
+    }
+
+    /// `None` if this is the entry of a task that is not among `tasks`.
+    fn into_job(self, tasks: &mut HashMap<TaskId, TaskRow>) -> Option<Job> {
+        match self.message {
+            Some(message) => Some(damaged::mark(Job::of_message(self.id, message, self.entry))),
+            None => Some(tasks.remove(&self.id)?.into_job(Some(self.entry))),
+        }
+    }
+}
+
+/// Selects the tasks `?1`, the inputs of those in `?2`, and where their streams end unless they are attached to a journal.
+static TASKS_BY_ID: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "SELECT {}, {INPUT_BYTES}, (SELECT CASE WHEN journal IS NULL THEN last_seq END FROM streams WHERE task = tasks.id FOR NO KEY UPDATE)
+        FROM tasks WHERE id = ANY(?1)",
+        brief_if("id = ANY(?2)")
+    )
+});
+
+/// A condition that always holds. It takes the locks that precede those of the tasks `?1`, and the conversations `?3`.
+const EARLIER_LOCKS: &str = "0 <= (SELECT count(*) FROM (SELECT FROM conversations
+        WHERE id = ANY(?3::uuid[] || ARRAY(SELECT conversation FROM tasks WHERE id = ANY(?1))) ORDER BY id FOR UPDATE) c)
+    + (SELECT count(*) FROM (SELECT FROM streams WHERE task = ANY(?1) ORDER BY task FOR NO KEY UPDATE) s)
+    + (SELECT count(*) FROM (SELECT FROM tasks
+        WHERE id = ANY(ARRAY(SELECT coalesce(root, id) FROM tasks WHERE id = ANY(?1))) ORDER BY id FOR NO KEY UPDATE) r)";
+
+/// The jobs that a batch's events name.
+pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure> {
+    let events = &batch.events;
+    if events.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut missing: HashSet<TaskId> = events.iter().map(|(id, _)| *id).collect();
+    let with_input = Value::ids(events.iter().filter(|(_, event)| !event.is_upkeep()).map(|(id, _)| *id));
+    let mut values = vec![Value::ids(missing.iter().copied()), with_input];
+    let tables = match sql.dialect() {
+        Dialect::Sqlite => format!("({}) t LEFT JOIN work w ON w.id = t.id", *TASKS_BY_ID),
+        Dialect::Postgres => {
+            values.push(Value::ids(batch.new_turns.iter().map(|turn| turn.conversation.id)));
+            format!(
+                "({} AND {EARLIER_LOCKS} ORDER BY id FOR NO KEY UPDATE) t
+                LEFT JOIN LATERAL (SELECT * FROM work WHERE work.id = t.id FOR UPDATE) w ON true",
+                *TASKS_BY_ID
+            )
+        }
+    };
+    let lock = format!("SELECT t.*, {} FROM {tables}", entries::COLUMNS);
+    let read = |row: &mut Row<'_>| {
+        let task = TaskRow::read(row)?;
+        let id = task.task.id;
+        Ok((TaskRow { last_seq: row.take()?, ..task }, entries::read(row, id)?))
+    };
+    let mut jobs = Vec::new();
+    let mut without_entry = HashMap::new();
+    for (row, entry) in sql.many(&lock, &values, read).await? {
+        if entry.is_some() {
+            missing.remove(&row.task.id);
+            jobs.push(row.into_job(entry));
+        } else {
+            without_entry.insert(row.task.id, row);
+        }
+    }
+    if !missing.is_empty() {
+        // Messages have no task, and a statement does not see an entry that was added while it waited for a lock.
+        let rows = EntryRow::find(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", &[Value::ids(missing)]).await?;
+        jobs.extend(rows.into_iter().filter_map(|row| row.into_job(&mut without_entry)));
+    }
+    jobs.extend(without_entry.into_values().map(|row| row.into_job(None)));
+    Ok(jobs)
+}
+
+/// The open jobs among these, whose conversation or root is locked. Their streams stay unlocked.
+pub async fn relatives(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Failure> {
+    let ids = [Value::ids(ids)];
+    let lock = format!(
+        "SELECT {}, {INPUT_BYTES} FROM tasks WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE",
+        *WITHOUT_INPUT
+    );
+    let mut tasks =
+        sql.many(&lock, &ids, TaskRow::read).await?.into_iter().map(|row| (row.task.id, row)).collect();
+    let rows = EntryRow::find(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", &ids).await?;
+    Ok(rows.into_iter().filter_map(|row| row.into_job(&mut tasks)).collect())
+}
+
+/// The rows of a scan, in their order.
+pub async fn front(sql: &Sql<'_>, scan: &Scan, limit: usize) -> Result<Vec<(Place, Option<Job>)>, Failure> {
+    // A scan that may skip rows leaves the inputs until it is known which tasks are claimed.
+    let columns = if scan.spare > 0 { &WITHOUT_INPUT } else { &BRIEF };
+    rows_from(sql, scan.lane, scan.from, limit, columns).await
+}
+
+pub async fn front_of_wait_lane(
+    sql: &Sql<'_>,
+    lane: Lane,
+    limit: usize,
+) -> Result<Vec<(Place, Option<Job>)>, Failure> {
+    rows_from(sql, lane, START, limit, &WITHOUT_INPUT).await
+}
+
+async fn rows_from(
+    sql: &Sql<'_>,
+    lane: Lane,
+    from: Place,
+    limit: usize,
+    columns: &str,
+) -> Result<Vec<(Place, Option<Job>)>, Failure> {
+    let front = "lane = ?1 AND turn >= ?2 AND (turn, id) >= (?2, ?3) ORDER BY turn, id LIMIT ?4 FOR UPDATE SKIP LOCKED";
+    let rows = EntryRow::find(sql, front, &values![lane, from.0, from.1, limit]).await?;
+    let mut tasks = tasks_of(sql, &rows, columns).await?;
+    let place = |row: &EntryRow| (row.entry.position.unwrap_or(0), *row.id.as_bytes());
+    Ok(rows.into_iter().map(|row| (place(&row), row.into_job(&mut tasks))).collect())
+}
+
+/// The jobs that an agent holds without a socket.
+pub async fn leased(sql: &Sql<'_>, agent: AgentId) -> Result<Vec<Job>, Failure> {
+    let leased = format!(
+        "id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL FOR UPDATE SKIP LOCKED"
+    );
+    let rows = EntryRow::find(sql, &leased, &[Value::ids([agent])]).await?;
+    let mut tasks = tasks_of(sql, &rows, &WITHOUT_INPUT).await?;
+    Ok(rows.into_iter().filter_map(|row| row.into_job(&mut tasks)).collect())
+}
+
+async fn tasks_of(
+    sql: &Sql<'_>,
+    rows: &[EntryRow],
+    columns: &str,
+) -> Result<HashMap<TaskId, TaskRow>, Failure> {
+    if rows.iter().all(|row| row.message.is_some()) {
+        return Ok(HashMap::new());
+    }
+    let lock = format!(
+        "SELECT {columns}, {INPUT_BYTES} FROM tasks WHERE id = ANY(?1) FOR NO KEY UPDATE SKIP LOCKED"
+    );
+    let tasks = sql.many(&lock, &[Value::ids(rows.iter().map(|row| row.id))], TaskRow::read).await?;
+    Ok(tasks.into_iter().map(|row| (row.task.id, row)).collect())
+}
+
+/// The rest of a query for the direct tasks that a provider's pool may claim, oldest first. Handoffs are excluded,
+/// because they are accepted separately.
+pub fn claimable_direct_of(sql: &Sql<'_>, provider: &str) -> String {
+    let provider = match sql.dialect() {
+        Dialect::Sqlite => provider.to_owned(),
+        // With a plain `=` the planner drops the order by provider, which is there for the reason given at `IN_PROGRESS`.
+        Dialect::Postgres => format!("ANY(ARRAY[{provider}])"),
+    };
+    format!(
+        "tasks INDEXED BY tasks_unqueued WHERE provider = {provider} AND status = 'pending' AND queue IS NULL
+        AND NOT EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id) ORDER BY provider, id"
+    )
+}
+
+/// The oldest direct tasks that a provider's pool may claim.
+pub async fn claimable_direct(sql: &Sql<'_>, provider: Lane, limit: usize) -> Result<Vec<Job>, Failure> {
+    let lock = format!(
+        "SELECT {}, {INPUT_BYTES} FROM {} LIMIT ?2 FOR NO KEY UPDATE SKIP LOCKED",
+        *BRIEF,
+        claimable_direct_of(sql, "?1::uuid")
+    );
+    sql.many(&lock, &values![provider, limit], |row| Ok(TaskRow::read(row)?.into_job(None))).await
+}
+
+/// A task that its stream ends or reassigns.
+pub async fn direct(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
+    sql.one(&format!("SELECT {} FROM tasks WHERE id = ?1 FOR NO KEY UPDATE", *BRIEF), &values![id], read_task)
+        .await
+}
+
+/// Locks the pending tasks among `ids`, and reads them without their inputs.
+pub async fn pending(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Failure> {
+    let lock = format!(
+        "SELECT {}, {INPUT_BYTES} FROM tasks WHERE id = ANY(?1) AND status = 'pending' ORDER BY id FOR NO KEY UPDATE",
+        *WITHOUT_INPUT
+    );
+    let read = |row: &mut Row<'_>| {
+        let TaskRow { task, input_bytes, .. } = TaskRow::read(row)?;
+        Ok(Job { input_bytes, ..Job::direct(task) })
+    };
+    sql.many(&lock, &[Value::ids(ids)], read).await
+}
+
+/// Reads the inputs that were left out, for the jobs whose events repeat them.
+pub async fn read_inputs(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
+    let lacks_input = |job: &&Job| {
+        job.is_changed
+            && !job.has_only_changed_lanes()
+            && job.input_bytes <= REPEATED_INPUT_BYTES_MAX
+            && job.task().is_some_and(|task| task.input_omitted)
+    };
+    let ids: Vec<TaskId> = jobs.iter().filter(lacks_input).map(|job| job.id).collect();
+    if ids.is_empty() {
+        return Ok(());
+    }
+    let query = "SELECT id, input FROM tasks WHERE id = ANY(?1)";
+    let read = |row: &mut Row<'_>| {
+        let id = row.take()?;
+        Ok((id, damaged::document(row.cell()?, id).ok_or_else(broken)?))
+    };
+    let inputs = sql.many(query, &[Value::ids(ids)], read).await?;
+    let mut inputs: HashMap<TaskId, Json> = inputs.into_iter().collect();
+    for job in jobs {
+        if let Subject::Task(task) = &mut job.subject
+            && let Some(input) = inputs.remove(&job.id)
+        {
+            task.input = input;
+            task.input_omitted = false;
+        }
+    }
+    Ok(())
+}

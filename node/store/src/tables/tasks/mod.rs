@@ -1,0 +1,90 @@
+//! The tables of tasks. `columns` maps a task to its row, and `jobs` writes what the lifecycle has decided.
+
+pub(crate) mod channels;
+pub(crate) mod columns;
+pub(crate) mod damaged;
+pub(crate) mod events;
+pub(crate) mod hirings;
+pub(crate) mod jobs;
+pub(crate) mod news;
+pub(crate) mod notes;
+pub(crate) mod outcomes;
+pub(crate) mod reads;
+pub(crate) mod rules_version;
+pub(crate) mod selection;
+pub(crate) mod stalls;
+pub(crate) mod steps;
+pub mod waits;
+pub(crate) mod writes;
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{
+    Finish, HiringFilter, Page, PageRequest, Reassign, StoreResult, TaskFilter, TaskStore,
+};
+use muster_protocol::base::ids::{HiringId, TaskId};
+use muster_protocol::tasks::hiring::Hiring;
+use muster_protocol::tasks::record::payment::RequestHash;
+use muster_protocol::tasks::record::{Note, Task, TimelineEntry};
+
+use crate::SqlStore;
+use crate::sql::transaction;
+
+#[async_trait]
+impl TaskStore for SqlStore {
+    async fn create_task(&self, task: Task, hiring: Option<Hiring>) -> StoreResult<()> {
+        self.write(transaction!(|sql| hirings::create_task(sql, &task, hiring.as_ref()).await)).await
+    }
+
+    async fn task(&self, id: TaskId) -> StoreResult<Task> {
+        self.read(transaction!(|sql| reads::task(sql, id).await)).await
+    }
+
+    async fn task_without_input(&self, id: TaskId) -> StoreResult<Task> {
+        self.read(transaction!(|sql| reads::without_input(sql, id).await)).await
+    }
+
+    async fn task_of_request(&self, request: RequestHash) -> StoreResult<Task> {
+        self.read(transaction!(|sql| reads::task_of_request(sql, request).await)).await
+    }
+
+    async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<Page<Task>> {
+        self.read(transaction!(|sql| reads::tasks(sql, &filter, &page).await)).await
+    }
+
+    async fn finish_task(&self, finish: Finish) -> StoreResult<Task> {
+        self.write_settled(finish.task, transaction!(|sql| writes::finish_task(sql, &finish).await)).await
+    }
+
+    async fn reassign_task(&self, reassign: Reassign) -> StoreResult<Task> {
+        self.write_settled(reassign.task, transaction!(|sql| writes::reassign_task(sql, &reassign).await))
+            .await
+    }
+
+    async fn timeline(&self, id: TaskId) -> StoreResult<Vec<TimelineEntry>> {
+        self.read(transaction!(|sql| reads::timeline(sql, id).await)).await
+    }
+
+    async fn add_note(&self, task: TaskId, note: Note, notes_max: usize) -> StoreResult<()> {
+        self.write(transaction!(|sql| notes::add_note(sql, task, &note, notes_max).await)).await
+    }
+
+    async fn notes(&self, task: TaskId) -> StoreResult<Vec<Note>> {
+        self.read(transaction!(|sql| notes::notes(sql, task).await)).await
+    }
+
+    async fn notes_of_hiring(&self, hiring: HiringId, notes_max: usize) -> StoreResult<Vec<Note>> {
+        self.read(transaction!(|sql| notes::notes_of_hiring(sql, hiring, notes_max).await)).await
+    }
+
+    async fn hiring(&self, id: HiringId) -> StoreResult<Hiring> {
+        self.read(transaction!(|sql| hirings::hiring(sql, id).await)).await
+    }
+
+    async fn hirings(&self, filter: HiringFilter, page: PageRequest) -> StoreResult<Page<Hiring>> {
+        self.read(transaction!(|sql| hirings::hirings(sql, &filter, &page).await)).await
+    }
+
+    async fn retry_hiring(&self, id: HiringId, task: Task) -> StoreResult<Hiring> {
+        self.write(transaction!(|sql| hirings::retry_hiring(sql, id, &task).await)).await
+    }
+}

@@ -1,0 +1,70 @@
+//! Reads tasks and their timelines. Lists load large inputs one by one, so that they cannot fill the memory.
+
+use muster_actors::ports::store::{Page, PageRequest, TaskFilter};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::tasks::record::payment::RequestHash;
+use muster_protocol::tasks::record::{Task, TimelineEntry};
+
+use super::columns::{BRIEF, WHOLE, WITHOUT_INPUT, read_task};
+use crate::sql::{Failure, Row, Sql, values};
+use crate::tables::lists::{self, listed};
+
+/// A page ends once its tasks have this many bytes.
+const PAGE_BYTES: usize = 8 * 1024 * 1024;
+
+/// A task by [`BRIEF`].
+pub async fn brief(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
+    sql.one(&format!("SELECT {} FROM tasks WHERE id = ?1", *BRIEF), &values![id], read_task).await
+}
+
+pub async fn without_input(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
+    sql.one(&format!("SELECT {} FROM tasks WHERE id = ?1", *WITHOUT_INPUT), &values![id], read_task).await
+}
+
+/// Reads the large tasks of a page, and ends it early once it is full.
+pub async fn fill_page(sql: &Sql<'_>, mut page: Page<Task>) -> Result<Page<Task>, Failure> {
+    let mut bytes = 0;
+    for at in 0..page.items.len() {
+        if bytes >= PAGE_BYTES {
+            page.items.truncate(at);
+            page.next = page.items.last().map(|task| *task.id.as_bytes());
+            break;
+        }
+        let task = &mut page.items[at];
+        if task.input_omitted {
+            *task = self::task(sql, task.id).await?;
+        }
+        bytes += task.input_bytes() + task.output.as_ref().map_or(0, |output| output.as_bytes().len());
+    }
+    Ok(page)
+}
+
+pub async fn task(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
+    sql.one(&format!("SELECT {} FROM tasks WHERE id = ?1", *WHOLE), &values![id], read_task).await
+}
+
+/// The task created by the request with this idempotency key.
+pub async fn task_of_request(sql: &Sql<'_>, request: RequestHash) -> Result<Task, Failure> {
+    sql.one(&format!("SELECT {} FROM tasks WHERE request = ?1", *WHOLE), &values![&request], read_task).await
+}
+
+/// Tasks, newest first.
+pub async fn tasks(sql: &Sql<'_>, filter: &TaskFilter, request: &PageRequest) -> Result<Page<Task>, Failure> {
+    let list = lists::tasks(sql.dialect(), filter);
+    fill_page(sql, listed(sql, &list, request, 0, read_task, |task| *task.id.as_bytes()).await?).await
+}
+
+/// A task's events, oldest first.
+pub async fn timeline(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TimelineEntry>, Failure> {
+    let list = "SELECT at, event, agent, reason, message FROM timeline WHERE task = ?1 ORDER BY entry";
+    let read = |row: &mut Row<'_>| {
+        Ok(TimelineEntry {
+            at: row.take()?,
+            event: row.take()?,
+            agent_id: row.take()?,
+            reason: row.take()?,
+            message: row.take()?,
+        })
+    };
+    sql.many(list, &values![id], read).await
+}

@@ -1,0 +1,78 @@
+//! The conditions that select tasks by tag, error and age, for every list of tasks.
+
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::bulk::Action;
+use muster_protocol::tasks::record::tags::{self, tag_id};
+use muster_protocol::tasks::selection::Selection;
+
+use crate::sql::Value;
+
+/// Turns a value into a parameter, and returns its mark.
+pub type Bind<'a> = &'a mut dyn FnMut(Value<'static>) -> String;
+
+const UNSUCCESSFUL: &str = "status IN ('failed', 'cancelled')";
+
+/// The ids of tasks begin with their time.
+fn first_id_at(at: Timestamp) -> Value<'static> {
+    TaskId::from_bytes((u128::from(at.unix_ms_unsigned()) << 80).to_be_bytes()).into()
+}
+
+fn has_tag(table: &str, name: &str, value: &str, bind: Bind<'_>) -> String {
+    match name {
+        tags::CAPABILITY => {
+            let [given, lower] = [value.to_owned(), value.to_lowercase()].map(|form| bind(form.into()));
+            format!("({table}.capability = {given} OR lower({table}.capability) = {lower})")
+        }
+        tags::USER => format!("{table}.external_client = {}", bind(value.to_owned().into())),
+        tags::CONVERSATION => {
+            format!("{table}.conversation = {}", bind(value.parse::<ConversationId>().ok().into()))
+        }
+        _ => format!(
+            "{table}.id IN (SELECT task FROM task_tags WHERE tag = {})",
+            bind(tag_id(name, value).into())
+        ),
+    }
+}
+
+/// The conditions on the tasks in `table`.
+pub fn conditions(table: &str, selection: &Selection, bind: Bind<'_>) -> Vec<String> {
+    let Selection { tags, error_type, failed_step, created_after, created_before } = selection;
+    let mut all: Vec<String> = tags.iter().map(|(name, value)| has_tag(table, name, value, bind)).collect();
+    all.extend(error_type.as_ref().map(|text| has_tag(table, tags::ERROR_TYPE, text, bind)));
+    all.extend(failed_step.as_ref().map(|text| has_tag(table, tags::FAILED_STEP, text, bind)));
+    all.extend(created_after.map(|at| format!("{table}.id >= {}", bind(first_id_at(at)))));
+    all.extend(created_before.map(|at| format!("{table}.id < {}", bind(first_id_at(at)))));
+    all
+}
+
+/// A child is continued by its root's retry, a hiring has a retry of its own, and that of an earlier turn would take its
+/// chat back.
+pub fn awaits_retry(table: &str) -> String {
+    format!(
+        "{table}.{UNSUCCESSFUL} AND {table}.parent IS NULL AND {table}.hiring IS NULL
+        AND NOT EXISTS (SELECT 1 FROM retried_tasks r WHERE r.task = {table}.id)
+        AND ({table}.conversation IS NULL OR {table}.id = (SELECT head FROM conversations c WHERE c.id = {table}.conversation))"
+    )
+}
+
+/// The condition that a task in `table` may have an open question for its owner. It looks for text in the task's record.
+pub fn asks_owner(table: &str, bind: Bind<'_>) -> String {
+    let for_owner = bind(r#""to":"owner""#.to_owned().into());
+    format!("{table}.status IN ('pending', 'in_progress') AND strpos({table}.queue, {for_owner}) > 0")
+}
+
+/// The condition that an action can still be done to a task in `table`.
+pub fn admits(table: &str, action: &Action, bind: Bind<'_>) -> String {
+    let is_open = format!("{table}.status IN ('pending', 'in_progress')");
+    match action {
+        Action::Retry => awaits_retry(table),
+        Action::Cancel => is_open,
+        Action::Answer(answer) => {
+            // How an `OpenQuestion` begins in the task's record.
+            let open = format!("{{\"question\":{{\"id\":{},", Json::of(&answer.question).as_str());
+            format!("{is_open} AND strpos({table}.queue, {}) > 0", bind(open.into()))
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Stalled tasks: open tasks whose provider has gone offline.
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{StallStore, StoreResult, UnattendedTask};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::record::{NOBODY, Task};
+use muster_protocol::webhooks::WebhookEvent;
+
+use super::reads;
+use crate::SqlStore;
+use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::tables::webhooks;
+
+fn read(row: &mut Row<'_>) -> Result<UnattendedTask, Failure> {
+    let (task, provider, since) = (row.take()?, row.take()?, row.take()?);
+    // A negative chunk count is read as `u64::MAX`.
+    Ok(UnattendedTask {
+        task,
+        provider,
+        since,
+        chunks: u64::try_from(row.take::<i64>()?).unwrap_or(u64::MAX),
+    })
+}
+
+/// The exclusive lower id bound of a page.
+fn from(after: Option<TaskId>) -> [u8; 16] {
+    after.map_or([0; 16], |after| *after.as_bytes())
+}
+
+/// Open tasks that are unchanged, and whose providers have been offline, since the cutoff.
+pub async fn left_alone(
+    sql: &Sql<'_>,
+    before: Timestamp,
+    after: Option<TaskId>,
+    limit: usize,
+) -> Result<Vec<UnattendedTask>, Failure> {
+    let list = "SELECT t.id, t.provider, greatest(t.updated_at, coalesce(a.last_seen_at, 0)), 0::bigint
+        FROM tasks t JOIN agents a ON a.id = t.provider
+        WHERE t.status IN ('pending', 'in_progress') AND t.id > ?1 AND t.updated_at < ?2
+            AND t.provider <> ?4 AND NOT EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND (w.lane <> t.provider OR w.phase IN ('delayed', 'parked')))
+            AND coalesce(strpos(t.queue, 'paused_at'), 0) = 0
+        AND coalesce(a.last_seen_at, 0) < ?2
+            AND NOT EXISTS (SELECT 1 FROM stalls s WHERE s.task = t.id AND s.provider = t.provider)
+        ORDER BY t.id LIMIT ?3";
+    sql.many(list, &values![from(after), before, limit, NOBODY], read).await
+}
+
+/// Tasks marked as stalled.
+pub async fn noted(
+    sql: &Sql<'_>,
+    after: Option<TaskId>,
+    limit: usize,
+) -> Result<Vec<UnattendedTask>, Failure> {
+    let list = "SELECT s.task, s.provider, s.since,
+            CASE WHEN t.status IN ('pending', 'in_progress') AND t.provider = s.provider THEN s.chunks ELSE -1 END
+        FROM stalls s JOIN tasks t ON t.id = s.task WHERE s.task > ?1 ORDER BY s.task LIMIT ?2";
+    sql.many(list, &values![from(after), limit], read).await
+}
+
+/// Marks a task as stalled, once per provider.
+pub async fn note(sql: &Sql<'_>, stall: UnattendedTask, now: Timestamp) -> Result<Option<Task>, Failure> {
+    let UnattendedTask { task, provider, since, chunks } = stall;
+    // The lock makes a concurrent finish or reassignment wait, and then see the mark.
+    let open = "SELECT 1 FROM tasks WHERE id = ?1 AND provider = ?2 AND status IN ('pending', 'in_progress')
+        FOR NO KEY UPDATE";
+    if !sql.exists(open, &values![task, provider]).await? {
+        return Ok(None);
+    }
+    let insert = "INSERT INTO stalls (task, provider, since, chunks) VALUES (?1, ?2, ?3, ?4)
+        ON CONFLICT (task) DO UPDATE SET provider = excluded.provider, since = excluded.since, chunks = excluded.chunks
+        WHERE stalls.provider <> excluded.provider";
+    if sql.execute(insert, &values![task, provider, since, chunks]).await? == 0 {
+        return Ok(None);
+    }
+    let task = reads::brief(sql, task).await?;
+    webhooks::queue_all(sql, || WebhookEvent::of_stall(&task, since, now)).await?;
+    Ok(Some(task))
+}
+
+/// Clears the mark.
+pub async fn end(sql: &Sql<'_>, id: TaskId, now: Timestamp) -> Result<Option<Task>, Failure> {
+    let delete = "DELETE FROM stalls WHERE task = ?1 RETURNING since";
+    let Some(since) = sql.optional(delete, &values![id], |row| row.take()).await? else { return Ok(None) };
+    let task = reads::brief(sql, id).await?;
+    if task.status.is_final() {
+        return Ok(None);
+    }
+    webhooks::queue_all(sql, || WebhookEvent::of_return(&task, since, now)).await?;
+    Ok(Some(task))
+}
+
+/// When a task stalled.
+pub async fn since(sql: &Sql<'_>, task: TaskId) -> Result<Option<Timestamp>, Failure> {
+    sql.optional("SELECT since FROM stalls WHERE task = ?1", &values![task], |row| row.take()).await
+}
+
+#[async_trait]
+impl StallStore for SqlStore {
+    async fn tasks_left_alone(
+        &self,
+        before: Timestamp,
+        after: Option<TaskId>,
+        limit: usize,
+    ) -> StoreResult<Vec<UnattendedTask>> {
+        self.read(transaction!(|sql| left_alone(sql, before, after, limit).await)).await
+    }
+
+    async fn stalls(&self, after: Option<TaskId>, limit: usize) -> StoreResult<Vec<UnattendedTask>> {
+        self.read(transaction!(|sql| noted(sql, after, limit).await)).await
+    }
+
+    async fn note_stall(&self, stall: UnattendedTask, now: Timestamp) -> StoreResult<Option<Task>> {
+        self.write(transaction!(|sql| note(sql, stall, now).await)).await
+    }
+
+    async fn end_stall(&self, task: TaskId, now: Timestamp) -> StoreResult<Option<Task>> {
+        self.write(transaction!(|sql| end(sql, task, now).await)).await
+    }
+
+    async fn stalled_since(&self, task: TaskId) -> StoreResult<Option<Timestamp>> {
+        self.read(transaction!(|sql| since(sql, task).await)).await
+    }
+}

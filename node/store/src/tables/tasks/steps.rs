@@ -1,0 +1,204 @@
+//! Reads step records and logs. [`crate::append::steps`] writes them.
+
+pub mod batch;
+mod outcomes;
+pub mod retry;
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{Page, PageRequest, StepList, StepSelection, StepStore, StoreResult};
+use muster_protocol::base::ids::{AgentId, TaskId, UserId};
+use muster_protocol::step_records::log::LogLine;
+use muster_protocol::step_records::record::{RecordPage, StepKind, StepRecord, StepStatus};
+use muster_protocol::tasks::damage::SUBSTITUTE;
+use muster_protocol::tasks::record::Task;
+
+use super::columns::{WITHOUT_INPUT, read_task};
+use crate::SqlStore;
+use crate::append::steps::{DOCUMENTS, OUTLINE, hash_of};
+use crate::damage::Damage;
+use crate::sql::pages::{self, before, page_rows};
+use crate::sql::{Failure, Row, Sql, transaction, values};
+
+const PAGE_RECORDS_MAX: usize = 1_000;
+/// A page ends with the record that passes this size.
+const PAGE_BYTES: usize = 2 * 1024 * 1024;
+
+/// Reads [`OUTLINE`].
+fn read_outline(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
+    Ok(StepRecord {
+        number: row.take()?,
+        revision: row.take()?,
+        kind: row.named(StepKind::parse)?,
+        status: row.named(StepStatus::parse)?,
+        parent: row.take()?,
+        tries: row.take()?,
+        attempt: row.take()?,
+        started_ms: row.take()?,
+        ended_ms: row.take()?,
+        began: row.take()?,
+        order: row.take()?,
+        child: row.take()?,
+        left_behind: row.take()?,
+        cleanup: row.take()?,
+        name: row.take()?,
+        question: row.take()?,
+        ..StepRecord::default()
+    })
+}
+
+/// Reads [`OUTLINE`], `task` and `error`.
+fn read_with_error(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
+    let outline = read_outline(row)?;
+    let damage = Damage::of("steps", row.take()?);
+    Ok(StepRecord { error: row.cell()?.json_or(SUBSTITUTE, damage), ..outline })
+}
+
+/// Reads [`OUTLINE`], `task` and [`DOCUMENTS`].
+fn read_whole(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
+    let outline = read_outline(row)?;
+    let damage = Damage::of("steps", row.take()?);
+    Ok(StepRecord {
+        error: row.cell()?.json_or(SUBSTITUTE, damage),
+        key: row.take()?,
+        digest: row.take()?,
+        marks: row.cell()?.json_or(SUBSTITUTE, damage),
+        state: row.cell()?.json_or(SUBSTITUTE, damage),
+        output: row.cell()?.json_or(SUBSTITUTE, damage),
+        result: row.cell()?.json_or(SUBSTITUTE, damage),
+        event: row.take()?,
+        ..outline
+    })
+}
+
+async fn page(sql: &Sql<'_>, task: TaskId, from: u32, only_waiting: bool) -> Result<RecordPage, Failure> {
+    let wanted = if only_waiting { "task = ?1 AND status = 'waiting'" } else { "task = ?1" };
+    let sizes =
+        format!("SELECT number, bytes FROM steps WHERE {wanted} AND number >= ?2 ORDER BY number LIMIT ?3");
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
+    let sizes: Vec<(u32, usize)> = sql.many(&sizes, &values![task, from, PAGE_RECORDS_MAX + 1], read).await?;
+    let (mut count, mut bytes) = (0, 0);
+    while count < sizes.len().min(PAGE_RECORDS_MAX) && bytes < PAGE_BYTES {
+        bytes += sizes[count].1;
+        count += 1;
+    }
+    let next = sizes.get(count).map(|(number, _)| *number);
+    let list = format!(
+        "SELECT {OUTLINE}, task, {DOCUMENTS} FROM steps WHERE {wanted} AND number >= ?2 ORDER BY number LIMIT ?3"
+    );
+    let records = sql.many(&list, &values![task, from, count], read_whole).await?;
+    Box::pin(outcomes::add(sql, task, records, next)).await
+}
+
+async fn list(sql: &Sql<'_>, task: TaskId, selection: StepSelection) -> Result<StepList, Failure> {
+    let select = |condition: &str, order: &str| {
+        format!(
+            "SELECT {OUTLINE}, task, error FROM steps WHERE task = ?1 AND number >= ?2 {condition} ORDER BY number {order} LIMIT ?3"
+        )
+    };
+    let records = match selection {
+        StepSelection::From { number, limit } => {
+            sql.many(&select("", ""), &values![task, number.max(1), limit], read_with_error).await?
+        }
+        StepSelection::Notable { limit } => {
+            let asked = values![task, 1_u32, limit];
+            let mut records = sql.many(&select("", "DESC"), &asked, read_with_error).await?;
+            if records.len() == limit {
+                let notable = select("AND (status = 'failed' OR left_behind = true)", "DESC");
+                records.extend(sql.many(&notable, &asked, read_with_error).await?);
+            }
+            records.sort_by_key(|record| record.number);
+            records.dedup_by_key(|record| record.number);
+            records
+        }
+    };
+    if records.is_empty() && matches!(selection, StepSelection::Notable { .. }) {
+        return Ok(StepList::default());
+    }
+    let total =
+        sql.count("SELECT count(*) FROM steps WHERE task = ?1 AND number > 0", &values![task]).await?;
+    Ok(StepList { steps: outcomes::of_children(sql, task, records).await?, total })
+}
+
+async fn log_lines(
+    sql: &Sql<'_>,
+    task: TaskId,
+    key: Option<&str>,
+) -> Result<Vec<(AgentId, LogLine)>, Failure> {
+    let list = "SELECT agent, at, level, step, message FROM task_logs
+        WHERE task = ?1 AND (?2::uuid IS NULL OR step_key = ?2) ORDER BY number";
+    let read = |row: &mut Row<'_>| {
+        Ok((
+            row.take()?,
+            LogLine { at: row.take()?, level: row.take()?, step: row.take()?, message: row.take()? },
+        ))
+    };
+    sql.many(list, &values![task, key.map(hash_of)], read).await
+}
+
+async fn parked(
+    sql: &Sql<'_>,
+    agent: AgentId,
+    owner: Option<UserId>,
+    request: &PageRequest,
+) -> Result<Page<Task>, Failure> {
+    let list = format!(
+        "SELECT {} FROM tasks WHERE id = ANY(ARRAY(SELECT w.id FROM work w WHERE w.id < ?3 AND w.phase <> 'claimed'
+            AND (SELECT strpos(queue, '\"workers\"') > 0 AND (client_owner = ?2 OR strpos(queue, ?1) > 0) FROM tasks t WHERE t.id = w.id)
+            ORDER BY w.id DESC LIMIT ?4)) ORDER BY id DESC",
+        *WITHOUT_INPUT
+    );
+    let asked = values![agent.to_string(), owner, before(request), page_rows(request)];
+    let tasks = sql.many(&list, &asked, read_task).await?;
+    let total = tasks.len().min(request.limit) as u64;
+    Ok(pages::page(tasks, request.limit, total, |task| *task.id.as_bytes()))
+}
+
+#[async_trait]
+impl StepStore for SqlStore {
+    async fn parked_tasks(
+        &self,
+        agent: AgentId,
+        owner: Option<UserId>,
+        page: PageRequest,
+    ) -> StoreResult<Page<Task>> {
+        self.read(transaction!(|sql| parked(sql, agent, owner, &page).await)).await
+    }
+
+    async fn step_records(&self, task: TaskId, from: u32, only_waiting: bool) -> StoreResult<RecordPage> {
+        self.read(transaction!(|sql| page(sql, task, from, only_waiting).await)).await
+    }
+
+    async fn step_record(&self, task: TaskId, number: u32) -> StoreResult<StepRecord> {
+        let query = format!("SELECT {OUTLINE}, task, {DOCUMENTS} FROM steps WHERE task = ?1 AND number = ?2");
+        self.read(transaction!(|sql| sql.one(&query, &values![task, number], read_whole).await)).await
+    }
+
+    async fn steps(&self, task: TaskId, selection: StepSelection) -> StoreResult<StepList> {
+        self.read(transaction!(|sql| list(sql, task, selection).await)).await
+    }
+
+    async fn step_outlines(&self, task: TaskId) -> StoreResult<Vec<StepRecord>> {
+        let query = format!("SELECT {OUTLINE} FROM steps WHERE task = ?1 ORDER BY number");
+        self.read(transaction!(|sql| sql.many(&query, &values![task], read_outline).await)).await
+    }
+
+    async fn step_bytes(&self, task: TaskId) -> StoreResult<usize> {
+        let query = "SELECT coalesce(sum(bytes), 0)::bigint FROM steps WHERE task = ?1";
+        self.read(transaction!(|sql| sql.one(query, &values![task], |row| row.take()).await)).await
+    }
+
+    async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>> {
+        let query =
+            "SELECT former_child FROM steps WHERE task = ?1 AND number = ?2 AND former_child IS NOT NULL";
+        self.read(transaction!(|sql| sql.optional(query, &values![task, number], |row| row.take()).await))
+            .await
+    }
+
+    async fn is_kept_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool> {
+        self.read(transaction!(|sql| outcomes::is_kept_child(sql, child, worker).await)).await
+    }
+
+    async fn log_lines(&self, task: TaskId, key: Option<String>) -> StoreResult<Vec<(AgentId, LogLine)>> {
+        self.read(transaction!(|sql| log_lines(sql, task, key.as_deref()).await)).await
+    }
+}

@@ -1,0 +1,204 @@
+//! Adds to waiting records what they wait for. Both are read where they are kept anyway: a child's end in its row, and
+//! an answer among the server's parts. So neither is written twice, and those that an older node took are found too.
+
+use std::collections::{HashMap, HashSet};
+
+use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::step_records::record::{ClaimedRecord, RecordPage, StepRecord, StepStatus};
+use muster_protocol::streams::part::PartKind;
+use muster_protocol::tasks::damage::{SUBSTITUTE, is_lost};
+use muster_protocol::tasks::record::TaskStatus;
+use muster_protocol::tasks::steps::children::{CHILD_OUTPUT_BYTES_MAX, ChildOutcome};
+use muster_protocol::tasks::steps::view::EndedWait;
+use serde::Deserialize;
+
+use super::PAGE_BYTES;
+use crate::damage::Damage;
+use crate::sql::row::broken;
+use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::tables::tasks::{damaged, reads};
+
+/// A part may have megabytes.
+const PARTS_AT_ONCE: usize = 16;
+
+/// A worker may write any id into a record, so only the children of the task and of those that it continues count. As a
+/// function of the column, `parent` keeps the planner from reading all of them.
+const ENDED_CHILDREN: &str =
+    "tasks WHERE id = ANY(?2) AND ended_at IS NOT NULL AND (coalesce(parent, id) = ANY(?3)
+    OR id IN (SELECT former_child FROM steps WHERE task = ?1 AND former_child IS NOT NULL))";
+
+fn waiting(records: &[StepRecord]) -> impl Iterator<Item = &StepRecord> {
+    records.iter().filter(|record| record.status == StepStatus::Waiting)
+}
+
+async fn awaited_children(
+    sql: &Sql<'_>,
+    task: TaskId,
+    records: &[StepRecord],
+) -> Result<Option<[Value<'static>; 3]>, Failure> {
+    let children: Vec<TaskId> = waiting(records).filter_map(|record| record.child).collect();
+    if children.is_empty() {
+        return Ok(None);
+    }
+    ended_children_values(sql, task, children).await.map(Some)
+}
+
+/// The parameters of [`ENDED_CHILDREN`].
+async fn ended_children_values(
+    sql: &Sql<'_>,
+    task: TaskId,
+    children: Vec<TaskId>,
+) -> Result<[Value<'static>; 3], Failure> {
+    let continued = reads::without_input(sql, task).await?.queue.map(|record| record.continues);
+    let parents = continued.into_iter().flatten().chain([task]);
+    Ok([task.into(), Value::ids(children), Value::ids(parents)])
+}
+
+pub async fn is_kept_child(sql: &Sql<'_>, child: TaskId, worker: AgentId) -> Result<bool, Failure> {
+    let held = "SELECT id FROM tasks INDEXED BY tasks_by_provider_status
+        WHERE provider = ?1 AND status = 'in_progress' AND strpos(queue, 'retry_of') > 0";
+    let retries: Vec<TaskId> = sql.many(held, &values![worker], |row| row.take()).await?;
+    let query = format!("SELECT 1 FROM {ENDED_CHILDREN}");
+    for retry in retries {
+        let asked = ended_children_values(sql, retry, vec![child]).await?;
+        if sql.exists(&query, &asked).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+async fn ended_children(
+    sql: &Sql<'_>,
+    task: TaskId,
+    records: &[StepRecord],
+) -> Result<HashMap<TaskId, Json>, Failure> {
+    let Some(asked) = awaited_children(sql, task, records).await? else { return Ok(HashMap::new()) };
+    let is_small = format!("coalesce(octet_length(output), 0) <= {CHILD_OUTPUT_BYTES_MAX}");
+    let query = format!(
+        "SELECT id, capability, status, CASE WHEN {is_small} THEN output END, NOT ({is_small}), error FROM {ENDED_CHILDREN}"
+    );
+    let read = |row: &mut Row<'_>| {
+        let id = row.take()?;
+        let mut outcome = ChildOutcome {
+            id,
+            capability: row.take()?,
+            status: row.named(TaskStatus::parse)?,
+            output: damaged::document(row.cell()?, id),
+            output_omitted: row.take()?,
+            error: damaged::document(row.cell()?, id),
+        };
+        // The parent must not take the substitute for the call's result.
+        if outcome.output.as_ref().is_some_and(is_lost) {
+            outcome.status = TaskStatus::Failed;
+            outcome.error = outcome.output.take();
+        }
+        Ok((outcome.id, Json::of(&outcome)))
+    };
+    Ok(sql.many(&query, &asked, read).await?.into_iter().collect())
+}
+
+/// Looks for answers among a task's parts, newest first.
+struct Answers<'a> {
+    task: TaskId,
+    wanted: HashSet<&'a str>,
+    found: HashMap<String, Json>,
+    /// The parts from this number on have been read.
+    read_from: u32,
+    /// The substitute for a damaged part, which may have been any answer that is not found.
+    lost: Option<Json>,
+}
+
+impl<'a> Answers<'a> {
+    async fn of(sql: &Sql<'_>, task: TaskId, records: &'a [StepRecord]) -> Result<Self, Failure> {
+        let mut wanted: HashSet<&str> =
+            waiting(records).filter_map(|record| record.question.as_deref()).collect();
+        let mut read_from = 0;
+        if !wanted.is_empty()
+            && let Some(record) = reads::without_input(sql, task).await?.queue
+        {
+            wanted.retain(|id| record.waits.is_answered(id));
+            read_from = record.waits.parts + 1;
+        }
+        Ok(Self { task, wanted, found: HashMap::new(), read_from, lost: None })
+    }
+
+    async fn find(&mut self, sql: &Sql<'_>, id: &str) -> Result<Option<Json>, Failure> {
+        #[derive(Deserialize)]
+        struct Answer {
+            question: String,
+        }
+        let older = "SELECT task, number, part FROM server_parts WHERE task = ?1 AND number < ?2 ORDER BY number DESC LIMIT ?3";
+        let read = |row: &mut Row<'_>| {
+            let damage = Damage::of("server_parts", row.take()?);
+            Ok((row.take()?, row.cell()?.json_or(SUBSTITUTE, damage).ok_or_else(broken)?))
+        };
+        while self.wanted.contains(id) && self.read_from > 1 {
+            let asked = values![self.task, self.read_from, PARTS_AT_ONCE];
+            let parts: Vec<(u32, Json)> = sql.many(older, &asked, read).await?;
+            self.read_from = parts.last().map_or(0, |(number, _)| *number);
+            for (_, part) in parts {
+                if is_lost(&part) {
+                    self.lost = Some(part);
+                } else if PartKind::of_encoded(part.as_bytes()) == Some(PartKind::Answer)
+                    && let Ok(Answer { question }) = part.parse()
+                    && self.wanted.remove(&*question)
+                {
+                    self.found.insert(question, part);
+                }
+            }
+        }
+        Ok(self.found.remove(id).or_else(|| self.lost.clone().filter(|_| self.wanted.contains(id))))
+    }
+}
+
+/// The page of these records. It ends earlier if their outcomes are large.
+pub async fn add(
+    sql: &Sql<'_>,
+    task: TaskId,
+    records: Vec<StepRecord>,
+    mut next: Option<u32>,
+) -> Result<RecordPage, Failure> {
+    let mut children = ended_children(sql, task, &records).await?;
+    let mut answers = Answers::of(sql, task, &records).await?;
+    let (mut outcomes, mut bytes) = (Vec::new(), 0);
+    for record in &records {
+        if bytes >= PAGE_BYTES {
+            next = Some(record.number);
+            break;
+        }
+        let outcome = match (record.status, &record.question, record.child) {
+            (StepStatus::Waiting, Some(question), _) => answers.find(sql, question).await?,
+            (StepStatus::Waiting, None, Some(child)) => children.remove(&child),
+            _ => None,
+        };
+        bytes += outcome.as_ref().map_or(0, |outcome| outcome.as_bytes().len());
+        outcomes.push(outcome);
+    }
+    let records =
+        records.into_iter().zip(outcomes).map(|(record, outcome)| ClaimedRecord { record, outcome });
+    Ok(RecordPage { records: records.collect(), next })
+}
+
+/// Each record, and how its child has ended if it still waits for one.
+pub async fn of_children(
+    sql: &Sql<'_>,
+    task: TaskId,
+    records: Vec<StepRecord>,
+) -> Result<Vec<(StepRecord, Option<EndedWait>)>, Failure> {
+    let mut ended: HashMap<TaskId, EndedWait> = HashMap::new();
+    if let Some(asked) = awaited_children(sql, task, &records).await? {
+        let read = |row: &mut Row<'_>| {
+            Ok((row.take()?, EndedWait { status: row.named(TaskStatus::parse)?, at: row.take()? }))
+        };
+        ended.extend(
+            sql.many(&format!("SELECT id, status, ended_at FROM {ENDED_CHILDREN}"), &asked, read).await?,
+        );
+    }
+    let with_end = |record: StepRecord| {
+        let end = record.child.and_then(|child| ended.get(&child).copied());
+        (record, end)
+    };
+    Ok(records.into_iter().map(with_end).collect())
+}

@@ -1,0 +1,181 @@
+//! What waiting tasks store beside their rows: the server's parts, checkpoints, messages and new options.
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{StoreResult, WaitStore};
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::request::TurnInput;
+use muster_protocol::conversations::view::Folded;
+use muster_protocol::limits::REPEATED_INPUT_BYTES_MAX;
+use muster_protocol::streams::chunk::ServerPart;
+use muster_protocol::streams::log::StreamLog;
+use muster_protocol::streams::summary::Summary;
+use muster_protocol::tasks::damage;
+use muster_protocol::tasks::lifecycle::event::Effect;
+use muster_protocol::tasks::lifecycle::job::{Job, Subject};
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::progress::Checkpoint;
+
+use super::damaged::{self, LOST_PARTS};
+use super::notes;
+use super::{channels, reads};
+use crate::SqlStore;
+use crate::append::checkpoints;
+use crate::damage::Damage;
+use crate::logs::reading::Log;
+use crate::logs::rows;
+use crate::sql::row::broken;
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::tables::streams;
+
+/// Takes the place of a damaged part of the server.
+const LOST_PART: &str = r#"{"type":"data","data":{},"id":"lost","name":"chunks_lost"}"#;
+
+/// Writes these effects of a job. It must precede the job's own rows, which close an ended task's stream.
+pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Failure> {
+    let mut parts = Vec::new();
+    for effect in &job.effects {
+        match (effect, &mut job.subject) {
+            (Effect::Part(new), _) => {
+                parts.push(Vec::from(values![job.id, new.number, new.attempt, &new.part]))
+            }
+            (Effect::Checkpoint(new), _) => checkpoints::save(sql, job.id, new, now).await?,
+            // Drop what the worker has saved, or a client could read it by reassigning the task to an agent of its own.
+            (Effect::Reassigned { .. }, subject) => {
+                let keeps_steps = matches!(subject, Subject::Task(task) if task.queue.as_ref().is_some_and(|record| record.recorded.is_some()));
+                let saved = ["worker_checkpoints", "turn_states"];
+                for table in saved.into_iter().chain((!keeps_steps).then_some("steps")) {
+                    sql.execute(&format!("DELETE FROM {table} WHERE task = ?1"), &values![job.id]).await?;
+                }
+            }
+            (Effect::Noted(note), _) => notes::insert_note(sql, job.id, note).await?,
+            (Effect::Options(options, _), Subject::Task(task)) => replace_options(sql, task, options).await?,
+            _ => {}
+        }
+    }
+    sql.each("INSERT INTO server_parts (task, number, attempt, part) VALUES (?1, ?2, ?3, ?4)", &parts)
+        .await?;
+    if job.work.waits.parts > 0 && job.has_just_ended() {
+        job.last_seq = Some(append_remaining(sql, job.id, job.work.waits.parts, now).await?);
+        sql.execute("DELETE FROM server_parts WHERE task = ?1", &values![job.id]).await?;
+    }
+    Ok(())
+}
+
+async fn replace_options(sql: &Sql<'_>, task: &mut Task, options: &Json) -> Result<(), Failure> {
+    let stored = reads::task(sql, task.id).await?;
+    // New options on an empty message would hide the damage.
+    if damage::is_lost(&stored.input) {
+        return Ok(());
+    }
+    let input = Json::of(&TurnInput { options: Some(options.clone()), ..TurnInput::of_task(&stored) });
+    sql.execute("UPDATE tasks SET input = ?2 WHERE id = ?1", &values![task.id, &input]).await?;
+    task.input_omitted = input.as_bytes().len() > REPEATED_INPUT_BYTES_MAX;
+    task.input = if task.input_omitted { Json::null() } else { input };
+    Ok(())
+}
+
+/// Appends the server's parts that no owner has, since an ended stream gets no owner any more. Returns its last seq.
+async fn append_remaining(sql: &Sql<'_>, task: TaskId, count: u32, now: Timestamp) -> Result<u64, Failure> {
+    let begin = "INSERT INTO streams (task, epoch, first_seq, last_seq) VALUES (?1, 0, 1, 0) ON CONFLICT (task) DO NOTHING";
+    sql.execute(begin, &values![task]).await?;
+    let last_seq = streams::lock(sql, task).await?.map_or(0, |head| head.last_seq);
+    if !streams::seqs_of_keys(sql, task, &[ServerPart::key(count)]).await?.is_empty() {
+        return Ok(last_seq);
+    }
+    let mut summary = Summary::default();
+    streams::each_chunk(sql, task, |chunk| summary.add(chunk)).await?;
+    let mut log = StreamLog::restore(last_seq, Vec::new());
+    log.summarise(summary);
+    for part in server_parts(sql, task, summary.server_parts).await? {
+        let chunk = log.append(part.into_chunk(0), now);
+        rows::insert(sql, &[(task, &chunk)]).await?;
+    }
+    sql.execute("UPDATE streams SET last_seq = ?2 WHERE task = ?1", &values![task, log.last_seq()]).await?;
+    sql.execute("UPDATE tasks SET has_chunks = true WHERE id = ?1", &values![task]).await?;
+    Ok(log.last_seq())
+}
+
+async fn server_parts(sql: &Sql<'_>, task: TaskId, after: u32) -> Result<Vec<ServerPart>, Failure> {
+    let list = "SELECT task, number, attempt, part FROM server_parts WHERE task = ?1 AND number > ?2 ORDER BY number";
+    let read = |row: &mut Row<'_>| {
+        let damage = Damage::of("server_parts", row.take()?);
+        let (number, attempt) = (row.take()?, row.take()?);
+        Ok(ServerPart { number, attempt, part: row.cell()?.json_or(LOST_PART, damage).ok_or_else(broken)? })
+    };
+    sql.many(list, &values![task, after], read).await
+}
+
+/// Where a stream ends once it has all `count` of the server's parts.
+pub async fn last_seq(sql: &Sql<'_>, task: TaskId, count: u32) -> Result<u64, Failure> {
+    /// Only the newest can be missing, while a task may sleep any number of times.
+    const MISSING_MAX: usize = 4_096;
+    let keys: Vec<_> = (1..=count).rev().take(MISSING_MAX).map(ServerPart::key).collect();
+    let log = Log::open(sql, task).await?;
+    let appended = if keys.is_empty() { 0 } else { Box::pin(log.seqs_of_keys(sql, &keys)).await?.len() };
+    Ok(log.last_seq() + (keys.len() - appended) as u64)
+}
+
+/// The newest checkpoint, by whichever door it came.
+pub async fn checkpoint(sql: &Sql<'_>, task: TaskId) -> Result<Option<Checkpoint>, Failure> {
+    let query = "SELECT task, seq, state FROM worker_checkpoints w WHERE task = ?1
+        AND NOT EXISTS (SELECT 1 FROM task_checkpoints c WHERE c.task = ?1 AND c.updated_at > w.updated_at)";
+    let read = |row: &mut Row<'_>| damaged::checkpoint(row, "worker_checkpoints");
+    match sql.optional(query, &values![task], read).await? {
+        None => channels::checkpoint(sql, task).await,
+        found => Ok(found),
+    }
+}
+
+async fn children_among(sql: &Sql<'_>, parent: TaskId, tasks: &[TaskId]) -> Result<Vec<TaskId>, Failure> {
+    let list = "SELECT id FROM tasks WHERE parent = ?1 AND id = ANY(?2)";
+    sql.many(list, &[parent.into(), Value::ids(tasks.iter().copied())], |row| row.take()).await
+}
+
+async fn open_descendants(sql: &Sql<'_>, root: TaskId, limit: usize) -> Result<Vec<TaskId>, Failure> {
+    let list = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE parent = ?1
+            UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id)
+        SELECT id FROM tree WHERE ended_at IS NULL LIMIT ?2";
+    sql.many(list, &values![root, limit], |row| row.take()).await
+}
+
+#[async_trait]
+impl WaitStore for SqlStore {
+    async fn open_descendants(&self, task: TaskId, limit: usize) -> StoreResult<Vec<TaskId>> {
+        self.read(transaction!(|sql| open_descendants(sql, task, limit).await)).await
+    }
+
+    async fn open_children_in(&self, conversation: ConversationId, limit: usize) -> StoreResult<Vec<TaskId>> {
+        let list = "SELECT id FROM tasks WHERE conversation = ?1 AND parent IS NOT NULL AND ended_at IS NULL LIMIT ?2";
+        self.read(transaction!(|sql| sql.many(list, &values![conversation, limit], |row| row.take()).await))
+            .await
+    }
+
+    async fn message_id_of_turn(&self, task: TaskId) -> StoreResult<Option<String>> {
+        let query = "SELECT message_id FROM turns WHERE task = ?1";
+        self.read(transaction!(|sql| sql.one(query, &values![task], |row| row.take()).await)).await
+    }
+
+    async fn kept_fold(&self, task: TaskId) -> StoreResult<Option<Folded>> {
+        let query = "SELECT task, parts, last_seq FROM turn_parts WHERE task = ?1";
+        let read = |row: &mut Row<'_>| {
+            let damage = Damage::of("turn_parts", row.take()?);
+            let parts = row.cell()?.json_or(LOST_PARTS, damage).ok_or_else(broken)?;
+            Ok(Folded { parts, last_seq: row.take()? })
+        };
+        self.read(transaction!(|sql| sql.optional(query, &values![task], read).await)).await
+    }
+
+    async fn server_parts(&self, task: TaskId, after: u32) -> StoreResult<Vec<ServerPart>> {
+        self.read(transaction!(|sql| server_parts(sql, task, after).await)).await
+    }
+
+    async fn worker_checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
+        self.read(transaction!(|sql| checkpoint(sql, task).await)).await
+    }
+
+    async fn children_among(&self, parent: TaskId, tasks: Vec<TaskId>) -> StoreResult<Vec<TaskId>> {
+        self.read(transaction!(|sql| children_among(sql, parent, &tasks).await)).await
+    }
+}

@@ -1,0 +1,375 @@
+//! Requests that add a turn or change a conversation.
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::amount::Amount;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::{AgentId, TaskId};
+use crate::base::json::{Json, LossyString, given, read_object};
+use crate::files::references::{Reference, files_in};
+use crate::limit;
+use crate::limits::{Limits, check_document};
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::record::amounts::Amounts;
+use crate::tasks::record::budget::IfSpent;
+use crate::tasks::record::tags::Tags;
+use crate::tasks::record::terms::Priority;
+use crate::tasks::record::{Task, TaskRequest};
+
+/// Parts of one message, and messages of a context. Each takes far more memory than its JSON.
+const ITEMS_MAX: usize = 10_000;
+const MESSAGE_ID_CHARS_MAX: usize = 256;
+
+/// What a new turn does if another is open.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum IfBusy {
+    /// It runs after the others.
+    #[default]
+    Queue,
+    /// It cancels the others.
+    Interrupt,
+    /// It is refused.
+    Reject,
+    /// It runs after the others, and supersedes none. Only an instruction does this.
+    #[serde(skip)]
+    Wait,
+}
+
+/// Declares the request with the fields that it passes on to [`TaskRequest`], which documents them.
+macro_rules! turn_request {
+    ($($(#[$attribute:meta])* $term:ident: $kind:ident,)*) => {
+        /// Adds a turn to a conversation.
+        #[derive(Clone, Debug, Default, Deserialize, utoipa::ToSchema)]
+        pub struct TurnRequest {
+            /// A string, or `{id?, parts, extra?}` with `text`, `file`, `data` or `raw` parts.
+            pub message: Option<Json>,
+            /// In place of `message`, and of its form: for the worker alone. The turn follows the head, and waits for all open turns.
+            pub instruction: Option<Json>,
+            /// JSON for the worker, such as a model's name.
+            pub options: Option<Json>,
+            /// Earlier messages from elsewhere, `[{role, parts}]`; only in a turn without a previous one.
+            pub context: Option<Json>,
+            /// Names the turn for as long as the conversation lives, so that it is safe to send again.
+            pub key: Option<String>,
+            /// A turn of this conversation, or `null` for a new root; the head if absent.
+            #[serde(default, deserialize_with = "given")]
+            #[schema(value_type = Option<TaskId>)]
+            pub previous_task_id: Option<Option<TaskId>>,
+            pub if_busy: Option<IfBusy>,
+            /// Without it or a provider, those of the previous turn apply.
+            pub capability: Option<String>,
+            /// Who is to answer.
+            pub provider_agent_id: Option<AgentId>,
+            /// The same as the query parameter.
+            pub external_client: Option<String>,
+            /// The turn that a door's client regenerates or edits.
+            #[serde(skip)]
+            #[schema(ignore)]
+            pub replaced: Option<TaskId>,
+            /// Read only to be refused.
+            #[schema(ignore)]
+            input: Option<Json>,
+            $(
+                /// As for a task.
+                $(#[$attribute])*
+                pub $term: Option<$kind>,
+            )*
+        }
+
+        impl TurnRequest {
+            /// The request for the turn's task, without its input.
+            #[must_use]
+            pub fn task(&self) -> TaskRequest {
+                TaskRequest {
+                    capability: self.capability.clone().unwrap_or_default(),
+                    provider_agent_id: self.provider_agent_id,
+                    external_client: self.external_client.clone(),
+                    input: None,
+                    key: None,
+                    parent_task_id: None,
+                    $($term: self.$term.clone(),)*
+                }
+            }
+
+            /// The first of the task's terms that the request sets. The target is no term.
+            #[must_use]
+            pub fn first_term(&self) -> Option<&'static str> {
+                [$(self.$term.as_ref().map(|_| stringify!($term)),)*].into_iter().flatten().next()
+            }
+        }
+    };
+}
+
+turn_request! {
+    metadata: Json,
+    tags: Tags,
+    budget: Amounts,
+    if_spent: IfSpent,
+    user_budget_max: Amounts,
+    max_price: Amount,
+    price: Amount,
+    #[schema(value_type = Option<String>)]
+    audience: Json,
+    #[schema(value_type = Option<Vec<AgentId>>)]
+    agents: Json,
+    min_reputation: f64,
+    #[schema(value_type = Option<Priority>)]
+    priority: Json,
+    delay_ms: i64,
+    deadline_ms: i64,
+    tries_max: i64,
+    lease_ms: i64,
+    quiet_ms: i64,
+    review_ms: i64,
+}
+
+/// The input of a turn's task.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct TurnInput {
+    /// The message's text parts, joined.
+    pub text: String,
+    pub message: Option<Json>,
+    pub options: Option<Json>,
+    pub context: Option<Json>,
+}
+
+/// Stops a conversation.
+#[derive(Default, Deserialize, utoipa::ToSchema)]
+#[schema(as = ConversationStop)]
+pub struct Stop {
+    /// Whether to cancel every open descendant too, also those below a turn or child that has completed.
+    pub descendants: Option<bool>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Message<P> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<String>,
+    /// Only in a context.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    role: Option<String>,
+    pub parts: Vec<P>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    extra: Option<Json>,
+}
+
+impl Message<Part> {
+    const fn of(parts: Vec<Part>) -> Self {
+        Self { id: None, role: None, parts, extra: None }
+    }
+
+    fn read(json: &Json, path: &str, kinds: &[PartKind]) -> Result<Self, Refusal> {
+        let below_path = |refusal: Refusal| refusal.below(path);
+        let Message::<Json> { id, role, parts, extra } = read_object(json.as_str()).map_err(below_path)?;
+        if parts.len() > ITEMS_MAX {
+            return Err(below_path(invalid("parts", format!("must have at most {ITEMS_MAX} items"))));
+        }
+        if id.as_ref().is_some_and(|id| id.chars().count() > MESSAGE_ID_CHARS_MAX) {
+            return Err(below_path(invalid(
+                "id",
+                format!("must have at most {MESSAGE_ID_CHARS_MAX} characters"),
+            )));
+        }
+        let read = |(place, part): (usize, &Json)| {
+            let path = format!("{path}.parts[{place}]");
+            let part = Part::read(part, &path, kinds)?;
+            if part.kind == PartKind::Text && part.text.is_none() {
+                return Err(Refusal::invalid("is missing").named(format!("{path}.text")));
+            }
+            Ok(part)
+        };
+        Ok(Self { id, role, extra, parts: parts.iter().enumerate().map(read).collect::<Result<_, _>>()? })
+    }
+
+    /// What an end user's context keeps of a message. Anything but text could forge a tool's result or an approval.
+    fn text_alone(self) -> Option<Self> {
+        let role = self.role.filter(|role| role == "user" || role == "assistant")?;
+        let texts = self.parts.into_iter().filter(|part| part.kind == PartKind::Text);
+        let parts: Vec<Part> = texts.filter_map(|part| part.text.map(Part::of_text)).collect();
+        (!parts.is_empty()).then(|| Self { id: self.id, role: Some(role), ..Self::of(parts) })
+    }
+}
+
+fn invalid(field: &'static str, message: impl Into<String>) -> Refusal {
+    Refusal::field(ErrorCode::InvalidPayload, field, message)
+}
+
+fn read_context(context: &Json, is_trusted: bool) -> Result<Option<Json>, Refusal> {
+    let sent = context.parse::<Vec<Json>>().ok().filter(|messages| messages.len() <= ITEMS_MAX);
+    let sent =
+        sent.ok_or_else(|| invalid("context", format!("must be a list of at most {ITEMS_MAX} messages")))?;
+    let mut kept = Vec::new();
+    for (place, message) in sent.iter().enumerate() {
+        let path = format!("context[{place}]");
+        let message = Message::read(message, &path, PartKind::ALL)?;
+        if message.role.is_none() {
+            return Err(Refusal::invalid("is missing").named(format!("{path}.role")));
+        }
+        let message = if is_trusted { Some(message) } else { message.text_alone() };
+        kept.extend(message.as_ref().map(Json::of));
+    }
+    Ok((!sent.is_empty()).then(|| Json::of(&kept)))
+}
+
+impl TurnRequest {
+    #[must_use]
+    pub fn of_message(message: Json, options: Option<Json>, context: Option<Json>) -> Self {
+        Self { message: Some(message), options, context, ..Self::default() }
+    }
+
+    /// Checks the turn's own fields. Returns its input and its message's id. An end user's context is not trusted.
+    pub fn read(&self, is_trusted: bool, limits: &Limits) -> Result<(TurnInput, Option<String>), Refusal> {
+        if self.input.is_some() {
+            return Err(invalid("input", "is not for a turn: send message and options"));
+        }
+        let limit = limit!(limits, idempotency_key_bytes_max);
+        if self.key.as_ref().is_some_and(|key| !(1..=limit.value).contains(&key.len())) {
+            return Err(limit.missed_by(ErrorCode::InvalidPayload, "key", "bytes"));
+        }
+        let (field, sent) = match &self.instruction {
+            Some(_) => ("instruction", self.checked_instruction(is_trusted)?),
+            None => ("message", self.message.as_ref()),
+        };
+        let sent = sent.ok_or_else(|| invalid(field, "is missing: a string, or {parts}"))?;
+        let message = match sent.parse::<String>() {
+            Ok(text) => Message::of(vec![Part::of_text(text)]),
+            Err(_) => Message { role: None, ..Message::read(sent, field, PartKind::OF_MESSAGES)? },
+        };
+        if message.parts.iter().all(|part| part.text.as_ref().is_some_and(String::is_empty)) {
+            return Err(invalid(field, "must not be empty"));
+        }
+        let context = self.context.as_ref().map(|context| read_context(context, is_trusted)).transpose()?;
+        let input = TurnInput {
+            options: self.options.clone(),
+            context: context.flatten(),
+            ..TurnInput::of_message(&message)
+        };
+        Ok((input, message.id))
+    }
+
+    fn checked_instruction(&self, is_trusted: bool) -> Result<Option<&Json>, Refusal> {
+        if !is_trusted {
+            return Err(Refusal::field(ErrorCode::Forbidden, "instruction", "cannot be set by an end user"));
+        }
+        if self.message.is_some() {
+            return Err(invalid("instruction", "takes the place of message: send only one of them"));
+        }
+        if self.previous_task_id.is_some() || self.if_busy == Some(IfBusy::Interrupt) {
+            let field = if self.previous_task_id.is_some() { "previous_task_id" } else { "if_busy" };
+            return Err(invalid(field, "must not make an instruction supersede other turns"));
+        }
+        Ok(self.instruction.as_ref())
+    }
+
+    /// What the turn does if another is open.
+    #[must_use]
+    pub fn when_busy(&self) -> IfBusy {
+        match self.if_busy.unwrap_or_default() {
+            IfBusy::Queue if self.instruction.is_some() => IfBusy::Wait,
+            if_busy => if_busy,
+        }
+    }
+}
+
+impl TurnInput {
+    fn of_message(message: &Message<Part>) -> Self {
+        let text = message.parts.iter().filter_map(|part| part.text.as_deref()).collect();
+        Self { text, message: Some(Json::of(message)), options: None, context: None }
+    }
+
+    #[must_use]
+    pub fn of_text(text: String) -> Self {
+        Self::of_message(&Message::of(vec![Part::of_text(text)]))
+    }
+
+    /// Whether the message only repeats the context's last one, which need not be the user's. The OpenAI door marks those.
+    pub(super) fn repeats_context(&self) -> bool {
+        let message = self.message.as_ref().and_then(|message| message.parse::<Message<Json>>().ok());
+        let extra = message.and_then(|message| message.extra?.parse::<serde_json::Value>().ok());
+        extra.is_some_and(|extra| extra["openai"]["in_context"] == true)
+    }
+
+    /// `text` repeats a part of the message, and so does not count.
+    pub fn check_size(&self, field: &'static str, limits: &Limits) -> Result<(), Refusal> {
+        let sent = Self {
+            text: String::new(),
+            message: self.message.clone(),
+            options: self.options.clone(),
+            context: self.context.clone(),
+        };
+        check_document(&Json::of(&sent), field, limit!(limits, task_document_bytes_max))
+    }
+
+    /// A turn's input, or that of another task as a message.
+    #[must_use]
+    pub fn of_task(task: &Task) -> Self {
+        #[derive(Deserialize)]
+        #[serde(deny_unknown_fields)]
+        struct PlainMessage {
+            text: Option<String>,
+            options: Option<Json>,
+            #[serde(default)]
+            files: Vec<Json>,
+        }
+        if task.has_message() {
+            return task.input.parse().unwrap_or_default();
+        }
+        let files = listed_files(&task.input);
+        let (first, options, files) = match read_object(task.input.as_str()) {
+            Ok(PlainMessage { text, options, files: listed })
+                if listed.len() == files.len() && (text.is_some() || !files.is_empty()) =>
+            {
+                (text.map(Part::of_text), options, files)
+            }
+            // The document itself has the content or the address of any other file.
+            _ => {
+                let stored = files.into_iter().filter(|file| Reference::in_part(file).is_some());
+                (Part::of_document("input", &task.input), None, stored.collect())
+            }
+        };
+        Self { options, ..Self::of_message(&Message::of(first.into_iter().chain(files).collect())) }
+    }
+}
+
+/// The `file` parts in the field `files` of a task's input, as the libraries attach them.
+fn listed_files(input: &Json) -> Vec<Part> {
+    #[derive(Deserialize)]
+    struct WithFiles {
+        files: Vec<Json>,
+    }
+    let listed = read_object(input.as_str()).map(|WithFiles { files }| files).unwrap_or_default();
+    let read = |json: &Json| {
+        let part = Part::read(json, "files", &[PartKind::File]).ok()?;
+        let is_checked =
+            Reference::in_part(&part).is_none_or(|reference| files_in(json).contains(&reference.file));
+        is_checked.then_some(part)
+    };
+    listed.iter().filter_map(read).collect()
+}
+
+/// Changes a conversation. Omitted fields stay.
+#[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
+pub struct ConversationPatch {
+    /// At most 200 characters.
+    pub title: Option<LossyString>,
+    /// The application's own JSON.
+    pub metadata: Option<Json>,
+    /// The turn that the next one follows. No turn may be open.
+    pub head_task_id: Option<TaskId>,
+}
+
+impl ConversationPatch {
+    pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
+        if self.title.as_ref().is_some_and(|title| title.0.chars().count() > TITLE_CHARS_MAX) {
+            return Err(invalid("title", format!("must have at most {TITLE_CHARS_MAX} characters")));
+        }
+        let limit = limit!(limits, task_metadata_bytes_max);
+        self.metadata.iter().try_for_each(|metadata| check_document(metadata, "metadata", limit))
+    }
+}
+
+pub const TITLE_CHARS_MAX: usize = 200;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,85 @@
+//! The turn that untaken steering messages become.
+
+use super::*;
+use crate::conversations::fixture::*;
+use crate::tasks::lifecycle::event::{Act, Event};
+use crate::tasks::record::questions::Respondent;
+
+const MESSAGES: [&str; 3] = ["taken", "left", "too"];
+
+fn message_id(place: u8) -> MessageId {
+    MessageId::from_bytes([place; 16])
+}
+
+/// The follow-up of a turn that was sent [`MESSAGES`] and completed after taking those at these places.
+fn follow_up(task: Task, taken: &[u8], funds: &mut i64) -> Option<Task> {
+    let mut conversation = empty_conversation();
+    let mut job = append(&mut conversation, task);
+    apply(&mut job, Event::Claim(WORKER, None));
+    for (place, content) in (0..).zip(MESSAGES) {
+        let note = Note {
+            id: message_id(place),
+            from_agent_id: Some(CLIENT),
+            from_user_id: None,
+            content: content.into(),
+            inserted_at: Timestamp::default(),
+        };
+        apply(&mut job, Event::Message(Box::new(note), Respondent::Client));
+    }
+    let parts =
+        taken.iter().map(|place| Part::new(PartKind::Message).with("id", &message_id(*place))).collect();
+    let steered = SteeredTurn {
+        task: job.task().unwrap().clone(),
+        notes: Vec::new(),
+        parts,
+        balance: Amount::default(),
+    };
+    apply(&mut job, Event::Call(WORKER, None, Act::Complete(Json::null())));
+    let turn = steered.follow_up(&job, &conversation, funds, Timestamp::from_unix_ms(5))?;
+    assert_eq!(turn.if_busy, IfBusy::Queue);
+    turn.job.task().cloned()
+}
+
+fn priced(micros: i64) -> Task {
+    let payment = Payment { price: Amount::from_micros(micros), escrow: Escrow::Held, ..Payment::default() };
+    Task { payment, ..task(1) }
+}
+
+#[test]
+fn untaken_messages_become_one_turn_for_any_worker_with_the_same_options() {
+    let input =
+        TurnInput { options: Some(Json::of(&json!({ "model": "m" }))), ..TurnInput::of_text("hi".into()) };
+    let next = follow_up(Task { input: Json::of(&input), ..task(1) }, &[0], &mut 0).unwrap();
+    assert_eq!(value(&next.input)["text"], "left\n\ntoo");
+    assert_eq!(value(&next.input)["options"], json!({ "model": "m" }));
+    assert_eq!(next.status, TaskStatus::Pending);
+    assert_eq!(next.provider, NOBODY);
+}
+
+#[test]
+fn no_turn_follows_if_the_worker_took_every_message() {
+    assert_eq!(follow_up(task(1), &[0, 1, 2], &mut 0), None);
+}
+
+#[test]
+fn the_new_turn_takes_its_price_from_the_funds() {
+    let mut funds = 30;
+    let next = follow_up(priced(30), &[], &mut funds).unwrap();
+    assert_eq!(next.payment.escrow, Escrow::Held);
+    assert_eq!(funds, 0);
+}
+
+#[test]
+fn a_turn_that_cannot_be_paid_is_failed_and_keeps_the_messages() {
+    let mut funds = 29;
+    let next = follow_up(priced(30), &[0, 1], &mut funds).unwrap();
+    assert_eq!(next.status, TaskStatus::Failed);
+    assert_eq!(value(&next.error)["type"], "insufficient_balance");
+    assert_eq!(value(&next.input)["text"], "too");
+    assert_eq!(next.payment, Payment::default());
+    assert_eq!(funds, 29);
+
+    let mut conversation = empty_conversation();
+    append(&mut conversation, next);
+    assert_eq!(conversation.open, [], "a failed turn holds no other");
+}

@@ -1,0 +1,179 @@
+//! Conversations and their turns as clients see them.
+
+use serde::{Deserialize, Serialize};
+
+use super::conversation::Conversation;
+use super::request::TurnInput;
+use crate::base::ids::{ConversationId, TaskId};
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::streams::fold::Fold;
+use crate::tasks::lifecycle::event::Effect;
+use crate::tasks::lifecycle::job::Job;
+use crate::tasks::record::questions::Question;
+use crate::tasks::record::{Task, TaskStatus};
+
+/// A conversation.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub struct ConversationView {
+    pub id: ConversationId,
+    /// Chosen by its client.
+    pub name: String,
+    pub external_client: Option<String>,
+    /// At first, the beginning of the first message.
+    pub title: String,
+    pub metadata: Json,
+    /// The turn that the next one follows.
+    pub head_task_id: Option<TaskId>,
+    /// Raised by every change; the id of its events.
+    pub version: u64,
+    pub created_at: Timestamp,
+    pub updated_at: Timestamp,
+}
+
+impl Conversation {
+    #[must_use]
+    pub fn view(&self) -> ConversationView {
+        ConversationView {
+            id: self.id,
+            name: self.name.clone(),
+            external_client: self.owner.external_client.clone(),
+            title: self.title.clone(),
+            metadata: self.metadata.clone(),
+            head_task_id: self.head.map(|head| head.task),
+            version: self.version,
+            created_at: self.created_at,
+            updated_at: self.updated_at,
+        }
+    }
+}
+
+/// A task's folded parts, and the last chunk that they cover.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Folded {
+    pub parts: Json,
+    pub last_seq: u64,
+}
+
+impl Folded {
+    #[must_use]
+    pub fn of_ended(fold: Fold, task: &Task) -> Self {
+        Self { last_seq: fold.last_seq, parts: Json::of(&fold.into_ended(task.output.as_ref())) }
+    }
+}
+
+/// A message and its answer.
+#[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
+pub struct TurnView {
+    /// The id of its task.
+    pub id: TaskId,
+    pub conversation_id: Option<ConversationId>,
+    pub previous_task_id: Option<TaskId>,
+    /// All turns with the same previous one, this one too, oldest first.
+    pub siblings: Vec<TaskId>,
+    pub status: TaskStatus,
+    pub error: Option<Json>,
+    /// `{id?, parts, extra?}`
+    pub message: Option<Json>,
+    /// True if `message` is an instruction, which an end user gets as `null`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub is_instruction: bool,
+    pub options: Option<Json>,
+    pub context: Option<Json>,
+    /// The answer, folded up to `last_seq`. Events leave it out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<Object>>)]
+    pub parts: Option<Json>,
+    /// Those that are open.
+    pub questions: Vec<Question>,
+    /// Continue on the task's stream after this chunk.
+    pub last_seq: u64,
+    pub created_at: Timestamp,
+    /// True in the answer to a request whose `key` was known.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub existed: bool,
+}
+
+impl TurnView {
+    /// The view of a turn without its parts.
+    #[must_use]
+    pub fn of(task: &Task, siblings: Vec<TaskId>) -> Self {
+        let TurnInput { message, options, context, .. } = TurnInput::of_task(task);
+        Self {
+            id: task.id,
+            conversation_id: task.turn_of(),
+            previous_task_id: task.queue.as_ref().and_then(|record| record.links.previous),
+            siblings,
+            status: task.status,
+            error: task.error.clone(),
+            message,
+            is_instruction: task.is_instruction(),
+            options,
+            context,
+            parts: None,
+            questions: task.questions().cloned().collect(),
+            last_seq: 0,
+            created_at: task.created_at,
+            existed: false,
+        }
+    }
+
+    #[must_use]
+    pub fn with_parts(self, Folded { parts, last_seq }: Folded) -> Self {
+        Self { parts: Some(parts), last_seq, ..self }
+    }
+
+    /// The turn as it was at an earlier change.
+    #[must_use]
+    pub fn as_of(self, change: TurnChange) -> Self {
+        let error = self.error.filter(|_| change.status.is_final());
+        Self { status: change.status, questions: change.questions, error, ..self }
+    }
+
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let documents = [&self.message, &self.options, &self.context, &self.parts, &self.error];
+        documents.into_iter().flatten().map(|document| document.as_bytes().len()).sum()
+    }
+}
+
+/// A creation, start, wait, answer or end of a turn, as nodes announce it to each other.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TurnChange {
+    pub conversation: ConversationId,
+    pub version: u64,
+    pub task: TaskId,
+    pub status: TaskStatus,
+    pub questions: Vec<Question>,
+}
+
+impl TurnChange {
+    /// The changes of a job since it was loaded: one for its creation, and one for the rest. Each change takes a version.
+    pub fn of_job(job: &Job, conversation: &mut Conversation, now: Timestamp) -> Vec<Self> {
+        let is_shown = |effect: &Effect| {
+            matches!(
+                effect,
+                Effect::Claimed(_)
+                    | Effect::Requeued(..)
+                    | Effect::Parked(_)
+                    | Effect::Asked(..)
+                    | Effect::Answered { .. }
+                    | Effect::Ended(..)
+            )
+        };
+        let changed = job.task().filter(|_| job.effects.iter().any(is_shown));
+        let change = |task: &Task| Self {
+            conversation: conversation.id,
+            version: conversation.next_version(now),
+            task: task.id,
+            status: task.status,
+            questions: task.questions().cloned().collect(),
+        };
+        job.as_created.as_deref().into_iter().chain(changed).map(change).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;

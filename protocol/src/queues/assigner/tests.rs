@@ -1,0 +1,148 @@
+//! Tests which worker gets which job of a batch.
+
+use std::sync::Arc;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use super::*;
+use crate::agents::agent::Registration;
+use crate::base::ids::UserId;
+use crate::base::time::Timestamp;
+use crate::limits::Limits;
+use crate::queues::batch::FreeWorker;
+use crate::tasks::fixture::TaskBuilder;
+use crate::tasks::lifecycle::event::Socket;
+use crate::tasks::lifecycle::job::QueueEntry;
+use crate::tasks::position::START;
+use crate::tasks::record::TaskRequest;
+use crate::tasks::record::terms::Priority;
+
+const OWNER: UserId = UserId::from_bytes([200; 16]);
+const CLIENT: AgentId = AgentId::from_bytes([201; 16]);
+const AGENT: AgentId = AgentId::from_bytes([202; 16]);
+
+fn id(n: u8) -> TaskId {
+    TaskId::from_bytes([n; 16])
+}
+
+fn new_job(n: u8) -> Job {
+    let task = TaskBuilder::new(id(n), CLIENT).owned_by(Some(OWNER)).queued(&TaskRequest::default());
+    Job::new_task(Arc::new(task.unwrap()))
+}
+
+fn stored_job(n: u8) -> Job {
+    let new = new_job(n);
+    let entry = QueueEntry { lane: new.lane, position: Some(n.into()), due_at: None, work: new.work.clone() };
+    Job::of_task(new.task().unwrap().clone(), Some(entry))
+}
+
+fn socket(id: u64) -> Worker {
+    Worker { agent: AGENT, socket: Some(Socket { holder: 1, id }) }
+}
+
+/// Scans one lane for sockets with these free slots, and adds new tasks from the number 100 on.
+fn batch(slots: &[usize], new: u8) -> Batch {
+    let worker = |id, free| FreeWorker {
+        worker: socket(id),
+        lease_ms: None,
+        filter: Arc::default(),
+        free,
+        load: Load::default(),
+    };
+    Batch {
+        scans: vec![Scan {
+            lane: new_job(0).lane,
+            from: START,
+            workers: (0..slots.len() as u64).collect(),
+            spare: 0,
+        }],
+        workers: (0..).zip(slots).map(|(id, free)| (id, worker(id, *free))).collect(),
+        new_jobs: (100..100 + new).map(new_job).collect(),
+        claims_max: 100,
+        ..Batch::default()
+    }
+}
+
+/// Decides a batch as a store would whose lane has so many waiting tasks.
+fn decide(batch: &Batch, named: Vec<Job>, waiting: u8) -> (Vec<Job>, BatchResult) {
+    let profile = r#"{"name":"A","did":"did:x:1","capabilities":["code"],"pricing_model":"fixed"}"#;
+    let profile: Registration = serde_json::from_str(profile).unwrap();
+    let agent = profile.into_agent(AGENT, Some(OWNER), Timestamp::default(), &Limits::default()).unwrap();
+    let candidate = Candidate { agent, teams: Vec::new(), blocked: [].into(), is_barred: false };
+    let rules = Rulebook::default();
+    let mut assigner = Assigner::new(batch, &rules, [(AGENT, candidate)].into(), Vec::new());
+    assigner.apply_events(named);
+    if let Some(mut cursor) = assigner.begin_scan(&batch.scans[0]) {
+        let rows = (0..waiting).take(cursor.limit).map(|n| ((n.into(), [n; 16]), Some(stored_job(n))));
+        assigner.assign_queued(&mut cursor, rows.collect());
+        assigner.end_scan(cursor);
+    }
+    assigner.assign_new();
+    let (jobs, _, result) = assigner.finish();
+    (jobs, result)
+}
+
+#[test]
+fn workers_are_chosen_round_robin() {
+    let (_, result) = decide(&batch(&[3, 1], 2), Vec::new(), 2);
+    assert_eq!(result.assigned, [(0, id(0)), (1, id(1)), (0, id(100)), (0, id(101))]);
+}
+
+#[test]
+fn a_new_task_does_not_overtake_one_that_the_same_batch_requeues() {
+    let mut claimed = Job { as_created: None, ..new_job(1) };
+    claimed.apply(&Event::Claim(socket(9), None), Timestamp::default(), 0).unwrap();
+    let batch = Batch { events: vec![(id(1), Event::Undelivered(1))], ..batch(&[1], 1) };
+    let (jobs, result) = decide(&batch, vec![claimed], 0);
+    assert_eq!(result.assigned, []);
+    assert!(jobs.iter().all(Job::needs_position));
+}
+
+#[test]
+fn new_tasks_compete_for_few_slots_as_they_would_in_their_lane() {
+    let job = |(n, customer, priority): (u8, &str, Priority)| {
+        let mut task = Task { external_client: Some(customer.into()), ..new_job(n).task().unwrap().clone() };
+        task.queue.as_mut().unwrap().terms.priority = priority;
+        Job::new_task(Arc::new(task))
+    };
+    let new = [
+        (1, "a", Priority::Idle),
+        (2, "a", Priority::Urgent),
+        (3, "a", Priority::Urgent),
+        (4, "b", Priority::Idle),
+    ];
+    let (_, result) = decide(&Batch { new_jobs: new.map(job).into(), ..batch(&[2], 0) }, Vec::new(), 0);
+    assert_eq!(result.assigned, [(0, id(2)), (0, id(4))]);
+}
+
+#[test]
+fn a_direct_task_joins_a_queue_only_by_its_providers_claim() {
+    let direct = |n, provider| Job::direct(TaskBuilder::new(id(n), CLIENT).direct(provider));
+    let claim = Event::Claim(socket(0), None);
+    let batch = Batch { events: vec![(id(1), claim.clone()), (id(2), claim)], ..batch(&[], 0) };
+    let (jobs, result) = decide(&batch, vec![direct(1, AGENT), direct(2, CLIENT)], 0);
+    assert_eq!(result.answers, [Ok(1), Err(ErrorCode::NotFound.into())]);
+    let [job] = &jobs[..] else { panic!("only the claimed one is written") };
+    assert_eq!(job.record().unwrap().workers, [AGENT]);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(32), ..ProptestConfig::default() })]
+
+    #[test]
+    fn free_slots_go_to_the_oldest_tasks_within_every_limit(
+        slots in vec(0..4_usize, 0..5), waiting in 0..12_u8, new in 0..12_u8, claims_max in 1..12_usize,
+    ) {
+        let (jobs, result) = decide(&Batch { claims_max, ..batch(&slots, new) }, Vec::new(), waiting);
+        let room = claims_max.min(slots.iter().sum());
+        let oldest: Vec<TaskId> = (0..waiting).chain(100..100 + new).take(room).map(id).collect();
+        prop_assert_eq!(&result.assigned.iter().map(|(_, task)| *task).collect::<Vec<_>>(), &oldest);
+        for (worker, free) in (0..).zip(slots) {
+            prop_assert!(result.assigned.iter().filter(|(chosen, _)| *chosen == worker).count() <= free);
+        }
+        prop_assert_eq!(jobs.iter().filter(|job| job.as_created.is_some()).count(), usize::from(new));
+        prop_assert!(jobs.iter().all(|job| job.needs_position() != oldest.contains(&job.id)));
+    }
+}

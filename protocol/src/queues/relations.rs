@@ -1,0 +1,264 @@
+//! The part of a batch that concerns several tasks at once: parents and children, and the turns of conversations.
+//!
+//! A task's effects reach its relatives as signals, in the same transaction and before the next event. A signal never
+//! ends a task, because only the streams of the tasks that events name are locked. It marks the task as cancelled, and
+//! the next event about it, usually the tick that follows at once, ends it.
+
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+
+use super::batch::{Batch, ConversationChanges};
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::{AgentId, ConversationId, TaskId};
+use crate::base::time::Timestamp;
+use crate::conversations::conversation::{
+    Conversation, ConversationOwner, NewTurn, Placed, Position, TurnEntry, no_such_turn,
+};
+use crate::conversations::steering::SteeredTurn;
+use crate::conversations::view::TurnChange;
+use crate::limit;
+use crate::limits::{Limit, Limits};
+use crate::tasks::lifecycle::event::{Act, Effect, Event, Signal};
+use crate::tasks::lifecycle::job::Job;
+use crate::tasks::lifecycle::signals;
+use crate::tasks::lifecycle::state::Phase;
+use crate::tasks::record::{Task, TaskStatus};
+
+pub(super) type Jobs = BTreeMap<TaskId, Job>;
+
+/// What the store must read before a batch can go on.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Missing {
+    Jobs(Vec<TaskId>),
+    SteeredTurn(TaskId),
+}
+
+/// The store fills in the public fields.
+#[derive(Default)]
+pub struct Relations {
+    /// The conversations that the transaction has locked.
+    pub conversations: BTreeMap<ConversationId, Conversation>,
+    /// The stored turns that new ones name, as their previous one or by their key.
+    pub known_turns: Vec<TurnEntry>,
+    /// How many conversations the owners of new conversations have, by the owner's id and by its agent's id.
+    pub counts: HashMap<[u8; 16], usize>,
+    /// The version after which each new conversation begins.
+    pub base_versions: HashMap<ConversationId, u64>,
+    pub steered_turn: Option<SteeredTurn>,
+    new_turns: Vec<TurnEntry>,
+    signals: VecDeque<(TaskId, Signal)>,
+    /// Turns that have ended with steering messages.
+    steered: Vec<TaskId>,
+    requested: HashSet<TaskId>,
+    funds: HashMap<AgentId, i64>,
+}
+
+fn check_below(count: usize, limit: Limit) -> Result<(), Refusal> {
+    if count < limit.value { Ok(()) } else { Err(limit.refusal(ErrorCode::LimitReached)) }
+}
+
+/// A person who interrupts a turn does not mean a reminder that waits behind it, and has never seen that.
+fn is_spared(job: &Job, signal: &Signal) -> bool {
+    matches!(signal, Signal::Interrupt(_))
+        && matches!(job.work.phase, Phase::Held(_))
+        && job.task().is_some_and(Task::is_instruction)
+}
+
+/// Whether a person's turn has come to wait behind a scheduled one, which may be far back among a morning's digests.
+fn delays_person(job: &Job, signal: &Signal) -> bool {
+    matches!(signal, Signal::CancelIfAsking(_)) && job.task().and_then(Task::schedule).is_some()
+}
+
+impl Relations {
+    /// Asks once for the jobs among `ids` that are not loaded.
+    fn request(&mut self, jobs: &Jobs, mut ids: Vec<TaskId>) -> Option<Missing> {
+        ids.retain(|id| !jobs.contains_key(id) && self.requested.insert(*id));
+        (!ids.is_empty()).then_some(Missing::Jobs(ids))
+    }
+
+    /// What [`Self::check_limits`] needs: questions must also fit the root.
+    pub(super) fn missing_for(&mut self, jobs: &Jobs, id: TaskId, event: &Event) -> Option<Missing> {
+        event.questions().first()?;
+        self.request(jobs, jobs.get(&id)?.record()?.links.ancestors.clone())
+    }
+
+    pub(super) fn check_limits(
+        &self,
+        jobs: &Jobs,
+        job: &Job,
+        event: &Event,
+        limits: &Limits,
+    ) -> Result<(), Refusal> {
+        let Some(task) = job.task().filter(|task| !task.status.is_final()) else { return Ok(()) };
+        match event {
+            Event::Call(worker, _, Act::Wait(wait)) if worker.agent == task.provider => {
+                let new = job.work.waits.unasked(&wait.questions);
+                if new.is_empty() {
+                    return Ok(());
+                }
+                let root = job.record().and_then(|record| jobs.get(&record.links.root()?));
+                root.into_iter().chain([job]).try_for_each(|job| job.work.waits.check_room(&new, limits))
+            }
+            Event::AddChild { .. } => check_below(job.work.children.len(), limit!(limits, open_children_max)),
+            Event::Message(..) => {
+                check_below(
+                    job.work.steering.len() + job.work.waits.answering_messages.len(),
+                    limit!(limits, notes_per_task_max),
+                )?;
+                // A steering message may later become a turn, and that turn cannot be refused any more.
+                let conversation = task.turn_of().and_then(|id| self.conversations.get(&id));
+                conversation.map_or(Ok(()), |conversation| conversation.check_length(limits))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Applies an event, and notes what its effects mean for other tasks.
+    pub(super) fn apply(&mut self, job: &mut Job, event: &Event, batch: &Batch) -> Result<(), Refusal> {
+        let earlier = job.effects.len();
+        let answer = job.apply(event, batch.now, batch.chance);
+        for effect in &job.effects[earlier..] {
+            self.signals.extend(signals::of_effect(job, effect));
+            if let Effect::Ended(ending, _) = effect
+                && let Some(conversation) = job.turn_of().and_then(|id| self.conversations.get_mut(&id))
+            {
+                self.signals.extend(conversation.end_turn(job.id).map(|next| (next, Signal::Begin)));
+                if ending.status != TaskStatus::Cancelled
+                    && !job.work.steering.is_empty()
+                    && !conversation.is_deleted
+                {
+                    self.steered.push(job.id);
+                }
+            }
+        }
+        answer
+    }
+
+    /// Delivers signals until none is left, or the store must read something.
+    pub(super) fn deliver(&mut self, jobs: &mut Jobs, batch: &Batch) -> Option<Missing> {
+        if let Some(steered) = self.steered_turn.take() {
+            self.add_follow_up(jobs, steered, batch.now);
+        }
+        while !self.signals.is_empty() {
+            if let Some(missing) = self.request(jobs, self.signals.iter().map(|(id, _)| *id).collect()) {
+                return Some(missing);
+            }
+            for (id, signal) in std::mem::take(&mut self.signals) {
+                if let Some(job) = jobs.get_mut(&id).filter(|job| !is_spared(job, &signal)) {
+                    if delays_person(job, &signal) {
+                        job.move_to_front();
+                    }
+                    let _never_refused = self.apply(job, &Event::Signal(signal), batch);
+                }
+            }
+        }
+        self.steered.pop().map(Missing::SteeredTurn)
+    }
+
+    fn add_follow_up(&mut self, jobs: &mut Jobs, steered: SteeredTurn, now: Timestamp) -> Option<()> {
+        let ended = jobs.get(&steered.task.id)?;
+        let conversation = self.conversations.get(&ended.turn_of()?)?;
+        let funds = self.funds.entry(steered.task.client).or_insert(steered.balance.micros());
+        let turn = steered.follow_up(ended, conversation, funds, now)?;
+        self.append(jobs, &turn, conversation.head);
+        Some(())
+    }
+
+    fn find_turn(&self, is_wanted: impl Fn(&&TurnEntry) -> bool) -> Option<&TurnEntry> {
+        self.known_turns.iter().chain(&self.new_turns).find(is_wanted)
+    }
+
+    pub(super) fn add_turn(
+        &mut self,
+        jobs: &mut Jobs,
+        turn: &NewTurn,
+        limits: &Limits,
+    ) -> Result<Placed, Refusal> {
+        let conversation = self.conversations.get(&turn.conversation.id).unwrap_or(&turn.conversation);
+        if conversation.is_deleted {
+            return Err(Refusal::saying(ErrorCode::ConversationBusy, "the conversation is being deleted"));
+        }
+        if let Some(first) = turn.key.and_then(|key| self.find_turn(|known| known.key == Some(key))) {
+            let mismatch = || {
+                Refusal::field(
+                    ErrorCode::IdempotencyMismatch,
+                    "key",
+                    "is that of a turn with another message",
+                )
+            };
+            let is_same = first.message_fingerprint == turn.message_fingerprint;
+            return is_same.then_some(Placed::Repeated(first.position.task)).ok_or_else(mismatch);
+        }
+        let previous = match turn.previous {
+            None => conversation.head,
+            Some(None) => None,
+            Some(Some(task)) => {
+                let named = self
+                    .find_turn(|known| known.position.task == task && known.conversation == conversation.id);
+                Some(named.ok_or_else(|| no_such_turn("previous_task_id"))?.position)
+            }
+        };
+        let signals = conversation.admit(turn, previous, limits)?;
+        let is_first = conversation.turn_count == 0;
+        let may_have_siblings =
+            !is_first && previous.map(|previous| previous.task) != Some(conversation.last_turn);
+        if is_first {
+            self.count_conversation(&turn.conversation.owner, limits)?;
+        }
+        let superseded = signals.iter().map(|(task, _)| *task).collect();
+        self.signals.extend(signals);
+        self.append(jobs, turn, previous);
+        Ok(Placed::Added { may_have_siblings, superseded })
+    }
+
+    fn count_conversation(&mut self, owner: &ConversationOwner, limits: &Limits) -> Result<(), Refusal> {
+        let count = |id| self.counts.get(&id).copied().unwrap_or(0);
+        check_below(count(*owner.client.as_bytes()), limit!(limits, conversations_per_agent_max))?;
+        if owner.external_client.is_some() {
+            check_below(count(owner.id()), limit!(limits, conversations_per_end_user_max))?;
+        }
+        for id in owner.counted_as() {
+            *self.counts.entry(id).or_default() += 1;
+        }
+        Ok(())
+    }
+
+    fn append(&mut self, jobs: &mut Jobs, turn: &NewTurn, previous: Option<Position>) {
+        let base_version = self.base_versions.get(&turn.conversation.id).copied().unwrap_or(0);
+        let new = || turn.conversation.clone().after_version(base_version);
+        let conversation = self.conversations.entry(turn.conversation.id).or_insert_with(new);
+        let (job, entry) = conversation.append(turn, previous);
+        jobs.insert(job.id, job);
+        self.new_turns.push(entry);
+    }
+
+    /// The conversation that must be locked before a job is claimed, if it is not yet.
+    #[must_use]
+    pub fn missing_conversation(&self, job: &Job) -> Option<ConversationId> {
+        job.turn_of().filter(|id| !self.conversations.contains_key(id))
+    }
+
+    /// Gives each change of a turn its version.
+    pub(super) fn finish(mut self, jobs: &Jobs, now: Timestamp) -> ConversationChanges {
+        let mut changes = ConversationChanges::default();
+        let before: Vec<u64> = self.conversations.values().map(|conversation| conversation.version).collect();
+        let mut add = |job: &Job| {
+            let conversation = self.conversations.get_mut(&job.turn_of()?)?;
+            changes.turns.extend(TurnChange::of_job(job, conversation, now));
+            Some(conversation.version)
+        };
+        for job in jobs.values().filter(|job| job.as_created.is_none()) {
+            add(job);
+        }
+        for entry in &mut self.new_turns {
+            entry.version = jobs.get(&entry.position.task).and_then(&mut add).unwrap_or(0);
+        }
+        for (conversation, version) in self.conversations.into_values().zip(before) {
+            if version == conversation.base_version {
+                changes.created.push(conversation);
+            } else if version != conversation.version {
+                changes.updated.push(conversation);
+            }
+        }
+        ConversationChanges { new_turns: self.new_turns, ..changes }
+    }
+}

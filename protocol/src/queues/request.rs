@@ -1,0 +1,246 @@
+//! Worker requests, shared by all transports.
+
+use std::sync::Arc;
+
+use serde::Deserialize;
+
+use super::matching::WorkFilter;
+use crate::agents::agent::check_capabilities;
+use crate::base::amount::Amount;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::TaskId;
+use crate::base::json::{Json, LossyString};
+use crate::base::text::cut_middle;
+use crate::limit;
+use crate::limits::Limits;
+use crate::step_records::log::NewLogLine;
+use crate::step_records::record::StepRecord;
+use crate::step_records::writes::StepWrites;
+use crate::streams::chunk::NewCheckpoint;
+use crate::tasks::events::event::{AwaitedEvents, check_awaited};
+use crate::tasks::lifecycle::event::{Act, Report, Wait};
+use crate::tasks::record::options::{DELAY_MS, LEASE_MS, misfit, within};
+use crate::tasks::record::policy::DEADLINE_MS_MAX;
+use crate::tasks::record::progress::Percent;
+use crate::tasks::record::questions::{Question, check_questions};
+use crate::tasks::steps::versions::RecordReader;
+
+/// Maximum slots per connection.
+pub const SLOTS_MAX: usize = 100;
+const HOLDING_MAX: usize = 1_000;
+const SLEEP_MS_MAX: i64 = 100 * DEADLINE_MS_MAX;
+
+/// A request's reference to a claim.
+#[derive(Clone, Copy, Debug, Deserialize)]
+pub struct ClaimRef {
+    pub task_id: TaskId,
+    pub attempt: Option<u32>,
+}
+
+/// `work.ready`
+#[derive(Debug, Deserialize)]
+pub struct Ready {
+    slots: i64,
+    capabilities: Option<Vec<String>>,
+    min_price: Option<Amount>,
+    records: Option<RecordReader>,
+    /// The claims that the process is still working on.
+    pub holding: Option<Vec<ClaimRef>>,
+}
+
+impl Ready {
+    /// Validates the request. Returns the slot count and the filter.
+    pub fn read(&self, limits: &Limits) -> Result<(usize, WorkFilter), Refusal> {
+        within("slots", Some(self.slots), 0..=SLOTS_MAX as i64)?;
+        if self.holding.as_ref().is_some_and(|holding| holding.len() > HOLDING_MAX) {
+            return Err(misfit("holding", format!("at most {HOLDING_MAX} claims")));
+        }
+        Ok((
+            self.slots as usize,
+            filter(self.capabilities.clone(), self.min_price, self.records.clone(), limits)?,
+        ))
+    }
+}
+
+fn filter(
+    capabilities: Option<Vec<String>>,
+    min_price: Option<Amount>,
+    records: Option<RecordReader>,
+    limits: &Limits,
+) -> Result<WorkFilter, Refusal> {
+    let capabilities = capabilities.filter(|capabilities| !capabilities.is_empty());
+    capabilities.as_ref().map(|capabilities| check_capabilities(capabilities, limits)).transpose()?;
+    records.iter().try_for_each(RecordReader::check)?;
+    Ok(WorkFilter { capabilities, min_price, records })
+}
+
+/// Which tasks a worker without a socket asks for.
+#[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
+pub struct WorkRequest {
+    /// Only these of the agent's capabilities.
+    pub capabilities: Option<Vec<String>>,
+    /// Only tasks that pay at least this.
+    pub min_price: Option<Amount>,
+    /// Without this, the worker gets no task that has step records.
+    pub records: Option<RecordReader>,
+    /// Maximum number of tasks; defaults to 1.
+    #[schema(minimum = 1, maximum = 10)]
+    pub max: Option<i64>,
+    /// How long to wait for the first; not at all when absent.
+    #[schema(minimum = 0, maximum = 30000)]
+    pub wait_ms: Option<i64>,
+    /// How long a claim lasts after each call about it; the task's `lease_ms` when absent.
+    #[schema(minimum = 5000, maximum = 3600000)]
+    pub lease_ms: Option<i64>,
+}
+
+impl WorkRequest {
+    /// Validates the request. Returns the maximum task count, the wait in milliseconds and the filter.
+    pub fn read(&self, limits: &Limits) -> Result<(usize, u64, WorkFilter), Refusal> {
+        within("lease_ms", self.lease_ms, LEASE_MS)?;
+        let max = within("max", self.max, 1..=10)?.unwrap_or(1);
+        let wait_ms = within("wait_ms", self.wait_ms, 0..=30_000)?.unwrap_or(0);
+        Ok((
+            max as usize,
+            wait_ms.unsigned_abs(),
+            filter(self.capabilities.clone(), self.min_price, self.records.clone(), limits)?,
+        ))
+    }
+}
+
+/// How one task is claimed.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+pub struct LeaseRequest {
+    /// How long the claim lasts after each call about it; the task's `lease_ms` when absent.
+    #[schema(minimum = 5000, maximum = 3600000)]
+    lease_ms: Option<i64>,
+}
+
+impl LeaseRequest {
+    /// Validates and returns the lease, in milliseconds.
+    pub fn read(&self) -> Result<Option<i64>, Refusal> {
+        within("lease_ms", self.lease_ms, LEASE_MS)
+    }
+}
+
+/// Renews a claim, optionally reporting progress.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+pub struct Renewal {
+    /// The claim's attempt number.
+    attempt: Option<u32>,
+    /// Progress, from 0 to 100.
+    percent: Option<f64>,
+    /// A progress message.
+    message: Option<LossyString>,
+    /// Whether it waits for a message of the client. Meanwhile a socket may be silent about the task.
+    input_needed: Option<bool>,
+    /// Questions for the client. The worker keeps its claim, and reads the answers from the stream.
+    questions: Option<Vec<Question>>,
+    /// How long the questions stay open, up to 30 days; 7 days when absent.
+    expires_ms: Option<i64>,
+    /// Any JSON. It arrives with the next claim, as `checkpoint.state`, and the client never sees it.
+    checkpoint: Option<Json>,
+    /// Step records that are new or have changed.
+    records: Option<Vec<StepRecord>>,
+    /// New lines of the handler's log.
+    logs: Option<Vec<NewLogLine>>,
+    /// The length of a sleep that begins now. It moves a default deadline, and is refused beyond the client's own.
+    needs_ms: Option<i64>,
+}
+
+impl Renewal {
+    /// Validates the request. Returns the attempt and the action.
+    pub fn read(self, limits: &Limits) -> Result<(Option<u32>, Act), Refusal> {
+        let read = |percent| Percent::new(percent).ok_or_else(|| misfit("percent", "a number from 0 to 100"));
+        let (message, chars_max) = (self.message.map(|text| text.0), limits.progress_message_chars_max);
+        if message.as_ref().is_some_and(|message| message.chars().count() > chars_max) {
+            return Err(misfit("message", format!("at most {chars_max} characters")));
+        }
+        let input_needed = self.input_needed.filter(|_| self.questions.as_ref().is_none_or(Vec::is_empty));
+        let report = Report { percent: self.percent.map(read).transpose()?, message, input_needed };
+        let wait = Wait {
+            steps: StepWrites::read(self.records, self.logs, limits)?.map(Arc::new),
+            needs_ms: within("needs_ms", self.needs_ms, 0..=SLEEP_MS_MAX)?,
+            ..Wait::new(Act::Renew(report))
+        };
+        Ok((self.attempt, read_wait(wait, self.questions, self.expires_ms, self.checkpoint, limits)?))
+    }
+}
+
+/// Returns a task to its queue, or parks it until the first thing that it waits for has come.
+#[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
+pub struct Release {
+    /// The claim's attempt number.
+    pub attempt: Option<u32>,
+    /// How long this worker does not get it again; 30 s when absent.
+    pub delay_ms: Option<i64>,
+    /// The reason, sent to the client in `task.requeued`.
+    pub reason: Option<LossyString>,
+    /// Parks the task until the client has answered these.
+    pub questions: Option<Vec<Question>>,
+    /// Parks the task until these of its children have ended.
+    pub tasks: Option<Vec<TaskId>>,
+    /// Parks the task for this long, up to 30 days.
+    pub sleep_ms: Option<i64>,
+    /// Parks the task until an event of one of these names has come. Each name has the highest number of its events that
+    /// the worker knows of, or 0. If the task has a later one, it wakes at once.
+    #[schema(value_type = Option<Object>)]
+    pub events: Option<AwaitedEvents>,
+    /// How long the questions stay open, up to 30 days; 7 days when absent.
+    pub expires_ms: Option<i64>,
+    /// Any JSON. It arrives with the next claim, as `checkpoint.state`, and the client never sees it.
+    pub checkpoint: Option<Json>,
+    /// Step records that are new or have changed.
+    pub records: Option<Vec<StepRecord>>,
+    /// New lines of the handler's log.
+    pub logs: Option<Vec<NewLogLine>>,
+    /// Whether the task wakes at its first answer or its first child's end, rather than the last. Such a release
+    /// makes no output final.
+    pub wake_at_first: Option<bool>,
+    /// With `wake_at_first`: the ids of the questions that the worker takes to be open. If one is not, the task wakes at once.
+    pub unanswered: Option<Vec<String>>,
+}
+
+impl Release {
+    /// Returns the attempt and the release action. Fails if the delay is out of range.
+    pub fn read(self, limits: &Limits) -> Result<(Option<u32>, Act), Refusal> {
+        let message =
+            self.reason.map(|text| cut_middle(&text.0, limits.progress_message_chars_max).into_owned());
+        let limit = limit!(limits, open_children_max);
+        if self.tasks.as_ref().is_some_and(|tasks| tasks.len() > limit.value) {
+            return Err(limit.passed_by(ErrorCode::InvalidPayload, "tasks", "items"));
+        }
+        if self.unanswered.as_ref().is_some_and(|ids| ids.len() > limits.questions_per_task_max()) {
+            return Err(misfit("unanswered", format!("at most {} ids", limits.questions_per_task_max())));
+        }
+        let events = self.events.unwrap_or_default();
+        check_awaited(&events)?;
+        // Beside another reason to wait, an empty list means that there are no children to wait for.
+        let is_only_reason =
+            self.sleep_ms.is_none() && events.is_empty() && self.questions.as_ref().is_none_or(Vec::is_empty);
+        let wait = Wait {
+            children: self.tasks.filter(|tasks| is_only_reason || !tasks.is_empty()),
+            sleep_ms: within("sleep_ms", self.sleep_ms, DELAY_MS)?,
+            events,
+            steps: StepWrites::read(self.records, self.logs, limits)?.map(Arc::new),
+            until_first: (self.wake_at_first == Some(true)).then(|| self.unanswered.unwrap_or_default()),
+            ..Wait::new(Act::Release { delay_ms: within("delay_ms", self.delay_ms, DELAY_MS)?, message })
+        };
+        Ok((self.attempt, read_wait(wait, self.questions, self.expires_ms, self.checkpoint, limits)?))
+    }
+}
+
+/// Adds what renewals and releases have in common. If the wait then adds nothing to its action, that is returned.
+fn read_wait(
+    mut wait: Wait,
+    questions: Option<Vec<Question>>,
+    expires_ms: Option<i64>,
+    checkpoint: Option<Json>,
+    limits: &Limits,
+) -> Result<Act, Refusal> {
+    wait.questions = questions.unwrap_or_default();
+    check_questions(&mut wait.questions, limits)?;
+    wait.expires_ms = within("expires_ms", expires_ms, 1..=*DELAY_MS.end())?.unwrap_or(wait.expires_ms);
+    wait.checkpoint = checkpoint.map(|sent| NewCheckpoint::read(sent, limits)).transpose()?;
+    Ok(if wait == Wait::new(wait.act.clone()) { wait.act } else { Act::Wait(Box::new(wait)) })
+}

@@ -1,0 +1,292 @@
+//! One rule, as its owner writes and reads it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+use jiff::civil::Date;
+use jiff::tz::TimeZone;
+use serde::{Deserialize, Serialize};
+
+use super::window::Period;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::UserId;
+use crate::base::json::{Json, is_default};
+use crate::base::time::{DAY_MS, Timestamp};
+use crate::tasks::record::amounts::{Amounts, TASKS};
+use crate::tasks::record::tags::{self, Tags};
+
+const NAME_CHARS_MAX: usize = 200;
+/// A rule has fewer.
+const METERS_MAX: usize = 32;
+const EVERY_MS: RangeInclusive<i64> = 100..=31 * DAY_MS;
+
+/// A period that begins at midnight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = RulePeriod)]
+pub enum Every {
+    Day,
+    Month,
+}
+
+/// What a task does when its rule's budget is spent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = RuleThen)]
+pub enum Then {
+    Wait,
+    Fail,
+    /// The tasks wait, and the first asks the owner whether to grant the same amount again.
+    Ask,
+}
+
+/// The limits for one value of a rule's `per` tag. Those that are absent are the rule's.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[schema(as = RuleException)]
+pub struct Exception {
+    #[serde(skip_serializing_if = "is_default")]
+    pub running: Option<u32>,
+    #[serde(rename = "use", skip_serializing_if = "is_default")]
+    pub amounts: Option<Amounts>,
+}
+
+/// Limits an owner's queued tasks and turns in the whole cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Rule {
+    /// The tags that a task must have, `capability`, `user` and `conversation` among them. All tasks if absent.
+    #[serde(rename = "match", skip_serializing_if = "is_default")]
+    pub wanted: Option<Tags>,
+    /// A tag each of whose values has the limits to itself. Tasks without that tag share them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub per: Option<String>,
+    /// How many tasks workers may have at once; 0 is a pause.
+    #[serde(skip_serializing_if = "is_default")]
+    pub running: Option<u32>,
+    /// How much of each meter a period may have. The meter `tasks` counts those that get their first worker.
+    #[serde(rename = "use", skip_serializing_if = "is_default")]
+    pub amounts: Option<Amounts>,
+    /// The length of the sliding window for `use`, up to 31 days.
+    #[serde(skip_serializing_if = "is_default")]
+    pub every_ms: Option<i64>,
+    /// A period of the calendar in place of a sliding window.
+    #[serde(skip_serializing_if = "is_default")]
+    pub every: Option<Every>,
+    /// For `every`: a name such as `Europe/Berlin`; UTC if absent.
+    #[serde(skip_serializing_if = "is_default")]
+    pub time_zone: Option<String>,
+    /// Makes `use` a budget: no step begins once an amount is reached. Without it, steps wait once one is exceeded.
+    #[serde(skip_serializing_if = "is_default")]
+    pub then: Option<Then>,
+    /// Whether the values of `per` take turns in a queue, in place of end users.
+    #[serde(skip_serializing_if = "is_default")]
+    pub fair: Option<bool>,
+    /// Other limits for single values of `per`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub exceptions: Option<BTreeMap<String, Exception>>,
+}
+
+fn invalid(field: &'static str, message: impl Into<String>) -> Refusal {
+    Refusal::field(ErrorCode::InvalidPayload, field, message)
+}
+
+pub fn check_name(name: &str) -> Result<(), Refusal> {
+    let is_plain = !name.contains(char::is_control) && !name.trim_matches(['.', ' ']).is_empty();
+    if is_plain && name.chars().count() <= NAME_CHARS_MAX {
+        return Ok(());
+    }
+    Err(invalid("name", format!("must have 1 to {NAME_CHARS_MAX} printable characters")))
+}
+
+impl Rule {
+    /// Holds all tasks that it matches.
+    #[must_use]
+    pub fn pause(wanted: Option<Tags>) -> Self {
+        Self { wanted, running: Some(0), ..Self::default() }
+    }
+
+    /// Checks a rule, and returns it in the form that is stored.
+    pub fn checked(mut self) -> Result<Self, Refusal> {
+        self.wanted.iter().try_for_each(|wanted| wanted.check_wanted("match"))?;
+        match &self.per {
+            Some(per) => tags::check_name(per, "per")?,
+            None if self.is_fair() => return Err(invalid("fair", "needs per, the tag that takes turns")),
+            None if self.exceptions.is_some() => return Err(invalid("exceptions", "needs per")),
+            None => {}
+        }
+        self.check_use()?;
+        let per = self.per.as_deref().unwrap_or_default();
+        if let Some(exceptions) = &mut self.exceptions {
+            exceptions.keys().try_for_each(|value| tags::check_value(value, "exceptions"))?;
+            let pairs = exceptions
+                .iter()
+                .map(|(value, limits)| (tags::comparable(per, value).into(), limits.clone()));
+            *exceptions = pairs.collect();
+        }
+        Ok(self)
+    }
+
+    #[must_use]
+    pub fn is_fair(&self) -> bool {
+        self.fair == Some(true)
+    }
+
+    fn all_exceptions(&self) -> impl Iterator<Item = &Exception> {
+        self.exceptions.iter().flat_map(BTreeMap::values)
+    }
+
+    #[must_use]
+    pub fn limits_running(&self) -> bool {
+        self.running.is_some() || self.all_exceptions().any(|limits| limits.running.is_some())
+    }
+
+    fn all_amounts(&self) -> impl Iterator<Item = &Amounts> {
+        self.amounts.iter().chain(self.all_exceptions().flat_map(|limits| &limits.amounts))
+    }
+
+    /// Those that it limits for any value.
+    #[must_use]
+    pub fn meters(&self) -> BTreeSet<&str> {
+        self.all_amounts().flat_map(Amounts::iter).map(|(meter, _)| meter).collect()
+    }
+
+    fn check_use(&self) -> Result<(), Refusal> {
+        self.all_amounts().try_for_each(|amounts| amounts.check_limits("use"))?;
+        let meters = self.meters();
+        if self.time_zone.is_some() && (self.every.is_none() || self.zone().is_none()) {
+            return Err(invalid("time_zone", "needs every, and a name such as Europe/Berlin"));
+        }
+        if matches!(self.then, Some(Then::Fail | Then::Ask)) && meters.contains(TASKS) {
+            return Err(invalid("then", "can only be wait for the meter tasks"));
+        }
+        if self.then == Some(Then::Ask) && self.every_ms.is_some() {
+            return Err(invalid("then", "can only be ask if every is day or month, for which a yes counts"));
+        }
+        match (meters.len(), self.every_ms, self.every) {
+            (0, None, None) if self.then.is_none() && (self.limits_running() || self.is_fair()) => Ok(()),
+            (0, None, None) => Err(Refusal::invalid("a rule needs running, use or fair, and then needs use")),
+            (0, ..) => Err(invalid("use", "is missing, such as {\"tasks\": 60}")),
+            (METERS_MAX.., ..) => Err(invalid("use", "has too many meters, with those of the exceptions")),
+            (_, Some(ms), None) if EVERY_MS.contains(&ms) => Ok(()),
+            (_, None, Some(_)) => Ok(()),
+            _ => Err(invalid(
+                "every_ms",
+                "must be from 100 to 31 days in a rule with use, unless it has every",
+            )),
+        }
+    }
+
+    fn zone(&self) -> Option<TimeZone> {
+        self.time_zone.as_ref().map_or(Some(TimeZone::UTC), |name| TimeZone::get(name.trim()).ok())
+    }
+
+    /// For how long the amounts of this moment count.
+    #[must_use]
+    pub fn period(&self, now: Timestamp) -> Option<Period> {
+        let Some(every) = self.every else { return self.every_ms.map(Period::Sliding) };
+        // A name may vanish from a later list of zones.
+        let zone = self.zone().unwrap_or(TimeZone::UTC);
+        let today = jiff::Timestamp::from_millisecond(now.unix_ms()).ok()?.to_zoned(zone.clone()).date();
+        let (first, last) = if every == Every::Day {
+            (today, today)
+        } else {
+            (today.first_of_month(), today.last_of_month())
+        };
+        let begin_ms = |day: Date| Some(day.to_zoned(zone.clone()).ok()?.timestamp().as_millisecond());
+        Some(Period::Calendar(begin_ms(first)?, begin_ms(last.tomorrow().ok()?)?))
+    }
+
+    fn exception_for(&self, value: Option<&str>) -> Option<&Exception> {
+        self.exceptions.as_ref()?.get(value?)
+    }
+
+    /// The limit for a value of its `per` tag.
+    #[must_use]
+    pub fn running_for(&self, value: Option<&str>) -> Option<u32> {
+        self.exception_for(value).and_then(|own| own.running).or(self.running)
+    }
+
+    /// The millionths of each meter that a value of its `per` tag may use.
+    #[must_use]
+    pub fn amounts_for(&self, value: Option<&str>) -> BTreeMap<&str, i64> {
+        let own = self.exception_for(value).and_then(|own| own.amounts.as_ref());
+        self.amounts.iter().chain(own).flat_map(Amounts::iter).collect()
+    }
+}
+
+/// What is used of a rule: for all values of its `per` tag together, or for one.
+#[derive(Clone, Debug, Default, Serialize, utoipa::ToSchema)]
+pub struct RuleUse {
+    /// The tasks that workers have; null if the rule does not limit those.
+    pub running: Option<u64>,
+    /// The tasks that wait for this rule, counted up to 10,000.
+    pub held: u64,
+    /// The amounts that count now. For a rule with `per`, only for one value.
+    pub used: Option<Amounts>,
+}
+
+/// The fields of a `Rule`, with its use.
+#[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
+pub struct RuleView {
+    pub name: String,
+    pub owner_id: UserId,
+    // The schema of `Rule` would allow no other fields.
+    #[serde(flatten)]
+    #[schema(value_type = BTreeMap<String, Json>)]
+    pub rule: Rule,
+    pub in_use: RuleUse,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn checked(text: &str) -> Result<Rule, Refusal> {
+        crate::base::unknown_fields::read::<Rule>(text)?.checked()
+    }
+
+    #[test]
+    fn a_rule_that_would_not_do_what_it_says_is_refused() {
+        for (text, word) in [
+            ("{}", "running"),
+            (r#"{"runing":3}"#, "running"),
+            (r#"{"running":-1}"#, "running"),
+            (r#"{"running":3,"then":"fail"}"#, "then"),
+            (r#"{"use":{"tasks":5}}"#, "every_ms"),
+            (r#"{"use":{"cost":5},"every_ms":1000,"every":"day"}"#, "every_ms"),
+            (r#"{"use":{"cost":5},"every":"day","time_zone":"Berlin"}"#, "time_zone"),
+            (r#"{"use":{"tasks":5},"every":"day","then":"fail"}"#, "then"),
+            (r#"{"use":{"cost":5},"every_ms":1000,"then":"ask"}"#, "month"),
+            (r#"{"running":1,"every_ms":1000}"#, "use"),
+            (r#"{"fair":true}"#, "per"),
+            (r#"{"running":1,"exceptions":{"a":{"running":2}}}"#, "per"),
+            (r#"{"running":1,"match":{"org":["a"]}}"#, "match"),
+        ] {
+            let refusal = checked(text).unwrap_err();
+            assert!(refusal.sentence().contains(word), "{text}: {}", refusal.sentence());
+        }
+    }
+
+    #[test]
+    fn an_exception_replaces_only_the_limits_that_it_has() {
+        let text = r#"{"per":"capability","running":3,"use":{"tasks":9},"every_ms":1000,"exceptions":{"Mail":{"running":5}}}"#;
+        let rule = checked(text).unwrap();
+        assert_eq!([Some("mail"), None].map(|value| rule.running_for(value)), [Some(5), Some(3)]);
+        assert_eq!(rule.amounts_for(Some("mail")), rule.amounts_for(None));
+    }
+
+    #[test]
+    fn a_day_or_month_follows_its_zone_through_a_change_of_the_clocks() {
+        let at = |text| Timestamp::parse(text).unwrap();
+        for (every, zone, now, from, to) in [
+            ("day", "europe/berlin", "2026-03-29T12:00Z", "2026-03-28T23:00Z", "2026-03-29T22:00Z"),
+            ("day", "America/Santiago", "2026-09-06T12:00Z", "2026-09-06T04:00Z", "2026-09-07T03:00Z"),
+            ("month", "America/New_York", "2026-04-01T03:00Z", "2026-03-01T05:00Z", "2026-04-01T04:00Z"),
+        ] {
+            let rule = checked(&format!(r#"{{"use":{{"cost":1}},"every":"{every}","time_zone":"{zone}"}}"#));
+            let period = Period::Calendar(at(from).unix_ms(), at(to).unix_ms());
+            assert_eq!(rule.unwrap().period(at(now)), Some(period), "{zone}");
+        }
+    }
+}

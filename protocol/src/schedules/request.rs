@@ -1,0 +1,187 @@
+//! What a client declares of a schedule.
+
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+
+use super::cron::{self, Cron};
+use super::timing::Timing;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::json::{Json, given};
+use crate::base::time::{DAY_MS, Timestamp};
+use crate::base::unknown_fields;
+use crate::limit;
+use crate::limits::{Limits, check_document};
+use crate::tasks::record::TaskRequest;
+use crate::tasks::record::tags::Tags;
+
+const TEN_YEARS_MS: i64 = 3_660 * DAY_MS;
+
+/// What a schedule does at its time if the task of its last run has not ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = ScheduleIfBusy)]
+pub enum IfBusy {
+    /// It leaves this time out.
+    Skip,
+    /// It queues another task.
+    Queue,
+    /// It cancels that task, and queues another.
+    Interrupt,
+}
+
+/// Declares a schedule, with one of `cron`, `every_ms`, `at` and `after_ms`.
+#[derive(Clone, Debug, Default, Deserialize, utoipa::ToSchema)]
+pub struct ScheduleRequest {
+    /// Five fields, or six with the second first, or a name such as `@daily`.
+    pub cron: Option<String>,
+    /// An interval of a second or more. The first run is one interval from now.
+    pub every_ms: Option<i64>,
+    /// One time, such as `2027-01-31T08:00:00Z`. With `time_zone` it needs no offset.
+    pub at: Option<String>,
+    /// One time, so long after this request. Each further request moves it.
+    pub after_ms: Option<i64>,
+    /// For `cron` and `at`: a name such as `Europe/Berlin`; UTC if absent.
+    #[serde(alias = "timezone")]
+    pub time_zone: Option<String>,
+    /// `skip` when absent, or `queue` for a single time.
+    pub if_busy: Option<IfBusy>,
+    /// How late a run may begin, as after an outage; a day when absent, 7 days at most.
+    pub late_ms: Option<i64>,
+    /// Delays all runs by the same part of this time, which differs from schedule to schedule; a day at most.
+    pub spread_ms: Option<i64>,
+    /// Makes each run a turn of this conversation, with the task's input as its instruction. For a worker it is that of
+    /// its task when absent, and none if `null`.
+    #[serde(default, deserialize_with = "given")]
+    #[schema(value_type = Option<String>)]
+    pub conversation: Option<Option<String>>,
+    /// What each run submits, without `key`, `parent_task_id` and `external_client`.
+    #[schema(required, value_type = TaskRequest)]
+    pub task: Option<Json>,
+}
+
+/// A schedule as it was declared, with its defaults.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Definition {
+    pub timing: Timing,
+    pub if_busy: IfBusy,
+    pub late_ms: i64,
+    pub spread_ms: i64,
+    pub conversation: Option<String>,
+    pub task: Json,
+    /// The tags of the task whose worker has declared it.
+    pub inherited_tags: Tags,
+}
+
+fn invalid(field: &'static str, message: impl Into<String>) -> Refusal {
+    Refusal::field(ErrorCode::InvalidPayload, field, message)
+}
+
+fn within(field: &'static str, ms: i64, range: RangeInclusive<i64>) -> Result<i64, Refusal> {
+    if range.contains(&ms) {
+        return Ok(ms);
+    }
+    Err(invalid(field, format!("must be from {} to {}", range.start(), range.end())))
+}
+
+impl ScheduleRequest {
+    /// Validates the request. Returns the definition, and the parsed request for its task.
+    pub fn read(
+        self,
+        inherited_tags: Tags,
+        now: Timestamp,
+        limits: &Limits,
+    ) -> Result<(Definition, TaskRequest), Refusal> {
+        let timing = self.timing(now)?;
+        let task =
+            self.task.ok_or_else(|| invalid("task", "is missing, such as {\"capability\": \"digest\"}"))?;
+        check_document(&task, "task", limit!(limits, schedule_task_bytes_max))?;
+        let definition = Definition {
+            if_busy: self.if_busy.unwrap_or(if timing.repeats() { IfBusy::Skip } else { IfBusy::Queue }),
+            late_ms: within("late_ms", self.late_ms.unwrap_or(DAY_MS), 1_000..=KEPT_MS)?,
+            spread_ms: within("spread_ms", self.spread_ms.unwrap_or(0), 0..=DAY_MS)?,
+            conversation: self.conversation.flatten(),
+            timing,
+            task,
+            inherited_tags,
+        };
+        let task = definition.task().and_then(|task| task.check(limits).map(|()| task));
+        Ok((definition, task.map_err(|refusal| refusal.below("task"))?))
+    }
+
+    fn timing(&self, now: Timestamp) -> Result<Timing, Refusal> {
+        let zone = cron::zone(self.time_zone.as_deref().unwrap_or("UTC"))?;
+        match (&self.cron, self.every_ms, &self.at, self.after_ms) {
+            (Some(expression), None, None, None) => {
+                let time_zone = zone.iana_name().unwrap_or("UTC").to_owned();
+                let first = Cron::read(expression, zone)?.next_after(now);
+                first.ok_or_else(|| invalid("cron", "never comes: none of its months has such a day"))?;
+                Ok(Timing::Cron { expression: expression.trim().to_owned(), time_zone })
+            }
+            (None, Some(ms), None, None) => within("every_ms", ms, 1_000..=TEN_YEARS_MS).map(Timing::EveryMs),
+            (None, None, Some(time), None) => {
+                let on_clock = || {
+                    let time: jiff::civil::DateTime =
+                        self.time_zone.as_ref().and(time.trim().parse().ok())?;
+                    Some(Timestamp::from_unix_ms(zone.to_timestamp(time).ok()?.as_millisecond()))
+                };
+                let message =
+                    "must be a time such as 2027-01-31T08:00:00Z, or 2027-01-31T08:00 with a time_zone";
+                let time = Timestamp::parse(time.trim()).ok().or_else(on_clock);
+                time.map(Timing::At).ok_or_else(|| invalid("at", message))
+            }
+            (None, None, None, Some(ms)) => {
+                Ok(Timing::At(now.plus_ms(within("after_ms", ms, 0..=TEN_YEARS_MS)?)))
+            }
+            _ => Err(Refusal::invalid("a schedule needs exactly one of cron, every_ms, at and after_ms")),
+        }
+    }
+}
+
+impl Definition {
+    /// What stands for a stored definition that cannot be read. Its one run is refused, which shows the damage.
+    #[must_use]
+    pub fn damaged() -> Self {
+        Self {
+            timing: Timing::At(Timestamp::default()),
+            if_busy: IfBusy::Queue,
+            late_ms: KEPT_MS,
+            spread_ms: 0,
+            conversation: None,
+            task: Json::null(),
+            inherited_tags: Tags::default(),
+        }
+    }
+
+    /// The request for a run's task, without its end user.
+    pub fn task(&self) -> Result<TaskRequest, Refusal> {
+        if self.task == Json::null() {
+            return Err(Refusal::invalid("the stored schedule is damaged: declare it again"));
+        }
+        let task: TaskRequest = unknown_fields::read(self.task.as_str())?;
+        if task.key.is_some() || task.parent_task_id.is_some() {
+            let field = if task.key.is_some() { "key" } else { "parent_task_id" };
+            return Err(invalid(field, "is not for a schedule, whose runs are tasks of their own"));
+        }
+        if task.external_client.is_some() {
+            return Err(invalid("external_client", "is that of the schedule: name it in the query"));
+        }
+        let is_empty = task.input.as_ref().is_none_or(|input| ["null", "\"\""].contains(&input.as_str()));
+        if self.conversation.is_some() && is_empty {
+            return Err(invalid("input", "is missing: in a conversation it is the turn's instruction"));
+        }
+        let tags = task.tags.unwrap_or_default().inheriting(&self.inherited_tags)?;
+        Ok(TaskRequest { tags: Some(tags), ..task })
+    }
+}
+
+/// Pauses or resumes a schedule.
+#[derive(Clone, Copy, Debug, Deserialize, utoipa::ToSchema)]
+pub struct SchedulePatch {
+    /// A paused schedule stays paused when it is declared again.
+    pub paused: bool,
+}
+
+/// How long a schedule without a next time stays. No run may be later, so a single time that is declared again after
+/// its schedule has gone does not run twice.
+pub(super) const KEPT_MS: i64 = 7 * DAY_MS;

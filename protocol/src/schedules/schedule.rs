@@ -1,0 +1,203 @@
+//! A schedule's record, and how declaring, pausing and the passing of time change it.
+
+use serde::{Deserialize, Serialize};
+
+use super::request::{Definition, KEPT_MS};
+use crate::base::error_code::Refusal;
+use crate::base::idempotency::id_of;
+use crate::base::ids::{ConversationId, ScheduleId, TaskId};
+use crate::base::time::Timestamp;
+use crate::conversations::conversation::ConversationOwner;
+use crate::rules::rule::check_name;
+
+const RUNS_MAX: usize = 10;
+
+/// What became of one of a schedule's times.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = ScheduleOutcome)]
+pub enum Outcome {
+    /// It has a task.
+    Started,
+    /// The task of the last run had not ended.
+    Skipped,
+    /// It was too late, or a newer time had come.
+    Missed,
+    /// Its task was refused, as at a quota.
+    Refused,
+}
+
+/// One of a schedule's times, or a run by hand.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = ScheduleRun)]
+pub struct Run {
+    pub due_at: Timestamp,
+    pub outcome: Outcome,
+    pub task_id: Option<TaskId>,
+    /// Why it has no task.
+    pub reason: Option<String>,
+}
+
+impl Run {
+    #[must_use]
+    pub fn without_task(due_at: Timestamp, outcome: Outcome, reason: impl Into<String>) -> Self {
+        Self { due_at, outcome, task_id: None, reason: Some(reason.into()) }
+    }
+
+    #[must_use]
+    pub fn refused(due_at: Timestamp, refusal: &Refusal) -> Self {
+        let field = refusal.field.as_ref().map(|field| format!("{field}: ")).unwrap_or_default();
+        let reason = format!("{}: {field}{}", refusal.code.reason(), refusal.sentence());
+        Self::without_task(due_at, Outcome::Refused, reason)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Schedule {
+    pub id: ScheduleId,
+    pub owner: ConversationOwner,
+    pub name: String,
+    pub definition: Definition,
+    /// Its next time, before the spread is added.
+    pub next: Option<Timestamp>,
+    pub is_paused: bool,
+    /// The newest first.
+    pub runs: Vec<Run>,
+    /// The task of its last run that has one.
+    pub last_task: Option<TaskId>,
+    /// Raised by each change. It begins at the time, so that a deleted schedule's versions do not come again.
+    pub version: i64,
+    pub updated_at: Timestamp,
+}
+
+/// An id follows from owner and name.
+pub fn schedule_id(owner: &ConversationOwner, name: &str) -> Result<ScheduleId, Refusal> {
+    check_name(name)?;
+    Ok(ScheduleId::from_bytes(id_of(&[b"schedule", &owner.id(), name.as_bytes()])))
+}
+
+impl Schedule {
+    pub fn new(
+        owner: ConversationOwner,
+        name: String,
+        definition: Definition,
+        now: Timestamp,
+    ) -> Result<Self, Refusal> {
+        if let Some(conversation) = &definition.conversation {
+            owner.conversation(conversation).map_err(|refusal| refusal.named("conversation"))?;
+        }
+        let mut schedule = Self {
+            id: schedule_id(&owner, &name)?,
+            next: definition.timing.first(now),
+            is_paused: false,
+            runs: Vec::new(),
+            last_task: None,
+            version: now.unix_ms() * 1_000,
+            updated_at: now,
+            owner,
+            name,
+            definition,
+        };
+        // The answer to the request shows that a time is long past.
+        if schedule.next_due_at().is_some_and(|due_at| schedule.is_too_late(due_at, now)) {
+            schedule.advance(now);
+        }
+        Ok(schedule)
+    }
+
+    #[must_use]
+    pub fn conversation(&self) -> Option<ConversationId> {
+        self.owner.conversation(self.definition.conversation.as_ref()?).ok()
+    }
+
+    fn delay_ms(&self) -> i64 {
+        let hash = self.id.as_bytes().first_chunk().copied().map_or(0, i64::from_be_bytes);
+        hash.checked_rem_euclid(self.definition.spread_ms).unwrap_or(0)
+    }
+
+    fn next_due_at(&self) -> Option<Timestamp> {
+        Some(self.next?.plus_ms(self.delay_ms()))
+    }
+
+    fn is_too_late(&self, due_at: Timestamp, now: Timestamp) -> bool {
+        now.ms_since(due_at) > self.definition.late_ms
+    }
+
+    /// When a node has to look at it: to run it, or to delete it if it has no time left.
+    #[must_use]
+    pub fn due_at(&self) -> Option<Timestamp> {
+        match self.next_due_at() {
+            Some(due_at) => Some(due_at).filter(|_| !self.is_paused),
+            None => Some(self.updated_at.plus_ms(KEPT_MS)),
+        }
+    }
+
+    #[must_use]
+    pub fn has_expired(&self, now: Timestamp) -> bool {
+        self.next.is_none() && self.due_at().is_some_and(|due_at| due_at <= now)
+    }
+
+    /// None while it is paused.
+    pub fn next_times(&self) -> impl Iterator<Item = Timestamp> {
+        let first = self.next.filter(|_| !self.is_paused);
+        let times = std::iter::successors(first, |last| self.definition.timing.next_after(*last, *last));
+        times.map(|time| time.plus_ms(self.delay_ms()))
+    }
+
+    /// Takes over a new declaration, and returns whether anything has changed. The same timing keeps its next time.
+    pub fn redeclare(&mut self, declared: &Self) -> bool {
+        if self.definition == declared.definition {
+            return false;
+        }
+        if self.definition.timing != declared.definition.timing {
+            self.next = declared.next;
+            declared.runs.iter().for_each(|missed| self.note(missed.clone(), declared.updated_at));
+        }
+        self.definition = declared.definition.clone();
+        self.updated_at = declared.updated_at;
+        true
+    }
+
+    /// A repeating schedule does not make up for the times of its pause.
+    pub fn set_paused(&mut self, is_paused: bool, now: Timestamp) {
+        let timing = &self.definition.timing;
+        if self.is_paused && !is_paused && timing.repeats() {
+            let from = now.plus_ms(-self.delay_ms());
+            self.next = self
+                .next
+                .and_then(|next| if next > from { Some(next) } else { timing.next_after(from, next) });
+        }
+        self.is_paused = is_paused;
+        self.updated_at = now;
+    }
+
+    /// Moves past all times that have come, and returns the one that is to run.
+    pub fn advance(&mut self, now: Timestamp) -> Option<Timestamp> {
+        let delay_ms = self.delay_ms();
+        let until = now.plus_ms(-delay_ms);
+        let first = self.next.filter(|next| *next <= until && !self.is_paused)?;
+        let newest = self.definition.timing.newest(first, until);
+        self.next = self.definition.timing.next_after(newest, first);
+        self.updated_at = now;
+        if first < newest {
+            let reason = "a newer time had come, so all times until that one were left out";
+            self.note(Run::without_task(first.plus_ms(delay_ms), Outcome::Missed, reason), now);
+        }
+        let due_at = newest.plus_ms(delay_ms);
+        if self.is_too_late(due_at, now) {
+            self.note(Run::without_task(due_at, Outcome::Missed, "it was more than late_ms ago"), now);
+            return None;
+        }
+        Some(due_at)
+    }
+
+    pub fn note(&mut self, run: Run, now: Timestamp) {
+        self.last_task = run.task_id.or(self.last_task);
+        self.runs.insert(0, run);
+        self.runs.truncate(RUNS_MAX);
+        self.updated_at = now;
+    }
+}
+
+#[cfg(test)]
+mod tests;

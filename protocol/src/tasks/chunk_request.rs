@@ -1,0 +1,191 @@
+//! Validates a request that adds a chunk to a task's stream.
+
+use serde::Deserialize;
+use smol_str::SmolStr;
+
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::TaskId;
+use crate::base::json::{Json, LossyString};
+use crate::limit;
+use crate::limits::{Limits, check_document};
+use crate::step_records::log::NewLogLine;
+use crate::step_records::record::StepRecord;
+use crate::step_records::writes::StepWrites;
+use crate::streams::chunk::{ChunkKind, ChunkPart, NewCheckpoint, NewChunk};
+use crate::streams::part::{Part, PartKind};
+use crate::streams::piece::{self, Piece};
+
+/// A chunk as its producer sends it, by any of the paths.
+#[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
+pub struct ChunkRequest {
+    /// The task, unless the path or topic identifies it.
+    #[schema(ignore)]
+    pub task_id: Option<Json>,
+    /// Text; required without a `part`. A surrogate pair split across chunks is rejoined.
+    #[serde(default, deserialize_with = "piece::from_json")]
+    #[schema(value_type = String)]
+    pub content: Option<Piece>,
+    /// `chat`, or `artifact` (when absent).
+    #[schema(value_type = Option<ChunkKind>)]
+    pub kind: Option<Json>,
+    /// An object.
+    #[schema(value_type = Option<Object>)]
+    pub metadata: Option<Json>,
+    /// Deduplicates repeated sends of the chunk.
+    #[schema(value_type = Option<String>)]
+    pub idempotency_key: Option<LossyString>,
+    /// The claim's attempt number, if the task came from a queue.
+    pub attempt: Option<u32>,
+    /// On an attempt's first chunk: whether it continues the earlier output. Otherwise readers are told to start over.
+    pub resume: Option<bool>,
+    /// An object whose `type` is `text`, `reasoning`, `tool_call`, `tool_result`, `file`, `data`, `task`, `step`, `message`
+    /// or `raw`. Only text has `content`.
+    #[schema(value_type = Option<Object>)]
+    pub part: Option<Json>,
+    /// With a `step` part: any JSON, which commits with the step and arrives with the next claim.
+    pub checkpoint: Option<Json>,
+    /// With a `step` part: step records that are new or have changed. They commit with the step.
+    pub records: Option<Vec<StepRecord>>,
+    /// With a `step` part: new lines of the handler's log.
+    pub logs: Option<Vec<NewLogLine>>,
+}
+
+impl ChunkRequest {
+    /// The task the request names. A malformed id is rejected like another agent's task.
+    ///
+    /// # Errors
+    /// `unauthorized`; `invalid_payload` when it names none at all.
+    pub fn task(&self) -> Result<TaskId, Refusal> {
+        if self.task_id.as_ref().is_none_or(|id| ["null", "\"\""].contains(&id.as_str())) {
+            let message = "is missing: the id of the task that the chunk belongs to";
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "task_id", message));
+        }
+        let text: Option<String> = self.task_id.as_ref().and_then(|id| id.parse().ok());
+        text.and_then(|id| id.parse().ok()).ok_or_else(|| ErrorCode::Unauthorized.into())
+    }
+
+    /// Checks the fields. A key from elsewhere (the `Idempotency-Key` header) stands in for a missing one.
+    ///
+    /// # Errors
+    /// `invalid_content`, `invalid_kind`, or `invalid_payload` with the field.
+    pub fn into_chunk(self, header_key: Option<&str>, limits: &Limits) -> Result<NewChunk, Refusal> {
+        let limit = limit!(limits, chunk_content_bytes_max);
+        let invalid = || {
+            Refusal::field(
+                ErrorCode::InvalidContent,
+                "content",
+                format!("must be a string of at most {} bytes", limit.value),
+            )
+            .at(&limit)
+        };
+        let content = self.content.or_else(|| self.part.as_ref().map(|_| Piece::default()));
+        let mut content = content.filter(|piece| piece.text.len() <= limit.value).ok_or_else(invalid)?;
+        let steps = StepWrites::read(self.records, self.logs, limits)?;
+        let part = read_part(self.part, self.checkpoint, steps, &mut content, limits)?;
+        let kind = match self.kind {
+            None => ChunkKind::default(),
+            Some(kind) => kind.parse::<Option<ChunkKind>>().map(Option::unwrap_or_default).map_err(|_| {
+                Refusal::field(ErrorCode::InvalidKind, "kind", "must be \"chat\" or \"artifact\"")
+            })?,
+        };
+        let metadata = self.metadata.unwrap_or_else(Json::empty_object);
+        check_document(&metadata, "metadata", limit!(limits, chunk_metadata_bytes_max))?;
+        if !metadata.as_bytes().starts_with(b"{") {
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "metadata", "must be an object"));
+        }
+        let key = self.idempotency_key.as_ref().map(|key| key.0.as_str()).or(header_key);
+        Ok(NewChunk {
+            content,
+            kind,
+            metadata,
+            claim: None,
+            part,
+            idempotency_key: key.map(|key| check_key(key, limits)).transpose()?,
+        })
+    }
+}
+
+/// Checks a chunk's part and checkpoint. The `text` of a text part moves to `content`.
+fn read_part(
+    sent: Option<Json>,
+    checkpoint: Option<Json>,
+    steps: Option<StepWrites>,
+    content: &mut Piece,
+    limits: &Limits,
+) -> Result<Option<Box<ChunkPart>>, Refusal> {
+    sent.iter().try_for_each(|sent| check_document(sent, "part", limit!(limits, task_document_bytes_max)))?;
+    let part = sent.map(|sent| Part::read(&sent, "part", PartKind::OF_WORKERS)).transpose()?;
+    let of_step = checkpoint.as_ref().map(|_| "checkpoint").or(steps.as_ref().map(|_| "records"));
+    if let Some(field) = of_step.filter(|_| part.as_ref().is_none_or(|part| part.kind != PartKind::Step)) {
+        return Err(Refusal::field(ErrorCode::InvalidPayload, field, "needs a part of type step"));
+    }
+    let Some(mut part) = part else { return Ok(None) };
+    if part.kind != PartKind::Text && !content.is_empty() {
+        return Err(Refusal::field(
+            ErrorCode::InvalidContent,
+            "content",
+            "must be empty unless the part is text",
+        ));
+    }
+    match part.text.take_if(|_| part.kind == PartKind::Text) {
+        Some(text) if content.is_empty() => *content = text.into(),
+        Some(text) if text != content.text => {
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "part.text",
+                "must be left out: the text is in content",
+            ));
+        }
+        _ => {}
+    }
+    let checkpoint = checkpoint.map(|sent| NewCheckpoint::read(sent, limits)).transpose()?;
+    Ok(Some(Box::new(ChunkPart { part: Json::of(&part), checkpoint, steps })))
+}
+
+fn check_key(key: &str, limits: &Limits) -> Result<SmolStr, Refusal> {
+    let fits = !key.is_empty()
+        && key.len() <= limits.idempotency_key_bytes_max
+        && !key.chars().any(char::is_control);
+    if fits {
+        return Ok(key.into());
+    }
+    let message =
+        format!("must have 1 to {} bytes without control characters", limits.idempotency_key_bytes_max);
+    Err(Refusal::field(ErrorCode::InvalidPayload, "idempotency_key", message)
+        .at(&limit!(limits, idempotency_key_bytes_max)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chunk(json: &str) -> Result<NewChunk, ErrorCode> {
+        let request: ChunkRequest = serde_json::from_str(json).map_err(|_| ErrorCode::MalformedRequest)?;
+        request.into_chunk(Some("header"), &Limits::default()).map_err(|refusal| refusal.code)
+    }
+
+    #[test]
+    fn chunks_are_checked_alike_on_every_path() {
+        let good = chunk(r#"{"content":"a\ud800b","kind":"chat","metadata":{"n":1}}"#).unwrap();
+        assert_eq!((good.content, good.kind), ("a\u{FFFD}b".to_owned().into(), ChunkKind::Chat));
+        assert!(chunk(r#"{"content":""}"#).unwrap().content.is_empty());
+        assert_eq!(good.idempotency_key.as_deref(), Some("header"));
+        assert_eq!(chunk(r#"{"content":"a","kind":null}"#).unwrap().kind, ChunkKind::Artifact);
+        assert_eq!(
+            chunk(r#"{"content":"a","idempotency_key":"k"}"#).unwrap().idempotency_key.as_deref(),
+            Some("k")
+        );
+        let long = format!("{{\"content\":\"{}\"}}", "é".repeat(32 * 1024 + 1));
+        for (json, code) in [
+            ("{}", ErrorCode::InvalidContent),
+            (long.as_str(), ErrorCode::InvalidContent),
+            (r#"{"content":"a","kind":"video"}"#, ErrorCode::InvalidKind),
+            (r#"{"content":"a","kind":7}"#, ErrorCode::InvalidKind),
+            (r#"{"content":"a","metadata":[]}"#, ErrorCode::InvalidPayload),
+            (r#"{"content":"a","idempotency_key":""}"#, ErrorCode::InvalidPayload),
+            (r#"{"content":7}"#, ErrorCode::MalformedRequest),
+        ] {
+            assert_eq!(chunk(json).unwrap_err(), code, "{json}");
+        }
+    }
+}

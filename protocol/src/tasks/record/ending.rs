@@ -1,0 +1,101 @@
+//! How a task has ended.
+
+use super::{Task, TaskAction, TaskStatus};
+use crate::base::error_code::Refusal;
+use crate::base::fit_error::fit_error;
+use crate::base::json::Json;
+use crate::limit;
+use crate::limits::{Limits, check_document};
+
+/// How a task ended: what `stream.done` or `stream.error` tells its readers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ending {
+    pub status: TaskStatus,
+    /// The result of a completed task, or the error of another.
+    pub document: Json,
+}
+
+impl Ending {
+    /// Completed with a result.
+    #[must_use]
+    pub fn completed(result: Json) -> Self {
+        Self { status: TaskStatus::Completed, document: result }
+    }
+
+    /// Failed, with `{"type", …}`.
+    #[must_use]
+    pub fn failed(error: Json) -> Self {
+        Self { status: TaskStatus::Failed, document: error }
+    }
+
+    /// Cancelled by the client, perhaps with a reason.
+    #[must_use]
+    pub fn cancelled(reason: Option<&str>) -> Self {
+        let document = match reason {
+            Some(reason) => Json::of(&serde_json::json!({"type": "cancelled", "message": reason})),
+            None => Json::of(&serde_json::json!({"type": "cancelled"})),
+        };
+        Self { status: TaskStatus::Cancelled, document }
+    }
+
+    /// `None` while the task is active.
+    #[must_use]
+    pub fn of(task: &Task) -> Option<Self> {
+        let document = match task.status {
+            TaskStatus::Completed => task.output.clone(),
+            TaskStatus::Failed | TaskStatus::Cancelled => task.error.clone(),
+            TaskStatus::Pending | TaskStatus::InProgress => return None,
+        };
+        Some(Self { status: task.status, document: document.unwrap_or_else(Json::null) })
+    }
+
+    /// Refuses a result that is over its limit, and shortens an error to the limit for errors.
+    pub fn within(self, limits: &Limits) -> Result<Self, Refusal> {
+        if self.status != TaskStatus::Completed {
+            return Ok(Self { document: fit_error(self.document, limits.task_error_bytes_max), ..self });
+        }
+        check_document(&self.document, "output", limit!(limits, task_document_bytes_max))?;
+        Ok(self)
+    }
+
+    #[must_use]
+    pub const fn action(&self) -> TaskAction {
+        match self.status {
+            TaskStatus::Completed => TaskAction::Complete,
+            TaskStatus::Cancelled => TaskAction::Cancel,
+            _ => TaskAction::Fail,
+        }
+    }
+
+    /// The value for [`super::TimelineEntry::event`].
+    #[must_use]
+    pub const fn timeline_event(&self) -> &'static str {
+        match self.status {
+            TaskStatus::Completed => "task_completed",
+            TaskStatus::Cancelled => "task_cancelled",
+            _ => "task_failed",
+        }
+    }
+
+    /// The task's output and error. Exactly one is set.
+    #[must_use]
+    pub fn documents(&self) -> (Option<&Json>, Option<&Json>) {
+        match self.status {
+            TaskStatus::Completed => (Some(&self.document), None),
+            _ => (None, Some(&self.document)),
+        }
+    }
+
+    /// Name and payload of the event that ends the stream.
+    #[must_use]
+    pub fn event(&self) -> (&'static str, Json) {
+        let (event, field) = match self.status {
+            TaskStatus::Completed => (crate::wire::topic::event::STREAM_DONE, "result"),
+            _ => (crate::wire::topic::event::STREAM_ERROR, "error"),
+        };
+        let mut payload = format!("{{\"{field}\":").into_bytes();
+        payload.extend_from_slice(self.document.as_bytes());
+        payload.push(b'}');
+        (event, Json::from_trusted_bytes(payload.into()))
+    }
+}

@@ -1,0 +1,38 @@
+//! The task record and its value types. This is the bottom layer of the task code, so it imports none of the others.
+//!
+//! # Layout
+//! * [`Task`] is the record, [`TaskRequest`] creates one, and [`TaskView`] is what clients see.
+//! * [`terms`], [`policy`], [`links`] and [`waits`] are the parts that only a queued task has.
+//! * [`tags`], [`questions`], [`budget`], [`amounts`], [`payment`] and [`progress`] are the other values in the record.
+
+pub mod amounts;
+pub mod budget;
+mod ending;
+mod errors;
+pub mod links;
+mod note;
+pub(crate) mod options;
+pub mod payment;
+pub mod policy;
+pub mod progress;
+pub mod questions;
+mod request;
+mod status;
+pub mod tags;
+mod task;
+pub mod terms;
+mod timeline;
+mod view;
+pub mod waits;
+
+pub use self::ending::Ending;
+pub use self::errors::{cause_of, error_reason, error_type};
+pub use self::note::{Note, check_note};
+pub use self::request::TaskRequest;
+pub use self::status::{TaskAction, TaskStatus};
+pub use self::task::{NOBODY, Task, TaskParties};
+pub use self::timeline::TimelineEntry;
+pub use self::view::TaskView;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,35 @@
+//! A message from one party of a task to the others.
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::{AgentId, MessageId, UserId};
+use crate::base::time::Timestamp;
+use crate::limit;
+use crate::limits::Limits;
+
+/// A message about a task or a hiring, from one of its parties.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Note {
+    /// Id.
+    pub id: MessageId,
+    /// The agent that wrote it, if an agent did.
+    pub from_agent_id: Option<AgentId>,
+    /// The user that wrote it, if a user did.
+    pub from_user_id: Option<UserId>,
+    /// Text.
+    pub content: String,
+    /// When it was sent.
+    pub inserted_at: Timestamp,
+}
+
+/// Checks the text of a note.
+///
+/// # Errors
+/// Empty or too long.
+pub fn check_note(content: &str, limits: &Limits) -> Result<(), Refusal> {
+    if !content.trim().is_empty() && content.chars().count() <= limits.note_chars_max {
+        return Ok(());
+    }
+    Err(limit!(limits, note_chars_max).missed_by(ErrorCode::InvalidContent, "content", "characters"))
+}

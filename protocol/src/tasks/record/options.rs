@@ -1,0 +1,132 @@
+//! Validates the queue options and the budget in a request for a task.
+
+use std::ops::RangeInclusive;
+
+use super::TaskRequest;
+use super::budget::{Budget, IfSpent};
+use super::policy::{DEADLINE_MS_DEFAULT, DEADLINE_MS_MAX, Given, Policy};
+use super::terms::{Priority, QueueAudience, QueueRecord, Terms};
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::{AgentId, UserId};
+use crate::base::json::Json;
+use crate::base::time::{DAY_MS, Timestamp};
+
+pub(crate) const DELAY_MS: RangeInclusive<i64> = 0..=30 * DAY_MS;
+
+pub(crate) const LEASE_MS: RangeInclusive<i64> = 5_000..=3_600_000;
+
+const AGENTS_MAX: usize = 100;
+
+impl QueueRecord {
+    /// The record for a request; `None` if it names a provider and uses no queue option.
+    pub fn requested(
+        request: &TaskRequest,
+        owner: Option<UserId>,
+        now: Timestamp,
+    ) -> Result<Option<Box<Self>>, Refusal> {
+        let TaskRequest { delay_ms, deadline_ms, tries_max, lease_ms, quiet_ms, review_ms, .. } = *request;
+        let is_named = request.provider_agent_id.is_some();
+        let priority = match request.priority.as_ref().map(word).as_deref() {
+            Some("urgent") => Priority::Urgent,
+            Some("idle") => Priority::Idle,
+            None | Some("normal") => Priority::Normal,
+            // Clients that name a provider may use this field for their own purposes.
+            Some(_) if is_named => Priority::Normal,
+            Some(_) => return Err(misfit("priority", "must be \"urgent\", \"normal\" or \"idle\"")),
+        };
+        let numbers = [delay_ms, deadline_ms, tries_max, lease_ms, quiet_ms, review_ms];
+        let budget = Budget::requested(request)?;
+        if is_named && priority == Priority::Normal && budget.is_none() && numbers.iter().all(Option::is_none)
+        {
+            return Ok(None);
+        }
+        let delay_ms = within("delay_ms", delay_ms, DELAY_MS)?.unwrap_or(0);
+        let deadline_ms = within("deadline_ms", deadline_ms, 1..=DEADLINE_MS_MAX)?;
+        let usual = Policy::default();
+        let policy = Policy {
+            is_named,
+            deadline_at: deadline_ms
+                .or((!is_named).then_some(delay_ms + DEADLINE_MS_DEFAULT))
+                .map(|ms| now.plus_ms(ms)),
+            tries_max: within("tries_max", tries_max, 1..=20)?.map_or(usual.tries_max, |tries| tries as u32),
+            lease_ms: within("lease_ms", lease_ms, LEASE_MS)?,
+            quiet_ms: within("quiet_ms", quiet_ms, 10_000..=DAY_MS)?.unwrap_or(usual.quiet_ms),
+            review_ms: within("review_ms", review_ms, DELAY_MS)?.unwrap_or(0),
+            given: Some(Given { tries: tries_max.is_some(), deadline: deadline_ms.is_some() }),
+        };
+        let (audience, agents, min_reputation) = match request.provider_agent_id {
+            Some(provider) => (QueueAudience::Provider(provider), None, None),
+            None => (
+                QueueAudience::read(request.audience.as_ref(), owner)?,
+                request.agents.as_ref().map(read_agents).transpose()?,
+                request.min_reputation,
+            ),
+        };
+        if min_reputation.is_some_and(|least| !(0.0..=5.0).contains(&least)) {
+            return Err(misfit("min_reputation", "must be a number from 0 to 5"));
+        }
+        Ok(Some(Self::new(
+            Terms { audience, agents, min_reputation, priority, policy, budget },
+            now.plus_ms(delay_ms),
+        )))
+    }
+}
+
+impl QueueAudience {
+    fn read(value: Option<&Json>, owner: Option<UserId>) -> Result<Self, Refusal> {
+        let word = value.map_or_else(|| "owner".into(), word);
+        match word.as_str() {
+            "anybody" | "everybody" => Ok(Self::Anybody),
+            "owner" => owner.map(Self::Owner).ok_or_else(|| {
+                let message = "an agent without an owner names provider_agent_id, or an audience: \"anybody\" or a team's id";
+                misfit(if value.is_some() { "audience" } else { "provider_agent_id" }, message)
+            }),
+            id => id.parse().map(Self::Team).map_err(|_| misfit("audience", "must be \"owner\", \"anybody\" or a team's id")),
+        }
+    }
+}
+
+impl Budget {
+    pub fn requested(request: &TaskRequest) -> Result<Option<Self>, Refusal> {
+        let (if_spent, user_max) = (request.if_spent.unwrap_or_default(), request.user_budget_max.clone());
+        let Some(amounts) = request.budget.clone() else {
+            let is_plain = request.if_spent.is_none() && user_max.is_none();
+            return is_plain.then_some(None).ok_or_else(|| misfit("budget", "is missing"));
+        };
+        amounts.check("budget")?;
+        if amounts.is_empty() || amounts.iter().any(|(_, micros)| micros == 0) {
+            return Err(misfit("budget", "needs amounts above 0, such as {\"cost\": \"0.50\"}"));
+        }
+        if let Some(most) = &user_max {
+            most.check("user_budget_max")?;
+            if if_spent != IfSpent::Ask || amounts.iter().any(|(meter, _)| most.get(meter).is_none()) {
+                return Err(misfit("user_budget_max", "needs if_spent: ask, and each meter of the budget"));
+            }
+        }
+        Ok(Some(Self { amounts, if_spent, user_max }))
+    }
+}
+
+fn read_agents(value: &Json) -> Result<Vec<AgentId>, Refusal> {
+    let agents = value.parse::<Vec<AgentId>>().ok().filter(|agents| (1..=AGENTS_MAX).contains(&agents.len()));
+    agents.ok_or_else(|| misfit("agents", format!("must have 1 to {AGENTS_MAX} ids of agents")))
+}
+
+fn word(value: &Json) -> String {
+    value.parse::<String>().unwrap_or_default().trim().to_lowercase()
+}
+
+pub(crate) fn misfit(field: &'static str, message: impl Into<String>) -> Refusal {
+    Refusal::field(ErrorCode::InvalidPayload, field, message)
+}
+
+pub(crate) fn within(
+    field: &'static str,
+    value: Option<i64>,
+    range: RangeInclusive<i64>,
+) -> Result<Option<i64>, Refusal> {
+    if value.is_none_or(|number| range.contains(&number)) {
+        return Ok(value);
+    }
+    Err(misfit(field, format!("must be a whole number from {} to {}", range.start(), range.end())))
+}

@@ -1,0 +1,61 @@
+//! What a provider reports about unfinished work: its progress and its checkpoint.
+
+use serde::Serialize;
+
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::json::Json;
+
+/// A task's progress in percent.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub struct Percent(f64);
+
+// A percentage is never NaN.
+impl Eq for Percent {}
+
+impl Percent {
+    /// From 0 to 100.
+    #[must_use]
+    pub fn new(percent: f64) -> Option<Self> {
+        (0.0..=100.0).contains(&percent).then_some(Self(percent))
+    }
+
+    #[must_use]
+    pub const fn get(self) -> f64 {
+        self.0
+    }
+}
+
+/// The provider's latest progress report.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Progress {
+    pub percent: Percent,
+    pub message: Option<String>,
+}
+
+/// Saved state from which the provider resumes after a crash.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub struct Checkpoint {
+    /// The provider's own count; the highest wins.
+    pub seq: u64,
+    /// Whatever the provider needs.
+    pub state: Json,
+}
+
+impl Checkpoint {
+    /// Whether this replaces the stored checkpoint; `false` for a duplicate.
+    ///
+    /// # Errors
+    /// `stale_checkpoint` if the stored one is newer; `seq_conflict` if it has the same seq but another state.
+    pub fn replaces(&self, stored: Option<&Self>) -> Result<bool, Refusal> {
+        match stored {
+            Some(stored) if stored.seq > self.seq => {
+                Err(Refusal::new(ErrorCode::StaleCheckpoint).with("seq", &stored.seq))
+            }
+            Some(stored) if stored.seq == self.seq && stored.state == self.state => Ok(false),
+            Some(stored) if stored.seq == self.seq => {
+                Err(Refusal::new(ErrorCode::SeqConflict).with("seq", &stored.seq))
+            }
+            _ => Ok(true),
+        }
+    }
+}

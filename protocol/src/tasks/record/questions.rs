@@ -1,0 +1,266 @@
+//! What a worker asks its client, and the answers.
+
+use std::collections::HashSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::TaskId;
+use crate::base::json::{Json, given};
+use crate::limit;
+use crate::limits::{Limits, check_document};
+use crate::streams::part::{Part, PartKind};
+
+const ID_CHARS_MAX: usize = 128;
+
+/// What a question asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum QuestionKind {
+    /// Consent: `true` or `false`.
+    Approval,
+    /// The result of a call that the client runs.
+    Tool,
+    /// Any JSON, which the worker checks.
+    Input,
+}
+
+/// Who may answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Respondent {
+    /// The client agent, its owner, or the end user.
+    #[serde(alias = "user")]
+    Client,
+    /// Only the client agent or its owner.
+    Owner,
+}
+
+/// A question of a task's worker.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = TaskQuestion)]
+pub struct Question {
+    /// Unique within its task.
+    pub id: String,
+    pub kind: QuestionKind,
+    /// The id of the tool call that it is about.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub call: Option<String>,
+    /// What to show to a person.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prompt: Option<String>,
+    /// A JSON Schema of the value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schema: Option<Json>,
+    /// The answer at expiry. Without one the task fails then.
+    #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+    pub default: Option<Json>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub to: Option<Respondent>,
+    /// Other fields, by protocol.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub extra: Option<Json>,
+    /// `false` keeps the answer from ending a step, for a worker that goes on writing while it waits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ends_step: Option<bool>,
+    /// The descendant that asks; only the server sets it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub task_id: Option<TaskId>,
+}
+
+impl Question {
+    #[must_use]
+    pub const fn input(id: String, prompt: Option<String>) -> Self {
+        let kind = QuestionKind::Input;
+        Self {
+            id,
+            kind,
+            prompt,
+            call: None,
+            schema: None,
+            default: None,
+            to: None,
+            extra: None,
+            ends_step: None,
+            task_id: None,
+        }
+    }
+
+    #[must_use]
+    pub fn admits(&self, respondent: Respondent) -> bool {
+        self.to != Some(Respondent::Owner) || respondent == Respondent::Owner
+    }
+
+    #[must_use]
+    pub fn takes(&self, value: &Json) -> bool {
+        self.kind != QuestionKind::Approval || value.parse::<bool>().is_ok()
+    }
+
+    /// The question as the root of `task` shows it.
+    #[must_use]
+    pub fn forwarded(&self, task: TaskId) -> Self {
+        Self { id: forwarded_id(task, &self.id), task_id: Some(task), ..self.clone() }
+    }
+}
+
+/// The id under which a task's question appears on its root.
+#[must_use]
+pub fn forwarded_id(task: TaskId, id: &str) -> String {
+    format!("{task}:{id}")
+}
+
+/// The task in a [`forwarded_id`].
+#[must_use]
+pub fn asking_task(id: &str) -> Option<TaskId> {
+    id.split_once(':')?.0.parse().ok()
+}
+
+/// The question in a [`forwarded_id`].
+#[must_use]
+pub fn original_id(id: &str) -> &str {
+    id.split_once(':').map_or(id, |(_, original)| original)
+}
+
+/// The refusal of a field of one item in a list.
+pub(super) fn invalid_item(list: &str, place: usize, field: &str, message: &str) -> Refusal {
+    Refusal::saying(ErrorCode::InvalidPayload, message).named(format!("{list}[{place}].{field}"))
+}
+
+pub fn check_questions(questions: &mut [Question], limits: &Limits) -> Result<(), Refusal> {
+    let limit = limit!(limits, questions_per_wait_max);
+    if questions.len() > limit.value {
+        return Err(limit.passed_by(ErrorCode::InvalidPayload, "questions", "items"));
+    }
+    let mut ids = HashSet::new();
+    for (place, question) in questions.iter_mut().enumerate() {
+        let invalid = |field, message: &str| Err(invalid_item("questions", place, field, message));
+        question.task_id = None;
+        if question.kind == QuestionKind::Approval {
+            // Python clients send `None` for the fields that they leave out.
+            question.default.take_if(|default| *default == Json::null());
+        }
+        if !(1..=ID_CHARS_MAX).contains(&question.id.chars().count()) {
+            return invalid("id", &format!("must have 1 to {ID_CHARS_MAX} characters"));
+        }
+        if !ids.insert(question.id.clone()) {
+            return invalid("id", "must be unique within the task");
+        }
+        if question.kind == QuestionKind::Tool && question.call.is_none() {
+            return invalid("call", "is missing: the id of the tool call that the client is to run");
+        }
+        if question.default.as_ref().is_some_and(|default| !question.takes(default)) {
+            return invalid("default", "must be true or false for an approval");
+        }
+    }
+    Ok(())
+}
+
+/// The answer to one question: a `value` or an `error`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
+#[schema(as = TaskAnswer)]
+pub struct Answer {
+    /// The question's id.
+    pub question: String,
+    /// For an approval, `true` or `false`; otherwise any JSON.
+    #[serde(default, deserialize_with = "given")]
+    pub value: Option<Json>,
+    /// Why there is no value, as when the client's tool failed.
+    pub error: Option<Json>,
+    /// A sentence for the worker, such as why it may not.
+    pub reason: Option<String>,
+    /// Other fields, by protocol.
+    pub extra: Option<Json>,
+}
+
+/// The source of an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AnsweredBy {
+    Client,
+    Default,
+}
+
+impl Answer {
+    /// Tells a repeated answer from a different one.
+    #[must_use]
+    pub fn fingerprint(&self) -> u64 {
+        fingerprint(&Json::of(&(&self.value, &self.error)))
+    }
+
+    #[must_use]
+    pub fn part(&self, by: AnsweredBy) -> Part {
+        let part = Part::new(PartKind::Answer).with("question", &self.question).with("by", &by);
+        let reason = self.reason.as_ref().map(Json::of);
+        let optional =
+            [("value", &self.value), ("error", &self.error), ("reason", &reason), ("extra", &self.extra)];
+        let given = optional.into_iter().filter(|(_, value)| value.is_some());
+        given.fold(part, |part, (name, value)| part.with(name, value))
+    }
+}
+
+/// A hash that is equal for documents that differ only in spacing, escapes or the order of their fields. It fits an SQL
+/// integer.
+#[must_use]
+pub fn fingerprint(document: &Json) -> u64 {
+    /// A tree takes many times the memory of its text, so larger documents are compared as they were sent.
+    const NORMALISED_BYTES_MAX: usize = 256 * 1024;
+    let small = Some(document).filter(|document| document.as_bytes().len() <= NORMALISED_BYTES_MAX);
+    let normal = small.and_then(|document| document.parse::<serde_json::Value>().ok()).map(|mut tree| {
+        tree.sort_all_objects();
+        Json::of(&tree)
+    });
+    let hash = crate::base::idempotency::hash(&[normal.as_ref().unwrap_or(document).as_bytes()]);
+    u64::from_be_bytes(hash.first_chunk().copied().unwrap_or_default()) >> 1
+}
+
+/// Answers some or all of a task's open questions.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
+pub struct AnswersRequest {
+    /// If one is refused, none is stored.
+    pub answers: Vec<Answer>,
+    /// Replaces the options of a turn. An end user replaces only those that they have set.
+    pub options: Option<Json>,
+}
+
+impl AnswersRequest {
+    pub fn check(&mut self, limits: &Limits) -> Result<(), Refusal> {
+        if !(1..=limits.questions_per_task_max()).contains(&self.answers.len()) {
+            let message = format!("must have 1 to {} items", limits.questions_per_task_max());
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "answers", message));
+        }
+        let limit = limit!(limits, task_document_bytes_max);
+        let mut questions = HashSet::new();
+        for (place, answer) in self.answers.iter_mut().enumerate() {
+            let invalid = |field, message| Err(invalid_item("answers", place, field, message));
+            answer.value.take_if(|value| answer.error.is_some() && *value == Json::null());
+            if answer.value.is_some() == answer.error.is_some() {
+                return invalid("value", "must be given, or else error, but not both");
+            }
+            if !questions.insert(answer.question.clone()) {
+                return invalid("question", "is answered twice in this request");
+            }
+            if answer.extra.as_ref().is_some_and(|extra| !extra.as_bytes().starts_with(b"{")) {
+                return invalid("extra", "must be an object");
+            }
+            check_document(&Json::of(&answer.part(AnsweredBy::Client)), "answers", limit)?;
+        }
+        self.options.iter().try_for_each(|options| check_document(options, "options", limit))
+    }
+
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let documents = self.answers.iter().flat_map(|answer| [&answer.value, &answer.error, &answer.extra]);
+        let of_documents =
+            documents.chain([&self.options]).flatten().map(|document| document.as_bytes().len());
+        of_documents.chain(self.answers.iter().flat_map(|answer| &answer.reason).map(String::len)).sum()
+    }
+}
+
+/// The reply to answers.
+#[derive(Serialize, utoipa::ToSchema)]
+#[schema(as = OpenTaskQuestions)]
+pub struct OpenQuestions {
+    /// Those that are still open.
+    pub questions: Vec<Question>,
+}

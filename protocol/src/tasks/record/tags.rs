@@ -1,0 +1,229 @@
+//! Tags: the names and values by which an owner finds, limits and alternates tasks.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::{cause_of, error_type};
+use crate::agents::capability::normalized;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::idempotency::id_of;
+use crate::base::ids::ConversationId;
+use crate::base::json::Json;
+use crate::step_records::record::failed_step;
+
+pub const CAPABILITY: &str = "capability";
+pub const USER: &str = "user";
+pub const CONVERSATION: &str = "conversation";
+/// Every task has these by its other fields.
+const IMPLIED: [&str; 3] = [CAPABILITY, USER, CONVERSATION];
+
+/// The store finds ended tasks by their errors under these names, which no client's tag can have.
+pub const ERROR_TYPE: &str = " error";
+pub const FAILED_STEP: &str = " step";
+
+const TAGS_MAX: usize = 8;
+const NAME_CHARS_MAX: usize = 64;
+const VALUE_CHARS_MAX: usize = 512;
+
+/// Values by name. A number or a boolean is taken as its text.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub struct Tags(BTreeMap<String, String>);
+
+impl<'de> Deserialize<'de> for Tags {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut tags = Self::default();
+        for (name, value) in BTreeMap::<String, Json>::deserialize(deserializer)? {
+            // Also `null`, as from a variable that was not set: a task would escape its rules, and a filter match all.
+            let text = text_of(&value).ok_or_else(|| D::Error::custom("must have strings as its values"))?;
+            tags.0.insert(name, text);
+        }
+        Ok(tags)
+    }
+}
+
+impl FromIterator<(String, String)> for Tags {
+    fn from_iter<I: IntoIterator<Item = (String, String)>>(pairs: I) -> Self {
+        Self(pairs.into_iter().collect())
+    }
+}
+
+/// A tag's value for a string, a number or a boolean.
+#[must_use]
+pub fn text_of(value: &Json) -> Option<String> {
+    match value.as_bytes().first()? {
+        b'"' => value.parse().ok(),
+        b'{' | b'[' | b'n' => None,
+        _ => Some(value.as_str().to_owned()),
+    }
+}
+
+fn invalid(field: &'static str, message: impl Into<String>) -> Refusal {
+    Refusal::field(ErrorCode::InvalidPayload, field, message)
+}
+
+pub fn check_name(name: &str, field: &'static str) -> Result<(), Refusal> {
+    let is_plain = !name.contains(|letter: char| letter.is_control() || letter == '=') && name == name.trim();
+    if is_plain && (1..=NAME_CHARS_MAX).contains(&name.chars().count()) {
+        return Ok(());
+    }
+    let message =
+        format!("a tag's name has 1 to {NAME_CHARS_MAX} characters, no `=` and no blank at its ends");
+    Err(invalid(field, message))
+}
+
+pub fn check_value(value: &str, field: &'static str) -> Result<(), Refusal> {
+    if value.chars().count() <= VALUE_CHARS_MAX && !value.contains('\0') {
+        return Ok(());
+    }
+    Err(invalid(field, format!("a tag's value has at most {VALUE_CHARS_MAX} characters, without U+0000")))
+}
+
+/// A value as [`super::Task::tag`] gives it.
+#[must_use]
+pub fn comparable<'a>(name: &str, value: &'a str) -> Cow<'a, str> {
+    if name == CAPABILITY { normalized(value).into() } else { value.into() }
+}
+
+/// The key by which the store finds the tasks with a tag.
+#[must_use]
+pub fn tag_id(name: &str, value: &str) -> [u8; 16] {
+    id_of(&[b"tag", name.as_bytes(), value.as_bytes()])
+}
+
+/// The keys by which the store finds a task with this error.
+#[must_use]
+pub fn error_tag_ids(error: &Json) -> BTreeSet<[u8; 16]> {
+    let types = [error_type(error), error_type(&cause_of(error))].into_iter().flatten();
+    let step = failed_step(error).map(|name| tag_id(FAILED_STEP, &name));
+    types.map(|name| tag_id(ERROR_TYPE, &name)).chain(step).collect()
+}
+
+impl Tags {
+    /// Reads a JSON object, or `name=value` with commas between several.
+    pub fn parse(text: &str, field: &'static str) -> Result<Self, Refusal> {
+        let misfit =
+            || invalid(field, "must be name=value, with commas between several, or a JSON object of strings");
+        if text.starts_with('{') {
+            return serde_json::from_str(text).map_err(|_| misfit());
+        }
+        let mut pairs: Vec<(&str, String)> = Vec::new();
+        for piece in text.split(',') {
+            match (piece.split_once('='), pairs.last_mut()) {
+                (Some((name, value)), _) => pairs.push((name, value.to_owned())),
+                // The comma is part of a value, as in `org=Acme, Inc.`
+                (None, Some((_, value))) => value.extend([",", piece]),
+                (None, None) => return Err(misfit()),
+            }
+        }
+        let tags: Self =
+            pairs.iter().map(|(name, value)| (name.trim().into(), value.trim().into())).collect();
+        if tags.0.len() < pairs.len() { Err(invalid(field, "has a name twice")) } else { Ok(tags) }
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+    }
+
+    /// Checks the tags that a filter or a rule looks for, which may be implied ones.
+    pub fn check_wanted(&self, field: &'static str) -> Result<(), Refusal> {
+        if self.0.get(CONVERSATION).is_some_and(|id| id.parse::<ConversationId>().is_err()) {
+            return Err(invalid(
+                field,
+                "must have a conversation's id, which its turns show as conversation_id",
+            ));
+        }
+        if self.iter().filter(|(name, _)| !IMPLIED.contains(name)).count() > TAGS_MAX {
+            return Err(invalid(field, format!("a task has at most {TAGS_MAX} tags, its parent's included")));
+        }
+        self.iter().try_for_each(|(name, value)| check_name(name, field).and(check_value(value, field)))
+    }
+
+    /// Checks the tags that a task is to get.
+    pub fn check(&self, field: &'static str) -> Result<(), Refusal> {
+        match self.iter().find(|(name, _)| IMPLIED.contains(name)) {
+            Some((name, _)) => {
+                Err(invalid(field, format!("cannot set `{name}`, which a task has by itself")))
+            }
+            None => self.check_wanted(field),
+        }
+    }
+
+    /// These tags, with `others` added and in place of their namesakes.
+    #[must_use]
+    pub fn with(mut self, others: &Self) -> Self {
+        self.0.extend(others.0.clone());
+        self
+    }
+
+    /// A child's tags together with its parent's. A child that changed one would escape the rules for its tree.
+    pub fn inheriting(self, parent: &Self) -> Result<Self, Refusal> {
+        match parent.iter().find(|(name, value)| self.0.get(*name).is_some_and(|own| own != value)) {
+            Some((name, _)) => Err(invalid("tags", format!("cannot change `{name}`, which the parent has"))),
+            None => Ok(self.with(parent)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::ids::{AgentId, TaskId};
+    use crate::tasks::fixture::TaskBuilder;
+    use crate::tasks::record::Task;
+
+    fn tags(text: &str) -> Tags {
+        Tags::parse(text, "tags").unwrap()
+    }
+
+    #[test]
+    fn tags_are_read_as_people_write_them() {
+        for (text, json) in [
+            ("org=acme", r#"{"org":"acme"}"#),
+            ("org = Acme, Inc., plan=a=b", r#"{"org":"Acme, Inc.","plan":"a=b"}"#),
+            (r#"{"id":12345678901234567890,"vip":true}"#, r#"{"id":"12345678901234567890","vip":"true"}"#),
+        ] {
+            assert_eq!(Json::of(&tags(text)).as_str(), json);
+        }
+        for text in ["acme", "org=a,org=b", r#"{"org":["a"]}"#, r#"{"org":null}"#, "{org"] {
+            assert_eq!(Tags::parse(text, "tags").unwrap_err().field.as_deref(), Some("tags"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_task_gets_no_implied_tag_and_at_most_eight() {
+        let many = |count| (0..count).map(|n| (format!("t{n}"), String::new())).collect::<Tags>();
+        assert!(many(8).check("tags").is_ok() && many(9).check("tags").is_err());
+        assert!(many(8).with(&tags("user=ada")).check_wanted("tags").is_ok());
+        for text in ["user=ada", "capability=a", "conversation=a", r#"{"":"a"}"#, r#"{"a":"\u0000"}"#] {
+            assert!(tags(text).check("tags").is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_child_adds_to_its_parents_tags_and_changes_none() {
+        assert_eq!(tags("a=1,b=2").inheriting(&tags("a=1,c=3")), Ok(tags("a=1,b=2,c=3")));
+        assert!(tags("a=2").inheriting(&tags("a=1")).is_err());
+    }
+
+    #[test]
+    fn a_task_has_its_capability_in_any_case_and_its_user() {
+        let agent = AgentId::from_bytes([1; 16]);
+        let task = TaskBuilder::new(TaskId::from_bytes([1; 16]), agent).direct(agent);
+        let task = Task { external_client: Some("ada".into()), tags: tags("org=acme"), ..task };
+        assert!(task.has_tags(&tags("capability=Code,user=ada,org=acme")));
+        assert!(!task.has_tags(&tags("org=Acme")) && !task.has_tags(&tags("conversation=a")));
+    }
+}

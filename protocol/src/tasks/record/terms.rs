@@ -1,0 +1,233 @@
+//! A task's queue options, and the queue history kept in its record.
+
+use serde::{Deserialize, Serialize};
+
+use super::budget::Budget;
+use super::links::Links;
+use super::policy::{Given, Policy};
+use super::questions::Respondent;
+use super::waits::Waits;
+use crate::agents::capability::normalized;
+use crate::base::idempotency::id_of;
+use crate::base::ids::{AgentId, TaskId, TeamId, UserId};
+use crate::base::json::is_default;
+use crate::base::time::Timestamp;
+
+/// The agents that may take a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum QueueAudience {
+    /// The agents of a user.
+    Owner(UserId),
+    /// The members of a team who have joined its channel.
+    Team(TeamId),
+    Anybody,
+    /// The processes of the agent that the task names.
+    Provider(AgentId),
+}
+
+impl QueueAudience {
+    /// The lane for this audience and a capability.
+    #[must_use]
+    pub fn lane(self, capability: &str) -> Lane {
+        let of = |id: &[u8]| id_of(&[id, normalized(capability).as_bytes()]);
+        match self {
+            Self::Owner(user) => of(user.as_bytes()),
+            Self::Team(team) => of(team.as_bytes()),
+            Self::Anybody => of(&[]),
+            Self::Provider(agent) => *agent.as_bytes(),
+        }
+    }
+
+    /// The lane of the tasks that need a version. They wait apart, so that a version without workers blocks no other.
+    #[must_use]
+    pub fn lane_of_version(self, capability: &str, version: Option<u32>) -> Lane {
+        let lane = self.lane(capability);
+        match (self, version) {
+            (Self::Provider(_), _) | (_, None) => lane,
+            (_, Some(version)) => id_of(&[&lane, &version.to_be_bytes()]),
+        }
+    }
+
+    /// The audience as clients see it in `audience`.
+    #[must_use]
+    pub fn shown(self) -> String {
+        match self {
+            Self::Owner(_) => "owner".into(),
+            Self::Team(team) => team.to_string(),
+            Self::Anybody => "anybody".into(),
+            Self::Provider(_) => "provider".into(),
+        }
+    }
+}
+
+/// Orders the tasks of one client among themselves.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = TaskPriority)]
+pub enum Priority {
+    /// Before the others.
+    Urgent,
+    /// In the order in which they came.
+    #[default]
+    Normal,
+    /// After the others.
+    Idle,
+}
+
+/// A task's queue options.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Terms {
+    /// The agents that may take the task.
+    #[serde(rename = "circle")]
+    pub audience: QueueAudience,
+    /// Restricts the audience to these agents.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub agents: Option<Vec<AgentId>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_reputation: Option<f64>,
+    /// Relative to the same client's other tasks.
+    pub priority: Priority,
+    #[serde(rename = "rules")]
+    pub policy: Policy,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub budget: Option<Budget>,
+}
+
+// No JSON number is NaN.
+impl Eq for Terms {}
+
+impl Terms {
+    /// Whether an agent in the audience passes the allowlist and the minimum reputation.
+    #[must_use]
+    pub fn admit(&self, agent: AgentId, reputation: f64) -> bool {
+        self.agents.as_ref().is_none_or(|agents| agents.contains(&agent))
+            && self.min_reputation.is_none_or(|least| reputation >= least)
+    }
+}
+
+/// The queue history in a task's record, kept after the task ends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueRecord {
+    pub terms: Terms,
+    /// The newest claim; 0 before the first.
+    pub attempt: u32,
+    /// Attempts that failed or were lost.
+    pub tries: u32,
+    /// When the task becomes, or last became, claimable.
+    pub available_at: Timestamp,
+    /// The most recent agents to hold the task. Unlike other agents, they may learn its outcome.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub workers: Vec<AgentId>,
+    /// The task of which it is a copy. The store's query for a worker's retries looks for this name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retry_of: Option<TaskId>,
+    /// Whether the task is waiting for the client's input.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub input_needed: bool,
+    /// Whether the task ran out of tries or time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_dead_letter: bool,
+    /// The last attempt that restarted the output on the task's channel.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub output_restart: Option<u32>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub links: Links,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub waits: Waits,
+    /// Set once an attempt with step records has ended, and on a retry that takes records over.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub recorded: Option<Recorded>,
+    /// The tasks that it continues without a `from`, newest first. Their children are its own, even those that no record names.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub continues: Vec<TaskId>,
+    /// Who has set the options in the task's input. Earlier releases did not note it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub options_by: Option<Respondent>,
+    /// Whether it is a turn whose message is for the worker alone.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_instruction: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<Box<ScheduledBy>>,
+}
+
+impl QueueRecord {
+    pub(super) fn new(terms: Terms, available_at: Timestamp) -> Box<Self> {
+        Box::new(Self {
+            terms,
+            attempt: 0,
+            tries: 0,
+            available_at,
+            workers: Vec::new(),
+            retry_of: None,
+            input_needed: false,
+            is_dead_letter: false,
+            output_restart: None,
+            links: Links::default(),
+            waits: Waits::default(),
+            recorded: None,
+            continues: Vec::new(),
+            options_by: None,
+            is_instruction: false,
+            schedule: None,
+        })
+    }
+
+    /// The version that a worker needs to continue the task.
+    #[must_use]
+    pub fn version(&self) -> Option<u32> {
+        self.recorded?.version
+    }
+
+    #[must_use]
+    pub fn lane(&self, capability: &str) -> Lane {
+        self.terms.audience.lane_of_version(capability, self.version())
+    }
+
+    /// The record for a task with a named provider and default options.
+    #[must_use]
+    pub fn named(provider: AgentId, created_at: Timestamp, deadline_at: Option<Timestamp>) -> Box<Self> {
+        let policy =
+            Policy { is_named: true, deadline_at, given: Some(Given::default()), ..Policy::default() };
+        let (audience, priority) = (QueueAudience::Provider(provider), Priority::Normal);
+        Self::new(
+            Terms { audience, agents: None, min_reputation: None, priority, policy, budget: None },
+            created_at,
+        )
+    }
+
+    /// The record for a retry of the task, with the same time to its deadline and no delay.
+    #[must_use]
+    pub fn for_retry(&self, task: TaskId, created_at: Timestamp, now: Timestamp) -> Box<Self> {
+        let mut record = Self::new(self.terms.clone(), now);
+        record.terms.policy.deadline_at =
+            self.terms.policy.deadline_at.map(|at| now.plus_ms(at.ms_since(created_at)));
+        record.retry_of = Some(task);
+        record.links.has_message = self.links.has_message;
+        record.options_by = self.options_by;
+        record.is_instruction = self.is_instruction;
+        record.schedule.clone_from(&self.schedule);
+        record
+    }
+}
+
+/// A lane id. Tasks that name a provider use the provider's id.
+pub type Lane = [u8; 16];
+
+/// The schedule that has started a task.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ScheduledBy {
+    pub name: String,
+    /// The time that the task is for.
+    pub due_at: Timestamp,
+}
+
+/// What a task with records asks of its next worker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recorded {
+    /// The version of the worker that wrote the first record.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub version: Option<u32>,
+}

@@ -1,0 +1,193 @@
+//! A task as clients see it.
+
+use serde::Serialize;
+
+use super::payment::Escrow;
+use super::questions::Question;
+use super::tags::Tags;
+use super::terms::{Priority, QueueRecord, ScheduledBy};
+use super::waits::WaitingFor;
+use super::{NOBODY, Task, TaskStatus, error_reason};
+use crate::base::amount::Amount;
+use crate::base::ids::{AgentId, ConversationId, HiringId, TaskId};
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::step_records::record::failed_step;
+
+/// A task as clients see it.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub struct TaskView<'a> {
+    pub id: TaskId,
+    pub status: TaskStatus,
+    pub client_agent_id: AgentId,
+    /// `null` while the task waits in a queue.
+    #[schema(required)]
+    pub provider_agent_id: Option<AgentId>,
+    pub capability: &'a str,
+    pub input: &'a Json,
+    /// True if `input` is `null` only because it has over 2 MiB. Events and answers that do not hand the task to its
+    /// worker leave such an input out; `GET /tasks/{id}` has it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub input_omitted: bool,
+    pub output: Option<&'a Json>,
+    pub error_reason: Option<String>,
+    pub error: Option<&'a Json>,
+    pub progress_percent: Option<f64>,
+    pub progress_message: Option<&'a str>,
+    /// What the client would pay at most; shown to the client alone.
+    pub max_price: Option<Amount>,
+    pub external_client: Option<&'a str>,
+    /// The client's own JSON.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metadata: Option<&'a Json>,
+    /// What an end user's token says about them. Only the server sets it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub claims: Option<&'a Json>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tags: Option<&'a Tags>,
+    pub hiring_id: Option<HiringId>,
+    pub price: Option<Amount>,
+    /// Escrow status; `none` if nothing was held.
+    pub escrow: Escrow,
+    pub created_at: Timestamp,
+    pub updated_at: Timestamp,
+    pub completed_at: Option<Timestamp>,
+    /// The latest attempt number. This and the other queue fields appear only on queued tasks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attempt: Option<u32>,
+    /// Attempts that failed or were lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tries: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub priority: Option<Priority>,
+    /// `owner`, `anybody`, `provider` or a team's id.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub audience: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub available_at: Option<Timestamp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deadline_at: Option<Timestamp>,
+    /// Whether its worker waits for an answer or a message of the client.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub input_needed: Option<bool>,
+    /// Those that are open; a root also shows those of its descendants.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub questions: Option<Vec<&'a Question>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting_for: Option<Vec<WaitingFor>>,
+    /// The name of the rule that had no room for it, while it waits for rules.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub held_by: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parent_task_id: Option<TaskId>,
+    /// Only on a turn.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub conversation_id: Option<ConversationId>,
+    /// Only on a turn; `null` on a first one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<TaskId>)]
+    pub previous_task_id: Option<Option<TaskId>>,
+    /// True on a turn whose message is an instruction, which its end user does not see.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub is_instruction: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<&'a ScheduledBy>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry_of: Option<TaskId>,
+    /// The version that a worker needs to continue it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<u32>,
+    /// The name of the step whose error has ended it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failed_step: Option<String>,
+    /// True in the answer to a request whose `key` was known. The task is the earlier one, whatever the request says.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub existed: bool,
+}
+
+impl Task {
+    /// The view for the client and its owner.
+    #[must_use]
+    pub fn client_view(&self) -> TaskView<'_> {
+        TaskView { max_price: self.max_price, ..self.view() }
+    }
+
+    /// The view for any party. It omits the client's maximum price.
+    #[must_use]
+    pub fn view(&self) -> TaskView<'_> {
+        // Without `..`, so that a new field is either shown or left out on purpose.
+        let Self {
+            id,
+            status,
+            client,
+            client_owner: _,
+            provider,
+            capability,
+            input,
+            input_omitted,
+            output,
+            error,
+            max_price: _,
+            external_client,
+            metadata,
+            claims,
+            tags,
+            hiring,
+            payment,
+            created_at,
+            updated_at,
+            ended_at,
+            progress,
+            queue,
+        } = self;
+        let queue = queue.as_deref();
+        TaskView {
+            id: *id,
+            status: *status,
+            client_agent_id: *client,
+            provider_agent_id: Some(*provider).filter(|provider| *provider != NOBODY),
+            capability,
+            input,
+            input_omitted: *input_omitted,
+            output: output.as_ref(),
+            error_reason: error.as_ref().and_then(error_reason),
+            error: error.as_ref(),
+            progress_percent: progress.as_ref().map(|progress| progress.percent.get()),
+            progress_message: progress.as_ref().and_then(|progress| progress.message.as_deref()),
+            max_price: None,
+            external_client: external_client.as_deref(),
+            metadata: metadata.as_ref(),
+            claims: claims.as_ref(),
+            tags: Some(tags).filter(|tags| !tags.is_empty()),
+            hiring_id: *hiring,
+            price: payment.price,
+            escrow: payment.escrow,
+            created_at: *created_at,
+            updated_at: *updated_at,
+            completed_at: *ended_at,
+            attempt: queue.map(|queue| queue.attempt),
+            tries: queue.map(|queue| queue.tries),
+            priority: queue.map(|queue| queue.terms.priority),
+            audience: queue.map(|queue| queue.terms.audience.shown()),
+            available_at: queue.map(|queue| queue.available_at),
+            deadline_at: queue
+                .and_then(|queue| Some(queue.terms.policy.deadline_at?.plus_ms(queue.waits.paused_ms))),
+            input_needed: queue.map(|queue| queue.input_needed || !queue.waits.open.is_empty()),
+            questions: queue.map(|_| self.questions().collect()),
+            waiting_for: queue.map(|queue| queue.waits.waiting_for()),
+            held_by: queue.and_then(|queue| queue.waits.holding_rule()),
+            parent_task_id: self.parent(),
+            conversation_id: self.turn_of(),
+            previous_task_id: self.turn_of().and(queue).map(|queue| queue.links.previous),
+            is_instruction: self.is_instruction(),
+            schedule: self.schedule(),
+            retry_of: queue.and_then(|queue| queue.retry_of),
+            version: queue.and_then(QueueRecord::version),
+            failed_step: error.as_ref().and_then(failed_step),
+            existed: false,
+        }
+    }
+}
