@@ -1,13 +1,13 @@
 //! What the node reads: bodies and queries of REST, messages of MCP, the configuration.
 
 use http::Uri;
-use muster::rest::tasks::hirings;
 use muster_node::addresses::{Networks, client_address, limit_key};
 use muster_node::config::{Config, combine};
 use muster_node::http::answer::write_cursor;
 use muster_node::mcp::arguments::{self, OfHiring, OfTask};
 use muster_node::mcp::envelope::{self, Kind, McpGeneration};
 use muster_node::rest::extract::{PageParams, read_body, read_cursor, read_query};
+use muster_node::rest::tasks::hirings;
 use muster_node::rest::{admin, agents, blocks, discovery, streams, tasks};
 use muster_protocol::agents::agent::Registration;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};

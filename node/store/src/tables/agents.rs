@@ -19,7 +19,7 @@ use muster_protocol::tasks::record::terms::QueueAudience;
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::accounts::{insert_credential, lock_issuer, lock_user};
-use super::tasks::outcomes;
+use super::outcomes;
 use super::{row_counts, webhooks};
 use crate::damage::Damage;
 use crate::sql::pages::{before, marks, page, page_rows};

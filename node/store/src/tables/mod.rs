@@ -22,6 +22,7 @@ pub(crate) mod ledger;
 pub(crate) mod lists;
 pub(crate) mod messages;
 pub(crate) mod negotiations;
+mod outcomes;
 pub(crate) mod payments;
 pub(crate) mod queues;
 pub(crate) mod row_counts;

@@ -40,7 +40,7 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         "a.id, a.name, a.did, a.owner, a.status, a.capabilities, a.last_seen_at,
         (SELECT count(*) FROM tasks t WHERE t.provider = a.id AND t.status IN ('pending', 'in_progress')),
         {}",
-        crate::tables::tasks::outcomes::columns("a")
+        crate::tables::outcomes::columns("a")
     );
     let read = |row: &mut Row<'_>| {
         Ok(StoredRow::Agent(AgentRow {

@@ -19,10 +19,10 @@ use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::tags::{error_tag_ids, tag_id};
 use muster_protocol::webhooks::WebhookEvent;
 
-use super::{columns, events, outcomes, rules_version, steps};
+use super::{columns, events, rules_version, steps};
 use crate::logs::journals;
 use crate::sql::{Dialect, Failure, Sql, Writes, values};
-use crate::tables::{ledger, webhooks};
+use crate::tables::{ledger, outcomes, webhooks};
 
 /// What queued jobs are written with.
 #[derive(Default)]

@@ -8,7 +8,6 @@ pub(crate) mod hirings;
 pub(crate) mod jobs;
 pub(crate) mod news;
 pub(crate) mod notes;
-pub(crate) mod outcomes;
 pub(crate) mod reads;
 pub(crate) mod rules_version;
 pub(crate) mod selection;
