@@ -19,7 +19,10 @@ const INSTALL = "npm install --silent phoenix ws";
 const STAYS = "The node stays up; Ctrl-C ends it.";
 const POEM = "Append only, friend —\neach line finds its number; none\nis ever lost.\n";
 
-/** A process whose output is kept. */
+/** An input that stays open, so that the test can write to it later or never. */
+const OPEN = Symbol("open");
+
+/** A process whose output is kept. Without `input`, it reads from /dev/null. */
 class Run {
   constructor(command, args, { env = {}, cwd, input } = {}) {
     this.stdout = "";
@@ -29,9 +32,9 @@ class Run {
     this.process = spawn(command, args, {
       env: { PATH: process.env.PATH, ...env },
       cwd,
-      stdio: ["pipe", "pipe", "pipe"],
+      stdio: [input === undefined ? "ignore" : "pipe", "pipe", "pipe"],
     });
-    this.process.stdin.end(input);
+    if (input !== OPEN) this.process.stdin?.end(input);
     this.process.stdout.setEncoding("utf8").on("data", (text) => {
       this.stdout += text;
       this.writes.push(this.stdout.length);
@@ -64,9 +67,12 @@ class Run {
 
 /** A demo, with a temporary folder of its own in which it can be seen what it leaves. */
 class Demo extends Run {
-  static async start(args, { story = ["--fleet"], input } = {}) {
+  static async start(args, { story = ["--fleet"], input, terminal = false } = {}) {
     const folder = await mkdtemp(path.join(os.tmpdir(), "muster-test-"));
-    const demo = new Demo(binary(), ["demo", ...story, ...args], { input, env: { TMPDIR: folder } });
+    const command = [binary(), "demo", ...story, ...args];
+    const quoted = command.map((word) => `'${word}'`).join(" ");
+    const [program, ...rest] = terminal ? ["script", "-qefc", `exec ${quoted}`, "/dev/null"] : command;
+    const demo = new Demo(program, rest, { input, env: { TMPDIR: folder } });
     demo.folder = folder;
     return demo;
   }
@@ -93,8 +99,8 @@ class Demo extends Run {
 }
 
 describe("the takeover", { concurrency: true }, () => {
-  const start = async (t, args, input) => {
-    const demo = await Demo.start(["--listen", "127.0.0.1:0", ...args], { story: [], input });
+  const start = async (t, args, input, terminal) => {
+    const demo = await Demo.start(["--listen", "127.0.0.1:0", ...args], { story: [], input, terminal });
     t.after(() => demo.remove());
     await demo.says("Refund 24 EUR? [y/n]", 60_000);
     return demo;
@@ -111,15 +117,38 @@ describe("the takeover", { concurrency: true }, () => {
     assert.ok(demo.stdout.trimEnd().split("\n").length + 3 <= 24, demo.stdout);
   });
 
-  test("takes its answers from the terminal", async (t) => {
+  test("answers yes, says why and exits when its input is /dev/null", async (t) => {
+    const demo = await start(t, []);
+    assert.deepEqual([await demo.ends(), demo.stderr, await demo.left()], [{ code: 0, signal: null }, "", []]);
+    assert.equal(demo.stdout.split("[y/n] y (the input has ended, so the demo answers yes)").length, 3, demo.stdout);
+    assert.match(demo.stdout, /on its way.*is complete.*exits because its input is not a terminal/s);
+  });
+
+  test("does not wait forever on a pipe that stays open and silent", async (t) => {
+    const demo = await start(t, [], OPEN);
+    assert.deepEqual(await demo.ends(60_000), { code: 0, signal: null }, `${demo}`);
+    assert.match(demo.stdout, /y \(no answer within 5s, so the demo answers yes\).*is complete/s);
+  });
+
+  test("takes its answers from a pipe, shows them and exits", async (t) => {
     const [denied, stopped] = await Promise.all([start(t, [], "what?\nn\n"), start(t, [], "y\nn\n")]);
-    await denied.says("nothing was refunded");
-    await stopped.says("no more was granted");
+    for (const demo of [denied, stopped]) assert.deepEqual(await demo.ends(), { code: 0, signal: null }, `${demo}`);
+    assert.match(denied.stdout, /\[y\/n\] what\?\n.*\[y\/n\] n\n.*nothing was refunded/s);
+    assert.match(stopped.stdout, /no more was granted/);
     assert.doesNotMatch(stopped.stdout, /on its way/);
   });
 
+  test("takes its answers from a terminal, and stays up until Ctrl-C", async (t) => {
+    const demo = await start(t, [], OPEN, true);
+    demo.process.stdin.write("n\n");
+    await demo.says(STAYS);
+    assert.match(demo.stdout, /nothing was refunded/);
+    demo.process.stdin.write("\x03");
+    assert.deepEqual([await demo.ends(), await demo.left()], [{ code: 0, signal: null }, []]);
+  });
+
   test("begins with a link to the console, which shows the lost attempt and takes the answer", async (t) => {
-    const demo = await start(t, []);
+    const demo = await start(t, [], OPEN, true);
     const browser = await launchBrowser();
     t.after(() => browser.close());
     const page = await browser.newPage();
@@ -132,6 +161,8 @@ describe("the takeover", { concurrency: true }, () => {
     await page.getByRole("button", { name: "Approve" }).click();
     await demo.says(STAYS);
     assert.match(demo.stdout, /on its way/);
+    demo.process.stdin.write("\x03");
+    await demo.ends();
   });
 });
 

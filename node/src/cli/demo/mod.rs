@@ -1,6 +1,7 @@
 //! `muster demo`: starts a node in a fresh folder and tells one of two stories on it. Everything goes over real sockets,
 //! as for any client.
 
+mod answers;
 mod board;
 mod fleet;
 mod lines;

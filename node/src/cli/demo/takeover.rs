@@ -1,25 +1,18 @@
 //! The demo's story: an answer streams, its worker is killed, another finishes it, and the user is asked for an
 //! approval and for more budget.
 
-use std::sync::Arc;
-
 use muster_agents::Client;
 use muster_agents::client::TaskHandle;
 use muster_agents::http_client::HttpClient;
 use muster_platform::error::RunError;
 use serde_json::{Value, json};
-use tokio::sync::{Mutex, OnceCell, mpsc};
 
+use super::answers::Answers;
 use super::worker::{BUDGET, CAPABILITY, Process, WORD_OF_KILL};
 use super::{STAYS, new_user, register, say, say_token};
 use crate::cli::output::text;
-use crate::cli::run::read_lines;
-use crate::typed_answer::read_answer;
 
 const MESSAGE: &str = "My teapot arrived broken. Order 1042.";
-
-/// The terminal's lines, which are read from the first question on.
-type Terminal = Arc<OnceCell<Mutex<mpsc::Receiver<String>>>>;
 
 pub async fn tell(admin: &HttpClient, operator: &str, exit: bool) -> Result<(), RunError> {
     let url = admin.url();
@@ -41,13 +34,15 @@ pub async fn tell(admin: &HttpClient, operator: &str, exit: bool) -> Result<(), 
         .field("if_spent", "ask")
         .await?;
     let mut parts = task.parts();
-    let terminal = (!exit).then(Terminal::default);
+    let answers = if exit { Answers::AlwaysYes } else { Answers::from_stdin() };
+    let stays = answers == Answers::Terminal;
     let mut asking = None;
     let ending = loop {
         let part = match Box::pin(parts.next()).await {
             Ok(Some(part)) => part,
             Ok(None) => break "* The task is complete, and nothing was lost.".to_owned(),
-            Err(error) if exit => return Err(error.into()),
+            // Denying more budget is one of the story's endings, and not a failure of the demo.
+            Err(error) if !stays && error.code() != Some("budget_spent") => return Err(error.into()),
             // The user may have cancelled it in the console, and is still there.
             Err(error) => break format!("* The task has ended early: {error}"),
         };
@@ -62,7 +57,7 @@ pub async fn tell(admin: &HttpClient, operator: &str, exit: bool) -> Result<(), 
             "restart" => say("* Worker B takes over after the last step. The tool is not called again."),
             "wait" => {
                 let question = part["questions"][0].clone();
-                asking = Some(tokio::spawn(Box::pin(ask(task.clone(), question, terminal.clone()))));
+                asking = Some(tokio::spawn(Box::pin(ask(task.clone(), question, answers))));
             }
             "answer" => {
                 // After an answer in the console, the terminal's next line is for the next question.
@@ -76,34 +71,23 @@ pub async fn tell(admin: &HttpClient, operator: &str, exit: bool) -> Result<(), 
         }
     };
     say(&ending);
-    if !exit {
+    if stays {
         say("In the console, open the task for its timeline, or chat in the playground.");
         say(&format!("Or in a terminal: muster top --url {url} --token {operator}\n{STAYS}"));
         std::future::pending::<()>().await;
+    } else if !exit {
+        say("The demo exits because its input is not a terminal. In a terminal, the node stays up.");
     }
     Ok(())
 }
 
-/// Without a terminal, the answer is yes.
-async fn ask(task: TaskHandle, question: Value, terminal: Option<Terminal>) -> Option<()> {
+async fn ask(task: TaskHandle, question: Value, answers: Answers) -> Option<()> {
     // The worker's own question has no `task_id`.
     say(match question["task_id"] {
         Value::Null => "\n* The task now waits for you. Answer here or in the console.",
         _ => "* The first step has spent the task's budget, so Muster asks before the next step.",
     });
-    let prompt = format!("{} [y/n] ", text(&question["prompt"]));
-    let value = if let Some(terminal) = terminal {
-        let mut lines = terminal.get_or_init(async || Mutex::new(read_lines())).await.lock().await;
-        loop {
-            say_token(&prompt);
-            if let Some(value) = read_answer(&question, lines.recv().await?.trim()) {
-                break value;
-            }
-        }
-    } else {
-        say(&format!("{prompt}y"));
-        json!(true)
-    };
+    let value = answers.ask(&question).await?;
     // The question may have been answered in the console.
     task.answer(&text(&question["id"]), value).await.ok()
 }

@@ -1,0 +1,64 @@
+//! Gets the answers to the demo's questions from a terminal or a pipe, or decides them when nobody answers.
+
+use std::io::IsTerminal;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::timeout;
+
+use super::{say, say_token};
+use crate::cli::output::text;
+use crate::cli::run::read_lines;
+use crate::typed_answer::read_answer;
+
+/// A CI job's input may be a pipe that stays open although nothing ever writes to it.
+const PIPE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Standard input is read from the first question on.
+static LINES: LazyLock<Mutex<mpsc::Receiver<String>>> = LazyLock::new(|| Mutex::new(read_lines()));
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Answers {
+    AlwaysYes,
+    Terminal,
+    /// Any other standard input, including a file and `/dev/null`.
+    Piped,
+}
+
+impl Answers {
+    pub fn from_stdin() -> Self {
+        if std::io::stdin().is_terminal() { Self::Terminal } else { Self::Piped }
+    }
+
+    /// Returns `None` if the terminal's input has ended. The user can then still answer in the console.
+    pub async fn ask(self, question: &Value) -> Option<Value> {
+        let prompt = format!("{} [y/n] ", text(&question["prompt"]));
+        match self {
+            Self::AlwaysYes => say(&format!("{prompt}y")),
+            Self::Terminal => return self.read(question, &prompt).await,
+            Self::Piped => match timeout(PIPE_TIMEOUT, self.read(question, &prompt)).await {
+                Ok(Some(value)) => return Some(value),
+                Ok(None) => say("y (the input has ended, so the demo answers yes)"),
+                Err(_) => say(&format!("y (no answer within {PIPE_TIMEOUT:?}, so the demo answers yes)")),
+            },
+        }
+        Some(true.into())
+    }
+
+    async fn read(self, question: &Value, prompt: &str) -> Option<Value> {
+        let mut lines = LINES.lock().await;
+        loop {
+            say_token(prompt);
+            let line = lines.recv().await?;
+            // A terminal echoes the line itself.
+            if self == Self::Piped {
+                say(&line);
+            }
+            if let Some(value) = read_answer(question, line.trim()) {
+                return Some(value);
+            }
+        }
+    }
+}
