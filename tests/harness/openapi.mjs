@@ -6,7 +6,18 @@ import Ajv2020 from "ajv/dist/2020.js";
 import addFormats from "ajv-formats";
 
 const read = (name) => JSON.parse(readFileSync(new URL(`../../docs/${name}`, import.meta.url), "utf8"));
-export const document = read("openapi.json");
+
+/** Puts the shared responses in place of the references to them. */
+function withResponsesResolved(openapi) {
+  for (const { responses } of Object.values(openapi.paths).flatMap(Object.values)) {
+    for (const [status, { $ref }] of Object.entries(responses)) {
+      if ($ref) responses[status] = openapi.components.responses[$ref.split("/").at(-1)];
+    }
+  }
+  return openapi;
+}
+
+export const document = withResponsesResolved(read("openapi.json"));
 export const events = read("asyncapi.json");
 
 const ajv = new Ajv2020({

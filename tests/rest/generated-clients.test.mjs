@@ -16,7 +16,7 @@ const here = import.meta.dirname;
 /** These tools take seconds of a processor, which may have much else to do. */
 const SLOW_MS = 300_000;
 
-/** Half of the document repeats the same few refusals. This leaves each operation its first, and those that are new. */
+/** The tools process a shared refusal once per use. This leaves each operation its first, and those that are new. */
 function withoutRepeatedRefusals(text) {
   const [document, seen] = [JSON.parse(text), new Set()];
   for (const { responses } of Object.values(document.paths).flatMap(Object.values)) {

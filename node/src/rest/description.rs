@@ -8,6 +8,7 @@ mod bounds;
 
 use std::collections::BTreeSet;
 
+use http::StatusCode;
 use muster_protocol::limits::Limits;
 use serde_json::{Map, Value, json};
 use utoipa::openapi::OpenApi;
@@ -40,6 +41,7 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
     if let Some(components) = value.get_mut("components").and_then(Value::as_object_mut) {
         components.insert("securitySchemes".into(), security_schemes());
     }
+    let mut shared = Map::new();
     let paths = value.get_mut("paths").and_then(Value::as_object_mut);
     for (path, item) in paths.into_iter().flatten() {
         for (method, operation) in item.as_object_mut().into_iter().flatten() {
@@ -53,10 +55,27 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
                         take_key(operation, limits);
                     }
                 }
+                share_errors(path, operation, &mut shared);
             }
         }
     }
+    value["components"]["responses"] = shared.into();
     value
+}
+
+/// Replaces error responses with references to `shared`, where each is named after its status, such as `NotFound`.
+/// The first operation with a status defines the shared response. One that differs from it stays in its operation.
+fn share_errors(path: &str, operation: &mut Map<String, Value>, shared: &mut Map<String, Value>) {
+    let prefix = if path.starts_with("/v1/") { "Realtime" } else { "" };
+    let responses = operation.get_mut("responses").and_then(Value::as_object_mut);
+    for (status, response) in responses.into_iter().flatten() {
+        let status = status.parse::<StatusCode>().ok().filter(|status| status.as_u16() >= 400);
+        let Some(reason) = status.and_then(|status| status.canonical_reason()) else { continue };
+        let name = format!("{prefix}{}", reason.replace(' ', ""));
+        if shared.entry(&name).or_insert_with(|| response.clone()) == response {
+            *response = json!({ "$ref": format!("#/components/responses/{name}") });
+        }
+    }
 }
 
 /// OpenAPI requires a description for every response.

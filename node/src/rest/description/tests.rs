@@ -8,7 +8,7 @@ fn document() -> Value {
     crate::rest::document(&Limits::default())
 }
 
-/// Every operation with its path.
+/// Every operation with its path, and with the shared responses in place of their references.
 fn operations(document: &Value) -> Vec<(String, Value)> {
     let paths = document["paths"].as_object().unwrap();
     let each = paths.iter().flat_map(|(path, item)| {
@@ -17,7 +17,14 @@ fn operations(document: &Value) -> Vec<(String, Value)> {
             .iter()
             .map(move |(method, operation)| (format!("{method} {path}"), operation.clone()))
     });
-    let found: Vec<(String, Value)> = each.collect();
+    let mut found: Vec<(String, Value)> = each.collect();
+    for (_, operation) in &mut found {
+        for response in operation["responses"].as_object_mut().unwrap().values_mut() {
+            if let Some(reference) = response["$ref"].as_str() {
+                *response = document.pointer(&reference[1..]).unwrap().clone();
+            }
+        }
+    }
     assert!(found.len() > 90, "{}", found.len());
     found
 }
@@ -66,6 +73,23 @@ fn every_answer_has_a_schema() {
             "{name}: what has a body can be too large, or no JSON"
         );
     }
+}
+
+/// The list filters and the compatibility checks read successful responses without following references.
+#[test]
+fn only_errors_are_shared_and_few_are_written_out() {
+    let mut written_out = Vec::new();
+    visit(&document()["paths"], &mut |value| {
+        for (status, response) in value["responses"].as_object().into_iter().flatten() {
+            let is_shared = response.get("$ref").is_some();
+            if status.as_str() < "400" {
+                assert!(!is_shared, "{response}");
+            } else if !is_shared {
+                written_out.push(response.clone());
+            }
+        }
+    });
+    assert!(written_out.len() < 10, "{written_out:?}");
 }
 
 #[test]
