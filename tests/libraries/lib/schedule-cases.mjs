@@ -105,7 +105,7 @@ export const SCHEDULE_CASES = {
     const root = await project.submit([start], { user: CHAT.user, tags: { org: "acme" } });
     const child = await root.result();
     await project.parked({ id: child });
-    const [[question, ...others], ofOther, own, all, , record, , result, left] = await project.caller([
+    const [[question, ...others], ofOther, own, all, , record, , result, left, ...byUser] = await project.caller([
       ["openQuestions", { user: CHAT.user, capability: "script", tags: { org: "acme" }, created_after: "1h" }],
       ["openQuestions", { user: "other" }],
       ["tasks", { status: "pending" }, 10],
@@ -115,7 +115,10 @@ export const SCHEDULE_CASES = {
       ["answer", "pay", true],
       ["result"],
       ["openQuestions", {}],
+      ["tasks", { user: CHAT.user }, 10],
+      ["tasks", { user: "other" }, 10],
     ]);
+    assert.deepEqual([byUser[0].length, byUser[1].length], [1, 0]);
     const { id, kind, prompt, to, task_id, capability, external_client, tags, created_at } = question;
     assert.deepEqual(
       [id, kind, prompt, to, task_id, capability, external_client, tags.org, created_at],

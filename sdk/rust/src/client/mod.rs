@@ -102,10 +102,9 @@ impl Client {
         search: Option<&str>,
         limit: usize,
     ) -> Result<Vec<Value>> {
-        let user = user.map(|user| format!("&external_client={}", escaped(user))).unwrap_or_default();
-        let search = search.map(|search| format!("&search={}", escaped(search))).unwrap_or_default();
-        let path = format!("/api/v1/conversations?limit={}{user}{search}", limit.min(100));
-        self.api.list_up_to(&path, limit).await
+        let fields = [("user", user), ("search", search)];
+        let filter = fields.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
+        self.select("conversations", filter, limit).await
     }
 
     /// Agents with this capability; each says whether it is `online`.

@@ -1,13 +1,13 @@
 //! Lists the questions that wait for staff.
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::Client;
-use super::selection::query_of;
 use crate::error::{Error, Result};
 
-const FILTERS: [&str; 5] = ["capability", "created_after", "created_before", "external_client", "tags"];
+const FILTERS: [&str; 6] =
+    ["capability", "created_after", "created_before", "external_client", "tags", "user"];
 
 /// A question that waits for staff. `muster.task(&question.task_id).answer(&question.id, value)` answers it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -43,24 +43,13 @@ impl Client {
     /// The filter, such as `json!({"tags": {"org": "acme"}})`, may also have `capability`, `user`, `created_after` and
     /// `created_before`.
     pub async fn questions(&self, filter: Value) -> Result<Vec<OpenQuestion>> {
-        let path = format!("/api/v1/questions?limit=100&{}", query_of(&checked(filter)?)?);
-        let questions = self.api.list(&path).await?;
-        Ok(serde_json::from_value(Value::Array(questions))?)
-    }
-}
-
-/// Gives `user` the API's name. A field that is left out in silence would select more questions than were meant.
-fn checked(filter: Value) -> Result<Value> {
-    let Value::Object(fields) = filter else {
-        return Err(Error::coded("invalid_payload", "a filter is an object without null"));
-    };
-    let mut known = json!({});
-    for (name, value) in fields {
-        let field = if name == "user" { "external_client" } else { name.as_str() };
-        if !FILTERS.contains(&field) {
-            return Err(Error::coded("invalid_payload", format!("{name} is no filter of questions")));
+        // The server ignores an unknown field, which would select more questions than the caller meant.
+        let unknown = filter
+            .as_object()
+            .and_then(|fields| fields.keys().find(|name| !FILTERS.contains(&name.as_str())));
+        if let Some(name) = unknown {
+            return Err(Error::coded("invalid_payload", format!("{name} is not a filter of questions")));
         }
-        known[field] = value;
+        Ok(serde_json::from_value(self.select("questions", filter, usize::MAX).await?.into())?)
     }
-    Ok(known)
 }

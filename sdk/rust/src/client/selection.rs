@@ -7,7 +7,7 @@ use super::api::escaped;
 use super::{Client, as_text, items, random_key, text};
 use crate::error::{Error, Result};
 
-const PAGE_TASKS: usize = 100;
+const PAGE_ITEMS_MAX: usize = 100;
 
 /// How far a bulk action has come.
 #[derive(Clone, Debug, Default)]
@@ -36,11 +36,19 @@ pub(super) fn event_request(name: &str, body: impl Serialize, key: &str) -> Resu
 }
 
 impl Client {
-    /// The newest tasks that match a filter, such as `json!({"tags": {"org": "acme"}, "status": "failed"})`.
-    /// With `"descendants": true` it also lists the descendants of this client's tasks.
-    pub async fn tasks(&self, filter: Value, limit: usize) -> Result<Vec<Value>> {
-        let path = format!("/api/v1/tasks?limit={}&{}", limit.min(PAGE_TASKS), query_of(&filter)?);
+    /// Returns at most `limit` items of a list. The filter's `user` is sent as `external_client`, the API's name for it.
+    pub(super) async fn select(&self, list: &str, mut filter: Value, limit: usize) -> Result<Vec<Value>> {
+        if let Some(user) = filter.as_object_mut().and_then(|fields| fields.remove("user")) {
+            filter["external_client"] = user;
+        }
+        let path = format!("/api/v1/{list}?limit={}&{}", limit.min(PAGE_ITEMS_MAX), query_of(&filter)?);
         self.api.list_up_to(&path, limit).await
+    }
+
+    /// The newest tasks that match a filter, such as `json!({"tags": {"org": "acme"}, "status": "failed"})`.
+    /// With `"descendants": true` it also lists the descendants of this client's tasks. `user` selects an end user's.
+    pub async fn tasks(&self, filter: Value, limit: usize) -> Result<Vec<Value>> {
+        self.select("tasks", filter, limit).await
     }
 
     /// Does a request such as `json!({"action": "retry", "tags": {"org": "acme"}})` for all tasks that match. With
