@@ -18,7 +18,8 @@ use rustls::RootCertStore;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::connector::{Connector, is_http, system_roots, with_causes};
+use crate::connector::{Connector, is_http, with_causes};
+use crate::dialer::system_roots;
 use crate::error::Error;
 use crate::key::KeyFn;
 use crate::limits::MIB;

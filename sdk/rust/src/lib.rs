@@ -62,11 +62,11 @@
 extern crate serde_json_plain as serde_json;
 
 pub mod client;
+mod dialer;
 mod error;
 mod hosted;
 mod key;
 mod limits;
-mod pool;
 mod proxy;
 mod signals;
 mod socket;

@@ -1,18 +1,18 @@
 //! Which proxy the usual variables name for a URL. All three libraries follow the cases of `sdk/tests/proxies.json`.
 //!
-//! hyper-util's matcher knows neither ports nor `*.` in `NO_PROXY`, and its `*` does not cover addresses.
+//! hyper-util matches hosts against `NO_PROXY`. The variables are read here, because it prefers their upper-case names
+//! and silently ignores a malformed proxy.
 
 #[cfg(test)]
 mod tests;
 
 use std::io;
-use std::net::IpAddr;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::Uri;
-use http::header::HeaderValue;
-use ipnet::IpNet;
+use http::header::{HeaderMap, HeaderValue, PROXY_AUTHORIZATION};
+use hyper_util::client::proxy::matcher::Matcher;
 use percent_encoding::percent_decode_str;
 
 /// A proxy would look for these on its own machine.
@@ -21,7 +21,15 @@ const LOCAL: &str = "localhost,127.0.0.0/8,0.0.0.0,::1,::";
 pub struct Proxy {
     /// Without the credentials, so errors may show it.
     pub uri: Uri,
-    pub authorization: Option<HeaderValue>,
+    authorization: Option<HeaderValue>,
+}
+
+impl Proxy {
+    pub fn authorize(&self, headers: &mut HeaderMap) {
+        if let Some(authorization) = &self.authorization {
+            headers.insert(PROXY_AUTHORIZATION, authorization.clone());
+        }
+    }
 }
 
 pub fn is_tls(uri: &Uri) -> bool {
@@ -47,35 +55,35 @@ fn find(target: &Uri, variable: &dyn Fn(&str) -> Option<String>) -> io::Result<O
     let Some((name, value)) = names.into_iter().find_map(|name| Some((name, setting(name)?))) else {
         return Ok(None);
     };
-    let (host, port) = host_and_port(target);
-    let host = host.trim_end_matches('.').to_lowercase();
-    let exempt = format!("{LOCAL},{}", setting("NO_PROXY").unwrap_or_default()).to_lowercase();
-    let is_exempt = exempt.split([',', ' ', '\t', '\r', '\n']).any(|entry| covers(entry, &host, port));
     let is_socks = value.contains("://") && value.trim().to_lowercase().starts_with("socks");
-    if is_exempt || is_socks {
+    if is_socks || is_exempt(target, &setting("NO_PROXY").unwrap_or_default()) {
         return Ok(None);
     }
     let invalid = || io::Error::other(format!("the proxy in {name} must look like http://HOST:PORT"));
     read(value.trim()).map(Some).ok_or_else(invalid)
 }
 
-/// Whether an entry of `NO_PROXY` names this host.
-fn covers(entry: &str, host: &str, port: u16) -> bool {
+fn is_exempt(target: &Uri, no_proxy: &str) -> bool {
+    let port = host_and_port(target).1;
+    let entries = no_proxy.split([',', ' ', '\t', '\r', '\n']).filter_map(|entry| normalized(entry, port));
+    let exempt = entries.chain([LOCAL]).collect::<Vec<_>>().join(",");
+    let matcher = Matcher::builder().all("any-proxy").no(exempt).build();
+    let host = format!("http://{}", target.host().unwrap_or_default().trim_end_matches('.'));
+    host.parse().is_ok_and(|host| matcher.intercept(&host).is_none())
+}
+
+/// Rewrites an entry of `NO_PROXY` for the matcher, which does not know schemes, ports or `*.`, and whose `*` does not
+/// cover addresses. Returns `None` if the entry is for another port.
+fn normalized(entry: &str, port: u16) -> Option<&str> {
     let entry = entry.rsplit("://").next().unwrap_or_default().trim_end_matches('/');
     let name = match entry.rsplit_once(':') {
         // A bare IPv6 address has colons, and no port.
         Some((name, _)) if name.contains(':') && !name.ends_with(']') => entry,
         Some((name, only_port)) if only_port == port.to_string() => name,
-        Some(_) => return false,
+        Some(_) => return None,
         None => entry,
     };
-    let name = name.trim_matches(['[', ']']);
-    let network = name.parse::<IpNet>().or_else(|_| name.parse::<IpAddr>().map(IpNet::from));
-    if let Ok(network) = network {
-        return host.parse::<IpAddr>().is_ok_and(|address| network.contains(&address));
-    }
-    let domain = name.trim_matches(['*', '.']);
-    name == "*" || host == domain || host.ends_with(&format!(".{domain}"))
+    Some(if name == "*" { "*,0.0.0.0/0,::/0" } else { name.trim_matches(['[', ']', '*', '.']) })
 }
 
 /// The credentials are split off first, because people leave `@` and `#` in a password unescaped.

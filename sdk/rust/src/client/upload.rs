@@ -14,8 +14,8 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::disk::{OpenFile, Temporary};
 use super::media_types::media_type_of;
+use crate::dialer::Body;
 use crate::error::{Error, Result};
-use crate::pool::Body;
 
 const PIECE_BYTES: usize = 256 * 1024;
 

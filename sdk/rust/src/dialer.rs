@@ -1,0 +1,200 @@
+//! Opens the connections of hyper-util's client: TCP, then a proxy's tunnel and TLS where they are needed.
+
+use std::io::{self, ErrorKind, IoSlice};
+use std::pin::Pin;
+use std::sync::{Arc, LazyLock};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::header::HOST;
+use http::{Request, Uri};
+use http_body_util::combinators::UnsyncBoxBody;
+use hyper::client::conn::http1;
+use hyper::rt::{Read, ReadBufCursor, Write};
+use hyper_util::client::legacy::connect::{Connected, Connection};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, RootCertStore};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout};
+use tokio_rustls::TlsConnector;
+
+use crate::proxy::{self, Proxy, host_and_port, is_tls};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const CONNECT_WITHIN: Duration = Duration::from_secs(30);
+/// A server may be silent for long, so only TCP's own probes notice that its machine is gone.
+const PROBE_EVERY: Duration = Duration::from_secs(10);
+
+/// A request's body. With one type for all bodies, hyper's connection is compiled once.
+pub type Body = UnsyncBoxBody<Bytes, io::Error>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+/// An error here fails only the connections that need TLS.
+type Tls = Result<Arc<ClientConfig>, rustls::Error>;
+
+/// For a proxy at an `https` address. The certificates that a caller gives are for its server alone.
+static PROXY_TLS: LazyLock<Tls> = LazyLock::new(|| trusting(system_roots()));
+
+/// A TCP stream, a TLS stream or a tunnel. Behind one type, hyper's connection is compiled once.
+trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+/// The system's certificates, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`.
+pub fn system_roots() -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    roots
+}
+
+fn trusting(roots: RootCertStore) -> Tls {
+    // Named, because rustls panics if the program has two providers and chose none.
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map(|builder| Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
+}
+
+#[derive(Clone)]
+pub struct Dialer {
+    tls: Tls,
+    /// How often a refused connection is tried again.
+    pub retries: u32,
+    pub connect_within: Duration,
+    pub uses_proxy: bool,
+    /// Whether plain HTTP uses a tunnel too. Many proxies open tunnels only to port 443, so only WebSockets do.
+    pub always_tunnels: bool,
+}
+
+impl Dialer {
+    pub fn new(roots: RootCertStore) -> Self {
+        let tls = trusting(roots);
+        Self { tls, retries: 0, connect_within: CONNECT_WITHIN, uses_proxy: false, always_tunnels: false }
+    }
+
+    pub fn proxy(&self, target: &Uri) -> io::Result<Option<Proxy>> {
+        if self.uses_proxy { proxy::of_environment(target) } else { Ok(None) }
+    }
+
+    async fn dial(self, target: Uri) -> io::Result<Stream> {
+        let proxy = self.proxy(&target)?;
+        let mut io = self.dial_tcp(proxy.as_ref().map_or(&target, |proxy| &proxy.uri)).await?;
+        if let Some(proxy) = proxy {
+            if is_tls(&proxy.uri) {
+                io = secure(io, &proxy.uri, PROXY_TLS.clone()).await?;
+            }
+            let to_proxy = Stream { io: TokioIo::new(io), ends_at_proxy: true };
+            if !self.always_tunnels && !is_tls(&target) {
+                return Ok(to_proxy);
+            }
+            io = tunnel(to_proxy, &proxy, &target).await.map_err(io::Error::other)?;
+        }
+        if is_tls(&target) {
+            io = secure(io, &target, self.tls).await?;
+        }
+        Ok(Stream { io: TokioIo::new(io), ends_at_proxy: false })
+    }
+
+    async fn dial_tcp(&self, uri: &Uri) -> io::Result<Box<dyn Io>> {
+        let mut retries = self.retries;
+        let tcp = loop {
+            match TcpStream::connect(host_and_port(uri)).await {
+                Err(error) if retries > 0 && error.kind() == ErrorKind::ConnectionRefused => retries -= 1,
+                done => break done?,
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        };
+        tcp.set_nodelay(true)?;
+        SockRef::from(&tcp)
+            .set_tcp_keepalive(&TcpKeepalive::new().with_time(PROBE_EVERY).with_interval(PROBE_EVERY))?;
+        Ok(Box::new(tcp))
+    }
+}
+
+impl tower_service::Service<Uri> for Dialer {
+    type Response = Stream;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Stream>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, target: Uri) -> Self::Future {
+        let dialing = timeout(self.connect_within, Box::pin(self.clone().dial(target)));
+        Box::pin(async { dialing.await.map_err(|_| io::Error::other("connecting timed out"))? })
+    }
+}
+
+async fn secure(stream: Box<dyn Io>, uri: &Uri, tls: Tls) -> io::Result<Box<dyn Io>> {
+    let name = ServerName::try_from(host_and_port(uri).0.to_owned()).map_err(io::Error::other)?;
+    let tls = TlsConnector::from(tls.map_err(io::Error::other)?);
+    Ok(Box::new(tls.connect(name, stream).await?))
+}
+
+/// hyper-util's `Tunnel` does not report the status of a refusal, which tells a blocked host from one that is down.
+async fn tunnel(stream: Stream, proxy: &Proxy, target: &Uri) -> Result<Box<dyn Io>, BoxError> {
+    let authority = format!("{}:{}", target.host().unwrap_or_default(), host_and_port(target).1);
+    let mut request = Request::connect(&authority).header(HOST, &authority).body(Body::default())?;
+    proxy.authorize(request.headers_mut());
+    let (mut sender, connection) = http1::handshake(stream).await?;
+    tokio::spawn(connection.with_upgrades());
+    let response = sender.send_request(request).await?;
+    if !response.status().is_success() {
+        return Err(format!("the proxy answered HTTP {}", response.status()).into());
+    }
+    Ok(Box::new(TokioIo::new(hyper::upgrade::on(response).await?)))
+}
+
+/// When a connection was opened. hyper-util returns this with the error of a request.
+#[derive(Clone)]
+pub struct OpenedAt(pub Instant);
+
+pub struct Stream {
+    io: TokioIo<Box<dyn Io>>,
+    /// A proxy that forwards a request needs its whole URI, while a server gets only the path.
+    ends_at_proxy: bool,
+}
+
+impl Connection for Stream {
+    fn connected(&self) -> Connected {
+        Connected::new().proxy(self.ends_at_proxy).extra(OpenedAt(Instant::now()))
+    }
+}
+
+type Polled<T = ()> = Poll<io::Result<T>>;
+
+impl Read for Stream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: ReadBufCursor<'_>) -> Polled {
+        Pin::new(&mut self.io).poll_read(cx, buffer)
+    }
+}
+
+impl Write for Stream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Polled<usize> {
+        Pin::new(&mut self.io).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Polled<usize> {
+        Pin::new(&mut self.io).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}
