@@ -72,29 +72,9 @@ impl Context {
         })
     }
 
-    pub async fn require_upgraded(&self) -> Result<(), Refusal> {
-        self.upgrades.require(Feature::Waits).await
-    }
-
-    pub async fn require_records(&self) -> Result<(), Refusal> {
-        self.upgrades.require(Feature::StepRecords).await
-    }
-
-    pub(crate) async fn has_files(&self) -> Result<bool, Refusal> {
-        Ok(self.upgrades.allows(Feature::Files).await?)
-    }
-
-    pub(crate) async fn require_files(&self) -> Result<(), Refusal> {
-        self.upgrades.require(Feature::Files).await
-    }
-
-    pub(crate) fn knows_records(&self) -> bool {
-        self.upgrades.has_allowed(Feature::StepRecords)
-    }
-
     /// Counts records against their task's limit. Rewritten ones count again, until the limit has the store count.
     pub(crate) async fn admit_steps(&self, task: TaskId, writes: &StepWrites) -> Result<(), Refusal> {
-        self.require_records().await?;
+        self.upgrades.require(Feature::StepRecords).await?;
         let (limit, more) = (limit!(self.limits, step_bytes_per_task_max), writes.record_bytes() as u64);
         if more == 0 {
             return Ok(());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::{
     Conversation, ConversationOwner, NewTurn, Placed, TurnName, no_such_turn, stored_key,
 };
@@ -42,7 +43,7 @@ impl Conversations {
         name: &str,
         request: TurnRequest,
     ) -> Result<(TurnView, bool), Refusal> {
-        self.context.require_upgraded().await?;
+        self.context.upgrades.require(Feature::Waits).await?;
         let (turn, _admitted) = self.new_turn(sender, name, request).await?;
         let id = turn.conversation.id;
         let queues = &self.queues;
@@ -74,7 +75,7 @@ impl Conversations {
 
     /// Makes a task with the input of a turn, but in no conversation.
     pub async fn send_alone(&self, sender: Sender<'_>, request: &TurnRequest) -> Result<Task, Refusal> {
-        self.context.require_upgraded().await?;
+        self.context.upgrades.require(Feature::Waits).await?;
         let (input, _) = request.read(sender.end_user().is_none(), &self.context.limits)?;
         let links = Links { has_message: true, ..Links::default() };
         let task = self.build(sender, sender.task(request)?, input, links).await?;
@@ -137,7 +138,7 @@ impl Conversations {
         let is_instruction = request.instruction.is_some();
         if is_instruction {
             // An older node would show it to the end user.
-            self.context.require_records().await?;
+            self.context.upgrades.require(Feature::StepRecords).await?;
         }
         if task.capability.is_empty() && task.provider_agent_id.is_none() {
             self.inherit_target(id, request.previous_task_id.flatten(), sender.end_user(), &mut task).await?;

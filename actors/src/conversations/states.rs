@@ -4,6 +4,7 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::state::{self, KeepRequest, Keeper, StateView, check_name};
 use muster_protocol::limit;
 use muster_protocol::limits::check_document;
@@ -52,7 +53,7 @@ impl Conversations {
             return Ok(());
         }
         // An older node would leave the rows behind when it erases the conversation.
-        context.require_records().await?;
+        context.upgrades.require(Feature::StepRecords).await?;
         let chain = self.store().state_chain_before(key.clone()).await?;
         let stored = in_thread(move || state::store(&chain, id, state.as_bytes())).await?;
         context.quotas.admit_running(task.client_owner, ROW_BYTES + stored.delta.len()).await?;

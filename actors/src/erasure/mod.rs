@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -74,7 +75,7 @@ impl Erasure {
 
     /// Returns `None` if it takes long and goes on.
     pub async fn erase(self: &Arc<Self>, subject: Subject) -> Result<Option<ErasedCounts>, Refusal> {
-        self.core.require_upgraded().await?;
+        self.core.upgrades.require(Feature::Waits).await?;
         let begun = self.core.store.begin_erasure(subject.clone(), self.core.environment.now()).await?;
         let revoked = begun.map_err(|money| blocked("money has to be settled first", &money))?;
         self.core.notices.credentials_ended(&revoked, "account deleted");

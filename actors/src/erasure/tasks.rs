@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::record::{Ending, Task};
 use smol_str::SmolStr;
 
@@ -47,7 +48,7 @@ impl Erasure {
     /// # Errors
     /// `erasure_blocked`: the task, a relative, or a turn of its conversation is open.
     pub async fn erase_task(&self, task: &Task) -> Result<(), Refusal> {
-        self.core.require_upgraded().await?;
+        self.core.upgrades.require(Feature::Waits).await?;
         require_none(&self.core.store.open_relatives(task.id).await?)?;
         if let Some(conversation) = task.turn_of() {
             require_none(&self.core.conversations.remove_turn(conversation, task.id).await?)?;

@@ -40,8 +40,9 @@ mod tunnels;
 
 use std::sync::{Arc, Weak};
 
-use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::node_key::NodeKey;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::hosted::event::Event;
 use muster_protocol::hosted::instance::Input;
 use muster_protocol::hosted::names::Key;
@@ -155,15 +156,12 @@ impl Hosted {
 
     /// `None` while the cluster has a node that knows neither the settings for sizes nor tunnels.
     pub async fn sizes(&self) -> Result<Option<Sizes>, Refusal> {
-        match self.core.context.require_upgraded().await {
-            Err(refusal) if refusal.code == ErrorCode::UpgradePending => Ok(None),
-            checked => checked.map(|()| Some(Sizes::of(&self.core.limits))),
-        }
+        Ok(self.core.context.upgrades.allows(Feature::Waits).await?.then(|| Sizes::of(&self.core.limits)))
     }
 
     /// Deletes an instance with all its data, stops its code and closes its clients. It needs no host.
     pub async fn delete_instance(&self, key: &Key) -> Result<(), Refusal> {
-        self.core.context.require_upgraded().await?;
+        self.core.context.upgrades.require(Feature::Waits).await?;
         let owner = self.core.store.quota_owner_of_class(key.class.clone()).await?;
         self.core.store.remove_instance(key.clone()).await?;
         self.core.quotas.changed(owner);

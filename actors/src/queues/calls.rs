@@ -5,6 +5,7 @@ use std::sync::Arc;
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::streams::chunk::ChunkClaim;
 use muster_protocol::tasks::lifecycle::event::{Act, Effect, Event, Report, Wait};
 use muster_protocol::tasks::lifecycle::job::Job;
@@ -118,7 +119,7 @@ impl Calls {
     async fn admit_wait(&self, task: TaskId, wait: &Wait) -> Result<(), Refusal> {
         let context = &self.state.context;
         // Asked for any wait, since the answer also lets a batch move a task's older answers.
-        match context.require_records().await {
+        match context.upgrades.require(Feature::StepRecords).await {
             Err(refusal) if wait.needs_records() => return Err(refusal),
             _ => {}
         }
@@ -153,7 +154,7 @@ impl Calls {
         act: Act,
     ) -> Result<Event, Refusal> {
         if let Act::Wait(wait) = &act {
-            self.state.context.require_upgraded().await?;
+            self.state.context.upgrades.require(Feature::Waits).await?;
             self.admit_wait(task, wait).await?;
         }
         if act.follows_chunks() {

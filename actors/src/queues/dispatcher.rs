@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::NewTurn;
 use muster_protocol::queues::batch::{Batch, BatchResult, Heartbeat};
 use muster_protocol::tasks::lifecycle::event::Event;
@@ -158,7 +159,7 @@ impl Dispatcher {
             chance,
             claims_max: self.state.settings.claims_per_agent_max,
             require_base_price: self.require_base_price,
-            may_store_answers: context.knows_records(),
+            may_store_answers: context.upgrades.has_allowed(Feature::StepRecords),
             limits: context.limits.clone(),
             ..Batch::default()
         };

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::rules::rule::{self, Rule, RuleView};
 use muster_protocol::tasks::record::tags::comparable;
 
@@ -21,7 +22,7 @@ impl Rules {
         rule::check_name(&name)?;
         let rule = rule.checked()?;
         // An older node would ignore it.
-        self.context.require_records().await?;
+        self.context.upgrades.require(Feature::StepRecords).await?;
         // Programs declare their rules at every start, and a change makes all nodes repeat a batch.
         if self.context.store.rules(owner).await?.get(&name) != Some(&rule) {
             self.change_rule(owner, name.clone(), Some(rule.clone())).await?;

@@ -12,6 +12,7 @@ use muster_protocol::queues::batch::Batch;
 use muster_protocol::schedules::firing::{Firing, Start};
 use muster_protocol::schedules::request::IfBusy;
 use muster_protocol::schedules::schedule::{Outcome, Run, Schedule};
+use muster_protocol::tasks::position::owner_of_client;
 use muster_protocol::tasks::record::links::Links;
 use muster_protocol::tasks::record::{Task, TaskRequest};
 
@@ -110,7 +111,7 @@ impl Schedules {
             Err(StoreError::NotFound) => return Ok(true),
             found => found?,
         };
-        let owner = client.owner.map_or(*client.id.as_bytes(), |owner| *owner.as_bytes());
+        let owner = owner_of_client(client.id, client.owner);
         let room = match rooms.entry(owner) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => unknown.insert(self.queues.quota.spare_room(owner).await?),

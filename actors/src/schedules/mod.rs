@@ -11,6 +11,7 @@ use std::sync::Arc;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ScheduleId, TaskId};
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::limit;
 use muster_protocol::schedules::request::ScheduleRequest;
@@ -70,7 +71,7 @@ impl Schedules {
         }
         let schedule = Schedule::new(owner, name, definition, now)?;
         // An older node would neither fire it nor erase it.
-        context.require_records().await?;
+        context.upgrades.require(Feature::StepRecords).await?;
         match self.store().schedule(schedule.id).await {
             // Programs declare their schedules at every start, also when their quota is used up.
             Ok(stored) if stored.schedule.definition == schedule.definition => return Ok(stored.schedule),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::join_rules;
 use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
@@ -144,7 +145,7 @@ impl Streams {
             chunk.into_chunk(key, &registry.context.limits)?
         };
         if let Some(typed) = &chunk.part {
-            registry.context.require_upgraded().await?;
+            registry.context.upgrades.require(Feature::Waits).await?;
             if PartKind::of_encoded(typed.part.as_bytes()) == Some(PartKind::File) {
                 attach_output(&registry.context, principal.acting_agent()?, task, &typed.part).await?;
             }

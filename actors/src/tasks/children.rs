@@ -7,6 +7,7 @@ use muster_protocol::agents::capability::has;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::tasks::record::links::Links;
 use muster_protocol::tasks::record::payment::RequestHash;
@@ -118,7 +119,7 @@ impl Children {
         parent: TaskId,
         wanted: Vec<Wanted>,
     ) -> Result<Vec<Result<Created, Refusal>>, Refusal> {
-        self.context.require_upgraded().await?;
+        self.context.upgrades.require(Feature::Waits).await?;
         let parent = self.access.held_task(worker, parent, FIELD).await?;
         let keys: Vec<_> = wanted.iter().map(|child| child.key).collect();
         let mut prepared = Vec::new();

@@ -8,6 +8,7 @@ use muster_protocol::agents::account::Secret;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::queues::batch::Batch;
 use muster_protocol::tasks::bulk::BulkRefusal;
@@ -61,7 +62,7 @@ pub struct Events {
 impl Events {
     /// Stores an event for a task, or for its retry. The caller has checked the sender's right to it.
     pub async fn send(&self, task: &Task, event: NewEvent) -> Result<EventReceipt, Refusal> {
-        self.context.require_records().await?;
+        self.context.upgrades.require(Feature::StepRecords).await?;
         self.context.quotas.admit_running(task.client_owner, ROW_BYTES + event.bytes()).await?;
         let outcome = self.deliver(vec![task.id], &Arc::new(event)).await?.pop();
         outcome.ok_or(ErrorCode::Internal)?.map_err(|(_, refusal)| refusal)
@@ -75,7 +76,7 @@ impl Events {
         mut after: [u8; 16],
     ) -> Result<(NotifyResult, Option<[u8; 16]>), Refusal> {
         let context = &self.context;
-        context.require_records().await?;
+        context.upgrades.require(Feature::StepRecords).await?;
         // A task and the retry that copies its events may both be listed.
         let key = event.key.unwrap_or_else(|| context.environment.random());
         let event = Arc::new(NewEvent { key: Some(key), ..event });
@@ -121,7 +122,7 @@ impl Events {
         check_provider(&task, worker, Refusal::from)?;
         check_name(&name, "name")?;
         let context = &self.context;
-        context.require_records().await?;
+        context.upgrades.require(Feature::StepRecords).await?;
         context.quotas.add(task.client_owner, ROW_BYTES);
         let new = Secret::generate_callback(context.environment.random());
         let limit = limit!(context.limits, callbacks_per_task_max);

@@ -6,6 +6,7 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::position;
 use muster_protocol::tasks::record::links::Links;
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
@@ -53,7 +54,7 @@ impl TaskFactory {
         request.check(&self.context.limits)?;
         if request.budget.is_some() || request.tags.as_ref().is_some_and(|tags| !tags.is_empty()) {
             // An older node would not pass them on to children and retries.
-            self.context.require_records().await?;
+            self.context.upgrades.require(Feature::StepRecords).await?;
         }
         let is_own_child = request.parent_task_id.is_some() && request.provider_agent_id == Some(client.id);
         let provider = if is_own_child {

@@ -8,6 +8,7 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{FileId, TaskId, UserId};
 use muster_protocol::base::json::Json;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::attachments::Attachments;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::end_user::EndUser;
@@ -108,7 +109,7 @@ impl TaskFiles {
         static CLEANUPS: FailureLog = FailureLog::new("failed uploads");
         let declared = new.size.unwrap_or(0);
         self.check_file_size(declared)?;
-        self.context.require_files().await?;
+        self.context.upgrades.require(Feature::Files).await?;
         let admitted = self.admit_file(uploader, RECORD_BYTES as u64 + declared).await?;
         let mut upload = self.files.begin(&uploader.owner, new).await?;
         drop(admitted);
@@ -201,7 +202,7 @@ impl TaskFiles {
         if let Some(inline) = DataUrl::to_store(&url) {
             // Until the last older node has gone, the file stays in its turn. So does one above a lowered limit.
             let fits = self.check_file_size(inline.content.len() as u64).is_ok();
-            if !fits || !self.context.has_files().await? {
+            if !fits || !self.context.upgrades.allows(Feature::Files).await? {
                 return Ok(None);
             }
             return self.store_inline(uploader, part.string("name"), inline).await.map(Some);

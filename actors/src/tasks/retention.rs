@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::cluster::feature::Feature;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
@@ -34,9 +35,8 @@ impl Retention {
         let kept_ms =
             i64::try_from(self.settings.retention_ms).ok().filter(|ms| (1..now.unix_ms()).contains(ms));
         let Some(kept_ms) = kept_ms else { return Ok(()) };
-        match self.context.require_upgraded().await {
-            Err(refusal) if refusal.code == ErrorCode::UpgradePending => return Ok(()),
-            upgraded => upgraded?,
+        if !self.context.upgrades.allows(Feature::Waits).await? {
+            return Ok(());
         }
         self.context.store.index_responses().await?;
         while self.purge_once(now.plus_ms(-kept_ms), stop).await? {}

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::step_records::log::LogLine;
 use muster_protocol::step_records::record::{RecordPage, StepKind, StepRecord, StepStatus};
 use muster_protocol::tasks::damage;
@@ -89,7 +90,7 @@ impl Steps {
         if agent != task.provider && !self.access.may_replay(task, agent).await? {
             return Err(ErrorCode::Forbidden.into());
         }
-        self.context.require_records().await?;
+        self.context.upgrades.require(Feature::StepRecords).await?;
         let page = self.context.store.step_records(task.id, from, only_waiting).await?;
         if damage::in_records(&page) {
             return Err(self.endings.end_damaged(task.id).await);

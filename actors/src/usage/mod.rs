@@ -5,6 +5,7 @@ use std::sync::Arc;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::lifecycle::event::{Event, Signal};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::budget::BudgetChange;
@@ -35,7 +36,7 @@ impl Usage {
     ) -> Result<UsageAnswer, Refusal> {
         let (report, context) = (report.checked()?, &self.context);
         // An older node would leave the rows behind when it erases the task.
-        context.require_records().await?;
+        context.upgrades.require(Feature::StepRecords).await?;
         let task = self.context.store.task_without_input(id).await?;
         report.check_worker(&task, agent.id)?;
         let is_own = agent.shares_owner_with(task.client, task.client_owner);

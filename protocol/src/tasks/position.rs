@@ -4,6 +4,7 @@
 use super::record::Task;
 use super::record::terms::{Priority, QueueAudience};
 use crate::base::idempotency::id_of;
+use crate::base::ids::{AgentId, UserId};
 use crate::base::time::Timestamp;
 
 /// A place in a lane: the position, then the id.
@@ -58,7 +59,13 @@ impl Positions {
 /// The account whose quota a task counts against: the client's owner, or the client if it has none.
 #[must_use]
 pub fn owner_of(task: &Task) -> [u8; 16] {
-    task.client_owner.map_or(*task.client.as_bytes(), |owner| *owner.as_bytes())
+    owner_of_client(task.client, task.client_owner)
+}
+
+/// Like [`owner_of`], for a task that does not exist yet.
+#[must_use]
+pub fn owner_of_client(client: AgentId, owner: Option<UserId>) -> [u8; 16] {
+    owner.map_or(*client.as_bytes(), |owner| *owner.as_bytes())
 }
 
 /// The unit of fairness in a task's lane. Shared lanes use the owner, so that more clients gain no larger share.

@@ -4,6 +4,7 @@ use muster_actors::webhooks::Caller as _;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::text::hex;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::end_user::EndUserSettings;
 use muster_protocol::realtime::app::{App, KeyKind};
 
@@ -11,9 +12,9 @@ use crate::rest::extract::State;
 
 pub(crate) async fn check(app: &State, owner: UserId, settings: &EndUserSettings) -> Result<(), Refusal> {
     // An older node would drop these settings when it saves the app.
-    app.core.require_upgraded().await?;
+    app.core.upgrades.require(Feature::Waits).await?;
     if !settings.has_only_released_fields() {
-        app.core.require_records().await?;
+        app.core.upgrades.require(Feature::StepRecords).await?;
     }
     settings.check(owner, &app.config.limits)?;
     let Some(provider) = &settings.jwks else { return Ok(()) };

@@ -7,6 +7,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::unknown_fields::read;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::queues::request::{ClaimRef, Ready, Release, Renewal};
 use muster_protocol::tasks::damage::stops;
 use muster_protocol::tasks::lifecycle::event::{Act, Event, Report};
@@ -213,7 +214,7 @@ impl AgentChannel {
         let (slots, filter) = ready.read(&core.limits)?;
         let reads_records = filter.records.is_some();
         if reads_records {
-            core.require_records().await?;
+            core.upgrades.require(Feature::StepRecords).await?;
         }
         self.joined.join_pool();
         let Working { worker, pool, versions, .. } = self.working(push)?;

@@ -9,6 +9,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::rules::allowance::{AllowanceId, AllowanceState, Bound};
 use muster_protocol::rules::rulebook::{Need, Rulebook};
+use muster_protocol::tasks::position::owner_of;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::amounts::Amounts;
 use muster_protocol::usage::report::{Metered, Tree, UsageReport, Verdict};
@@ -107,8 +108,7 @@ async fn count(
         }),
     );
     if matches!(verdict, Verdict::Counted { .. }) && !is_known {
-        let owner = task.client_owner.map_or(*task.client.as_bytes(), |user| *user.as_bytes());
-        let owner = if report.is_foreign { [0; 16] } else { owner };
+        let owner = if report.is_foreign { [0; 16] } else { owner_of(&task) };
         let step = report.step.as_ref();
         writes.add(
             "INSERT INTO task_usage (task, report, meter, amount, step, owner, at) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)
