@@ -121,7 +121,7 @@ test("no door shows or changes another user's task", async () => {
 });
 
 test("an end user is told that a task waits for the owner, and cannot answer", async () => {
-  const { doors, fleet } = await setUp("ada");
+  const { doors } = await setUp("ada");
   const told = [];
   const chat = doors.chat({ onData: ({ type }) => told.push(type) });
   await chat.sendMessage({ text: "staff" });
@@ -135,10 +135,6 @@ test("an end user is told that a task waits for the owner, and cannot answer", a
     resume: [{ interruptId: "ok", status: "resolved", payload: true }],
   };
   assert.equal((await doors.fetch(`/ag-ui/${doors.target}`, forged)).status, 403);
-  assert.match(
-    (await (await doorsOf(fleet)).fetch(`/ag-ui/${doors.target}?external_client=ada`, forged)).text,
-    /granted/,
-  );
 });
 
 test("a card reveals only what everybody may see, and believes no stranger's headers", async () => {

@@ -9,7 +9,9 @@ use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::{
     Conversation, ConversationOwner, NewTurn, Placed, TurnName, no_such_turn, stored_key,
 };
-use muster_protocol::conversations::end_user::{EndUser, keep_backend_fields, without_backend_fields};
+use muster_protocol::conversations::end_user::{
+    EndUser, keep_backend_fields, keep_system_messages, without_backend_fields,
+};
 use muster_protocol::conversations::request::{TurnInput, TurnRequest};
 use muster_protocol::conversations::share::EndUserUsage;
 use muster_protocol::conversations::view::{Folded, TurnView};
@@ -78,7 +80,10 @@ impl Conversations {
         self.context.upgrades.require(Feature::Waits).await?;
         let (input, _) = request.read(sender.end_user().is_none(), &self.context.limits)?;
         let links = Links { has_message: true, ..Links::default() };
-        let task = self.build(sender, sender.task(request)?, input, links).await?;
+        let mut task = self.build(sender, sender.task(request)?, input, links).await?;
+        if let Some(record) = &mut task.queue {
+            record.is_forwarded = request.is_forwarded;
+        }
         let _admitted = self.admit_end_user(sender, &task).await?;
         self.submitter.submit(task.into()).await
     }
@@ -143,6 +148,10 @@ impl Conversations {
         if task.capability.is_empty() && task.provider_agent_id.is_none() {
             self.inherit_target(id, request.previous_task_id.flatten(), sender.end_user(), &mut task).await?;
         }
+        if let Some(replaced) = request.replaced.filter(|_| request.is_forwarded) {
+            // The page never saw them, so it cannot send them again.
+            keep_system_messages(&mut input, &TurnInput::of_task(&self.store().task(replaced).await?));
+        }
         let has_backends_options = match request.replaced.filter(|_| sender.end_user().is_some()) {
             Some(replaced) => keep_backend_fields(&mut input, &self.context.store.task(replaced).await?),
             None => false,
@@ -150,6 +159,7 @@ impl Conversations {
         let mut task = self.build(sender, task, input.clone(), Links::default()).await?;
         if let Some(record) = &mut task.queue {
             record.is_instruction = is_instruction;
+            record.is_forwarded = request.is_forwarded;
             if has_backends_options {
                 record.options_by = Some(Respondent::Owner);
             }

@@ -8,6 +8,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::conversations::end_user::{EndUser, general_ending, without_backend_fields};
 use muster_protocol::conversations::request::TurnRequest;
+use muster_protocol::doors::forwarded;
 use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::tasks::record::questions::Respondent;
 use muster_protocol::tasks::record::{Ending, NOBODY, Task, TaskRequest, TaskStatus};
@@ -21,13 +22,15 @@ use crate::streams::Streams;
 #[derive(Clone, Copy)]
 pub enum Requester<'a> {
     Account(&'a Principal),
+    /// A backend that forwards a request from this end user's page, and passes the response on to that page.
+    Forwarded(&'a Principal, &'a str),
     EndUser(&'a EndUser),
 }
 
 impl Requester<'_> {
     pub(crate) fn agent(self) -> Option<AgentId> {
         match self {
-            Self::Account(principal) => principal.agent,
+            Self::Account(principal) | Self::Forwarded(principal, _) => principal.agent,
             Self::EndUser(user) => Some(user.agent.id),
         }
     }
@@ -36,19 +39,33 @@ impl Requester<'_> {
     pub const fn respondent(self) -> Respondent {
         match self {
             Self::Account(_) => Respondent::Owner,
-            Self::EndUser(_) => Respondent::Client,
+            Self::Forwarded(..) | Self::EndUser(_) => Respondent::Client,
         }
     }
 
     #[must_use]
     pub fn shown_ending(self, ending: Ending) -> Ending {
-        if matches!(self, Self::EndUser(_)) { general_ending(ending) } else { ending }
+        if matches!(self, Self::Account(_)) { ending } else { general_ending(ending) }
     }
 
     /// A task with the input and the error that this caller may see.
     #[must_use]
     pub fn shown_task(self, task: Task) -> Task {
-        if matches!(self, Self::EndUser(_)) { without_backend_fields(task) } else { task }
+        match self {
+            Self::Account(_) => task,
+            Self::Forwarded(..) => forwarded::shown_task(task),
+            Self::EndUser(_) => without_backend_fields(task),
+        }
+    }
+
+    /// Whether a chat endpoint lists this task, given that it belongs to the caller's agent.
+    #[must_use]
+    pub fn lists(self, task: &Task) -> bool {
+        match self {
+            Self::Account(_) => task.parent().is_none(),
+            Self::Forwarded(_, user) => forwarded::is_chat_of(task, user),
+            Self::EndUser(user) => user.owns(task),
+        }
     }
 }
 
@@ -117,7 +134,8 @@ impl TaskAccess {
     /// None for a stranger.
     pub async fn roles(&self, requester: Requester<'_>, task: &Task) -> Result<Vec<Role>, Refusal> {
         let principal = match requester {
-            Requester::Account(principal) => principal,
+            Requester::Forwarded(_, user) if !forwarded::is_chat_of(task, user) => return Ok(Vec::new()),
+            Requester::Account(principal) | Requester::Forwarded(principal, _) => principal,
             Requester::EndUser(user) => {
                 return Ok(user.owns(task).then_some(Role::Client).into_iter().collect());
             }
@@ -215,6 +233,9 @@ impl TaskAccess {
     pub async fn as_reader(&self, requester: Requester<'_>, id: TaskId) -> Result<ReaderIdentity, Refusal> {
         let user = match requester {
             Requester::Account(principal) => return self.streams.authorize(principal, id).await,
+            Requester::Forwarded(..) => {
+                return self.as_client(requester, id).await.map(|_| ReaderIdentity::GRANTED);
+            }
             Requester::EndUser(user) => user,
         };
         let root = self.root_of(self.context.store.task_without_input(id).await?).await?;

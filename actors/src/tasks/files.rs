@@ -63,6 +63,9 @@ impl<'a> Uploader<'a> {
 fn party_of(requester: Requester<'_>) -> Result<FileParty, Refusal> {
     match requester {
         Requester::EndUser(user) => Ok(FileParty::EndUser(user.agent.id, user.identity.sub.clone())),
+        Requester::Forwarded(principal, user) => {
+            Ok(FileParty::EndUser(principal.acting_agent()?, user.into()))
+        }
         Requester::Account(principal) => match principal.acting_user() {
             Some(user) => Ok(FileParty::User(user)),
             None => principal.acting_agent().map(FileParty::Agent),

@@ -122,7 +122,10 @@ impl Replies {
                     .await?,
             );
         }
-        let user = if let Requester::Account(principal) = requester { principal.user } else { None };
+        let user = match requester {
+            Requester::Account(principal) | Requester::Forwarded(principal, _) => principal.user,
+            Requester::EndUser(_) => None,
+        };
         if !roles.contains(&Role::Client) || task.turn_of().is_none() && task.questions().next().is_none() {
             return self.notes.add(&task, requester.agent(), user, content).await;
         }

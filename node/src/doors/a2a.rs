@@ -106,7 +106,7 @@ async fn view(client: &Client, task: &Task, history_length: Option<usize>) -> Re
         return Ok(TaskView::of(task, context, &[], history_length));
     }
     Ok(TaskView::of(
-        &client.party.requester().shown_task(tasks.queries.with_input(task).await?.into_owned()),
+        &client.requester().shown_task(tasks.queries.with_input(task).await?.into_owned()),
         context,
         &tasks.notes.steering(task.id).await?,
         history_length,
@@ -174,7 +174,7 @@ async fn send_to_task(client: &Client, id: &str, call: &SendCall) -> Result<(Sta
         }
         answers if answers.is_empty() => {
             client.party.end_user().into_iter().try_for_each(|user| core.conversations.take_rate(user))?;
-            Box::pin(core.tasks.replies.send_message(client.party.requester(), task.id, call.text())).await?;
+            Box::pin(core.tasks.replies.send_message(client.requester(), task.id, call.text())).await?;
         }
         answers => start.answered = client.answer(task.id, answers, Some((A2A, &call.options))).await?,
     }
@@ -217,10 +217,8 @@ async fn list(client: &Client, call: &ListCall) -> Result<Object, Refusal> {
     };
     let request = PageRequest { limit: call.page_size, after: call.after.map(|task| *task.as_bytes()) };
     let page = client.app.core.tasks.queries.list(filter, request).await?;
-    let is_own =
-        |task: &Task| client.party.end_user().map_or(task.parent().is_none(), |user| user.owns(task));
     let (listed, others): (Vec<&Task>, Vec<&Task>) =
-        page.items.iter().partition(|task| is_own(task) && call.matches(task));
+        page.items.iter().partition(|task| client.requester().lists(task) && call.matches(task));
     let mut next = page.next.map(TaskId::from_bytes);
     let mut shown = Vec::new();
     let mut bytes = 0;
@@ -228,7 +226,7 @@ async fn list(client: &Client, call: &ListCall) -> Result<Object, Refusal> {
         let whole = match Ending::of(task).filter(|_| !call.with_artifacts && task.server_parts() == 0) {
             Some(ending) => view(client, task, call.history_length)
                 .await?
-                .show(&Output::Ended(Vec::new(), client.party.requester().shown_ending(ending))),
+                .show(&Output::Ended(Vec::new(), client.requester().shown_ending(ending))),
             None => show(client, task, call.history_length).await?,
         };
         bytes += whole.bytes();

@@ -70,7 +70,7 @@ pub async fn messages(client: Client, path: Pair<String, String>) -> Result<Resp
         .app
         .core
         .conversations
-        .history(client.party.requester(), conversation(&client, &path)?, None, page)
+        .history(client.requester(), conversation(&client, &path)?, None, page)
         .await
     {
         Err(refusal) if refusal.code == ErrorCode::NotFound => Vec::new(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::FromRequestParts;
 use http::HeaderMap;
 use http::request::Parts;
-use muster_actors::tasks::access::Role;
+use muster_actors::tasks::access::{Requester, Role};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::conversations::conversation::ConversationOwner;
@@ -95,9 +95,18 @@ impl FromRequestParts<Arc<App>> for Client {
 }
 
 impl Client {
+    /// Decides what this client sees and may answer. Use it instead of the party's, which ignores `external_client`.
+    #[must_use]
+    pub fn requester(&self) -> Requester<'_> {
+        match (self.party.requester(), &self.owner.external_client) {
+            (Requester::Account(principal), Some(user)) => Requester::Forwarded(principal, user),
+            (requester, _) => requester,
+        }
+    }
+
     #[must_use]
     pub fn respondent(&self) -> Respondent {
-        self.party.requester().respondent()
+        self.requester().respondent()
     }
 
     pub fn read(&self, body: &[u8]) -> Result<Object, Refusal> {
@@ -139,6 +148,7 @@ impl Client {
         }
         let mut request = target.address(request);
         request.external_client.clone_from(&self.owner.external_client);
+        request.is_forwarded = matches!(self.requester(), Requester::Forwarded(..));
         request.if_busy = self.if_busy.or(request.if_busy);
         Ok(request)
     }
@@ -187,11 +197,8 @@ impl Client {
 
     /// Reads a task without its input. `not_found` unless the task belongs to this client.
     pub async fn task(&self, id: TaskId) -> Result<Task, Refusal> {
-        let (task, roles) = self.app.core.tasks.access.as_party(self.party.requester(), id).await?;
-        // A backend that names a user must get no other user's task.
-        let is_of_user =
-            self.owner.external_client.is_none() || self.owner.external_client == task.external_client;
-        if is_of_user && roles.contains(&Role::Client) { Ok(task) } else { Err(ErrorCode::NotFound.into()) }
+        let (task, roles) = self.app.core.tasks.access.as_party(self.requester(), id).await?;
+        if roles.contains(&Role::Client) { Ok(task) } else { Err(ErrorCode::NotFound.into()) }
     }
 
     pub async fn task_named(&self, id: &str) -> Result<Task, Refusal> {
@@ -199,7 +206,7 @@ impl Client {
     }
 
     pub async fn start(&self, task: &Task) -> Result<Start, Refusal> {
-        let output = Box::pin(self.app.core.conversations.output(self.party.requester(), task)).await?;
+        let output = Box::pin(self.app.core.conversations.output(self.requester(), task)).await?;
         Ok(Start { task: task.id, output, answered: Vec::new() })
     }
 
@@ -221,7 +228,7 @@ impl Client {
         {
             request.options = protocol.replace_in(TurnInput::of_task(&task).options.as_ref(), fields);
         }
-        Box::pin(tasks.replies.answer(self.party.requester(), task, request)).await.map(|_| answered)
+        Box::pin(tasks.replies.answer(self.requester(), task, request)).await.map(|_| answered)
     }
 
     /// Gives the answers that the client has for the open questions. One that comes second is ignored.
@@ -243,6 +250,6 @@ impl Client {
     }
 
     pub async fn cancel(&self, task: TaskId) -> Result<Task, Refusal> {
-        Box::pin(self.app.core.tasks.cancellation.cancel(self.party.requester(), task, None)).await
+        Box::pin(self.app.core.tasks.cancellation.cancel(self.requester(), task, None)).await
     }
 }

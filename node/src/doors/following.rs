@@ -49,7 +49,7 @@ fn interrupted(cause: &str) -> Refusal {
 
 /// Gives an encoder all that precedes a task's output.
 pub async fn load_history(client: &Client, task: Task, encoder: &mut impl Encoder) -> Result<(), Refusal> {
-    let requester = client.party.requester();
+    let requester = client.requester();
     let mut earlier = Box::pin(client.app.core.conversations.turns_before(requester, &task)).await?;
     let mut own = Turn::of(&requester.shown_task(task));
     Box::pin(client.show_files(earlier.iter_mut().chain([&mut own]).collect())).await?;
@@ -154,7 +154,7 @@ impl<E: Encoder + Send + 'static> Following<E> {
                         let task = Box::pin(app.core.tasks.queries.get(self.task)).await?;
                         Box::pin(load_history(&self.client, task, &mut self.follower.encoder)).await?;
                     }
-                    self.follower.end(&self.client.party.requester().shown_ending(ending))
+                    self.follower.end(&self.client.requester().shown_ending(ending))
                 }
                 StreamEvent::Interrupted(refusal) => return Err(interrupted(refusal.sentence())),
                 StreamEvent::Joined { truncated: true, .. } => {

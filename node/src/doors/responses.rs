@@ -137,15 +137,10 @@ impl Client {
         }
     }
 
-    /// The task with its stored input, as this client may see it.
-    async fn shown_with_input(&self, task: &Task) -> Result<Task, Refusal> {
-        Ok(self.party.requester().shown_task(self.app.core.tasks.queries.get(task.id).await?))
-    }
-
     /// Gives each part that names a stored file that file's type and name. A task refuses the files that are passed over.
     async fn describe_files(&self, request: &mut Request) -> Result<(), Refusal> {
         for (id, part) in request.named_files().into_iter().take(self.app.config.limits.files_per_task_max) {
-            let file = match self.app.core.tasks.files.readable(self.party.requester(), id, None).await {
+            let file = match self.app.core.tasks.files.readable(self.requester(), id, None).await {
                 Err(refusal) if refusal.code == ErrorCode::NotFound => continue,
                 file => file?,
             };
@@ -185,7 +180,8 @@ async fn find(client: &Client, id: &str) -> Result<Found, Refusal> {
 }
 
 async fn head_of(client: &Client, task: &Task, id: ResponseId) -> Result<Head, Refusal> {
-    Ok(Head::of(&client.shown_with_input(task).await?, id.number))
+    let task = client.app.core.tasks.queries.get(task.id).await?;
+    Ok(Head::of(&client.requester().shown_task(task), id.number))
 }
 
 fn from_first_chunk(id: ResponseId) -> Start {
@@ -319,5 +315,7 @@ async fn ended_turn(client: &Client, mut task: Task) -> Result<Turn, Refusal> {
         ));
     }
     let parts = client.start(&task).await?.output.parts().to_vec();
-    Ok(Turn { parts, ..Turn::of(&client.shown_with_input(&task).await?) })
+    // This goes to the worker and not to a page, so a backend's system messages stay.
+    let task = client.party.requester().shown_task(client.app.core.tasks.queries.get(task.id).await?);
+    Ok(Turn { parts, ..Turn::of(&task) })
 }

@@ -318,19 +318,25 @@ pub fn without_backend_fields(mut task: Task) -> Task {
 /// Returns whether the options are now the backend's.
 pub fn keep_backend_fields(input: &mut TurnInput, replaced: &Task) -> bool {
     let earlier = TurnInput::of_task(replaced);
-    let messages_of = |context: &Option<Json>| -> Vec<Json> {
-        context.as_ref().and_then(|context| context.parse().ok()).unwrap_or_default()
-    };
-    let mut context = messages_of(&earlier.context);
-    context.retain(|message| has_role(message, ["system", "developer"]));
-    if !context.is_empty() {
-        context.extend(messages_of(&input.context));
-        input.context = Some(Json::of(&context));
-    }
+    keep_system_messages(input, &earlier);
     let options = earlier.options.filter(|_| !replaced.has_end_users_options());
     let has_options = options.is_some();
     input.options = options.or(input.options.take());
     has_options
+}
+
+/// Carries the system messages of a replaced turn over, unless the new turn has its own.
+pub fn keep_system_messages(input: &mut TurnInput, earlier: &TurnInput) {
+    let messages_of = |context: &Option<Json>| -> Vec<Json> {
+        context.as_ref().and_then(|context| context.parse().ok()).unwrap_or_default()
+    };
+    let is_system = |message: &Json| has_role(message, ["system", "developer"]);
+    let (mut context, sent) = (messages_of(&earlier.context), messages_of(&input.context));
+    context.retain(is_system);
+    if !context.is_empty() && !sent.iter().any(is_system) {
+        context.extend(sent);
+        input.context = Some(Json::of(&context));
+    }
 }
 
 fn has_role(message: &Json, roles: [&str; 2]) -> bool {

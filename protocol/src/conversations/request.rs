@@ -67,6 +67,10 @@ macro_rules! turn_request {
             #[serde(skip)]
             #[schema(ignore)]
             pub replaced: Option<TaskId>,
+            /// Whether a backend has forwarded it from an end user's page.
+            #[serde(skip)]
+            #[schema(ignore)]
+            pub is_forwarded: bool,
             /// Read only to be refused.
             #[schema(ignore)]
             input: Option<Json>,

@@ -15,6 +15,7 @@ pub mod extra;
 #[cfg(test)]
 mod fixture;
 pub mod follower;
+pub mod forwarded;
 pub mod history;
 pub mod mcp;
 pub mod object;

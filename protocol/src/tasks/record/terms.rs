@@ -149,6 +149,9 @@ pub struct QueueRecord {
     /// Whether it is a turn whose message is for the worker alone.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_instruction: bool,
+    /// Whether a backend has forwarded its request from an end user's page.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_forwarded: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Box<ScheduledBy>>,
 }
@@ -171,6 +174,7 @@ impl QueueRecord {
             continues: Vec::new(),
             options_by: None,
             is_instruction: false,
+            is_forwarded: false,
             schedule: None,
         })
     }
@@ -208,6 +212,7 @@ impl QueueRecord {
         record.links.has_message = self.links.has_message;
         record.options_by = self.options_by;
         record.is_instruction = self.is_instruction;
+        record.is_forwarded = self.is_forwarded;
         record.schedule.clone_from(&self.schedule);
         record
     }
