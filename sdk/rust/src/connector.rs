@@ -173,7 +173,8 @@ fn was_opened_before(error: &Error, instant: Instant) -> bool {
 
 /// Leaves out hyper-util's own text, such as "client error (Connect)".
 fn explained(error: Error) -> io::Error {
-    io::Error::other(with_causes(error.source().unwrap_or(&error)))
+    let cause = error.source().unwrap_or(&error);
+    io::Error::new(cause.downcast_ref().map_or(ErrorKind::Other, io::Error::kind), with_causes(cause))
 }
 
 #[cfg(test)]
