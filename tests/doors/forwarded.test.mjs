@@ -71,7 +71,7 @@ test("a page gets a general error at every endpoint, and the backend still gets 
   assert.equal((await fleet.show(worker.claims[0].task)).error.message, "It broke.");
 });
 
-test("a page does not see the backend's system messages and options, and regenerating keeps the messages", async () => {
+test("a page does not see the backend's system messages and options, and regenerating keeps them", async () => {
   const { fleet, worker, page, target } = await setUp();
   const chat = new Chat(fleet);
   const context = [{ role: "system", parts: [{ type: "text", text: "SECRET" }] }];
@@ -89,6 +89,28 @@ test("a page does not see the backend's system messages and options, and regener
   }
   await page.fetch(`/ai-sdk/${target}`, { id: chat.name, messages: [said("hi")], trigger: "regenerate-message" });
   assert.match(JSON.stringify(worker.claims[1].task.input.context), /SECRET/);
+  assert.match(JSON.stringify(worker.claims[1].task.input.options), /SECRET/);
+});
+
+test("an answer that replaces options does not reveal the backend's, whoever gives it", async () => {
+  const { fleet, worker, page, target } = await setUp();
+  const options = { "ag-ui": { state: { limit: "SECRET" } } };
+  const chat = new Chat(fleet);
+  const byBackend = await chat.send("ask", { external_client: "ada", options });
+  await until("the question", async () => (await fleet.show(byBackend)).questions.length);
+  const message = { messageId: "n", taskId: byBackend.id, parts: [{ text: "Oslo" }] };
+  await page.rpc("SendMessage", { message, metadata: { theme: "dark" } });
+  assert.deepEqual(Object.keys(worker.claims[1].task.input.options).sort(), ["a2a", "ag-ui"]);
+
+  await page.fetch(`/ai-sdk/${target}`, { id: "other", messages: [said("ask")] });
+  const answers = [{ question: "city", value: "Oslo" }];
+  await fleet.ask(fleet.client, `POST /${worker.claims[2].task.id}/answers`, { answers, options });
+
+  for (const threadId of [chat.name, "other"]) {
+    const { text } = await page.fetch(`/ag-ui/${target}`, { threadId, runId: "r", messages: [] });
+    assert.match(text, /got Oslo/);
+    assert.doesNotMatch(text, /SECRET/);
+  }
 });
 
 test("a response repeats the forwarded options, but its instructions reach only the worker", async () => {

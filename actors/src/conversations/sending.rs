@@ -9,9 +9,7 @@ use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::{
     Conversation, ConversationOwner, NewTurn, Placed, TurnName, no_such_turn, stored_key,
 };
-use muster_protocol::conversations::end_user::{
-    EndUser, keep_backend_fields, keep_system_messages, without_backend_fields,
-};
+use muster_protocol::conversations::end_user::{EndUser, keep_backend_fields, without_backend_fields};
 use muster_protocol::conversations::request::{TurnInput, TurnRequest};
 use muster_protocol::conversations::share::EndUserUsage;
 use muster_protocol::conversations::view::{Folded, TurnView};
@@ -82,7 +80,7 @@ impl Conversations {
         let links = Links { has_message: true, ..Links::default() };
         let mut task = self.build(sender, sender.task(request)?, input, links).await?;
         if let Some(record) = &mut task.queue {
-            record.is_forwarded = request.is_forwarded;
+            record.has_forwarded_options = request.is_forwarded;
         }
         let _admitted = self.admit_end_user(sender, &task).await?;
         self.submitter.submit(task.into()).await
@@ -148,18 +146,17 @@ impl Conversations {
         if task.capability.is_empty() && task.provider_agent_id.is_none() {
             self.inherit_target(id, request.previous_task_id.flatten(), sender.end_user(), &mut task).await?;
         }
-        if let Some(replaced) = request.replaced.filter(|_| request.is_forwarded) {
-            // The page never saw them, so it cannot send them again.
-            keep_system_messages(&mut input, &TurnInput::of_task(&self.store().task(replaced).await?));
-        }
-        let has_backends_options = match request.replaced.filter(|_| sender.end_user().is_some()) {
-            Some(replaced) => keep_backend_fields(&mut input, &self.context.store.task(replaced).await?),
+        let is_from_page = sender.end_user().is_some() || request.is_forwarded;
+        let has_backends_options = match request.replaced.filter(|_| is_from_page) {
+            Some(replaced) => {
+                keep_backend_fields(&mut input, &self.store().task(replaced).await?, request.is_forwarded)
+            }
             None => false,
         };
         let mut task = self.build(sender, task, input.clone(), Links::default()).await?;
         if let Some(record) = &mut task.queue {
             record.is_instruction = is_instruction;
-            record.is_forwarded = request.is_forwarded;
+            record.has_forwarded_options = request.is_forwarded && !has_backends_options;
             if has_backends_options {
                 record.options_by = Some(Respondent::Owner);
             }

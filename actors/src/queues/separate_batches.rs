@@ -1,4 +1,4 @@
-//! A batch of its own, for schedules, and for a child or a turn that the store may refuse or take long over.
+//! A batch of its own, for schedules and events, and for a child or a turn that the store may refuse or take long over.
 
 use std::sync::Arc;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::conversations::end_user::EndUser;
-use muster_protocol::conversations::share::{EndUserShare, EndUserUsage, Estimate};
+use muster_protocol::conversations::share::{EndUserShare, EndUserUsage, ShareEstimate};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::context::Context;
@@ -15,10 +15,10 @@ use crate::runtime::cache::Cache;
 const END_USERS_MAX: usize = 65_536;
 
 /// Held until what was admitted is stored. The count for another request of the same user would miss it otherwise.
-pub(crate) type Admitted = OwnedMutexGuard<Estimate>;
+pub(crate) type Admitted = OwnedMutexGuard<ShareEstimate>;
 
 /// An estimate is locked while its user is counted.
-pub(crate) struct Estimates(Cache<CredentialId, Arc<Mutex<Estimate>>>);
+pub(crate) struct Estimates(Cache<CredentialId, Arc<Mutex<ShareEstimate>>>);
 
 impl Default for Estimates {
     fn default() -> Self {

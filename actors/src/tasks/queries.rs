@@ -1,4 +1,4 @@
-//! Reads of tasks and hirings. The caller decides who may see the result.
+//! Reads tasks. The caller decides who may see the result.
 
 use std::borrow::Cow;
 use std::sync::Arc;

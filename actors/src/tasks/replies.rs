@@ -47,6 +47,7 @@ impl Replies {
         if request.options.is_some() && !task.has_message() {
             return Err(Refusal::field(ErrorCode::InvalidPayload, "options", "are only for a turn"));
         }
+        request.is_forwarded = matches!(requester, Requester::Forwarded(..));
         let mut admitted = None;
         if let Requester::EndUser(user) = requester {
             // Not refused, since a page sends its options with every answer.

@@ -115,7 +115,7 @@ pub async fn answer(
     let value =
         value.ok_or_else(|| Refusal::invalid("the answer must be JSON that fits the question's schema"))?;
     let answer = Answer { question: question.into(), value: Some(Json::of(&value)), ..Answer::default() };
-    tasks.replies.answer(requester, id, AnswersRequest { answers: vec![answer], options: None }).await?;
+    tasks.replies.answer(requester, id, AnswersRequest::new(vec![answer])).await?;
     who.audit("answer question", &id);
     Ok(())
 }

@@ -222,7 +222,7 @@ impl Client {
         if answers.is_empty() {
             return Ok(answered);
         }
-        let mut request = AnswersRequest { answers, options: None };
+        let mut request = AnswersRequest::new(answers);
         if let Some((protocol, fields)) = options
             && let Some(task) = Some(tasks.queries.get(task).await?).filter(Task::has_message)
         {

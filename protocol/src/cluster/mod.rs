@@ -7,6 +7,7 @@
 //! * [`frame`], [`session`]: the frame format and reliable delivery
 //! * [`membership`], [`reachability`]: which nodes are up, and which reach each other
 //! * [`clocks`]: one time for all nodes
+//! * [`feature`]: what stays off until every node is upgraded
 //! * [`interest`]: which nodes subscribe to which topics
 //! * [`owner`]: which node owns a task stream or a hosted agent
 //! * [`stream`]: messages between a stream's owner and its followers

@@ -316,17 +316,18 @@ pub fn without_backend_fields(mut task: Task) -> Task {
 
 /// Gives an end user's turn what the backend has set in the turn that it replaces, since the page never had that.
 /// Returns whether the options are now the backend's.
-pub fn keep_backend_fields(input: &mut TurnInput, replaced: &Task) -> bool {
+pub fn keep_backend_fields(input: &mut TurnInput, replaced: &Task, is_forwarded: bool) -> bool {
     let earlier = TurnInput::of_task(replaced);
     keep_system_messages(input, &earlier);
-    let options = earlier.options.filter(|_| !replaced.has_end_users_options());
+    let may_replace = replaced.has_end_users_options() || is_forwarded && replaced.has_forwarded_options();
+    let options = earlier.options.filter(|_| !may_replace);
     let has_options = options.is_some();
     input.options = options.or(input.options.take());
     has_options
 }
 
 /// Carries the system messages of a replaced turn over, unless the new turn has its own.
-pub fn keep_system_messages(input: &mut TurnInput, earlier: &TurnInput) {
+fn keep_system_messages(input: &mut TurnInput, earlier: &TurnInput) {
     let messages_of = |context: &Option<Json>| -> Vec<Json> {
         context.as_ref().and_then(|context| context.parse().ok()).unwrap_or_default()
     };

@@ -49,13 +49,13 @@ impl EndUserShare {
 
 /// One node's estimate of an end user's usage.
 #[derive(Debug, Default)]
-pub struct Estimate {
+pub struct ShareEstimate {
     /// One query counts both amounts, so the times of this estimate apply to both.
     bytes: limits::Estimate,
     open_turns: limits::Estimate,
 }
 
-impl Estimate {
+impl ShareEstimate {
     /// Whether to count before `more` is added.
     #[must_use]
     pub const fn needs_count(&self, share: &EndUserShare, more: EndUserUsage, now_ms: u64) -> bool {
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn what_would_pass_the_share_is_refused_and_not_noted() {
         let share = share(json!({ "stored_bytes_max": MIB, "open_turns_max": 2 }), None, 100);
-        let mut estimate = Estimate::default();
+        let mut estimate = ShareEstimate::default();
         let mut add = |more| estimate.add(&share, more).map_err(|refusal| refusal.code);
         assert_eq!(add(turn(MIB + 1)), Err(ErrorCode::QuotaExceeded));
         assert_eq!([add(turn(10)), add(turn(10))], [Ok(()), Ok(())]);
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn a_user_is_counted_at_first_near_the_share_and_from_time_to_time() {
         let share = share(json!({}), None, 100_000);
-        let mut estimate = Estimate::default();
+        let mut estimate = ShareEstimate::default();
         assert!(estimate.needs_count(&share, turn(1), 0));
         estimate.set_count(EndUserUsage::default(), 0, 1);
         assert!(!estimate.needs_count(&share, turn(8 * MIB), 2));

@@ -16,8 +16,7 @@ pub fn is_chat_of(task: &Task, user: &str) -> bool {
 /// The task as an end user sees it. A forwarded request's options are shown too, because the page has sent them.
 #[must_use]
 pub fn shown_task(task: Task) -> Task {
-    let is_forwarded = task.queue.as_ref().is_some_and(|record| record.is_forwarded);
-    let options = is_forwarded.then(|| TurnInput::of_task(&task).options).flatten();
+    let options = task.has_forwarded_options().then(|| TurnInput::of_task(&task).options).flatten();
     let shown = without_backend_fields(task);
     let Some(options) = options else { return shown };
     // A backend usually adds its system prompt to the request that it forwards.

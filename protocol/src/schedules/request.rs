@@ -15,6 +15,9 @@ use crate::limits::{Limits, check_document};
 use crate::tasks::record::TaskRequest;
 use crate::tasks::record::tags::Tags;
 
+/// How long a schedule without a next time stays. No run may be later, so a single time that is declared again after
+/// its schedule has gone does not run twice.
+pub(super) const KEPT_MS: i64 = 7 * DAY_MS;
 const TEN_YEARS_MS: i64 = 3_660 * DAY_MS;
 
 /// What a schedule does at its time if the task of its last run has not ended.
@@ -181,7 +184,3 @@ pub struct SchedulePatch {
     /// A paused schedule stays paused when it is declared again.
     pub paused: bool,
 }
-
-/// How long a schedule without a next time stays. No run may be later, so a single time that is declared again after
-/// its schedule has gone does not run twice.
-pub(super) const KEPT_MS: i64 = 7 * DAY_MS;

@@ -68,7 +68,7 @@ pub enum Action {
 impl Action {
     #[must_use]
     pub fn answers(answer: &Answer) -> AnswersRequest {
-        AnswersRequest { answers: vec![answer.clone()], options: None }
+        AnswersRequest::new(vec![answer.clone()])
     }
 }
 

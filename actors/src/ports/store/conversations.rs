@@ -88,7 +88,7 @@ pub trait ConversationStore: Send + Sync + 'static {
     async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>>;
     /// The turn at which this turn's path begins.
     async fn first_turn(&self, task: TaskId) -> StoreResult<TaskId>;
-    /// The newest turn on this turn's path that is not an instruction, without its input.
+    /// The newest turn on this turn's path that is not an instruction, without its input. The search ends after 400 turns.
     async fn last_user_turn(&self, task: TaskId) -> StoreResult<Option<Task>>;
     /// The state of the nearest completed turn before this one that has any, and before it those that it builds on.
     async fn state_chain_before(&self, key: StateKey) -> StoreResult<Vec<StoredState>>;

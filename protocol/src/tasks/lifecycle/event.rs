@@ -370,7 +370,11 @@ pub enum Effect {
     /// Store the client's message.
     Noted(Box<Note>),
     /// Replace the turn's options.
-    Options(Json, Respondent),
+    Options {
+        options: Json,
+        by: Respondent,
+        is_forwarded: bool,
+    },
 }
 
 impl Effect {

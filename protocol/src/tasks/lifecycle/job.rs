@@ -403,7 +403,7 @@ impl Job {
                 Effect::Woken | Effect::Admitted => record.available_at = task.updated_at,
                 Effect::OutputRestarted => record.output_restart = Some(self.work.attempt),
                 Effect::DeadLetter => record.is_dead_letter = true,
-                Effect::Options(_, by) => record.options_by = Some(*by),
+                Effect::Options { by, is_forwarded, .. } => record.note_new_options(*by, *is_forwarded),
                 _ => {}
             }
         }

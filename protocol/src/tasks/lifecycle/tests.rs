@@ -71,6 +71,7 @@ fn waiting_event() -> impl Strategy<Value = Event> {
         },
     );
     let answer = ("[a-f]", any::<bool>()).prop_map(|(question, value)| AnswersRequest {
+        is_forwarded: false,
         answers: vec![Answer { question, value: Some(Json::of(&value)), ..Answer::default() }],
         options: None,
     });

@@ -221,9 +221,18 @@ pub struct AnswersRequest {
     pub answers: Vec<Answer>,
     /// Replaces the options of a turn. An end user replaces only those that they have set.
     pub options: Option<Json>,
+    /// Whether a backend has forwarded it from an end user's page.
+    #[serde(skip)]
+    #[schema(ignore)]
+    pub is_forwarded: bool,
 }
 
 impl AnswersRequest {
+    #[must_use]
+    pub const fn new(answers: Vec<Answer>) -> Self {
+        Self { answers, options: None, is_forwarded: false }
+    }
+
     pub fn check(&mut self, limits: &Limits) -> Result<(), Refusal> {
         if !(1..=limits.questions_per_task_max()).contains(&self.answers.len()) {
             let message = format!("must have 1 to {} items", limits.questions_per_task_max());

@@ -159,6 +159,11 @@ impl Task {
         by.map_or(self.claims.is_some(), |by| by == Respondent::Client)
     }
 
+    #[must_use]
+    pub fn has_forwarded_options(&self) -> bool {
+        self.queue.as_ref().is_some_and(|record| record.has_forwarded_options)
+    }
+
     /// Those that are open.
     pub fn questions(&self) -> impl Iterator<Item = &Question> {
         self.queue.iter().flat_map(|record| record.waits.questions())

@@ -149,9 +149,9 @@ pub struct QueueRecord {
     /// Whether it is a turn whose message is for the worker alone.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_instruction: bool,
-    /// Whether a backend has forwarded its request from an end user's page.
+    /// Whether all options in the task's input came with requests that a backend forwarded from an end user's page.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub is_forwarded: bool,
+    pub has_forwarded_options: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Box<ScheduledBy>>,
 }
@@ -174,9 +174,16 @@ impl QueueRecord {
             continues: Vec::new(),
             options_by: None,
             is_instruction: false,
-            is_forwarded: false,
+            has_forwarded_options: false,
             schedule: None,
         })
+    }
+
+    /// A forwarded request replaces only its own protocol's options, so it must not make the backend's others visible.
+    pub(crate) fn note_new_options(&mut self, by: Respondent, is_forwarded: bool) {
+        let were_visible = self.has_forwarded_options || self.options_by == Some(Respondent::Client);
+        self.has_forwarded_options = is_forwarded && were_visible;
+        self.options_by = Some(if is_forwarded { Respondent::Owner } else { by });
     }
 
     /// The version that a worker needs to continue the task.
@@ -212,7 +219,7 @@ impl QueueRecord {
         record.links.has_message = self.links.has_message;
         record.options_by = self.options_by;
         record.is_instruction = self.is_instruction;
-        record.is_forwarded = self.is_forwarded;
+        record.has_forwarded_options = self.has_forwarded_options;
         record.schedule.clone_from(&self.schedule);
         record
     }

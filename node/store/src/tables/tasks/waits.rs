@@ -18,8 +18,7 @@ use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::progress::Checkpoint;
 
 use super::damaged::{self, LOST_PARTS};
-use super::notes;
-use super::{channels, reads};
+use super::{channels, notes, reads};
 use crate::SqlStore;
 use crate::append::checkpoints;
 use crate::damage::Damage;
@@ -50,7 +49,9 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
                 }
             }
             (Effect::Noted(note), _) => notes::insert_note(sql, job.id, note).await?,
-            (Effect::Options(options, _), Subject::Task(task)) => replace_options(sql, task, options).await?,
+            (Effect::Options { options, .. }, Subject::Task(task)) => {
+                replace_options(sql, task, options).await?
+            }
             _ => {}
         }
     }

@@ -226,7 +226,8 @@ impl Step<'_> {
     pub(super) fn answer(&mut self, request: &AnswersRequest, by: Respondent) -> Result<(), Refusal> {
         self.work.waits.check_answers(&request.answers, by, self.work.status())?;
         if request.answers.iter().any(|answer| self.work.waits.question(&answer.question).is_some()) {
-            self.effects.extend(request.options.clone().map(|options| Effect::Options(options, by)));
+            let replace = |options| Effect::Options { options, by, is_forwarded: request.is_forwarded };
+            self.effects.extend(request.options.clone().map(replace));
         }
         request.answers.iter().for_each(|answer| self.take_answer(answer, AnsweredBy::Client));
         self.fail_if_declined();
