@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { parseCronExpression } from "cron-schedule";
 import { random } from "../chaos/scenario.mjs";
+import { cookieOf, submit } from "../harness/admin.mjs";
 import { act, answers, appFor, approval, Chat, DAY_MS, delegate, idsOf, shout } from "../harness/conversations.mjs";
 import { inBatches, range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
@@ -259,6 +260,24 @@ describe("schedules", () => {
     assert.deepEqual(await schedules.names(), ["plain"]);
     await world.server.ok("DELETE", "/api/v1/external-clients/ada", credentialOf(fleet.client));
     assert.deepEqual(await schedules.names(), []);
+  });
+
+  test("erasing a user who has only a schedule is reported, and erases the stored response with its input", async () => {
+    const [{ fleet, schedules }, { server }] = [await scheduling(), world];
+    const declare = (user) =>
+      server.request("PUT", `/api/v1/schedules/reminder?external_client=${user}`, {
+        ...credentialOf(fleet.client),
+        headers: { "idempotency-key": user },
+        body: schedules.body({ after_ms: DAY_MS, task: { input: SECRET } }),
+      });
+    for (const user of ["ada", "bob"]) assert.match((await declare(user)).text, /secret invoice/);
+    assert.equal((await server.ok("DELETE", "/api/v1/external-clients/ada", credentialOf(fleet.client))).found, true);
+    const headers = { cookie: await cookieOf(server, fleet.owner.token), origin: server.url };
+    assert.equal(
+      (await submit(server, `agents/${fleet.client.id}/end-users/delete`, { name: "bob" }, headers)).status,
+      303,
+    );
+    for (const user of ["ada", "bob"]) assert.doesNotMatch((await declare(user)).text, /secret invoice/);
   });
 
   test("another owner's worker neither schedules nor posts", async () => {

@@ -37,6 +37,8 @@ const RUNNING_MAX: usize = 8;
 pub struct ErasedCounts {
     pub tasks: usize,
     pub files: usize,
+    /// Counted only for an end user.
+    pub schedules: usize,
 }
 
 type Running = Shared<BoxFuture<'static, Result<ErasedCounts, Refusal>>>;
@@ -110,13 +112,13 @@ impl Erasure {
     async fn run(&self, subject: &Subject) -> Result<ErasedCounts, Refusal> {
         let _permit = self.permits.acquire().await;
         self.core.store.index_responses().await?;
-        let mut erased = Erased::default();
+        let (mut erased, mut schedules) = (Erased::default(), 0);
         match subject {
             Subject::EndUser(client, name) => {
                 let owner = ConversationOwner { client: *client, external_client: Some(name.clone()) };
                 let delete_schedules =
                     || self.core.store.delete_schedules(ScheduleSelection::Of(owner.clone()));
-                delete_schedules().await?;
+                schedules = delete_schedules().await?;
                 // A schedule starts tasks, and an open task may declare a schedule.
                 loop {
                     self.erase_tasks(TaskSelection::OfEndUser(*client, name.clone()), &mut erased).await?;
@@ -132,6 +134,6 @@ impl Erasure {
         }
         self.core.store.end_erasure(subject.clone()).await?;
         self.core.journals.clear().await?;
-        Ok(ErasedCounts { tasks: erased.tasks, files: erased.files })
+        Ok(ErasedCounts { tasks: erased.tasks, files: erased.files, schedules })
     }
 }

@@ -233,7 +233,7 @@ async fn change_account(
             caller.principal.agent = Some(own_agent(&app, &caller, path_id(id)?).await?.id);
             let name = form.field("name").unwrap_or_default().to_owned();
             // A mistyped name must not look like an erasure.
-            if erasure::remove_external_client(app, caller, Id(name)).await?.data()["tasks_deleted"] == 0 {
+            if erasure::remove_external_client(app, caller, Id(name)).await?.data()["found"] == false {
                 return Err(Refusal::saying(
                     ErrorCode::NotFound,
                     "this agent has no data of an end user with that name",

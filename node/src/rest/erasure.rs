@@ -30,7 +30,8 @@ async fn erase(app: &App, subject: Subject) -> Handled {
     let is_end_user = matches!(subject, Subject::EndUser(..));
     let counts = app.erasure.erase(subject).await?;
     let tasks_deleted = counts.map(|counts| counts.tasks);
-    let found = is_end_user.then_some(counts.is_none_or(|counts| counts.tasks + counts.files > 0));
+    let found =
+        is_end_user.then_some(counts.is_none_or(|counts| counts.tasks + counts.files + counts.schedules > 0));
     let erased = Erased { removed: tasks_deleted.is_some(), tasks_deleted, found };
     if erased.removed { Answer::ok(&erased) } else { Answer::accepted(&erased) }
 }

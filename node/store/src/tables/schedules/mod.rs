@@ -18,7 +18,7 @@ use muster_protocol::schedules::request::Definition;
 use muster_protocol::schedules::schedule::Schedule;
 use muster_protocol::tasks::record::TaskStatus;
 
-use super::row_counts;
+use super::{idempotency, row_counts};
 use crate::SqlStore;
 use crate::damage::Damage;
 use crate::sql::pages::{before, counting, page, page_rows};
@@ -170,7 +170,13 @@ async fn delete(sql: &Sql<'_>, selection: &ScheduleSelection) -> Result<usize, F
         ScheduleSelection::InConversation(id) => ("conversation", *id.as_bytes()),
         ScheduleSelection::Of(owner) => ("owner", owner.id()),
     };
-    sql.execute(&format!("DELETE FROM schedules WHERE {column} = ?1"), &values![value]).await
+    let delete = format!("DELETE FROM schedules WHERE {column} = ?1 RETURNING id");
+    let deleted: Vec<[u8; 16]> = sql.many(&delete, &values![value], |row| row.take()).await?;
+    if !deleted.is_empty() {
+        // A stored response repeats the schedule's input, and a later erasure could no longer find it.
+        idempotency::erase_responses(sql, &deleted, usize::MAX).await?;
+    }
+    Ok(deleted.len())
 }
 
 async fn list(sql: &Sql<'_>, owner: [u8; 16], request: &PageRequest) -> Result<Page<Schedule>, Failure> {
