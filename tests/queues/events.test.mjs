@@ -8,6 +8,7 @@ import { muster } from "../harness/cli.mjs";
 import { act, answers, appFor, Chat, chunksOf, DAY_MS, delegate } from "../harness/conversations.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { credentialOf } from "../harness/rest.mjs";
+import { record } from "../harness/step-records.mjs";
 
 const PUBLIC_URL = "https://muster.example/base";
 const [BYTES_MAX, EVENTS_MAX] = [4_096, 6];
@@ -206,7 +207,7 @@ describe("events", () => {
     assert.deepEqual(seen, { number: 1, name: "paid", at: events[0].at, taken: false, callback: true });
   });
 
-  test("follow a retry with their URLs and keys, unless they were taken; other ended tasks answer 410", async () => {
+  test("follow a retry with their URLs and keys, except callbacks for repeated work; other ended tasks answer 410", async () => {
     const { fleet, worker, claimed, send, park, untaken, urlOf, waits } = await working();
     const claim = await claimed();
     const { task } = claim;
@@ -233,6 +234,29 @@ describe("events", () => {
     await fleet.ok(fleet.client, `DELETE /${retry.id}`);
     assert.equal(await post(url, "deleted"), 404);
   });
+
+  for (const [from, again] of [
+    ["ship", []],
+    [2, ["callback", '"event"']],
+    ["order", ['"event"']],
+  ]) {
+    test(`come again in a retry from step ${from} if taken later, except callbacks for repeated work`, async () => {
+      const { fleet, worker, claimed, send, untaken, urlOf } = await working();
+      const claim = await claimed();
+      await post(await urlOf(claim.task, "paid"), "callback");
+      await send(claim.task, "paid", "event");
+      const steps = [record(1, "order"), taking(2, 1), taking(3, 2), record(4, "ship", { status: "failed" })];
+      const records = steps.map((step, place) => ({ ...step, began: place, order: place + 1 }));
+      const fail = (failing) => act(worker, "fail", failing, { error: "no", retry: false });
+      await act(worker, "renew", claim, { records });
+      await fail(claim);
+      // A retry that does not need the events must still keep them for a later one.
+      const first = await fleet.ok(fleet.client, `POST /${claim.task.id}/retry`);
+      await fail(await worker.next());
+      await fleet.ok(fleet.client, `POST /${first.id}/retry`, { from });
+      assert.deepEqual(await untaken((await worker.next()).task), again);
+    });
+  }
 
   test("are sent by the command, and shown as text by it and by the console", async () => {
     const [{ fleet, claimed, park, untaken }, { server }] = [await working(), world];

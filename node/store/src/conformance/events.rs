@@ -125,7 +125,7 @@ pub async fn events_at_once_are_numbered_without_a_gap_and_once_for_each_key(sto
     assert_eq!(all.iter().map(|event| event.number).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6]);
 }
 
-pub async fn urls_keys_and_untaken_events_follow_a_retry(store: &dyn Store) {
+pub async fn urls_keys_and_events_follow_a_retry(store: &dyn Store) {
     let orders = Orders::new(store).await;
     orders.add_claimed(1, None).await;
     let secret_of = |n, name: &str, random: u8| {
@@ -147,7 +147,10 @@ pub async fn urls_keys_and_untaken_events_follow_a_retry(store: &dyn Store) {
     assert_eq!(orders.deliver(2, paid("c")).await, Arrival::New(3));
     // A second retry of the first task takes over from the one that has failed.
     orders.add_claimed(3, Some(1)).await;
-    assert_eq!(orders.untaken(3).await, [(2, br#""b""#.to_vec()), (3, br#""c""#.to_vec())]);
+    assert_eq!(
+        orders.untaken(3).await,
+        [(1, br#""a""#.to_vec()), (2, br#""b""#.to_vec()), (3, br#""c""#.to_vec())]
+    );
     assert_eq!(orders.deliver(1, paid("d")).await, Arrival::ForRetry(id(3)));
     assert_eq!(orders.deliver(3, paid("a")).await, Arrival::Repeated(1));
     assert_eq!(secret_of(3, "paid", 3).await.as_ref(), Ok(&secret));

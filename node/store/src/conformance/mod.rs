@@ -289,7 +289,7 @@ macro_rules! conformance_of {
                 a_pool_claims_its_providers_direct_tasks;
             stalls: a_stall_is_noted_once_and_ends_with_its_task;
             events: an_event_wakes_its_task_whichever_of_it_and_the_parking_is_first,
-                events_at_once_are_numbered_without_a_gap_and_once_for_each_key, urls_keys_and_untaken_events_follow_a_retry;
+                events_at_once_are_numbered_without_a_gap_and_once_for_each_key, urls_keys_and_events_follow_a_retry;
             news: news_is_what_was_given_or_has_ended_since;
             handoffs: handoffs_happen_whole_or_not_at_all, handoffs_are_answered_once, what_becomes_of_a_message_becomes_of_its_handoff;
         ], reopened [

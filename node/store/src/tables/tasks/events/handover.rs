@@ -30,12 +30,20 @@ async fn lock_holder(sql: &Sql<'_>, old: TaskId) -> Result<Option<TaskId>, Failu
     }
 }
 
-/// Gives a new retry the URLs of `old`, the events that `old` has not taken, and the keys of all.
+/// Gives a new retry the URLs and events of `old`. Its step records must be copied first.
+///
+/// An event comes again unless a kept record has taken it. The exception is a callback that `old` took after work which the
+/// retry repeats: it may report on that work, so only its key is kept. A retry without records repeats everything.
 pub async fn to_retry(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), Failure> {
     let holder = lock_holder(sql, old).await?;
     let copy = "INSERT INTO task_events (task, number, name, key, at, headers, body)
-        SELECT ?1::uuid, e.number, e.name, e.key, e.at, CASE WHEN s.event IS NULL THEN e.headers END, CASE WHEN s.event IS NULL THEN e.body END
-        FROM task_events e LEFT JOIN (SELECT DISTINCT event FROM steps WHERE task = ?3 AND event IS NOT NULL) s ON s.event = e.number
+        SELECT ?1::uuid, e.number, e.name, e.key, e.at,
+            CASE WHEN stale.event IS NULL THEN e.headers END, CASE WHEN stale.event IS NULL THEN e.body END
+        FROM task_events e LEFT JOIN (SELECT DISTINCT event FROM steps WHERE task = ?3 AND event IS NOT NULL
+            AND (NOT EXISTS (SELECT 1 FROM steps WHERE task = ?1)
+                OR end_order > (SELECT min(began) FROM steps repeated WHERE task = ?3 AND kind IN ('step', 'call')
+                    AND NOT EXISTS (SELECT 1 FROM steps kept WHERE kept.task = ?1 AND kept.number = repeated.number)))
+        ) stale ON stale.event = e.number AND e.headers IS NOT NULL
         WHERE e.task = ?2";
     sql.execute(copy, &values![new, holder.unwrap_or(old), old]).await?;
     let Some(holder) = holder else { return Ok(()) };
