@@ -5,7 +5,6 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::idempotency::hash;
 use muster_protocol::tasks::bulk::{Action, BulkRefusal, BulkRequest, BulkResult};
 use muster_protocol::tasks::outcome::Withdrawal;
 use muster_protocol::tasks::record::Task;
@@ -102,8 +101,6 @@ impl BulkActions {
         if !client.status.may_connect() {
             return Err(ErrorCode::AgentUnavailable.into());
         }
-        // For two requests that have found the same task.
-        let key = hash(&[b"bulk retry", task.id.as_bytes()]);
-        self.retries.retry(&client, task, &RetryRequest::default(), Some(key)).await.map(drop)
+        self.retries.retry(&client, task, &RetryRequest::default(), None).await.map(drop)
     }
 }

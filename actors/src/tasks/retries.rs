@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::idempotency::hash;
 use muster_protocol::conversations::conversation::NewTurn;
 use muster_protocol::conversations::request::{IfBusy, TurnInput};
 use muster_protocol::tasks::lifecycle::job::Job;
@@ -14,10 +15,15 @@ use muster_protocol::tasks::steps::retry::RetryRequest;
 
 use super::admission::Admission;
 use super::continuation::Continuation;
-use super::factory::TaskFactory;
+use super::factory::{Created, TaskFactory};
 use super::submitter::Submitter;
 use crate::context::Context;
+use crate::ports::store::StoreError;
 use crate::queues::{Submission, Submissions};
+
+const fn may_be_retried(task: &Task) -> bool {
+    matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled)
+}
 
 pub struct Retries {
     pub(crate) context: Arc<Context>,
@@ -31,6 +37,9 @@ pub struct Retries {
 impl Retries {
     /// Resubmits a task with the same content and terms. A turn's retry is a new branch beside it.
     ///
+    /// Without `from`, a task that already has a retry gets no second one, which would repeat that retry's steps.
+    /// The call returns the existing retry, or retries that one if it has failed too.
+    ///
     /// # Errors
     /// The task has another status, or `from` does not fit its steps; otherwise as for `Submitter::create`.
     pub async fn retry(
@@ -39,10 +48,44 @@ impl Retries {
         old: Task,
         request: &RetryRequest,
         key: Option<RequestHash>,
-    ) -> Result<Task, Refusal> {
-        if !matches!(old.status, TaskStatus::Failed | TaskStatus::Cancelled) {
+    ) -> Result<Created, Refusal> {
+        if !may_be_retried(&old) {
             return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, old.status.as_str()));
         }
+        if request.from.is_some() {
+            return Box::pin(self.create(client, old, request, key)).await;
+        }
+        let newest = self.newest_retry(old).await?;
+        if !may_be_retried(&newest) {
+            return Ok(Created { task: newest, existed: true });
+        }
+        // Simultaneous requests share this key, so the store accepts one of them. Older nodes use it for bulk retries.
+        let key = hash(&[b"bulk retry", newest.id.as_bytes()]);
+        Box::pin(self.create(client, newest, request, Some(key))).await
+    }
+
+    /// The task's newest retry, or the task itself if it has none.
+    async fn newest_retry(&self, task: Task) -> Result<Task, Refusal> {
+        let Some(id) = self.context.store.newest_retry(task.id).await? else { return Ok(task) };
+        let reason = match self.context.store.task(id).await {
+            Ok(retry) if retry.client == task.client => return Ok(retry),
+            Ok(_) => "belongs to another agent",
+            Err(StoreError::NotFound) => "was deleted",
+            Err(error) => return Err(error.into()),
+        };
+        let message = format!(
+            "is missing: the task was already retried as {id}, which {reason}. Name the first step to run again"
+        );
+        Err(Refusal::field(ErrorCode::InvalidPayload, "from", message))
+    }
+
+    async fn create(
+        &self,
+        client: &Agent,
+        old: Task,
+        request: &RetryRequest,
+        key: Option<RequestHash>,
+    ) -> Result<Created, Refusal> {
         let record =
             old.queue.clone().unwrap_or_else(|| QueueRecord::named(old.provider, old.created_at, None));
         // The copy would be in no history, and would outlast the conversation's deletion.
@@ -60,13 +103,14 @@ impl Retries {
             ..self.admission.payment(client, old.payment.price, old.max_price).await?
         };
         let now = self.context.environment.now();
+        let id = self.factory.new_id(now);
         let mut task = Task {
             client: client.id,
             client_owner: client.owner,
             provider: named.as_ref().map_or(NOBODY, |named| named.id),
             payment,
             hiring: None,
-            ..old.clone().retry(self.factory.new_id(now), now)
+            ..old.clone().retry(id, now)
         };
         named.iter().try_for_each(|named| self.admission.require_price(named, &task))?;
         self.factory.set_terms(&mut task, record.for_retry(old.id, old.created_at, now)).await?;
@@ -77,7 +121,7 @@ impl Retries {
         };
         // Admitting the retry may count the owner's rows, which replaces any estimate that was added before.
         self.context.quotas.add(retry.client_owner, copied_bytes);
-        Ok(retry)
+        Ok(Created { existed: retry.id != id, task: retry })
     }
 
     async fn submit_as_branch(&self, submission: Submission, old: &Task) -> Result<Task, Refusal> {

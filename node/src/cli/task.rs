@@ -97,6 +97,7 @@ pub(super) async fn run(command: TaskCommand) -> Result<(), RunError> {
     };
     let path = format!("/api/v1/admin/tasks/{}/{action}", target.id);
     let task = target.server.client()?.send(Method::POST, &path, Some(&body)).await?;
+    let done = if task["existed"] == true { "Already retried as" } else { done };
     if target.json {
         print(&output::json_array(vec![task]));
     } else {

@@ -35,6 +35,8 @@ pub trait StepStore: Send + Sync + 'static {
     /// All records, with only what a retry is planned from.
     async fn step_outlines(&self, task: TaskId) -> StoreResult<Vec<StepRecord>>;
     async fn step_bytes(&self, task: TaskId) -> StoreResult<usize>;
+    /// The last task in the chain of this task's retries. It may have been deleted since.
+    async fn newest_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
     /// The child that a retry's record continues.
     async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>>;
     /// Whether the worker holds a retry that has taken this ended child over from an earlier task.

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use axum::Extension;
 use muster_actors::ports::store::PageRequest;
-use muster_actors::tasks::factory::Created;
 use muster_protocol::agents::account::Owner;
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::error_code::ErrorCode;
@@ -148,7 +147,8 @@ pub async fn dead_letters(app: State, caller: Caller, Params(page): Params<PageP
 }
 
 /// Retries a failed or cancelled task, as its client. Creates a new task with `retry_of` and escrows its price again. The
-/// new task does not run the steps again that have finished.
+/// new task does not run the steps again that have finished. Without `from`, a task that already has a retry returns that
+/// one with `existed: true`, or continues it if it has failed too.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/retry", request_body = Option<RetryRequest>, params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 201, body = Envelope<NewTask<'static>>), Refusals))]
 pub async fn retry(
@@ -163,8 +163,8 @@ pub async fn retry(
     if !client.status.may_connect() {
         return Err(ErrorCode::AgentUnavailable.into());
     }
-    let task = app.core.tasks.retries.retry(&client, old, &request, key).await?;
-    Answer::created(&NewTask::of(&app, &Created { task, existed: false }).await)
+    let retry = app.core.tasks.retries.retry(&client, old, &request, key).await?;
+    Answer::created(&NewTask::of(&app, &retry).await)
 }
 
 /// Accepts the result of a task with `review_ms`, as its client: the worker is paid now.

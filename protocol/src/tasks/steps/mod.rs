@@ -5,6 +5,7 @@
 //! * [`retry`]: which records a retry takes over; [`view`]: what people see
 
 pub mod children;
+mod handled;
 pub mod retry;
 pub mod versions;
 pub mod view;

@@ -7,6 +7,7 @@ use std::collections::{HashMap, HashSet};
 
 use serde::Deserialize;
 
+use super::handled::handled_calls;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
@@ -18,8 +19,8 @@ const START: &str = "start";
 /// Retries a task.
 #[derive(Clone, Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct RetryRequest {
-    /// The name or number of the first step to run again, or `"start"`. When absent, the retry continues at the step
-    /// that failed.
+    /// The name or number of the first step to run again, or `"start"` or 0 for all of them. When absent, the retry
+    /// continues at the step that failed.
     pub from: Option<Json>,
 }
 
@@ -36,6 +37,17 @@ pub struct Inheritance {
 
 fn refused(message: String) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, "from", message)
+}
+
+fn means_beginning(records: &[StepRecord], from: &Json) -> Result<bool, Refusal> {
+    if !from.parse::<String>().is_ok_and(|name| name == START) {
+        return Ok(from.parse::<u32>().is_ok_and(|number| number == 0));
+    }
+    let Some(step) = records.iter().find(|record| record.name == START) else { return Ok(true) };
+    Err(refused(format!(
+        "is ambiguous, because a step is named '{START}'. Give {} for that step, or 0 to run all steps again",
+        step.number
+    )))
 }
 
 fn find<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecord, Refusal> {
@@ -121,10 +133,11 @@ impl RetryRequest {
     ) -> Result<Option<Inheritance>, Refusal> {
         let first = match &self.from {
             None => check_no_cleanup(records).map(|()| None)?,
-            Some(from) if from.parse::<String>().is_ok_and(|name| name == START) => return Ok(None),
+            Some(from) if means_beginning(records, from)? => return Ok(None),
             Some(from) => Some(find(records, from)?),
         };
         let ancestors = first.map(|first| ancestors_of(records, first)).unwrap_or_default();
+        let handled = handled_calls(records);
         let (mut dropped, mut reopened) = (Vec::new(), Vec::new());
         // What these contain stays as it is. By number: whether a replay can no longer enter the record.
         let mut kept: HashMap<u32, bool> = HashMap::new();
@@ -139,6 +152,7 @@ impl RetryRequest {
                 _ if is_final.is_some() => Fate::Kept,
                 _ => first
                     .and_then(|first| chosen_fate(record, first, &ancestors))
+                    .or_else(|| handled.contains(&record.number).then_some(Fate::Kept))
                     .unwrap_or_else(|| usual_fate(record, status)),
             };
             match fate {

@@ -13,6 +13,7 @@ use muster_protocol::tasks::damage::SUBSTITUTE;
 use muster_protocol::tasks::record::Task;
 
 use super::columns::{WITHOUT_INPUT, read_task};
+use super::events::handover::last_retry;
 use crate::SqlStore;
 use crate::append::steps::{DOCUMENTS, OUTLINE, hash_of};
 use crate::damage::Damage;
@@ -178,13 +179,21 @@ impl StepStore for SqlStore {
     }
 
     async fn step_outlines(&self, task: TaskId) -> StoreResult<Vec<StepRecord>> {
-        let query = format!("SELECT {OUTLINE} FROM steps WHERE task = ?1 ORDER BY number");
-        self.read(transaction!(|sql| sql.many(&query, &values![task], read_outline).await)).await
+        let query = format!("SELECT {OUTLINE}, key FROM steps WHERE task = ?1 ORDER BY number");
+        let read = |row: &mut Row<'_>| {
+            let outline = read_outline(row)?;
+            Ok(StepRecord { key: row.take()?, ..outline })
+        };
+        self.read(transaction!(|sql| sql.many(&query, &values![task], read).await)).await
     }
 
     async fn step_bytes(&self, task: TaskId) -> StoreResult<usize> {
         let query = "SELECT coalesce(sum(bytes), 0)::bigint FROM steps WHERE task = ?1";
         self.read(transaction!(|sql| sql.one(query, &values![task], |row| row.take()).await)).await
+    }
+
+    async fn newest_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
+        self.read(transaction!(|sql| last_retry(sql, task).await)).await
     }
 
     async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>> {

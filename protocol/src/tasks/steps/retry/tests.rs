@@ -9,6 +9,7 @@ fn records(lines: &[&str]) -> Vec<StepRecord> {
         StepRecord {
             number,
             name: words[0].trim_end_matches('!').into(),
+            key: words[0].into(),
             cleanup: words[0].ends_with('!'),
             kind: StepKind::parse(words[1]).unwrap(),
             status: StepStatus::parse(words[2]).unwrap(),
@@ -111,4 +112,35 @@ fn a_wait_inside_a_step_that_may_run_again_begins_anew() {
         let lines: Vec<&str> = [outer.as_str()].into_iter().chain(inside).collect();
         assert_eq!(after_failure(&lines, None), Some(fates), "{status}");
     }
+}
+
+#[test]
+fn start_is_refused_if_a_step_has_that_name() {
+    let steps = ["pay step completed 0 1", "start step failed 1 2"];
+    let from = |from| plan(&steps, TaskStatus::Failed, Some(from));
+    assert!(from(Json::of("start")).unwrap_err().contains("Give 2 for that step, or 0"));
+    assert_eq!(from(Json::of(&2)), Ok(Some([vec![], vec![2]])));
+    assert_eq!(from(Json::of(&0)), Ok(None));
+}
+
+#[test]
+fn a_failed_child_that_the_handler_acted_on_runs_again_only_on_request() {
+    let order = ["card call caught 0 1", "invoice step completed 1 2", "ship step failed 2 3"];
+    assert_eq!(after_failure(&order, None), Some([vec![], vec![3]]));
+    assert_eq!(after_failure(&order, Some("ship")), Some([vec![], vec![3]]));
+    assert_eq!(after_failure(&order, Some("card")), Some([vec![1, 2], vec![3]]));
+}
+
+#[test]
+fn later_work_in_the_same_map_or_another_scope_does_not_act_on_a_failure() {
+    let mut steps = vec![
+        "/map:m#1/call:0#1 call caught 0 1",
+        "/map:m#1/call:1#1 call completed 2 3",
+        "/map:m#1/call:2#1 call completed 3 4",
+        "beside step completed 0 6",
+        "inner step completed 4 5 4",
+    ];
+    assert_eq!(after_failure(&steps, None), Some([vec![], vec![1]]));
+    steps.push("apologise step completed 1 2");
+    assert_eq!(after_failure(&steps, None), Some([vec![], vec![]]));
 }
