@@ -55,7 +55,7 @@ pub struct TaskSettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ConversationSettings {
-    /// How long a conversation without an open turn is kept after its last turn was sent, in milliseconds; 0 for ever.
+    /// How long a conversation without open tasks is kept after its last turn was sent, in milliseconds; 0 for ever.
     pub retention_ms: u64,
 }
 

@@ -4,6 +4,7 @@
 
 mod clock;
 mod fixtures;
+mod guarantees;
 mod queues;
 mod streams_of_several_nodes;
 mod test_node;

@@ -19,7 +19,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::limits::Limits;
-use muster_protocol::queues::request::{Release, WorkRequest};
+use muster_protocol::queues::request::{Release, Renewal, WorkRequest};
 use muster_protocol::tasks::lifecycle::event::Act;
 use muster_protocol::tasks::record::{Ending, Task};
 use muster_store::{SqlFigures, SqlStore};
@@ -48,7 +48,7 @@ pub struct Claim {
     pub attempt: u32,
 }
 
-fn parse<T: DeserializeOwned>(request: &Value) -> T {
+pub fn parse<T: DeserializeOwned>(request: &Value) -> T {
     serde_json::from_str(&request.to_string()).unwrap()
 }
 
@@ -61,9 +61,10 @@ impl TestNode {
         let clock = Arc::new(TestClock::default());
         let mut parts = parts(store.clone(), figures, cluster, Limits::default());
         parts.environment.clock = clock.clone();
+        parts.conversations.retention_ms = crate::clock::DAY;
         parts.ledger.required = true;
         let now = parts.environment.now();
-        let actors = Actors::start(parts).await.unwrap();
+        let actors = Box::pin(Actors::start(parts)).await.unwrap();
 
         let owner = UserId::new(now, [3; 10]);
         let user = User { id: owner, name: "Owner".into(), created_at: now, suspended_at: None };
@@ -104,7 +105,11 @@ impl TestNode {
 
     /// Claims the next available task under a lease, without waiting for one.
     pub async fn claim(&self) -> Option<Claim> {
-        let (key, request) = (principal(&self.provider).credential, WorkRequest::default());
+        self.claim_with(json!({})).await
+    }
+
+    pub async fn claim_with(&self, request: Value) -> Option<Claim> {
+        let (key, request) = (principal(&self.provider).credential, parse::<WorkRequest>(&request));
         let jobs = self.queues().workers.claim(self.provider.id, key, &request, std::future::pending()).await;
         jobs.unwrap().pop().map(|job| Claim { task: job.id, attempt: job.work.attempt })
     }
@@ -112,6 +117,11 @@ impl TestNode {
     pub async fn act(&self, claim: Claim, act: Act) -> Result<(), ErrorCode> {
         let call = self.queues().calls.call(self.provider.id.into(), claim.task, Some(claim.attempt), act);
         call.await.map(drop).map_err(|refusal| refusal.code)
+    }
+
+    pub async fn renew(&self, claim: Claim, renewal: Value) {
+        let (_, act) = parse::<Renewal>(&renewal).read(&self.core.limits).unwrap();
+        self.act(claim, act).await.unwrap();
     }
 
     /// Releases a claim with something to wait for, such as `sleep_ms`, `questions` or `events`.
@@ -122,6 +132,26 @@ impl TestNode {
 
     pub async fn complete(&self, claim: Claim, output: Value) -> Result<(), ErrorCode> {
         self.act(claim, Act::Complete(Json::of(&output))).await
+    }
+
+    pub async fn fail(&self, claim: Claim) {
+        self.act(claim, Act::GiveUp(Json::of(&json!({ "type": "broken" })))).await.unwrap();
+    }
+
+    pub async fn retry(&self, task: TaskId, request: Value) -> TaskId {
+        let task = self.store.task(task).await.unwrap();
+        Box::pin(self.core.tasks.retries.retry(&self.client, task, &parse(&request), None))
+            .await
+            .unwrap()
+            .task
+            .id
+    }
+
+    /// Creates a child of a claimed task, and claims it.
+    pub async fn child_of(&self, parent: Claim) -> Claim {
+        let request = parse(&json!({ "capability": "code", "parent_task_id": parent.task }));
+        Box::pin(self.core.tasks.submitter.create(&self.provider, request, None)).await.unwrap();
+        self.claim().await.unwrap()
     }
 
     pub async fn cancel(&self, task: TaskId) {

@@ -125,6 +125,8 @@ pub enum Signal {
     Begin,
     /// This child has ended, and whether it has completed.
     ChildEnded(TaskId, bool),
+    /// A descendant sleeps for this many milliseconds.
+    NeedsTime(i64),
     /// Whether this descendant has open questions.
     DescendantAsks(TaskId, bool),
     /// A descendant's questions, and when they expire.
@@ -367,6 +369,8 @@ pub enum Effect {
     Checkpoint(NewCheckpoint),
     /// Store what this agent has written.
     Steps(AgentId, Arc<StepWrites>),
+    /// The task sleeps for this many milliseconds, so its ancestors need that time too.
+    NeedsTime(i64),
     /// Store the client's message.
     Noted(Box<Note>),
     /// Replace the turn's options.

@@ -29,6 +29,7 @@ pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
         Effect::Answered { answer, by, descendant: Some(task) } => {
             vec![(*task, Signal::Answer(renamed(answer, original_id(&answer.question).to_owned()), *by))]
         }
+        Effect::NeedsTime(ms) => links.ancestors.iter().map(|task| (*task, Signal::NeedsTime(*ms))).collect(),
         Effect::Resumed(tasks) => tasks.iter().map(|task| (*task, Signal::Resume)).collect(),
         Effect::QuestionsWithdrawn => to_ancestors(Signal::Withdraw(job.id)),
         Effect::Steps(_, writes) => {

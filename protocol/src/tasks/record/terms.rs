@@ -239,7 +239,7 @@ pub struct ScheduledBy {
 /// What a task with records asks of its next worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recorded {
-    /// The version of the worker that wrote the first record.
+    /// The highest version among the workers that have written records.
     #[serde(default, skip_serializing_if = "is_default")]
     pub version: Option<u32>,
 }

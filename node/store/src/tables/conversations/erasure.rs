@@ -26,6 +26,7 @@ fn first_id_at(time: Timestamp) -> TaskId {
 pub async fn due(sql: &Sql<'_>, idle_since: Timestamp, limit: usize) -> Result<Vec<ConversationId>, Failure> {
     let list = "SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = true ORDER BY id LIMIT ?2) AS marked UNION ALL
         SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = false AND last_turn < ?1 AND open_turns = '[]'
+            AND NOT EXISTS (SELECT 1 FROM tasks WHERE conversation = conversations.id AND parent IS NOT NULL AND ended_at IS NULL)
             ORDER BY last_turn LIMIT ?2) AS idle";
     sql.many(list, &values![first_id_at(idle_since), limit], |row| row.take()).await
 }

@@ -14,9 +14,15 @@ const ANSWERS_KEPT_MAX: usize = 64;
 impl Job {
     /// Notes that the task has records, of which so many have completed. If those are more than before, its tries
     /// count anew.
-    pub fn note_records(&mut self, completed: u32, now: Timestamp) {
+    ///
+    /// `last_writer` is the newest attempt that has recorded an operation. If that is the current one, the task takes its
+    /// worker's newer version, because older code might not recognise those records and would run their steps again.
+    pub fn note_records(&mut self, completed: u32, last_writer: u32, now: Timestamp) {
+        let is_upgraded = self.work.claim.is_some()
+            && last_writer == self.work.attempt
+            && self.record().is_some_and(|record| self.work.version > record.version());
         let before = self.work.completed_steps.replace(completed);
-        if before == Some(completed) || self.is_direct() {
+        if before == Some(completed) && !is_upgraded || self.is_direct() {
             return;
         }
         if completed > before.unwrap_or(0) && !self.work.policy.given().tries {
@@ -26,7 +32,9 @@ impl Job {
         self.update_record(&[]);
         let Subject::Task(task) = &mut self.subject else { return };
         let Some(record) = &mut task.queue else { return };
-        record.recorded.get_or_insert(Recorded { version: self.work.version });
+        if is_upgraded || record.recorded.is_none() {
+            record.recorded = Some(Recorded { version: self.work.version });
+        }
         self.lane = record.lane(&task.capability);
     }
 

@@ -7,7 +7,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::step_records::writes::StepWrites;
-use crate::tasks::lifecycle::event::Wait;
+use crate::tasks::lifecycle::event::{Effect, Wait};
 use crate::tasks::lifecycle::state::Claim;
 use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
 use crate::tasks::record::questions::{Answer, AnsweredBy};
@@ -17,6 +17,8 @@ use crate::tasks::record::waits::FirstWake;
 const CHILDREN_PER_WAKE: usize = 8;
 /// Until then an end waits for others: this long for each awaited child, as a replay costs more for each.
 const JOIN_MS_PER_CHILD: i64 = 10;
+/// Ancestors' deadlines follow in steps of this size, so that a child's short sleeps do not each rewrite their rows.
+const ANCESTOR_LAG_MS: i64 = 3_600_000;
 
 impl Step<'_> {
     /// Refuses a sleep that would outlast a deadline which the client has set.
@@ -28,10 +30,21 @@ impl Step<'_> {
         Err(Refusal::field(ErrorCode::InvalidPayload, "needs_ms", message))
     }
 
-    /// Moves a default deadline, so that the task has as long after its sleep as it had at first.
+    /// Makes time for a sleep, in this task and in its ancestors, whose failure would cancel it.
     pub(super) fn make_time(&mut self, wait: &Wait) {
-        let Some((needs_ms, left_ms)) = wait.needs_ms.zip(self.ms_to_deadline()) else { return };
-        if !self.work.policy.given().deadline {
+        let Some(needs_ms) = wait.needs_ms else { return };
+        let before_ms = self.work.waits.paused_ms;
+        self.extend_deadline(needs_ms);
+        if needs_ms >= ANCESTOR_LAG_MS
+            || self.work.waits.paused_ms / ANCESTOR_LAG_MS > before_ms / ANCESTOR_LAG_MS
+        {
+            self.effects.push(Effect::NeedsTime(needs_ms));
+        }
+    }
+
+    /// Moves a default deadline, so that the task has as long after `needs_ms` as it had at first.
+    pub(super) fn extend_deadline(&mut self, needs_ms: i64) {
+        if let Some(left_ms) = self.ms_to_deadline().filter(|_| !self.work.policy.given().deadline) {
             self.work.waits.paused_ms += (needs_ms + DEADLINE_MS_DEFAULT - left_ms).max(0);
         }
     }

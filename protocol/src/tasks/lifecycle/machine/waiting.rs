@@ -304,6 +304,7 @@ impl Step<'_> {
                     *until = self.now;
                 }
             }
+            Signal::NeedsTime(ms) => self.extend_deadline(*ms),
             Signal::Resume => self.resume(),
             Signal::Event(name) => {
                 if waits.events.contains(name) {

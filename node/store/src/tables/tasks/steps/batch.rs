@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use muster_actors::ports::store::TaskSteps;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::queues::batch::Batch;
-use muster_protocol::step_records::record::StepStatus;
+use muster_protocol::step_records::record::{StepKind, StepStatus};
 use muster_protocol::tasks::lifecycle::event::{Act, Effect, Event};
 use muster_protocol::tasks::lifecycle::job::Job;
 
@@ -30,11 +30,11 @@ pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), 
     if ending.is_empty() {
         return Ok(());
     }
-    let count = "SELECT task, count(*) FILTER (WHERE status = 'completed' AND kind NOT IN ('sleep', 'handler')) FROM steps
-        WHERE task = ANY(?1) GROUP BY task";
-    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
-    let counts: Vec<(TaskId, u32)> = sql.many(count, &[Value::ids(ending.iter().copied())], read).await?;
-    let mut counts: HashMap<TaskId, u32> = counts.into_iter().collect();
+    let count = "SELECT task, count(*) FILTER (WHERE status = 'completed' AND kind NOT IN ('sleep', 'handler')),
+        max(CASE WHEN kind = 'handler' THEN 0 ELSE attempt END) FROM steps WHERE task = ANY(?1) GROUP BY task";
+    let read = |row: &mut Row<'_>| Ok((row.take()?, (row.take()?, row.take()?)));
+    let counts = sql.many(count, &[Value::ids(ending.iter().copied())], read).await?;
+    let mut counts: HashMap<TaskId, (u32, u32)> = counts.into_iter().collect();
     // The task's first records may come with this very batch.
     for (id, event) in batch.events.iter().filter(|(id, _)| ending.contains(id)) {
         if let Event::Call(_, attempt, Act::Wait(wait)) = event
@@ -42,11 +42,13 @@ pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), 
             && let Some(writes) = wait.steps.as_ref().filter(|writes| !writes.records.is_empty())
         {
             let completed = writes.records.iter().filter(|record| record.status == StepStatus::Completed);
-            counts.entry(*id).or_insert(completed.count() as u32);
+            let (_, last_writer) = counts.entry(*id).or_insert((completed.count() as u32, 0));
+            let operations = writes.records.iter().filter(|record| record.kind != StepKind::Handler);
+            *last_writer = operations.map(|record| record.attempt).fold(*last_writer, u32::max);
         }
     }
-    for (id, completed) in counts {
-        jobs.get_mut(&id).into_iter().for_each(|job| job.note_records(completed, batch.now));
+    for (id, (completed, last_writer)) in counts {
+        jobs.get_mut(&id).into_iter().for_each(|job| job.note_records(completed, last_writer, batch.now));
     }
     Ok(())
 }

@@ -1,0 +1,97 @@
+//! What must hold when retries, versions, children, deadlines and retention are combined.
+
+use muster_actors::tasks::access::Sender;
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use crate::clock::DAY;
+use crate::test_node::{Claim, TestNode, parse};
+
+#[tokio::test]
+async fn repeated_retries_form_one_line_of_work_unless_they_name_a_step() {
+    let node = TestNode::start().await;
+    let task = node.submit(json!({})).await;
+    node.fail(node.claim().await.unwrap()).await;
+    let (first, simultaneous) = tokio::join!(node.retry(task, json!({})), node.retry(task, json!({})));
+    assert_eq!(first, simultaneous);
+
+    node.fail(node.claim().await.unwrap()).await;
+    let second = node.retry(task, json!({})).await;
+    assert_eq!(node.store.task(second).await.unwrap().view().retry_of, Some(first));
+    node.complete(node.claim().await.unwrap(), json!("paid")).await.unwrap();
+
+    // Idempotency keys have expired by now.
+    node.advance(2 * DAY).await;
+    assert_eq!(node.retry(task, json!({})).await, second);
+    assert_eq!(node.claim().await, None);
+    assert_ne!(node.retry(task, json!({ "from": "start" })).await, second);
+}
+
+/// A release that records a step and lets the task be claimed again at once.
+fn with_step(Claim { attempt, .. }: Claim, name: &str, status: &str) -> Value {
+    let record = json!({
+        "number": attempt, "revision": attempt, "attempt": attempt, "key": name, "name": name, "kind": "step", "status": status,
+    });
+    json!({ "records": [record], "sleep_ms": 0 })
+}
+
+#[tokio::test]
+async fn a_task_does_not_return_to_an_older_version_once_a_newer_one_has_recorded_a_step() {
+    let node = TestNode::start().await;
+    let old = || node.claim_with(json!({ "records": { "version": 1 } }));
+    let new = || node.claim_with(json!({ "records": { "version": 2, "continues": [1] } }));
+    node.submit(json!({})).await;
+    let claim = old().await.unwrap();
+    node.park(claim, with_step(claim, "reserve", "completed")).await;
+
+    // Version 2 records nothing here, so a rollback still works.
+    node.park(new().await.unwrap(), json!({ "sleep_ms": 0 })).await;
+    node.park(old().await.unwrap(), json!({ "sleep_ms": 0 })).await;
+
+    let claim = new().await.unwrap();
+    node.park(claim, with_step(claim, "charge", "running")).await;
+    assert_eq!(old().await, None);
+    assert!(new().await.is_some());
+}
+
+#[tokio::test]
+async fn a_long_sleep_extends_the_deadlines_of_all_ancestors_unless_a_client_has_set_them() {
+    for (request, survives) in [(json!({}), true), (json!({ "deadline_ms": 7 * DAY }), false)] {
+        let node = TestNode::start().await;
+        let root = node.submit(request).await;
+        let mut claim = node.claim().await.unwrap();
+        for _ in 0..2 {
+            let child = node.child_of(claim).await;
+            node.park(claim, json!({ "tasks": [child.task] })).await;
+            claim = child;
+        }
+        node.renew(claim, json!({ "needs_ms": 14 * DAY })).await;
+        node.park(claim, json!({ "sleep_ms": 14 * DAY })).await;
+        node.advance(14 * DAY).await;
+        assert_eq!(node.result(root).await.is_none(), survives);
+        if survives {
+            assert_eq!(node.claim().await.unwrap().task, claim.task);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_conversation_does_not_expire_while_its_background_work_is_open() {
+    let node = TestNode::start().await;
+    let conversations = &node.core.conversations;
+    let request = parse(&json!({ "capability": "code", "message": "Refund order 7" }));
+    Box::pin(conversations.send(Sender::Agent(&node.client), "help", request)).await.unwrap();
+    let turn = node.claim().await.unwrap();
+    let id = node.store.task(turn.task).await.unwrap().turn_of().unwrap();
+    let refund = node.child_of(turn).await;
+    node.park(refund, json!({ "questions": [{ "id": "pay", "kind": "approval" }] })).await;
+    node.complete(turn, json!(null)).await.unwrap();
+
+    node.advance(2 * DAY).await;
+    conversations.purge(&CancellationToken::new()).await.unwrap();
+    assert_eq!(node.result(refund.task).await, None);
+
+    node.cancel(refund.task).await;
+    conversations.purge(&CancellationToken::new()).await.unwrap();
+    assert!(conversations.get(id).await.is_err());
+}
