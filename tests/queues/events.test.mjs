@@ -9,6 +9,7 @@ import { act, answers, appFor, Chat, chunksOf, DAY_MS, delegate } from "../harne
 import { onQueues } from "../harness/queues.mjs";
 import { credentialOf } from "../harness/rest.mjs";
 import { record } from "../harness/step-records.mjs";
+import { idIn, query } from "../harness/stored.mjs";
 
 const PUBLIC_URL = "https://muster.example/base";
 const [BYTES_MAX, EVENTS_MAX] = [4_096, 6];
@@ -257,6 +258,20 @@ describe("events", () => {
       assert.deepEqual(await untaken((await worker.next()).task), again);
     });
   }
+
+  test("do not come again out of order if an older node has dropped the body of an earlier one", async () => {
+    const { fleet, worker, claimed, send, untaken } = await working();
+    const claim = await claimed();
+    for (const body of ["the dropped one", 2, 3]) await send(claim.task, "paid", body);
+    await act(worker, "renew", claim, { records: [taking(1, 1), taking(2, 2)] });
+    await act(worker, "fail", claim, { error: "no", retry: false });
+    await query(
+      world.server,
+      `UPDATE task_events SET body = NULL WHERE task = ${idIn(world.server, claim.task)} AND number = 1`,
+    );
+    await fleet.ok(fleet.client, `POST /${claim.task.id}/retry`, { from: 0 });
+    assert.deepEqual(await untaken((await worker.next()).task), ["3"]);
+  });
 
   test("are sent by the command, and shown as text by it and by the console", async () => {
     const [{ fleet, claimed, park, untaken }, { server }] = [await working(), world];

@@ -55,13 +55,23 @@ impl Retries {
         if request.from.is_some() {
             return Box::pin(self.create(client, old, request, key)).await;
         }
+        let requested = old.id;
         let newest = self.newest_retry(old).await?;
+        let id = newest.id;
         if !may_be_retried(&newest) {
             return Ok(Created { task: newest, existed: true });
         }
         // Simultaneous requests share this key, so the store accepts one of them. Older nodes use it for bulk retries.
-        let key = hash(&[b"bulk retry", newest.id.as_bytes()]);
-        Box::pin(self.create(client, newest, request, Some(key))).await
+        let key = hash(&[b"bulk retry", id.as_bytes()]);
+        Box::pin(self.create(client, newest, request, Some(key))).await.map_err(|mut refusal| {
+            // With `from`, a retry of the requested task would repeat the steps that its retries have completed.
+            if id != requested && refusal.field.as_deref() == Some("from") {
+                refusal.message = refusal
+                    .message
+                    .map(|text| format!("{text}, in a retry of {id}, which continued this task"));
+            }
+            refusal
+        })
     }
 
     /// The task's newest retry, or the task itself if it has none.

@@ -17,8 +17,6 @@ use crate::tasks::record::waits::FirstWake;
 const CHILDREN_PER_WAKE: usize = 8;
 /// Until then an end waits for others: this long for each awaited child, as a replay costs more for each.
 const JOIN_MS_PER_CHILD: i64 = 10;
-/// Ancestors' deadlines follow in steps of this size, so that a child's short sleeps do not each rewrite their rows.
-const ANCESTOR_LAG_MS: i64 = 3_600_000;
 
 impl Step<'_> {
     /// Refuses a sleep that would outlast a deadline which the client has set.
@@ -33,13 +31,8 @@ impl Step<'_> {
     /// Makes time for a sleep, in this task and in its ancestors, whose failure would cancel it.
     pub(super) fn make_time(&mut self, wait: &Wait) {
         let Some(needs_ms) = wait.needs_ms else { return };
-        let before_ms = self.work.waits.paused_ms;
         self.extend_deadline(needs_ms);
-        if needs_ms >= ANCESTOR_LAG_MS
-            || self.work.waits.paused_ms / ANCESTOR_LAG_MS > before_ms / ANCESTOR_LAG_MS
-        {
-            self.effects.push(Effect::NeedsTime(needs_ms));
-        }
+        self.effects.push(Effect::NeedsTime(needs_ms));
     }
 
     /// Moves a default deadline, so that the task has as long after `needs_ms` as it had at first.

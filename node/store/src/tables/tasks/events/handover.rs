@@ -30,22 +30,32 @@ async fn lock_holder(sql: &Sql<'_>, old: TaskId) -> Result<Option<TaskId>, Failu
     }
 }
 
-/// Gives a new retry the URLs and events of `old`. Its step records must be copied first.
-///
-/// An event comes again unless a kept record has taken it. The exception is a callback that `old` took after work which the
-/// retry repeats: it may report on that work, so only its key is kept. A retry without records repeats everything.
+/// A callback that the task `?2` took after work which its retry `?1` repeats, and on which the callback may report. A retry
+/// without records repeats everything. A reopened step does not count: it keeps its idempotency key, so no new callback comes.
+const IS_STALE_CALLBACK: &str = "headers IS NOT NULL AND number IN (SELECT event FROM steps WHERE task = ?2
+    AND (NOT EXISTS (SELECT 1 FROM steps WHERE task = ?1)
+        OR end_order > (SELECT min(began) FROM steps repeated WHERE task = ?2 AND kind IN ('step', 'call')
+            AND NOT EXISTS (SELECT 1 FROM steps kept WHERE kept.task = ?1 AND kept.number = repeated.number))))";
+
+/// Older nodes gave a retry no body for the events that were already taken. If the retry `?1` needs such an event again, the
+/// later ones of that name which `?2` took must not come either, or they would reach the wrong `receive`.
+const FOLLOWS_LOST_EVENT: &str = "number IN (SELECT event FROM steps WHERE task = ?2)
+    AND name IN (SELECT lost.name FROM task_events lost WHERE lost.task = ?1 AND lost.body IS NULL
+        AND lost.number IN (SELECT event FROM steps WHERE task = ?2 EXCEPT SELECT event FROM steps WHERE task = ?1))";
+
+/// Gives a new retry the URLs and events of `old`. An event comes again unless a kept record has taken it, so the step
+/// records must be copied first.
 pub async fn to_retry(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), Failure> {
     let holder = lock_holder(sql, old).await?;
     let copy = "INSERT INTO task_events (task, number, name, key, at, headers, body)
-        SELECT ?1::uuid, e.number, e.name, e.key, e.at,
-            CASE WHEN stale.event IS NULL THEN e.headers END, CASE WHEN stale.event IS NULL THEN e.body END
-        FROM task_events e LEFT JOIN (SELECT DISTINCT event FROM steps WHERE task = ?3 AND event IS NOT NULL
-            AND (NOT EXISTS (SELECT 1 FROM steps WHERE task = ?1)
-                OR end_order > (SELECT min(began) FROM steps repeated WHERE task = ?3 AND kind IN ('step', 'call')
-                    AND NOT EXISTS (SELECT 1 FROM steps kept WHERE kept.task = ?1 AND kept.number = repeated.number)))
-        ) stale ON stale.event = e.number AND e.headers IS NOT NULL
-        WHERE e.task = ?2";
-    sql.execute(copy, &values![new, holder.unwrap_or(old), old]).await?;
+        SELECT ?1::uuid, number, name, key, at, headers, body FROM task_events WHERE task = ?2";
+    if sql.execute(copy, &values![new, holder.unwrap_or(old)]).await? > 0 {
+        for condition in [FOLLOWS_LOST_EVENT, IS_STALE_CALLBACK] {
+            let keep_only_key =
+                format!("UPDATE task_events SET headers = NULL, body = NULL WHERE task = ?1 AND {condition}");
+            sql.execute(&keep_only_key, &values![new, old]).await?;
+        }
+    }
     let Some(holder) = holder else { return Ok(()) };
     sql.execute("UPDATE callbacks SET task = ?2 WHERE task = ?1", &values![holder, new]).await?;
     let point = "INSERT INTO retried_tasks (task, retry) VALUES (?1, ?2) ON CONFLICT (task) DO UPDATE SET retry = excluded.retry";
