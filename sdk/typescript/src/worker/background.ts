@@ -44,6 +44,7 @@ export async function start(
   const task = taskRequest(target, input, options, Boolean(type));
 
   async function create(): Promise<Started> {
+    checkedJson("a child's options", task);
     const request = { ...task, key: await idempotencyKey(attempt) };
     return { child: await ensureChild(attempt, request), request };
   }
@@ -63,6 +64,7 @@ export async function post(
   const query = conversation === undefined ? "" : `?conversation=${encodeURIComponent(conversation)}`;
 
   async function send(): Promise<void> {
+    checkedJson("an instruction's options", turn);
     const key = options.key ?? (await idempotencyKey(attempt));
     try {
       await attempt.api.request("POST", `${taskPath(attempt)}/turns${query}`, { ...turn, key });
@@ -103,7 +105,8 @@ export async function schedule(
   if ("user" in terms) throw new Fatal("a handler's schedule is for its task's end user, and takes no user");
   const request: Fields = ofSchedules.scheduleRequest(target, checkedJson("a schedule's input", input), terms);
   const path = schedulePath(attempt, name);
-  return step(attempt, { name: `schedule ${name}` }, () => attempt.api.request("PUT", path, request), [request]);
+  const put = (): Promise<unknown> => attempt.api.request("PUT", path, checkedJson("a schedule", request) as Fields);
+  return step(attempt, { name: `schedule ${name}` }, put, [request]);
 }
 
 export function schedules(attempt: Attempt): Promise<unknown> {

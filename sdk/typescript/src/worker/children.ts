@@ -4,6 +4,7 @@ import { pathOf } from "../client/api.js";
 import { MusterError } from "../client/errors.js";
 import type { Fields } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
+import { checkedJson } from "./encoding.js";
 import type { Child } from "./outcomes.js";
 
 const BATCH_MAX = 100;
@@ -43,7 +44,9 @@ export class Children {
   }
 
   create(creation: Creation): void {
-    this.#queue.push(creation);
+    // The request is sent later, in a batch. An error at that point would not reach the operation that caused it.
+    const request = checkedJson("a child's options", creation.request) as Creation["request"];
+    this.#queue.push({ ...creation, request });
     this.#start();
   }
 

@@ -43,6 +43,11 @@ export function checkedJson(what: string, value: unknown): unknown {
   return value === undefined ? undefined : JSON.parse(stringify(what, value, refuseLosses));
 }
 
+export function checkedString(what: string, value: unknown): string {
+  if (typeof value !== "string") throw new Fatal(`${what} must be a string, not ${typeof value}`);
+  return value;
+}
+
 const base64 = (bytes: Uint8Array): string => Buffer.from(bytes).toString("base64");
 const bytesOf = (text: string): Uint8Array<ArrayBuffer> => new Uint8Array(Buffer.from(text, "base64"));
 

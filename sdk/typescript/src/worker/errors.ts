@@ -27,6 +27,8 @@ export class Retry extends Error {
     message = "the handler asked for a retry",
   ) {
     super(message);
+    if (typeof afterMs === "bigint" || Number.isNaN(Number(afterMs)))
+      throw new TypeError("the delay of a retry must be a number of milliseconds");
   }
 }
 
@@ -68,15 +70,24 @@ export function awaitedLater<T>(operation: Promise<unknown>): Promise<T> {
   return operation as Promise<T>;
 }
 
+/** Like `asText`, but it never throws, so that every failure can be reported. */
+export function printable(value: unknown): string {
+  try {
+    return String(asText(value));
+  } catch {
+    return inspect(value);
+  }
+}
+
 export function describe(thrown: unknown, step?: string): object {
   const error = thrown instanceof Error ? thrown : new Error(inspect(thrown));
-  const name = error.name === "Error" ? error.constructor.name : error.name;
+  const name = error.name === "Error" ? error.constructor.name : printable(error.name);
   const refusedStep = error instanceof MusterError && !(error instanceof TaskFailed) ? error.details.step : undefined;
   const field = error instanceof TypeMismatch ? error.details.field : undefined;
-  const user_message = error instanceof Fatal ? error.userMessage : undefined;
+  const user_message = error instanceof Fatal && typeof error.userMessage === "string" ? error.userMessage : undefined;
   return {
     type: error instanceof MusterError ? error.code : name,
-    message: asText(error.message).slice(0, ERROR_CHARS_MAX) || name,
+    message: printable(error.message).slice(0, ERROR_CHARS_MAX) || name,
     details: { traceback: error.stack?.slice(0, ERROR_CHARS_MAX), step: step ?? refusedStep, field, user_message },
   };
 }

@@ -6,6 +6,7 @@ import { InvalidRequest, MusterError } from "../client/errors.js";
 import type { Json } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { now } from "./clock.js";
+import { checkedString } from "./encoding.js";
 import { describe, Fatal, TimedOut } from "./errors.js";
 import type { Inbox, StoredEvent } from "./inboxes.js";
 import { isFinished, type StepRecord } from "./records.js";
@@ -46,6 +47,7 @@ function eventOf({ name, text, base64 = "", headers }: StoredEvent): TaskEvent {
 const timedOut = (name: string): TimedOut => new TimedOut(`the event '${name}' has not come in time`);
 
 export async function receive(attempt: Attempt, name: string, options: ReceiveOptions): Promise<unknown> {
+  checkedString("an event's name", name);
   if (!Number.isFinite(options.timeoutMs ?? 0)) throw new Fatal("timeoutMs is a number of milliseconds");
   const { inboxes, replay } = attempt;
   let own: Scope | undefined;

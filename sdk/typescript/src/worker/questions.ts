@@ -4,7 +4,7 @@ import { MusterError } from "../client/errors.js";
 import { asText, type Fields, type Part } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { digest } from "./digests.js";
-import { decodeResult, encodeResult } from "./encoding.js";
+import { checkedJson, decodeResult, encodeResult } from "./encoding.js";
 import { Fatal, ReplayDiverged } from "./errors.js";
 import { isFinished, type StepRecord } from "./records.js";
 import type { Scope } from "./scope.js";
@@ -28,6 +28,7 @@ export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, se
         throw new ReplayDiverged(
           `the question '${name}' differs from the one that an earlier attempt asked under this id`,
         );
+      if (!record) checkedJson("a question", { ...question, timeoutMs });
       if (isFinished(record)) await attempt.replayOutput(scope, record);
       else await run(attempt, scope, record, name, question, send ?? sendAlone);
       const answer = decodeResult(attempt.replay.records.get(scope.key) ?? {}) as Part;

@@ -8,7 +8,7 @@ import type { Attempt } from "./attempt.js";
 import { now } from "./clock.js";
 import { digestOfArguments } from "./digests.js";
 import { decodeResult, type Encoded, encodeResult } from "./encoding.js";
-import { ChildFailed, describe, Fatal, isFatal, Retry, RetryLater, TimedOut } from "./errors.js";
+import { ChildFailed, describe, Fatal, isFatal, printable, Retry, RetryLater, TimedOut } from "./errors.js";
 import { checkBudget } from "./meters.js";
 import { isFinished, type StepRecord } from "./records.js";
 import type { Operation, Scope } from "./scope.js";
@@ -201,7 +201,8 @@ function copyOf(thrown: unknown): Fields {
   const error = thrown instanceof Error ? thrown : new Error(String(thrown));
   errorPrototypes.set(error.constructor.name, Object.getPrototypeOf(error) as object);
   const simple = Object.entries(error).filter(([, value]) => ["string", "number", "boolean"].includes(typeof value));
-  return { ...Object.fromEntries(simple), class: error.constructor.name, name: error.name, message: error.message };
+  const [name, message] = [error.name, error.message].map(printable);
+  return { ...Object.fromEntries(simple), class: error.constructor.name, name, message };
 }
 
 function restore({ class: name, ...fields }: Fields): Error {

@@ -13,7 +13,7 @@ import { asText, type Fields, isFields, type Json, type Part } from "../client/v
 import type { Attempt } from "./attempt.js";
 import { deleteSchedule, post, type PostOptions, schedule, schedules, setTitle, start } from "./background.js";
 import { call, type CallOptions, map, type MapOptions, type MapResult } from "./calls.js";
-import { checkedJson } from "./encoding.js";
+import { checkedJson, checkedString } from "./encoding.js";
 import { awaitedLater, Fatal } from "./errors.js";
 import { receive, type ReceiveOptions, type TaskEvent, url } from "./events.js";
 import { ask } from "./questions.js";
@@ -213,17 +213,12 @@ export interface WorkerTask<Input = Json> {
   messages: (options?: { wait?: boolean }) => AsyncGenerator<string, void>;
 }
 
-function checkedText(text: unknown): string {
-  if (typeof text !== "string") throw new Fatal(`a text must be a string, not ${typeof text}`);
-  return text;
-}
-
 function checkedPart(given: unknown): Part {
   const part = checkedJson("a part", given);
   if (!isFields(part) || typeof part.type !== "string" || part.type === "step") {
     throw new Fatal("a part is an object with a type other than 'step', which task.step() writes");
   }
-  if (part.type === "text" || part.type === "reasoning") part.text = checkedText(part.text ?? "");
+  if (part.type === "text" || part.type === "reasoning") part.text = checkedString("a text", part.text ?? "");
   part.arguments &&= asText(part.arguments);
   return part as Part;
 }
@@ -268,7 +263,7 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
     scheduledBy: by ? { name: by.name, dueAt: new Date(by.due_at) } : null,
     signal: attempt.signal,
     write: (text) =>
-      (text ?? "") === "" ? Promise.resolve() : attempt.write({ type: "text", text: checkedText(text) }),
+      (text ?? "") === "" ? Promise.resolve() : attempt.write({ type: "text", text: checkedString("a text", text) }),
     part: (part: unknown) => attempt.write(checkedPart(part)),
     history: async (options = {}) => readHistory(attempt, options, new Attachments(transfersOf(attempt), options)),
     read: (file) => transfersOf(attempt).read(file),

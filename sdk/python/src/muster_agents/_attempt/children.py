@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from .._rest.api import path_of
 from .._shared.documents import Child, ChildRequest, CreatedChild, Refusal
-from .._shared.errors import MusterError, error_class
-from .._shared.values import encode
+from .._shared.errors import Fatal, MusterError, error_class
+from .._shared.values import copy_json, encode
 
 if TYPE_CHECKING:
     from .attempt import Attempt
@@ -41,9 +41,16 @@ async def request_children(attempt: "Attempt", requests: list[ChildRequest]) -> 
 @dataclass
 class Creation:
     request: ChildRequest
-    done: Callable[[Child | MusterError], None]
+    done: Callable[[Child | Exception], None]
     # Whether the child is still needed.
     is_wanted: Callable[[], bool]
+
+    def __post_init__(self) -> None:
+        # The request is sent later, in a batch. An error at that point would not reach the operation that caused it.
+        try:
+            self.request = copy_json(self.request)
+        except (TypeError, ValueError, RecursionError) as error:
+            raise Fatal(f"a child's options must be JSON: {error}") from None
 
 
 class Children:
@@ -76,7 +83,7 @@ class Children:
         while not self._attempt.has_ended and (batch := self._take_batch()):
             try:
                 await self._send(batch)
-            except MusterError as error:
+            except Exception as error:
                 for creation in batch:
                     creation.done(error)
         self.is_sending = False

@@ -17,7 +17,7 @@ from .._rest.submissions import task_request
 from .._shared.class_paths import pin_class_paths
 from .._shared.documents import Child, ChildRequest, TaskRequest
 from .._shared.encoding import checked_json
-from .._shared.errors import ChildFailed, Fatal, MusterError, ReplayDiverged, TaskFailed, TypeMismatch
+from .._shared.errors import ChildFailed, Fatal, ReplayDiverged, TaskFailed, TypeMismatch
 from .._shared.file_values import Files, identity_of
 from .._shared.parts import Part
 from .._shared.values import digest, encode
@@ -83,15 +83,15 @@ async def _end_of(attempt: Attempt, child: Child, text: str | None = None) -> Re
 
 
 async def _create(attempt: Attempt, scope: Scope, request: ChildRequest) -> Child:
-    created: list[Child | MusterError] = []
+    created: list[Child | Exception] = []
 
-    def done(outcome: Child | MusterError) -> None:
+    def done(outcome: Child | Exception) -> None:
         created.append(outcome)
         attempt.wake(scope)
 
     attempt.children.create(Creation(request, done, lambda: not scope.is_aborted))
     await attempt.wait(scope, Wait(), lambda: created)
-    if isinstance(created[0], MusterError):
+    if isinstance(created[0], Exception):
         raise created[0]
     return created[0]
 
@@ -180,7 +180,7 @@ class _Mapping:
         self._unended = 0
         # By the pull that has yielded them in an earlier attempt.
         self._recorded: defaultdict[int, list[int]] = defaultdict(list)
-        self._created: list[tuple[int, Child | MusterError]] = []
+        self._created: list[tuple[int, Child | Exception]] = []
         self._ended: deque[str] = deque()
         self._pulling: Scope | None = None
         for index in range(len(inputs)):
@@ -219,7 +219,7 @@ class _Mapping:
         self._open[child] = index
         self._attempt.outcomes.listen(f"child:{child}", note_end)
 
-    def _note_creation(self, index: int, outcome: Child | MusterError) -> None:
+    def _note_creation(self, index: int, outcome: Child | Exception) -> None:
         self._created.append((index, outcome))
         self._wake()
 
@@ -283,7 +283,7 @@ class _Mapping:
         if children := [(index, child) for index, child in created if isinstance(child, dict)]:
             await self._attempt.commit(scope, lambda: [write(*pair) for pair in children])
         for _, refusal in created:
-            if isinstance(refusal, MusterError):
+            if isinstance(refusal, Exception):
                 raise refusal
 
     async def _commit_ended(self, scope: Scope, pull: int) -> list[int]:

@@ -15,6 +15,7 @@ from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import path_of
 from .._shared.class_paths import pin_class_paths
 from .._shared.documents import TaskEvent
+from .._shared.encoding import checked_str
 from .._shared.errors import Fatal, InvalidRequest, MusterError, TimedOut, describe
 from .._shared.values import Duration, milliseconds, now_ms
 from .steps import Step, StepRun, await_same_cancellation
@@ -45,6 +46,7 @@ def _event_of(stored: TaskEvent) -> Event:
 
 async def receive(attempt: Attempt, name: str, timeout: Duration | None, default: Any) -> Any:
     """`default` is `...` if there is none."""
+    checked_str("an event's name", name)
     inboxes, own, began = attempt.inboxes, None, time.monotonic()
     try:
         async with attempt.operation(Operation(f"event:{name}", "event", name)) as (own, record):

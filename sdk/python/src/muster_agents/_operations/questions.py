@@ -16,6 +16,7 @@ _QUESTION_ID_CHARS = 120
 
 
 async def ask(attempt: Attempt, id: str | None, question: Question, timeout: Duration | None) -> Any:
+    expires_ms = None if timeout is None else max(1, milliseconds(timeout))
     asked = digest(question)
     name = str(id or asked)
     kind: Kind = "approval" if question["kind"] == "approval" else "question"
@@ -30,7 +31,7 @@ async def ask(attempt: Attempt, id: str | None, question: Question, timeout: Dur
         if is_finished(record):
             await attempt.replay_output(scope, record)
         else:
-            await _run(attempt, scope, record, name, question, timeout)
+            await _run(attempt, scope, record, name, question, expires_ms)
         answer = decode_result(attempt.replay.records.get(scope.key))
         if "error" in answer:
             raise Fatal(f"the question {name!r} was answered with an error: {as_text(answer['error'])}")
@@ -38,7 +39,7 @@ async def ask(attempt: Attempt, id: str | None, question: Question, timeout: Dur
 
 
 async def _run(
-    attempt: Attempt, scope: Scope, record: Record, name: str, question: Question, timeout: Duration | None
+    attempt: Attempt, scope: Scope, record: Record, name: str, question: Question, expires_ms: int | None
 ) -> None:
     call: ToolCallPart | None = None
     if question["kind"] == "approval" and "call" not in question:
@@ -52,7 +53,7 @@ async def _run(
     else:
         id = _unused_id(attempt, name[:_QUESTION_ID_CHARS])
         await attempt.begin(scope, {"question": id}, call)
-    answer = await _await_answer(attempt, scope, {**question, "id": id, "ends_step": False}, timeout)
+    answer = await _await_answer(attempt, scope, {**question, "id": id, "ends_step": False}, expires_ms)
     changes: RecordChanges = {
         "status": "caught" if "error" in answer else "completed",
         **encode_result("an answer", answer),
@@ -74,14 +75,11 @@ def _unused_id(attempt: Attempt, name: str) -> str:
     return id
 
 
-async def _await_answer(
-    attempt: Attempt, scope: Scope, question: Question, timeout: Duration | None
-) -> Answer:
+async def _await_answer(attempt: Attempt, scope: Scope, question: Question, expires_ms: int | None) -> Answer:
     id, outcomes = question["id"], attempt.outcomes
     outcomes.listen(f"question:{id}", lambda: attempt.wake(scope))
     if not outcomes.answer(id) and all(asked["id"] != id for asked in attempt.task.get("questions") or ()):
         try:
-            expires_ms = None if timeout is None else max(1, milliseconds(timeout))
             await attempt.send("renew", questions=[question], expires_ms=expires_ms)
         except MusterError as error:
             attempt.raise_if_ended(scope)

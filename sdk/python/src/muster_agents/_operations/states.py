@@ -5,7 +5,7 @@ from typing import Any
 
 from .._attempt.attempt import Attempt
 from .._rest.api import path_of
-from .._shared.encoding import checked_json
+from .._shared.encoding import checked_json, checked_str
 from .._shared.errors import Fatal
 
 
@@ -29,6 +29,8 @@ async def read_state(attempt: Attempt, name: str) -> Any:
 def keep_state(attempt: Attempt, state: Any, name: str) -> None:
     if attempt.scope() is not attempt.replay.root:
         raise Fatal("call keep() outside steps and races, since a replay skips those")
+    if name is not None:
+        checked_str("a state's name", name)
     attempt.states[name] = checked_json("a state", state)
 
 

@@ -15,7 +15,7 @@ from .._replay.records import Record, RecordChanges, RecordState, is_finished, s
 from .._replay.results import Declared, decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
 from .._shared.class_paths import pin_class_paths
-from .._shared.errors import Fatal, Retry, RetryLater, TimedOut, describe
+from .._shared.errors import Fatal, Retry, RetryLater, TimedOut, describe, printable
 from .._shared.values import Duration, Object, copy_json, milliseconds, now_ms, without_none
 from .meters import check_budget
 from .started import continue_children_in
@@ -199,15 +199,15 @@ class _Thrown(TypedDict, total=False):
 
 
 def _copy_of(error: Exception) -> _Thrown:
-    attributes: Object = {"args": [str(error)]}
+    attributes: Object = {"args": [printable(error)]}
     built_in = without_none(
         **{name: getattr(error, name, None) for name in ("args", "errno", "strerror", "filename")}
     )
     for name, value in {**vars(error), **built_in}.items():
-        with contextlib.suppress(TypeError, ValueError):
+        with contextlib.suppress(TypeError, ValueError, RecursionError):
             attributes[name] = copy_json(value)
     classes = [[base.__module__, base.__name__] for base in type(error).__mro__]
-    return {"classes": classes, "attributes": attributes, "message": str(error)}
+    return {"classes": classes, "attributes": attributes, "message": printable(error)}
 
 
 def _restore(described: _Thrown) -> Exception:

@@ -222,7 +222,7 @@ def encode_result(what: str, value: Any, declared: Declared = UNDECLARED) -> Rec
     writer = _Writer(declared)
     try:
         result = writer.write(value, declared.is_exact, 0)
-    except (TypeError, ValueError, RecursionError) as error:
+    except Exception as error:
         raise Fatal(f"{what} must be JSON: {error}") from None
     return {"result": json.dumps(result) if "as_text" in writer.state else result, "state": writer.state}
 

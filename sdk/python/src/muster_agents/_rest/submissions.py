@@ -22,7 +22,9 @@ def _submission(target: str | None, fields: Object) -> TaskRequest:
     body = {"provider_agent_id" if _AGENT_ID.fullmatch(target or "") else "capability": target, **fields}
     body["key"] = body.get("key") or uuid.uuid4().hex
     body["metadata"] = with_trace(body.get("metadata"))
-    body |= {name: to_json(body.get(name)) for name in ("budget", "user_budget_max")}
+    body |= {
+        name: to_json(body.get(name)) for name in ("budget", "user_budget_max", "price", "max_price", "tags")
+    }
     # Only there does null differ from a missing field: it starts a conversation over.
     body = {name: value for name, value in body.items() if value is not None or name == "previous_task_id"}
     return cast(TaskRequest, body)

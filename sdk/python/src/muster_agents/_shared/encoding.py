@@ -74,5 +74,12 @@ def to_json(value: Any) -> Any:
 def checked_json(what: str, value: Any) -> Any:
     try:
         return to_json(value)
-    except (TypeError, ValueError, RecursionError) as error:
+    except Exception as error:
+        # A model's serializer or a property may raise any exception.
         raise Fatal(f"{what} must be JSON: {error}") from None
+
+
+def checked_str(what: str, value: object) -> str:
+    if not isinstance(value, str):
+        raise Fatal(f"{what} must be a str, not {type(value).__name__}")
+    return value

@@ -103,16 +103,26 @@ def make_fatal(error: Exception) -> None:
         error.__class__ = type(own.__name__, (own, Fatal), {"__module__": own.__module__})
 
 
+def printable(value: object) -> str:
+    """Like `str`, but it never raises, so that every failure can be reported."""
+    try:
+        return str(value)
+    except Exception:
+        return f"<unprintable {type(value).__name__}>"
+
+
 def describe(error: BaseException, step: str | None = None) -> TaskError:
     name = "replay_diverged" if isinstance(error, ReplayDiverged) else type(error).__name__
     if isinstance(error, MusterError) and not isinstance(error, TaskFailed):
         step = step or error.details.get("step")
     trace = "".join(traceback.format_exception(error))[-_ERROR_CHARS_MAX:]
     field = error.details["field"] if isinstance(error, TypeMismatch) else None
-    user_message = error.user_message if isinstance(error, Fatal) else None
+    given = error.user_message if isinstance(error, Fatal) else None
+    # Any other object might not be serializable, and its text was not written for an end user.
+    user_message = given if isinstance(given, str) else None
     return {
         "type": error.code if isinstance(error, MusterError) else name,
-        "message": str(error)[:_ERROR_CHARS_MAX] or name,
+        "message": printable(error)[:_ERROR_CHARS_MAX] or name,
         "details": without_none(traceback=trace, step=step, field=field, user_message=user_message),
     }
 

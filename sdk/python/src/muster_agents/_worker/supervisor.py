@@ -65,7 +65,7 @@ async def supervise(
             await _fail(attempt, failure)
         else:
             await _complete(attempt, running.result())
-    except (Fatal, MusterError) as error:
+    except Exception as error:
         _report(attempt, error)
         await attempt.flush()
         await attempt.send("fail", error=describe(error), retry=False)

@@ -24,7 +24,7 @@ from .._rest.schedules import ScheduledBy, time_of
 from .._rest.transfers import Destination
 from .._rest.uploads import FileData
 from .._shared.documents import Question
-from .._shared.encoding import checked_json
+from .._shared.encoding import checked_json, checked_str
 from .._shared.errors import Fatal
 from .._shared.file_values import FileLike, StoredFile, TaskFile, files_of
 from .._shared.options import Amount, ScheduleOptions, TaskOptions, TurnOptions
@@ -97,7 +97,7 @@ class Task(TaskFields):
     async def write(self, text: str) -> None:
         """Adds text to the answer. It waits only if much is unsent."""
         if text:
-            await self._attempt.write({"type": "text", "text": _checked_text(text)})
+            await self._attempt.write({"type": "text", "text": checked_str("a text", text)})
 
     async def part(self, part: WorkerPart | StoredFile | TaskFile | UntypedPart) -> None:
         """Adds a part such as `{"type": "reasoning", "text": ...}`."""
@@ -394,16 +394,10 @@ def _checked_part(given: object) -> WorkerPart:
     if not isinstance(part, dict) or not isinstance(part.get("type"), str) or part["type"] == "step":
         raise Fatal("a part is a dict with a type other than 'step', which task.step() writes")
     if part["type"] in ("text", "reasoning"):
-        part["text"] = _checked_text(part.get("text") or "")
+        part["text"] = checked_str("a text", part.get("text") or "")
     if part.get("arguments") is not None:
         part["arguments"] = as_text(part["arguments"])
     return cast(WorkerPart, part)
-
-
-def _checked_text(text: object) -> str:
-    if not isinstance(text, str):
-        raise Fatal(f"a text must be a str, not {type(text).__name__}")
-    return text
 
 
 async def write_withheld(task: Task, text: str) -> None:
