@@ -379,3 +379,16 @@ def test_a_cost_that_is_no_amount_fails_the_task(comparison):
 
 def test_the_state_has_references_to_files_and_the_model_gets_those_within_the_budget(comparison):
     check_attachments(comparison, lambda world, task: run(task, Agent("reader"), run_config=config(world)))
+
+
+def test_a_withheld_answer_is_written_although_its_check_spent_the_budget(comparison):
+    async def handler(world, task):
+        @agents.output_guardrail
+        async def check(*_):
+            await task.use(cost=1)
+            return GuardrailFunctionOutput(None, False)
+
+        return await run(task, Agent("a", output_guardrails=[check]), run_config=config(world))
+
+    world = comparison.with_budget(Pattern("", lambda _: say("paid"), None, handler), "fail", cost=1)
+    assert [outcome.text for outcome in world.outcomes] == ["paid"]

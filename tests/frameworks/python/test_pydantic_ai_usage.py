@@ -34,3 +34,18 @@ def test_a_failed_request_before_a_fallback_counts(comparison):
     script = replies(down=[Reply("down", status=500)])
     world = comparison.with_budget(Pattern("", script, None, handler), cost=9)
     assert world.usage == {**usage_of(1, 2), "requests": "2"}
+
+
+def test_a_withheld_answer_is_written_although_its_check_spent_the_budget(comparison):
+    async def handler(world, task):
+        agent = Agent(model(world))
+
+        @agent.output_validator
+        async def check(text: str) -> str:
+            await task.use(cost=1)
+            return text.upper()
+
+        return await run(task, agent)
+
+    world = comparison.with_budget(Pattern("", lambda _: Reply("paid"), None, handler), "fail", cost=1)
+    assert [outcome.text for outcome in world.outcomes] == ["PAID"]

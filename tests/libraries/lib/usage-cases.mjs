@@ -132,6 +132,19 @@ export const USAGE_CASES = {
     if (project.language !== "hosted") assert.equal(await told([["value", 1]]), "The budget for this is spent.");
   },
 
+  async "a handler can post, set the title and complete after its budget is spent, but begins no step"(projects) {
+    const project = await projects.withWorker();
+    const deliver = [paid("a", 1), ["post", "Report", []], ["setTitle", "Findings"], ["value", "done"]];
+    const options = { conversation: "spent", user: "spender", budget: { cost: 1 } };
+    assert.equal(await (await project.submit(deliver, options)).result(), "done");
+    const task = await project.submit([...deliver, paid("b", 1)], { ...options, conversation: "overspent" });
+    assert.deepEqual([(await failureOf(task)).code, project.notes(task)], ["budget_spent", ["a"]]);
+    await until("both posted turns complete", async () => {
+      const turns = await project.client.tasks({ user: "spender" });
+      return turns.filter(({ is_instruction, status }) => is_instruction && status === "completed").length === 2;
+    });
+  },
+
   async "a rule's budget holds a task between two steps until it is raised"(projects) {
     const project = await projects.withWorker();
     await project.client.rule("cap", { use: { cost: 1 }, ...HOUR, then: "wait" });

@@ -99,7 +99,7 @@ impl Task {
                 patched => patched.map(|_| Value::Null),
             }
         };
-        once(self, Step::new("set the title"), setting).await.map(drop)
+        once(self, Step::new("set the title").exempt_from_budget(), setting).await.map(drop)
     }
 
     /// A schedule for this task's end user, in its conversation if it has one.
@@ -207,7 +207,7 @@ impl Post {
         let path = task_path(task.id(), &format!("/turns{}", query.unwrap_or_default()));
         let has_own_key = submission.has_own_key();
         let sending = send(&task, &path, submission.into_request()?, has_own_key);
-        once(&task, Step::new("post an instruction"), sending).await.map(drop)
+        once(&task, Step::new("post an instruction").exempt_from_budget(), sending).await.map(drop)
     }
 }
 

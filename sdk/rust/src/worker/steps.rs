@@ -37,6 +37,7 @@ pub struct Step {
     timeout: Option<Duration>,
     /// Of what the library's own steps have as arguments.
     digest: Option<String>,
+    is_exempt_from_budget: bool,
 }
 
 impl Step {
@@ -50,6 +51,7 @@ impl Step {
             backoff: Duration::from_secs(1),
             timeout: None,
             digest: None,
+            is_exempt_from_budget: false,
         }
     }
 
@@ -80,6 +82,11 @@ impl Step {
 
     pub(super) fn recognised_by(self, digest: String) -> Self {
         Self { digest: Some(digest), ..self }
+    }
+
+    /// For a step of the library that only delivers finished work, and therefore begins even if a budget is spent.
+    pub(super) fn exempt_from_budget(self) -> Self {
+        Self { is_exempt_from_budget: true, ..self }
     }
 
     fn identity(&self) -> Identity {
@@ -122,7 +129,9 @@ impl Step {
             let mut needs_new_attempt = false;
             loop {
                 back_off(&operation, until, needs_new_attempt).await?;
-                check_budget(attempt, &operation.key).await?;
+                if !self.is_exempt_from_budget {
+                    check_budget(attempt, &operation.key).await?;
+                }
                 let Some(work) = next_try() else {
                     needs_new_attempt = true;
                     continue;

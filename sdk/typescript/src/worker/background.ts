@@ -14,7 +14,7 @@ import { digest } from "./digests.js";
 import { checkedJson } from "./encoding.js";
 import { Fatal } from "./errors.js";
 import { ensureChild, ID_SUFFIX, recordedChild, type Started } from "./started.js";
-import { idempotencyKey, step } from "./steps.js";
+import { deliveryStep, idempotencyKey, step } from "./steps.js";
 
 const TITLE_CHARS_MAX = 200;
 
@@ -76,7 +76,7 @@ export async function post(
     }
   }
 
-  await step(attempt, { name: "post an instruction" }, send, [turn.instruction, resolve(target)[0], conversation]);
+  await deliveryStep(attempt, "post an instruction", send, [turn.instruction, resolve(target)[0], conversation]);
 }
 
 export async function setTitle(attempt: Attempt, given: string): Promise<void> {
@@ -92,7 +92,7 @@ export async function setTitle(attempt: Attempt, given: string): Promise<void> {
     }
   }
 
-  await step(attempt, { name: "set the title" }, patch, [title]);
+  await deliveryStep(attempt, "set the title", patch, [title]);
 }
 
 export async function schedule(

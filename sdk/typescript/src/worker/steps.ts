@@ -72,6 +72,11 @@ export async function step(
   return parse(name, schema, await runOnce(attempt, operationOf(options, args), checked, options));
 }
 
+/** A step of the library that only delivers finished work, and therefore begins even if a budget is spent. */
+export function deliveryStep(attempt: Attempt, name: string, work: () => unknown, args: unknown[]): Promise<unknown> {
+  return runOnce(attempt, operationOf({ name }, args), work, { isExemptFromBudget: true });
+}
+
 async function parse(name: string, schema: Schema, value: unknown): Promise<unknown> {
   const checked = await check(schema, value);
   if (!checked.misfit) return checked.value;
@@ -83,13 +88,14 @@ export function runOnce(
   attempt: Attempt,
   operation: Operation,
   work: () => unknown,
-  options: Partial<StepOptions> & { onSettled?: (scope: Scope) => void },
+  options: Partial<StepOptions> & { onSettled?: (scope: Scope) => void; isExemptFromBudget?: boolean },
 ): Promise<unknown> {
   return attempt.operation(operation, async (scope, record) => {
     if (isFinished(record)) return replayed(attempt, scope, record);
     if (record?.status === "waiting") await backOff(attempt, scope, record.state?.until ?? 0, false);
     for (;;) {
-      if (attempt.checksBudget && operation.kind === "step") await checkBudget(attempt, scope);
+      if (attempt.checksBudget && operation.kind === "step" && !options.isExemptFromBudget)
+        await checkBudget(attempt, scope);
       let encoded: Encoded;
       try {
         encoded = encodeResult(

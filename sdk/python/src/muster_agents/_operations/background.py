@@ -17,6 +17,7 @@ from .._shared.errors import Fatal, MusterError
 from .._shared.file_values import identity_of
 from .._shared.values import Object, digest
 from .._typed.task_type import Typed, encode_input, resolve
+from .meters import exempt_from_budget
 from .started import ID_SUFFIX, ensure_child, recorded_child
 from .steps import Step, StepRun, idempotency_key
 
@@ -98,7 +99,8 @@ async def post(
             if error.code != "idempotency_mismatch" or options.get("key"):
                 raise
 
-    await run_once(attempt, Step("post an instruction"), send, *arguments)
+    with exempt_from_budget():
+        await run_once(attempt, Step("post an instruction"), send, *arguments)
 
 
 async def set_title(attempt: Attempt, given: str) -> None:
@@ -113,7 +115,8 @@ async def set_title(attempt: Attempt, given: str) -> None:
             advice = "pass `conversation` when you submit it or its root"
             raise Fatal(f"this task is in no conversation: {advice}") from error
 
-    await run_once(attempt, Step("set the title"), patch, title)
+    with exempt_from_budget():
+        await run_once(attempt, Step("set the title"), patch, title)
 
 
 async def schedule(

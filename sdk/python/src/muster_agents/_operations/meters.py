@@ -3,7 +3,8 @@
 import asyncio
 import uuid
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
 from .._attempt.attempt import Attempt
@@ -23,8 +24,20 @@ _RULE_WAIT_MS_MAX = 60_000
 # How long a rule may hold a slot in the middle of a step.
 _IN_PLACE_WAIT_MS_MAX = 300_000
 
-# Set for steps that only record work which runs beside them. Stopping those would lose what is paid for.
+# Set for steps that only record or deliver other work. Stopping those would lose what is paid for.
 only_records: ContextVar[bool] = ContextVar("muster_only_records", default=False)
+
+
+@contextmanager
+def exempt_from_budget() -> Iterator[None]:
+    """Lets the library's own steps begin although a budget is spent. They must run none of the application's code."""
+    token = only_records.set(True)
+    try:
+        yield
+    finally:
+        # The garbage collector closes an abandoned coroutine in another context.
+        with suppress(ValueError):
+            only_records.reset(token)
 
 
 async def use(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:

@@ -403,4 +403,5 @@ def _checked_part(given: object) -> WorkerPart:
 async def write_withheld(task: Task, text: str) -> None:
     """For frameworks, once they have accepted an answer. It is a step, since agents may run in parallel."""
     if text:
-        await task.step("answer", task.write, text)
+        with meters.exempt_from_budget():
+            await task.step("answer", task.write, text)

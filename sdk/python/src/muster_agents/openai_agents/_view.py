@@ -6,6 +6,7 @@ from typing import Any
 from agents import Agent, RunResult, Tool
 
 from .._messages.files import without_files
+from .._operations.meters import exempt_from_budget
 from .._shared.parts import ToolResultPart
 from .._shared.values import Object, as_text
 from ._steps import Steps, as_json
@@ -95,7 +96,8 @@ class View:
             )
         if self.withheld_text or self.has_handled_error:
             text = as_text(as_json(result.final_output))
-            await self._steps.run("answer", lambda: self._task.write(text))
+            with exempt_from_budget():
+                await self._steps.run("answer", lambda: self._task.write(text))
 
     async def _show_all(self, parts: Iterable[ToolResultPart]) -> None:
         for part in parts:

@@ -10,6 +10,7 @@ from pydantic_ai.capabilities import AbstractCapability, Hooks, Instrumentation,
 from pydantic_core import to_json, to_jsonable_python
 
 from .._messages.files import without_files
+from .._operations.meters import exempt_from_budget
 from .._shared.values import Object
 from ._steps import Steps
 
@@ -134,7 +135,8 @@ class View:
             text = to_json(output, serialize_unknown=True, bytes_mode="base64").decode()
         else:
             text = self._withheld_text
-        await self._steps.run("answer", lambda: self._task.write(text))
+        with exempt_from_budget():
+            await self._steps.run("answer", lambda: self._task.write(text))
 
     async def _write_piece(self, piece: ai.ModelResponsePart | ai.ModelResponsePartDelta) -> None:
         if self._is_private:
