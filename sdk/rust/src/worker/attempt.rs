@@ -10,6 +10,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::channel::Channel;
+use super::language::check_language;
 use super::records::{ROOT, Record};
 use super::scope::Wait;
 use super::state::State;
@@ -81,6 +82,7 @@ impl Attempt {
     async fn read_records(&self, mut page: Value, query: &str) -> Result<Vec<Record>> {
         let mut records = Vec::new();
         loop {
+            check_language(&page).map_err(|error| self.fail_with(error))?;
             records.extend(self.change(|state| state.read_page(&mut page))?);
             let Some(next) = page["next"].as_u64() else { return Ok(records) };
             page = self.api.get(&task_path(self.id(), &format!("/records?from={next}{query}"))).await?;

@@ -193,6 +193,7 @@ async fn call_handler(handler: Handler, task: Task, claim: Value) -> Result<Valu
     if let Err(error) = attempt.load(claim).await {
         (attempt.log)(&format!("task {}: its records cannot be read: {error}", attempt.id()));
         attempt.ended.cancel();
+        return Ok(Value::Null);
     }
     // A replay may have nothing new to pay for.
     if attempt.state.lock().replay.records.all().is_empty() {

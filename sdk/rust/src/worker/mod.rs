@@ -27,6 +27,7 @@ mod consumer;
 mod events;
 mod failures;
 mod inboxes;
+mod language;
 mod logging;
 mod logs;
 mod map;

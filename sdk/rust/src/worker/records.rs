@@ -11,6 +11,8 @@ use super::outbox::Part;
 pub const ROOT: &str = "";
 /// Begins the key of the call that names a started child. No operation reaches it.
 pub const STARTED: &str = "/started:";
+/// Every record that is sent names this language, because a retry may keep any subset of the records.
+pub const LANGUAGE: &str = "Rust";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -265,7 +267,12 @@ impl Records {
     }
 
     pub fn take_pending(&mut self) -> Vec<Value> {
-        std::mem::take(&mut self.pending).into_iter().map(|place| json!(self.all[place])).collect()
+        let with_language = |place: usize| {
+            let mut record = json!(self.all[place]);
+            record["state"]["language"] = LANGUAGE.into();
+            record
+        };
+        std::mem::take(&mut self.pending).into_iter().map(with_language).collect()
     }
 
     fn add(&mut self, record: Record, parent: &str) -> usize {

@@ -10,6 +10,7 @@ import { Children } from "./children.js";
 import { now } from "./clock.js";
 import { awaitedLater, Interrupted, ReplayDiverged } from "./errors.js";
 import { Inboxes } from "./inboxes.js";
+import { languageError } from "./language.js";
 import { Notifier } from "./notifier.js";
 import type { Output } from "./outbox.js";
 import { type News, Outcomes, type RecordPage } from "./outcomes.js";
@@ -150,6 +151,8 @@ export class Attempt {
     this.#saved = undefined;
     if (!first && !checkpoint) return;
     const records = first ? await this.outcomes.readRecords(first) : [];
+    const error = languageError(records);
+    if (error) return this.failWith(error);
     this.replay = new Replay({ records, checkpoint: checkpoint?.state }, this.replay.attempt, now);
     this.inboxes.restore(this.replay.records);
     for (const { question, state, attempt, order } of this.replay.records.all()) {

@@ -7,6 +7,8 @@ import type { Output } from "./outbox.js";
 export const ROOT = "";
 /** Begins the key of the call that names a started child. No operation reaches it. */
 export const STARTED = "/started:";
+/** Every record that is sent names this language, because a retry may keep any subset of the records. */
+export const LANGUAGE = "TypeScript";
 
 export type Kind =
   "step" | "question" | "approval" | "call" | "sleep" | "message" | "event" | "race" | "branch" | "handler";
@@ -14,6 +16,8 @@ export type Status = "pending" | "running" | "waiting" | "completed" | "caught" 
 
 /** What only the library reads of a record. */
 export interface State {
+  /** The language of the library that wrote the record. */
+  language?: string;
   /** How `result` is encoded. */
   tagged?: boolean;
   as_text?: boolean;
@@ -158,7 +162,7 @@ export class Records {
   takePending(): StepRecord[] {
     const pending = [...this.#pending.values()];
     this.#pending.clear();
-    return pending;
+    return pending.map((record) => ({ ...record, state: { ...record.state, language: LANGUAGE } }));
   }
 
   #add(record: StepRecord, parentKey: string): void {

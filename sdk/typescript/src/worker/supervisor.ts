@@ -31,7 +31,7 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
       attempt.interrupt();
     });
     // A replay may have nothing new to pay for.
-    if (attempt.checksBudget && attempt.replay.records.size === 0)
+    if (!attempt.hasEnded && attempt.checksBudget && attempt.replay.records.size === 0)
       await checkBudget(attempt, attempt.replay.root).catch((error: unknown) => {
         if (!attempt.hasEnded) throw error;
       });

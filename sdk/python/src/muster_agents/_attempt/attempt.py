@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
 
 from .._replay.frames import Action, Assignment, Claim, Frame, FrameFields
 from .._replay.inboxes import Inboxes
+from .._replay.language import language_error
 from .._replay.records import Record, RecordChanges, state_of
 from .._replay.replay import Replay
 from .._replay.scope import Operation, Scope, Wait
@@ -137,6 +138,8 @@ class Attempt:
         self._saved = None, None
         if first or checkpoint:
             records = await self.outcomes.read_records(first) if first else []
+            if error := language_error(records):
+                return self.fail_with(error)
             self.replay = Replay(records, checkpoint and checkpoint["state"], self.number, now_ms)
             self.inboxes.restore(self.replay.records)
             for record in self.replay.records.all():

@@ -13,6 +13,9 @@ ROOT = ""
 STARTED = "/started:"
 """Begins the key of the call that names a started child. No operation reaches it."""
 
+LANGUAGE = "Python"
+"""Every record that is sent names this language, because a retry may keep any subset of the records."""
+
 Kind = Literal[
     "step", "question", "approval", "call", "sleep", "message", "event", "race", "branch", "handler", ""
 ]
@@ -22,6 +25,7 @@ Kind = Literal[
 class RecordState(TypedDict, total=False):
     """The part of a record that only the library reads."""
 
+    language: str  # The language of the library that wrote the record.
     tagged: bool  # `result` contains tagged values.
     as_text: bool  # `result` is JSON text.
     unordered: bool  # Steps of this name began in an order that can vary.
@@ -172,7 +176,9 @@ class Records:
 
     def take_pending(self) -> list[Record]:
         pending, self._pending = self._pending, {}
-        return list(pending.values())
+        return [
+            {**record, "state": {**state_of(record), "language": LANGUAGE}} for record in pending.values()
+        ]
 
     def _add(self, record: Record, parent_key: str) -> None:
         key = record["key"]

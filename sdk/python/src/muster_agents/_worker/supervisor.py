@@ -79,6 +79,7 @@ async def supervise(
 
 
 async def _call(attempt: Attempt, handler: Callable[[], Awaitable[Any]]) -> Any:
+    attempt.raise_if_ended()
     try:
         # A replay may have nothing new to pay for.
         if not len(attempt.replay.records):

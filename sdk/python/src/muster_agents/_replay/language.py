@@ -1,0 +1,20 @@
+"""Keeps this library from replaying the records of a library in another language.
+
+The languages hash arguments and encode results differently, so such a replay could repeat a step or misread its result.
+"""
+
+from collections.abc import Iterable
+
+from .._shared.errors import ReplayDiverged
+from .records import LANGUAGE, Record, state_of
+
+
+def language_error(records: Iterable[Record]) -> ReplayDiverged | None:
+    """Records of older libraries name no language, and are accepted."""
+    for record in records:
+        if (language := state_of(record).get("language", LANGUAGE)) != LANGUAGE:
+            return ReplayDiverged(
+                f"this task's steps were recorded in another language ({language}), which the {LANGUAGE} library "
+                f"cannot replay: retry the task with a {language} worker, and give the ported handler a new version"
+            )
+    return None
