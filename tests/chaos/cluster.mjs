@@ -187,7 +187,7 @@ export class Cluster {
   /**
    * `folder` takes logs and data. `network`: "auto" (namespaces where they can be) or "loopback". `store`: "postgres", "citus", or
    * "embedded" for one node alone. `transport`: "auto" or "redis".
-   * `before`: the binary that nodes start as; what is started again is ours.
+   * `before`: the binary that nodes start as; what is started again is ours. `environment`: more variables for the nodes.
    */
   static async start({
     count = 3,
@@ -198,6 +198,7 @@ export class Cluster {
     store = "postgres",
     balancer = true,
     set = [],
+    environment = {},
     before,
   }) {
     if (store === "embedded" && count !== 1) throw new Error("nodes share a store only on PostgreSQL");
@@ -212,7 +213,7 @@ export class Cluster {
         : { network: new Loopback(), without: "this run is on loopback" };
     Object.assign(cluster, best, { transport, adminToken: `op_${secret()}` });
     try {
-      await cluster.#start({ count, redis, store, balancer, set, before });
+      await cluster.#start({ count, redis, store, balancer, set, environment, before });
     } catch (error) {
       await cluster.close();
       throw error;
@@ -220,7 +221,7 @@ export class Cluster {
     return cluster;
   }
 
-  async #start({ count, redis, store, balancer, set, before }) {
+  async #start({ count, redis, store, balancer, set, environment, before }) {
     const { network, folder } = this;
     const common = { network, folder };
     if (store === "postgres") this.postgres = await Postgres.start({ host: await network.host("postgres"), ...common });
@@ -243,7 +244,7 @@ export class Cluster {
       : null;
     const clusterSecret = secret();
     for (const place of places) {
-      const env = { MUSTER_ADMIN_TOKEN: this.adminToken, NO_COLOR: "1" };
+      const env = { MUSTER_ADMIN_TOKEN: this.adminToken, NO_COLOR: "1", ...environment };
       // The nodes of scripts/dev-cluster may call public servers.
       if (process.env.NODE_TEST_CONTEXT) Object.assign(env, NO_CERTIFICATES);
       const settings = [

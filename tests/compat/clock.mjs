@@ -9,5 +9,11 @@ export function clockAt(date) {
   return { TZ: "UTC", FAKETIME, FAKETIME_DONT_FAKE_MONOTONIC: "1", LD_PRELOAD };
 }
 
+/** The environment of a process whose wall clock is ahead by the seconds that `file` has at the moment, as in "+60". */
+export function clockInFile(file) {
+  const monotonic = { FAKETIME_DONT_FAKE_MONOTONIC: "1", FAKETIME_FORCE_MONOTONIC_FIX: "0" };
+  return { TZ: "UTC", FAKETIME_TIMESTAMP_FILE: file, FAKETIME_NO_CACHE: "1", ...monotonic, LD_PRELOAD };
+}
+
 /** The time of a node that has `drills.enabled`, which includes all moves of its clock. */
 export const timeOf = async (server) => new Date((await server.advanceClock(0)).now);

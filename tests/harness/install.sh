@@ -72,7 +72,7 @@ missing_packages() {
     python3 -c "import ensurepip" 2>/dev/null || echo python3-venv
   fi
   if wants_javascript; then package_of+=([haproxy]=haproxy); fi
-  if wants clients postgres; then package_of+=([faketime]=faketime); fi
+  if wants clients postgres faults; then package_of+=([faketime]=faketime); fi
   if wants postgres; then package_of+=([pgbouncer]=pgbouncer); fi
   if wants hosted examples packages browsers scale && ! command -v chromium >/dev/null; then
     package_of+=([chromium-headless-shell]=chromium-headless-shell)

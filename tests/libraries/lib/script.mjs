@@ -1,5 +1,6 @@
 // Runs a case's script as a handler. Its siblings in Python and Rust take the same instructions.
 
+import { randomUUID } from "node:crypto";
 import { existsSync, writeFileSync, writeSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 // Not by name, since the released libraries run this file too.
@@ -18,7 +19,61 @@ export const inSnakeCase = (terms) =>
 const made = ({ attempt }, name, text) => [`${text} ${attempt}`, { name: `${name}-${attempt}.txt` }];
 const readText = async (task, file) => Buffer.from(await task.read(file)).toString();
 
+const nested = (levels) => JSON.parse(`${"[".repeat(levels)}0${"]".repeat(levels)}`);
+
+const BAD_VALUES = {
+  circular() {
+    const list = [];
+    list.push(list);
+    return list;
+  },
+  foreign: () => 10n ** 30n,
+  surrogate: () => "\ud800",
+  infinite: () => Infinity,
+  deep: () => nested(300),
+};
+
+const PLACES_FOR_VALUES = {
+  result: (task, id, value) => task.step(id, () => value),
+  input: (task, id, value) => task.call("script", { options: [], value }, { id }),
+  option: (task, id, metadata) => task.call("script", { options: [] }, { id, metadata: { metadata } }),
+  start: (task, id, metadata) => task.start("script", { options: [] }, { id, metadata: { metadata } }),
+  default: (task, id, value) => task.ask(id, { default: value }),
+  part: (task, name, data) => task.part({ type: "data", name, data }),
+};
+
 const INSTRUCTIONS = {
+  /** Prints when its script begins and how it ends, for the checker in tests/scenarios. It has no result. */
+  async watch(task, op, script) {
+    const report = (type, value) => print({ type, task: task.id, attempt: task.attempt, op, value });
+    report("begun");
+    try {
+      report("returned", await run(task, script));
+    } catch (error) {
+      if (!task.signal.aborted) report("raised", error.message);
+      throw error;
+    }
+  },
+  /** Stands for a payment: it prints the step's idempotency key, and returns a value that no other run returns. */
+  async effect(task, op) {
+    const [key, value] = [await task.idempotencyKey(), randomUUID()];
+    print({ type: "effect", task: task.id, attempt: task.attempt, op, key, value });
+    return value;
+  },
+  catch: (task, script, fallback) =>
+    run(task, script).catch(() => {
+      task.signal.throwIfAborted();
+      return run(task, fallback);
+    }),
+  /** Uploads a file, runs the script, and then reads the file. */
+  async withFile(task, name, script) {
+    const file = await task.upload(name, { name });
+    await run(task, script);
+    return readText(task, file);
+  },
+  bad: async (task, id, place, kind) => void (await PLACES_FOR_VALUES[place](task, id, BAD_VALUES[kind]())),
+  urlOf: (task, name) => task.url(name),
+  taskId: (task) => task.id,
   write: (task, text) => task.write(text),
   part: (task, part) => task.part(part),
   step: (task, name, script) => task.step(name, () => run(task, script)),
@@ -127,7 +182,7 @@ const INSTRUCTIONS = {
   once: (task, name, script) =>
     existsSync(`once-${name}`) ? null : (writeFileSync(`once-${name}`, ""), run(task, script)),
   log: (_, line) => console.warn(line),
-  deep: (_, levels) => JSON.parse(`${"[".repeat(levels)}0${"]".repeat(levels)}`),
+  deep: (_, levels) => nested(levels),
   value: (_, value) => value,
   large: (_, bytes) => "x".repeat(bytes),
   note,

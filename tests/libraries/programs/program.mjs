@@ -10,7 +10,8 @@ const settings = JSON.parse(process.argv[2]);
 const { KEY_FILE, SHOW_MESSAGES } = process.env;
 const key = KEY_FILE && (() => readFile(KEY_FILE, "utf8"));
 const shown = ({ code, message }) => ({ error: code, message: SHOW_MESSAGES && message });
-const handler = (task) => run(task, task.options);
+/** With `handlers`, a task's text names its script, because a chat endpoint cannot send one as the options. */
+const handler = (task) => run(task, settings.handlers && task.text ? settings.handlers[task.text] : task.options);
 
 async function request(instructions) {
   const muster = new Client({ key });
@@ -93,5 +94,7 @@ if (Array.isArray(settings)) {
 } else {
   const { capability, drainMs, slots, version, continues, timeoutMs } = settings;
   const options = { slots, version, continues, timeoutMs };
-  await new Worker({ key, drainTimeoutMs: drainMs }).task(capability, options, handler).run();
+  const worker = new Worker({ key, drainTimeoutMs: drainMs }).task(capability, options, handler);
+  if (settings.probe) worker.task("probe", () => null);
+  await worker.run();
 }

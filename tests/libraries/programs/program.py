@@ -56,6 +56,31 @@ async def attachments(task, files):
     return {"urls": [[url[:300], len(url)] for url in urls], "texts": texts}
 
 
+def report(task: "muster_agents.Task", kind: str, op: str, **fields: object) -> None:
+    print(json.dumps({"type": kind, "task": task.id, "attempt": task.attempt, "op": op, **fields}))
+
+
+async def pass_bad_value(task: "muster_agents.Task", id: str, place: str, kind: str) -> None:
+    circular: list[object] = []
+    circular.append(circular)
+    value = {
+        "circular": circular,
+        "foreign": object(),
+        "surrogate": "\ud800",
+        "infinite": float("inf"),
+        "deep": json.loads(f"{'[' * 300}0{']' * 300}"),
+    }[kind]
+    places = {
+        "result": lambda: task.step(id, lambda: value),
+        "input": lambda: task.call("script", {"options": [], "value": value}, id=id),
+        "option": lambda: task.call("script", {"options": []}, id=id, metadata={"metadata": value}),
+        "start": lambda: task.start("script", {"options": []}, id=id, metadata={"metadata": value}),
+        "default": lambda: task.ask(id, default=value),
+        "part": lambda: task.part({"type": "data", "name": id, "data": value}),
+    }
+    await places[place]()
+
+
 async def run(task, script=()):
     results = [await execute(task, instruction) for instruction in script]
     given = [result for result in results if result is not None]
@@ -64,6 +89,32 @@ async def run(task, script=()):
 
 async def execute(task, instruction):
     match instruction:
+        case "watch", op, script:
+            report(task, "begun", op)
+            try:
+                report(task, "returned", op, value=await run(task, script))
+            except Exception as error:
+                report(task, "raised", op, value=str(error))
+                raise
+        case "effect", op:
+            key, value = await task.idempotency_key(), os.urandom(8).hex()
+            report(task, "effect", op, key=key, value=value)
+            return value
+        case "catch", script, fallback:
+            try:
+                return await run(task, script)
+            except Exception:
+                return await run(task, fallback)
+        case "withFile", name, script:
+            file = await task.upload(name, name)
+            await run(task, script)
+            return (await task.read(file)).decode()
+        case "bad", id, place, kind:
+            await pass_bad_value(task, id, place, kind)
+        case "urlOf", name:
+            return await task.url(name)
+        case ["taskId"]:
+            return task.id
         case "write", text:
             await task.write(text)
         case "part", part:
@@ -341,6 +392,11 @@ else:
 
     @worker.task(settings["capability"], **in_seconds(options))
     async def handler(task):
+        if "handlers" in settings and task.text:
+            return await run(task, settings["handlers"].get(task.text, ()))
         return await run(task, task.options)
+
+    if settings.get("probe"):
+        worker.task("probe")(handler)
 
     worker.run()

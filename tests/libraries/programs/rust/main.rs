@@ -9,9 +9,11 @@
 
 mod bad_values;
 mod files;
+mod scenarios;
 mod schedules;
 mod typed;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, try_join_all};
@@ -82,6 +84,11 @@ fn run<'a>(task: &'a Task, script: &'a Value) -> BoxFuture<'a, Result<Value>> {
         results.retain(|result| !result.is_null());
         Ok(if results.len() > 1 { results.into() } else { results.pop().into() })
     })
+}
+
+async fn handle(task: Task, handlers: Arc<Value>) -> Result<Value> {
+    let is_named = handlers.is_object() && !task.text().is_empty();
+    run(&task, if is_named { &handlers[task.text()] } else { task.options() }).await
 }
 
 async fn event(task: &Task, instruction: &Value) -> Result<Value> {
@@ -176,7 +183,7 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         name @ ("files" | "read" | "readAll" | "file" | "handOn" | "fileUrl" | "attachments") => {
             Box::pin(files::execute(task, name, [a, b])).await?
         }
-        other => Box::pin(schedules::execute(task, other, [a, b, c])).await?,
+        other => Box::pin(scenarios::execute(task, other, [a, b, c])).await?,
     })
 }
 
@@ -334,9 +341,11 @@ async fn main() -> Result {
         });
     let worker = if has_key_fn { Worker::with_key_fn(&url, read_key) } else { Worker::from_env() }?;
     let worker = if settings["typed"] == true { typed::add_handlers(worker) } else { worker };
+    let worker = if settings["probe"] == true { worker.task("probe", 1, async |_| Ok(())) } else { worker };
+    let handlers = Arc::new(settings["handlers"].clone());
     worker
         .drain_timeout(ms(&settings["drainMs"]))
-        .task_with(text(&settings["capability"]), options, async |task| run(&task, task.options()).await)
+        .task_with(text(&settings["capability"]), options, move |task| handle(task, Arc::clone(&handlers)))
         .run()
         .await
 }

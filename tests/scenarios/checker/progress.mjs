@@ -1,0 +1,81 @@
+// G5 and G10: work ends, and fails only for a reason that the scenario has given it.
+
+import { DAY_MS, isOpen, PLANNED } from "../lib/scenario.mjs";
+import { violation } from "./history.mjs";
+
+const DEFAULT_DEADLINE_DAYS = 7;
+
+function badValueBefore(history, entry, task) {
+  const line = history
+    .all("begun")
+    .findLast((one) => one.index < entry.index && history.kindOf(one.op) === "bad" && (!task || one.task === task));
+  const op = line && history.operation(line.op);
+  return op && `${line.language}: ${op.value} as ${op.place}`;
+}
+
+export function* completion(history) {
+  for (const entry of history.all("stuck")) {
+    const [bad, task] = [badValueBefore(history, entry, entry.task), history.tasks.get(entry.task)];
+    if (bad && task?.status === "in_progress") yield violation("G10 a bad value hung its task", entry, bad);
+    else if (task?.retry_of && task.attempt === 0) yield violation("G5 a retry never started", entry, task.handler);
+    else
+      yield violation(
+        "G5 an open task did not go on",
+        entry,
+        JSON.stringify(task, ["handler", "status", "waiting_for", "held_by"]),
+      );
+  }
+  for (const entry of history.all("crashed")) {
+    const bad = badValueBefore(history, entry);
+    yield violation(bad ? "G10 a bad value crashed the worker" : "G5 the worker crashed", entry, bad ?? entry.message);
+  }
+  for (const entry of history.all("endless"))
+    yield violation("G5 answers and retries did not finish the work", entry, "");
+  for (const entry of history.all("dead end")) {
+    const { refusal } = history.all("retry").find(({ task }) => task === entry.task);
+    yield violation("G5 every retry of failed work was refused", entry, refusal);
+  }
+}
+
+/** A sleep beyond the default deadline that a task, or one below it, was still in when that task expired. */
+function interruptedSleep(history, { task, snapshot, previous }) {
+  const below = previous.tasks.filter(({ id }) => {
+    const ancestry = history.ancestry(id);
+    const between = ancestry.slice(0, ancestry.indexOf(task.id) + 1);
+    return (
+      between.length > 0 && between.every((one) => previous.tasks.some((other) => other.id === one && isOpen(other)))
+    );
+  });
+  const lasts = (id, op) => {
+    const begun = history.all("begun").find((line) => line.op === op.id && history.lineage(id).includes(line.task));
+    return op.days > DEFAULT_DEADLINE_DAYS && begun.at + op.days * DAY_MS > snapshot.at;
+  };
+  return below.flatMap(({ id }) => history.openOperations(id, previous).filter((op) => lasts(id, op)))[0];
+}
+
+export function* failures(history) {
+  for (const seen of history.firstSeen(({ status, handler }) => status === "failed" && handler)) {
+    const { task, snapshot } = seen;
+    const { type, message, details } = task.error;
+    const text = `${type}: ${message} ${details?.last_error?.message ?? ""}`;
+    if (type === "deadline_exceeded") {
+      const sleep = interruptedSleep(history, seen);
+      const who = sleep?.handler === task.handler ? "its own" : "a descendant's";
+      if (sleep)
+        yield violation(`G5 a task expired during ${who} long wait`, snapshot, `${task.handler} during ${sleep.id}`);
+      continue;
+    }
+    const isPassedOn = (child) => child.parent_task_id === task.id && ["failed", "cancelled"].includes(child.status);
+    const hasLostItsTries = type === "tries_exhausted" && history.all("killed").length > 0;
+    const namesAnotherRetry = task.retry_of && /\bfrom\b/.test(message);
+    if (text.includes(PLANNED) || ["budget_spent", "input_expired"].includes(type)) continue;
+    if (snapshot.tasks.some(isPassedOn) || hasLostItsTries || namesAnotherRetry) continue;
+    const bad = badValueBefore(history, snapshot, task.id);
+    if (history.changedLanguage(task.id, snapshot)) {
+      if (!/language|python|typescript|rust/i.test(text))
+        yield violation("G9 another language failed without naming the cause", snapshot, text);
+    } else if (bad)
+      yield violation("G10 a bad value failed a task whose handler catches errors", snapshot, `${bad}: ${text}`);
+    else yield violation("G5 a task failed without a cause in its scenario", snapshot, `${task.handler}: ${text}`);
+  }
+}

@@ -1,0 +1,255 @@
+// What users and operators do to a scenario's work. An action whose target does not exist does nothing.
+
+import { CHAT, decline, sendFirstMessage, TAGS, tokenFor } from "./page.mjs";
+import { BUDGET_TOKENS, flatten, isChat, isOpen, isTurn, ROOT, SCHEDULE_MS, USER } from "./scenario.mjs";
+
+const FOR_USER = `?external_client=${USER}`;
+const ROUNDS_MAX = 40;
+const REACH_ROUNDS_MAX = 6;
+/** Rules with the same name replace each other. */
+const RULES = {
+  pause: ["running", { running: 0 }],
+  single: ["running", { running: 1 }],
+  fair: ["fair", { per: "org", fair: true }],
+  day: ["tokens", { use: { tokens: 4 }, every: "day", then: "wait" }],
+  month: ["tokens", { use: { tokens: 4 }, every: "month", then: "wait" }],
+};
+
+const tasksOf = (run, handler) => run.tasks.filter((task) => task.handler === handler);
+const canBeRetried = ({ status }) => status === "failed" || status === "cancelled";
+const parentOf = (run, task) => run.tasks.find(({ id }) => id === task.parent_task_id);
+const hasRetry = (run, task) => run.tasks.some(({ retry_of }) => retry_of === task.id);
+const openTurn = (run) => run.tasks.find((task) => isOpen(task) && isTurn(task));
+const asClientOf = (run, task) => ({ ...run.owner, agent: task.client_agent_id });
+const post = (run, task, route, body) => run.request(`POST /tasks/${task.id}/${route}`, body, asClientOf(run, task));
+
+export async function submit(run) {
+  const { setup } = run.scenario;
+  const budget = setup.ifSpent ? { budget: { tokens: BUDGET_TOKENS }, if_spent: setup.ifSpent } : {};
+  const task = { capability: "script", input: { text: ROOT }, tags: TAGS, ...budget };
+  if (setup.rule) await ACTIONS.rule(run, setup);
+  if (isChat(setup)) {
+    const [app] = await run.ok("GET /apps", undefined, run.owner);
+    const settings = { ...app.end_users, task: budget, turns_per_minute: 1_000 };
+    await run.ok(`PATCH /apps/${app.id}`, { end_users: settings }, run.owner);
+    const { ok, status } = await sendFirstMessage(run, ROOT);
+    if (!ok) throw new Error(`the first message got the status ${status}`);
+  } else if (setup.entry === "schedule") {
+    await run.ok(`PUT /schedules/${ROOT}${FOR_USER}`, { every_ms: SCHEDULE_MS, if_busy: "skip", task });
+    await run.ok(`POST /schedules/${ROOT}/run${FOR_USER}`, {});
+  } else {
+    await run.ok("POST /tasks", { ...task, external_client: USER });
+  }
+}
+
+/** The number or name of the step that an operation has recorded, and how many steps that fits. */
+async function findStep(run, task, op, byName) {
+  const steps = await run.ok(`GET /tasks/${task.id}/steps?limit=100`, undefined, run.owner);
+  const isChild = (id) => op.startsWith("call") && tasksOf(run, op).some((child) => child.id === id);
+  const step = steps.find(({ name, child_task_id }) => name === op || isChild(child_task_id));
+  return byName ? [step?.name, steps.filter(({ name }) => name === step?.name).length] : [step?.number];
+}
+
+async function retry(run, task, { from: point, byName, byOperator } = {}) {
+  const [from, matches] = point && point !== "start" ? await findStep(run, task, point, byName) : [point];
+  // The entry comes first, because the retry may run before the response arrives.
+  const entry = run.note("retry", { task: task.id, from: from === undefined ? undefined : point, matches });
+  const { ok, data, error } = byOperator
+    ? await run.request(`POST /admin/tasks/${task.id}/retry`, { from }, { token: run.world.node.adminToken })
+    : await post(run, task, "retry", { from });
+  if (ok && !data.id) throw new Error(`the response names no retry: ${JSON.stringify(data)}`);
+  Object.assign(entry, { created: data?.id, refusal: error?.message });
+  return ok;
+}
+
+/** After a refusal, tries what a person would try next: starting over, and then the tasks above. */
+async function retrySomehow(run, task, options) {
+  if (await retry(run, task, options)) return;
+  if (run.tasks.some(isOpen)) return;
+  for (let above = task; above; above = parentOf(run, above)) {
+    if (hasRetry(run, above)) return;
+    if (above !== task && (await retry(run, above))) return;
+    if (await retry(run, above, { from: "start" })) return;
+  }
+  run.note("dead end", { task: task.id });
+}
+
+async function answer(run, task, { id, kind, prompt }) {
+  const value = kind === "approval" ? true : `answer${run.log.length}`;
+  const entry = run.note("sent", { op: prompt, to: [task.id], value });
+  entry.ok = (await post(run, task, "answers", { answers: [{ question: id, value }] })).ok;
+}
+
+const ownQuestions = (task) => (task.questions ?? []).filter(({ task_id = task.id }) => task_id === task.id);
+
+async function sendEvent(run, task, op, byTags) {
+  const event = { name: op.id, body: `event${run.log.length}` };
+  const note = (tasks) => run.note("sent", { op: op.id, to: tasks.map(({ id }) => id), value: event.body });
+  if (op.kind === "callback") {
+    const url = run.log.findLast((one) => one.type === "returned" && one.op === `${op.id}/url` && one.task === task.id);
+    if (!url) return;
+    const entry = note([task]);
+    const { status } = await run.world.node.request("POST", new URL(url.value).pathname, { body: event.body });
+    Object.assign(entry, { ok: status < 300, status });
+  } else if (byTags && task.tags?.org) {
+    const isMeant = (one) => isOpen(one) || [one, parentOf(run, one)].some((it) => it?.status === "failed");
+    const entry = note(tasksOf(run, op.handler).filter(isMeant));
+    entry.ok = (await run.request("POST /events", { ...event, tags: TAGS })).ok;
+  } else {
+    const entry = note([task]);
+    entry.ok = (await post(run, task, "events", event)).ok;
+  }
+}
+
+/** The events that a task has begun to wait for, and that were not sent to it yet. */
+function awaitedEvents(run, task) {
+  const lastOf = (id) =>
+    run.log.findLast((one) => one.op === id && (one.task === task.id || (one.ok && one.to?.includes(task.id))));
+  const isAwaited = ({ id, kind }) => ["receive", "callback"].includes(kind) && lastOf(id)?.type === "begun";
+  return task.waiting_for?.includes("event") ? flatten(run.scenario.handler).filter(isAwaited) : [];
+}
+
+const needsCaller = (run, task) =>
+  isOpen(task) && (ownQuestions(task).length > 0 || awaitedEvents(run, task).length > 0 || waitsForBudget(run, task));
+const waitsForBudget = (run, task) => run.scenario.setup.ifSpent === "wait" && task.waiting_for?.includes("budget");
+
+/** @type {Record<string, (run: import("./run.mjs").Run, action: object) => unknown>} */
+export const ACTIONS = {
+  /** Answers, retries and skips time until a handler has begun an operation. */
+  async reach(run, { op }) {
+    const isThere = () => run.log.some((entry) => entry.type === "begun" && entry.op === op);
+    if (!flatten(run.scenario.handler).some(({ id }) => id === op)) return;
+    for (let round = 0; round < REACH_ROUNDS_MAX && !isThere() && (await advance(run)); round += 1) await run.settle();
+  },
+  /** Gives each waiting task one thing that it waits for. */
+  async proceed(run) {
+    for (const task of run.tasks.filter((one) => needsCaller(run, one))) {
+      const [[question], [event]] = [ownQuestions(task), awaitedEvents(run, task)];
+      if (question) await answer(run, task, question);
+      else if (event) await sendEvent(run, task, event);
+      else {
+        let top = task;
+        while (parentOf(run, top)) top = parentOf(run, top);
+        run.note("budget raised");
+        await run.request(`PUT /tasks/${top.id}/budget`, { budget: { tokens: 1_000 } }, asClientOf(run, top));
+      }
+    }
+  },
+  /** Sends an operation its event, callback or answer, whether or not its task is ready for it. */
+  async send(run, { op: id, byTags }) {
+    const op = flatten(run.scenario.handler).find((one) => one.id === id);
+    const task = op && tasksOf(run, op.handler).at(-1);
+    if (!task) return;
+    const question = ownQuestions(task).find(({ prompt }) => prompt === id);
+    if (question) await answer(run, task, question);
+    else if (op.kind === "receive" || op.kind === "callback") await sendEvent(run, task, op, byTags);
+  },
+  advance,
+  skip: (run) => run.world.skip(),
+  async retry(run, { task: handler, original, ...options }) {
+    const task = tasksOf(run, handler)
+      .filter(canBeRetried)
+      .at(original ? 0 : -1);
+    if (task) await retrySomehow(run, task, options);
+  },
+  async cancel(run, { task: handler, descendants }) {
+    const task = tasksOf(run, handler).at(-1);
+    if (!task) return;
+    const entry = run.note("cancel", { task: task.id, descendants });
+    entry.ok = (await post(run, task, "cancel", { descendants })).ok;
+  },
+  /** Kills the worker once it has printed so many more lines. Another takes its place. */
+  kill: (run, { afterLines }) => (run.linesUntilKill = afterLines),
+  away: (run) => run.stopWorker(),
+  back: (run) => run.startWorker(),
+  /** Version 2 continues version 1, so a deploy of version 1 is a rollback. */
+  async deploy(run, { version, language = run.scenario.language }) {
+    if (version !== run.code.version || language !== run.code.language) await run.stopWorker();
+    run.code = { version, language };
+    await run.startWorker();
+  },
+  async rule(run, { rule }) {
+    const [name, limits] = RULES[rule];
+    const used = async () => Number((await run.ok(`GET /rules/${name}`)).in_use?.used?.tokens ?? 0);
+    const before = run.rules.has(name) ? await used() : undefined;
+    await run.ok(`PUT /rules/${name}`, { match: { user: USER }, ...limits });
+    run.rules.set(name, rule);
+    run.note("rule", { name, rule, before, after: await used() });
+  },
+  async delete(run, { task: handler }) {
+    const [task] = tasksOf(run, handler);
+    if (task && (await run.request(`DELETE /tasks/${task.id}`, undefined, run.owner)).status === 200) {
+      run.note("deleted", { task: task.id });
+    }
+  },
+  async erase(run) {
+    if ((await run.request(`DELETE /external-clients/${USER}`)).status === 200) run.note("erased");
+  },
+  async say(run, { ifBusy, times = 1 }) {
+    if (!isChat(run.scenario.setup)) return;
+    const token = await tokenFor(run, "say");
+    for (let sent = 0; sent < times; sent += 1) {
+      await run.request(
+        `POST /conversations/${CHAT}/turns`,
+        { capability: "script", message: "say", if_busy: ifBusy },
+        { token },
+      );
+    }
+  },
+  async steer(run) {
+    const task = openTurn(run);
+    // While the turn asks for input, a message is the answer.
+    if (!task || task.questions?.some(({ kind }) => kind === "input")) return;
+    const entry = run.note("steered", { task: task.id, value: `steer${run.log.length}.` });
+    const token = await tokenFor(run, "steer");
+    entry.ok = (await run.request(`POST /tasks/${task.id}/messages`, { content: entry.value }, { token })).ok;
+  },
+  regenerate: (run) => isChat(run.scenario.setup) && sendFirstMessage(run, "regenerate"),
+  async click(run) {
+    const task = openTurn(run);
+    const question = task?.questions?.find(({ prompt }) => /^approve\d/.test(prompt));
+    if (question) await decline(run, task, question.id);
+  },
+  stop: (run) => run.request(`POST /conversations/${CHAT}/stop${FOR_USER}`, {}),
+};
+
+/** Does the next thing that the work needs from outside. Returns false if there is none. */
+async function advance(run) {
+  const [last, open] = [tasksOf(run, ROOT).at(-1), run.tasks.filter(isOpen)];
+  const wasTried = () => run.log.some(({ type, task }) => type === "continuing" && task === last.id);
+  if (open.some((task) => needsCaller(run, task))) await run.act({ kind: "proceed" });
+  else if (open.some((task) => task.waiting_for?.includes("time"))) await run.act({ kind: "skip" });
+  else if (open.length > 0) return false;
+  else if (last && canBeRetried(last) && !wasTried()) {
+    run.note("continuing", { task: last.id });
+    // Some retries are accepted, and then fail with the advice to name an earlier step.
+    await retrySomehow(run, last, /\bfrom\b/.test(last.error?.message) ? { from: "start" } : {});
+  } else if (await hasReminder(run)) await run.act({ kind: "skip" });
+  else return false;
+  return true;
+}
+
+/** Removes every obstacle, and then answers, retries and skips time until all work has ended. */
+export async function finish(run) {
+  await run.settle();
+  run.note("finishing");
+  if (run.scenario.setup.entry === "schedule") await run.request(`DELETE /schedules/${ROOT}${FOR_USER}`);
+  for (const name of run.rules.keys()) await run.ok(`DELETE /rules/${name}`);
+  run.rules.clear();
+  const version = Math.max(run.code.version, ...run.tasks.map((task) => task.version ?? 1));
+  await ACTIONS.deploy(run, { ...run.code, version });
+  for (let round = 0; round < ROUNDS_MAX; round += 1) {
+    await run.settle();
+    if (await advance(run)) continue;
+    if (!run.tasks.some(isOpen)) return;
+    const state = JSON.stringify(run.tasks);
+    await run.settle((task) => isOpen(task) && JSON.stringify(run.tasks) === state);
+  }
+  run.note("endless");
+}
+
+async function hasReminder(run) {
+  return (await run.ok(`GET /schedules${FOR_USER}`)).some(
+    ({ name, next_times }) => name !== ROOT && next_times.length > 0,
+  );
+}

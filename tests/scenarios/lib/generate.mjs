@@ -1,0 +1,164 @@
+// Builds a scenario from a seed. Each seed draws a few features and uses only those, so that they meet often.
+
+import { random } from "../../chaos/scenario.mjs";
+import { flatten, isChat, LANGUAGES, ROOT } from "./scenario.mjs";
+
+const DEPTH_MAX = 2;
+const OPERATIONS_MAX = 9;
+const WAITS = ["receive", "callback", "ask", "approve", "sleep"];
+const NESTED = ["group", "catch", "cleanup", "all", "race", "call", "start", "map", "file", "remind"];
+const RETRY_POINTS = ["step", "group", "call", "receive", "callback", "ask", "approve"];
+const STOPS_MEAN = 3;
+const IN_CHATS = ["post", "title", "messages"];
+/** None is a multiple of a skip, so no timer ends close to an action. The last is beyond the default deadline. */
+const DAYS = [1, 2, 5, 9];
+
+function diceOf(seed) {
+  const dice = random(seed);
+  return {
+    ...dice,
+    some: (least, most, make) => Array.from({ length: dice.between(least, most) }, () => make()),
+    maybe: (chance, value) => (dice.next() < chance ? value : undefined),
+  };
+}
+
+function generateSetup({ pick, maybe }) {
+  const entry = pick([undefined, undefined, undefined, "schedule", "rest", "ai-sdk", pick(["ag-ui", "a2a"])]);
+  return {
+    entry,
+    sender: isChat({ entry }) ? pick(["token", "forwarded"]) : undefined,
+    ifSpent: maybe(0.25, pick(["fail", "wait", "ask"])),
+    rule: maybe(0.25, pick(["single", "fair", "day", "month"])),
+    slots: maybe(0.3, 8),
+  };
+}
+
+function generateHandler({ pick, maybe, some, between }, setup) {
+  const features = [
+    "step",
+    pick([...WAITS, "receive", isChat(setup) ? "approve" : "sleep"]),
+    ...some(1, 3, () => pick([...NESTED, "call", "catch", "race", "bad"])),
+    ...(isChat(setup) ? [pick(IN_CHATS)] : []),
+  ];
+  let count = 0;
+  const nested = (depth) => ({ body: some(1, 2, () => any(depth + 1)) });
+  const fields = {
+    step: () => ({
+      fault: maybe(0.55, pick(["fatal", "fatal", "fatal", "fatal", "error", "crash", "later"])),
+      tokens: maybe(setup.ifSpent || setup.rule ? 0.8 : 0.2, between(1, 2)),
+      acquires: maybe(0.1, true),
+      retries: maybe(0.15, 1),
+    }),
+    ...Object.fromEntries(["group", "call", "start", "item", "file", "post", "remind"].map((kind) => [kind, nested])),
+    catch: (depth) => ({ body: [make(pick(["step", "call"]), depth + 1)] }),
+    cleanup: (depth) => fields.catch(depth),
+    all: (depth) => ({ body: some(2, 2, () => make(pick(["step", "call", "receive", "ask", "group"]), depth + 1)) }),
+    race: (depth) => ({ body: some(2, 3, () => make(pick(["sleep", "sleep", "receive", "ask", "call"]), depth + 1)) }),
+    map: (depth) => ({ limit: maybe(0.5, 2), body: some(1, 2, () => make("item", depth + 1)) }),
+    receive: () => ({ days: maybe(0.4, pick(DAYS)) }),
+    sleep: () => ({ days: pick(DAYS) }),
+    bad: () => ({
+      place: pick(["result", "input", "option", "start", "default", "part"]),
+      value: pick(["circular", "foreign", "surrogate", "infinite", "deep"]),
+    }),
+  };
+  const make = (kind, depth) => ({ id: `${kind}${(count += 1)}`, kind, ...fields[kind]?.(depth) });
+  function any(depth) {
+    const hasRoom = depth < DEPTH_MAX && count < OPERATIONS_MAX;
+    return make(pick(hasRoom ? features : ["step", "step", features[1]]), depth);
+  }
+  return [...some(1, 3, () => any(0)), make("step", 0), ...some(0, 1, () => any(0))];
+}
+
+/** The disturbances at an operation where the work stops. Each gives a list of actions. */
+function disturbancesAt({ pick, maybe, some, between }, operations, stop) {
+  const inputs = operations.filter(({ kind }) => kind !== "sleep" && WAITS.includes(kind));
+  const nearby = inputs.filter(({ around }) => around.at(-1) === stop.around.at(-1));
+  const anyTask = () => pick([ROOT, ROOT, stop.handler, pick(operations).handler]);
+  const rush = () => maybe(0.1, true);
+  const one = (kind, fields) => [{ kind, ...fields }];
+  const progress = () =>
+    all[
+      pick(stop.fault === "fatal" ? ["advance", "advance", "retry", "send"] : ["advance", "advance", "send", "skip"])
+    ]();
+  /** Some disturbances last for a while, and matter only if something happens before they end. */
+  const span = (first, last) => [first, ...some(1, 3, progress), last].flat();
+  const deploy = (version) => one("deploy", { version, language: maybe(0.2, pick(LANGUAGES)) });
+  const all = {
+    ...Object.fromEntries(["advance", "erase", "regenerate", "click", "stop"].map((kind) => [kind, () => one(kind)])),
+    skip: () => some(1, 2, () => one("skip")).flat(),
+    send: () =>
+      inputs.length ? one("send", { op: pick([...inputs, ...nearby]).id, byTags: maybe(0.4, true), rush: rush() }) : [],
+    retry(task = anyTask()) {
+      const points = operations
+        .slice(0, operations.indexOf(stop) + 1)
+        .filter((op) => op.handler === task && RETRY_POINTS.includes(op.kind));
+      const from = maybe(0.55, maybe(0.85, pick(points)?.id) ?? "start");
+      return one("retry", {
+        task,
+        from,
+        byName: from && maybe(0.3, true),
+        byOperator: maybe(0.15, true),
+        original: maybe(0.1, true),
+      });
+    },
+    cancel: (task = anyTask()) => [
+      ...one("cancel", { task, descendants: maybe(0.4, true), rush: rush() }),
+      ...(maybe(0.6, all.retry(task)) ?? []),
+    ],
+    kill: () => one("kill", { afterLines: between(1, 12) }),
+    late: () => span(one("away"), one("back")),
+    deploy: () => span(deploy(2), deploy(pick([1, 1, 2]))),
+    rule(
+      rules = pick([
+        ["pause", "single", "fair"],
+        ["day", "month"],
+      ]),
+    ) {
+      return span(one("rule", { rule: pick(rules) }), one("rule", { rule: pick(rules) }));
+    },
+    delete: () => one("delete", { task: anyTask() }),
+    say: () => one("say", { ifBusy: maybe(0.3, "interrupt"), times: maybe(0.4, 12), rush: rush() }),
+    steer: () => one("steer"),
+  };
+  return all;
+}
+
+/** An action mostly does nothing unless the work waits or has failed, so the actions follow the places where it does. */
+function generateActions(dice, setup, handler) {
+  const { pick, maybe, some } = dice;
+  const operations = flatten(handler);
+  const features = [
+    ...some(1, 2, () =>
+      pick(["cancel", "kill", "deploy", "deploy", "rule", "late", "skip", pick(["delete", "erase"])]),
+    ),
+    ...(setup.rule ? ["rule"] : []),
+    ...(isChat(setup) ? some(1, 2, () => pick(["say", "steer", "steer", "regenerate", "stop"])) : []),
+  ];
+  const stops = operations.filter(({ kind, fault }) => WAITS.includes(kind) || fault === "fatal" || fault === "later");
+  const disturb = (stop) => {
+    const fitting = [
+      ...(stop.fault === "fatal" ? ["retry", "retry", "retry", "send"] : ["send", "skip"]),
+      ...(stop.days || stop.around.at(-1)?.kind === "race" ? ["late", "late"] : []),
+      ...(stop.kind === "approve" && isChat(setup) ? ["click", "click"] : []),
+    ];
+    const disturbances = disturbancesAt(dice, operations, stop);
+    return [
+      { kind: "reach", op: stop.id },
+      ...some(1, 2, () => disturbances[pick([...features, ...fitting])]()).flat(),
+    ];
+  };
+  return (stops.length > 0 ? stops : operations.slice(0, 1))
+    .filter(() => maybe(STOPS_MEAN / stops.length, true))
+    .flatMap(disturb)
+    .map((action, place) => ({ id: `action${place}`, ...action }));
+}
+
+/** @returns {import("./scenario.mjs").Scenario} */
+export function generate(seed, language = LANGUAGES[seed % LANGUAGES.length]) {
+  const dice = diceOf(seed);
+  const setup = generateSetup(dice);
+  const handler = generateHandler(dice, setup);
+  // JSON drops the fields that are undefined.
+  return JSON.parse(JSON.stringify({ seed, language, setup, handler, actions: generateActions(dice, setup, handler) }));
+}

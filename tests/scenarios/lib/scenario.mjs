@@ -1,0 +1,118 @@
+// What a scenario consists of, how it becomes scripts for the workers in tests/libraries, and how it is printed.
+
+/**
+ * @typedef {object} Operation
+ * @property {string} id Unique in its scenario. It also names the operation's step, event, question or child.
+ * @property {string} kind A key of `SCRIPTS`, whose entry shows the operation's other fields.
+ * @property {Operation[]} [body]
+ *
+ * @typedef {object} Action
+ * @property {string} id
+ * @property {string} kind A key of `ACTIONS` in actions.mjs, whose entry shows the action's other fields.
+ *
+ * @typedef {object} Setup An absent field has the simplest value.
+ * @property {string} [entry] "schedule", or a chat endpoint. When absent, the work is a plain task.
+ * @property {"token" | "forwarded"} [sender] How a page reaches the chat endpoint.
+ * @property {"fail" | "wait" | "ask"} [ifSpent] Gives the work a budget.
+ * @property {string} [rule] A rule that exists before the work is submitted.
+ * @property {number} [slots]
+ *
+ * @typedef {{ seed: number, language: string, setup: Setup, handler: Operation[], actions: Action[] }} Scenario
+ */
+
+export const LANGUAGES = ["rust", "typescript", "python"];
+export const DAY_MS = 86_400_000;
+/** Scenarios share a clock. Every skip has this length, so a scenario sees the same times whichever others run. */
+export const SKIP_MS = 4 * DAY_MS;
+/** A schedule with this interval is due once in each skip, and is not too late to run at its end. */
+export const SCHEDULE_MS = SKIP_MS - 3_600_000;
+export const BUDGET_TOKENS = 2;
+export const USER = "ada";
+export const ROOT = "main";
+/** The message of every failure that a scenario causes on purpose. No page may see it. */
+export const PLANNED = "planned-failure";
+
+const STARTS_TASK = new Set(["call", "start", "item", "post", "remind"]);
+
+/** Every operation in program order, with the operations around it and the name of the handler that runs it. */
+export function flatten(operations, around = [], handler = ROOT) {
+  return operations.flatMap((op) => [
+    { ...op, around, handler },
+    ...flatten(op.body ?? [], [...around, op], STARTS_TASK.has(op.kind) ? op.id : handler),
+  ]);
+}
+
+/** The name of the handler that a task runs. */
+export const handlerOf = ({ input }) => input?.text || input?.options?.[0]?.[1]?.replace("/handler", "");
+export const isOpen = ({ status }) => status === "pending" || status === "in_progress";
+export const isTurn = (task) => Boolean(task.conversation_id) && !task.parent_task_id;
+export const isChat = ({ entry }) => entry !== undefined && entry !== "schedule";
+
+const FAULTS = {
+  fatal: ["fatal", PLANNED],
+  error: ["throw", PLANNED],
+  later: ["later", DAY_MS],
+  // The run kills the worker when it sees this operation begin.
+  crash: ["watch", "crash", [["pause", 3_600_000]]],
+};
+
+function step({ id, fault, tokens, acquires, retries }) {
+  const usage = tokens ? [["watch", `${id}/use`, [[acquires ? "acquire" : "use", { tokens }]]]] : [];
+  const failure = fault ? [["once", id, [FAULTS[fault]]]] : [];
+  return ["stepWith", { name: id, ...(retries && { retries, backoffMs: 1 }) }, [["effect", id], ...usage, ...failure]];
+}
+
+const script = (operations) => operations.map((op) => ["watch", op.id, SCRIPTS[op.kind](op)]);
+const handlerScript = ({ id, body }) => [["watch", `${id}/handler`, script(body)], ["taskId"]];
+const fallback = (id) => script([{ id: `${id}/fallback`, kind: "step" }]);
+
+const SCRIPTS = {
+  step: (op) => [step(op)],
+  group: ({ id, body }) => [["step", id, script(body)]],
+  catch: ({ id, body }) => [["catch", script(body), fallback(id)]],
+  cleanup: ({ id, body }) => [["catch", script(body), [...fallback(id), FAULTS.fatal]]],
+  all: ({ body }) => [["all", ...body.map((op) => script([op]))]],
+  race: ({ body }) => [["race", ...body.map((op) => [`${op.id}/branch`, script([op])])]],
+  call: (op) => [["call", "script", handlerScript(op)]],
+  start: (op) => [["start", handlerScript(op)]],
+  map: ({ body, limit = 1 }) => [["map", body.map(handlerScript), limit]],
+  receive: ({ id, days }) => [days ? ["receive", id, days * DAY_MS, "timeout"] : ["receive", id]],
+  callback: ({ id }) => [
+    ["watch", `${id}/url`, [["urlOf", id]]],
+    ["receive", id],
+  ],
+  ask: ({ id }) => [["ask", id]],
+  approve: ({ id }) => [["approve", id, id]],
+  sleep: ({ days }) => [["sleep", days * DAY_MS]],
+  file: ({ id, body }) => [["withFile", id, script(body)]],
+  post: ({ id }) => [["post", id, []]],
+  remind: ({ id }) => [["schedule", id, id, { afterMs: SCHEDULE_MS }]],
+  title: ({ id }) => [["setTitle", id]],
+  messages: () => [["pending"]],
+  bad: ({ id, place, value }) => [["catch", [["bad", id, place, value]], fallback(id)]],
+};
+
+/** The scripts by the text of the task that runs them. A child gets its script in its input. */
+export function handlersOf({ handler }) {
+  const later = flatten(handler).filter(({ kind }) => kind === "post" || kind === "remind");
+  return Object.fromEntries([{ id: ROOT, body: handler }, ...later].map((op) => [op.id, handlerScript(op)]));
+}
+
+const fieldsOf = (fields) =>
+  Object.entries(fields)
+    .map(([name, value]) => ` ${name}=${value}`)
+    .join("");
+
+/** @param {Scenario} scenario */
+export function format({ seed, language, setup, handler, actions }) {
+  const operation = ({ id, kind, around, body, handler: _, ...fields }) =>
+    `${"  ".repeat(around.length + 1)}${id}${fieldsOf(fields)}`;
+  return [
+    `seed ${seed}, ${language}${fieldsOf(setup)}`,
+    "handler:",
+    ...flatten(handler).map(operation),
+    "actions:",
+    ...actions.map(({ id, kind, ...fields }) => `  ${kind}${fieldsOf(fields)}`),
+    "  finish",
+  ].join("\n");
+}

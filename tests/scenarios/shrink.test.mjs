@@ -1,0 +1,49 @@
+// The generator and the shrinker, without a node.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { ACTIONS } from "./lib/actions.mjs";
+import { generate } from "./lib/generate.mjs";
+import { flatten, handlersOf } from "./lib/scenario.mjs";
+import { isWellFormed, shrink } from "./lib/shrink.mjs";
+
+const scenarios = Array.from({ length: 300 }, (_, seed) => generate(seed));
+const kindsOf = (items) => items.map(({ kind }) => kind);
+const shrinkWhile = (scenario, fails) =>
+  shrink(scenario, async (candidates) => {
+    assert.ok(candidates.every(isWellFormed));
+    return candidates.map(fails);
+  });
+
+test("a seed always gives the same well-formed scenario, in every language", () => {
+  for (const scenario of scenarios) {
+    assert.deepEqual(generate(scenario.seed, "python"), { ...scenario, language: "python" });
+    assert.ok(isWellFormed(scenario) && handlersOf(scenario).main, `seed ${scenario.seed}`);
+  }
+});
+
+test("a few hundred seeds use every action", () => {
+  const used = new Set(scenarios.flatMap(({ actions }) => kindsOf(actions)));
+  // The actions `advance` and `reach` consist of this one.
+  assert.deepEqual(used.add("proceed"), new Set(Object.keys(ACTIONS)));
+});
+
+test("shrinking leaves only what the failure needs", async () => {
+  const isFailingChild = ({ fault, around }) => fault === "fatal" && around.at(-1)?.kind === "call";
+  const fails = ({ handler, actions }) => flatten(handler).some(isFailingChild) && kindsOf(actions).includes("retry");
+  const failing = scenarios.filter((one) => fails(one) && !kindsOf(flatten(one.handler)).includes("map"));
+  assert.ok(failing.length > 10);
+  for (const scenario of failing) {
+    const { setup, handler, actions } = await shrinkWhile(scenario, fails);
+    assert.deepEqual([setup, kindsOf(flatten(handler)), kindsOf(actions)], [{}, ["call", "step"], ["retry"]]);
+  }
+});
+
+test("edits that keep the failure alone are not combined if they lose it together", async () => {
+  const large = scenarios.find(({ actions }) => actions.length > 8);
+  assert.equal((await shrinkWhile(large, ({ actions }) => actions.length >= 3)).actions.length, 3);
+});
+
+test("a failure that does not come again leaves its scenario as it was", async () => {
+  assert.equal(await shrinkWhile(scenarios[1], () => false), scenarios[1]);
+});
