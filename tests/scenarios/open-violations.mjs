@@ -15,8 +15,6 @@ export const OPEN_VIOLATIONS = new Set([
   "G6 a steering turn has no budget",
   "G6 a steering turn has the claims of another token",
   "G6 a steering turn lost its tags",
-  "G8 a spent budget stopped a post or title",
   "G9 an older version got a task that a newer one had continued",
-  "G10 a bad value crashed the worker",
   "G10 a bad value failed a task whose handler catches errors",
 ]);
