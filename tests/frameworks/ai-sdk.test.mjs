@@ -12,6 +12,7 @@ import { Fatal } from "muster-agents";
 import { currentTask, run } from "muster-agents/ai-sdk";
 import { approve, chatAt, endsWith, uiText, uiTools } from "../doors/lib/doors.mjs";
 import { inRepository } from "../harness/manual.mjs";
+import { until } from "../harness/server.mjs";
 import { providerError } from "./lib/agent-patterns.mjs";
 import { call, finish, NoObjectGeneratedError, Output, say, smoothStream, ToolLoopAgent, z } from "./lib/ai-sdk.mjs";
 import { Comparison } from "./lib/comparison.mjs";
@@ -169,6 +170,34 @@ test("text is shown while it comes, and cancelling aborts the request", async ()
   }
   await task.cancel();
   await aborted.promise;
+});
+
+test("the stated tokens of an answer that is stopped or fails count", async () => {
+  const raw = (rawValue) => ({ type: "raw", rawValue });
+  const error = { type: "error", error: providerError(401) };
+  const openAi = (completion_tokens) => raw({ usage: { prompt_tokens: 10, completion_tokens } });
+  const anthropic = raw({ message: { usage: { input_tokens: 4, cache_read_input_tokens: 6, output_tokens: 1 } } });
+  const cases = [
+    [openAi(1), openAi(5)],
+    [anthropic, raw({ usage: { output_tokens: 5 } })],
+    [raw({ usageMetadata: { promptTokenCount: 10, candidatesTokenCount: 2, thoughtsTokenCount: 3 } })],
+    [raw({ response: { usage: { input_tokens: 10, output_tokens: 5 } } }), error],
+    [error, ...finish("error")],
+  ];
+  for (const chunks of cases) {
+    function script({ includeRawChunks }) {
+      const sent = [...chunks.filter(({ type }) => includeRawChunks || type !== "raw"), ...say("So far")];
+      return new ReadableStream({ start: (stream) => sent.forEach((chunk) => stream.enqueue(chunk)) });
+    }
+    const world = comparison.open({ agent: plainly, script });
+    const task = await comparison.server.client.submit("agent", "go", { conversation: world.name });
+    if (!chunks.includes(error)) {
+      for await (const text of task.textStream()) if (text) break;
+      await task.cancel();
+    }
+    await until("the tokens count", async () => (await task.usage()).own.tokens);
+    assert.deepEqual((await task.usage()).own, { requests: "1", input_tokens: "10", output_tokens: "5", tokens: "15" });
+  }
 });
 
 test("half an answer before a provider's error is taken back", async () => {

@@ -48,7 +48,8 @@ function requestOf(params) {
 
 export function scriptedModel(script, { modelId = "scripted", onRequest = () => {} } = {}) {
   async function doStream({ abortSignal, ...params }) {
-    onRequest({ modelId, ...params });
+    // Raw chunks do not change what the model is asked.
+    onRequest({ modelId, ...params, includeRawChunks: undefined });
     const chunks = await script(requestOf({ modelId, abortSignal, ...params }));
     if (chunks instanceof ReadableStream) return { stream: chunks };
     const hasCalls = chunks.some(({ type, providerExecuted }) => type === "tool-call" && !providerExecuted);

@@ -3,6 +3,7 @@
 import asyncio
 
 from comparison import cost, usage_of
+from interrupted_answers import check_interrupted_answers
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.runnables import RunnableConfig
@@ -69,3 +70,7 @@ def test_a_fallback_does_not_get_around_a_budget_that_fails(comparison):
 
     world = comparison.with_budget(pattern_of(build), if_spent="fail", requests=1)
     assert (world.results, len(world.requests)) == ([{"failed": "budget_spent"}], 1)
+
+
+def test_the_stated_tokens_of_an_interrupted_answer_count(comparison):
+    check_interrupted_answers(comparison, pattern_of(lambda world: create_agent(model_of(world))).on_muster)

@@ -15,6 +15,7 @@ from agents import Agent, ComputerTool, GuardrailFunctionOutput, RunContextWrapp
 from agents.sandbox import SandboxAgent
 from attachments import check_attachments
 from comparison import IS_FULL_SIZE, Comparison, Pattern, cost, usage_of
+from interrupted_answers import check_interrupted_answers
 from openai_agents_runs import by_agent, config, in_turn, parts, pattern, texts, tool
 from scripted_model import Reply, call, say
 from scripted_responses import ResponsesWorld, act
@@ -392,3 +393,7 @@ def test_a_withheld_answer_is_written_although_its_check_spent_the_budget(compar
 
     world = comparison.with_budget(Pattern("", lambda _: say("paid"), None, handler), "fail", cost=1)
     assert [outcome.text for outcome in world.outcomes] == ["paid"]
+
+
+def test_the_stated_tokens_of_an_interrupted_answer_count(comparison):
+    check_interrupted_answers(comparison, running(lambda _: Agent("a")))

@@ -1,6 +1,7 @@
 """An agent of pydantic-ai counts its requests, and stops when a budget is spent."""
 
 from comparison import Pattern, cost, usage_of
+from interrupted_answers import check_interrupted_answers
 from pydantic_ai import Agent, RunContext
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai_patterns import approved, model, replies
@@ -49,3 +50,7 @@ def test_a_withheld_answer_is_written_although_its_check_spent_the_budget(compar
 
     world = comparison.with_budget(Pattern("", lambda _: Reply("paid"), None, handler), "fail", cost=1)
     assert [outcome.text for outcome in world.outcomes] == ["PAID"]
+
+
+def test_the_stated_tokens_of_an_interrupted_answer_count(comparison):
+    check_interrupted_answers(comparison, lambda world, task: run(task, Agent(model(world))))

@@ -6,10 +6,13 @@ import { asFinal, ofModel } from "./errors.js";
 import { withUrl } from "./files.js";
 import { type Chunk, type Model, ResponseParts } from "./parts.js";
 import type { Run } from "./run.js";
+import { StatedUsage } from "./stated-usage.js";
 import { reportUsage } from "./usage.js";
 
 /** The SDK's own first pause. */
 const BACKOFF_MS = 2_000;
+/** How long a stream may take, after an error, to state its usage and end. */
+const DRAIN_MS = 1_000;
 
 type Response = Awaited<ReturnType<Model["doStream"]>>;
 
@@ -32,20 +35,20 @@ export function recordedModel(run: Run, given: ai.LanguageModel, { maxRetries, c
   const isComplete = (call: Chunk & { type: "tool-call" }): boolean =>
     !changesCalls && Boolean(call.providerExecuted || run.tools[call.toolName]?.execute);
 
-  const wrapStream: ai.LanguageModelMiddleware["wrapStream"] = async ({ doStream, params }) => {
+  const wrapStream: ai.LanguageModelMiddleware["wrapStream"] = async ({ model: inner, params }) => {
     const { chunks, response } = await run.step(
       { name: "model", retries: maxRetries, backoffMs: BACKOFF_MS },
       async (): Promise<Recorded> => {
         await acquire(run.attempt, { requests: 1 });
-        const chunks: Chunk[] = [];
+        const usage = new StatedUsage();
         try {
-          const { stream, response } = await doStream();
-          await read(run, stream, new ResponseParts(run.tools, isComplete), chunks, params.abortSignal);
+          const { stream, response } = await inner.doStream({ ...params, includeRawChunks: true });
+          const chunks = await read(run, stream, new ResponseParts(run.tools, isComplete), usage, params);
           return { chunks, response };
         } catch (error) {
           throw params.abortSignal?.aborted ? asFinal(params.abortSignal.reason) : ofModel(error);
         } finally {
-          await reportUsage(run, model.modelId, chunks);
+          await reportUsage(run, model.modelId, usage);
         }
       },
     );
@@ -60,24 +63,43 @@ export function recordedModel(run: Run, given: ai.LanguageModel, { maxRetries, c
   return ai.wrapLanguageModel({ model, middleware: { wrapStream } });
 }
 
-/** Adds to `chunks`. */
+/** Returns the chunks to record, and keeps `usage` up to date. */
 async function read(
   run: Run,
   stream: Response["stream"],
   parts: ResponseParts,
-  chunks: Chunk[],
-  signal?: AbortSignal,
-): Promise<void> {
-  for await (const chunk of stream.pipeThrough(new TransformStream<Chunk, Chunk>(), signal && { signal })) {
-    if (chunk.type === "error") throw chunk.error;
-    await run.write(parts.of(chunk));
-    if (chunk.type !== "ping") append(chunks, chunk);
+  usage: StatedUsage,
+  { abortSignal: signal, includeRawChunks }: Parameters<Model["doStream"]>[0],
+): Promise<Chunk[]> {
+  const chunks: Chunk[] = [];
+  const reader = stream.pipeThrough(new TransformStream<Chunk, Chunk>(), signal && { signal }).getReader();
+  const cancel = (): void => void reader.cancel().catch(() => {});
+  async function next(): Promise<Chunk | undefined> {
+    const { value } = await reader.read();
+    if (value) usage.add(value);
+    return value;
+  }
+  try {
+    for (let chunk = await next(); chunk; chunk = await next()) {
+      if (chunk.type === "error") {
+        const timer = setTimeout(cancel, DRAIN_MS);
+        while (!usage.isFinal && (await next().catch(() => undefined)));
+        clearTimeout(timer);
+        throw chunk.error;
+      }
+      if (chunk.type === "raw" && !includeRawChunks) continue;
+      await run.write(parts.of(chunk));
+      if (chunk.type !== "ping") append(chunks, chunk);
+    }
+  } finally {
+    cancel();
   }
   const reason = chunks.findLast((chunk) => chunk.type === "finish")?.finishReason.unified;
   if (reason === undefined || reason === "error" || reason === "interrupted")
     throw new ai.NoOutputGeneratedError({
       message: `the model's response broke off (finish reason: ${reason ?? "none"})`,
     });
+  return chunks;
 }
 
 /** Joins tokens, each of which would take some fifty bytes in the record. */

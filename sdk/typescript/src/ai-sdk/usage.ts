@@ -4,8 +4,8 @@ import type { Amount } from "../client/options.js";
 import { warn } from "../worker/attempt.js";
 import { Fatal } from "../worker/errors.js";
 import { use } from "../worker/meters.js";
-import type { Chunk } from "./parts.js";
 import type { Run } from "./run.js";
+import type { StatedUsage } from "./stated-usage.js";
 
 /** What a model has stated about a request. A count that it has not stated is 0. */
 export interface ModelUsage {
@@ -18,12 +18,9 @@ export type Cost = (model: string, usage: ModelUsage) => Amount | null | undefin
 
 const warnedModels = new Set<string>();
 
-/** Within the request's step. `chunks` are those that have come, also of a response that broke off. */
-export async function reportUsage(run: Run, model: string, chunks: Chunk[]): Promise<void> {
-  const finish = chunks.findLast((chunk) => chunk.type === "finish");
-  if (!finish) return;
-  const [input, output] = [finish.usage?.inputTokens?.total, finish.usage?.outputTokens?.total];
-  if (!input && !output) return warnOnce(model);
+/** Within the request's step, also after a response that was stopped or broke off. */
+export async function reportUsage(run: Run, model: string, { input, output, isFinal }: StatedUsage): Promise<void> {
+  if (!input && !output) return isFinal ? warnOnce(model) : undefined;
   const usage = { inputTokens: input ?? 0, outputTokens: output ?? 0 };
   const tokens = { input_tokens: input, output_tokens: output, tokens: usage.inputTokens + usage.outputTokens };
   let cost: Amount | undefined;

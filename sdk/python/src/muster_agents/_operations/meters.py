@@ -3,7 +3,7 @@
 import asyncio
 import uuid
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
@@ -40,9 +40,25 @@ def exempt_from_budget() -> Iterator[None]:
             only_records.reset(token)
 
 
+# The event loop keeps only weak references to its tasks.
+_reporting: set[asyncio.Future[None]] = set()
+
+
+async def uninterrupted(reporting: Awaitable[None]) -> None:
+    """Finishes a report even if the caller is cancelled, which a framework may do again at every `await`."""
+    running = asyncio.ensure_future(reporting)
+    _reporting.add(running)
+    running.add_done_callback(_reporting.discard)
+    await asyncio.shield(running)
+
+
+async def _send(attempt: Attempt, report: UsageReport) -> None:
+    attempt.is_spent = (await attempt.report_usage(report))["is_spent"]
+
+
 async def use(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
     if report := _report(attempt, _scope_of(attempt), amounts, is_acquiring=False):
-        attempt.is_spent = (await attempt.report_usage(report))["is_spent"]
+        await _send(attempt, report)
 
 
 async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
@@ -56,7 +72,7 @@ async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> Non
 async def count(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
     """Like `use`, for a caller that knows that it has just paid, even if in a replay."""
     if (report := _new_report(attempt, amounts))["amounts"]:
-        attempt.is_spent = (await attempt.report_usage(report))["is_spent"]
+        await uninterrupted(_send(attempt, report))
 
 
 async def acquire_in_place(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:

@@ -1,12 +1,12 @@
 """A model of the OpenAI Agents SDK whose requests are steps."""
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from agents import (
     ItemHelpers,
     Model,
-    ModelBehaviorError,
     ModelProvider,
     ModelResponse,
     ModelRetryAdvice,
@@ -19,11 +19,21 @@ from agents.models.fake_id import normalize_response_id
 from agents.usage import _extract_raw_usage_snapshot, deserialize_usage, serialize_usage
 from openai.types.responses import Response
 
-from .._frameworks.model_usage import current_meter
+from .._frameworks.model_usage import ModelUsage, current_meter
 from .._shared.values import Object, without_none
+from ._chunk_usage import observing_usage
 from ._steps import Steps
 from ._usage import name_of, report_response, usage_of
 from ._view import View
+
+
+class _Unreported:
+    """The usage that a model has stated so far about a request, until that is reported."""
+
+    usage: ModelUsage | None = None
+
+    def update(self, usage: ModelUsage | None) -> None:
+        self.usage = usage or self.usage
 
 
 class RecordedProvider(ModelProvider):
@@ -86,17 +96,21 @@ class RecordedModel(Model):
             recorded.get("raw_usage"),
         )
 
-    async def _counted(self, ask: Callable[[Object], Awaitable[Object]], request: Object) -> Object:
+    async def _counted(
+        self, ask: Callable[[Object, _Unreported], Awaitable[Object]], request: Object
+    ) -> Object:
         meter = current_meter.get()
         await meter.acquire()
+        unreported = _Unreported()
         try:
-            return await ask(request)
-        except ModelBehaviorError as error:
-            # That of a response which has failed or was cut off.
-            await meter.report(self._name, usage_of(getattr(error, "_terminal_usage", None)))
+            return await ask(request, unreported)
+        except (Exception, asyncio.CancelledError) as error:
+            # The SDK's error has the usage of a response that failed or reached its token limit.
+            unreported.update(usage_of(getattr(error, "_terminal_usage", None)))
+            await meter.report(self._name, unreported.usage)
             raise
 
-    async def _ask(self, request: Object) -> Object:
+    async def _ask(self, request: Object, unreported: _Unreported) -> Object:
         response = await self._model.get_response(**request)
         await report_response(current_meter.get(), self._name, response.usage)
         return without_none(
@@ -107,12 +121,13 @@ class RecordedModel(Model):
             raw_usage=response.raw_usage,
         )
 
-    async def _stream(self, request: Object) -> Object:
+    async def _stream(self, request: Object, unreported: _Unreported) -> Object:
         view, task = self._view, self._steps.task
         # The run goes on, so that text was not its answer.
         await self._write(view.withheld_text)
         response, items = None, []
-        async for event in self._open_stream(request):
+        async for event in self._open_stream(request, unreported):
+            unreported.update(usage_of(getattr(getattr(event, "response", None), "usage", None)))
             if event.type == "response.output_text.delta" and not view.may_reject:
                 await self._write(event.delta)
             elif event.type == "response.reasoning_summary_text.delta":
@@ -123,6 +138,7 @@ class RecordedModel(Model):
                 response = event.response
         if not response:
             raise RuntimeError("the model's stream ended before its response was complete")
+        unreported.usage = None
         await report_response(current_meter.get(), self._name, response.usage)
         # Some servers do not repeat the items at the end.
         items = response.output or items
@@ -144,7 +160,7 @@ class RecordedModel(Model):
             shown=await view.show_output(output, request["tools"]) or None,
         )
 
-    def _open_stream(self, request: Object) -> AsyncIterator[TResponseStreamEvent]:
+    def _open_stream(self, request: Object, unreported: _Unreported) -> AsyncIterator[TResponseStreamEvent]:
         """The SDK passes these by position when it streams, so a model may have other names for them."""
         names = (
             "system_instructions",
@@ -156,7 +172,8 @@ class RecordedModel(Model):
             "tracing",
         )
         others = {name: value for name, value in request.items() if name not in names}
-        return self.stream_response(*(request[name] for name in names), **others)
+        model = observing_usage(self._model, unreported.update)
+        return model.stream_response(*(request[name] for name in names), **others)
 
     async def _write(self, text: str) -> None:
         self._has_written |= bool(text)

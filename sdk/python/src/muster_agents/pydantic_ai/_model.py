@@ -15,6 +15,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.settings import ModelSettings
 
 from .._frameworks.model_usage import current_meter
+from .._operations.meters import uninterrupted
 from ._steps import Codec, StepResult, Steps
 from ._usage import report_request
 from ._view import View
@@ -105,9 +106,9 @@ class _RecordedModel(WrapperModel):
                 else:
                     response = await self.wrapped.request(messages, settings, parameters)
             except (Exception, asyncio.CancelledError) as error:
-                await report_request(self.wrapped, events.get() if events else None, error)
+                await uninterrupted(report_request(self.wrapped, events.get() if events else None, error))
                 raise
-            await report_request(self.wrapped, response, None)
+            await uninterrupted(report_request(self.wrapped, response, None))
             shown = await view.write_from_model(response, tools, is_streamed)
             return {"response": _RESPONSE.dump(response), "shown": shown, "tools": offered(response)}
 
