@@ -21,6 +21,8 @@ export class Alarm {
   #timerAt: number | undefined;
   /** While the handler runs, and has neither set nor deleted the alarm. */
   #isRunning = false;
+  /** While a fired timer waits for its handler. Setting that timer again would reset its count of retries. */
+  #isStarting = false;
   #isUpdatePending = false;
 
   constructor(run: ObjectRun) {
@@ -61,7 +63,9 @@ export class Alarm {
     const isDue = () => this.#metadata.get(ID) === entry.at;
     try {
       if (!isDue()) return;
+      this.#isStarting = true;
       await this.#run.actor.deliver((object) => {
+        this.#isStarting = false;
         if (!isDue()) return undefined;
         if (!object.alarm) throw new TypeError("The class has set an alarm, but has no alarm() method.");
         this.#isRunning = true;
@@ -78,6 +82,7 @@ export class Alarm {
       else this.#timerAt ??= entry.at;
       throw error;
     } finally {
+      this.#isStarting = false;
       this.#isRunning = false;
       this.#update();
     }
@@ -93,7 +98,7 @@ export class Alarm {
   }
 
   #update(): void {
-    if (this.#run.hasEnded || this.#isRunning) return;
+    if (this.#run.hasEnded || this.#isStarting || this.#isRunning) return;
     const { database } = this.#run;
     if (database.isInTransaction) return database.afterTransaction(() => this.updateSoon());
     const at = this.get();
