@@ -5,11 +5,13 @@ import { createHmac } from "node:crypto";
 import net from "node:net";
 import { afterEach, test } from "node:test";
 import { deliveriesSent } from "../harness/admin.mjs";
+import { act, approval, delegate } from "../harness/conversations.mjs";
 import { listen } from "../harness/events.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { credit, openChannel } from "../harness/money.mjs";
 import { onNodeWith } from "../harness/node.mjs";
 import { collect, join } from "../harness/phoenix.mjs";
+import { Fleet } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
 import { LOOPBACK, Receiver } from "./lib/receiver.mjs";
 
@@ -60,6 +62,29 @@ onWebhooksNode("webhooks", SETTINGS, (world) => {
     assert.equal((await join(channel)).status, "ok");
     return { channel, taken };
   };
+
+  test("a backend hears of a background child's question, and of the cancellations that deleting its chat causes", async () => {
+    const fleet = await Fleet.make(world.server, []);
+    const { hook } = await world.hooks({ hook: [fleet.client, ["task.input_needed", "task.cancelled"]] });
+    const worker = await fleet.worker({ slots: 2 });
+    const send = { capability: fleet.capability, message: "Refund it", metadata: { secret: "canary" } };
+    await world.ok("POST", "/conversations/chat/turns", fleet.client, send);
+    const turn = await worker.next();
+    const child = await delegate(worker, turn);
+    const childClaim = await worker.next();
+    await act(worker, "complete", turn, {});
+    await act(worker, "release", childClaim, { questions: [approval("pay")] });
+    assert.equal((await hook.next("task.input_needed")).body.data.task.id, child.id);
+
+    // Deliveries fail until the erasure has ended, so one of them is sent after it.
+    hook.answer = () => 503;
+    const open = await world.ok("POST", "/conversations/chat/turns", fleet.client, send);
+    await world.ok("DELETE", "/conversations/chat", fleet.client);
+    hook.answer = () => 200;
+    const { body } = await hook.next("task.cancelled", ({ raw }) => !raw.includes("canary"));
+    assert.deepEqual([body.data.task.id, body.data.task.status], [open.id, "cancelled"]);
+    worker.close();
+  });
 
   test("a webhook takes both sets of field names, and its secret is shown once", async () => {
     const { server } = world;

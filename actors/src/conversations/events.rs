@@ -22,10 +22,9 @@ use tokio::sync::mpsc;
 
 use super::Conversations;
 use crate::ports::store::{StoreError, StoreResult};
-use crate::pubsub::{Listener, PubSub, Subscription};
-use crate::tasks::turn_notices::{TURN, conversation_topic};
+use crate::pubsub::{Listener, Subscription};
+use crate::tasks::turn_notices::{TURN, UPDATED, conversation_topic};
 
-pub(super) const UPDATED: &str = "conversation.updated";
 pub(super) const DELETED: &str = "conversation.deleted";
 const RESET: &str = "conversation.reset";
 /// A node may die between a commit and its announcement.
@@ -33,10 +32,6 @@ const RECHECK: Duration = Duration::from_secs(15);
 /// Announcements that wait for a follower. It reads the store in place of further ones.
 const WAITING_MAX: usize = 16;
 const TURNS_AT_ONCE: usize = 100;
-
-pub(super) fn notify_changed(pubsub: &PubSub, id: ConversationId, event: &'static str) {
-    pubsub.publish_with(&conversation_topic(id), event, Json::empty_object);
-}
 
 pub struct ConversationEvent {
     pub name: &'static str,

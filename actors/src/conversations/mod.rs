@@ -41,7 +41,7 @@ use crate::tasks::endings::Endings;
 use crate::tasks::factory::TaskFactory;
 use crate::tasks::files::TaskFiles;
 use crate::tasks::submitter::Submitter;
-use crate::tasks::turn_notices::notify_list_changed;
+use crate::tasks::turn_notices::{UPDATED, notify_changed, notify_list_changed};
 
 pub use self::history::{HistoryPage, HistoryParams};
 
@@ -80,7 +80,7 @@ impl Conversations {
         let context = &self.context;
         patch.check(&context.limits)?;
         let patched = self.store().patch_conversation(id, patch, context.environment.now()).await??;
-        events::notify_changed(&context.pubsub, id, events::UPDATED);
+        notify_changed(&context.pubsub, id, UPDATED);
         notify_list_changed(&context.pubsub, &patched.owner);
         Ok(patched)
     }
@@ -155,15 +155,15 @@ impl Conversations {
     /// open, removes nothing and returns them.
     pub(crate) async fn remove_turn(&self, id: ConversationId, task: TaskId) -> Result<Vec<TaskId>, Refusal> {
         match self.store().remove_turn(id, task, self.context.environment.now()).await? {
-            TurnRemoval::Removed => events::notify_changed(&self.context.pubsub, id, events::UPDATED),
-            TurnRemoval::WasLast => self.delete_rows(id).await?,
+            TurnRemoval::Removed => notify_changed(&self.context.pubsub, id, UPDATED),
+            TurnRemoval::WasLast => self.delete(id).await?,
             TurnRemoval::Busy(open) => return Ok(open),
         }
         Ok(Vec::new())
     }
 
     async fn erase(&self, deleted: Conversation) -> Result<(), Refusal> {
-        events::notify_changed(&self.context.pubsub, deleted.id, events::DELETED);
+        notify_changed(&self.context.pubsub, deleted.id, events::DELETED);
         notify_list_changed(&self.context.pubsub, &deleted.owner);
         self.cancel_all(deleted.open, None).await?;
         while let Some(ErasedTasks { erased, open }) = self.store().erase_conversation(deleted.id).await? {

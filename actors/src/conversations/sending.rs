@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
@@ -9,13 +10,16 @@ use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::{
     Conversation, ConversationOwner, NewTurn, Placed, TurnName, no_such_turn, stored_key,
 };
-use muster_protocol::conversations::end_user::{EndUser, keep_backend_fields, without_backend_fields};
+use muster_protocol::conversations::end_user::{
+    DEFAULT_CAPABILITY, EndUser, keep_backend_fields, without_backend_fields,
+};
 use muster_protocol::conversations::request::{TurnInput, TurnRequest};
 use muster_protocol::conversations::share::EndUserUsage;
 use muster_protocol::conversations::view::{Folded, TurnView};
 use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::links::Links;
+use muster_protocol::tasks::record::post_chain::PostChain;
 use muster_protocol::tasks::record::questions::{Respondent, fingerprint};
 use muster_protocol::tasks::record::{Task, TaskRequest};
 
@@ -43,8 +47,25 @@ impl Conversations {
         name: &str,
         request: TurnRequest,
     ) -> Result<(TurnView, bool), Refusal> {
-        self.context.upgrades.require(Feature::Waits).await?;
-        let (turn, _admitted) = self.new_turn(sender, name, request).await?;
+        let (turn, _admitted) = self.new_turn(sender, name, request, None).await?;
+        self.add(sender, turn).await
+    }
+
+    /// Like [`Self::send`], for a turn that the worker of the task `poster` sends in the name of its client.
+    pub async fn post(
+        &self,
+        client: &Agent,
+        name: &str,
+        request: TurnRequest,
+        poster: TaskId,
+        chain: Option<PostChain>,
+    ) -> Result<(TurnView, bool), Refusal> {
+        let sender = Sender::Agent(client);
+        let (turn, _) = self.new_turn(sender, name, request, chain).await?;
+        self.add(sender, NewTurn { poster: Some(poster), cannot_be_resent: true, ..turn }).await
+    }
+
+    async fn add(&self, sender: Sender<'_>, turn: NewTurn) -> Result<(TurnView, bool), Refusal> {
         let id = turn.conversation.id;
         let queues = &self.queues;
         match self.submissions.submit_turn(turn).await? {
@@ -80,7 +101,7 @@ impl Conversations {
         let links = Links { has_message: true, ..Links::default() };
         let mut task = self.build(sender, sender.task(request)?, input, links).await?;
         if let Some(record) = &mut task.queue {
-            record.has_forwarded_options = request.is_forwarded;
+            record.set_options_source(sender.end_user().map(|_| Respondent::Client), request.is_forwarded);
         }
         let _admitted = self.admit_end_user(sender, &task).await?;
         self.submitter.submit(task.into()).await
@@ -109,21 +130,26 @@ impl Conversations {
                 self.task_files.require_users_files(&user.owner(), document).await?;
             }
         }
-        if let Some(provider) = task.provider_agent_id.filter(|_| task.capability.is_empty()) {
-            let first =
-                self.admission.provider(sender.agent(), provider).await?.capabilities.into_iter().next();
-            task.capability = first.unwrap_or_else(|| "chat".into());
+        if let Some(provider) =
+            task.provider_agent_id.filter(|_| task.capability.is_empty() || sender.end_user().is_some())
+        {
+            let offered = self.admission.provider(sender.agent(), provider).await?.capabilities;
+            if task.capability.is_empty() {
+                task.capability = offered.first().map_or(DEFAULT_CAPABILITY, String::as_str).into();
+            }
+            sender
+                .end_user()
+                .iter()
+                .try_for_each(|user| user.check_capability(&task.capability, &offered))?;
         }
         let claims = sender.end_user().and_then(|user| user.claims.clone());
-        let mut task = self.factory.build(sender.agent(), task, None, Some(links)).await?;
+        let task = self.factory.build(sender.agent(), task, None, Some(links)).await?;
         let uploader = Uploader::new(sender, task.external_client.clone());
         Box::pin(self.task_files.store_attachments(&uploader, &mut input)).await?;
         if input.context.is_some() {
             input.check_size("message", limits)?;
         }
-        if let Some(record) = &mut task.queue {
-            record.options_by = sender.end_user().map(|_| Respondent::Client);
-        }
+
         Ok(Task { claims, input: Json::of(&input), ..task })
     }
 
@@ -132,7 +158,9 @@ impl Conversations {
         sender: Sender<'_>,
         name: &str,
         request: TurnRequest,
+        post_chain: Option<PostChain>,
     ) -> Result<(NewTurn, Option<Admitted>), Refusal> {
+        self.context.upgrades.require(Feature::Waits).await?;
         let mut task = sender.task(&request)?;
         let id =
             ConversationOwner { client: sender.agent().id, external_client: task.external_client.clone() }
@@ -147,18 +175,21 @@ impl Conversations {
             self.inherit_target(id, request.previous_task_id.flatten(), sender.end_user(), &mut task).await?;
         }
         let is_from_page = sender.end_user().is_some() || request.is_forwarded;
-        let has_backends_options = match request.replaced.filter(|_| is_from_page) {
-            Some(replaced) => {
-                keep_backend_fields(&mut input, &self.store().task(replaced).await?, request.is_forwarded)
-            }
-            None => false,
-        };
+        let replaced = if is_from_page { self.replaced_turn(id, &request).await? } else { None };
+        let has_backends_options = replaced
+            .as_ref()
+            .filter(|_| request.replaced.is_some())
+            .is_some_and(|replaced| keep_backend_fields(&mut input, replaced, request.is_forwarded));
         let mut task = self.build(sender, task, input.clone(), Links::default()).await?;
+        replaced.iter().for_each(|replaced| task.keep_limits_of(replaced));
         if let Some(record) = &mut task.queue {
             record.is_instruction = is_instruction;
-            record.has_forwarded_options = request.is_forwarded && !has_backends_options;
+            record.post_chain = post_chain.map(Box::new);
             if has_backends_options {
-                record.options_by = Some(Respondent::Owner);
+                record.set_options_source(Some(Respondent::Owner), false);
+            } else {
+                record
+                    .set_options_source(sender.end_user().map(|_| Respondent::Client), request.is_forwarded);
             }
         }
         let admitted = match self.admit_end_user(sender, &task).await {
@@ -170,17 +201,33 @@ impl Conversations {
             let names = request.key.iter().cloned().map(TurnName::Key).collect();
             self.store().find_turn(id, names).await?.ok_or_else(|| refusal.clone())?;
         }
+        let conversation = Conversation::new(id, name, &task, if is_instruction { "" } else { &input.text });
+        let if_busy = request.when_busy();
         let turn = NewTurn {
-            conversation: Conversation::new(id, name, &task, if is_instruction { "" } else { &input.text }),
             previous: request.previous_task_id,
-            if_busy: request.when_busy(),
             has_context: input.context.is_some(),
             message_fingerprint: request.key.as_ref().and(input.message.as_ref()).map_or(0, fingerprint),
             key: request.key.map(|key| stored_key(id, &key)),
             message_id,
-            job: Job::new_task(Arc::new(task)),
+            ..NewTurn::new(Job::new_task(Arc::new(task)), conversation, if_busy)
         };
         Ok((turn, admitted.ok().flatten()))
+    }
+
+    /// The turn that a page regenerates or edits. Over REST a page names only the turn before that one.
+    async fn replaced_turn(
+        &self,
+        id: ConversationId,
+        request: &TurnRequest,
+    ) -> Result<Option<Task>, Refusal> {
+        match (request.replaced, request.previous_task_id) {
+            (Some(replaced), _) => Ok(Some(self.store().task(replaced).await?)),
+            (None, Some(previous)) => match self.find_turn(id, [TurnName::After(previous)]).await? {
+                Some(sibling) => Ok(Some(self.store().task_without_input(sibling.position.task).await?)),
+                None => Ok(None),
+            },
+            (None, None) => Ok(None),
+        }
     }
 
     /// Gives a turn the target of the previous turn. A new root takes the target of the conversation's head.

@@ -40,6 +40,7 @@ use crate::tasks::reassignment::Reassignment;
 use crate::tasks::replies::Replies;
 use crate::tasks::retention::Retention;
 use crate::tasks::retries::Retries;
+use crate::tasks::retry_checks::RetryChecks;
 use crate::tasks::steps::Steps;
 use crate::tasks::submitter::Submitter;
 use crate::tasks::traces::Traces;
@@ -96,14 +97,17 @@ pub(super) fn build(
     let task_files = service!(TaskFiles: context, files, access, end_user_shares);
     let admission = service!(Admission: context, ledger, settings, task_files);
     let factory = service!(TaskFactory: context, ledger, settings, queues, traces, admission);
-    let continuation = service!(Continuation: context, task_files);
+    let notes = service!(Notes: context, analytics, queues);
+    let continuation = service!(Continuation: context, task_files, notes);
     let children = service!(Children: context, submissions, access, traces, admission, factory, continuation);
     let submitter = service!(Submitter: context, submissions, announcer, admission, factory, children);
-    let retries = service!(Retries: context, submissions, admission, factory, continuation, submitter);
+    let checks = service!(RetryChecks: context);
+    let retries =
+        service!(Retries: context, submissions, admission, factory, continuation, submitter, checks);
     let hirings = service!(Hirings: context, online, announcer, admission, factory, submitter);
     let reassignment =
         service!(Reassignment: context, streams, analytics, queues, queries, announcer, admission);
-    let notes = service!(Notes: context, analytics, queues);
+
     let replies = service!(Replies: context, queues, access, end_user_shares, notes);
     let steps = service!(Steps: context, access, endings);
     let events = service!(Events: context, batches, access, endings);

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
 use muster_protocol::conversations::conversation::{NewTurn, Placed};
 use muster_protocol::queues::batch::Batch;
 use muster_protocol::tasks::lifecycle::event::Event;
@@ -33,15 +33,27 @@ const BLOCKED_MS: u64 = 250;
 /// One owner's tasks that wait for a batch.
 const WAITING_PER_OWNER: usize = BATCH_MAX / 4;
 
-/// A new task, and the records that it takes over if it is a retry.
+/// A new task, and what it takes over if it is a retry.
 pub(crate) struct Submission {
     pub task: Arc<Task>,
     pub inheritance: Option<Arc<Inheritance>>,
+    /// The steering messages of the tasks that a turn continues. Those that its handler does not take become a new turn.
+    pub steering: Vec<MessageId>,
+}
+
+impl Submission {
+    pub fn job(&self) -> Job {
+        let mut job = Job { inheritance: self.inheritance.clone(), ..Job::new_task(self.task.clone()) };
+        job.work.steering.clone_from(&self.steering);
+        // Their sender is no longer known, and the turn's own claims may be those of another token.
+        job.work.steered_by = (!self.steering.is_empty()).then(Box::default);
+        job
+    }
 }
 
 impl From<Task> for Submission {
     fn from(task: Task) -> Self {
-        Self { task: Arc::new(task), inheritance: None }
+        Self { task: Arc::new(task), inheritance: None, steering: Vec::new() }
     }
 }
 
@@ -61,9 +73,8 @@ impl Submissions {
         Self { state, streams: streams.clone(), hints, batches: batches.clone(), shares }
     }
 
-    fn job_of(&self, Submission { task, inheritance }: &Submission) -> Box<Job> {
-        let last_seq = self.streams.prepare(task).then_some(0);
-        Box::new(Job { last_seq, inheritance: inheritance.clone(), ..Job::new_task(task.clone()) })
+    fn job_of(&self, submission: &Submission) -> Box<Job> {
+        Box::new(Job { last_seq: self.streams.prepare(&submission.task).then_some(0), ..submission.job() })
     }
 
     /// Stores a task. `notify` runs once it is stored, and before its batch announces a claim on it.
@@ -103,16 +114,16 @@ impl Submissions {
         let mut pending = Vec::new();
         for child in children {
             let (job, task) = (self.job_of(child), &child.task);
-            let event = Event::AddChild { child: task.id, by: task.client };
+            let delay_ms =
+                task.queue.as_ref().map_or(0, |record| record.available_at.ms_since(task.created_at));
+            let event = Event::AddChild { child: task.id, by: task.client, delay_ms };
             if self.may_join_batch(&job) {
                 let share = self.shares.take(AgentId::from_bytes(position::owner_of(task)), 1).await;
                 let (reply, answer) = Reply::channel();
                 self.state.send(Command::AddChild(job, parent, event, reply.holding(share)));
                 pending.push(Ok(answer));
             } else {
-                let batch = Batch { events: vec![(parent, event)], new_jobs: vec![*job], ..Batch::default() };
-                let result = Box::pin(self.batches.apply(batch)).await.map_err(Refusal::from);
-                pending.push(Err(result.and_then(|mut result| result.answers.pop().transpose().map(drop))));
+                pending.push(Err(self.add_child_alone(parent, event, job).await));
             }
         }
         let mut answers = Vec::new();
@@ -126,18 +137,32 @@ impl Submissions {
         answers
     }
 
+    /// Adds the retry of a child to that child's parent, which may have ended. A known key is refused.
+    pub async fn submit_retried_child(&self, parent: TaskId, retry: &Submission) -> Result<(), Refusal> {
+        let id = retry.task.id;
+        let added = self.add_child_alone(parent, Event::AddRetriedChild(id), self.job_of(retry)).await;
+        added.inspect_err(|_| self.streams.changed(id, None))
+    }
+
+    async fn add_child_alone(&self, parent: TaskId, event: Event, job: Box<Job>) -> Result<(), Refusal> {
+        let batch = Batch { events: vec![(parent, event)], new_jobs: vec![*job], ..Batch::default() };
+        Box::pin(self.batches.apply(batch)).await?.answers.pop().transpose().map(drop)
+    }
+
     /// Adds a turn to its conversation.
     pub async fn submit_turn(&self, mut turn: NewTurn) -> Result<AddedTurn, Refusal> {
         let task = turn.job.as_created.clone().ok_or(ErrorCode::Internal)?;
         turn.job.last_seq = self.streams.prepare(&task).then_some(0);
-        let added = if self.may_join_batch(&turn.job) {
+        let added = if turn.poster.is_none() && self.may_join_batch(&turn.job) {
             let share = self.shares.take(AgentId::from_bytes(position::owner_of(&task)), 1).await;
             let (reply, added) = Reply::channel();
             self.state.send(Command::AddTurn(Box::new(turn), reply.holding(share)));
             added.await
         } else {
+            let events = turn.poster.map(|poster| (poster, Event::Tick)).into_iter().collect();
             let result =
-                Box::pin(self.batches.apply(Batch { new_turns: vec![turn], ..Batch::default() })).await;
+                Box::pin(self.batches.apply(Batch { events, new_turns: vec![turn], ..Batch::default() }))
+                    .await;
             result.map_err(Refusal::from).and_then(|result| added_turn(&result, 0, task.id))
         };
         if !matches!(added, Ok((Placed::Added { .. }, _))) {

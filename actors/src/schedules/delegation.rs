@@ -5,6 +5,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::request::TurnRequest;
+use muster_protocol::tasks::record::post_chain::PostChain;
 use muster_protocol::tasks::record::tags::Tags;
 use muster_protocol::tasks::worker_check::check_worker;
 
@@ -41,6 +42,23 @@ impl Delegation {
 }
 
 impl Schedules {
+    /// What a turn that this task posts has left of the budget with which its chain of posts began, if there was one.
+    pub async fn post_chain(&self, id: TaskId) -> Result<Option<PostChain>, Refusal> {
+        let task = self.context.store.task_without_input(id).await?;
+        let budget_root = task.budget_root();
+        let root = self.access.root_of(task).await?;
+        let (spender, chain) = match (root.queue.and_then(|record| record.post_chain), budget_root) {
+            (Some(chain), _) => (root.id, *chain),
+            (None, Some(first)) => {
+                let task = self.context.store.task_without_input(first).await?;
+                let (budget, waits) = task.budget().ok_or(ErrorCode::Internal)?;
+                (first, PostChain::new(budget.total(waits)))
+            }
+            (None, None) => return Ok(None),
+        };
+        chain.after_post(&self.context.store.task_usage(spender, true).await?.tree).map(Some)
+    }
+
     pub async fn delegation(&self, worker: &Agent, id: TaskId) -> Result<Delegation, Refusal> {
         let task = self.context.store.task_without_input(id).await?;
         check_worker(&task, worker.id, None)?;

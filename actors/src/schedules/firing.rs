@@ -147,9 +147,8 @@ impl Schedules {
             }
             None => match Box::pin(self.build(&schedule, clients)).await {
                 Ok(task) => {
-                    let interrupted = open_task.filter(|_| if_busy == IfBusy::Interrupt);
                     return Ok(Firing {
-                        start: Some(Start::new(&schedule, due_at, task, interrupted)),
+                        start: Some(Start::new(&schedule, due_at, task, open_task)),
                         schedule,
                     });
                 }

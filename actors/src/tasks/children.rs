@@ -7,6 +7,7 @@ use muster_protocol::agents::capability::has;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::tasks::record::links::Links;
@@ -154,14 +155,14 @@ impl Children {
         parent: &Task,
         wanted: Wanted,
     ) -> Result<Prepared, Refusal> {
-        let is_retry = parent.queue.as_ref().is_some_and(|record| record.retry_of.is_some());
-        let former = if is_retry { Box::pin(self.former_child(parent, &wanted)).await? } else { None };
+        let former =
+            if parent.is_retry() { Box::pin(self.former_child(parent, &wanted)).await? } else { None };
         match former {
             None => Ok(Prepared::New(self.build_child(worker, parent, wanted).await?.into())),
             Some(former) if former.status == TaskStatus::Completed => {
                 Ok(Prepared::Completed(Box::new(former)))
             }
-            // It is marked as cancelled, and ends in a moment.
+            // It is marked as cancelled and ends in a moment, or a client has retried it at the same time as its parent.
             Some(former) if !former.status.is_final() => Err(ErrorCode::Overloaded.into()),
             Some(former) => {
                 let child = self.build_child(worker, parent, wanted).await?;
@@ -177,19 +178,48 @@ impl Children {
         }
     }
 
+    /// The child that a retry's call continues, or the newest retry that a client has made of that child.
     async fn former_child(&self, parent: &Task, wanted: &Wanted) -> Result<Option<Task>, Refusal> {
-        if let Some(key) = wanted.request.key.as_deref().filter(|_| wanted.may_continue) {
-            for earlier in parent.queue.iter().flat_map(|record| &record.continues) {
-                if let Some(child) = self.child_of_key(Some(child_key(*earlier, key))).await? {
-                    return Ok(Some(child));
-                }
+        let child = match self.former_child_by_key(parent, wanted).await? {
+            None => self.former_child_by_record(parent, wanted).await?,
+            found => found,
+        };
+        let Some(child) = child else { return Ok(None) };
+        let Some(newest) = self.context.store.newest_retry(child.id).await? else { return Ok(Some(child)) };
+        let newest = self.stored_child(newest).await?;
+        // A retry under another parent belongs to a second line of work, which a client has asked for with `from`.
+        let is_own = newest.parent() == child.parent()
+            || parent.predecessors().any(|earlier| newest.parent() == Some(earlier));
+        Ok(Some(if is_own { newest } else { child }))
+    }
+
+    async fn former_child_by_key(&self, parent: &Task, wanted: &Wanted) -> Result<Option<Task>, Refusal> {
+        let key = wanted.request.key.as_deref().filter(|_| wanted.may_continue);
+        let Some((key, record)) = key.zip(parent.queue.as_ref()) else { return Ok(None) };
+        for earlier in parent.predecessors() {
+            let Some(child) = self.child_of_key(Some(child_key(earlier, key))).await? else { continue };
+            if record.continues.contains(&earlier) {
+                return Ok(Some(child));
             }
+            // With `from`, the records decide which children start anew. A child that no record names was cut short.
+            let is_same = child.capability == wanted.request.capability
+                && child.input == wanted.request.input.clone().unwrap_or_else(Json::null);
+            let was_cut_short = is_same && !self.context.store.is_recorded_child(earlier, child.id).await?;
+            return Ok(Some(child).filter(|_| was_cut_short));
         }
+        Ok(None)
+    }
+
+    async fn former_child_by_record(&self, parent: &Task, wanted: &Wanted) -> Result<Option<Task>, Refusal> {
         let Some(record) = wanted.record else { return Ok(None) };
         let Some(id) = self.context.store.former_child(parent.id, record).await? else { return Ok(None) };
+        self.stored_child(id).await.map(Some)
+    }
+
+    async fn stored_child(&self, id: TaskId) -> Result<Task, Refusal> {
         match self.context.store.task_without_input(id).await {
             Err(StoreError::NotFound) => Err(not_continued(id, "was deleted")),
-            found => Ok(Some(found?)),
+            found => Ok(found?),
         }
     }
 

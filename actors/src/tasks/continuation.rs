@@ -4,19 +4,18 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::terms::{QueueRecord, Recorded};
+
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
 use super::files::TaskFiles;
+use super::notes::Notes;
 use crate::context::Context;
 use crate::queues::Submission;
-
-/// So many retries in a row find a child that none of them has recorded.
-const CONTINUED_MAX: usize = 16;
 
 pub struct Continuation {
     pub(crate) context: Arc<Context>,
     pub(crate) task_files: Arc<TaskFiles>,
+    pub(crate) notes: Arc<Notes>,
 }
 
 impl Continuation {
@@ -33,14 +32,12 @@ impl Continuation {
             Box::pin(self.task_files.inherit_files(&task, old)).await?;
         }
         if let Some(record) = &mut task.queue {
-            record.retry_of = Some(old.id);
-            let version = old.queue.as_deref().and_then(QueueRecord::version);
-            record.recorded = inheritance.as_ref().map(|_| Recorded { version });
-            let earlier = old.queue.iter().flat_map(|record| record.continues.iter().copied());
-            let continued = [old.id].into_iter().chain(earlier).take(CONTINUED_MAX);
-            record.continues = continued.filter(|_| request.from.is_none()).collect();
+            record.continue_from(old, inheritance.is_some(), request.from.is_some());
         }
         let bytes = if inheritance.is_some() { self.context.store.step_bytes(old.id).await? } else { 0 };
-        Ok((Submission { task: Arc::new(task), inheritance: inheritance.map(Arc::new) }, bytes))
+        let has_steering = task.turn_of().is_some() && task.predecessors().next().is_some();
+        let notes = if has_steering { self.notes.steering(old.id).await? } else { Vec::new() };
+        let steering = notes.iter().map(|note| note.id).collect();
+        Ok((Submission { task: Arc::new(task), inheritance: inheritance.map(Arc::new), steering }, bytes))
     }
 }

@@ -137,7 +137,7 @@ impl Events {
         inspector: Inspector,
     ) -> Result<Vec<TaskEvent>, Refusal> {
         filter.name.iter().try_for_each(|name| check_name(name, "name"))?;
-        let events = self.context.store.task_events(task.id, filter).await?;
+        let events = self.context.store.task_events(task.id, task.status, filter).await?;
         let is_worker =
             matches!(inspector, Inspector::Agent(agent) if agent == task.provider && agent != NOBODY);
         if is_worker && events.iter().filter_map(|event| event.headers.as_ref()).any(damage::is_lost) {
@@ -148,7 +148,7 @@ impl Events {
     }
 
     pub async fn previews(&self, task: &Task, inspector: Inspector) -> StoreResult<Vec<TaskEvent>> {
-        let events = self.context.store.event_previews(task.id, PREVIEWS_MAX).await?;
+        let events = self.context.store.event_previews(task.id, task.status, PREVIEWS_MAX).await?;
         let may_see = self.may_see_callbacks(task, &events, inspector).await?;
         Ok(events.into_iter().map(|event| TaskEvent::preview(event, may_see)).collect())
     }

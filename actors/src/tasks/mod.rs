@@ -26,6 +26,7 @@ pub mod reassignment;
 pub mod replies;
 pub mod retention;
 pub mod retries;
+pub(crate) mod retry_checks;
 pub mod stalls;
 pub mod steps;
 pub mod submitter;

@@ -60,11 +60,15 @@ impl Notes {
         Ok(note)
     }
 
-    /// The notes of the client's side that answered no question.
+    /// The notes of the client's side that answered no question, including those for the tasks that this one continues.
     pub async fn steering(&self, id: TaskId) -> Result<Vec<Note>, Refusal> {
         let mut notes = self.list(id).await?;
         // Read second, so that it knows of every note that was an answer.
         let task = self.context.store.task_without_input(id).await?;
+        for earlier in task.predecessors() {
+            let older = self.list(earlier).await?;
+            notes.splice(..0, older);
+        }
         notes.retain(|note| is_steering(&task, note));
         Ok(notes)
     }

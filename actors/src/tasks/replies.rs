@@ -10,6 +10,7 @@ use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::record::questions::{
     AnswersRequest, OpenQuestions, QuestionKind, Respondent, asking_task,
 };
+use muster_protocol::tasks::record::sender::SenderTerms;
 use muster_protocol::tasks::record::waits::NOT_OPEN;
 use muster_protocol::tasks::record::{Note, Task};
 
@@ -136,7 +137,9 @@ impl Replies {
             Some(question) => self.respondent_to(requester, &task, &[question.id.as_str()]).await?,
             None => requester.respondent(),
         };
-        let event = Event::Message(Box::new(note.clone()), respondent);
+        let terms =
+            if let Requester::EndUser(user) = requester { user.terms()? } else { SenderTerms::default() };
+        let event = Event::Message(Box::new(note.clone()), respondent, Box::new(terms));
         let task = task_of(self.queues.calls.apply_and_show(id, event).await?)?;
         self.notes.notify_note(&task, &note).await?;
         Ok(note)

@@ -5,18 +5,23 @@ use std::sync::Arc;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::hash;
-use muster_protocol::conversations::conversation::NewTurn;
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::conversations::conversation::{Followers, NewTurn};
 use muster_protocol::conversations::request::{IfBusy, TurnInput};
-use muster_protocol::tasks::lifecycle::job::Job;
+
+use muster_protocol::tasks::record::budget::{BUDGET_SPENT, Budget};
+
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
 use muster_protocol::tasks::record::terms::QueueRecord;
-use muster_protocol::tasks::record::{NOBODY, Task, TaskStatus};
+use muster_protocol::tasks::record::{NOBODY, Task, TaskStatus, cause_of, error_type};
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
 use super::admission::Admission;
 use super::continuation::Continuation;
 use super::factory::{Created, TaskFactory};
+use super::retry_checks::RetryChecks;
 use super::submitter::Submitter;
+use super::turn_notices::{UPDATED, notify_changed};
 use crate::context::Context;
 use crate::ports::store::StoreError;
 use crate::queues::{Submission, Submissions};
@@ -32,6 +37,7 @@ pub struct Retries {
     pub(crate) factory: Arc<TaskFactory>,
     pub(crate) continuation: Arc<Continuation>,
     pub(crate) submitter: Arc<Submitter>,
+    pub(crate) checks: Arc<RetryChecks>,
 }
 
 impl Retries {
@@ -98,16 +104,11 @@ impl Retries {
     ) -> Result<Created, Refusal> {
         let record =
             old.queue.clone().unwrap_or_else(|| QueueRecord::named(old.provider, old.created_at, None));
-        // The copy would be in no history, and would outlast the conversation's deletion.
-        if record.links.conversation.is_some() && old.turn_of().is_none() {
-            let message =
-                "a child in a conversation is not retried alone: retry its turn, which continues it";
-            return Err(Refusal::saying(ErrorCode::TaskNotActive, message));
-        }
-        let named = self
-            .admission
-            .provider_if_named(client, record.terms.policy.is_named.then_some(old.provider))
-            .await?;
+        Box::pin(self.checks.check_task(&old)).await?;
+        let named = match record.terms.policy.is_named.then_some(old.provider) {
+            Some(provider) if provider == client.id && old.parent().is_some() => Some(client.clone()),
+            provider => self.admission.provider_if_named(client, provider).await?,
+        };
         let payment = Payment {
             request: key,
             ..self.admission.payment(client, old.payment.price, old.max_price).await?
@@ -123,15 +124,49 @@ impl Retries {
             ..old.clone().retry(id, now)
         };
         named.iter().try_for_each(|named| self.admission.require_price(named, &task))?;
-        self.factory.set_terms(&mut task, record.for_retry(old.id, old.created_at, now)).await?;
+        let mut record = record.for_retry(old.id, old.created_at, now);
+        record.terms.budget = record.terms.budget.take().or(self.renewed_budget(&old).await?);
+        self.factory.set_terms(&mut task, record).await?;
         let (submission, copied_bytes) = self.continuation.prepare(task, &old, request).await?;
-        let retry = match old.turn_of() {
-            Some(_) => Box::pin(self.submit_as_branch(submission, &old)).await?,
-            None => self.submitter.submit(submission).await?,
+        if request.from.is_some() {
+            Box::pin(self.checks.check_callback_urls(&old, submission.inheritance.as_deref())).await?;
+        }
+        let retry = match (old.turn_of(), old.parent()) {
+            (Some(_), _) => Box::pin(self.submit_as_branch(submission, &old)).await?,
+            (None, Some(parent)) => Box::pin(self.submit_as_child(submission, parent)).await?,
+            (None, None) => self.submitter.submit(submission).await?,
         };
         // Admitting the retry may count the owner's rows, which replaces any estimate that was added before.
         self.context.quotas.add(retry.client_owner, copied_bytes);
         Ok(Created { existed: retry.id != id, task: retry })
+    }
+
+    /// A child's retry shares its tree's budget. If that budget has stopped the child and can no longer be raised, the
+    /// retry gets the same amounts anew, as the retry of a root does.
+    async fn renewed_budget(&self, old: &Task) -> Result<Option<Budget>, Refusal> {
+        let was_stopped = old
+            .error
+            .as_ref()
+            .and_then(|error| error_type(&cause_of(error)))
+            .is_some_and(|kind| kind == BUDGET_SPENT);
+        let Some(above) = old.budget_root().filter(|root| was_stopped && *root != old.id) else {
+            return Ok(None);
+        };
+        let above = self.context.store.task_without_input(above).await?;
+        Ok(above.budget().filter(|_| above.status.is_final()).map(|(budget, _)| budget.clone()))
+    }
+
+    async fn submit_as_child(&self, submission: Submission, parent: TaskId) -> Result<Task, Refusal> {
+        self.admission.admit(&submission.task).await?;
+        match (
+            self.submissions.submit_retried_child(parent, &submission).await,
+            submission.task.payment.request,
+        ) {
+            (Err(refusal), Some(key)) if refusal.code == ErrorCode::IdempotencyMismatch => {
+                Ok(self.context.store.task_of_request(key).await?)
+            }
+            (added, _) => added.map(|()| Arc::unwrap_or_clone(submission.task)),
+        }
     }
 
     async fn submit_as_branch(&self, submission: Submission, old: &Task) -> Result<Task, Refusal> {
@@ -143,17 +178,34 @@ impl Retries {
         let key = submission.task.payment.request.and_then(|key| key.first_chunk().copied());
         let payment = Payment { request: None, ..submission.task.payment };
         let task = Arc::new(Task { payment, ..Task::clone(&submission.task) });
+        let followers = match conversation.head {
+            Some(head) => self
+                .context
+                .store
+                .first_following_instruction(old.id, head.task)
+                .await?
+                .map(|first| Followers { first, head }),
+            None => None,
+        };
         let turn = NewTurn {
-            job: Job { inheritance: submission.inheritance, ..Job::new_task(task) },
-            conversation,
             previous: Some(links.previous),
-            if_busy: IfBusy::Reject,
+            followers,
             has_context: TurnInput::of_task(old).context.is_some(),
             key,
-            message_fingerprint: 0,
             message_id: self.context.store.message_id_of_turn(old.id).await?,
+            ..NewTurn::new(Submission { task, ..submission }.job(), conversation, IfBusy::Reject)
         };
-        let (placed, added) = self.submissions.submit_turn(turn).await?;
+        let (placed, added) = self.submissions.submit_turn(turn).await.map_err(|mut refusal| {
+            if refusal.code == ErrorCode::ConversationBusy {
+                refusal.message.get_or_insert(
+                    "another turn is open. Retry once it has ended, or stop the conversation first".into(),
+                );
+            }
+            refusal
+        })?;
+        if followers.is_some() {
+            notify_changed(&self.context.pubsub, id, UPDATED);
+        }
         match placed.repeated() {
             Some(earlier) => Ok(self.context.store.task(earlier).await?),
             None => Ok(Arc::unwrap_or_clone(added.ok_or(ErrorCode::Internal)?)),

@@ -9,6 +9,7 @@ use muster_protocol::conversations::view::TurnChange;
 use crate::pubsub::PubSub;
 
 pub const TURN: &str = "conversation.turn";
+pub const UPDATED: &str = "conversation.updated";
 
 pub fn conversation_topic(id: ConversationId) -> String {
     format!("conversation:{id}")
@@ -16,6 +17,10 @@ pub fn conversation_topic(id: ConversationId) -> String {
 
 pub fn notify_turn(pubsub: &PubSub, change: &TurnChange) {
     pubsub.publish_with(&conversation_topic(change.conversation), TURN, || Json::of(change));
+}
+
+pub fn notify_changed(pubsub: &PubSub, id: ConversationId, event: &'static str) {
+    pubsub.publish_with(&conversation_topic(id), event, Json::empty_object);
 }
 
 pub fn list_topic(owner: &ConversationOwner) -> String {

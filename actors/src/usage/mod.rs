@@ -42,7 +42,7 @@ impl Usage {
         let is_own = agent.shares_owner_with(task.client, task.client_owner);
         let report = UsageReport { is_foreign: !is_own, ..report };
         context.quotas.admit_running(task.client_owner, ROW_BYTES * report.amounts.iter().count()).await?;
-        match context.store.report_usage(id, report, context.environment.now()).await? {
+        match context.store.report_usage(id, agent.id, report, context.environment.now()).await? {
             Verdict::Counted { is_spent } => Ok(UsageAnswer { wait_ms: 0, is_spent }),
             Verdict::Wait(wait_ms) => Ok(UsageAnswer { wait_ms, is_spent: true }),
             Verdict::Stop(root) => {

@@ -2,10 +2,13 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test ends by panicking")]
 
+mod chats;
 mod clock;
 mod fixtures;
 mod guarantees;
+mod limits;
 mod queues;
+mod retries;
 mod streams_of_several_nodes;
 mod test_node;
 mod timing;

@@ -1,4 +1,4 @@
-//! One node's services on an embedded store, with a user who owns a client agent and a provider agent.
+//! One node's services on a real store, with a user who owns a client agent and a provider agent.
 //!
 //! Requests have the same JSON as in the REST API. No periodic job runs by itself: [`TestNode::advance`] moves the clock
 //! and runs what is due. `timing.rs` has examples.
@@ -11,6 +11,7 @@ use muster_actors::ports::store::Store;
 use muster_actors::queues::Queues;
 use muster_actors::schedules::Declarer;
 use muster_actors::services::Core;
+use muster_actors::tasks::access::Sender;
 use muster_protocol::agents::account::User;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -23,6 +24,7 @@ use muster_protocol::queues::request::{Release, Renewal, WorkRequest};
 use muster_protocol::tasks::lifecycle::event::Act;
 use muster_protocol::tasks::record::{Ending, Task};
 use muster_store::{SqlFigures, SqlStore};
+use muster_test_postgres::Server;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -38,7 +40,7 @@ pub struct TestNode {
     pub client: Agent,
     pub provider: Agent,
     clock: Arc<TestClock>,
-    _actors: Arc<Actors>,
+    pub actors: Arc<Actors>,
     _folder: tempfile::TempDir,
 }
 
@@ -55,13 +57,25 @@ pub fn parse<T: DeserializeOwned>(request: &Value) -> T {
 impl TestNode {
     pub async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let store: Arc<dyn Store> = Arc::new(SqlStore::embedded(folder.path(), &Limits::default()).unwrap());
+        Self::on(Arc::new(SqlStore::embedded(folder.path(), &Limits::default()).unwrap()), folder).await
+    }
+
+    /// Runs a test on the embedded store and then on PostgreSQL. That takes a second, so use it where the SQL decides.
+    pub async fn on_both_stores(test: impl AsyncFn(&Self)) {
+        Box::pin(test(&Self::start().await)).await;
+        let server = Server::start_without_fsync();
+        let store = SqlStore::postgres(&server.database("services"), None, &Limits::default()).await.unwrap();
+        Box::pin(test(&Self::on(Arc::new(store), tempfile::tempdir().unwrap()).await)).await;
+    }
+
+    async fn on(store: Arc<dyn Store>, folder: tempfile::TempDir) -> Self {
         let figures = Arc::new(SqlFigures::embedded(folder.path()).unwrap());
         let cluster = Arc::new(SingleNode::new(NodeKey { name: "a".into(), incarnation: 1 }));
         let clock = Arc::new(TestClock::default());
         let mut parts = parts(store.clone(), figures, cluster, Limits::default());
         parts.environment.clock = clock.clone();
         parts.conversations.retention_ms = crate::clock::DAY;
+        parts.tasks.retention_ms = 10 * crate::clock::DAY;
         parts.ledger.required = true;
         let now = parts.environment.now();
         let actors = Box::pin(Actors::start(parts)).await.unwrap();
@@ -72,7 +86,7 @@ impl TestNode {
         let client = store.claim_agent(add_agent(&*store, 1, now).await.id, owner, now).await.unwrap();
         let provider = store.claim_agent(add_agent(&*store, 2, now).await.id, owner, now).await.unwrap();
         let core = actors.core.clone();
-        Self { core, store, owner, client, provider, clock, _actors: actors, _folder: folder }
+        Self { core, store, owner, client, provider, clock, actors, _folder: folder }
     }
 
     /// Moves the clock in one jump, and then handles the schedules, tasks and rules that are due.
@@ -105,7 +119,7 @@ impl TestNode {
 
     /// Claims the next available task under a lease, without waiting for one.
     pub async fn claim(&self) -> Option<Claim> {
-        self.claim_with(json!({})).await
+        self.claim_with(json!({ "records": {} })).await
     }
 
     pub async fn claim_with(&self, request: Value) -> Option<Claim> {
@@ -138,13 +152,55 @@ impl TestNode {
         self.act(claim, Act::GiveUp(Json::of(&json!({ "type": "broken" })))).await.unwrap();
     }
 
+    pub async fn try_retry(&self, task: TaskId, request: Value) -> Result<TaskId, Refusal> {
+        let task = self.task(task).await;
+        let client = self.store.agent(task.client).await.unwrap();
+        Ok(Box::pin(self.core.tasks.retries.retry(&client, task, &parse(&request), None)).await?.task.id)
+    }
+
     pub async fn retry(&self, task: TaskId, request: Value) -> TaskId {
-        let task = self.store.task(task).await.unwrap();
-        Box::pin(self.core.tasks.retries.retry(&self.client, task, &parse(&request), None))
-            .await
-            .unwrap()
-            .task
-            .id
+        self.try_retry(task, request).await.unwrap()
+    }
+
+    pub async fn task(&self, id: TaskId) -> Task {
+        self.store.task(id).await.unwrap()
+    }
+
+    /// Creates a child as a library does: with a key, and in a retry with the number of the call's record.
+    pub async fn call(&self, parent: Claim, key: &str, record: Option<u32>) -> TaskId {
+        let request = parse(
+            &json!({ "children": [{ "task": { "capability": "code", "key": key }, "record": record }] }),
+        );
+        let mut created =
+            Box::pin(self.core.tasks.children.create_many(&self.provider, parent.task, request))
+                .await
+                .unwrap();
+        let created = created.pop().unwrap();
+        created.child.unwrap_or_else(|| panic!("{:?}", created.refusal)).id
+    }
+
+    /// Stores records of operations that ran one after another, and claims the task again. Each needs a `name`.
+    pub async fn record(&self, claim: Claim, operations: Value) -> Claim {
+        let complete = |(number, operation): (u32, &Value)| {
+            let mut record = json!({
+                "number": number, "revision": number, "attempt": claim.attempt, "key": operation["name"], "kind": "step",
+                "status": "completed", "began": number - 1, "order": operation.get("status").is_none().then_some(number),
+            });
+            record.as_object_mut().unwrap().extend(operation.as_object().unwrap().clone());
+            record
+        };
+        let records: Vec<Value> = (1..).zip(operations.as_array().unwrap()).map(complete).collect();
+        self.park(claim, json!({ "records": records, "sleep_ms": 0 })).await;
+        self.claim().await.unwrap()
+    }
+
+    /// Sends a turn of the conversation "help" as the backend.
+    pub async fn say(&self, mut request: Value) -> Result<TaskId, Refusal> {
+        request["capability"] = json!("code");
+        let sent =
+            Box::pin(self.core.conversations.send(Sender::Agent(&self.client), "help", parse(&request)))
+                .await?;
+        Ok(sent.0.id)
     }
 
     /// Creates a child of a claimed task, and claims it.

@@ -9,4 +9,6 @@ pub enum Feature {
     StepRecords,
     /// Stored files. An older node would show references in place of inline files, and delete tasks without their files.
     Files,
+    /// Events that are stored once for a task and all its retries. An older node would not find those of an earlier task.
+    RetryChains,
 }

@@ -16,6 +16,8 @@ use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Task;
 
 const NAME_CHARS_MAX: usize = 128;
+/// How many posted results and reminders may wait in one conversation. Its row lists them, and is rewritten for each.
+const OPEN_INSTRUCTIONS_MAX: usize = 1_000;
 /// A restore raises each version to a multiple of this, which tells the versions before it from those after it.
 const VERSIONS_PER_RESTORE: u64 = 1 << 24;
 
@@ -114,12 +116,22 @@ pub enum TurnName {
     Key(String),
     /// The id of its message. Of several such turns, the newest is meant.
     Message(String),
+    /// The turn that it follows, or `None` for a root. Of several such turns, the newest is meant.
+    After(Option<TaskId>),
 }
 
 /// What the store keeps of a turn's key.
 #[must_use]
 pub fn stored_key(conversation: ConversationId, key: &str) -> [u8; 16] {
     id_of(&[conversation.as_bytes(), key.as_bytes()])
+}
+
+/// The instructions, such as posted results, that have run since a turn failed. They follow its retry instead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Followers {
+    pub first: TaskId,
+    /// The last of them, which is and stays the conversation's head.
+    pub head: Position,
 }
 
 /// A turn that has no place yet.
@@ -131,6 +143,11 @@ pub struct NewTurn {
     /// `None` follows the head, and `Some(None)` begins a new root.
     pub previous: Option<Option<TaskId>>,
     pub if_busy: IfBusy,
+    /// Whether it is a posted result or a reminder, whose sender cannot try again when the conversation is full.
+    pub cannot_be_resent: bool,
+    /// The task that posts it. The same batch must have an event for that task, which locks it.
+    pub poster: Option<TaskId>,
+    pub followers: Option<Followers>,
     pub has_context: bool,
     pub key: Option<[u8; 16]>,
     pub message_fingerprint: u64,
@@ -146,6 +163,9 @@ impl NewTurn {
             conversation,
             previous: None,
             if_busy,
+            cannot_be_resent: false,
+            poster: None,
+            followers: None,
             has_context: false,
             key: None,
             message_fingerprint: 0,
@@ -258,11 +278,19 @@ impl Conversation {
         if self.turn_count < limit.value { Ok(()) } else { Err(limit.refusal(ErrorCode::LimitReached)) }
     }
 
+    /// Whether so many turns are open that a backend's instructions are refused.
+    #[must_use]
+    pub const fn is_nearly_full(&self, limits: &Limits) -> bool {
+        self.open.len() >= limits.open_turns_max - limits.open_turns_max / 4
+    }
+
     /// Checks a new turn that follows `previous`. Returns the signals for the open turns that it supersedes.
+    /// `instructions` is the number of open turns that are instructions.
     pub fn admit(
         &self,
         turn: &NewTurn,
         previous: Option<Position>,
+        instructions: usize,
         limits: &Limits,
     ) -> Result<Vec<(TaskId, Signal)>, Refusal> {
         if turn.has_context && previous.is_some() {
@@ -273,16 +301,23 @@ impl Conversation {
             ));
         }
         self.check_length(limits)?;
+        if turn.followers.is_some_and(|followers| self.head != Some(followers.head)) {
+            return Err(ErrorCode::ConversationBusy.into());
+        }
         let Some(running) = self.open.first() else { return Ok(Vec::new()) };
         let error = Json::of(&json!({ "type": "superseded", "message": "a newer turn took its place" }));
         let limit = limit!(limits, open_turns_max);
         match turn.if_busy {
             IfBusy::Reject => Err(ErrorCode::ConversationBusy.into()),
-            IfBusy::Queue if previous == self.head && self.open.len() >= limit.value => {
+            IfBusy::Queue if previous == self.head && self.open.len() - instructions >= limit.value => {
                 Err(limit.refusal(ErrorCode::LimitReached))
             }
-            // Instructions leave room for the person's own messages.
-            IfBusy::Wait if self.open.len() >= limit.value - limit.value / 4 => {
+            IfBusy::Wait if turn.cannot_be_resent && instructions >= OPEN_INSTRUCTIONS_MAX => {
+                let message =
+                    format!("{OPEN_INSTRUCTIONS_MAX} instructions are already waiting in this conversation");
+                Err(Refusal::saying(ErrorCode::LimitReached, message))
+            }
+            IfBusy::Wait if !turn.cannot_be_resent && self.is_nearly_full(limits) => {
                 Err(limit.refusal(ErrorCode::LimitReached))
             }
             IfBusy::Wait => Ok(Vec::new()),
@@ -314,7 +349,7 @@ impl Conversation {
         if self.title.is_empty() && self.patched_version == 0 {
             self.title.clone_from(&turn.conversation.title);
         }
-        self.head = Some(position);
+        self.head = Some(turn.followers.map_or(position, |followers| followers.head));
         self.last_turn = job.id;
         self.turn_count += 1;
         let entry = TurnEntry {

@@ -18,7 +18,8 @@ use crate::base::time::Timestamp;
 use crate::base::unknown_fields;
 use crate::limits::rate_limiter::Rate;
 use crate::limits::{Limit, Limits};
-use crate::tasks::record::budget::BUDGET_SPENT;
+use crate::tasks::record::budget::{BUDGET_SPENT, Budget};
+use crate::tasks::record::sender::SenderTerms;
 use crate::tasks::record::tags::{self, Tags};
 use crate::tasks::record::terms::QueueRecord;
 use crate::tasks::record::{Ending, Task, TaskRequest, cause_of, error_type};
@@ -30,6 +31,8 @@ const TASK_BYTES_MAX: usize = 16 * 1024;
 const JWKS_FIELD_BYTES_MAX: usize = 2_048;
 /// The target that stands for every capability.
 const ANY_CAPABILITY: &str = "*";
+/// The capability of a turn for an agent that declares none.
+pub const DEFAULT_CAPABILITY: &str = "chat";
 
 /// Lets an app's end users converse.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -261,6 +264,31 @@ impl EndUser {
             tags: Some(terms.tags.unwrap_or_default().with(&self.tags)),
             ..terms
         })
+    }
+
+    /// What a turn gets that this user causes without sending one.
+    pub fn terms(&self) -> Result<SenderTerms, Refusal> {
+        let request = self.settings.task()?;
+        let budget = Budget::requested(&request)?;
+        Ok(SenderTerms {
+            tags: request.tags.unwrap_or_default().with(&self.tags),
+            claims: self.claims.clone(),
+            budget,
+        })
+    }
+
+    /// Checks the capability that the user names beside an agent's id. With any other name they could avoid the owner's rules.
+    pub fn check_capability(&self, capability: &str, offered: &[String]) -> Result<(), Refusal> {
+        let is_default = offered.is_empty() && capability == DEFAULT_CAPABILITY;
+        let is_named_by_app = offered.is_empty() && has(&self.settings.targets, capability);
+        if has(offered, capability)
+            || is_default
+            || is_named_by_app
+            || self.settings.task()?.capability == capability
+        {
+            return Ok(());
+        }
+        Err(Refusal::field(ErrorCode::Forbidden, "capability", "is not one of this agent's capabilities"))
     }
 
     /// The target of a first turn that names none: the app's usual one, or the only one that this user has.

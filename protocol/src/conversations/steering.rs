@@ -77,11 +77,15 @@ impl SteeredTurn {
         record.retry_of = None;
         record.is_instruction = false;
         record.schedule = None;
+        record.post_chain = None;
         let id = TaskId::new(now, id_of(&[old.id.as_bytes()]).first_chunk().copied()?);
         let provider = if record.terms.policy.is_named { old.provider } else { NOBODY };
         let payment = old.payment;
         let mut task =
             Task { provider, payment, input: Json::of(&input), queue: Some(record), ..old.retry(id, now) };
+        if let Some(sender) = &ended.work.steered_by {
+            sender.apply_to(&mut task);
+        }
         let held = payment.price.filter(|_| payment.escrow == Escrow::Held).unwrap_or_default().micros();
         if held <= *funds {
             *funds -= held;

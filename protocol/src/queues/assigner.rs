@@ -146,7 +146,7 @@ impl<'a> Assigner<'a> {
         if let Event::Deliver(new) = event {
             return self.deliver(id, new);
         }
-        if matches!(event, Event::AddChild { child, .. } if self.result.repeated.contains(child)) {
+        if event.new_child().is_some_and(|child| self.result.repeated.contains(&child)) {
             return Err(ErrorCode::IdempotencyMismatch.into());
         }
         let job = self.jobs.get_mut(&id).ok_or(ErrorCode::NotFound)?;
@@ -344,17 +344,19 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// A child is added only if its parent has accepted it, and has not ended later in the same batch.
+    /// A child is added only if its parent has accepted it, and has not ended later in the same batch. The retry of a
+    /// child may also join a parent that had ended before.
     fn is_accepted(&self, job: &Job) -> bool {
         if self.result.repeated.contains(&job.id) {
             return false;
         }
-        let parent = job.task().and_then(Task::parent);
-        parent.is_none_or(|parent| {
-            self.jobs.get(&parent).is_some_and(|parent| {
-                !parent.work.status().is_final() && parent.work.children.contains(&job.id)
-            })
-        })
+        let Some(parent) = job.task().and_then(Task::parent) else { return true };
+        let Some(parent) = self.jobs.get(&parent) else { return false };
+        if parent.work.children.contains(&job.id) {
+            return !parent.work.status().is_final();
+        }
+        let mut answered = self.batch.events.iter().zip(&self.result.answers);
+        answered.any(|((_, event), answer)| *event == Event::AddRetriedChild(job.id) && answer.is_ok())
     }
 
     /// By agent: the leases that began in this batch.

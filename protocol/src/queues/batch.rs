@@ -146,6 +146,8 @@ pub struct ConversationChanges {
     pub created: Vec<Conversation>,
     pub updated: Vec<Conversation>,
     pub new_turns: Vec<TurnEntry>,
+    /// Pairs of a stored turn and the new turn that it follows from now on.
+    pub moved_turns: Vec<(TaskId, TaskId)>,
     /// In the order of their versions.
     pub turns: Vec<TurnChange>,
 }

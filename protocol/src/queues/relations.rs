@@ -44,7 +44,10 @@ pub struct Relations {
     /// The version after which each new conversation begins.
     pub base_versions: HashMap<ConversationId, u64>,
     pub steered_turn: Option<SteeredTurn>,
+    /// The open turns that are instructions. The store reads them only for conversations that are nearly full.
+    pub open_instructions: HashSet<TaskId>,
     new_turns: Vec<TurnEntry>,
+    moved_turns: Vec<(TaskId, TaskId)>,
     signals: VecDeque<(TaskId, Signal)>,
     /// Turns that have ended with steering messages.
     steered: Vec<TaskId>,
@@ -66,6 +69,18 @@ fn is_spared(job: &Job, signal: &Signal) -> bool {
 /// Whether a person's turn has come to wait behind a scheduled one, which may be far back among a morning's digests.
 fn delays_person(job: &Job, signal: &Signal) -> bool {
     matches!(signal, Signal::CancelIfAsking(_)) && job.task().and_then(Task::schedule).is_some()
+}
+
+/// A deletion cancels the poster and removes the conversation. A post or a retry that was on its way must not create it again.
+fn check_source(jobs: &Jobs, turn: &NewTurn, conversation_exists: bool) -> Result<(), Refusal> {
+    let is_open = |job: &Job| !job.work.status().is_final() && job.work.cancellation.is_none();
+    if turn.poster.is_some_and(|poster| !jobs.get(&poster).is_some_and(is_open)) {
+        return Err(Refusal::saying(ErrorCode::TaskNotActive, "the task that posts has ended"));
+    }
+    if !conversation_exists && turn.job.task().is_some_and(Task::is_retry) {
+        return Err(ErrorCode::NotFound.into());
+    }
+    Ok(())
 }
 
 impl Relations {
@@ -98,7 +113,9 @@ impl Relations {
                 let root = job.record().and_then(|record| jobs.get(&record.links.root()?));
                 root.into_iter().chain([job]).try_for_each(|job| job.work.waits.check_room(&new, limits))
             }
-            Event::AddChild { .. } => check_below(job.work.children.len(), limit!(limits, open_children_max)),
+            Event::AddChild { .. } | Event::AddRetriedChild(_) => {
+                check_below(job.work.children.len(), limit!(limits, open_children_max))
+            }
             Event::Message(..) => {
                 check_below(
                     job.work.steering.len() + job.work.waits.answering_messages.len(),
@@ -173,7 +190,9 @@ impl Relations {
         turn: &NewTurn,
         limits: &Limits,
     ) -> Result<Placed, Refusal> {
-        let conversation = self.conversations.get(&turn.conversation.id).unwrap_or(&turn.conversation);
+        let stored = self.conversations.get(&turn.conversation.id);
+        check_source(jobs, turn, stored.is_some())?;
+        let conversation = stored.unwrap_or(&turn.conversation);
         if conversation.is_deleted {
             return Err(Refusal::saying(ErrorCode::ConversationBusy, "the conversation is being deleted"));
         }
@@ -197,7 +216,12 @@ impl Relations {
                 Some(named.ok_or_else(|| no_such_turn("previous_task_id"))?.position)
             }
         };
-        let signals = conversation.admit(turn, previous, limits)?;
+        let is_instruction = |id: &&TaskId| {
+            self.open_instructions.contains(*id)
+                || jobs.get(*id).and_then(Job::task).is_some_and(Task::is_instruction)
+        };
+        let instructions = conversation.open.iter().filter(is_instruction).count();
+        let signals = conversation.admit(turn, previous, instructions, limits)?;
         let is_first = conversation.turn_count == 0;
         let may_have_siblings =
             !is_first && previous.map(|previous| previous.task) != Some(conversation.last_turn);
@@ -227,6 +251,7 @@ impl Relations {
         let new = || turn.conversation.clone().after_version(base_version);
         let conversation = self.conversations.entry(turn.conversation.id).or_insert_with(new);
         let (job, entry) = conversation.append(turn, previous);
+        self.moved_turns.extend(turn.followers.map(|followers| (followers.first, job.id)));
         jobs.insert(job.id, job);
         self.new_turns.push(entry);
     }
@@ -252,6 +277,11 @@ impl Relations {
         for entry in &mut self.new_turns {
             entry.version = jobs.get(&entry.position.task).and_then(&mut add).unwrap_or(0);
         }
+        // Devices learn of a head that is not the newest turn as they learn of a patch.
+        for (_, retry) in &self.moved_turns {
+            let conversation = jobs.get(retry).and_then(|job| self.conversations.get_mut(&job.turn_of()?));
+            conversation.into_iter().for_each(|changed| changed.patched_version = changed.next_version(now));
+        }
         for (conversation, version) in self.conversations.into_values().zip(before) {
             if version == conversation.base_version {
                 changes.created.push(conversation);
@@ -259,6 +289,6 @@ impl Relations {
                 changes.updated.push(conversation);
             }
         }
-        ConversationChanges { new_turns: self.new_turns, ..changes }
+        ConversationChanges { new_turns: self.new_turns, moved_turns: self.moved_turns, ..changes }
     }
 }

@@ -18,7 +18,7 @@ use smol_str::SmolStr;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
-use crate::base::time::Timestamp;
+use crate::base::time::{DAY_MS, Timestamp};
 use crate::tasks::record::{Task, TaskStatus};
 
 pub use self::view::*;
@@ -172,7 +172,6 @@ pub enum Interval {
 
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
-const DAY_MS: i64 = 24 * HOUR_MS;
 
 impl Interval {
     pub const ALL: &'static [Self] = &[Self::Minute, Self::Hour, Self::Day];

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::allowance::{AllowanceId, AllowanceRow, AllowanceState, Bound};
-use super::rulebook::{Need, Rulebook, wait_lane};
+use super::rulebook::{Need, Rulebook, party_of_wait_lane, wait_lane};
+use super::wait_lane::{WaitLane, share_out};
 use crate::base::ids::{TaskId, UserId};
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{Effect, Signal};
@@ -30,19 +31,6 @@ pub struct StoredAllowance {
     pub claims: u32,
     pub has_wait_lanes: bool,
     pub row: Option<AllowanceRow>,
-}
-
-/// The row of a wait lane.
-#[derive(Clone, Copy, Debug)]
-pub struct WaitLane {
-    pub lane: Lane,
-    pub owner: UserId,
-    /// The allowance that it waits for.
-    pub allowance: AllowanceId,
-    /// When it was added, or has last admitted a job. The wait lanes of one allowance take turns in this order.
-    pub served_at: Timestamp,
-    /// The last job that it has admitted, as long as that waits for a worker.
-    pub admitted: Option<TaskId>,
 }
 
 /// What a batch has changed.
@@ -275,6 +263,21 @@ impl<'a> Admission<'a> {
             || job.has_just_ended() && job.work.status() == TaskStatus::Cancelled
     }
 
+    /// Whether a job has just ended in a way that may have left one of its requests waiting in `acquire`.
+    pub fn may_leave_tickets(&mut self, job: &Job) -> bool {
+        let was_stopped =
+            job.has_just_ended() && job.work.status() != TaskStatus::Completed && job.work.attempt > 0;
+        was_stopped && self.next_needs(job).iter().any(|need| matches!(need.bound, Bound::Use(_)))
+    }
+
+    pub fn release_tickets(&mut self, job: &Job) {
+        for need in self.next_needs(job) {
+            self.allowances.entry(need.allowance).and_modify(|Allowance { state, .. }| {
+                state.line.release_tickets(&mut state.ticket_owners, job.id, self.now)
+            });
+        }
+    }
+
     pub fn count_lost_claim(&mut self, job: &Job) {
         let was_counted = self.has_claim(job);
         if self.changes.new_claims.remove(&job.id).is_none() {
@@ -291,11 +294,13 @@ impl<'a> Admission<'a> {
 
     /// The signal that moves a job to its wait lane, because of this allowance.
     pub fn limit(&mut self, job: &Job, full: Need<'a>) -> Signal {
-        let lane = wait_lane(job.lane, self.next_needs(job).iter());
+        let needs = self.next_needs(job);
+        let (lane, party) = (wait_lane(job.lane, needs.iter()), party_of_wait_lane(&needs));
         let Need { allowance, owner, .. } = full;
-        let row = WaitLane { lane, owner, allowance, served_at: self.now, admitted: None };
+        let row =
+            WaitLane { lane, owner, allowance, party, position: 0, served_at: self.now, admitted: None };
         self.changes.filled_lanes.insert(lane, row);
-        self.changes.served_lanes.entry(lane).and_modify(|served| served.allowance = allowance);
+        self.changes.served_lanes.entry(lane).and_modify(|served| served.wait_for(allowance));
         self.wait_for(row);
         Signal::Limit { lane, rule: full.name.to_owned() }
     }
@@ -317,15 +322,10 @@ impl<'a> Admission<'a> {
         self.busy_lanes.extend(lanes.iter().map(|row| (row.lane, id)));
         lanes.retain(|row| row.admitted.is_none() || self.now.ms_since(row.served_at) > ADMITTED_MS_MAX);
         let rows = (self.room(id) as usize).min(self.rows_left);
-        let count = lanes.len().min(rows);
-        let has_more = count < lanes.len();
-        self.allowances.entry(id).and_modify(|known| known.has_more = has_more);
-        if count == 0 {
-            return Vec::new();
-        }
-        self.rows_left -= rows;
-        let share = |place| rows / count + usize::from(place < rows % count);
-        lanes.into_iter().take(count).enumerate().map(|(place, row)| (row, share(place))).collect()
+        let chosen = share_out(&lanes, rows);
+        self.allowances.entry(id).and_modify(|known| known.has_more = chosen.len() < lanes.len());
+        self.rows_left -= chosen.iter().map(|(_, share)| share).sum::<usize>();
+        chosen
     }
 
     /// Decides about the first jobs of a wait lane, of which `limit` were asked for. Returns a signal for each that leaves.
@@ -344,7 +344,7 @@ impl<'a> Admission<'a> {
                     Signal::Admit
                 }
                 Some(full) if wait_lane(job.lane, needs.iter()) == row.lane => {
-                    row.allowance = full.allowance;
+                    row.wait_for(full.allowance);
                     break;
                 }
                 Some(full) => self.limit(job, full),

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::window::{Line, Period, Window};
+use super::line::{Line, Ticket, TicketOwners};
+use super::window::{Period, Window};
 use crate::base::ids::{TaskId, UserId};
 use crate::base::json::is_default;
 use crate::base::time::Timestamp;
@@ -43,6 +44,8 @@ pub struct AllowanceState {
     pub window: Window,
     #[serde(default, skip_serializing_if = "is_default")]
     pub line: Line,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ticket_owners: TicketOwners,
     /// What the owner's answers have added to the limit.
     #[serde(default, skip_serializing_if = "is_default")]
     pub granted: Window,
@@ -50,7 +53,7 @@ pub struct AllowanceState {
     pub asked: Option<Asked>,
 }
 
-/// The row that an allowance has while wait lanes name it, or its window counts something.
+/// The row that an allowance has while wait lanes name it, or its window keeps something.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AllowanceRow {
     pub owner: UserId,
@@ -124,14 +127,14 @@ impl AllowanceState {
 
     /// The earliest time at which a request for an amount can have its turn; `None` if that is now.
     #[must_use]
-    pub fn opens_for(&self, ticket: u32, amount: i64, cap: Cap, now: Timestamp) -> Option<Timestamp> {
+    pub fn opens_for(&self, ticket: Ticket, amount: i64, cap: Cap, now: Timestamp) -> Option<Timestamp> {
         if cap.spent_at == 0 || cap.max == 0 && amount > 0 {
             return Some(now.plus_ms(cap.period.length_ms()));
         }
         if amount == 0 {
             return self.opens_at(now);
         }
-        let needed = self.line.ahead_of(ticket, now).saturating_add(amount);
+        let needed = self.line.ahead_of(&self.ticket_owners, ticket, now).saturating_add(amount);
         let whole_periods = (needed - 1) / cap.max;
         let rest = needed - whole_periods * cap.max;
         let rest_fits_at = self.window.opens_at(cap.max - rest + 1, cap.period, now);
@@ -139,10 +142,10 @@ impl AllowanceState {
         rest_fits_at.or((whole_periods > 0).then_some(now)).map(|at| at.plus_ms(after_ms))
     }
 
-    /// When it no longer counts anything.
+    /// When its row is no longer needed.
     #[must_use]
     pub fn ends_at(&self, now: Timestamp) -> Option<Timestamp> {
-        let period = self.cap()?.period;
-        self.window.ends_at(period, now).max(self.granted.ends_at(period, now)).max(self.line.ends_at(now))
+        self.cap()?;
+        self.window.kept_until(now).max(self.granted.kept_until(now)).max(self.line.ends_at(now))
     }
 }

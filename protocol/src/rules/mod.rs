@@ -9,10 +9,14 @@
 //! # Layout
 //! * [`rule`]: one rule, as an owner writes it; [`rulebook`]: the rules of all owners, and what a job needs of them
 //! * [`allowance`]: what is used of one limit; [`window`]: for how long that counts
+//! * [`line`]: the requests that wait in `acquire`; [`wait_lane`]: how wait lanes take turns
 //! * [`admission`]: the allowances and wait lanes within a batch
 
 pub mod admission;
 pub mod allowance;
+pub mod line;
 pub mod rule;
+
 pub mod rulebook;
+pub mod wait_lane;
 pub mod window;

@@ -59,11 +59,25 @@ pub struct Need<'a> {
     pub owner: UserId,
     pub name: &'a str,
     pub meter: &'a str,
+    /// Under a `fair` rule: a hash of the tag value with which the task takes turns.
+    pub party: Option<[u8; 16]>,
     rule: &'a Rule,
 }
 
 fn matches(rule: &Rule, task: &Task) -> bool {
     rule.wanted.as_ref().is_none_or(|wanted| task.has_tags(wanted))
+}
+
+/// The tag by which a task takes turns with others.
+fn fair_tag<'a>(rules: &'a RuleSet, task: &Task) -> Option<&'a str> {
+    let fair = rules.values().filter(|rule| rule.is_fair() && matches(rule, task));
+    fair.filter_map(|rule| rule.per.as_deref()).find(|per| task.tag(per).is_some())
+}
+
+/// The party of the wait lane for these needs. Without a rule that has `per`, all parties share that lane and take turns in it.
+#[must_use]
+pub fn party_of_wait_lane(needs: &[Need<'_>]) -> Option<[u8; 16]> {
+    needs.iter().find(|need| need.rule.per.is_some())?.party
 }
 
 /// What a task needs of one of its owner's rules.
@@ -89,7 +103,7 @@ pub fn needs_of<'a>(name: &'a str, rule: &'a Rule, task: &Task, now: Timestamp) 
     });
     let need = |(meter, bound)| {
         let allowance = AllowanceIds::of(owner, name, rule, meter).for_value(value);
-        Need { allowance, bound, owner, name, meter, rule }
+        Need { allowance, bound, owner, name, meter, party: None, rule }
     };
     running.map(|bound| (RUNNING, bound)).into_iter().chain(capped).map(need).collect()
 }
@@ -120,7 +134,10 @@ impl Rulebook {
     #[must_use]
     pub fn needs(&self, task: &Task, now: Timestamp) -> Option<Vec<Need<'_>>> {
         let rules = self.sets.get(&task.client_owner?)?;
-        Some(rules.iter().flat_map(|(name, rule)| needs_of(name, rule, task, now)).collect())
+        let party =
+            fair_tag(rules, task).and_then(|name| task.tag(name)).map(|value| id_of(&[value.as_bytes()]));
+        let needs = rules.iter().flat_map(|(name, rule)| needs_of(name, rule, task, now));
+        Some(needs.map(|need| Need { party, ..need }).collect())
     }
 
     /// The rules of a job's owner, with its task.
@@ -132,7 +149,6 @@ impl Rulebook {
     /// Notes on a new job the tag by which it takes turns with others.
     pub fn set_fair_tag(&self, job: &mut Job) {
         let Some((rules, task)) = self.of(job) else { return };
-        let fair = rules.values().filter(|rule| rule.is_fair() && matches(rule, task));
-        job.work.fair_tag = fair.filter_map(|rule| rule.per.clone()).find(|per| task.tag(per).is_some());
+        job.work.fair_tag = fair_tag(rules, task).map(str::to_owned);
     }
 }

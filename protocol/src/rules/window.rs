@@ -1,14 +1,17 @@
-//! Amounts that count for a time, and the requests that wait for room among them.
+//! Amounts that count for a time.
+//!
+//! A window also keeps the amounts of the last month that no longer count, with less precision the older they are. A rule
+//! whose period is changed then finds what was used in its new period.
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::time::Timestamp;
+use crate::base::time::{DAY_MS, Timestamp};
 
 /// A sliding window has about so many entries, however much it counts.
 const ENTRIES: i64 = 100;
-/// A request keeps its place for this long after it should have asked again.
-const TICKET_GRACE_MS: i64 = 10_000;
-const TICKETS_MAX: usize = 1_000;
+const HOUR_MS: i64 = DAY_MS / 24;
+/// No period is longer than this.
+const KEPT_MS: i64 = 31 * DAY_MS + HOUR_MS;
 
 /// For how long an amount counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,12 +32,20 @@ impl Period {
         }
     }
 
-    /// Amounts of one slot share an entry.
-    fn slot(self, at_ms: i64) -> i64 {
-        match self {
-            Self::Sliding(ms) => at_ms / (ms / ENTRIES).max(1),
-            Self::Calendar(..) => self.end_ms(at_ms),
-        }
+    /// Amounts of one slot share an entry. The slots of a calendar period begin with that period.
+    fn slot(self, at_ms: i64, now: Timestamp) -> (bool, i64, i64) {
+        let counts = self.end_ms(at_ms) > now.unix_ms();
+        let by_age = match now.unix_ms() - at_ms {
+            ..HOUR_MS => HOUR_MS / 12,
+            age_ms if age_ms < DAY_MS + 2 * HOUR_MS => HOUR_MS,
+            _ => DAY_MS,
+        };
+        let (origin_ms, width_ms) = match self {
+            Self::Sliding(ms) if counts => (0, (ms / ENTRIES).clamp(1, by_age)),
+            Self::Sliding(_) => (0, by_age),
+            Self::Calendar(from_ms, _) => (from_ms, by_age),
+        };
+        (counts, width_ms, (at_ms - origin_ms).div_euclid(width_ms))
     }
 
     #[must_use]
@@ -67,15 +78,17 @@ impl Window {
     }
 
     pub fn add(&mut self, amount: i64, at: Timestamp, period: Period, now: Timestamp) {
-        self.0 = self.within(period, now).to_vec();
-        match self.0.last_mut() {
-            // The last may also be from a node whose clock is ahead.
-            Some((last_ms, sum)) if period.slot(*last_ms) >= period.slot(at.unix_ms()) => {
-                *last_ms = at.unix_ms().max(*last_ms);
-                *sum = sum.saturating_add(amount);
+        self.0.retain(|(at_ms, _)| at_ms + KEPT_MS > now.unix_ms());
+        // The last entry may be from a node whose clock is ahead.
+        let at_ms = self.0.last().map_or(at.unix_ms(), |(last_ms, _)| at.unix_ms().max(*last_ms));
+        self.0.push((at_ms, amount));
+        self.0.dedup_by(|later, earlier| {
+            let is_same_slot = period.slot(later.0, now) == period.slot(earlier.0, now);
+            if is_same_slot {
+                *earlier = (later.0, earlier.1.saturating_add(later.1));
             }
-            _ => self.0.push((at.unix_ms(), amount)),
-        }
+            is_same_slot
+        });
     }
 
     /// When the total falls below `limit`; `None` if it is below already, or never will be.
@@ -88,43 +101,9 @@ impl Window {
         (limit > 0).then(|| Timestamp::from_unix_ms(period.end_ms(*at_ms)))
     }
 
-    /// When it will be empty; `None` if it is.
-    pub(super) fn ends_at(&self, period: Period, now: Timestamp) -> Option<Timestamp> {
-        self.within(period, now).last().map(|(at_ms, _)| Timestamp::from_unix_ms(period.end_ms(*at_ms)))
-    }
-}
-
-/// Requests in the order in which they came: each one's ticket, its amount, and until when it keeps its place.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Line(Vec<(u32, i64, i64)>);
-
-impl Line {
-    /// The amounts that go before a request.
-    pub(super) fn ahead_of(&self, ticket: u32, now: Timestamp) -> i64 {
-        let earlier = self.0.iter().take_while(|(other, ..)| *other != ticket);
-        let waiting = earlier.filter(|(.., until_ms)| *until_ms > now.unix_ms());
-        waiting.fold(0, |total, (_, amount, _)| total.saturating_add(*amount))
-    }
-
-    /// A request beyond [`TICKETS_MAX`] stays behind all that have a place.
-    pub fn join(&mut self, ticket: u32, amount: i64, due: Timestamp, now: Timestamp) {
-        let entry = (ticket, amount, due.unix_ms() + TICKET_GRACE_MS);
-        if let Some(own) = self.0.iter_mut().find(|(other, ..)| *other == ticket) {
-            *own = entry;
-            return;
-        }
-        self.leave(ticket, now);
-        if amount > 0 && self.0.len() < TICKETS_MAX {
-            self.0.push(entry);
-        }
-    }
-
-    pub fn leave(&mut self, ticket: u32, now: Timestamp) {
-        self.0.retain(|(other, _, until_ms)| *other != ticket && *until_ms > now.unix_ms());
-    }
-
-    pub(super) fn ends_at(&self, now: Timestamp) -> Option<Timestamp> {
-        self.0.iter().map(|(.., until_ms)| Timestamp::from_unix_ms(*until_ms)).max().filter(|at| *at > now)
+    /// When no period can count any of its amounts; `None` if that has come.
+    pub(super) fn kept_until(&self, now: Timestamp) -> Option<Timestamp> {
+        self.0.last().map(|(at_ms, _)| Timestamp::from_unix_ms(at_ms + KEPT_MS)).filter(|until| *until > now)
     }
 }
 
@@ -135,6 +114,27 @@ mod tests {
     use proptest::test_runner::RngSeed;
 
     use super::*;
+
+    const MONTH: Period = Period::Calendar(100 * DAY_MS, 131 * DAY_MS);
+    const LAST_DAY: Period = Period::Calendar(130 * DAY_MS, 131 * DAY_MS);
+
+    #[test]
+    fn another_period_finds_its_own_usage_in_a_bounded_window() {
+        let minutes = (100 * DAY_MS..131 * DAY_MS).step_by(10 * 60_000);
+        let now = Timestamp::from_unix_ms(131 * DAY_MS - 1);
+        let today = |ms: i64| Period::Calendar(ms / DAY_MS * DAY_MS, (ms / DAY_MS + 1) * DAY_MS);
+        let periods: [&dyn Fn(i64) -> Period; 3] = [&|_| MONTH, &today, &|_| Period::Sliding(60_000)];
+        for period in periods {
+            let mut window = Window::default();
+            for ms in minutes.clone() {
+                window.add(1, Timestamp::from_unix_ms(ms), period(ms), Timestamp::from_unix_ms(ms));
+            }
+            let totals =
+                [MONTH, LAST_DAY, Period::Sliding(HOUR_MS / 2)].map(|period| window.total(period, now));
+            assert_eq!(totals, [31 * 144, 144, 3]);
+            assert!(window.0.len() < 80, "{}", window.0.len());
+        }
+    }
 
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(55), ..ProptestConfig::default() })]
@@ -154,7 +154,7 @@ mod tests {
                 window.add(1, now, period, now);
                 starts.push(now);
                 prop_assert!(starts.iter().filter(|at| now.ms_since(**at) < every_ms).count() <= max as usize);
-                prop_assert!(window.0.len() <= ENTRIES as usize + 1);
+                prop_assert!(window.0.len() <= ENTRIES as usize + 5);
             }
         }
     }

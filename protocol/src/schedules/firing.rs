@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use super::request;
 use super::schedule::Schedule;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
@@ -30,8 +31,10 @@ pub struct Start {
 
 impl Start {
     /// `task` is what the schedule's request builds. In a conversation its input becomes the instruction.
+    /// `open_task` is the last run's task, if that has not ended.
     #[must_use]
-    pub fn new(schedule: &Schedule, due_at: Timestamp, mut task: Task, interrupted: Option<TaskId>) -> Self {
+    pub fn new(schedule: &Schedule, due_at: Timestamp, mut task: Task, open_task: Option<TaskId>) -> Self {
+        let interrupted = open_task.filter(|_| schedule.definition.if_busy == request::IfBusy::Interrupt);
         let conversation = schedule.conversation().zip(schedule.definition.conversation.as_ref());
         if let Some(record) = &mut task.queue {
             record.schedule = Some(Box::new(ScheduledBy { name: schedule.name.clone(), due_at }));
@@ -46,7 +49,10 @@ impl Start {
         };
         task.input = Json::of(&TurnInput::of_task(&task));
         let conversation = Conversation::new(id, name, &task, "");
-        let turn = NewTurn::new(Job::new_task(Arc::new(task)), conversation, IfBusy::Wait);
+        let mut turn = NewTurn::new(Job::new_task(Arc::new(task)), conversation, IfBusy::Wait);
+        // A repeating schedule whose last run still waits must not fill the conversation.
+        turn.cannot_be_resent =
+            open_task.is_none() || interrupted.is_some() || !schedule.definition.timing.repeats();
         Self { due_at, work: NewWork::Turn(Box::new(turn)), interrupted }
     }
 

@@ -8,6 +8,7 @@ use crate::base::ids::AgentId;
 use crate::base::text::cut_middle;
 use crate::base::time::Timestamp;
 use crate::rules::allowance::{AllowanceState, Bound, Cap};
+use crate::rules::line::Ticket;
 use crate::rules::rulebook::Need;
 use crate::tasks::record::Task;
 use crate::tasks::record::amounts::Amounts;
@@ -129,6 +130,13 @@ impl UsageReport {
         Ok(())
     }
 
+    /// Whether the report counts against the task's budget. Another owner's worker could otherwise spend that budget at any
+    /// time after its claim has ended.
+    #[must_use]
+    pub fn spends_budget(&self, task: &Task, agent: AgentId) -> bool {
+        !self.is_foreign || task.provider == agent && !task.status.is_final()
+    }
+
     /// Decides, and changes the allowances and the tree accordingly. `is_known`: the store has counted this id.
     pub fn decide(
         &self,
@@ -140,7 +148,8 @@ impl UsageReport {
     ) -> Verdict {
         if self.is_acquiring() && !is_known {
             let ticket = id_of(&[task.id.as_bytes(), self.ticket.as_ref().unwrap_or(&self.id).as_bytes()]);
-            let ticket = u128::from_be_bytes(ticket) as u32;
+            let party = allowances.first().and_then(|metered| metered.need.party);
+            let ticket = Ticket { number: u128::from_be_bytes(ticket) as u32, task: task.id, party };
             // The rules come first, so that nobody is asked for a yes that could not help.
             let stop = match self.wait_for_rules(ticket, allowances, now) {
                 Some(wait @ Verdict::Wait(_)) => ask(task, allowances, now).map(Verdict::Ask).or(Some(wait)),
@@ -165,7 +174,12 @@ impl UsageReport {
     }
 
     /// A request keeps a place only where it waits longest. Elsewhere it would keep others from room that it cannot use.
-    fn wait_for_rules(&self, ticket: u32, allowances: &mut [Metered<'_>], now: Timestamp) -> Option<Verdict> {
+    fn wait_for_rules(
+        &self,
+        ticket: Ticket,
+        allowances: &mut [Metered<'_>],
+        now: Timestamp,
+    ) -> Option<Verdict> {
         let mut longest: Option<(i64, usize, i64)> = None;
         for (place, metered) in allowances.iter().enumerate() {
             let (Metered { need, state }, Some(cap)) = (metered, metered.cap()) else { continue };
@@ -189,10 +203,10 @@ impl UsageReport {
             match longest.filter(|(_, blocking, _)| *blocking == place) {
                 Some((ms, _, wanted)) => {
                     let ms = ms.min(if state.is_spent(now) { UNTIL_HELD_MS } else { WAIT_MS_MAX });
-                    state.line.join(ticket, wanted, now.plus_ms(ms), now);
+                    state.line.join(&mut state.ticket_owners, ticket, wanted, now.plus_ms(ms), now);
                     verdict = Some(Verdict::Wait(ms));
                 }
-                None => state.line.leave(ticket, now),
+                None => state.line.leave(&mut state.ticket_owners, ticket, now),
             }
         }
         verdict

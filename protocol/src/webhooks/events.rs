@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use super::{EventKind, OUTPUT_BYTES_MAX};
 use crate::agents::agent::Agent;
 use crate::base::amount::Amount;
-use crate::base::ids::{AgentId, DeliveryId, LedgerEntryId, UserId, WebhookId};
+use crate::base::ids::{AgentId, DeliveryId, LedgerEntryId, TaskId, UserId, WebhookId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::messages::message::{Message, MessageStatus};
@@ -87,6 +87,24 @@ impl WebhookEvent {
             events.extend(Self::of_kinds(task, job.effects.iter().flat_map(kinds).collect()));
         }
         events
+    }
+
+    /// The root of a job that has just asked a question.
+    #[must_use]
+    pub fn root_to_tell(job: &Job) -> Option<TaskId> {
+        job.task()?.root().filter(|_| job.effects.iter().any(|effect| matches!(effect, Effect::Asked(..))))
+    }
+
+    /// The event that tells a root's client of a descendant's question. An open root shows the question and has its own event.
+    #[must_use]
+    pub fn of_background_question(job: &Job, root: &Task) -> Option<Self> {
+        let task = job
+            .task()
+            .filter(|task| task.client_owner.is_some() && task.client_owner == root.client_owner)?;
+        let event = Self::of_kinds(task, vec![EventKind::TaskInputNeeded])
+            .pop()
+            .filter(|_| root.status.is_final())?;
+        Some(Self { agents: vec![root.client], users: Vec::new(), ..event })
     }
 
     fn of_kinds(task: &Task, kinds: Vec<EventKind>) -> Vec<Self> {
@@ -316,6 +334,33 @@ impl<'a> PaymentData<'a> {
             at: entry.at,
         }
     }
+}
+
+/// The payload of a `task.cancelled` event whose task is being erased. It keeps its shape, but only the ids, times and status.
+#[must_use]
+pub fn without_content(data: &Json) -> Json {
+    const KEPT: [&str; 12] = [
+        "id",
+        "status",
+        "capability",
+        "client_agent_id",
+        "provider_agent_id",
+        "parent_task_id",
+        "retry_of",
+        "attempt",
+        "escrow",
+        "created_at",
+        "updated_at",
+        "completed_at",
+    ];
+    let data: serde_json::Value = data.parse().unwrap_or_default();
+    let fields = data.get("task").and_then(serde_json::Value::as_object).into_iter().flatten();
+    let blank = |(name, value): (&String, &serde_json::Value)| {
+        (name.clone(), if KEPT.contains(&name.as_str()) { value.clone() } else { serde_json::Value::Null })
+    };
+    let mut task: serde_json::Map<_, _> = fields.map(blank).collect();
+    task.insert("error".into(), serde_json::json!({ "type": "cancelled" }));
+    Json::of(&serde_json::json!({ "task": task, "output_omitted": false }))
 }
 
 /// The payload of a task event. Omits the input, which the client knows, and any large output.

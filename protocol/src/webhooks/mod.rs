@@ -18,7 +18,7 @@ use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
 
-pub use self::events::WebhookEvent;
+pub use self::events::{WebhookEvent, without_content};
 
 text_forms! {
     /// What a webhook can be told of.

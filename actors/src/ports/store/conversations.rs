@@ -90,6 +90,9 @@ pub trait ConversationStore: Send + Sync + 'static {
     async fn first_turn(&self, task: TaskId) -> StoreResult<TaskId>;
     /// The newest turn on this turn's path that is not an instruction, without its input. The search ends after 400 turns.
     async fn last_user_turn(&self, task: TaskId) -> StoreResult<Option<Task>>;
+
+    /// The turn after `turn` on the path to `head`, if that turn and all later ones on the path are instructions.
+    async fn first_following_instruction(&self, turn: TaskId, head: TaskId) -> StoreResult<Option<TaskId>>;
     /// The state of the nearest completed turn before this one that has any, and before it those that it builds on.
     async fn state_chain_before(&self, key: StateKey) -> StoreResult<Vec<StoredState>>;
     /// Refused unless the keeper works on the turn, in this attempt.

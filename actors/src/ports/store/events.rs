@@ -4,6 +4,7 @@ use async_trait::async_trait;
 use muster_protocol::agents::account::Secret;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::tasks::events::event::StoredEvent;
+use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::record::tags::Tags;
 
 use super::StoreResult;
@@ -29,12 +30,23 @@ pub struct Recipients {
 #[async_trait]
 pub trait EventStore: Send + Sync + 'static {
     /// The first events that match, as many as suit one response; none only if there are none.
-    async fn task_events(&self, task: TaskId, filter: EventFilter) -> StoreResult<Vec<StoredEvent>>;
+    async fn task_events(
+        &self,
+        task: TaskId,
+        status: TaskStatus,
+        filter: EventFilter,
+    ) -> StoreResult<Vec<StoredEvent>>;
 
     /// The newest events, oldest first, each with only the beginning of its body.
-    async fn event_previews(&self, task: TaskId, limit: usize) -> StoreResult<Vec<StoredEvent>>;
+    async fn event_previews(
+        &self,
+        task: TaskId,
+        status: TaskStatus,
+        limit: usize,
+    ) -> StoreResult<Vec<StoredEvent>>;
 
-    /// The next tasks that are open or have failed without a retry, oldest first, each with its client's owner.
+    /// The next tasks that are open, or that a failure has stopped and no retry has continued. They come oldest first,
+    /// each with its client's owner.
     async fn event_recipients(
         &self,
         recipients: Recipients,

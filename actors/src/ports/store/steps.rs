@@ -39,6 +39,8 @@ pub trait StepStore: Send + Sync + 'static {
     async fn newest_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
     /// The child that a retry's record continues.
     async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>>;
+    /// Whether one of a task's records names this child.
+    async fn is_recorded_child(&self, parent: TaskId, child: TaskId) -> StoreResult<bool>;
     /// Whether the worker holds a retry that has taken this ended child over from an earlier task.
     async fn is_kept_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool>;
     /// A task's log with each line's writer, oldest first; with a key, only the lines of that record.

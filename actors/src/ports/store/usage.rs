@@ -1,7 +1,7 @@
 //! Storage of what tasks have used.
 
 use async_trait::async_trait;
-use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::usage::report::{UsageReport, Verdict};
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
@@ -11,7 +11,13 @@ use super::StoreResult;
 #[async_trait]
 pub trait UsageStore: Send + Sync + 'static {
     /// Decides about a report, and counts it for the task, its budget and its rules.
-    async fn report_usage(&self, task: TaskId, report: UsageReport, now: Timestamp) -> StoreResult<Verdict>;
+    async fn report_usage(
+        &self,
+        task: TaskId,
+        agent: AgentId,
+        report: UsageReport,
+        now: Timestamp,
+    ) -> StoreResult<Verdict>;
 
     /// Leaves `budget` out. Without `with_tree`, no children are looked for.
     async fn task_usage(&self, task: TaskId, with_tree: bool) -> StoreResult<TaskUsage>;

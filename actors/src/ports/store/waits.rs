@@ -18,6 +18,9 @@ pub trait WaitStore: Send + Sync + 'static {
     async fn children_among(&self, parent: TaskId, tasks: Vec<TaskId>) -> StoreResult<Vec<TaskId>>;
     /// Up to `limit` of a task's open descendants, also those below a task that has ended.
     async fn open_descendants(&self, task: TaskId, limit: usize) -> StoreResult<Vec<TaskId>>;
+
+    /// An open retry of one of an ended task's descendants, which a client has started since that descendant's parent ended.
+    async fn separately_retried_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
     /// Up to `limit` of the open descendants of all of a conversation's turns.
     async fn open_children_in(&self, conversation: ConversationId, limit: usize) -> StoreResult<Vec<TaskId>>;
     async fn message_id_of_turn(&self, task: TaskId) -> StoreResult<Option<String>>;

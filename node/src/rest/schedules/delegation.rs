@@ -1,6 +1,5 @@
 //! What a worker does for its task's end user over REST: their schedules, instructions and titles.
 
-use muster_actors::tasks::access::Sender;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::LossyString;
@@ -82,9 +81,9 @@ pub async fn post_turn(
     let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
     let name =
         params.conversation.as_ref().or(delegation.conversation.as_ref()).ok_or_else(no_conversation)?;
-    let sender = Sender::Agent(&delegation.client);
+    let (request, chain) = (delegation.turn(request)?, Box::pin(app.core.schedules.post_chain(id)).await?);
     let (turn, is_new) =
-        Box::pin(app.core.conversations.send(sender, name, delegation.turn(request)?)).await?;
+        Box::pin(app.core.conversations.post(&delegation.client, name, request, id, chain)).await?;
     if is_new { Answer::created(&turn) } else { Answer::ok(&turn) }
 }
 

@@ -20,7 +20,7 @@ use muster_protocol::tasks::lifecycle::event::{Act, Event, Report, Wait, Worker}
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::position::START;
 use muster_protocol::tasks::record::tags::Tags;
-use muster_protocol::tasks::record::{Task, TaskRequest};
+use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
 
 use super::{add_agent, at, entropy, user};
 
@@ -82,7 +82,7 @@ impl<'a> Orders<'a> {
 
     async fn untaken(&self, n: u8) -> Vec<(u32, Vec<u8>)> {
         let filter = EventFilter { name: Some("paid".into()), after: 0, only_untaken: true };
-        let events = self.store.task_events(id(n), filter).await.unwrap();
+        let events = self.store.task_events(id(n), TaskStatus::Failed, filter).await.unwrap();
         events.into_iter().map(|event| (event.number, event.body)).collect()
     }
 }
@@ -119,9 +119,9 @@ pub async fn events_at_once_are_numbered_without_a_gap_and_once_for_each_key(sto
         let callback = Callback { body: body.clone(), ..Callback::default() };
         orders.deliver(1, NewEvent::callback("paid".into(), callback, &Limits::default()).unwrap()).await;
         assert_eq!(orders.untaken(1).await.pop().unwrap().1, body);
-        assert_eq!(store.event_previews(id(1), 1).await.unwrap()[0].body, body);
+        assert_eq!(store.event_previews(id(1), TaskStatus::Failed, 1).await.unwrap()[0].body, body);
     }
-    let all = store.task_events(id(1), EventFilter::default()).await.unwrap();
+    let all = store.task_events(id(1), TaskStatus::Failed, EventFilter::default()).await.unwrap();
     assert_eq!(all.iter().map(|event| event.number).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6]);
 }
 

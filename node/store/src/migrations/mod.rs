@@ -102,6 +102,7 @@ const STORE: &[Step] = &[
     step!("49_events"),
     step!("50_schedules"),
     step!("51_files"),
+    step!("52_retry_chains"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

@@ -25,7 +25,7 @@ fn admit(
     if_busy: IfBusy,
     previous: Option<Position>,
 ) -> Result<Vec<(TaskId, Signal)>, Refusal> {
-    conversation.admit(&new_turn(task(99), if_busy), previous, &Limits::default())
+    conversation.admit(&new_turn(task(99), if_busy), previous, 0, &Limits::default())
 }
 
 fn entry_of(conversation: &mut Conversation, number: u8, previous: Option<Position>) -> TurnEntry {
@@ -162,10 +162,10 @@ fn a_context_is_only_for_a_turn_without_a_previous_one() {
     let conversation = with_open(1);
     let turn = NewTurn { has_context: true, ..new_turn(task(2), IfBusy::Queue) };
     assert_eq!(
-        refusal(conversation.admit(&turn, conversation.head, &Limits::default())),
+        refusal(conversation.admit(&turn, conversation.head, 0, &Limits::default())),
         invalid_payload("context")
     );
-    assert!(conversation.admit(&turn, None, &Limits::default()).is_ok());
+    assert!(conversation.admit(&turn, None, 0, &Limits::default()).is_ok());
 }
 
 #[test]

@@ -161,3 +161,17 @@ fn a_providers_claims_become_tags() {
     assert_eq!(Json::of(&tags.unwrap()).as_str(), r#"{"org":"7","plan":"pro"}"#);
     assert!(provider(json!({ "role": "roles" })).tags_of(&claims).unwrap_err().contains("roles"));
 }
+
+#[test]
+fn a_user_who_addresses_an_agent_names_only_capabilities_that_it_has() {
+    let user = ada(json!({ "targets": [CLIENT, "faq"] }), None);
+    let is_allowed = |capability, offered: &[&str]| {
+        user.check_capability(capability, &parsed::<Vec<String>>(offered)).is_ok()
+    };
+    assert!(is_allowed("research", &["research"]) && is_allowed("chat", &[]) && is_allowed("faq", &[]));
+    assert!(
+        !is_allowed("other", &["research"])
+            && !is_allowed("chat", &["research"])
+            && !is_allowed("other", &[])
+    );
+}

@@ -1,9 +1,12 @@
 //! The turn that untaken steering messages become.
 
+use serde_json::json;
+
 use super::*;
 use crate::conversations::fixture::*;
 use crate::tasks::lifecycle::event::{Act, Event};
 use crate::tasks::record::questions::Respondent;
+use crate::tasks::record::sender::SenderTerms;
 
 const MESSAGES: [&str; 3] = ["taken", "left", "too"];
 
@@ -13,6 +16,10 @@ fn message_id(place: u8) -> MessageId {
 
 /// The follow-up of a turn that was sent [`MESSAGES`] and completed after taking those at these places.
 fn follow_up(task: Task, taken: &[u8], funds: &mut i64) -> Option<Task> {
+    follow_up_by(&SenderTerms::default(), task, taken, funds)
+}
+
+fn follow_up_by(sender: &SenderTerms, task: Task, taken: &[u8], funds: &mut i64) -> Option<Task> {
     let mut conversation = empty_conversation();
     let mut job = append(&mut conversation, task);
     apply(&mut job, Event::Claim(WORKER, None));
@@ -24,7 +31,7 @@ fn follow_up(task: Task, taken: &[u8], funds: &mut i64) -> Option<Task> {
             content: content.into(),
             inserted_at: Timestamp::default(),
         };
-        apply(&mut job, Event::Message(Box::new(note), Respondent::Client));
+        apply(&mut job, Event::Message(Box::new(note), Respondent::Client, Box::new(sender.clone())));
     }
     let parts =
         taken.iter().map(|place| Part::new(PartKind::Message).with("id", &message_id(*place))).collect();
@@ -82,4 +89,26 @@ fn a_turn_that_cannot_be_paid_is_failed_and_keeps_the_messages() {
     let mut conversation = empty_conversation();
     append(&mut conversation, next);
     assert_eq!(conversation.open, [], "a failed turn holds no other");
+}
+
+#[test]
+fn the_turn_has_the_terms_of_its_sender_and_never_the_claims_of_another_token() {
+    let steered = || Task {
+        claims: Some(Json::of("first")),
+        tags: parsed(json!({ "org": "a", "app": "x" })),
+        ..task(1)
+    };
+    let budget = json!({ "amounts": { "cost": "1" }, "if_spent": "fail" });
+    let user = SenderTerms {
+        tags: parsed(json!({ "org": "b" })),
+        claims: Some(Json::of("second")),
+        budget: parsed(budget),
+    };
+    let turn = follow_up_by(&user, steered(), &[], &mut 0).unwrap();
+    assert_eq!((&turn.claims, turn.budget().map(|(budget, _)| budget)), (&user.claims, user.budget.as_ref()));
+    assert_eq!(turn.tags, parsed(json!({ "org": "b", "app": "x" })));
+    assert_eq!(follow_up(steered(), &[], &mut 0).unwrap().claims, None);
+
+    let of_backend = follow_up_by(&user, task(1), &[], &mut 0).unwrap();
+    assert!(!of_backend.has_end_users_options());
 }

@@ -14,9 +14,9 @@ impl Assigner<'_> {
     /// A direct task stays one, since it cannot be parked.
     pub(super) fn deliver(&mut self, id: TaskId, event: &Arc<NewEvent>) -> Result<u32, Refusal> {
         let job = self.jobs.get_mut(&id).ok_or(ErrorCode::NotFound)?;
-        let (status, provider) =
-            job.task().map(|task| (task.status, task.provider)).ok_or(ErrorCode::NotFound)?;
-        let arrival = self.inboxes.entry(id).or_default().add(event, status, &self.batch.limits)?;
+        let task = job.task().ok_or(ErrorCode::NotFound)?;
+        let provider = task.provider;
+        let arrival = self.inboxes.entry(id).or_default().add(event, task, &self.batch.limits)?;
         if matches!(arrival, Arrival::New(_)) {
             job.take_signal(Signal::Event(event.name.clone()), self.batch.now);
         }

@@ -5,8 +5,8 @@ use std::collections::HashSet;
 use super::Assigner;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
-use crate::rules::admission::WaitLane;
 use crate::rules::allowance::AllowanceId;
+use crate::rules::wait_lane::WaitLane;
 use crate::tasks::lifecycle::event::{Event, Signal};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::machine::claim_lost;
@@ -37,7 +37,11 @@ impl Assigner<'_> {
     pub fn want_allowances_after_events(&mut self) {
         for job in self.jobs.values().chain(&self.batch.new_jobs) {
             let has_asked = job.work.waits.budget.rule_question.is_some();
-            if job.as_created.is_some() || has_asked || self.admission.has_lost_claim(job) {
+            if job.as_created.is_some()
+                || has_asked
+                || self.admission.has_lost_claim(job)
+                || self.admission.may_leave_tickets(job)
+            {
                 self.admission.want(job);
             }
         }
@@ -47,6 +51,9 @@ impl Assigner<'_> {
     pub fn count_new_room(&mut self) {
         for job in self.jobs.values() {
             self.admission.close_question(job);
+            if self.admission.may_leave_tickets(job) {
+                self.admission.release_tickets(job);
+            }
             if self.admission.has_lost_claim(job) {
                 self.admission.count_lost_claim(job);
             }

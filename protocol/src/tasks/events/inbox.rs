@@ -8,7 +8,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
 use crate::limit;
 use crate::limits::Limits;
-use crate::tasks::record::TaskStatus;
+use crate::tasks::record::Task;
 
 /// What a batch needs to know of a task's stored events. The store reads it once the task is locked.
 #[derive(Clone, Debug, Default)]
@@ -44,15 +44,15 @@ pub struct Delivery {
 
 impl Inbox {
     /// A repeat is recognised after the task's end too, since its sender may have missed the first answer.
-    pub fn add(&mut self, event: &NewEvent, status: TaskStatus, limits: &Limits) -> Result<Arrival, Refusal> {
+    pub fn add(&mut self, event: &NewEvent, task: &Task, limits: &Limits) -> Result<Arrival, Refusal> {
         if let Some(retry) = self.retry {
             return Ok(Arrival::ForRetry(retry));
         }
         if let Some(number) = event.key.and_then(|key| self.by_key.get(&key)) {
             return Ok(Arrival::Repeated(*number));
         }
-        if status.is_final() && status != TaskStatus::Failed {
-            return Err(Refusal::wrong_status(ErrorCode::TaskEnded, status.as_str()));
+        if task.status.is_final() && !task.was_stopped_by_failure() {
+            return Err(Refusal::wrong_status(ErrorCode::TaskEnded, task.status.as_str()));
         }
         let limit = limit!(limits, events_per_task_max);
         if self.last as usize >= limit.value {

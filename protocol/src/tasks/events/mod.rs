@@ -5,9 +5,11 @@
 //!
 //! # Layout
 //! * [`event`]: one event, and the requests that bring one; [`inbox`]: whether a task takes it; [`view`]: what callers see
+//! * [`redelivery`]: which events a retry must not receive again
 
 pub mod event;
 pub mod inbox;
+pub mod redelivery;
 #[cfg(test)]
 mod tests;
 pub mod view;

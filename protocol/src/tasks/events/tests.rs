@@ -16,7 +16,7 @@ use crate::tasks::lifecycle::event::{Event, Signal, Worker};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::state::Phase;
 use crate::tasks::record::waits::WaitingFor;
-use crate::tasks::record::{TaskRequest, TaskStatus};
+use crate::tasks::record::{Task, TaskRequest, TaskStatus};
 
 fn sent(name: &str, key: Option<&str>) -> NewEvent {
     NewEvent::sent(name.into(), None, key, &Limits::default()).unwrap()
@@ -41,15 +41,22 @@ fn a_key_counts_once_for_each_name_and_source() {
         sent("paid", Some("")),
         sent("paid", Some("")),
     ];
-    let arrivals = events.map(|event| inbox.add(&event, TaskStatus::Pending, &Limits::default()).unwrap());
+    let arrivals =
+        events.map(|event| inbox.add(&event, &task_in(TaskStatus::Pending), &Limits::default()).unwrap());
     let (new, again) = (Arrival::New, Arrival::Repeated);
     assert_eq!(arrivals, [new(1), new(2), new(3), again(1), again(3), again(3), new(4), new(5)]);
+}
+
+fn task_in(status: TaskStatus) -> Task {
+    let agent = AgentId::from_bytes([1; 16]);
+    Task { status, ..TaskBuilder::new(TaskId::from_bytes([1; 16]), agent).direct(agent) }
 }
 
 #[test]
 fn of_ended_tasks_only_a_failed_one_takes_new_events() {
     let (mut inbox, limits) = (Inbox::default(), Limits { events_per_task_max: 2, ..Limits::default() });
-    let mut add = |key, status| inbox.add(&sent("paid", Some(key)), status, &limits).map_err(|why| why.code);
+    let mut add =
+        |key, status| inbox.add(&sent("paid", Some(key)), &task_in(status), &limits).map_err(|why| why.code);
     assert_eq!(add("a", TaskStatus::Failed), Ok(Arrival::New(1)));
     assert_eq!(add("b", TaskStatus::Completed), Err(ErrorCode::TaskEnded));
     assert_eq!(add("b", TaskStatus::Cancelled), Err(ErrorCode::TaskEnded));
@@ -58,7 +65,10 @@ fn of_ended_tasks_only_a_failed_one_takes_new_events() {
     assert_eq!(add("c", TaskStatus::InProgress), Err(ErrorCode::LimitReached));
     let retry = TaskId::from_bytes([2; 16]);
     inbox.retry = Some(retry);
-    assert_eq!(inbox.add(&sent("paid", None), TaskStatus::Cancelled, &limits), Ok(Arrival::ForRetry(retry)));
+    assert_eq!(
+        inbox.add(&sent("paid", None), &task_in(TaskStatus::Cancelled), &limits),
+        Ok(Arrival::ForRetry(retry))
+    );
 }
 
 #[test]

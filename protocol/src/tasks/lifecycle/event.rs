@@ -16,6 +16,7 @@ use crate::tasks::record::amounts::Amounts;
 use crate::tasks::record::budget::Asked;
 use crate::tasks::record::progress::Percent;
 use crate::tasks::record::questions::{Answer, AnsweredBy, AnswersRequest, Question, Respondent};
+use crate::tasks::record::sender::SenderTerms;
 use crate::tasks::record::terms::Lane;
 use crate::tasks::record::{Ending, Note};
 
@@ -117,6 +118,8 @@ impl Wait {
 pub enum Signal {
     /// Marks the task as cancelled, with this error.
     Cancel(Json),
+    /// Like `Cancel`, because an ancestor has failed. The task still accepts events, since that ancestor's retry continues it.
+    Orphan(Json),
     /// Like `Cancel`, but only if the task waits for its end user's answer, and for no other person's.
     CancelIfAsking(Json),
     /// Like `Cancel`, for the turns that a new one follows. A batch does not deliver it to a held instruction.
@@ -127,6 +130,8 @@ pub enum Signal {
     ChildEnded(TaskId, bool),
     /// A descendant sleeps for this many milliseconds.
     NeedsTime(i64),
+    /// A descendant is parked for this many milliseconds, which may be well within its own deadline.
+    DescendantSleeps(i64),
     /// Whether this descendant has open questions.
     DescendantAsks(TaskId, bool),
     /// A descendant's questions, and when they expire.
@@ -230,18 +235,32 @@ pub enum Event {
     /// The client answers questions.
     Answers(Box<AnswersRequest>, Respondent),
     /// The client writes to a turn, or to a task with questions.
-    Message(Box<Note>, Respondent),
+    Message(Box<Note>, Respondent, Box<SenderTerms>),
     /// The worker creates a child, which is one of the same batch's new jobs.
     AddChild {
         child: TaskId,
         by: AgentId,
+        /// How long the child waits before it can be claimed.
+        delay_ms: i64,
     },
+    /// A client retries one of the task's children. The retry is one of the same batch's new jobs.
+    AddRetriedChild(TaskId),
     /// An event from outside reaches the task. A batch stores it, and the job gets only a [`Signal::Event`].
     Deliver(Arc<NewEvent>),
     Signal(Signal),
 }
 
 impl Event {
+    /// The new job that it makes a child of its task.
+    #[must_use]
+    pub const fn new_child(&self) -> Option<TaskId> {
+        if let Self::AddChild { child, .. } | Self::AddRetriedChild(child) = self {
+            Some(*child)
+        } else {
+            None
+        }
+    }
+
     /// The questions that it asks.
     #[must_use]
     pub fn questions(&self) -> &[Question] {
@@ -371,6 +390,8 @@ pub enum Effect {
     Steps(AgentId, Arc<StepWrites>),
     /// The task sleeps for this many milliseconds, so its ancestors need that time too.
     NeedsTime(i64),
+    /// The task is parked for this many milliseconds, during which its ancestors must not expire.
+    Sleeps(i64),
     /// Store the client's message.
     Noted(Box<Note>),
     /// Replace the turn's options.

@@ -295,6 +295,7 @@ impl Job {
                 }
                 Event::Refused(agent, _) if *agent != task.provider => return Err(ErrorCode::NotFound.into()),
                 Event::AddChild { by, .. } if *by != task.provider => return Err(claim_lost(record.attempt)),
+                Event::AddRetriedChild(_) if record.is_erased => return Err(ErrorCode::NotFound.into()),
                 // The task's next provider would become a party to the children.
                 Event::Reassign { .. } if record.links.has_children => {
                     return Err(Refusal::saying(
@@ -396,6 +397,7 @@ impl Job {
                     if audience != record.terms.audience && record.workers.first() != Some(provider) {
                         (record.recorded, self.work.completed_steps) = (None, None);
                         record.continues.clear();
+                        record.continues_in_part.clear();
                     }
                     record.terms.policy = self.work.policy;
                     record.workers.clear();

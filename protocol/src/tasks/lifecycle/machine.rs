@@ -165,8 +165,9 @@ impl Step<'_> {
                 self.effects.push(Effect::Reassigned { provider, by });
             }
             (Event::Answers(request, by), _) => self.answer(request, *by)?,
-            (Event::Message(note, by), _) => self.take_message(note, *by),
-            (&Event::AddChild { child, by }, _) => self.add_child(child, by)?,
+            (Event::Message(note, by, terms), _) => self.take_message(note, *by, terms),
+            (&Event::AddChild { child, by, delay_ms }, _) => self.add_child(child, by, delay_ms)?,
+            (&Event::AddRetriedChild(child), _) if !status.is_final() => self.work.children.push(child),
             (Event::Signal(signal), _) if !status.is_final() => self.take_signal(signal),
             (Event::Answer, Some(claim)) if self.work.input_needed => self.take_input(claim),
             _ => {}
@@ -286,10 +287,13 @@ impl Step<'_> {
     }
 
     /// A request for a child names no attempt, so any process of the claim's agent may make it.
-    fn add_child(&mut self, child: TaskId, agent: AgentId) -> Result<(), Refusal> {
+    fn add_child(&mut self, child: TaskId, agent: AgentId, delay_ms: i64) -> Result<(), Refusal> {
         let attempt = Some(self.work.attempt).filter(|_| !self.work.policy.is_named);
         self.call(Worker { agent, socket: None }, attempt, &Act::Renew(Report::default()))?;
         self.work.children.push(child);
+        if delay_ms > 0 {
+            self.make_time(delay_ms);
+        }
         Ok(())
     }
 

@@ -4,7 +4,7 @@ use super::event::{Effect, Signal};
 use super::job::Job;
 use crate::base::ids::TaskId;
 use crate::tasks::record::questions::{Answer, forwarded_id, original_id};
-use crate::tasks::record::{Ending, TaskStatus};
+use crate::tasks::record::{Ending, Task, TaskStatus};
 
 /// The signals that one of a job's effects sends, each with its receiver.
 #[must_use]
@@ -30,6 +30,9 @@ pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
             vec![(*task, Signal::Answer(renamed(answer, original_id(&answer.question).to_owned()), *by))]
         }
         Effect::NeedsTime(ms) => links.ancestors.iter().map(|task| (*task, Signal::NeedsTime(*ms))).collect(),
+        Effect::Sleeps(ms) => {
+            links.ancestors.iter().map(|task| (*task, Signal::DescendantSleeps(*ms))).collect()
+        }
         Effect::Resumed(tasks) => tasks.iter().map(|task| (*task, Signal::Resume)).collect(),
         Effect::QuestionsWithdrawn => to_ancestors(Signal::Withdraw(job.id)),
         Effect::Steps(_, writes) => {
@@ -39,9 +42,13 @@ pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
             open.map(|child| (child, Signal::Cancel(error.clone()))).collect()
         }
         Effect::Ended(ending, _) => {
-            let cancel = |child: &TaskId| {
-                (*child, Signal::Cancel(Ending::cancelled(Some("its parent has ended")).document))
+            let signal = if job.task().is_some_and(Task::was_stopped_by_failure) {
+                Signal::Orphan
+            } else {
+                Signal::Cancel
             };
+            let cancel =
+                |child: &TaskId| (*child, signal(Ending::cancelled(Some("its parent has ended")).document));
             let has_completed = ending.status == TaskStatus::Completed;
             let orphans = job.work.children.iter().filter(|_| !has_completed);
             orphans

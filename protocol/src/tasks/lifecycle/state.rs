@@ -9,6 +9,7 @@ use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
 use crate::tasks::record::policy::Policy;
+use crate::tasks::record::sender::SenderTerms;
 use crate::tasks::record::terms::Lane;
 use crate::tasks::record::waits::Waits;
 
@@ -135,6 +136,9 @@ pub struct Work {
     /// The client's messages that answered no question, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steering: Vec<MessageId>,
+    /// The terms of the newest steering message's sender, for the turn that untaken messages become.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub steered_by: Option<Box<SenderTerms>>,
     /// When a signal marked the task as cancelled, and the error to end it with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cancellation: Option<(Timestamp, Json)>,
@@ -167,6 +171,7 @@ impl Work {
             waits: Waits::default(),
             children: Vec::new(),
             steering: Vec::new(),
+            steered_by: None,
             cancellation: None,
             version: None,
             completed_steps: None,

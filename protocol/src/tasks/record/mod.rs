@@ -3,7 +3,7 @@
 //! # Layout
 //! * [`Task`] is the record, [`TaskRequest`] creates one, and [`TaskView`] is what clients see.
 //! * [`terms`], [`policy`], [`links`] and [`waits`] are the parts that only a queued task has.
-//! * [`tags`], [`questions`], [`budget`], [`amounts`], [`payment`] and [`progress`] are the other values in the record.
+//! * [`tags`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`] and [`progress`] are the other values in the record.
 
 pub mod amounts;
 pub mod budget;
@@ -14,9 +14,12 @@ mod note;
 pub(crate) mod options;
 pub mod payment;
 pub mod policy;
+pub mod post_chain;
 pub mod progress;
 pub mod questions;
 mod request;
+mod retry;
+pub mod sender;
 mod status;
 pub mod tags;
 mod task;

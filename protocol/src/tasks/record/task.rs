@@ -208,6 +208,23 @@ impl Task {
         self.queue.as_ref()?.links.root()
     }
 
+    /// The earlier tasks whose work this retry continues, newest first. Their children and steering messages are its own.
+    pub fn predecessors(&self) -> impl Iterator<Item = TaskId> {
+        self.queue.iter().flat_map(|record| record.continues.iter().chain(&record.continues_in_part)).copied()
+    }
+
+    #[must_use]
+    pub fn is_retry(&self) -> bool {
+        self.queue.as_ref().is_some_and(|record| record.retry_of.is_some())
+    }
+
+    /// Whether it has failed, or was cancelled only because a task above it failed. A retry is then expected to continue it.
+    #[must_use]
+    pub fn was_stopped_by_failure(&self) -> bool {
+        let is_orphaned = self.queue.as_ref().is_some_and(|record| record.waits.is_orphaned);
+        self.status == TaskStatus::Failed || self.status == TaskStatus::Cancelled && is_orphaned
+    }
+
     /// The conversation that it is a turn of.
     #[must_use]
     pub fn turn_of(&self) -> Option<ConversationId> {

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::budget::Budget;
 use super::links::Links;
 use super::policy::{Given, Policy};
+use super::post_chain::PostChain;
 use super::questions::Respondent;
 use super::waits::Waits;
 use crate::agents::capability::normalized;
@@ -143,6 +144,9 @@ pub struct QueueRecord {
     /// The tasks that it continues without a `from`, newest first. Their children are its own, even those that no record names.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub continues: Vec<TaskId>,
+    /// The tasks that it continues across a retry with `from`, newest first. They are older than all of `continues`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub continues_in_part: Vec<TaskId>,
     /// Who has set the options in the task's input. Earlier releases did not note it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub options_by: Option<Respondent>,
@@ -154,6 +158,12 @@ pub struct QueueRecord {
     pub has_forwarded_options: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Box<ScheduledBy>>,
+    /// Set on a turn that follows from a task with a budget through one or more posts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub post_chain: Option<Box<PostChain>>,
+    /// Whether its content was erased with its conversation. The store's query for tasks to retry looks for this name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_erased: bool,
 }
 
 impl QueueRecord {
@@ -172,11 +182,20 @@ impl QueueRecord {
             waits: Waits::default(),
             recorded: None,
             continues: Vec::new(),
+            continues_in_part: Vec::new(),
             options_by: None,
             is_instruction: false,
             has_forwarded_options: false,
             schedule: None,
+            post_chain: None,
+            is_erased: false,
         })
+    }
+
+    /// Notes who has set the options of a new task.
+    pub const fn set_options_source(&mut self, by: Option<Respondent>, is_forwarded: bool) {
+        self.options_by = by;
+        self.has_forwarded_options = is_forwarded;
     }
 
     /// A forwarded request replaces only its own protocol's options, so it must not make the backend's others visible.
@@ -207,21 +226,6 @@ impl QueueRecord {
             Terms { audience, agents: None, min_reputation: None, priority, policy, budget: None },
             created_at,
         )
-    }
-
-    /// The record for a retry of the task, with the same time to its deadline and no delay.
-    #[must_use]
-    pub fn for_retry(&self, task: TaskId, created_at: Timestamp, now: Timestamp) -> Box<Self> {
-        let mut record = Self::new(self.terms.clone(), now);
-        record.terms.policy.deadline_at =
-            self.terms.policy.deadline_at.map(|at| now.plus_ms(at.ms_since(created_at)));
-        record.retry_of = Some(task);
-        record.links.has_message = self.links.has_message;
-        record.options_by = self.options_by;
-        record.is_instruction = self.is_instruction;
-        record.has_forwarded_options = self.has_forwarded_options;
-        record.schedule.clone_from(&self.schedule);
-        record
     }
 }
 

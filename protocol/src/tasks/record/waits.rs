@@ -100,6 +100,9 @@ pub struct Waits {
     pub paused_at: Option<Timestamp>,
     /// How far the task's deadline has moved: by standing still before, or for a sleep.
     pub paused_ms: i64,
+    /// Whether the failure of an ancestor has cancelled the task. The store's query for an event's recipients looks for this name.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_orphaned: bool,
     /// How many parts the server has written for its stream.
     pub parts: u32,
 }

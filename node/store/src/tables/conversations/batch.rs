@@ -9,7 +9,7 @@ use muster_protocol::queues::batch::{Batch, ConversationChanges};
 use muster_protocol::queues::relations::Relations;
 use muster_protocol::tasks::lifecycle::job::Job;
 
-use super::{INSERT, UPDATE, count, history, inserted, select, updated, versions};
+use super::{INSERT, UPDATE, count, history, inserted, removal, select, updated, versions};
 use crate::sql::{Failure, Sql, Value, Writes, values};
 use crate::tables::tasks::notes;
 use crate::tables::tasks::reads;
@@ -28,6 +28,20 @@ pub async fn read(
     add_locked(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", ids, relations).await?;
     let (stored, new): (Vec<_>, Vec<_>) =
         turns.iter().partition(|turn| relations.conversations.contains_key(&turn.conversation.id));
+    let targets = relations
+        .conversations
+        .values()
+        .filter(|found| stored.iter().any(|turn| turn.conversation.id == found.id));
+    let open: Vec<TaskId> = targets
+        .filter(|found| found.is_nearly_full(&batch.limits))
+        .flat_map(|found| found.open.clone())
+        .collect();
+    if !open.is_empty() {
+        let query = format!("SELECT id FROM tasks WHERE id = ANY(?1) AND {}", history::IS_INSTRUCTION);
+        relations
+            .open_instructions
+            .extend(sql.many(&query, &[Value::ids(open)], |row| row.take::<TaskId>()).await?);
+    }
     let keys: Vec<_> = stored.iter().filter_map(|turn| turn.key).collect();
     let previous: Vec<_> = stored.iter().filter_map(|turn| Some(*turn.previous??.as_bytes())).collect();
     for (condition, ids) in [("key = ANY(?1) AND key IS NOT NULL", keys), ("task = ANY(?1)", previous)] {
@@ -74,7 +88,7 @@ pub async fn steered_turn(sql: &Sql<'_>, id: TaskId) -> Result<SteeredTurn, Fail
     streams::lock(sql, id).await?;
     let task = reads::task(sql, id).await?;
     Ok(SteeredTurn {
-        notes: notes::notes(sql, id).await?,
+        notes: notes::with_predecessors(sql, &task).await?,
         parts: streams::fold(sql, id).await?.into_parts(),
         balance: ledger::balance(sql, Account::Agent(task.client)).await?.available,
         task,
@@ -97,5 +111,8 @@ pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), F
         versions.into_iter().map(|(task, version)| Vec::from(values![task, version])),
     );
     writes.run(sql).await?;
+    for (turn, retry) in &changes.moved_turns {
+        Box::pin(removal::move_behind(sql, *turn, *retry)).await?;
+    }
     count(sql, &changes.created, 1).await
 }

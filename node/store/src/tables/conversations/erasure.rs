@@ -96,6 +96,7 @@ async fn erase(sql: &Sql<'_>, mut task: Task) -> Result<(), Failure> {
         record.links.conversation = None;
         record.waits.answered.clear();
         record.schedule = None;
+        record.is_erased = true;
     }
     sql.execute(
         "UPDATE timeline SET message = NULL WHERE task = ?1 AND message IS NOT NULL",

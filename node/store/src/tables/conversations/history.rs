@@ -68,6 +68,10 @@ pub(super) async fn find(
     for name in names {
         let found = match name {
             TurnName::Task(task) => entries(sql, "task = ?1", &values![*task]).await?,
+            TurnName::After(previous) => {
+                let after = previous.map_or(*id.as_bytes(), |previous| *previous.as_bytes());
+                entries(sql, "coalesce(previous, conversation) = ?1", &values![after]).await?
+            }
             TurnName::Key(key) => entries(sql, "key = ?1", &values![stored_key(id, key)]).await?,
             TurnName::Message(message) => {
                 entries(sql, "conversation = ?1 AND message_id = ?2", &values![id, message]).await?
@@ -247,4 +251,21 @@ pub(super) async fn last_user_turn(sql: &Sql<'_>, task: TaskId) -> Result<Option
         Some(id) => reads::without_input(sql, id).await.map(Some),
         None => Ok(None),
     }
+}
+
+/// A condition on a task's record. The quotes would be escaped if this text were inside a question.
+pub(super) const IS_INSTRUCTION: &str = "strpos(queue, '\"is_instruction\":true') > 0";
+
+pub(super) async fn first_following_instruction(
+    sql: &Sql<'_>,
+    turn: TaskId,
+    head: TaskId,
+) -> Result<Option<TaskId>, Failure> {
+    let query = format!(
+        "WITH RECURSIVE path (id, later) AS (SELECT ?2::uuid, NULL::uuid
+            UNION ALL SELECT (SELECT previous FROM turns WHERE task = path.id), id FROM path
+            WHERE id <> ?1 AND (SELECT {IS_INSTRUCTION} FROM tasks WHERE tasks.id = path.id))
+        SELECT later FROM path WHERE id = ?1 AND later IS NOT NULL"
+    );
+    sql.optional(&query, &values![turn, head], |row| row.take()).await
 }

@@ -239,6 +239,10 @@ impl ConversationStore for SqlStore {
         self.read(transaction!(|sql| history::last_user_turn(sql, task).await)).await
     }
 
+    async fn first_following_instruction(&self, turn: TaskId, head: TaskId) -> StoreResult<Option<TaskId>> {
+        self.read(transaction!(|sql| history::first_following_instruction(sql, turn, head).await)).await
+    }
+
     async fn first_turn(&self, task: TaskId) -> StoreResult<TaskId> {
         self.read(transaction!(|sql| history::first_turn(sql, task).await)).await
     }

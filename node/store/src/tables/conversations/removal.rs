@@ -1,4 +1,4 @@
-//! Takes one turn out of its conversation. The turn's successors then follow its predecessor.
+//! Changes the path of a conversation: takes one turn out, or lets turns follow the retry of their predecessor.
 
 use muster_actors::ports::store::TurnRemoval;
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -10,6 +10,7 @@ use super::{UPDATE, erasure, history, lock, updated};
 use crate::sql::{Failure, Sql, values};
 use crate::tables::tasks::reads;
 
+/// The turn's successors then follow its predecessor.
 pub async fn remove_turn(
     sql: &Sql<'_>,
     id: ConversationId,
@@ -28,12 +29,7 @@ pub async fn remove_turn(
     }
     // The states of later turns go too, since they may repeat what this turn has said.
     for change in ["UPDATE turns SET depth = depth - 1", "DELETE FROM turn_states"] {
-        let of_later_turns = format!(
-            "WITH RECURSIVE later (id) AS (SELECT ?1::uuid
-                UNION ALL SELECT task FROM later JOIN turns ON coalesce(previous, conversation) = later.id)
-            {change} WHERE task = ANY(ARRAY(SELECT id FROM later))"
-        );
-        sql.execute(&of_later_turns, &values![task]).await?;
+        change_from(sql, task, change).await?;
     }
     let relink = "UPDATE turns SET previous = ?2 WHERE coalesce(previous, conversation) = ?1 RETURNING task";
     for next in sql.many(relink, &values![task, turn.previous], |row| row.take()).await? {
@@ -51,6 +47,24 @@ pub async fn remove_turn(
     conversation.forget_turn(&reads::task(sql, task).await?.input, now);
     sql.execute(&UPDATE, &updated(&conversation)).await?;
     Ok(TurnRemoval::Removed)
+}
+
+/// Makes `turn` follow `retry`, which has the same depth as the turn that it has followed so far.
+pub(super) async fn move_behind(sql: &Sql<'_>, turn: TaskId, retry: TaskId) -> Result<(), Failure> {
+    // These states lack what the retry will add. Without them, the next turn starts from the retry's state.
+    change_from(sql, turn, "DELETE FROM turn_states").await?;
+    sql.execute("UPDATE turns SET previous = ?2 WHERE task = ?1", &values![turn, retry]).await?;
+    change_links(sql, turn, |links| links.previous = Some(retry)).await
+}
+
+/// Runs an `UPDATE` or `DELETE` for a turn and all that follow it.
+async fn change_from(sql: &Sql<'_>, task: TaskId, change: &str) -> Result<(), Failure> {
+    let statement = format!(
+        "WITH RECURSIVE later (id) AS (SELECT ?1::uuid
+            UNION ALL SELECT task FROM later JOIN turns ON coalesce(previous, conversation) = later.id)
+        {change} WHERE task = ANY(ARRAY(SELECT id FROM later))"
+    );
+    sql.execute(&statement, &values![task]).await.map(drop)
 }
 
 async fn change_links(sql: &Sql<'_>, task: TaskId, change: impl FnOnce(&mut Links)) -> Result<(), Failure> {

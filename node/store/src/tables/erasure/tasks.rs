@@ -4,13 +4,16 @@ use muster_actors::ports::store::erasure::{
     AccountId, DeletedTask, ExpiryCursor, NAMED_MAX, TaskBatch, TaskSelection,
 };
 use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::webhooks::{EventKind, without_content};
 
 use super::list;
 use crate::catalog::{self, Erased};
+use crate::damage::Damage;
 use crate::logs::{journals, pending};
 use crate::sql::{Failure, Row, Sql, Value, values};
-use crate::tables::tasks::reads;
+use crate::tables::tasks::{reads, retries};
 use crate::tables::{files, idempotency, messages, streams};
 
 /// Tasks that one transaction erases.
@@ -19,7 +22,8 @@ const TASKS_MAX: usize = 32;
 const WEIGHT_PER_TASK: usize = 64;
 const WEIGHT_MIN: usize = 1_000;
 
-/// The next tasks that ended before the cutoff, and whether each may go now. A child stays while its parent can be retried.
+/// The next tasks that ended before the cutoff, and whether each may go now. A task stays while a retry that has
+/// not completed may need it, and a child while one of its ancestors is open or can be retried.
 pub async fn expired(
     sql: &Sql<'_>,
     ended_before: Timestamp,
@@ -28,8 +32,11 @@ pub async fn expired(
 ) -> Result<Vec<(ExpiryCursor, bool)>, Failure> {
     let query = "SELECT ended_at, id, (SELECT 1 FROM tasks c WHERE c.parent = t.id ORDER BY c.parent, c.id LIMIT 1) IS NULL
             AND (SELECT 1 FROM deliveries WHERE subject = t.id LIMIT 1) IS NULL
-            AND (parent IS NULL OR NOT EXISTS (SELECT 1 FROM tasks a WHERE a.id IN (t.parent, t.root)
-                AND (a.ended_at IS NULL OR a.id = t.parent AND a.status <> 'completed' AND a.ended_at >= ?1)))
+            AND coalesce((SELECT (SELECT status FROM tasks WHERE id = r.retry) FROM retried_tasks r WHERE r.task = t.id), 'completed') = 'completed'
+            AND (parent IS NULL OR NOT EXISTS (WITH RECURSIVE above (id) AS (SELECT t.parent
+                    UNION ALL SELECT (SELECT parent FROM tasks WHERE tasks.id = above.id) FROM above WHERE above.id IS NOT NULL)
+                SELECT 1 FROM above WHERE (SELECT a.ended_at IS NULL OR a.status <> 'completed' AND a.ended_at >= ?1 FROM tasks a WHERE a.id = above.id)
+                    OR (SELECT (SELECT status FROM tasks WHERE id = r.retry) FROM retried_tasks r WHERE r.task = above.id) <> 'completed'))
         FROM tasks t INDEXED BY tasks_to_expire WHERE ended_at IS NOT NULL AND (conversation IS NULL OR parent IS NOT NULL)
             AND ended_at < ?1 AND (ended_at, id) > (?2, ?3) ORDER BY ended_at, id LIMIT ?4";
     let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), row.take()?));
@@ -139,8 +146,22 @@ pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
     subjects.extend(handoffs);
     subjects.extend(tasks.iter().map(TaskId::as_bytes));
     idempotency::erase_responses(sql, &subjects, usize::MAX).await?;
-    sql.execute("DELETE FROM deliveries WHERE subject = ANY(?1)", &ids).await?;
+    erase_deliveries(sql, tasks).await?;
     erase_older_deliveries(sql, tasks).await
+}
+
+/// A cancellation is still delivered, without content, because it may be the only way to release what the task has booked.
+async fn erase_deliveries(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
+    let values = values![Value::ids(tasks.iter().copied()), EventKind::TaskCancelled.as_str()];
+    sql.execute("DELETE FROM deliveries WHERE subject = ANY(?1) AND event <> ?2", &values).await?;
+    let read = |row: &mut Row<'_>| {
+        let id: [u8; 16] = row.take()?;
+        let data = row.cell()?.json_or("{}", Damage::somewhere_in("deliveries")).unwrap_or_else(Json::null);
+        Ok(Vec::from(values![id, without_content(&data)]))
+    };
+    let blanked =
+        sql.many("SELECT id, data FROM deliveries WHERE subject = ANY(?1)", &values[..1], read).await?;
+    sql.each("UPDATE deliveries SET data = ?2 WHERE id IN (?1)", &blanked).await.map(drop)
 }
 
 /// Deliveries that an older node has queued have no subject, so their data is searched for these ids.
@@ -189,6 +210,7 @@ pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>
     let ids: Vec<TaskId> = deleted.iter().map(|task| task.id).collect();
     pending::require_deletable(sql, &ids, u64::MAX).await?;
     erase_copies(sql, &ids).await?;
+    retries::remove(sql, &ids).await?;
     journals::erase(sql, &ids).await?;
     delete_rows(sql, &list(&ids)).await?;
     let is_all = deleted.len() == count;

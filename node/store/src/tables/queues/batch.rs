@@ -21,7 +21,7 @@ use crate::tables::{conversations, rules};
 
 /// Fails with `Conflict` if the rules are no longer the stored ones.
 pub async fn apply(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<BatchResult, Failure> {
-    let (mut jobs, rule_changes, mut result) = Box::pin(decide(sql, batch, rules)).await?;
+    let (mut jobs, mut rule_changes, mut result) = Box::pin(decide(sql, batch, rules)).await?;
     locks::read_inputs(sql, &mut jobs).await?;
     // All at once: each fence that is found missing costs an attempt.
     let with_parts =
@@ -41,7 +41,7 @@ pub async fn apply(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bat
         rules_version: Some(rules.version),
     };
     jobs::save(sql, &mut jobs, &queue, batch.now).await?;
-    Box::pin(rules::batch::write(sql, &rule_changes)).await?;
+    Box::pin(rules::batch::write(sql, &mut rule_changes)).await?;
     result.allowance_due_at = rule_changes.due_at();
     let new_messages = batch.new_jobs.iter().filter_map(|job| Some((job.lane, job.position()?)));
     let unlimited = jobs.iter().filter(|job| !job.is_limited());

@@ -1,11 +1,14 @@
 //! What a batch reads and writes for the rules. One lock covers all allowances and wait lanes, since a batch learns only
 //! as it goes which of them it needs. A batch whose tasks match no rule runs none of this.
 
+use std::collections::BTreeSet;
+
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::assigner::Assigner;
-use muster_protocol::rules::admission::{RuleChanges, StoredAllowance, WaitLane};
+use muster_protocol::rules::admission::{RuleChanges, StoredAllowance};
 use muster_protocol::rules::allowance::{AllowanceId, AllowanceRow, AllowanceState};
+use muster_protocol::rules::wait_lane::{self, WaitLane};
 
 use crate::damage::Damage;
 use crate::sql::pages::listed_ids;
@@ -69,14 +72,16 @@ pub async fn due(sql: &Sql<'_>, now: Timestamp) -> Result<Vec<AllowanceId>, Fail
 }
 
 async fn wait_lanes(sql: &Sql<'_>, allowance: AllowanceId) -> Result<Vec<WaitLane>, Failure> {
-    let query = "SELECT lane, owner, allowance, served_at,
+    let query = "SELECT lane, owner, allowance, party, position, served_at,
             (SELECT id FROM work WHERE id = admitted AND phase = 'queued')
-        FROM wait_lanes WHERE allowance = ?1 ORDER BY served_at LIMIT ?2";
+        FROM wait_lanes WHERE allowance = ?1 ORDER BY position, served_at LIMIT ?2";
     let read = |row: &mut Row<'_>| {
         Ok(WaitLane {
             lane: row.take()?,
             owner: row.take()?,
             allowance: row.take()?,
+            party: row.take()?,
+            position: row.take()?,
             served_at: row.take()?,
             admitted: row.take()?,
         })
@@ -108,8 +113,30 @@ pub async fn serve_wait_lanes(sql: &Sql<'_>, assigner: &mut Assigner<'_>) -> Res
     Ok(())
 }
 
+async fn front(sql: &Sql<'_>, (allowance, party): (AllowanceId, Option<[u8; 16]>)) -> Result<i64, Failure> {
+    // An older node leaves the position at 0.
+    let query = "SELECT greatest(coalesce((SELECT min(position) FROM wait_lanes WHERE allowance = ?1 AND position > 0), 0),
+        coalesce((SELECT max(position) FROM wait_lanes WHERE allowance = ?1 AND party = ?2 AND party IS NOT NULL), 0))";
+    sql.one(query, &values![allowance, party], |row| row.take()).await
+}
+
+/// Gives the wait lanes that are new or were served their next positions.
+async fn position_lanes(sql: &Sql<'_>, changes: &mut RuleChanges) -> Result<(), Failure> {
+    let lanes = changes.served_lanes.values().chain(changes.filled_lanes.values());
+    let groups: BTreeSet<_> = lanes.map(|lane| (lane.allowance, lane.party)).collect();
+    let mut reads = Vec::new();
+    for group in &groups {
+        reads.push(front(sql, *group));
+    }
+    let positions = sql.pipelined(reads).await?;
+    let lanes = changes.served_lanes.values_mut().chain(changes.filled_lanes.values_mut());
+    wait_lane::move_back(lanes, groups.into_iter().zip(positions).collect());
+    Ok(())
+}
+
 /// It follows the jobs' own rows, which show whether a wait lane is empty.
-pub async fn write(sql: &Sql<'_>, changes: &RuleChanges) -> Result<(), Failure> {
+pub async fn write(sql: &Sql<'_>, changes: &mut RuleChanges) -> Result<(), Failure> {
+    position_lanes(sql, changes).await?;
     let mut writes = Writes::default();
     let claims = changes.new_claims.iter().flat_map(|(task, ids)| ids.iter().map(move |id| (*id, *task)));
     writes.add(INSERT_CLAIM, claims.map(|(id, task)| Vec::from(values![id, task])));
@@ -125,16 +152,17 @@ pub async fn write(sql: &Sql<'_>, changes: &RuleChanges) -> Result<(), Failure> 
     let unused = changes.allowances.iter().filter(|(_, row)| row.is_none());
     writes.add("DELETE FROM allowances WHERE id IN (?1)", unused.map(|(id, _)| Vec::from(values![*id])));
     writes.add(
-        "INSERT INTO wait_lanes (lane, owner, allowance, served_at) VALUES (?1, ?2, ?3, ?4)
-        ON CONFLICT (lane) DO UPDATE SET allowance = excluded.allowance WHERE wait_lanes.allowance <> excluded.allowance",
-        changes.filled_lanes.values().map(|row| Vec::from(values![row.lane, row.owner, row.allowance, row.served_at])),
+        "INSERT INTO wait_lanes (lane, owner, allowance, served_at, party, position) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
+            ON CONFLICT (lane) DO UPDATE SET allowance = excluded.allowance, position = excluded.position
+            WHERE wait_lanes.allowance <> excluded.allowance",
+        changes.filled_lanes.values().map(|row| Vec::from(values![row.lane, row.owner, row.allowance, row.served_at, row.party, row.position])),
     );
     writes.add(
-        "UPDATE wait_lanes SET allowance = ?2, served_at = ?3, admitted = ?4 WHERE lane IN (?1)",
+        "UPDATE wait_lanes SET allowance = ?2, served_at = ?3, admitted = ?4, position = ?5 WHERE lane IN (?1)",
         changes
             .served_lanes
             .values()
-            .map(|row| Vec::from(values![row.lane, row.allowance, row.served_at, row.admitted])),
+            .map(|row| Vec::from(values![row.lane, row.allowance, row.served_at, row.admitted, row.position])),
     );
     writes.run(sql).await?;
     if !changes.served_lanes.is_empty() {

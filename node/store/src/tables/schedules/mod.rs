@@ -23,6 +23,7 @@ use crate::SqlStore;
 use crate::damage::Damage;
 use crate::sql::pages::{before, counting, page, page_rows};
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::tables::tasks::retries;
 
 /// What [`read`] reads.
 pub const COLUMNS: &str =
@@ -30,7 +31,8 @@ pub const COLUMNS: &str =
 
 /// What [`read_stored`] reads.
 static WITH_OPEN_TASK: LazyLock<String> = LazyLock::new(|| {
-    format!("{COLUMNS}, (SELECT t.id FROM tasks t WHERE t.id = last_task AND t.ended_at IS NULL)")
+    let last_run = retries::newest_query("schedules.last_task");
+    format!("{COLUMNS}, (SELECT t.id FROM tasks t WHERE t.id = ({last_run}) AND t.ended_at IS NULL)")
 });
 
 /// Takes [`state`].

@@ -1,7 +1,6 @@
 //! Reads tasks' events, and keeps their callback URLs.
 
 pub mod batch;
-pub mod handover;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{EventFilter, EventStore, Recipients, StoreError, StoreResult};
@@ -9,9 +8,10 @@ use muster_protocol::agents::account::Secret;
 use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::tasks::damage::SUBSTITUTE;
 use muster_protocol::tasks::events::event::StoredEvent;
+use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::selection::Selection;
 
-use super::selection;
+use super::{retries, selection};
 use crate::SqlStore;
 use crate::append::steps::hash_of;
 use crate::damage::Damage;
@@ -22,8 +22,8 @@ const PAGE_EVENTS_MAX: usize = 100;
 const PAGE_BYTES: usize = 1024 * 1024;
 const PREVIEW_BYTES: usize = 200;
 
-/// Whether a record of its task has taken the event `e`.
-const IS_TAKEN: &str = "EXISTS (SELECT 1 FROM steps s WHERE s.task = e.task AND s.event = e.number)";
+/// Whether a record of the task `?1` has taken the event `e`.
+const IS_TAKEN: &str = "EXISTS (SELECT 1 FROM steps s WHERE s.task = ?1 AND s.event = e.number)";
 
 /// Selects what [`read_event`] reads.
 fn select(body: &str) -> String {
@@ -43,14 +43,26 @@ fn read_event(row: &mut Row<'_>) -> Result<StoredEvent, Failure> {
     })
 }
 
-async fn page(sql: &Sql<'_>, task: TaskId, filter: &EventFilter) -> Result<Vec<StoredEvent>, Failure> {
+/// The task under which a task's events are stored, and the number of its last one. Only an ended task can have a retry.
+async fn source(sql: &Sql<'_>, task: TaskId, status: TaskStatus) -> Result<(TaskId, u32), Failure> {
+    if status.is_final() { retries::events_of(sql, task).await } else { Ok((task, u32::MAX)) }
+}
+
+async fn page(
+    sql: &Sql<'_>,
+    task: TaskId,
+    status: TaskStatus,
+    filter: &EventFilter,
+) -> Result<Vec<StoredEvent>, Failure> {
+    let (holder, last) = source(sql, task, status).await?;
     let of_name = if filter.name.is_some() { "name = ?3" } else { "?3::text IS NULL" };
-    let untaken = if filter.only_untaken { format!("AND NOT {IS_TAKEN}") } else { String::new() };
+    let untaken = if filter.only_untaken { format!("NOT {IS_TAKEN}") } else { "?1::uuid IS NOT NULL".into() };
     let sizes = format!(
         "SELECT number, octet_length(body) + coalesce(octet_length(headers), 0) FROM task_events e
-        WHERE task = ?1 AND number > ?2 AND {of_name} AND body IS NOT NULL {untaken} ORDER BY number LIMIT {PAGE_EVENTS_MAX}"
+        WHERE task = ?4 AND number > ?2 AND number <= ?5 AND {of_name} AND body IS NOT NULL AND {untaken}
+        ORDER BY number LIMIT {PAGE_EVENTS_MAX}"
     );
-    let asked = values![task, filter.after, filter.name.as_ref()];
+    let asked = values![task, filter.after, filter.name.as_ref(), holder, last];
     let sizes: Vec<(i64, usize)> = sql.many(&sizes, &asked, |row| Ok((row.take()?, row.take()?))).await?;
     let (mut numbers, mut bytes) = (Vec::new(), 0);
     for (number, size) in sizes {
@@ -63,14 +75,22 @@ async fn page(sql: &Sql<'_>, task: TaskId, filter: &EventFilter) -> Result<Vec<S
     if numbers.is_empty() {
         return Ok(Vec::new());
     }
-    let list = format!("{} WHERE task = ?1 AND number = ANY(?2) ORDER BY number", select("body"));
-    sql.many(&list, &[task.into(), Value::Ints(numbers)], read_event).await
+    let list = format!("{} WHERE task = ?3 AND number = ANY(?2) ORDER BY number", select("body"));
+    sql.many(&list, &[task.into(), Value::Ints(numbers), holder.into()], read_event).await
 }
 
-async fn previews(sql: &Sql<'_>, task: TaskId, limit: usize) -> Result<Vec<StoredEvent>, Failure> {
+async fn previews(
+    sql: &Sql<'_>,
+    task: TaskId,
+    status: TaskStatus,
+    limit: usize,
+) -> Result<Vec<StoredEvent>, Failure> {
+    let (holder, last) = source(sql, task, status).await?;
     let select = select(&format!("substr(body, 1, {PREVIEW_BYTES})"));
-    let list = format!("{select} WHERE task = ?1 AND body IS NOT NULL ORDER BY number DESC LIMIT ?2");
-    let mut events = sql.many(&list, &values![task, limit], read_event).await?;
+    let list = format!(
+        "{select} WHERE task = ?3 AND number <= ?4 AND body IS NOT NULL ORDER BY number DESC LIMIT ?2"
+    );
+    let mut events = sql.many(&list, &values![task, limit, holder, last], read_event).await?;
     events.reverse();
     Ok(events)
 }
@@ -98,7 +118,8 @@ fn recipients_query(recipients: Recipients, after: [u8; 16], limit: usize) -> (S
         });
     }
     let query = format!(
-        "SELECT id, client_owner FROM tasks WHERE id > ?1 AND status IN ('pending', 'in_progress', 'failed')
+        "SELECT id, client_owner FROM tasks WHERE id > ?1 AND status <> 'completed'
+            AND (status <> 'cancelled' OR strpos(queue, '\"is_orphaned\":true') > 0)
             AND NOT EXISTS (SELECT 1 FROM retried_tasks r WHERE r.task = tasks.id) AND {} ORDER BY id LIMIT ?2",
         conditions.join(" AND ")
     );
@@ -130,14 +151,31 @@ async fn callback_secret(
     Ok(new.reveal().to_owned())
 }
 
+/// A task's next provider must not read what has come for the one before, nor that one keep a way into the task.
+pub async fn drop_callbacks(sql: &Sql<'_>, task: TaskId) -> Result<(), Failure> {
+    sql.execute("DELETE FROM callbacks WHERE task = ?1", &values![task]).await?;
+    let blank = "UPDATE task_events SET key = NULL, headers = NULL, body = NULL WHERE task = ?1 AND headers IS NOT NULL";
+    sql.execute(blank, &values![task]).await.map(drop)
+}
+
 #[async_trait]
 impl EventStore for SqlStore {
-    async fn task_events(&self, task: TaskId, filter: EventFilter) -> StoreResult<Vec<StoredEvent>> {
-        self.read(transaction!(|sql| page(sql, task, &filter).await)).await
+    async fn task_events(
+        &self,
+        task: TaskId,
+        status: TaskStatus,
+        filter: EventFilter,
+    ) -> StoreResult<Vec<StoredEvent>> {
+        self.read(transaction!(|sql| page(sql, task, status, &filter).await)).await
     }
 
-    async fn event_previews(&self, task: TaskId, limit: usize) -> StoreResult<Vec<StoredEvent>> {
-        self.read(transaction!(|sql| previews(sql, task, limit).await)).await
+    async fn event_previews(
+        &self,
+        task: TaskId,
+        status: TaskStatus,
+        limit: usize,
+    ) -> StoreResult<Vec<StoredEvent>> {
+        self.read(transaction!(|sql| previews(sql, task, status, limit).await)).await
     }
 
     async fn event_recipients(

@@ -19,7 +19,7 @@ use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::tags::{error_tag_ids, tag_id};
 use muster_protocol::webhooks::WebhookEvent;
 
-use super::{columns, events, rules_version, steps};
+use super::{columns, events, reads, retries, rules_version, steps};
 use crate::logs::journals;
 use crate::sql::{Dialect, Failure, Sql, Writes, values};
 use crate::tables::{ledger, outcomes, webhooks};
@@ -150,7 +150,7 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
                 Box::pin(steps::retry::copy(sql, job.id, inheritance)).await?;
             }
             if let Some(old) = retry_of {
-                Box::pin(events::handover::to_retry(sql, old, job.id)).await?;
+                Box::pin(retries::add(sql, old, job.id)).await?;
             }
             retried.extend(retry_of.map(|old| Vec::from(values![task.client, old])));
         } else {
@@ -158,7 +158,7 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
         }
         let keeps_steps = job.record().is_some_and(|record| record.recorded.is_some());
         if !keeps_steps && job.effects.iter().any(|effect| matches!(effect, Effect::Reassigned { .. })) {
-            Box::pin(events::handover::drop_callbacks(sql, job.id)).await?;
+            Box::pin(events::drop_callbacks(sql, job.id)).await?;
         }
         if job.effects.contains(&Effect::DeadLetter) {
             dead.push(Vec::from(values![task.client, task.id]));
@@ -172,8 +172,7 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
         updated_at = greatest(?3, updated_at) WHERE id = ?1";
     sql.each(update_hiring, &hirings).await?;
     sql.each("DELETE FROM dead_letters WHERE client = ?1 AND task = ?2", &retried).await?;
-    let originals: Vec<_> = retried.iter().map(|row| row[1..].to_vec()).collect();
-    sql.each("INSERT INTO retried_tasks (task) VALUES (?1) ON CONFLICT DO NOTHING", &originals).await?;
+
     sql.each("INSERT INTO dead_letters (client, task) VALUES (?1, ?2)", &dead).await?;
     sql.each("DELETE FROM task_channel_chunks WHERE task = ?1 AND direction = 1", &restarted).await?;
     sql.each("DELETE FROM task_channel_streams WHERE task = ?1 AND direction = 1", &restarted).await?;
@@ -190,7 +189,11 @@ async fn move_money(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
 async fn queue_webhooks(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
     locks::read_inputs(sql, jobs).await?;
     for job in jobs {
-        for event in WebhookEvent::of_job(job) {
+        let mut events = WebhookEvent::of_job(job);
+        if let Some(root) = WebhookEvent::root_to_tell(job) {
+            events.extend(WebhookEvent::of_background_question(job, &reads::without_input(sql, root).await?));
+        }
+        for event in events {
             webhooks::queue(sql, &event).await?;
         }
     }

@@ -9,6 +9,7 @@ pub(crate) mod jobs;
 pub(crate) mod news;
 pub(crate) mod notes;
 pub(crate) mod reads;
+pub(crate) mod retries;
 pub(crate) mod rules_version;
 pub(crate) mod selection;
 pub(crate) mod stalls;

@@ -2,10 +2,10 @@
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::{HiringId, TaskId};
-use muster_protocol::tasks::record::Note;
+use muster_protocol::tasks::record::{Note, Task};
 
 use crate::sql::pages::marks;
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Failure, Row, Sql, Value, values};
 
 const NOTE_COLUMNS: &str = "id, from_agent, from_user, content, inserted_at";
 
@@ -41,6 +41,12 @@ pub async fn insert_note(sql: &Sql<'_>, task: TaskId, note: &Note) -> Result<(),
 pub async fn notes(sql: &Sql<'_>, task: TaskId) -> Result<Vec<Note>, Failure> {
     let list = format!("SELECT {NOTE_COLUMNS} FROM notes WHERE task = ?1 ORDER BY id");
     sql.many(&list, &values![task], read_note).await
+}
+
+/// The notes of a task and of the tasks that it continues, oldest first.
+pub async fn with_predecessors(sql: &Sql<'_>, task: &Task) -> Result<Vec<Note>, Failure> {
+    let list = format!("SELECT {NOTE_COLUMNS} FROM notes WHERE task = ANY(?1) ORDER BY id");
+    sql.many(&list, &[Value::ids(task.predecessors().chain([task.id]))], read_note).await
 }
 
 /// The newest notes of all tasks of a hiring.

@@ -53,6 +53,7 @@ pub fn awaits_retry(table: &str) -> String {
     format!(
         "{table}.{UNSUCCESSFUL} AND {table}.parent IS NULL AND {table}.hiring IS NULL
         AND NOT EXISTS (SELECT 1 FROM retried_tasks r WHERE r.task = {table}.id)
+        AND coalesce(strpos({table}.queue, '\"is_erased\":true'), 0) = 0
         AND ({table}.conversation IS NULL OR {table}.id = (SELECT head FROM conversations c WHERE c.id = {table}.conversation))"
     )
 }

@@ -1,7 +1,7 @@
 //! Reads step records and logs. [`crate::append::steps`] writes them.
 
 pub mod batch;
-mod outcomes;
+pub(super) mod outcomes;
 pub mod retry;
 
 use async_trait::async_trait;
@@ -13,7 +13,7 @@ use muster_protocol::tasks::damage::SUBSTITUTE;
 use muster_protocol::tasks::record::Task;
 
 use super::columns::{WITHOUT_INPUT, read_task};
-use super::events::handover::last_retry;
+use super::retries;
 use crate::SqlStore;
 use crate::append::steps::{DOCUMENTS, OUTLINE, hash_of};
 use crate::damage::Damage;
@@ -193,7 +193,7 @@ impl StepStore for SqlStore {
     }
 
     async fn newest_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
-        self.read(transaction!(|sql| last_retry(sql, task).await)).await
+        self.read(transaction!(|sql| retries::newest(sql, task).await)).await
     }
 
     async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>> {
@@ -201,6 +201,11 @@ impl StepStore for SqlStore {
             "SELECT former_child FROM steps WHERE task = ?1 AND number = ?2 AND former_child IS NOT NULL";
         self.read(transaction!(|sql| sql.optional(query, &values![task, number], |row| row.take()).await))
             .await
+    }
+
+    async fn is_recorded_child(&self, parent: TaskId, child: TaskId) -> StoreResult<bool> {
+        let query = "SELECT 1 FROM steps WHERE task = ?1 AND (child = ?2 OR former_child = ?2) LIMIT 1";
+        self.read(transaction!(|sql| sql.exists(query, &values![parent, child]).await)).await
     }
 
     async fn is_kept_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool> {

@@ -14,11 +14,11 @@ use muster_protocol::streams::summary::Summary;
 use muster_protocol::tasks::damage;
 use muster_protocol::tasks::lifecycle::event::Effect;
 use muster_protocol::tasks::lifecycle::job::{Job, Subject};
-use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::progress::Checkpoint;
+use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::damaged::{self, LOST_PARTS};
-use super::{channels, notes, reads};
+use super::{channels, notes, reads, steps};
 use crate::SqlStore;
 use crate::append::checkpoints;
 use crate::damage::Damage;
@@ -58,6 +58,9 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
     sql.each("INSERT INTO server_parts (task, number, attempt, part) VALUES (?1, ?2, ?3, ?4)", &parts)
         .await?;
     if job.work.waits.parts > 0 && job.has_just_ended() {
+        if job.work.waits.count > 0 && job.work.status() != TaskStatus::Completed {
+            Box::pin(steps::outcomes::keep_answers(sql, job)).await?;
+        }
         job.last_seq = Some(append_remaining(sql, job.id, job.work.waits.parts, now).await?);
         sql.execute("DELETE FROM server_parts WHERE task = ?1", &values![job.id]).await?;
     }
@@ -134,17 +137,34 @@ async fn children_among(sql: &Sql<'_>, parent: TaskId, tasks: &[TaskId]) -> Resu
     sql.many(list, &[parent.into(), Value::ids(tasks.iter().copied())], |row| row.take()).await
 }
 
+/// The children of the tasks that a retry continues count as its own.
 async fn open_descendants(sql: &Sql<'_>, root: TaskId, limit: usize) -> Result<Vec<TaskId>, Failure> {
-    let list = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE parent = ?1
+    let stored = reads::without_input(sql, root).await?;
+    let list = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE parent = ANY(?1)
             UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id)
         SELECT id FROM tree WHERE ended_at IS NULL LIMIT ?2";
-    sql.many(list, &values![root, limit], |row| row.take()).await
+    sql.many(list, &[Value::ids(stored.predecessors().chain([root])), limit.into()], |row| row.take()).await
+}
+
+async fn separately_retried_descendant(sql: &Sql<'_>, root: TaskId) -> Result<Option<TaskId>, Failure> {
+    let stored = reads::without_input(sql, root).await?;
+    // The end of a task that has not completed marks all of its open children as cancelled, so any other has joined it since.
+    let query = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ANY(?1)
+            UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id
+            WHERE tree.ended_at IS NOT NULL AND c.status <> 'completed')
+        SELECT id FROM tree WHERE ended_at IS NULL AND (SELECT strpos(state, '\"cancellation\":') FROM work WHERE work.id = tree.id) = 0
+        LIMIT 1";
+    sql.optional(query, &[Value::ids(stored.predecessors().chain([root]))], |row| row.take()).await
 }
 
 #[async_trait]
 impl WaitStore for SqlStore {
     async fn open_descendants(&self, task: TaskId, limit: usize) -> StoreResult<Vec<TaskId>> {
         self.read(transaction!(|sql| open_descendants(sql, task, limit).await)).await
+    }
+
+    async fn separately_retried_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
+        self.read(transaction!(|sql| separately_retried_descendant(sql, task).await)).await
     }
 
     async fn open_children_in(&self, conversation: ConversationId, limit: usize) -> StoreResult<Vec<TaskId>> {

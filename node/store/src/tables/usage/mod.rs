@@ -4,7 +4,7 @@ mod sums;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{StoreError, StoreResult, UsageStore};
-use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::rules::allowance::{AllowanceId, AllowanceState, Bound};
@@ -76,11 +76,12 @@ async fn count(
     sql: &Sql<'_>,
     rules: &Rulebook,
     id: TaskId,
+    agent: AgentId,
     report: &UsageReport,
     now: Timestamp,
 ) -> Result<Verdict, Failure> {
     let task = task_of(sql, id).await?.ok_or(StoreError::NotFound)?;
-    let root = match task.budget_root() {
+    let root = match task.budget_root().filter(|_| report.spends_budget(&task, agent)) {
         Some(root) if root == id => Some(task.clone()),
         Some(root) => task_of(sql, root).await?,
         None => None,
@@ -130,10 +131,18 @@ async fn count(
 
 #[async_trait]
 impl UsageStore for SqlStore {
-    async fn report_usage(&self, task: TaskId, report: UsageReport, now: Timestamp) -> StoreResult<Verdict> {
+    async fn report_usage(
+        &self,
+        task: TaskId,
+        agent: AgentId,
+        report: UsageReport,
+        now: Timestamp,
+    ) -> StoreResult<Verdict> {
         let cache = self.rules.clone();
-        self.write(transaction!(|sql| count(sql, &*cache.refresh(sql).await?, task, &report, now).await))
-            .await
+        self.write(transaction!(
+            |sql| count(sql, &*cache.refresh(sql).await?, task, agent, &report, now).await
+        ))
+        .await
     }
 
     async fn task_usage(&self, task: TaskId, with_tree: bool) -> StoreResult<TaskUsage> {

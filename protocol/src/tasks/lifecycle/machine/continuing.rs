@@ -6,6 +6,7 @@ use super::Step;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
+use crate::base::time::DAY_MS;
 use crate::step_records::writes::StepWrites;
 use crate::tasks::lifecycle::event::{Effect, Wait};
 use crate::tasks::lifecycle::state::Claim;
@@ -17,6 +18,8 @@ use crate::tasks::record::waits::FirstWake;
 const CHILDREN_PER_WAKE: usize = 8;
 /// Until then an end waits for others: this long for each awaited child, as a replay costs more for each.
 const JOIN_MS_PER_CHILD: i64 = 10;
+/// A shorter sleep is not worth reading and locking the task's ancestors.
+const LONG_SLEEP_MS: i64 = 60_000;
 
 impl Step<'_> {
     /// Refuses a sleep that would outlast a deadline which the client has set.
@@ -28,9 +31,8 @@ impl Step<'_> {
         Err(Refusal::field(ErrorCode::InvalidPayload, "needs_ms", message))
     }
 
-    /// Makes time for a sleep, in this task and in its ancestors, whose failure would cancel it.
-    pub(super) fn make_time(&mut self, wait: &Wait) {
-        let Some(needs_ms) = wait.needs_ms else { return };
+    /// Makes time for a sleep or a delayed child, in this task and in its ancestors, whose failure would cancel it.
+    pub(super) fn make_time(&mut self, needs_ms: i64) {
         self.extend_deadline(needs_ms);
         self.effects.push(Effect::NeedsTime(needs_ms));
     }
@@ -39,6 +41,17 @@ impl Step<'_> {
     pub(super) fn extend_deadline(&mut self, needs_ms: i64) {
         if let Some(left_ms) = self.ms_to_deadline().filter(|_| !self.work.policy.given().deadline) {
             self.work.waits.paused_ms += (needs_ms + DEADLINE_MS_DEFAULT - left_ms).max(0);
+        }
+    }
+
+    /// A worker announces only the sleeps that come close to its own task's deadline, but an ancestor's may be much nearer.
+    pub(super) fn tell_ancestors_of_sleep(&mut self, wait: &Wait) {
+        self.effects.extend(wait.sleep_ms.filter(|ms| *ms >= LONG_SLEEP_MS).map(Effect::Sleeps));
+    }
+
+    pub(super) fn outlast_descendant(&mut self, sleep_ms: i64) {
+        if self.ms_to_deadline().is_some_and(|left_ms| left_ms < sleep_ms + DAY_MS) {
+            self.extend_deadline(sleep_ms);
         }
     }
 

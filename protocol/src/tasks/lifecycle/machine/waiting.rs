@@ -15,6 +15,7 @@ use crate::tasks::record::budget::RuleQuestion;
 use crate::tasks::record::questions::{
     Answer, AnsweredBy, AnswersRequest, Question, QuestionKind, Respondent,
 };
+use crate::tasks::record::sender::SenderTerms;
 use crate::tasks::record::terms::Lane;
 use crate::tasks::record::waits::OpenQuestion;
 use crate::tasks::record::{Ending, Note, TaskStatus};
@@ -77,7 +78,10 @@ impl Step<'_> {
             self.effects.push(Effect::Steps(claim.agent, writes.clone()));
             self.withdraw_questions(writes);
         }
-        self.make_time(wait);
+        if let Some(needs_ms) = wait.needs_ms {
+            self.make_time(needs_ms);
+        }
+        self.tell_ancestors_of_sleep(wait);
         let has_reason = !wait.questions.is_empty()
             || wait.children.is_some()
             || wait.sleep_ms.is_some()
@@ -258,7 +262,7 @@ impl Step<'_> {
     }
 
     /// A client's message answers the first open `input` question, or else steers the worker.
-    pub(super) fn take_message(&mut self, note: &Note, by: Respondent) {
+    pub(super) fn take_message(&mut self, note: &Note, by: Respondent, terms: &SenderTerms) {
         let takes_text = |question: &&Question| question.kind == QuestionKind::Input && question.admits(by);
         let question = self.work.waits.questions().find(takes_text).map(|question| question.id.clone());
         match question {
@@ -267,7 +271,10 @@ impl Step<'_> {
                 self.take_answer(&answer, AnsweredBy::Client);
                 self.work.waits.answering_messages.push(note.id);
             }
-            None => self.work.steering.push(note.id),
+            None => {
+                self.work.steering.push(note.id);
+                self.work.steered_by = Some(Box::new(terms.clone()));
+            }
         }
         self.effects.push(Effect::Noted(Box::new(note.clone())));
     }
@@ -277,6 +284,10 @@ impl Step<'_> {
         match signal {
             Signal::Cancel(error) | Signal::Interrupt(error) => {
                 self.work.cancellation.get_or_insert((self.now, error.clone()));
+            }
+            Signal::Orphan(error) => {
+                waits.is_orphaned |= self.work.cancellation.is_none();
+                self.take_signal(&Signal::Cancel(error.clone()));
             }
             Signal::CancelIfAsking(error) => {
                 if !waits.open.is_empty() && waits.questions().all(|asked| asked.admits(Respondent::Client)) {
@@ -305,6 +316,7 @@ impl Step<'_> {
                 }
             }
             Signal::NeedsTime(ms) => self.extend_deadline(*ms),
+            Signal::DescendantSleeps(ms) => self.outlast_descendant(*ms),
             Signal::Resume => self.resume(),
             Signal::Event(name) => {
                 if waits.events.contains(name) {

@@ -10,8 +10,8 @@ use muster_protocol::tasks::events::inbox::{Arrival, Delivery, Inbox};
 use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::lifecycle::job::Job;
 
-use super::handover::last_retry;
 use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::tables::tasks::retries;
 
 /// The inboxes of the tasks that the batch brings an event to, or parks for one. Any other batch costs no statement.
 pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &[Job]) -> Result<HashMap<TaskId, Inbox>, Failure> {
@@ -43,7 +43,7 @@ pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &[Job]) -> Result<HashMap<
     }
     for job in jobs {
         if job.work.status().is_final() && recipients.contains(&job.id) {
-            let retry = last_retry(sql, job.id).await?;
+            let retry = retries::newest(sql, job.id).await?;
             inboxes.entry(job.id).or_default().retry = retry;
         }
     }

@@ -8,6 +8,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::step_records::record::{ClaimedRecord, RecordPage, StepRecord, StepStatus};
 use muster_protocol::streams::part::PartKind;
 use muster_protocol::tasks::damage::{SUBSTITUTE, is_lost};
+use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::steps::children::{CHILD_OUTPUT_BYTES_MAX, ChildOutcome};
 use muster_protocol::tasks::steps::view::EndedWait;
@@ -50,8 +51,8 @@ async fn ended_children_values(
     task: TaskId,
     children: Vec<TaskId>,
 ) -> Result<[Value<'static>; 3], Failure> {
-    let continued = reads::without_input(sql, task).await?.queue.map(|record| record.continues);
-    let parents = continued.into_iter().flatten().chain([task]);
+    let stored = reads::without_input(sql, task).await?;
+    let parents = stored.predecessors().chain([task]);
     Ok([task.into(), Value::ids(children), Value::ids(parents)])
 }
 
@@ -151,6 +152,32 @@ impl<'a> Answers<'a> {
         }
         Ok(self.found.remove(id).or_else(|| self.lost.clone().filter(|_| self.wanted.contains(id))))
     }
+}
+
+/// Writes into an ending task's waiting records the answers that its worker has not seen, so that a retry does not ask again.
+pub async fn keep_answers(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
+    let query =
+        "SELECT number, question FROM steps WHERE task = ?1 AND status = 'waiting' AND question IS NOT NULL";
+    let open: Vec<(u32, String)> =
+        sql.many(query, &values![job.id], |row| Ok((row.take()?, row.take()?))).await?;
+    let wanted = open.iter().map(|(_, id)| id.as_str()).filter(|id| job.work.waits.is_answered(id)).collect();
+    let mut answers = Answers {
+        task: job.id,
+        wanted,
+        found: HashMap::new(),
+        read_from: job.work.waits.parts + 1,
+        lost: None,
+    };
+    let has_value =
+        |part: &Json| part.parse::<HashMap<String, Json>>().is_ok_and(|part| part.contains_key("value"));
+    let complete = "UPDATE steps SET status = 'completed', result = ?3, bytes = bytes + ?4,
+        end_order = (SELECT coalesce(max(end_order), 0) + 1 FROM steps WHERE task = ?1) WHERE task = ?1 AND number = ?2";
+    for (number, id) in &open {
+        if let Some(part) = answers.find(sql, id).await?.filter(has_value) {
+            sql.execute(complete, &values![job.id, *number, &part, part.as_bytes().len()]).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The page of these records. It ends earlier if their outcomes are large.

@@ -25,7 +25,8 @@ pub async fn copy(sql: &Sql<'_>, task: TaskId, inheritance: &Inheritance) -> Res
     // A worker may write any id into a record, so another task's child is not continued.
     let reopen = "UPDATE steps SET status = 'pending', tries = 0, ended_at = NULL, end_order = NULL, output = NULL, result = NULL,
             former_child = CASE WHEN child IS NULL OR child = former_child THEN former_child
-                WHEN NOT EXISTS (SELECT 1 FROM tasks c WHERE c.id = steps.child AND coalesce(c.parent, c.id) <> ?2) THEN child END,
+                WHEN NOT EXISTS (SELECT 1 FROM tasks c WHERE c.id = steps.child AND coalesce(c.parent, c.id) <> ?2) THEN child
+            ELSE former_child END,
             child = NULL, event = NULL
         WHERE task = ?1 AND number = ANY(?3)";
     sql.execute(reopen, &[task.into(), (*from).into(), numbers(reopened)]).await.map(drop)

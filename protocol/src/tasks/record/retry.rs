@@ -1,0 +1,60 @@
+//! What the queue record of a retry keeps of the task that it continues.
+
+use super::Task;
+use super::links::Links;
+use super::terms::{QueueRecord, Recorded};
+use super::waits::Waits;
+use crate::base::ids::TaskId;
+use crate::base::time::Timestamp;
+
+impl QueueRecord {
+    /// The record for a retry of the task, with the same time to its deadline and no delay.
+    #[must_use]
+    pub fn for_retry(&self, task: TaskId, created_at: Timestamp, now: Timestamp) -> Box<Self> {
+        let mut terms = self.terms.clone();
+        terms.policy.deadline_at = terms.policy.deadline_at.map(|at| now.plus_ms(at.ms_since(created_at)));
+        // Every field is listed, so that the author of a new one has to decide whether it belongs to the work or to one run of it.
+        Box::new(Self {
+            terms,
+            links: Links { has_children: false, ..self.links.clone() },
+            options_by: self.options_by,
+            is_instruction: self.is_instruction,
+            has_forwarded_options: self.has_forwarded_options,
+            schedule: self.schedule.clone(),
+            post_chain: self.post_chain.clone(),
+            retry_of: Some(task),
+            attempt: 0,
+            tries: 0,
+            available_at: now,
+            workers: Vec::new(),
+            input_needed: false,
+            is_dead_letter: false,
+            output_restart: None,
+            waits: Waits::default(),
+            recorded: None,
+            continues: Vec::new(),
+            continues_in_part: Vec::new(),
+            is_erased: false,
+        })
+    }
+
+    /// Makes this the record of a task that continues `old`. `has_from` says that the caller chose the retry point.
+    pub fn continue_from(&mut self, old: &Task, keeps_records: bool, has_from: bool) {
+        /// A task remembers this many of the tasks that it continues.
+        const PREDECESSORS_MAX: usize = 32;
+
+        let earlier = old.queue.as_deref();
+        self.retry_of = Some(old.id);
+        self.recorded = keeps_records.then(|| Recorded { version: earlier.and_then(Self::version) });
+        if has_from && !keeps_records {
+            return;
+        }
+        let mut all: Vec<TaskId> =
+            [old.id].into_iter().chain(old.predecessors()).take(PREDECESSORS_MAX).collect();
+        let whole = if has_from { 0 } else { 1 + earlier.map_or(0, |record| record.continues.len()) };
+        self.continues_in_part = all.split_off(whole.min(all.len()));
+        self.continues = all;
+        self.waits.answering_messages =
+            earlier.map(|record| record.waits.answering_messages.clone()).unwrap_or_default();
+    }
+}
