@@ -99,12 +99,27 @@ impl Conversations {
         self.context.upgrades.require(Feature::Waits).await?;
         let (input, _) = request.read(sender.end_user().is_none(), &self.context.limits)?;
         let links = Links { has_message: true, ..Links::default() };
-        let mut task = self.build(sender, sender.task(request)?, input, links).await?;
+        let mut task = self.build(sender, self.task_request(sender, request).await?, input, links).await?;
         if let Some(record) = &mut task.queue {
             record.set_options_source(sender.end_user().map(|_| Respondent::Client), request.is_forwarded);
         }
         let _admitted = self.admit_end_user(sender, &task).await?;
         self.submitter.submit(task.into()).await
+    }
+
+    /// The request for a turn's task, before it has inherited a target.
+    async fn task_request(&self, sender: Sender<'_>, request: &TurnRequest) -> Result<TaskRequest, Refusal> {
+        let task = sender.task(request)?;
+        if let Some((user, provider)) = sender.end_user().zip(task.provider_agent_id)
+            && !task.capability.is_empty()
+        {
+            user.check_target(&task)?;
+            user.check_capability(
+                &task.capability,
+                &self.admission.provider(sender.agent(), provider).await?.capabilities,
+            )?;
+        }
+        Ok(task)
     }
 
     async fn admit_end_user(&self, sender: Sender<'_>, task: &Task) -> Result<Option<Admitted>, Refusal> {
@@ -130,17 +145,10 @@ impl Conversations {
                 self.task_files.require_users_files(&user.owner(), document).await?;
             }
         }
-        if let Some(provider) =
-            task.provider_agent_id.filter(|_| task.capability.is_empty() || sender.end_user().is_some())
-        {
-            let offered = self.admission.provider(sender.agent(), provider).await?.capabilities;
-            if task.capability.is_empty() {
-                task.capability = offered.first().map_or(DEFAULT_CAPABILITY, String::as_str).into();
-            }
-            sender
-                .end_user()
-                .iter()
-                .try_for_each(|user| user.check_capability(&task.capability, &offered))?;
+        if let Some(provider) = task.provider_agent_id.filter(|_| task.capability.is_empty()) {
+            let first =
+                self.admission.provider(sender.agent(), provider).await?.capabilities.into_iter().next();
+            task.capability = first.unwrap_or_else(|| DEFAULT_CAPABILITY.into());
         }
         let claims = sender.end_user().and_then(|user| user.claims.clone());
         let task = self.factory.build(sender.agent(), task, None, Some(links)).await?;
@@ -161,7 +169,7 @@ impl Conversations {
         post_chain: Option<PostChain>,
     ) -> Result<(NewTurn, Option<Admitted>), Refusal> {
         self.context.upgrades.require(Feature::Waits).await?;
-        let mut task = sender.task(&request)?;
+        let mut task = self.task_request(sender, &request).await?;
         let id =
             ConversationOwner { client: sender.agent().id, external_client: task.external_client.clone() }
                 .conversation(name)?;
@@ -181,7 +189,10 @@ impl Conversations {
             .filter(|_| request.replaced.is_some())
             .is_some_and(|replaced| keep_backend_fields(&mut input, replaced, request.is_forwarded));
         let mut task = self.build(sender, task, input.clone(), Links::default()).await?;
-        replaced.iter().for_each(|replaced| task.keep_limits_of(replaced));
+        if let Some(replaced) = &replaced {
+            task.keep_limits_of(replaced, sender.end_user().is_some());
+            task.tags.check("tags")?;
+        }
         if let Some(record) = &mut task.queue {
             record.is_instruction = is_instruction;
             record.post_chain = post_chain.map(Box::new);

@@ -5,6 +5,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::request::TurnRequest;
+use muster_protocol::tasks::record::amounts::Amounts;
 use muster_protocol::tasks::record::post_chain::PostChain;
 use muster_protocol::tasks::record::tags::Tags;
 use muster_protocol::tasks::worker_check::check_worker;
@@ -42,21 +43,22 @@ impl Delegation {
 }
 
 impl Schedules {
-    /// What a turn that this task posts has left of the budget with which its chain of posts began, if there was one.
+    /// The chain that a post of this task begins or extends, if that follows from a task with a budget.
     pub async fn post_chain(&self, id: TaskId) -> Result<Option<PostChain>, Refusal> {
-        let task = self.context.store.task_without_input(id).await?;
+        let store = &self.context.store;
+        let task = store.task_without_input(id).await?;
         let budget_root = task.budget_root();
-        let root = self.access.root_of(task).await?;
-        let (spender, chain) = match (root.queue.and_then(|record| record.post_chain), budget_root) {
-            (Some(chain), _) => (root.id, *chain),
-            (None, Some(first)) => {
-                let task = self.context.store.task_without_input(first).await?;
-                let (budget, waits) = task.budget().ok_or(ErrorCode::Internal)?;
-                (first, PostChain::new(budget.total(waits)))
-            }
-            (None, None) => return Ok(None),
-        };
-        chain.after_post(&self.context.store.task_usage(spender, true).await?.tree).map(Some)
+        if let Some(chain) = self.access.root_of(task).await?.queue.and_then(|record| record.post_chain) {
+            let used = if chain.is_long() {
+                store.usage_of_tagged_trees(chain.tag_id()).await?
+            } else {
+                Amounts::default()
+            };
+            return chain.extended(&used).map(Some);
+        }
+        let Some(origin) = budget_root else { return Ok(None) };
+        let task = store.task_without_input(origin).await?;
+        Ok(task.budget().map(|(budget, waits)| PostChain::new(origin, budget.total(waits))))
     }
 
     pub async fn delegation(&self, worker: &Agent, id: TaskId) -> Result<Delegation, Refusal> {

@@ -185,7 +185,7 @@ impl Children {
             found => found,
         };
         let Some(child) = child else { return Ok(None) };
-        let Some(newest) = self.context.store.newest_retry(child.id).await? else { return Ok(Some(child)) };
+        let Some(newest) = self.context.store.current_retry(child.id).await? else { return Ok(Some(child)) };
         let newest = self.stored_child(newest).await?;
         // A retry under another parent belongs to a second line of work, which a client has asked for with `from`.
         let is_own = newest.parent() == child.parent()
@@ -204,7 +204,8 @@ impl Children {
             // With `from`, the records decide which children start anew. A child that no record names was cut short.
             let is_same = child.capability == wanted.request.capability
                 && child.input == wanted.request.input.clone().unwrap_or_else(Json::null);
-            let was_cut_short = is_same && !self.context.store.is_recorded_child(earlier, child.id).await?;
+            let was_cut_short = is_same
+                && !self.context.store.is_recorded_child(parent.predecessors().collect(), child.id).await?;
             return Ok(Some(child).filter(|_| was_cut_short));
         }
         Ok(None)

@@ -35,8 +35,8 @@ impl Continuation {
             record.continue_from(old, inheritance.is_some(), request.from.is_some());
         }
         let bytes = if inheritance.is_some() { self.context.store.step_bytes(old.id).await? } else { 0 };
-        let has_steering = task.turn_of().is_some() && task.predecessors().next().is_some();
-        let notes = if has_steering { self.notes.steering(old.id).await? } else { Vec::new() };
+
+        let notes = if task.turn_of().is_some() { self.notes.steering(old.id).await? } else { Vec::new() };
         let steering = notes.iter().map(|note| note.id).collect();
         Ok((Submission { task: Arc::new(task), inheritance: inheritance.map(Arc::new), steering }, bytes))
     }

@@ -21,7 +21,7 @@ use serde::Serialize;
 use super::announcer::Announcer;
 use super::assignments::Assignments;
 use super::channel;
-use super::turn_notices::{notify_list_changed, notify_turn};
+use super::turn_notices::{UPDATED, notify_changed, notify_list_changed, notify_turn};
 use crate::context::Context;
 use crate::queues::{BatchListener, revoked};
 use crate::reports::analytics::Analytics;
@@ -105,6 +105,9 @@ impl BatchListener for EffectPublisher {
         let pubsub = &self.context.pubsub;
         changes.turns.iter().for_each(|change| notify_turn(pubsub, change));
         for conversation in changes.created.iter().chain(&changes.updated) {
+            if conversation.patched_version == conversation.version {
+                notify_changed(pubsub, conversation.id, UPDATED);
+            }
             if changes.new_turns.iter().any(|turn| turn.conversation == conversation.id) {
                 notify_list_changed(pubsub, &conversation.owner);
             }

@@ -65,7 +65,7 @@ impl Notes {
         let mut notes = self.list(id).await?;
         // Read second, so that it knows of every note that was an answer.
         let task = self.context.store.task_without_input(id).await?;
-        for earlier in task.predecessors() {
+        for earlier in task.earlier_tasks() {
             let older = self.list(earlier).await?;
             notes.splice(..0, older);
         }

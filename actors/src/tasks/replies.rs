@@ -139,6 +139,8 @@ impl Replies {
         };
         let terms =
             if let Requester::EndUser(user) = requester { user.terms()? } else { SenderTerms::default() };
+        // The turn that the message may become cannot be refused later.
+        terms.tags.iter().try_for_each(|tags| task.backend_tags().with(tags).check("tags"))?;
         let event = Event::Message(Box::new(note.clone()), respondent, Box::new(terms));
         let task = task_of(self.queues.calls.apply_and_show(id, event).await?)?;
         self.notes.notify_note(&task, &note).await?;

@@ -8,6 +8,7 @@ use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::conversation::{Followers, NewTurn};
 use muster_protocol::conversations::request::{IfBusy, TurnInput};
+use muster_protocol::tasks::record::links::Links;
 
 use muster_protocol::tasks::record::budget::{BUDGET_SPENT, Budget};
 
@@ -21,7 +22,7 @@ use super::continuation::Continuation;
 use super::factory::{Created, TaskFactory};
 use super::retry_checks::RetryChecks;
 use super::submitter::Submitter;
-use super::turn_notices::{UPDATED, notify_changed};
+
 use crate::context::Context;
 use crate::ports::store::StoreError;
 use crate::queues::{Submission, Submissions};
@@ -62,7 +63,7 @@ impl Retries {
             return Box::pin(self.create(client, old, request, key)).await;
         }
         let requested = old.id;
-        let newest = self.newest_retry(old).await?;
+        let newest = self.current_retry(old).await?;
         let id = newest.id;
         if !may_be_retried(&newest) {
             return Ok(Created { task: newest, existed: true });
@@ -81,8 +82,8 @@ impl Retries {
     }
 
     /// The task's newest retry, or the task itself if it has none.
-    async fn newest_retry(&self, task: Task) -> Result<Task, Refusal> {
-        let Some(id) = self.context.store.newest_retry(task.id).await? else { return Ok(task) };
+    async fn current_retry(&self, task: Task) -> Result<Task, Refusal> {
+        let Some(id) = self.context.store.current_retry(task.id).await? else { return Ok(task) };
         let reason = match self.context.store.task(id).await {
             Ok(retry) if retry.client == task.client => return Ok(retry),
             Ok(_) => "belongs to another agent",
@@ -105,8 +106,9 @@ impl Retries {
         let record =
             old.queue.clone().unwrap_or_else(|| QueueRecord::named(old.provider, old.created_at, None));
         Box::pin(self.checks.check_task(&old)).await?;
+        let parent = self.checks.parent_to_join(&old).await?;
         let named = match record.terms.policy.is_named.then_some(old.provider) {
-            Some(provider) if provider == client.id && old.parent().is_some() => Some(client.clone()),
+            Some(provider) if provider == client.id && parent.is_some() => Some(client.clone()),
             provider => self.admission.provider_if_named(client, provider).await?,
         };
         let payment = Payment {
@@ -125,13 +127,17 @@ impl Retries {
         };
         named.iter().try_for_each(|named| self.admission.require_price(named, &task))?;
         let mut record = record.for_retry(old.id, old.created_at, now);
-        record.terms.budget = record.terms.budget.take().or(self.renewed_budget(&old).await?);
+        if parent.is_some() {
+            record.terms.budget = record.terms.budget.take().or(self.renewed_budget(&old).await?);
+        } else if old.parent().is_some() {
+            record.links = Links { has_message: record.links.has_message, ..Links::default() };
+        }
         self.factory.set_terms(&mut task, record).await?;
         let (submission, copied_bytes) = self.continuation.prepare(task, &old, request).await?;
         if request.from.is_some() {
             Box::pin(self.checks.check_callback_urls(&old, submission.inheritance.as_deref())).await?;
         }
-        let retry = match (old.turn_of(), old.parent()) {
+        let retry = match (old.turn_of(), parent) {
             (Some(_), _) => Box::pin(self.submit_as_branch(submission, &old)).await?,
             (None, Some(parent)) => Box::pin(self.submit_as_child(submission, parent)).await?,
             (None, None) => self.submitter.submit(submission).await?,
@@ -153,7 +159,12 @@ impl Retries {
             return Ok(None);
         };
         let above = self.context.store.task_without_input(above).await?;
-        Ok(above.budget().filter(|_| above.status.is_final()).map(|(budget, _)| budget.clone()))
+        let Some((budget, waits)) = above.budget().filter(|_| above.status.is_final()) else {
+            return Ok(None);
+        };
+        // A rule's budget gives the same error.
+        let used = self.context.store.task_usage(above.id, true).await?.tree;
+        Ok(budget.is_spent(&used, waits).then(|| budget.clone()))
     }
 
     async fn submit_as_child(&self, submission: Submission, parent: TaskId) -> Result<Task, Refusal> {
@@ -179,12 +190,9 @@ impl Retries {
         let payment = Payment { request: None, ..submission.task.payment };
         let task = Arc::new(Task { payment, ..Task::clone(&submission.task) });
         let followers = match conversation.head {
-            Some(head) => self
-                .context
-                .store
-                .first_following_instruction(old.id, head.task)
-                .await?
-                .map(|first| Followers { first, head }),
+            Some(head) => {
+                self.context.store.first_follower(old.id, head).await?.map(|first| Followers { first, head })
+            }
             None => None,
         };
         let turn = NewTurn {
@@ -203,9 +211,7 @@ impl Retries {
             }
             refusal
         })?;
-        if followers.is_some() {
-            notify_changed(&self.context.pubsub, id, UPDATED);
-        }
+
         match placed.repeated() {
             Some(earlier) => Ok(self.context.store.task(earlier).await?),
             None => Ok(Arc::unwrap_or_clone(added.ok_or(ErrorCode::Internal)?)),

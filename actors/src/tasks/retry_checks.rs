@@ -5,7 +5,7 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::events::redelivery::callback_name;
-use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::{Task, TaskStatus};
 use muster_protocol::tasks::steps::retry::Inheritance;
 
 use crate::context::Context;
@@ -38,8 +38,30 @@ impl RetryChecks {
         Ok(())
     }
 
+    /// The parent under which a child's retry runs. A worker of another owner gets a task of its own instead, unless it holds
+    /// or has completed that parent. It could otherwise ask questions in the tree, and block its retry, long after it has left.
+    pub(super) async fn parent_to_join(&self, child: &Task) -> Result<Option<TaskId>, Refusal> {
+        let Some((root, parent)) = child.root().zip(child.parent()) else { return Ok(None) };
+        let store = &self.context.store;
+        let (root, parent) = (store.task_without_input(root).await?, store.task_without_input(parent).await?);
+        let has_same_owner = child.client == root.client
+            || child.client_owner.is_some() && child.client_owner == root.client_owner;
+        let is_worker = parent.provider == child.client
+            && matches!(parent.status, TaskStatus::InProgress | TaskStatus::Completed);
+        if has_same_owner || is_worker {
+            return Ok(Some(parent.id));
+        }
+        // A task outside the tree would outlast the conversation's deletion.
+        if child.queue.as_ref().is_some_and(|record| record.links.conversation.is_some()) {
+            let message =
+                "this child belongs to another owner's conversation. Retry its turn, which continues it";
+            return Err(Refusal::saying(ErrorCode::TaskNotActive, message));
+        }
+        Ok(None)
+    }
+
     async fn open_retry(&self, task: TaskId) -> Result<Option<TaskId>, Refusal> {
-        let Some(retry) = self.context.store.newest_retry(task).await? else { return Ok(None) };
+        let Some(retry) = self.context.store.current_retry(task).await? else { return Ok(None) };
         match self.context.store.task_without_input(retry).await {
             Err(StoreError::NotFound) => Ok(None),
             found => Ok((!found?.status.is_final()).then_some(retry)),

@@ -61,6 +61,7 @@ pub const TABLES: &[Table] = &[
     table("handoffs", &[OF_TASK]),
     table("task_tags", &[OF_TASK]),
     table("retried_tasks", &[OF_TASK]),
+    table("retry_links", &[OF_TASK]),
     table("task_usage", &[OF_TASK]),
     table("budget_usage", &[OF_TASK]),
     table("timeline", &[OF_TASK]),

@@ -1,15 +1,16 @@
 //! What must hold when posts, reminders, retries and deletions meet in one conversation.
 
-use muster_actors::tasks::access::Sender;
+use muster_actors::tasks::access::{Requester, Sender};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::request::TurnRequest;
 
 use muster_actors::ports::store::PageRequest;
-use muster_protocol::conversations::conversation::ConversationOwner;
+use muster_protocol::conversations::conversation::{ConversationOwner, TurnName};
 use serde_json::json;
 
 use crate::clock::DAY;
+use crate::fixtures::principal;
 use crate::test_node::{TestNode, parse};
 
 async fn post(node: &TestNode, poster: TaskId) -> Result<TaskId, Refusal> {
@@ -49,7 +50,9 @@ async fn the_results_that_were_posted_behind_a_failed_turn_follow_its_retry() {
         for _ in posts {
             node.complete(node.claim().await.unwrap(), json!(null)).await.unwrap();
         }
-        let retry = node.retry(turn, json!({})).await;
+        node.retry(turn, json!({})).await;
+        node.fail(node.claim().await.unwrap()).await;
+        let retry = node.retry(turn, json!({ "from": 0 })).await;
         let next = node.say(json!({ "message": "Thanks" })).await.unwrap();
         let previous = async |task| node.task(task).await.view().previous_task_id.flatten();
         assert_eq!(
@@ -108,13 +111,56 @@ async fn a_page_that_regenerates_a_backends_turn_keeps_its_budget_and_tags() {
 #[tokio::test]
 async fn a_chain_of_posts_ends_soon_after_it_has_spent_its_budget() {
     let node = TestNode::start().await;
-    node.say(json!({ "message": "Keep going", "budget": { "cost": 2 } })).await.unwrap();
+    node.say(json!({ "message": "Keep going", "budget": { "cost": 4 } })).await.unwrap();
     let mut outcomes = Vec::new();
     while let Some(claim) = node.claim().await {
         let report = parse(&json!({ "id": "model", "amounts": { "cost": 1 } }));
-        node.core.usage.report(&node.provider, claim.task, report).await.unwrap();
         outcomes.push(post(&node, claim.task).await.map(drop).map_err(|refusal| refusal.code));
+        node.core.usage.report(&node.provider, claim.task, report).await.unwrap();
         node.complete(claim, json!(null)).await.unwrap();
     }
-    assert_eq!(outcomes, [Ok(()), Ok(()), Ok(()), Ok(()), Err(ErrorCode::BudgetSpent)]);
+    assert_eq!(outcomes, [Ok(()), Ok(()), Ok(()), Ok(()), Ok(()), Err(ErrorCode::BudgetSpent)]);
+}
+
+#[tokio::test]
+async fn an_edit_carries_the_waiting_posts_to_its_new_branch() {
+    TestNode::on_both_stores(async |node| {
+        let first = node.say(json!({ "message": "Find out" })).await.unwrap();
+        let earlier_post = post(node, first).await.unwrap();
+        let queued = node.say(json!({ "message": "Hurry" })).await.unwrap();
+        let later_post = post(node, first).await.unwrap();
+        let edit = node.say(json!({ "message": "Find out more", "previous_task_id": null })).await.unwrap();
+        for expected in [edit, earlier_post, later_post] {
+            let claim = node.claim().await.unwrap();
+            assert_eq!(claim.task, expected);
+            node.complete(claim, json!(null)).await.unwrap();
+        }
+        let id = node.task(first).await.turn_of().unwrap();
+        for (turn, previous, depth) in
+            [(queued, first, 2), (earlier_post, edit, 2), (later_post, earlier_post, 3)]
+        {
+            let entry = node.store.find_turn(id, vec![TurnName::Task(turn)]).await.unwrap().unwrap();
+            assert_eq!((entry.previous, entry.position.depth), (Some(previous), depth));
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_steering_message_that_has_become_a_turn_follows_the_retry_and_does_not_run_again() {
+    let node = TestNode::start().await;
+    let turn = node.say(json!({ "message": "Look at order 7" })).await.unwrap();
+    let (claim, client) = (node.claim().await.unwrap(), principal(&node.client));
+    Box::pin(node.core.tasks.replies.send_message(Requester::Account(&client), turn, "Refund it".into()))
+        .await
+        .unwrap();
+    node.fail(claim).await;
+    let steered = node.claim().await.unwrap();
+    node.complete(steered, json!(null)).await.unwrap();
+
+    let retry = node.retry(turn, json!({})).await;
+    assert_eq!(node.core.tasks.notes.steering(retry).await.unwrap(), []);
+    node.complete(node.claim().await.unwrap(), json!(null)).await.unwrap();
+    assert_eq!(node.claim().await, None);
+    assert_eq!(node.task(steered.task).await.view().previous_task_id, Some(Some(retry)));
 }

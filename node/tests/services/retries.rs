@@ -5,12 +5,13 @@ use muster_actors::tasks::access::Requester;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::step_records::record::StepStatus;
-use muster_protocol::tasks::events::event::NewEvent;
+use muster_protocol::tasks::events::event::{Callback, NewEvent};
+use muster_protocol::tasks::lifecycle::event::{Event, Worker};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::DAY;
-use crate::fixtures::principal;
+use crate::fixtures::{add_agent, principal};
 use crate::test_node::{TestNode, parse};
 
 async fn notify(node: &TestNode, task: TaskId, name: &str) -> Result<TaskId, Refusal> {
@@ -212,4 +213,52 @@ async fn a_childs_sleep_or_delay_extends_the_default_deadline_of_an_older_parent
         node.advance(2 * DAY).await;
         assert_eq!(node.result(parent).await, None);
     }
+}
+
+#[tokio::test]
+async fn a_second_open_retry_carries_the_work_on_once_the_first_is_cancelled() {
+    TestNode::on_both_stores(async |node| {
+        let task = node.submit(json!({})).await;
+        notify(node, task, "early").await.unwrap();
+        node.fail(node.claim().await.unwrap()).await;
+        let first = node.retry(task, json!({})).await;
+        let second = node.retry(task, json!({ "from": 0 })).await;
+        node.cancel(first).await;
+        assert_eq!(notify(node, task, "late").await, Ok(second));
+        assert_eq!(node.retry(task, json!({})).await, second);
+        assert_eq!(event_names(node, second).await, ["early", "late"]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_callback_is_withheld_only_from_the_retry_that_repeats_its_work() {
+    TestNode::on_both_stores(async |node| {
+        let task = node.submit(json!({})).await;
+        let callback = NewEvent::callback("done".into(), Callback::default(), &node.core.limits).unwrap();
+        Box::pin(node.core.tasks.events.send(&node.task(task).await, callback)).await.unwrap();
+        let operations = json!([{ "name": "url of done" }, { "name": "render" }, { "name": "done", "kind": "event", "event": 1 }]);
+        node.fail(node.record(node.claim().await.unwrap(), operations).await).await;
+        for (from, expected) in [("render", 0), ("done", 1)] {
+            let retry = node.retry(task, json!({ "from": from })).await;
+            assert_eq!(event_names(node, retry).await.len(), expected);
+            node.cancel(retry).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_former_worker_of_another_owner_cannot_retry_its_way_back_into_a_tree() {
+    let node = TestNode::start().await;
+    let stranger = add_agent(&*node.store, 7, node.core.environment.now()).await;
+    let parent = node.submit(json!({ "audience": "anybody" })).await;
+    let calls = &node.queues().calls;
+    calls.apply(parent, Event::Claim(Worker { agent: stranger.id, socket: None }, None)).await.unwrap();
+    let request = parse(&json!({ "capability": "code", "audience": "anybody", "parent_task_id": parent }));
+    let child = Box::pin(node.core.tasks.submitter.create(&stranger, request, None)).await.unwrap().task.id;
+    node.cancel(parent).await;
+    node.advance(1_000).await;
+    assert_eq!(node.task(node.retry(child, json!({})).await).await.parent(), None);
+    node.retry(parent, json!({})).await;
 }

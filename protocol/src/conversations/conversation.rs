@@ -126,7 +126,7 @@ pub fn stored_key(conversation: ConversationId, key: &str) -> [u8; 16] {
     id_of(&[conversation.as_bytes(), key.as_bytes()])
 }
 
-/// The instructions, such as posted results, that have run since a turn failed. They follow its retry instead.
+/// The turns that have followed a failed turn, with a posted result or the like among them. They follow its retry instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Followers {
     pub first: TaskId,
@@ -362,6 +362,15 @@ impl Conversation {
             version: 0,
         };
         (job, entry)
+    }
+
+    /// Puts a waiting instruction behind the head, which has just begun another branch. Returns the turn that it now follows.
+    pub fn move_to_end(&mut self, instruction: TaskId) -> Option<Position> {
+        let previous = self.head?;
+        self.open.retain(|open| *open != instruction);
+        self.open.push(instruction);
+        self.head = Some(Position { task: instruction, depth: previous.depth + 1 });
+        Some(previous)
     }
 
     /// Notes that a turn has ended. Returns the held turn that may run now.

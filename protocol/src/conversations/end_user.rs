@@ -271,7 +271,7 @@ impl EndUser {
         let request = self.settings.task()?;
         let budget = Budget::requested(&request)?;
         Ok(SenderTerms {
-            tags: request.tags.unwrap_or_default().with(&self.tags),
+            tags: Some(request.tags.unwrap_or_default().with(&self.tags)),
             claims: self.claims.clone(),
             budget,
         })

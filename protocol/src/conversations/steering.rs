@@ -62,15 +62,15 @@ pub struct SteeredTurn {
 }
 
 impl SteeredTurn {
-    /// The turn for the messages of `ended` that no `message` part names. `funds` pays its price.
+    /// The turn for the messages of `ended` that no `message` part names. It is returned with their ids. `funds` pays its price.
     pub fn follow_up(
         self,
         ended: &Job,
         conversation: &Conversation,
         funds: &mut i64,
         now: Timestamp,
-    ) -> Option<NewTurn> {
-        let text = self.untaken_text(ended)?;
+    ) -> Option<(NewTurn, Vec<MessageId>)> {
+        let (messages, text) = self.untaken(ended)?;
         let old = self.task;
         let input = TurnInput { options: TurnInput::of_task(&old).options, ..TurnInput::of_text(text) };
         let mut record = ended.record()?.for_retry(old.id, old.created_at, now);
@@ -78,6 +78,7 @@ impl SteeredTurn {
         record.is_instruction = false;
         record.schedule = None;
         record.post_chain = None;
+        record.is_steered = true;
         let id = TaskId::new(now, id_of(&[old.id.as_bytes()]).first_chunk().copied()?);
         let provider = if record.terms.policy.is_named { old.provider } else { NOBODY };
         let payment = old.payment;
@@ -97,17 +98,18 @@ impl SteeredTurn {
             task.ended_at = Some(now);
             task.payment = Payment::default();
         }
-        Some(NewTurn::new(Job::new_task(Arc::new(task)), conversation.clone(), IfBusy::Queue))
+        Some((NewTurn::new(Job::new_task(Arc::new(task)), conversation.clone(), IfBusy::Queue), messages))
     }
 
-    fn untaken_text(&self, ended: &Job) -> Option<String> {
+    fn untaken(&self, ended: &Job) -> Option<(Vec<MessageId>, String)> {
         let taken = taken_in(&self.parts);
         let unstored = ended.effects.iter().filter_map(Effect::note);
         let texts: HashMap<MessageId, &str> =
             self.notes.iter().chain(unstored).map(|note| (note.id, note.content.as_str())).collect();
         let untaken = ended.work.steering.iter().filter(|id| !taken.contains(id));
-        let untaken: Vec<&str> = untaken.filter_map(|id| texts.get(id).copied()).collect();
-        (!untaken.is_empty()).then(|| untaken.join("\n\n"))
+        let (ids, untaken): (Vec<MessageId>, Vec<&str>) =
+            untaken.filter_map(|id| Some((*id, *texts.get(id)?))).unzip();
+        (!ids.is_empty()).then(|| (ids, untaken.join("\n\n")))
     }
 }
 

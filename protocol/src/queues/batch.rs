@@ -10,7 +10,7 @@ use super::planner::{Scan, Scanned};
 use crate::base::error_code::Refusal;
 use crate::base::ids::{AgentId, TaskId};
 use crate::base::time::Timestamp;
-use crate::conversations::conversation::{Conversation, NewTurn, Placed, TurnEntry};
+use crate::conversations::conversation::{Conversation, NewTurn, Placed, Position, TurnEntry};
 use crate::conversations::view::TurnChange;
 use crate::limits::Limits;
 use crate::schedules::firing::Firing;
@@ -148,6 +148,8 @@ pub struct ConversationChanges {
     pub new_turns: Vec<TurnEntry>,
     /// Pairs of a stored turn and the new turn that it follows from now on.
     pub moved_turns: Vec<(TaskId, TaskId)>,
+    /// The waiting instructions that leave their branch for a new one, in order, each with the turn that it now follows.
+    pub carried_instructions: Vec<(TaskId, Position)>,
     /// In the order of their versions.
     pub turns: Vec<TurnChange>,
 }

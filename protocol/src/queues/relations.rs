@@ -44,10 +44,11 @@ pub struct Relations {
     /// The version after which each new conversation begins.
     pub base_versions: HashMap<ConversationId, u64>,
     pub steered_turn: Option<SteeredTurn>,
-    /// The open turns that are instructions. The store reads them only for conversations that are nearly full.
+    /// The open turns that are instructions. The store reads them only for conversations that are nearly full or get a new branch.
     pub open_instructions: HashSet<TaskId>,
     new_turns: Vec<TurnEntry>,
     moved_turns: Vec<(TaskId, TaskId)>,
+    carried_instructions: Vec<(TaskId, Position)>,
     signals: VecDeque<(TaskId, Signal)>,
     /// Turns that have ended with steering messages.
     steered: Vec<TaskId>,
@@ -172,10 +173,11 @@ impl Relations {
     }
 
     fn add_follow_up(&mut self, jobs: &mut Jobs, steered: SteeredTurn, now: Timestamp) -> Option<()> {
-        let ended = jobs.get(&steered.task.id)?;
+        let ended = jobs.get_mut(&steered.task.id)?;
         let conversation = self.conversations.get(&ended.turn_of()?)?;
         let funds = self.funds.entry(steered.task.client).or_insert(steered.balance.micros());
-        let turn = steered.follow_up(ended, conversation, funds, now)?;
+        let (turn, messages) = steered.follow_up(ended, conversation, funds, now)?;
+        ended.settle_messages(messages);
         self.append(jobs, &turn, conversation.head);
         Some(())
     }
@@ -221,7 +223,14 @@ impl Relations {
                 || jobs.get(*id).and_then(Job::task).is_some_and(Task::is_instruction)
         };
         let instructions = conversation.open.iter().filter(is_instruction).count();
-        let signals = conversation.admit(turn, previous, instructions, limits)?;
+        let mut signals = conversation.admit(turn, previous, instructions, limits)?;
+        // An edit ends its branch, but a result that has not been told yet belongs to the whole conversation.
+        let is_carried = |(id, signal): &mut (TaskId, Signal)| {
+            matches!(signal, Signal::Cancel(_))
+                && conversation.open.first() != Some(id)
+                && self.open_instructions.contains(id)
+        };
+        let carried: Vec<TaskId> = signals.extract_if(.., is_carried).map(|(id, _)| id).collect();
         let is_first = conversation.turn_count == 0;
         let may_have_siblings =
             !is_first && previous.map(|previous| previous.task) != Some(conversation.last_turn);
@@ -231,6 +240,10 @@ impl Relations {
         let superseded = signals.iter().map(|(task, _)| *task).collect();
         self.signals.extend(signals);
         self.append(jobs, turn, previous);
+        if let Some(conversation) = self.conversations.get_mut(&turn.conversation.id) {
+            self.carried_instructions
+                .extend(carried.into_iter().filter_map(|id| Some((id, conversation.move_to_end(id)?))));
+        }
         Ok(Placed::Added { may_have_siblings, superseded })
     }
 
@@ -278,8 +291,9 @@ impl Relations {
             entry.version = jobs.get(&entry.position.task).and_then(&mut add).unwrap_or(0);
         }
         // Devices learn of a head that is not the newest turn as they learn of a patch.
-        for (_, retry) in &self.moved_turns {
-            let conversation = jobs.get(retry).and_then(|job| self.conversations.get_mut(&job.turn_of()?));
+        let followed = self.carried_instructions.iter().map(|(_, previous)| &previous.task);
+        for new in self.moved_turns.iter().map(|(_, retry)| retry).chain(followed) {
+            let conversation = jobs.get(new).and_then(|job| self.conversations.get_mut(&job.turn_of()?));
             conversation.into_iter().for_each(|changed| changed.patched_version = changed.next_version(now));
         }
         for (conversation, version) in self.conversations.into_values().zip(before) {
@@ -289,6 +303,11 @@ impl Relations {
                 changes.updated.push(conversation);
             }
         }
-        ConversationChanges { new_turns: self.new_turns, moved_turns: self.moved_turns, ..changes }
+        ConversationChanges {
+            new_turns: self.new_turns,
+            moved_turns: self.moved_turns,
+            carried_instructions: self.carried_instructions,
+            ..changes
+        }
     }
 }

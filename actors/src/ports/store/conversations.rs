@@ -4,7 +4,9 @@ use async_trait::async_trait;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::conversations::conversation::{Conversation, ConversationOwner, TurnEntry, TurnName};
+use muster_protocol::conversations::conversation::{
+    Conversation, ConversationOwner, Position, TurnEntry, TurnName,
+};
 use muster_protocol::conversations::listing::TitleSearch;
 use muster_protocol::conversations::request::ConversationPatch;
 use muster_protocol::conversations::state::{Keeper, StoredState};
@@ -91,8 +93,9 @@ pub trait ConversationStore: Send + Sync + 'static {
     /// The newest turn on this turn's path that is not an instruction, without its input. The search ends after 400 turns.
     async fn last_user_turn(&self, task: TaskId) -> StoreResult<Option<Task>>;
 
-    /// The turn after `turn` on the path to `head`, if that turn and all later ones on the path are instructions.
-    async fn first_following_instruction(&self, turn: TaskId, head: TaskId) -> StoreResult<Option<TaskId>>;
+    /// The turn that follows `turn` or one of its retries on the path to `head`, if the turns from there on include one that
+    /// nobody could send again: an instruction, or a turn that steering messages became.
+    async fn first_follower(&self, turn: TaskId, head: Position) -> StoreResult<Option<TaskId>>;
     /// The state of the nearest completed turn before this one that has any, and before it those that it builds on.
     async fn state_chain_before(&self, key: StateKey) -> StoreResult<Vec<StoredState>>;
     /// Refused unless the keeper works on the turn, in this attempt.

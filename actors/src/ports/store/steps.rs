@@ -35,12 +35,12 @@ pub trait StepStore: Send + Sync + 'static {
     /// All records, with only what a retry is planned from.
     async fn step_outlines(&self, task: TaskId) -> StoreResult<Vec<StepRecord>>;
     async fn step_bytes(&self, task: TaskId) -> StoreResult<usize>;
-    /// The last task in the chain of this task's retries. It may have been deleted since.
-    async fn newest_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
+    /// The retry that carries this task's work on, usually the last of its chain. It may have been deleted since.
+    async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
     /// The child that a retry's record continues.
     async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>>;
-    /// Whether one of a task's records names this child.
-    async fn is_recorded_child(&self, parent: TaskId, child: TaskId) -> StoreResult<bool>;
+    /// Whether a record of one of these tasks names this child.
+    async fn is_recorded_child(&self, parents: Vec<TaskId>, child: TaskId) -> StoreResult<bool>;
     /// Whether the worker holds a retry that has taken this ended child over from an earlier task.
     async fn is_kept_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool>;
     /// A task's log with each line's writer, oldest first; with a key, only the lines of that record.

@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::record::amounts::Amounts;
 use muster_protocol::usage::report::{UsageReport, Verdict};
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
@@ -21,6 +22,9 @@ pub trait UsageStore: Send + Sync + 'static {
 
     /// Leaves `budget` out. Without `with_tree`, no children are looked for.
     async fn task_usage(&self, task: TaskId, with_tree: bool) -> StoreResult<TaskUsage>;
+
+    /// What the tasks with this tag id have used together with their descendants.
+    async fn usage_of_tagged_trees(&self, tag: [u8; 16]) -> StoreResult<Amounts>;
 
     /// The usage of a user's tasks, of an ownerless agent's, or of everybody's. `LimitReached`: the sums are too many.
     async fn usage_sums(&self, owner: Option<[u8; 16]>, query: UsageQuery) -> StoreResult<Vec<UsageSum>>;

@@ -42,7 +42,7 @@ fn follow_up_by(sender: &SenderTerms, task: Task, taken: &[u8], funds: &mut i64)
         balance: Amount::default(),
     };
     apply(&mut job, Event::Call(WORKER, None, Act::Complete(Json::null())));
-    let turn = steered.follow_up(&job, &conversation, funds, Timestamp::from_unix_ms(5))?;
+    let (turn, _) = steered.follow_up(&job, &conversation, funds, Timestamp::from_unix_ms(5))?;
     assert_eq!(turn.if_busy, IfBusy::Queue);
     turn.job.task().cloned()
 }
@@ -93,22 +93,21 @@ fn a_turn_that_cannot_be_paid_is_failed_and_keeps_the_messages() {
 
 #[test]
 fn the_turn_has_the_terms_of_its_sender_and_never_the_claims_of_another_token() {
-    let steered = || Task {
-        claims: Some(Json::of("first")),
-        tags: parsed(json!({ "org": "a", "app": "x" })),
-        ..task(1)
-    };
+    let of_backend = Task { tags: parsed(json!({ "org": "a", "app": "x" })), ..task(1) };
+    let of_user = Task { claims: Some(Json::of("first")), ..of_backend.clone() };
     let budget = json!({ "amounts": { "cost": "1" }, "if_spent": "fail" });
     let user = SenderTerms {
         tags: parsed(json!({ "org": "b" })),
         claims: Some(Json::of("second")),
         budget: parsed(budget),
     };
-    let turn = follow_up_by(&user, steered(), &[], &mut 0).unwrap();
+    let turn = follow_up_by(&user, of_user.clone(), &[], &mut 0).unwrap();
     assert_eq!((&turn.claims, turn.budget().map(|(budget, _)| budget)), (&user.claims, user.budget.as_ref()));
-    assert_eq!(turn.tags, parsed(json!({ "org": "b", "app": "x" })));
-    assert_eq!(follow_up(steered(), &[], &mut 0).unwrap().claims, None);
+    assert_eq!(turn.tags, parsed(json!({ "org": "b" })));
+    let by_backend = follow_up(of_user.clone(), &[], &mut 0).unwrap();
+    assert_eq!((by_backend.claims, by_backend.tags), (None, of_user.tags));
 
-    let of_backend = follow_up_by(&user, task(1), &[], &mut 0).unwrap();
-    assert!(!of_backend.has_end_users_options());
+    let turn = follow_up_by(&user, of_backend, &[], &mut 0).unwrap();
+    assert_eq!(turn.tags, parsed(json!({ "org": "b", "app": "x" })));
+    assert!(!turn.has_end_users_options());
 }

@@ -398,6 +398,7 @@ impl Job {
                         (record.recorded, self.work.completed_steps) = (None, None);
                         record.continues.clear();
                         record.continues_in_part.clear();
+                        record.replaces.clear();
                     }
                     record.terms.policy = self.work.policy;
                     record.workers.clear();

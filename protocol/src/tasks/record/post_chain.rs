@@ -6,53 +6,50 @@
 use serde::{Deserialize, Serialize};
 
 use super::amounts::Amounts;
+use super::tags::{POST_CHAIN, tag_id};
 use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::TaskId;
 
-/// How many posts may follow each other once their chain has used up the budget.
-const POSTS_OVER_BUDGET_MAX: u8 = 3;
+/// So many posts may follow each other whatever they have used.
+const FREE_POSTS: u32 = 3;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PostChain {
-    /// What the earlier tasks of the chain have left of the budget.
-    left: Amounts,
-    posts_over_budget: u8,
+    /// The task with the budget.
+    origin: TaskId,
+    budget: Amounts,
+    /// The number of posts from the origin to this turn.
+    length: u32,
 }
 
 impl PostChain {
+    /// The chain of a turn that is posted by a task under this budget.
     #[must_use]
-    pub const fn new(budget: Amounts) -> Self {
-        Self { left: budget, posts_over_budget: 0 }
+    pub const fn new(origin: TaskId, budget: Amounts) -> Self {
+        Self { origin, budget, length: 1 }
     }
 
-    /// The chain for a turn that is posted by a tree which has used these amounts.
-    pub fn after_post(&self, used: &Amounts) -> Result<Self, Refusal> {
-        let subtract = |(meter, left): (_, i64)| (meter, (left - used.get(meter).unwrap_or(0)).max(0));
-        let left: Amounts = self.left.iter().map(subtract).collect();
-        let posts_over_budget = self.posts_over_budget + u8::from(left.iter().any(|(_, left)| left == 0));
-        if posts_over_budget > POSTS_OVER_BUDGET_MAX {
+    /// The key by which the store finds all turns of the chain.
+    #[must_use]
+    pub fn tag_id(&self) -> [u8; 16] {
+        tag_id(POST_CHAIN, &self.origin.to_string())
+    }
+
+    /// Whether [`Self::extended`] needs to know the usage.
+    #[must_use]
+    pub const fn is_long(&self) -> bool {
+        self.length >= FREE_POSTS
+    }
+
+    /// The chain for a further turn. `used` is what all turns of the chain have used with their descendants.
+    pub fn extended(self, used: &Amounts) -> Result<Self, Refusal> {
+        if self.is_long() && self.budget.iter().any(|(meter, max)| used.get(meter) >= Some(max)) {
             let message = format!(
-                "this chain of posts has spent the budget of the task that began it, and has posted {POSTS_OVER_BUDGET_MAX} times since"
+                "the turns in this chain of posts have used the budget ({}) of the task that began it",
+                self.budget
             );
             return Err(Refusal::saying(ErrorCode::BudgetSpent, message));
         }
-        Ok(Self { left, posts_over_budget })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn posts_until_refused(budget: i64, used_by_each: i64) -> usize {
-        let used = Amounts::from_iter([("cost", used_by_each), ("tokens", 1_000)]);
-        let first = PostChain::new(Amounts::from_iter([("cost", budget)]));
-        std::iter::successors(Some(first), |chain| chain.after_post(&used).ok()).skip(1).take(100).count()
-    }
-
-    #[test]
-    fn a_chain_ends_three_posts_after_it_has_spent_the_budget() {
-        assert_eq!(posts_until_refused(10, 10), 3);
-        assert_eq!(posts_until_refused(10, 2), 4 + 3);
-        assert_eq!(posts_until_refused(10, 0), 100);
+        Ok(Self { length: self.length.saturating_add(1), ..self })
     }
 }

@@ -22,6 +22,8 @@ impl QueueRecord {
             has_forwarded_options: self.has_forwarded_options,
             schedule: self.schedule.clone(),
             post_chain: self.post_chain.clone(),
+            is_steered: self.is_steered,
+            backend_tags: self.backend_tags.clone(),
             retry_of: Some(task),
             attempt: 0,
             tries: 0,
@@ -35,6 +37,7 @@ impl QueueRecord {
             continues: Vec::new(),
             continues_in_part: Vec::new(),
             is_erased: false,
+            replaces: Vec::new(),
         })
     }
 
@@ -46,15 +49,18 @@ impl QueueRecord {
         let earlier = old.queue.as_deref();
         self.retry_of = Some(old.id);
         self.recorded = keeps_records.then(|| Recorded { version: earlier.and_then(Self::version) });
-        if has_from && !keeps_records {
-            return;
-        }
-        let mut all: Vec<TaskId> =
-            [old.id].into_iter().chain(old.predecessors()).take(PREDECESSORS_MAX).collect();
-        let whole = if has_from { 0 } else { 1 + earlier.map_or(0, |record| record.continues.len()) };
-        self.continues_in_part = all.split_off(whole.min(all.len()));
-        self.continues = all;
         self.waits.answering_messages =
             earlier.map(|record| record.waits.answering_messages.clone()).unwrap_or_default();
+        let (whole, partly) = match (has_from, keeps_records) {
+            (true, false) => (0, 0),
+            (true, true) => (0, 1 + old.predecessors().count()),
+            (false, _) => {
+                earlier.map_or((1, 0), |record| (1 + record.continues.len(), record.continues_in_part.len()))
+            }
+        };
+        let mut all = [old.id].into_iter().chain(old.earlier_tasks()).take(PREDECESSORS_MAX);
+        self.continues = all.by_ref().take(whole).collect();
+        self.continues_in_part = all.by_ref().take(partly).collect();
+        self.replaces = all.collect();
     }
 }

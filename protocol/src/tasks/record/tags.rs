@@ -23,6 +23,8 @@ const IMPLIED: [&str; 3] = [CAPABILITY, USER, CONVERSATION];
 /// The store finds ended tasks by their errors under these names, which no client's tag can have.
 pub const ERROR_TYPE: &str = " error";
 pub const FAILED_STEP: &str = " step";
+/// Likewise for the turns of a chain of posts.
+pub const POST_CHAIN: &str = " chain";
 
 const TAGS_MAX: usize = 8;
 const NAME_CHARS_MAX: usize = 64;

@@ -208,9 +208,14 @@ impl Task {
         self.queue.as_ref()?.links.root()
     }
 
-    /// The earlier tasks whose work this retry continues, newest first. Their children and steering messages are its own.
+    /// The earlier tasks whose work this retry continues, newest first. Their children are its own.
     pub fn predecessors(&self) -> impl Iterator<Item = TaskId> {
         self.queue.iter().flat_map(|record| record.continues.iter().chain(&record.continues_in_part)).copied()
+    }
+
+    /// All tasks that this retry follows, also across a retry that started anew. Their steering messages are its own.
+    pub fn earlier_tasks(&self) -> impl Iterator<Item = TaskId> {
+        self.predecessors().chain(self.queue.iter().flat_map(|record| &record.replaces).copied())
     }
 
     #[must_use]

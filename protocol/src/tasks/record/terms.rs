@@ -7,6 +7,7 @@ use super::links::Links;
 use super::policy::{Given, Policy};
 use super::post_chain::PostChain;
 use super::questions::Respondent;
+use super::tags::Tags;
 use super::waits::Waits;
 use crate::agents::capability::normalized;
 use crate::base::idempotency::id_of;
@@ -147,6 +148,9 @@ pub struct QueueRecord {
     /// The tasks that it continues across a retry with `from`, newest first. They are older than all of `continues`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub continues_in_part: Vec<TaskId>,
+    /// The tasks from before a retry that started anew. Only their steering messages still count.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaces: Vec<TaskId>,
     /// Who has set the options in the task's input. Earlier releases did not note it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub options_by: Option<Respondent>,
@@ -164,6 +168,12 @@ pub struct QueueRecord {
     /// Whether its content was erased with its conversation. The store's query for tasks to retry looks for this name.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_erased: bool,
+    /// Whether steering messages have become this turn. The store's query for a failed turn's followers looks for this name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_steered: bool,
+    /// Of a turn that an end user has derived from another: those of its tags that the backend has set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backend_tags: Option<Tags>,
 }
 
 impl QueueRecord {
@@ -189,6 +199,9 @@ impl QueueRecord {
             schedule: None,
             post_chain: None,
             is_erased: false,
+            is_steered: false,
+            backend_tags: None,
+            replaces: Vec::new(),
         })
     }
 

@@ -64,7 +64,7 @@ pub struct Waits {
     /// Whether some fingerprints are only in the store. A batch reads back those that its events name.
     #[serde(skip_serializing_if = "is_default")]
     pub has_stored_answers: bool,
-    /// The client's messages that were taken as answers.
+    /// The client's messages that do not steer the task, because they were taken as answers or have become a turn.
     #[serde(skip_serializing_if = "is_default")]
     pub answering_messages: Vec<MessageId>,
     /// How often the task has asked.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::conversations::conversation::Conversation;
 use muster_protocol::conversations::steering::SteeredTurn;
 use muster_protocol::money::ledger::Account;
 use muster_protocol::queues::batch::{Batch, ConversationChanges};
@@ -28,14 +29,14 @@ pub async fn read(
     add_locked(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", ids, relations).await?;
     let (stored, new): (Vec<_>, Vec<_>) =
         turns.iter().partition(|turn| relations.conversations.contains_key(&turn.conversation.id));
-    let targets = relations
-        .conversations
-        .values()
-        .filter(|found| stored.iter().any(|turn| turn.conversation.id == found.id));
-    let open: Vec<TaskId> = targets
-        .filter(|found| found.is_nearly_full(&batch.limits))
-        .flat_map(|found| found.open.clone())
-        .collect();
+    let mut open = Vec::new();
+    for turn in &stored {
+        let conversation = relations.conversations.get(&turn.conversation.id);
+        let matters = |found: &&Conversation| {
+            found.is_nearly_full(&batch.limits) || turn.previous.is_some() && found.open.len() > 1
+        };
+        open.extend(conversation.filter(matters).into_iter().flat_map(|found| found.open.iter().copied()));
+    }
     if !open.is_empty() {
         let query = format!("SELECT id FROM tasks WHERE id = ANY(?1) AND {}", history::IS_INSTRUCTION);
         relations
@@ -111,6 +112,7 @@ pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), F
         versions.into_iter().map(|(task, version)| Vec::from(values![task, version])),
     );
     writes.run(sql).await?;
+    Box::pin(removal::carry(sql, &changes.carried_instructions)).await?;
     for (turn, retry) in &changes.moved_turns {
         Box::pin(removal::move_behind(sql, *turn, *retry)).await?;
     }

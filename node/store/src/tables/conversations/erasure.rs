@@ -40,7 +40,12 @@ pub async fn mark(
     if conversation.is_deleted {
         return Ok(conversation);
     }
-    if idle_since.is_some_and(|since| conversation.last_turn >= first_id_at(since)) {
+    // A turn or the retry of a child may have come since the conversation was found idle.
+    let has_open_child =
+        "SELECT 1 FROM tasks WHERE conversation = ?1 AND parent IS NOT NULL AND ended_at IS NULL LIMIT 1";
+    if let Some(since) = idle_since
+        && (conversation.last_turn >= first_id_at(since) || sql.exists(has_open_child, &values![id]).await?)
+    {
         return Err(StoreError::NotFound.into());
     }
     conversation.is_deleted = true;

@@ -19,8 +19,8 @@ use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::streams;
 use crate::tables::tasks::columns::{WHOLE, read_task};
 use crate::tables::tasks::damaged::{self, LOST_PARTS};
-use crate::tables::tasks::notes;
 use crate::tables::tasks::reads;
+use crate::tables::tasks::{notes, retries};
 
 const COLUMNS: &str = "task, depth, conversation, previous, key, message_fingerprint, message_id, version";
 
@@ -256,16 +256,22 @@ pub(super) async fn last_user_turn(sql: &Sql<'_>, task: TaskId) -> Result<Option
 /// A condition on a task's record. The quotes would be escaped if this text were inside a question.
 pub(super) const IS_INSTRUCTION: &str = "strpos(queue, '\"is_instruction\":true') > 0";
 
-pub(super) async fn first_following_instruction(
+pub(super) async fn first_follower(
     sql: &Sql<'_>,
     turn: TaskId,
-    head: TaskId,
+    head: Position,
 ) -> Result<Option<TaskId>, Failure> {
+    let own = entries(sql, "task = ?1", &values![turn]).await?.pop().ok_or(StoreError::NotFound)?;
     let query = format!(
-        "WITH RECURSIVE path (id, later) AS (SELECT ?2::uuid, NULL::uuid
-            UNION ALL SELECT (SELECT previous FROM turns WHERE task = path.id), id FROM path
-            WHERE id <> ?1 AND (SELECT {IS_INSTRUCTION} FROM tasks WHERE tasks.id = path.id))
-        SELECT later FROM path WHERE id = ?1 AND later IS NOT NULL"
+        "{PATH} SELECT id, (SELECT {IS_INSTRUCTION} OR strpos(queue, '\"is_steered\":true') > 0 FROM tasks WHERE tasks.id = path.id)
+        FROM path WHERE id IS NOT NULL ORDER BY distance DESC"
     );
-    sql.optional(&query, &values![turn, head], |row| row.take()).await
+    let distance = head.depth.saturating_sub(own.position.depth);
+    let path: Vec<(TaskId, bool)> =
+        sql.many(&query, &values![head.task, distance], |row| Ok((row.take()?, row.take()?))).await?;
+    let [(beside, _), (first, _), ..] = path[..] else { return Ok(None) };
+    let has_unrepeatable = path[1..].iter().any(|(_, is_unrepeatable)| *is_unrepeatable);
+    let is_same_work = retries::current(sql, beside).await?.unwrap_or(beside)
+        == retries::current(sql, turn).await?.unwrap_or(turn);
+    Ok(Some(first).filter(|_| has_unrepeatable && is_same_work))
 }

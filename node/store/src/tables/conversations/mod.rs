@@ -239,8 +239,8 @@ impl ConversationStore for SqlStore {
         self.read(transaction!(|sql| history::last_user_turn(sql, task).await)).await
     }
 
-    async fn first_following_instruction(&self, turn: TaskId, head: TaskId) -> StoreResult<Option<TaskId>> {
-        self.read(transaction!(|sql| history::first_following_instruction(sql, turn, head).await)).await
+    async fn first_follower(&self, turn: TaskId, head: Position) -> StoreResult<Option<TaskId>> {
+        self.read(transaction!(|sql| history::first_follower(sql, turn, head).await)).await
     }
 
     async fn first_turn(&self, task: TaskId) -> StoreResult<TaskId> {

@@ -4,6 +4,7 @@ use muster_actors::ports::store::TurnRemoval;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::conversation::Position;
 use muster_protocol::tasks::record::links::Links;
 
 use super::{UPDATE, erasure, history, lock, updated};
@@ -28,13 +29,8 @@ pub async fn remove_turn(
         return erasure::mark(sql, id, None).await.map(|_| TurnRemoval::WasLast);
     }
     // The states of later turns go too, since they may repeat what this turn has said.
-    for change in ["UPDATE turns SET depth = depth - 1", "DELETE FROM turn_states"] {
-        change_from(sql, task, change).await?;
-    }
-    let relink = "UPDATE turns SET previous = ?2 WHERE coalesce(previous, conversation) = ?1 RETURNING task";
-    for next in sql.many(relink, &values![task, turn.previous], |row| row.take()).await? {
-        change_links(sql, next, |links| links.previous = turn.previous).await?;
-    }
+    change_from(sql, task, "DELETE FROM turn_states").await?;
+    bypass(sql, task, turn.previous).await?;
     sql.execute("DELETE FROM turns WHERE task = ?1", &values![task]).await?;
     change_links(sql, task, |links| links.conversation = None).await?;
 
@@ -47,6 +43,33 @@ pub async fn remove_turn(
     conversation.forget_turn(&reads::task(sql, task).await?.input, now);
     sql.execute(&UPDATE, &updated(&conversation)).await?;
     Ok(TurnRemoval::Removed)
+}
+
+/// Makes a turn's successors follow its predecessor.
+async fn bypass(sql: &Sql<'_>, task: TaskId, previous: Option<TaskId>) -> Result<(), Failure> {
+    change_from(sql, task, "UPDATE turns SET depth = depth - 1").await?;
+    let relink = "UPDATE turns SET previous = ?2 WHERE coalesce(previous, conversation) = ?1 RETURNING task";
+    for next in sql.many(relink, &values![task, previous], |row| row.take()).await? {
+        change_links(sql, next, |links| links.previous = previous).await?;
+    }
+    Ok(())
+}
+
+/// Takes waiting instructions out of their branch, and appends each to the turn that is given with it.
+pub(super) async fn carry(sql: &Sql<'_>, instructions: &[(TaskId, Position)]) -> Result<(), Failure> {
+    // The last goes first, so that none has the others behind it.
+    for (task, previous) in instructions.iter().rev() {
+        let former =
+            sql.one("SELECT previous FROM turns WHERE task = ?1", &values![*task], |row| row.take()).await?;
+        bypass(sql, *task, former).await?;
+        sql.execute("UPDATE turns SET previous = NULL WHERE task = ?1", &values![*task]).await?;
+        change_links(sql, *task, |links| links.previous = Some(previous.task)).await?;
+    }
+    let rows: Vec<_> = instructions
+        .iter()
+        .map(|(task, previous)| Vec::from(values![*task, previous.task, previous.depth + 1]))
+        .collect();
+    sql.each("UPDATE turns SET previous = ?2, depth = ?3 WHERE task IN (?1)", &rows).await.map(drop)
 }
 
 /// Makes `turn` follow `retry`, which has the same depth as the turn that it has followed so far.

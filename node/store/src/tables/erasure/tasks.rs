@@ -22,21 +22,24 @@ const TASKS_MAX: usize = 32;
 const WEIGHT_PER_TASK: usize = 64;
 const WEIGHT_MIN: usize = 1_000;
 
-/// The next tasks that ended before the cutoff, and whether each may go now. A task stays while a retry that has
-/// not completed may need it, and a child while one of its ancestors is open or can be retried.
+/// The next tasks that ended before the cutoff, and whether each may go now. A task stays while one of its
+/// ancestors, or a retry of it or of them, is open or can still be retried.
 pub async fn expired(
     sql: &Sql<'_>,
     ended_before: Timestamp,
     after: ExpiryCursor,
     limit: usize,
 ) -> Result<Vec<(ExpiryCursor, bool)>, Failure> {
-    let query = "SELECT ended_at, id, (SELECT 1 FROM tasks c WHERE c.parent = t.id ORDER BY c.parent, c.id LIMIT 1) IS NULL
+    // `later` begins with the task and its ancestors.
+    let query = "SELECT ended_at, id,
+            (SELECT 1 FROM tasks c WHERE c.parent = t.id ORDER BY c.parent, c.id LIMIT 1) IS NULL
             AND (SELECT 1 FROM deliveries WHERE subject = t.id LIMIT 1) IS NULL
-            AND coalesce((SELECT (SELECT status FROM tasks WHERE id = r.retry) FROM retried_tasks r WHERE r.task = t.id), 'completed') = 'completed'
-            AND (parent IS NULL OR NOT EXISTS (WITH RECURSIVE above (id) AS (SELECT t.parent
-                    UNION ALL SELECT (SELECT parent FROM tasks WHERE tasks.id = above.id) FROM above WHERE above.id IS NOT NULL)
-                SELECT 1 FROM above WHERE (SELECT a.ended_at IS NULL OR a.status <> 'completed' AND a.ended_at >= ?1 FROM tasks a WHERE a.id = above.id)
-                    OR (SELECT (SELECT status FROM tasks WHERE id = r.retry) FROM retried_tasks r WHERE r.task = above.id) <> 'completed'))
+            AND (parent IS NULL AND (SELECT 1 FROM retry_links WHERE task = t.id LIMIT 1) IS NULL OR NOT EXISTS (
+                WITH RECURSIVE above (id) AS (SELECT t.id
+                        UNION ALL SELECT (SELECT parent FROM tasks WHERE tasks.id = above.id) FROM above WHERE above.id IS NOT NULL),
+                    later (id) AS (SELECT id FROM above UNION ALL SELECT l.retry FROM later JOIN retry_links l ON l.task = later.id)
+                SELECT 1 FROM later
+                WHERE (SELECT a.ended_at IS NULL OR a.status <> 'completed' AND a.ended_at >= ?1 FROM tasks a WHERE a.id = later.id)))
         FROM tasks t INDEXED BY tasks_to_expire WHERE ended_at IS NOT NULL AND (conversation IS NULL OR parent IS NOT NULL)
             AND ended_at < ?1 AND (ended_at, id) > (?2, ?3) ORDER BY ended_at, id LIMIT ?4";
     let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), row.take()?));

@@ -31,7 +31,7 @@ pub const COLUMNS: &str =
 
 /// What [`read_stored`] reads.
 static WITH_OPEN_TASK: LazyLock<String> = LazyLock::new(|| {
-    let last_run = retries::newest_query("schedules.last_task");
+    let last_run = retries::current_query("schedules.last_task");
     format!("{COLUMNS}, (SELECT t.id FROM tasks t WHERE t.id = ({last_run}) AND t.ended_at IS NULL)")
 });
 

@@ -195,7 +195,11 @@ pub async fn of_end_user(store: &SqlStore, client: AgentId, name: &str) -> Store
         for (_, bytes, open, record, reply_bytes) in &rows {
             if record.as_ref().is_some_and(has_message) {
                 usage.bytes += bytes;
-                usage.open_turns += open;
+                // Posts and reminders that wait must not keep the user from writing.
+                let is_instruction = record
+                    .as_ref()
+                    .is_some_and(|record| record.as_str().contains(r#""is_instruction":true"#));
+                usage.open_turns += if is_instruction { 0 } else { *open };
             } else {
                 usage.bytes += reply_bytes;
             }

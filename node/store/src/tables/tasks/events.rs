@@ -25,6 +25,10 @@ const PREVIEW_BYTES: usize = 200;
 /// Whether a record of the task `?1` has taken the event `e`.
 const IS_TAKEN: &str = "EXISTS (SELECT 1 FROM steps s WHERE s.task = ?1 AND s.event = e.number)";
 
+/// Whether the task `?1` has the event `e`. A task still lists an event that is withheld from a later retry.
+const IS_VISIBLE: &str =
+    "body IS NOT NULL AND (withheld_from IS NULL OR e.task <> ?1 AND withheld_from > ?1)";
+
 /// Selects what [`read_event`] reads.
 fn select(body: &str) -> String {
     format!("SELECT task, number, name, at, {IS_TAKEN}, headers, {body} FROM task_events e")
@@ -59,7 +63,7 @@ async fn page(
     let untaken = if filter.only_untaken { format!("NOT {IS_TAKEN}") } else { "?1::uuid IS NOT NULL".into() };
     let sizes = format!(
         "SELECT number, octet_length(body) + coalesce(octet_length(headers), 0) FROM task_events e
-        WHERE task = ?4 AND number > ?2 AND number <= ?5 AND {of_name} AND body IS NOT NULL AND {untaken}
+        WHERE task = ?4 AND number > ?2 AND number <= ?5 AND {of_name} AND {IS_VISIBLE} AND {untaken}
         ORDER BY number LIMIT {PAGE_EVENTS_MAX}"
     );
     let asked = values![task, filter.after, filter.name.as_ref(), holder, last];
@@ -87,9 +91,8 @@ async fn previews(
 ) -> Result<Vec<StoredEvent>, Failure> {
     let (holder, last) = source(sql, task, status).await?;
     let select = select(&format!("substr(body, 1, {PREVIEW_BYTES})"));
-    let list = format!(
-        "{select} WHERE task = ?3 AND number <= ?4 AND body IS NOT NULL ORDER BY number DESC LIMIT ?2"
-    );
+    let list =
+        format!("{select} WHERE task = ?3 AND number <= ?4 AND {IS_VISIBLE} ORDER BY number DESC LIMIT ?2");
     let mut events = sql.many(&list, &values![task, limit, holder, last], read_event).await?;
     events.reverse();
     Ok(events)

@@ -92,6 +92,7 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
     writes.add(&columns::UPDATE, stored().map(|(job, task)| columns::updated(task, job.last_seq == Some(0))));
     let tags =
         new().flat_map(|(_, task)| task.tags.iter().map(|(name, value)| (tag_id(name, value), task.id)));
+    let chains = new().filter_map(|(job, _)| Some((job.record()?.post_chain.as_ref()?.tag_id(), job.id)));
     let errors = jobs
         .iter()
         .filter(|job| job.has_just_ended())
@@ -100,7 +101,7 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
         errors.flat_map(|(error, task)| error_tag_ids(error).into_iter().map(move |tag| (tag, task)));
     writes.add(
         "INSERT INTO task_tags (tag, task) VALUES (?1, ?2) ON CONFLICT DO NOTHING",
-        tags.chain(errors).map(|(tag, task)| Vec::from(values![tag, task])),
+        tags.chain(chains).chain(errors).map(|(tag, task)| Vec::from(values![tag, task])),
     );
     // Every claim of a stream draws an epoch above 0, and so fences off the node that created it.
     writes.add(

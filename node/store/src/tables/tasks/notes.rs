@@ -46,7 +46,7 @@ pub async fn notes(sql: &Sql<'_>, task: TaskId) -> Result<Vec<Note>, Failure> {
 /// The notes of a task and of the tasks that it continues, oldest first.
 pub async fn with_predecessors(sql: &Sql<'_>, task: &Task) -> Result<Vec<Note>, Failure> {
     let list = format!("SELECT {NOTE_COLUMNS} FROM notes WHERE task = ANY(?1) ORDER BY id");
-    sql.many(&list, &[Value::ids(task.predecessors().chain([task.id]))], read_note).await
+    sql.many(&list, &[Value::ids(task.earlier_tasks().chain([task.id]))], read_note).await
 }
 
 /// The newest notes of all tasks of a hiring.

@@ -1,175 +1,119 @@
-//! The identity that a task shares with its retries. `retried_tasks` links them into a *chain*.
+//! The identity that a task shares with its retries. `retry_links` joins them into a *chain*.
 //!
-//! Events and callback URLs belong to the chain, and are stored once, under its newest task. Whatever names an earlier task
-//! finds that one through [`newest_query`]: an event, another retry, a parent's retry, or a schedule's check of its last run.
+//! Events and callback URLs belong to the chain, and are stored once, under its last task. Whatever names an earlier task
+//! finds the current one through [`current_query`]: an event, another retry, a parent's retry, or a schedule's check of
+//! its last run.
+//!
+//! A retry with `from` beside another that is still open is a *fork*. It begins a second chain, with a snapshot of the events.
 
-use std::collections::BTreeSet;
+mod events;
 
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::cluster::feature::Feature;
-use muster_protocol::step_records::record::{StepKind, StepRecord, StepStatus};
-use muster_protocol::tasks::events::redelivery::{self, EventOutline};
-use muster_protocol::tasks::record::TaskStatus;
 
-use crate::postgres::clocks::any_node_without;
-use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+use self::events::Handover;
+use crate::sql::{Failure, Row, Sql, Value, values};
 
-/// Defines `later`: the task in the SQL expression `task`, and those that follow it in its chain.
-fn chain_from(task: &str) -> String {
+/// Defines `later`: the task in the SQL expression `task`, and all that follow it in its chain or in forks.
+fn later_query(task: &str) -> String {
     format!(
-        "WITH RECURSIVE later (id, depth) AS (SELECT {task}, 0
-            UNION ALL SELECT r.retry, later.depth + 1 FROM later JOIN retried_tasks r ON r.task = later.id WHERE r.retry IS NOT NULL)"
+        "WITH RECURSIVE later (id) AS (SELECT {task} UNION ALL SELECT l.retry FROM later JOIN retry_links l ON l.task = later.id)"
     )
 }
 
-/// A query for the newest task of a chain, given an SQL expression for any of its tasks.
-pub fn newest_query(task: &str) -> String {
-    format!("{} SELECT id FROM later ORDER BY depth DESC LIMIT 1", chain_from(task))
+/// A query for the task that carries the work of `task` on. Where there are forks, it prefers an open one, then one that has
+/// completed, and then the newest.
+pub fn current_query(task: &str) -> String {
+    format!(
+        "{} SELECT id FROM later WHERE NOT EXISTS (SELECT 1 FROM retry_links l WHERE l.task = later.id AND l.is_fork = false)
+        ORDER BY coalesce((SELECT CASE WHEN c.ended_at IS NULL THEN 0 WHEN c.status = 'completed' THEN 1 ELSE 2 END
+            FROM tasks c WHERE c.id = later.id), 3), id DESC LIMIT 1",
+        later_query(task)
+    )
 }
 
-/// The newest retry of a task. It may have been deleted since.
-pub async fn newest(sql: &Sql<'_>, task: TaskId) -> Result<Option<TaskId>, Failure> {
-    let newest: TaskId = sql.one(&newest_query("?1::uuid"), &values![task], |row| row.take()).await?;
-    Ok(Some(newest).filter(|newest| *newest != task))
+/// The retry that carries a task's work on. It may have been deleted since.
+pub async fn current(sql: &Sql<'_>, task: TaskId) -> Result<Option<TaskId>, Failure> {
+    let current: TaskId = sql.one(&current_query("?1::uuid"), &values![task], |row| row.take()).await?;
+    Ok(Some(current).filter(|current| *current != task))
 }
 
-/// The last task of the chain that still exists, and so has its events, with its status.
-async fn holder(sql: &Sql<'_>, task: TaskId) -> Result<(TaskId, TaskStatus), Failure> {
-    let query = format!(
-        "{} SELECT * FROM (SELECT id, (SELECT status FROM tasks WHERE tasks.id = later.id) AS status, depth FROM later) AS chain
-        WHERE status IS NOT NULL ORDER BY depth DESC LIMIT 1",
-        chain_from("?1::uuid")
-    );
-    sql.one(&query, &values![task], |row| Ok((row.take()?, row.named(TaskStatus::parse)?))).await
-}
-
-/// With this lock, an event is either stored before the chain grows, or finds the new retry.
-async fn lock_holder(sql: &Sql<'_>, task: TaskId) -> Result<(TaskId, TaskStatus), Failure> {
-    let mut locked = task;
-    loop {
-        sql.lock("SELECT 1 FROM tasks WHERE id = ?1 FOR NO KEY UPDATE", &values![locked]).await?;
-        let found = holder(sql, task).await?;
-        if found.0 == locked {
-            return Ok(found);
-        }
-        locked = found.0;
-    }
+/// The stored tasks that follow a task in its own chain, in their order.
+async fn successors(sql: &Sql<'_>, task: TaskId) -> Result<Vec<TaskId>, Failure> {
+    let query = "WITH RECURSIVE later (id, depth) AS (SELECT ?1::uuid, 0
+            UNION ALL SELECT l.retry, later.depth + 1 FROM later JOIN retry_links l ON l.task = later.id WHERE l.is_fork = false)
+        SELECT id FROM later WHERE depth > 0 AND (SELECT 1 FROM tasks WHERE tasks.id = later.id) IS NOT NULL ORDER BY depth";
+    sql.many(query, &values![task], |row| row.take()).await
 }
 
 /// The task under which an ended task's events are stored, and the number of the last one that came before its retry.
 pub async fn events_of(sql: &Sql<'_>, task: TaskId) -> Result<(TaskId, u32), Failure> {
-    let query = "SELECT last_event FROM retried_tasks WHERE task = ?1 AND last_event IS NOT NULL";
+    let query = "SELECT last_event FROM retry_links WHERE task = ?1 AND last_event IS NOT NULL";
     match sql.optional(query, &values![task], |row| row.take()).await? {
-        Some(last) => Ok((holder(sql, task).await?.0, last)),
+        Some(last) => Ok((successors(sql, task).await?.pop().unwrap_or(task), last)),
         None => Ok((task, u32::MAX)),
     }
 }
 
-/// An older node looks for a task's events only under that task.
-async fn has_older_nodes(sql: &Sql<'_>) -> Result<bool, Failure> {
-    let query = format!("SELECT 1 WHERE {}", any_node_without(Feature::RetryChains));
-    Ok(sql.dialect() == Dialect::Postgres && sql.exists(&query, &[]).await?)
+/// Locks the last task of the chain. An event is then either stored before the chain grows, or finds the new retry.
+async fn lock_chain(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<Handover, Failure> {
+    let mut locked = old;
+    loop {
+        let lock = "SELECT ended_at IS NULL FROM tasks WHERE id = ?1 FOR NO KEY UPDATE";
+        let is_fork = sql.one(lock, &values![locked], |row| row.take()).await?;
+        let handover = Handover { old, later: successors(sql, old).await?, new, is_fork };
+        if handover.holder() == locked {
+            return Ok(handover);
+        }
+        locked = handover.holder();
+    }
 }
 
-/// Adds a new retry of `old` to its chain. The retry's step records must be stored already.
-///
-/// A retry with `from` beside another that is still open is a second line of work. It starts a chain of its own, with a
-/// snapshot of the events. `NotFound` means that `old` was deleted meanwhile.
+/// Adds a new retry of `old`, whose step records must be stored already. `NotFound` means that `old` was deleted meanwhile.
 pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), Failure> {
-    let (holder, status) = lock_holder(sql, old).await?;
-    let events = event_outlines(sql, holder).await?;
-    let mut last_event = None;
-    if let Some(last) = events.last() {
-        if status.is_final() && !has_older_nodes(sql).await? {
-            sql.execute("UPDATE task_events SET task = ?2 WHERE task = ?1", &values![holder, new]).await?;
-            last_event = Some(last.number);
-        } else {
-            let snapshot = "INSERT INTO task_events (task, number, name, key, at, headers, body)
-                SELECT ?2::uuid, number, name, key, at, headers, body FROM task_events WHERE task = ?1";
-            sql.execute(snapshot, &values![holder, new]).await?;
-        }
-        withhold_events(sql, &events, [old, holder].into(), new).await?;
+    let handover = lock_chain(sql, old, new).await?;
+    let last_event = handover.give_events(sql).await?;
+    let link = "INSERT INTO retry_links (retry, task, is_fork, last_event) VALUES (?1, ?2, ?3, ?4)";
+    if handover.is_fork {
+        return sql.execute(link, &values![new, old, true, None::<u32>]).await.map(drop);
     }
-    if status.is_final() {
-        sql.execute("UPDATE callbacks SET task = ?2 WHERE task = ?1", &values![holder, new]).await?;
-        let link = "INSERT INTO retried_tasks (task, retry, last_event) VALUES (?1, ?2, ?3)
-            ON CONFLICT (task) DO UPDATE SET retry = excluded.retry, last_event = excluded.last_event";
-        sql.execute(link, &values![holder, new, last_event]).await?;
-    }
-    Ok(())
+    let holder = handover.holder();
+    // A link that is still there leads to a deleted retry.
+    sql.execute("DELETE FROM retry_links WHERE task = ?1 AND is_fork = false", &values![holder]).await?;
+    sql.execute(link, &values![new, holder, false, last_event]).await?;
+    sql.execute("UPDATE callbacks SET task = ?2 WHERE task = ?1", &values![holder, new]).await?;
+    // Lists leave out the tasks in this table, and older nodes follow its column `retry`.
+    let mark = "INSERT INTO retried_tasks (task, retry) VALUES (?1, ?2) ON CONFLICT (task) DO UPDATE SET retry = excluded.retry";
+    sql.execute(mark, &values![holder, new]).await.map(drop)
 }
 
-async fn event_outlines(sql: &Sql<'_>, task: TaskId) -> Result<Vec<EventOutline>, Failure> {
-    let query = "SELECT number, name, headers IS NOT NULL, body IS NOT NULL FROM task_events WHERE task = ?1 ORDER BY number";
-    let read = |row: &mut Row<'_>| {
-        Ok(EventOutline {
-            number: row.take()?,
-            name: row.take()?,
-            is_callback: row.take()?,
-            has_body: row.take()?,
-        })
-    };
-    sql.many(query, &values![task], read).await
-}
-
-async fn record_outlines(sql: &Sql<'_>, task: TaskId) -> Result<Vec<StepRecord>, Failure> {
-    let query = "SELECT number, kind, status, name, began, end_order, event FROM steps WHERE task = ?1";
-    let read = |row: &mut Row<'_>| {
-        Ok(StepRecord {
-            number: row.take()?,
-            kind: row.named(StepKind::parse)?,
-            status: row.named(StepStatus::parse)?,
-            name: row.take()?,
-            began: row.take()?,
-            order: row.take()?,
-            event: row.take()?,
-            ..StepRecord::default()
-        })
-    };
-    sql.many(query, &values![task], read).await
-}
-
-/// A withheld event keeps its key, so that its sender's repeats are still dropped.
-async fn withhold_events(
-    sql: &Sql<'_>,
-    events: &[EventOutline],
-    earlier: BTreeSet<TaskId>,
-    new: TaskId,
-) -> Result<(), Failure> {
-    let kept = record_outlines(sql, new).await?;
-    let mut numbers = Vec::new();
-    for task in earlier {
-        numbers.extend(
-            redelivery::withheld(events, &record_outlines(sql, task).await?, &kept)
-                .into_iter()
-                .map(i64::from),
-        );
-    }
-    if !numbers.is_empty() {
-        let blank = "UPDATE task_events SET headers = NULL, body = NULL WHERE task = ?1 AND number = ANY(?2)";
-        sql.execute(blank, &[new.into(), Value::Ints(numbers)]).await?;
-    }
-    Ok(())
-}
-
-/// Takes tasks that are about to be deleted out of their chains. When a chain's newest task goes, the one before it gets
-/// back the events that came before that retry.
+/// Takes locked tasks that are about to be deleted out of their chains.
 pub async fn remove(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
-    let query = "SELECT task FROM retried_tasks WHERE retry = ANY(?1) AND retry IS NOT NULL";
-    let before: Vec<TaskId> = sql.many(query, &[Value::ids(tasks.iter().copied())], |row| row.take()).await?;
-    let existing = format!(
-        "{} SELECT id FROM later WHERE depth > 0 AND EXISTS (SELECT 1 FROM tasks WHERE tasks.id = later.id) ORDER BY depth",
-        chain_from("?1::uuid")
-    );
-    for task in before.into_iter().filter(|task| !tasks.contains(task)) {
-        let later: Vec<TaskId> = sql.many(&existing, &values![task], |row| row.take()).await?;
-        if let Some(next) = later.iter().find(|later| !tasks.contains(later)) {
-            sql.execute("UPDATE retried_tasks SET retry = ?2 WHERE task = ?1", &values![task, *next]).await?;
-        } else {
-            let restore = "UPDATE task_events SET task = ?1 WHERE task = ?2
-                AND number <= (SELECT last_event FROM retried_tasks WHERE task = ?1)";
-            sql.execute(restore, &values![task, later.last().copied()]).await?;
-        }
+    let query = "SELECT retry FROM retry_links WHERE retry = ANY(?1) ORDER BY retry";
+    for retry in sql.many(query, &[Value::ids(tasks.iter().copied())], |row| row.take()).await? {
+        unlink(sql, retry).await?;
+    }
+    Ok(())
+}
+
+async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), Failure> {
+    // The lock keeps rows from being handed to a task that another transaction is erasing.
+    let query = "SELECT id, (SELECT is_fork FROM retry_links WHERE retry = ?1), coalesce(strpos(queue, '\"is_erased\":true'), 0) > 0
+        FROM tasks WHERE id = (SELECT task FROM retry_links WHERE retry = ?1) FOR NO KEY UPDATE";
+    let read = |row: &mut Row<'_>| Ok((row.take::<TaskId>()?, row.take::<bool>()?, row.take::<bool>()?));
+    let Some((before, is_fork, is_erased)) = sql.optional(query, &values![retry], read).await? else {
+        return Ok(());
+    };
+    let pair = values![before, retry];
+    sql.execute("UPDATE retry_links SET task = ?1 WHERE task = ?2 AND is_fork = true", &pair).await?;
+    if let Some(next) = successors(sql, retry).await?.first() {
+        sql.execute("DELETE FROM retry_links WHERE retry = ?1", &values![*next]).await?;
+        sql.execute("UPDATE retry_links SET retry = ?2 WHERE retry = ?1", &values![retry, *next]).await?;
+    } else if !is_fork && !is_erased {
+        // The link stays, so that a retry without `from` does not repeat the deleted task's steps.
+        let restore = "UPDATE task_events SET task = ?1, withheld_from = nullif(withheld_from, ?2)
+            WHERE task = ?2 AND number <= (SELECT last_event FROM retry_links WHERE retry = ?2)";
+        sql.execute(restore, &pair).await?;
+        sql.execute("UPDATE callbacks SET task = ?1 WHERE task = ?2", &pair).await?;
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ use crate::SqlStore;
 use crate::append::steps::{DOCUMENTS, OUTLINE, hash_of};
 use crate::damage::Damage;
 use crate::sql::pages::{self, before, page_rows};
-use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
 const PAGE_RECORDS_MAX: usize = 1_000;
 /// A page ends with the record that passes this size.
@@ -192,8 +192,8 @@ impl StepStore for SqlStore {
         self.read(transaction!(|sql| sql.one(query, &values![task], |row| row.take()).await)).await
     }
 
-    async fn newest_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
-        self.read(transaction!(|sql| retries::newest(sql, task).await)).await
+    async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
+        self.read(transaction!(|sql| retries::current(sql, task).await)).await
     }
 
     async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>> {
@@ -203,9 +203,12 @@ impl StepStore for SqlStore {
             .await
     }
 
-    async fn is_recorded_child(&self, parent: TaskId, child: TaskId) -> StoreResult<bool> {
-        let query = "SELECT 1 FROM steps WHERE task = ?1 AND (child = ?2 OR former_child = ?2) LIMIT 1";
-        self.read(transaction!(|sql| sql.exists(query, &values![parent, child]).await)).await
+    async fn is_recorded_child(&self, parents: Vec<TaskId>, child: TaskId) -> StoreResult<bool> {
+        let query = "SELECT 1 FROM steps WHERE task = ANY(?1) AND (child = ?2 OR former_child = ?2) LIMIT 1";
+        self.read(transaction!(|sql| sql
+            .exists(query, &[Value::ids(parents.iter().copied()), child.into()])
+            .await))
+            .await
     }
 
     async fn is_kept_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool> {

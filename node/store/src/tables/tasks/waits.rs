@@ -152,9 +152,14 @@ async fn separately_retried_descendant(sql: &Sql<'_>, root: TaskId) -> Result<Op
     let query = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ANY(?1)
             UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id
             WHERE tree.ended_at IS NOT NULL AND c.status <> 'completed')
-        SELECT id FROM tree WHERE ended_at IS NULL AND (SELECT strpos(state, '\"cancellation\":') FROM work WHERE work.id = tree.id) = 0
-        LIMIT 1";
-    sql.optional(query, &[Value::ids(stored.predecessors().chain([root]))], |row| row.take()).await
+        SELECT id, (SELECT state FROM work WHERE work.id = tree.id) FROM tree
+        WHERE ended_at IS NULL AND (SELECT strpos(queue, 'retry_of') FROM tasks WHERE tasks.id = tree.id) > 0";
+    let read = |row: &mut Row<'_>| {
+        let id = row.take()?;
+        Ok(damaged::work(row.cell()?, id)?.cancellation.is_none().then_some(id))
+    };
+    let found = sql.many(query, &[Value::ids(stored.predecessors().chain([root]))], read).await?;
+    Ok(found.into_iter().flatten().next())
 }
 
 #[async_trait]

@@ -149,6 +149,11 @@ impl UsageStore for SqlStore {
         self.read(transaction!(|sql| sums::of_task(sql, task, with_tree).await)).await
     }
 
+    async fn usage_of_tagged_trees(&self, tag: [u8; 16]) -> StoreResult<Amounts> {
+        let roots = "id = ANY(ARRAY(SELECT task FROM task_tags WHERE tag = ?1))";
+        self.read(transaction!(|sql| sums::of_trees(sql, roots, tag.into()).await)).await
+    }
+
     async fn usage_sums(&self, owner: Option<[u8; 16]>, query: UsageQuery) -> StoreResult<Vec<UsageSum>> {
         self.read(transaction!(|sql| sums::of_owner(sql, owner, &query).await)).await
     }

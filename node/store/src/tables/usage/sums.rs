@@ -29,20 +29,21 @@ pub async fn of_task(sql: &Sql<'_>, task: TaskId, with_tree: bool) -> Result<Tas
         usage.own.add(meter.clone(), amount);
         step.into_iter().for_each(|step| usage.steps.entry(step).or_default().add(meter.clone(), amount));
     }
-    let of_tree = format!(
+    usage.tree = if with_tree { of_trees(sql, "id = ?1", task.into()).await? } else { usage.own.clone() };
+    Ok(usage)
+}
+
+/// What the tasks that meet a condition on `?1` have used, with their descendants of the same owner.
+pub async fn of_trees(sql: &Sql<'_>, roots: &str, value: Value<'_>) -> Result<Amounts, Failure> {
+    let query = format!(
         "WITH RECURSIVE tree (id, owner) AS (
-            SELECT id, coalesce(client_owner, client) FROM tasks WHERE id = ?1
+            SELECT id, coalesce(client_owner, client) FROM tasks WHERE {roots}
             UNION ALL SELECT t.id, tree.owner FROM tree JOIN tasks t ON t.parent = tree.id
-            WHERE coalesce(t.client_owner, t.client) = tree.owner)
+                WHERE coalesce(t.client_owner, t.client) = tree.owner)
         SELECT meter, {SUM} FROM task_usage WHERE task = ANY(ARRAY(SELECT id FROM tree)) GROUP BY meter"
     );
-    usage.tree = if with_tree {
-        let read = |row: &mut Row<'_>| Ok((row.take::<String>()?, read_sum(row)?));
-        sql.many(&of_tree, &values![task], read).await?.into_iter().collect()
-    } else {
-        usage.own.clone()
-    };
-    Ok(usage)
+    let read = |row: &mut Row<'_>| Ok((row.take::<String>()?, read_sum(row)?));
+    Ok(sql.many(&query, &[value], read).await?.into_iter().collect())
 }
 
 /// The sum of one meter for one interval, and one value of a column of `tasks`.

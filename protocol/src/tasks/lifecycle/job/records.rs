@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::{Job, Subject};
+use crate::base::ids::MessageId;
 use crate::base::time::Timestamp;
 use crate::tasks::record::terms::Recorded;
 
@@ -53,6 +54,12 @@ impl Job {
         let fingerprints = std::mem::take(&mut self.work.waits.answered);
         self.copy_waits();
         fingerprints
+    }
+
+    /// Notes that these steering messages have become a turn, so that a retry does not get them as well.
+    pub(crate) fn settle_messages(&mut self, messages: Vec<MessageId>) {
+        self.work.waits.answering_messages.extend(messages);
+        self.copy_waits();
     }
 
     fn copy_waits(&mut self) {

@@ -43,7 +43,7 @@ pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &[Job]) -> Result<HashMap<
     }
     for job in jobs {
         if job.work.status().is_final() && recipients.contains(&job.id) {
-            let retry = retries::newest(sql, job.id).await?;
+            let retry = retries::current(sql, job.id).await?;
             inboxes.entry(job.id).or_default().retry = retry;
         }
     }
@@ -55,7 +55,7 @@ async fn newest_by_name(
     task: TaskId,
     awaited: &AwaitedEvents,
 ) -> Result<Vec<(String, u32)>, Failure> {
-    let query = "SELECT name, max(number) FROM task_events WHERE task = ?1 AND name = ANY(?2) AND body IS NOT NULL GROUP BY name";
+    let query = "SELECT name, max(number) FROM task_events WHERE task = ?1 AND name = ANY(?2) AND body IS NOT NULL AND withheld_from IS NULL GROUP BY name";
     let asked = [task.into(), Value::Texts(awaited.keys().map(String::as_str).collect())];
     sql.many(query, &asked, |row| Ok((row.take()?, row.take()?))).await
 }
