@@ -38,6 +38,7 @@ struct Answered<'a> {
     question: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     answer: Option<Json>,
+    answered_at: Timestamp,
 }
 
 /// The payload of `task.requeued`.
@@ -81,10 +82,11 @@ impl EffectPublisher {
     }
 
     /// Tells a worker that has kept its claim.
-    fn notify_answered(&self, job: &Job, answer: &Answer, by: AnsweredBy) {
+    fn notify_answered(&self, job: &Job, answer: &Answer, by: AnsweredBy, answered_at: Timestamp) {
         let Some((claim, task)) = job.work.held().zip(job.task()) else { return };
         let part = Some(Json::of(&answer.part(by))).filter(|part| part.as_bytes().len() <= ANSWER_BYTES_MAX);
-        let payload = Json::of(&Answered { task_id: job.id, question: &answer.question, answer: part });
+        let payload =
+            Json::of(&Answered { task_id: job.id, question: &answer.question, answer: part, answered_at });
         let publish = move |context: &Context| {
             context.pubsub.publish(&agent_topic(claim.agent), event::TASK_ANSWERED, payload);
         };
@@ -181,7 +183,9 @@ impl BatchListener for EffectPublisher {
                     channel::restart(job.work.attempt),
                 );
             }
-            Effect::Answered { answer, by, descendant: None } => self.notify_answered(job, answer, *by),
+            Effect::Answered { answer, by, descendant: None, at } => {
+                self.notify_answered(job, answer, *by, *at)
+            }
             Effect::Ended(_, by) if task.hiring.is_some() => {
                 let (announcer, task, by) = (self.announcer.clone(), task.clone(), *by);
                 runtime::spawn(async move { announcer.notify_ended_fully(&task, by).await });

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::ids::TaskId;
 use crate::base::json::{Json, given, is_default};
 use crate::base::text_forms::text_forms;
+use crate::base::time::Timestamp;
 
 text_forms! {
     /// What kind of operation a record is about.
@@ -154,6 +155,9 @@ pub struct ClaimedRecord {
     /// What a waiting record has been waiting for: the `answer` part, or its child as it ended.
     #[serde(skip_serializing_if = "is_default")]
     pub outcome: Option<Json>,
+    /// If the outcome is an answer: when it was given, or when its question expired.
+    #[serde(skip_serializing_if = "is_default")]
+    pub answered_at: Option<Timestamp>,
 }
 
 /// Some of a task's records, by their numbers.

@@ -93,6 +93,8 @@ pub struct ServerPart {
     /// The attempt that caused the part; 0 if no worker of this task did.
     pub attempt: u32,
     pub part: Json,
+    /// For an `answer`: when it was given, or when its question expired.
+    pub answered_at: Option<Timestamp>,
 }
 
 impl ServerPart {

@@ -41,7 +41,7 @@ pub fn stops(task: &Task, checkpoint: Option<&Checkpoint>) -> bool {
 
 #[must_use]
 pub fn in_records(page: &RecordPage) -> bool {
-    page.records.iter().any(|ClaimedRecord { record, outcome }| {
+    page.records.iter().any(|ClaimedRecord { record, outcome, .. }| {
         let documents =
             [&record.error, &record.marks, &record.state, &record.output, &record.result, outcome];
         documents.into_iter().flatten().any(is_lost)

@@ -103,6 +103,7 @@ const STORE: &[Step] = &[
     step!("50_schedules"),
     step!("51_files"),
     step!("52_retry_chains"),
+    step!("53_answer_times"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

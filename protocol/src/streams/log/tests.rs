@@ -189,7 +189,12 @@ fn a_lost_chunk_neither_restarts_an_attempt_nor_repeats_a_part_of_the_server() {
     use crate::streams::chunk::ServerPart;
 
     let mut log = StreamLog::default();
-    let part = ServerPart { number: 2, attempt: 3, part: Json::of(&serde_json::json!({ "type": "step" })) };
+    let part = ServerPart {
+        number: 2,
+        attempt: 3,
+        part: Json::of(&serde_json::json!({ "type": "step" })),
+        answered_at: None,
+    };
     log.append_durable(Chunk::lost(1));
     let step = log.append(part.into_chunk(0), Timestamp::from_unix_ms(0));
     log.append_durable(Chunk::lost(3));

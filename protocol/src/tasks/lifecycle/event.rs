@@ -371,6 +371,8 @@ pub enum Effect {
         answer: Box<Answer>,
         by: AnsweredBy,
         descendant: Option<TaskId>,
+        /// When the answer was given, or when its question expired.
+        at: Timestamp,
     },
     /// The task has ended with open questions of its own.
     QuestionsWithdrawn,

@@ -23,10 +23,10 @@ pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
             *expires_at,
         )),
         // A task shows the question of a budget as if it were its own descendant.
-        Effect::Answered { answer, by, descendant } if descendant.is_none_or(|task| task == job.id) => {
+        Effect::Answered { answer, by, descendant, .. } if descendant.is_none_or(|task| task == job.id) => {
             to_ancestors(Signal::Answer(renamed(answer, forwarded_id(job.id, &answer.question)), *by))
         }
-        Effect::Answered { answer, by, descendant: Some(task) } => {
+        Effect::Answered { answer, by, descendant: Some(task), .. } => {
             vec![(*task, Signal::Answer(renamed(answer, original_id(&answer.question).to_owned()), *by))]
         }
         Effect::NeedsTime(ms) => links.ancestors.iter().map(|task| (*task, Signal::NeedsTime(*ms))).collect(),

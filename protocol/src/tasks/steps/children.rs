@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::{Json, is_default};
+use crate::base::time::Timestamp;
 use crate::tasks::record::{Task, TaskRequest, TaskStatus};
 
 const CHILDREN_MAX: usize = 100;
@@ -24,6 +25,8 @@ pub struct ChildOutcome {
     #[schema(required = false)]
     pub output_omitted: bool,
     pub error: Option<Json>,
+    /// When it ended, whatever its status; `null` while it is open.
+    pub completed_at: Option<Timestamp>,
 }
 
 impl ChildOutcome {
@@ -38,6 +41,7 @@ impl ChildOutcome {
             output: child.output.clone().filter(|_| !output_omitted),
             output_omitted,
             error: child.error.clone(),
+            completed_at: child.ended_at,
         }
     }
 }

@@ -57,7 +57,7 @@ pub(super) const TASK_REVOKED: EventEntry = pushed(
 pub(super) const TASK_ANSWERED: EventEntry = pushed(
     event::TASK_ANSWERED,
     "A question of a task that the agent holds was answered. `answer` is the part in the task's stream, unless that has over 64 KiB.",
-    r#"{"type":"object","required":["task_id","question"],"properties":{"task_id":{"type":"string","format":"uuid"},"question":{"type":"string"},"answer":{"type":"object"}}}"#,
+    r#"{"type":"object","required":["task_id","question"],"properties":{"task_id":{"type":"string","format":"uuid"},"question":{"type":"string"},"answer":{"type":"object"},"answered_at":{"type":"string","format":"date-time"}}}"#,
 );
 pub(super) const TASK_EVENT: EventEntry = pushed(
     event::TASK_EVENT,

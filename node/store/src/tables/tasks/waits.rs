@@ -37,7 +37,7 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
     for effect in &job.effects {
         match (effect, &mut job.subject) {
             (Effect::Part(new), _) => {
-                parts.push(Vec::from(values![job.id, new.number, new.attempt, &new.part]))
+                parts.push(Vec::from(values![job.id, new.number, new.attempt, &new.part, new.answered_at]))
             }
             (Effect::Checkpoint(new), _) => checkpoints::save(sql, job.id, new, now).await?,
             // Drop what the worker has saved, or a client could read it by reassigning the task to an agent of its own.
@@ -55,8 +55,9 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
             _ => {}
         }
     }
-    sql.each("INSERT INTO server_parts (task, number, attempt, part) VALUES (?1, ?2, ?3, ?4)", &parts)
-        .await?;
+    let insert =
+        "INSERT INTO server_parts (task, number, attempt, part, answered_at) VALUES (?1, ?2, ?3, ?4, ?5)";
+    sql.each(insert, &parts).await?;
     if job.work.waits.parts > 0 && job.has_just_ended() {
         if job.work.waits.count > 0 && job.work.status() != TaskStatus::Completed {
             Box::pin(steps::outcomes::keep_answers(sql, job)).await?;
@@ -102,11 +103,16 @@ async fn append_remaining(sql: &Sql<'_>, task: TaskId, count: u32, now: Timestam
 }
 
 async fn server_parts(sql: &Sql<'_>, task: TaskId, after: u32) -> Result<Vec<ServerPart>, Failure> {
-    let list = "SELECT task, number, attempt, part FROM server_parts WHERE task = ?1 AND number > ?2 ORDER BY number";
+    let list = "SELECT task, number, attempt, answered_at, part FROM server_parts WHERE task = ?1 AND number > ?2 ORDER BY number";
     let read = |row: &mut Row<'_>| {
         let damage = Damage::of("server_parts", row.take()?);
-        let (number, attempt) = (row.take()?, row.take()?);
-        Ok(ServerPart { number, attempt, part: row.cell()?.json_or(LOST_PART, damage).ok_or_else(broken)? })
+        let (number, attempt, answered_at) = (row.take()?, row.take()?, row.take()?);
+        Ok(ServerPart {
+            number,
+            attempt,
+            answered_at,
+            part: row.cell()?.json_or(LOST_PART, damage).ok_or_else(broken)?,
+        })
     };
     sql.many(list, &values![task, after], read).await
 }

@@ -200,15 +200,16 @@ impl Step<'_> {
     }
 
     fn write_step(&mut self) {
-        self.write(&Part::new(PartKind::Step), self.work.attempt);
+        self.write(&Part::new(PartKind::Step), self.work.attempt, None);
     }
 
-    fn write(&mut self, part: &Part, attempt: u32) {
+    fn write(&mut self, part: &Part, attempt: u32, answered_at: Option<Timestamp>) {
         self.work.waits.parts += 1;
         self.effects.push(Effect::Part(ServerPart {
             number: self.work.waits.parts,
             attempt,
             part: Json::of(part),
+            answered_at,
         }));
     }
 
@@ -216,7 +217,7 @@ impl Step<'_> {
         let questions = self.work.waits.unasked(questions);
         let Some(is_own) = questions.first().map(|question| question.task_id.is_none()) else { return };
         let part = Part::new(PartKind::Wait).with("questions", &questions).with("expires_at", &expires_at);
-        self.write(&part, if is_own { self.work.attempt } else { 0 });
+        self.write(&part, if is_own { self.work.attempt } else { 0 }, None);
         let open = |question: &Question| OpenQuestion {
             question: question.clone(),
             expires_at: is_own.then_some(expires_at),
@@ -244,11 +245,14 @@ impl Step<'_> {
         let Some(place) = waits.questions().position(|question| question.id == answer.question) else {
             return;
         };
-        let Question { task_id: descendant, ends_step, .. } = waits.open.remove(place).question;
+        let OpenQuestion { question, expires_at } = waits.open.remove(place);
+        let Question { task_id: descendant, ends_step, .. } = question;
+        // After an outage the server notices an expiry late, which must not change the winner of a race.
+        let at = expires_at.map_or(self.now, |expiry| expiry.min(self.now));
         waits.answered.insert(answer.question.clone(), answer.fingerprint());
         let part = descendant.iter().fold(answer.part(by), |part, task| part.with("task_id", task));
-        self.write(&ends_step.iter().fold(part, |part, ends| part.with("ends_step", ends)), 0);
-        self.effects.push(Effect::Answered { answer: Box::new(answer.clone()), by, descendant });
+        self.write(&ends_step.iter().fold(part, |part, ends| part.with("ends_step", ends)), 0, Some(at));
+        self.effects.push(Effect::Answered { answer: Box::new(answer.clone()), by, descendant, at });
         self.take_budget_answer(answer);
         if descendant.is_none() && (self.work.waits.first.is_some() || !self.work.waits.is_asking()) {
             self.work.input_needed = false;

@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::step_records::record::{ClaimedRecord, RecordPage, StepRecord, StepStatus};
 use muster_protocol::streams::part::PartKind;
 use muster_protocol::tasks::damage::{SUBSTITUTE, is_lost};
@@ -78,7 +79,7 @@ async fn ended_children(
     let Some(asked) = awaited_children(sql, task, records).await? else { return Ok(HashMap::new()) };
     let is_small = format!("coalesce(octet_length(output), 0) <= {CHILD_OUTPUT_BYTES_MAX}");
     let query = format!(
-        "SELECT id, capability, status, CASE WHEN {is_small} THEN output END, NOT ({is_small}), error FROM {ENDED_CHILDREN}"
+        "SELECT id, capability, status, CASE WHEN {is_small} THEN output END, NOT ({is_small}), error, ended_at FROM {ENDED_CHILDREN}"
     );
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
@@ -89,6 +90,7 @@ async fn ended_children(
             output: damaged::document(row.cell()?, id),
             output_omitted: row.take()?,
             error: damaged::document(row.cell()?, id),
+            completed_at: row.take()?,
         };
         // The parent must not take the substitute for the call's result.
         if outcome.output.as_ref().is_some_and(is_lost) {
@@ -104,7 +106,8 @@ async fn ended_children(
 struct Answers<'a> {
     task: TaskId,
     wanted: HashSet<&'a str>,
-    found: HashMap<String, Json>,
+    /// Each part, with its time unless an older node stored it.
+    found: HashMap<String, (Json, Option<Timestamp>)>,
     /// The parts from this number on have been read.
     read_from: u32,
     /// The substitute for a damaged part, which may have been any answer that is not found.
@@ -125,32 +128,34 @@ impl<'a> Answers<'a> {
         Ok(Self { task, wanted, found: HashMap::new(), read_from, lost: None })
     }
 
-    async fn find(&mut self, sql: &Sql<'_>, id: &str) -> Result<Option<Json>, Failure> {
+    async fn find(&mut self, sql: &Sql<'_>, id: &str) -> Result<Option<(Json, Option<Timestamp>)>, Failure> {
         #[derive(Deserialize)]
         struct Answer {
             question: String,
         }
-        let older = "SELECT task, number, part FROM server_parts WHERE task = ?1 AND number < ?2 ORDER BY number DESC LIMIT ?3";
+        let older = "SELECT task, number, answered_at, part FROM server_parts
+            WHERE task = ?1 AND number < ?2 ORDER BY number DESC LIMIT ?3";
         let read = |row: &mut Row<'_>| {
             let damage = Damage::of("server_parts", row.take()?);
-            Ok((row.take()?, row.cell()?.json_or(SUBSTITUTE, damage).ok_or_else(broken)?))
+            Ok((row.take()?, row.take()?, row.cell()?.json_or(SUBSTITUTE, damage).ok_or_else(broken)?))
         };
         while self.wanted.contains(id) && self.read_from > 1 {
             let asked = values![self.task, self.read_from, PARTS_AT_ONCE];
-            let parts: Vec<(u32, Json)> = sql.many(older, &asked, read).await?;
-            self.read_from = parts.last().map_or(0, |(number, _)| *number);
-            for (_, part) in parts {
+            let parts: Vec<(u32, Option<Timestamp>, Json)> = sql.many(older, &asked, read).await?;
+            self.read_from = parts.last().map_or(0, |(number, ..)| *number);
+            for (_, at, part) in parts {
                 if is_lost(&part) {
                     self.lost = Some(part);
                 } else if PartKind::of_encoded(part.as_bytes()) == Some(PartKind::Answer)
                     && let Ok(Answer { question }) = part.parse()
                     && self.wanted.remove(&*question)
                 {
-                    self.found.insert(question, part);
+                    self.found.insert(question, (part, at));
                 }
             }
         }
-        Ok(self.found.remove(id).or_else(|| self.lost.clone().filter(|_| self.wanted.contains(id))))
+        let lost = || self.lost.clone().filter(|_| self.wanted.contains(id)).map(|part| (part, None));
+        Ok(self.found.remove(id).or_else(lost))
     }
 }
 
@@ -195,16 +200,19 @@ pub async fn add(
             next = Some(record.number);
             break;
         }
-        let outcome = match (record.status, &record.question, record.child) {
-            (StepStatus::Waiting, Some(question), _) => answers.find(sql, question).await?,
-            (StepStatus::Waiting, None, Some(child)) => children.remove(&child),
-            _ => None,
+        let (outcome, answered_at) = match (record.status, &record.question, record.child) {
+            (StepStatus::Waiting, Some(question), _) => answers.find(sql, question).await?.unzip(),
+            (StepStatus::Waiting, None, Some(child)) => (children.remove(&child), None),
+            _ => (None, None),
         };
         bytes += outcome.as_ref().map_or(0, |outcome| outcome.as_bytes().len());
-        outcomes.push(outcome);
+        outcomes.push((outcome, answered_at.flatten()));
     }
-    let records =
-        records.into_iter().zip(outcomes).map(|(record, outcome)| ClaimedRecord { record, outcome });
+    let records = records.into_iter().zip(outcomes).map(|(record, (outcome, answered_at))| ClaimedRecord {
+        record,
+        outcome,
+        answered_at,
+    });
     Ok(RecordPage { records: records.collect(), next })
 }
 
