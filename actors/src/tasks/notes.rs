@@ -8,7 +8,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::conversations::steering::is_steering;
 use muster_protocol::limit;
 use muster_protocol::reports::analytics::Event;
-use muster_protocol::tasks::lifecycle::event::Event as WorkEvent;
+use muster_protocol::tasks::lifecycle::event::{Event as WorkEvent, Signal};
 use muster_protocol::tasks::record::{NOBODY, Note, Task, check_note};
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
 use serde_json::json;
@@ -55,6 +55,10 @@ impl Notes {
             .map_err(|error| error.at(limit))?;
         if agent != Some(task.provider) && task.queue.as_ref().is_some_and(|record| record.input_needed) {
             self.queues.calls.apply(task.id, WorkEvent::Answer).await?;
+        }
+        // The task may have been parked since it was read, so its state does not decide this.
+        if task.queue.is_some() && !task.status.is_final() && is_steering(task, &note) {
+            self.queues.calls.apply(task.id, WorkEvent::Signal(Signal::Steered)).await?;
         }
         self.notify_note(task, &note).await?;
         Ok(note)

@@ -10,6 +10,7 @@ use muster_protocol::step_records::log::LogLine;
 use muster_protocol::step_records::record::{RecordPage, StepKind, StepRecord, StepStatus};
 use muster_protocol::tasks::damage;
 use muster_protocol::tasks::record::{Task, TaskStatus};
+use muster_protocol::tasks::steps::children::QueuedChildren;
 use muster_protocol::tasks::steps::view::{EndedWait, StepDetail, StepView};
 
 use super::access::{Inspector, TaskAccess};
@@ -77,6 +78,14 @@ impl Steps {
             lines.extend(may_see.then_some(line));
         }
         Ok(lines)
+    }
+
+    /// The children that cannot start, for the task's present worker.
+    pub async fn queued_children(&self, task: &Task, agent: AgentId) -> Result<QueuedChildren, Refusal> {
+        if agent != task.provider {
+            return Err(ErrorCode::Forbidden.into());
+        }
+        Ok(self.context.store.queued_children(task.id).await?)
     }
 
     /// A page of whole records, for the task's present worker, and for whoever may replay it.

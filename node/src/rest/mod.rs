@@ -172,6 +172,7 @@ fn work(routes: Routes) -> Routes {
         .endpoint(endpoints!(steps::show_step))
         .endpoint(endpoints!(steps::logs))
         .endpoint(endpoints!(steps::records))
+        .endpoint(endpoints!(steps::queued_children))
         .endpoint(endpoints!(steps::list_parked))
         .endpoint(endpoints!(steps::replay))
         .endpoint(endpoints!(steps::create_children))

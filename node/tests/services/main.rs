@@ -12,3 +12,4 @@ mod retries;
 mod streams_of_several_nodes;
 mod test_node;
 mod timing;
+mod waiting;

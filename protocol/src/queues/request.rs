@@ -199,6 +199,8 @@ pub struct Release {
     pub wake_at_first: Option<bool>,
     /// With `wake_at_first`: the ids of the questions that the worker takes to be open. If one is not, the task wakes at once.
     pub unanswered: Option<Vec<String>>,
+    /// With `wake_at_first`: whether a steering message wakes the task too. If one came during this attempt, the task wakes at once.
+    pub wake_at_message: Option<bool>,
 }
 
 impl Release {
@@ -224,6 +226,7 @@ impl Release {
             events,
             steps: StepWrites::read(self.records, self.logs, limits)?.map(Arc::new),
             until_first: (self.wake_at_first == Some(true)).then(|| self.unanswered.unwrap_or_default()),
+            listens: self.wake_at_first == Some(true) && self.wake_at_message == Some(true),
             ..Wait::new(Act::Release { delay_ms: within("delay_ms", self.delay_ms, DELAY_MS)?, message })
         };
         Ok((self.attempt, read_wait(wait, self.questions, self.expires_ms, self.checkpoint, limits)?))

@@ -599,6 +599,7 @@ export const REQUESTS = {
   },
   "GET /tasks/{id}/logs": onTask(),
   "GET /tasks/{id}/records": made("claimed"),
+  "GET /tasks/{id}/children/queued": made("claimed"),
   "GET /queues/parked": nothing,
   "GET /tasks/{id}/replay": async (cast) => {
     const task = await cast.claimed();

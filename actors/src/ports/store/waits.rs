@@ -5,6 +5,7 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::conversations::view::Folded;
 use muster_protocol::streams::chunk::ServerPart;
 use muster_protocol::tasks::record::progress::Checkpoint;
+use muster_protocol::tasks::steps::children::QueuedChildren;
 
 use super::StoreResult;
 
@@ -16,6 +17,8 @@ pub trait WaitStore: Send + Sync + 'static {
     async fn worker_checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>>;
     /// Filters `tasks` to the children of `parent`.
     async fn children_among(&self, parent: TaskId, tasks: Vec<TaskId>) -> StoreResult<Vec<TaskId>>;
+    /// The children that might start if `parent` gave up its claim.
+    async fn queued_children(&self, parent: TaskId) -> StoreResult<QueuedChildren>;
     /// Up to `limit` of a task's open descendants, also those below a task that has ended.
     async fn open_descendants(&self, task: TaskId, limit: usize) -> StoreResult<Vec<TaskId>>;
 

@@ -9,7 +9,7 @@ use muster_protocol::step_records::log::LogLine;
 use muster_protocol::step_records::record::RecordPage;
 use muster_protocol::tasks::lifecycle::job::Assignment;
 use muster_protocol::tasks::record::{NOBODY, Task};
-use muster_protocol::tasks::steps::children::{ChildrenRequest, CreatedChild};
+use muster_protocol::tasks::steps::children::{ChildrenRequest, CreatedChild, QueuedChildren};
 use muster_protocol::tasks::steps::view::{StepDetail, StepView};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -112,6 +112,16 @@ pub async fn records(
     }
     let (from, only_waiting) = (params.from.unwrap_or(0), params.waiting == Some(true));
     Answer::ok(&app.core.tasks.steps.records(&task, caller.acting()?.id, from, only_waiting).await?)
+}
+
+/// Lists the children that cannot start, for the task's worker. A worker that keeps its claim while it waits for a child
+/// asks from time to time, and parks the task if that child may need the slot or the room in a rule.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/children/queued", params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<QueuedChildren>), Refusals))]
+pub async fn queued_children(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
+    let task = app.core.tasks.queries.get_without_input(id).await?;
+    check_visible(&app, &caller, &task).await?;
+    Answer::ok(&app.core.tasks.steps.queued_children(&task, caller.acting()?.id).await?)
 }
 
 /// A task that waits to be continued.

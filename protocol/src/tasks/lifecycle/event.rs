@@ -83,6 +83,8 @@ pub struct Wait {
     pub needs_ms: Option<i64>,
     /// Set if the task is to wake when any one wait has ended: the questions that the worker takes to be open.
     pub until_first: Option<Vec<String>>,
+    /// With `until_first`: whether a steering message wakes the task.
+    pub listens: bool,
 }
 
 impl Wait {
@@ -100,6 +102,7 @@ impl Wait {
             steps: None,
             needs_ms: None,
             until_first: None,
+            listens: false,
         }
     }
 
@@ -128,6 +131,8 @@ pub enum Signal {
     Begin,
     /// This child has ended, and whether it has completed.
     ChildEnded(TaskId, bool),
+    /// The client has sent a steering message that was stored outside the batch.
+    Steered,
     /// A descendant sleeps for this many milliseconds.
     NeedsTime(i64),
     /// A descendant is parked for this many milliseconds, which may be well within its own deadline.

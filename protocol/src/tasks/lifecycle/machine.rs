@@ -202,6 +202,7 @@ impl Step<'_> {
         self.work.refusal = None;
         self.work.version = None;
         self.work.waits.is_resumed = false;
+        self.work.waits.is_steered = false;
         self.effects.push(Effect::Claimed(agent));
     }
 

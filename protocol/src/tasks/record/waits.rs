@@ -52,6 +52,9 @@ pub(crate) struct FirstWake {
     pub children: usize,
     /// When it wakes for those that have ended.
     pub at: Option<Timestamp>,
+    /// Whether a steering message wakes it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub listens: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,6 +98,9 @@ pub struct Waits {
     /// Whether its budget has got room during the current attempt, which may be about to park for that.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_resumed: bool,
+    /// Whether a steering message came during the current attempt, whose worker may park the task before it has read that.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) is_steered: bool,
     /// Since when the task's deadline stands still. The store's query for stalled tasks looks for this name.
     #[serde(skip_serializing_if = "is_default")]
     pub paused_at: Option<Timestamp>,

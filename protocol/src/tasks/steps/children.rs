@@ -89,3 +89,12 @@ pub struct CreatedChild {
     #[schema(required = false)]
     pub existed: bool,
 }
+
+/// The children of a task that are ready to run but have no worker. A parked child is listed if that is true of a task below it.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub struct QueuedChildren {
+    /// The children that wait for a free slot.
+    pub for_worker: Vec<TaskId>,
+    /// The children that wait for room in a rule. It is empty unless the parent's own claim counts against a rule.
+    pub for_rule: Vec<TaskId>,
+}

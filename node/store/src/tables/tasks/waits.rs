@@ -16,6 +16,7 @@ use muster_protocol::tasks::lifecycle::event::Effect;
 use muster_protocol::tasks::lifecycle::job::{Job, Subject};
 use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::record::{Task, TaskStatus};
+use muster_protocol::tasks::steps::children::QueuedChildren;
 
 use super::damaged::{self, LOST_PARTS};
 use super::{channels, notes, reads, steps};
@@ -143,6 +144,23 @@ async fn children_among(sql: &Sql<'_>, parent: TaskId, tasks: &[TaskId]) -> Resu
     sql.many(list, &[parent.into(), Value::ids(tasks.iter().copied())], |row| row.take()).await
 }
 
+/// The search stops at a running task, because its own worker asks about the tasks below it.
+async fn queued_children(sql: &Sql<'_>, parent: TaskId) -> Result<QueuedChildren, Failure> {
+    let list = "WITH RECURSIVE tree (child, id, phase) AS (
+            SELECT id, id, (SELECT phase FROM work WHERE work.id = tasks.id) FROM tasks WHERE parent = ?1 AND ended_at IS NULL
+            UNION ALL SELECT tree.child, c.id, (SELECT phase FROM work WHERE work.id = c.id)
+            FROM tree JOIN tasks c ON c.parent = tree.id WHERE tree.phase = 'parked' AND c.ended_at IS NULL)
+        SELECT DISTINCT child, phase = 'limited' FROM tree
+        WHERE phase = 'queued' OR phase = 'limited' AND EXISTS (SELECT 1 FROM rule_claims WHERE task = ?1)";
+    let found: Vec<(TaskId, bool)> =
+        sql.many(list, &values![parent], |row| Ok((row.take()?, row.take()?))).await?;
+    let mut queued = QueuedChildren::default();
+    for (child, is_limited) in found {
+        if is_limited { &mut queued.for_rule } else { &mut queued.for_worker }.push(child);
+    }
+    Ok(queued)
+}
+
 /// The children of the tasks that a retry continues count as its own.
 async fn open_descendants(sql: &Sql<'_>, root: TaskId, limit: usize) -> Result<Vec<TaskId>, Failure> {
     let stored = reads::without_input(sql, root).await?;
@@ -170,6 +188,10 @@ async fn separately_retried_descendant(sql: &Sql<'_>, root: TaskId) -> Result<Op
 
 #[async_trait]
 impl WaitStore for SqlStore {
+    async fn queued_children(&self, parent: TaskId) -> StoreResult<QueuedChildren> {
+        self.read(transaction!(|sql| queued_children(sql, parent).await)).await
+    }
+
     async fn open_descendants(&self, task: TaskId, limit: usize) -> StoreResult<Vec<TaskId>> {
         self.read(transaction!(|sql| open_descendants(sql, task, limit).await)).await
     }

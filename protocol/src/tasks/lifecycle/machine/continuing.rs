@@ -87,12 +87,23 @@ impl Step<'_> {
         waits.children = self.work.children.iter().copied().filter(|child| awaited.contains(child)).collect();
         waits.sleeps_until = wait.sleep_ms.map(|ms| self.now.plus_ms(ms));
         waits.events = wait.events.keys().cloned().collect();
-        waits.first = Some(FirstWake { children: awaited.len(), at: None });
+        waits.first = Some(FirstWake { children: awaited.len(), at: None, listens: wait.listens });
         let has_ended =
             waits.children.len() < awaited.len() || questions.iter().any(|id| waits.question(id).is_none());
-        let is_endless =
-            awaited.is_empty() && wait.sleep_ms.is_none() && wait.events.is_empty() && !waits.is_asking();
-        if has_ended || is_endless || waits.is_resumed || wait.sleep_ms == Some(0) {
+        let is_endless = awaited.is_empty()
+            && wait.sleep_ms.is_none()
+            && wait.events.is_empty()
+            && !waits.is_asking()
+            && !wait.listens;
+        let has_news = waits.is_resumed || wait.listens && waits.is_steered;
+        if has_ended || is_endless || has_news || wait.sleep_ms == Some(0) {
+            self.wake();
+        }
+    }
+
+    pub(super) fn note_steering(&mut self) {
+        self.work.waits.is_steered = self.work.held().is_some();
+        if self.work.waits.first.is_some_and(|first| first.listens) {
             self.wake();
         }
     }

@@ -278,6 +278,7 @@ impl Step<'_> {
             None => {
                 self.work.steering.push(note.id);
                 self.work.steered_by = Some(Box::new(terms.clone()));
+                self.note_steering();
             }
         }
         self.effects.push(Effect::Noted(Box::new(note.clone())));
@@ -321,6 +322,7 @@ impl Step<'_> {
             }
             Signal::NeedsTime(ms) => self.extend_deadline(*ms),
             Signal::DescendantSleeps(ms) => self.outlast_descendant(*ms),
+            Signal::Steered => self.note_steering(),
             Signal::Resume => self.resume(),
             Signal::Event(name) => {
                 if waits.events.contains(name) {
