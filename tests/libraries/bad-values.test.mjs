@@ -23,8 +23,14 @@ const NEVER_SERIALIZED = ["step argument", "step name", "schedule name", "file n
 /** The handler has ended by then, so the task fails. */
 const ENDINGS = ["handler result", "handler error", "handler user message"];
 const OPERATIONS = [...RESULTS, ...INPUTS, ...OTHER_ARGUMENTS, ...NEVER_SERIALIZED, ...ENDINGS];
+/** A library can serialize these values, but in these places the server would refuse them after the operation has returned. */
+const REFUSED = {
+  deep: ["part", "keep state", "ask default", "call input", "call beside another", "map input"],
+  surrogate: ["step name", "receive name", "keep name"],
+};
 
 function allowedOutcomes(operation, value) {
+  if (value in REFUSED) return ["raised"];
   // Node itself throws a TypeError when it formats the stack of such an error.
   if (operation === "handler error" && value === "unreadable") return ["failed with Fatal", "failed with TypeError"];
   if (ENDINGS.includes(operation)) return ["failed with Fatal"];
@@ -47,13 +53,15 @@ const LIBRARIES = {
   python: { command: [PYTHON, program("bad_values.py")] },
   typescript: { command: [...NODE, program("bad-values.mjs")] },
   // The compiler rejects a bad value in the other places.
-  rust: { operations: [...RESULTS, ...INPUTS], values: ["object"] },
+  rust: { operations: [...RESULTS, ...INPUTS], values: ["object"], refused: { deep: REFUSED.deep } },
 };
 
 describe("values that cannot be serialized", { timeout: 600_000 }, () => {
   const open = onNode();
 
-  for (const [language, { command, operations = OPERATIONS, values = VALUES }] of Object.entries(LIBRARIES))
+  for (const [language, { command, operations = OPERATIONS, values = VALUES, refused = REFUSED }] of Object.entries(
+    LIBRARIES,
+  ))
     test(language, async (t) => {
       const project = await open(t, language);
       const worker = await (command ? project.start(command).says(/Serving/) : project.worker());
@@ -61,5 +69,7 @@ describe("values that cannot be serialized", { timeout: 600_000 }, () => {
         await t.test(operation, () => Promise.all(values.map((value) => checkOperation(project, operation, value))));
         assert.equal(worker.code, undefined, "the worker is still running");
       }
+      for (const [value, places] of Object.entries(refused))
+        await t.test(value, () => Promise.all(places.map((operation) => checkOperation(project, operation, value))));
     });
 });

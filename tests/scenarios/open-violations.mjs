@@ -3,12 +3,9 @@
 export const OPEN_VIOLATIONS = new Set([
   "G3 a post was refused",
   "G3 an event did not reach a continued child",
-  "G4 a later branch won a race",
-  "G4 an event that came after its timeout was received",
   "G5 a retry never started",
   "G6 a schedule ran beside the retry of its last run",
   "G6 a steering turn has no budget",
   "G6 a steering turn has the claims of another token",
   "G6 a steering turn lost its tags",
-  "G10 a bad value failed a task whose handler catches errors",
 ]);

@@ -11,11 +11,13 @@ import { SCHEDULE_CASES } from "./schedule-cases.mjs";
 import { sharedWorkers } from "./shared-workers.mjs";
 import { STEP_RESULT_LIMIT } from "./step-cases.mjs";
 import { USAGE_CASES } from "./usage-cases.mjs";
+import { WAITING_CASES } from "./waiting-cases.mjs";
 
 const CASES = {
   ...HANDLER_CASES,
   ...USAGE_CASES,
   ...EVENT_CASES,
+  ...WAITING_CASES,
   ...FILE_CASES,
   ...FILE_CALLER_CASES,
   ...SCHEDULE_CASES,

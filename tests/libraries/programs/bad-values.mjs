@@ -13,6 +13,8 @@ const VALUES = {
   circular,
   unreadable: Object.create(null, { field: { enumerable: true, get: () => fail(new Error("unreadable")) } }),
   bottomless: Array.from({ length: 20_000 }).reduce((inner) => ({ inner }), {}),
+  deep: Array.from({ length: 100 }).reduce((inner) => ({ inner }), {}),
+  surrogate: "\ud800",
   number: -1n,
 };
 const cron = "0 0 1 1 *";

@@ -28,6 +28,8 @@ VALUES = {
     "circular": CIRCULAR,
     "unreadable": Unreadable(),
     "bottomless": nested(20_000),
+    "deep": nested(100),
+    "surrogate": "\ud800",
     "number": float("nan"),
 }
 

@@ -7,6 +7,7 @@ use std::task::Poll;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
 use tokio_util::sync::CancellationToken;
 
 use super::channel::Channel;
@@ -14,10 +15,14 @@ use super::language::check_language;
 use super::records::{ROOT, Record};
 use super::scope::Wait;
 use super::state::State;
+use super::waits::{ms_of, now_ms};
 use crate::Log;
 use crate::client::api::{Api, task_path};
 use crate::client::text;
 use crate::error::{Error, Result};
+
+/// A task's `updated_at` may be a few milliseconds ahead of the server's own clock.
+const SKEW_MS_MIN: u64 = 20;
 
 tokio::task_local! {
     /// The attempt and the key of the scope that is being polled. A task that the handler spawns has none.
@@ -38,6 +43,9 @@ pub struct Attempt {
     /// The handler has to stop.
     pub ended: CancellationToken,
     pub log: Log,
+    /// Held while an operation asks the server about its rivals in a race.
+    pub checking: tokio::sync::Mutex<()>,
+    behind_ms: u64,
     channel: Arc<Channel>,
     changed: Notify,
 }
@@ -47,6 +55,8 @@ impl Attempt {
     pub fn new(channel: Arc<Channel>, log: Log, claim: &mut Value) -> Self {
         let lost = CancellationToken::new();
         let number = claim["attempt"].as_u64().unwrap_or(1);
+        let behind_ms = ms_of(&claim["task"]["updated_at"]).map(|claimed| claimed.saturating_sub(now_ms()));
+        let behind_ms = behind_ms.filter(|ms| *ms >= SKEW_MS_MIN).unwrap_or(0);
         Self {
             api: channel.api.clone(),
             task: claim["task"].take(),
@@ -54,7 +64,9 @@ impl Attempt {
             number,
             has_earlier_output: claim["last_seq"] != 0,
             has_budget: claim["check_budget"] == true,
-            state: Mutex::new(State::new(number)),
+            state: Mutex::new(State::new(number, behind_ms)),
+            checking: tokio::sync::Mutex::default(),
+            behind_ms,
             ended: lost.child_token(),
             lost,
             log,
@@ -65,6 +77,11 @@ impl Attempt {
 
     pub fn id(&self) -> &str {
         text(&self.task["id"])
+    }
+
+    /// Timers are compared with the server's times. If the worker's clock were behind, a timely event would seem late.
+    pub fn now_ms(&self) -> u64 {
+        now_ms() + self.behind_ms
     }
 
     /// Also reads the records that did not fit into the claim.
@@ -93,6 +110,10 @@ impl Attempt {
         let result = change(&mut self.state.lock());
         self.changed.notify_waiters();
         result
+    }
+
+    pub fn next_change(&self) -> Notified<'_> {
+        self.changed.notified()
     }
 
     /// Tries after each change, until it gets a value. Operations are too many for that, and use [`Self::until_woken`].

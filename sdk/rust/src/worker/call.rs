@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::attempt::Attempt;
 use super::children::{Creation, has_ended};
 use super::operation::{Listener, Operation};
-use super::records::{Kind, Record, Status};
+use super::records::{Kind, Record, Status, checked_depth};
 use super::scope::{Identity, Wait};
 use super::waits::digest;
 use crate::client::api::task_path;
@@ -93,7 +93,7 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
     let id = match operation.read(|record| record.child.clone()).flatten() {
         Some(id) if *earlier == Some(Status::Waiting) => id,
         _ => {
-            let task = submission.into_request()?;
+            let task = child_request(submission)?;
             attempt.change(|state| {
                 let request = request_of(task, key, state.replay.records.get(key));
                 state.children.queue.push_back(Creation { request, listener: key.clone(), index: 0 });
@@ -124,6 +124,7 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
     }
     attempt.state.lock().outcomes.listen(format!("child:{id}"), key);
     let child = operation.wait(wait(), listener.until(|inbox| inbox.ended.pop_front())).await?;
+    operation.order_outcome(&format!("child:{id}")).await?;
     let end = End::of(attempt, child, None).await?;
     operation.commit_end(Some(end.part.clone()), |record| end.fill(record)).await
 }
@@ -183,6 +184,10 @@ pub(super) fn check_input(record: &Record, asked: &str, name: &str) -> Result {
         )));
     }
     Ok(())
+}
+
+pub(super) fn child_request(submission: Submission) -> Result<Value> {
+    checked_depth("a child's input and options", submission.into_request()?)
 }
 
 /// The key makes a lost answer harmless. A call that was withdrawn needs another.

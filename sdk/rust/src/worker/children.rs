@@ -1,13 +1,17 @@
 //! Creates a task's children: many in one request, and no more than the server lets one task have open.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
+use std::time::Duration;
 
 use serde_json::{Value, json};
+use tokio::time::sleep;
 
 use super::attempt::Attempt;
+use super::consumer::Consumer;
+use super::scope::Wait;
 use super::state::State;
 use crate::client::api::task_path;
-use crate::client::text;
+use crate::client::{items, text};
 use crate::error::{Error, Result};
 
 const BATCH_MAX: usize = 100;
@@ -15,6 +19,10 @@ const BATCH_MAX: usize = 100;
 const BATCH_BYTES: usize = 128 * 1024;
 /// The reason for cancelling a child that has no record. A later try finds that child by its key, and needs another.
 const UNWANTED: &str = "its call was abandoned";
+/// How often a task that keeps its slot asks whether its children can start. Most waiting tasks are parked before that.
+const WATCH_MS: u64 = 2_500;
+/// A replay asks sooner, or a queue of parents that poll would take turns with the slot that their children need.
+const FIRST_WATCH_MS: u64 = 100;
 
 pub struct Creation {
     pub request: Value,
@@ -26,6 +34,8 @@ pub struct Creation {
 #[derive(Default)]
 pub struct Children {
     pub queue: VecDeque<Creation>,
+    /// The children that could not start at the last look, and might if this task were parked.
+    pub blocked: HashSet<String>,
     is_sending: bool,
     /// How many more the server takes. It is unknown until the server refuses one.
     room: Option<usize>,
@@ -126,5 +136,45 @@ pub async fn create_children(attempt: &Attempt) -> ! {
                 .await;
         }
         attempt.change(|state| state.children.is_sending = false);
+    }
+}
+
+/// Keeps [`Children::blocked`] up to date.
+pub async fn watch_children(attempt: &Attempt, consumer: &Consumer) -> ! {
+    attempt.until(|state| state.outcomes.has_listeners().then_some(())).await;
+    sleep(Duration::from_millis(FIRST_WATCH_MS)).await;
+    let keeps_slot = |state: &State| {
+        let polls = state
+            .replay
+            .waits()
+            .iter()
+            .filter_map(Wait::until)
+            .any(|until| until < attempt.now_ms() + WATCH_MS);
+        polls || !state.outcomes.message_listeners.is_empty()
+    };
+    if attempt.number == 1 || !keeps_slot(&attempt.state.lock()) {
+        sleep(Duration::from_millis(WATCH_MS)).await;
+    }
+    loop {
+        if !attempt.state.lock().awaited_children().is_empty() {
+            match attempt.api.get(&task_path(attempt.id(), "/children/queued")).await {
+                Ok(queued) => {
+                    let for_worker = items(&queued["for_worker"]).iter().filter(|_| consumer.needs_slot());
+                    let blocked = items(&queued["for_rule"])
+                        .iter()
+                        .chain(for_worker)
+                        .map(|id| text(id).to_owned())
+                        .collect();
+                    attempt.change(|state| {
+                        state.children.blocked = blocked;
+                        state.progress += u64::from(state.blocks_child());
+                    });
+                }
+                // An older server does not have this route.
+                Err(error) if error.code() == Some("route_not_found") => std::future::pending().await,
+                Err(_) => {}
+            }
+        }
+        sleep(Duration::from_millis(WATCH_MS)).await;
     }
 }

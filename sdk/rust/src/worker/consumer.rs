@@ -113,7 +113,7 @@ impl Consumer {
         let reply = self.channel.push_once("work.ready", &ready.to_string()).await?;
         for attempt in held {
             attempt.change(|state| {
-                state.outcomes.has_new_messages = true;
+                state.outcomes.message_news += 1;
                 state.note_events(None);
                 state.outcomes.refresh_soon();
             });
@@ -134,7 +134,7 @@ impl Consumer {
             }
             "task.revoked" => self.revoke(&payload["task_id"], number),
             "task.answered" => self.announce(&payload["task_id"], |state| {
-                state.answered(text(&payload["question"]), payload["answer"].clone())
+                state.answered(text(&payload["question"]), payload["answer"].clone(), &payload["answered_at"])
             }),
             "task.event" => {
                 self.announce(&payload["task_id"], |state| state.note_events(payload["name"].as_str()))
@@ -143,7 +143,7 @@ impl Consumer {
                 self.announce(&task["parent_task_id"], |state| state.child_ended(task));
             }
             "new_message" => {
-                self.announce(&payload["payload"]["task_id"], |state| state.outcomes.has_new_messages = true)
+                self.announce(&payload["payload"]["task_id"], |state| state.outcomes.message_news += 1)
             }
             _ => {}
         }

@@ -14,10 +14,11 @@ use super::attempt::Attempt;
 use super::inboxes::number_of;
 use super::operation::Operation;
 use super::records::{Kind, Record, Status};
+use super::rivals::{Next, order, timer_start};
 use super::scope::{Identity, Wait};
 use super::state::State;
 use super::steps::{Step, replayed};
-use super::waits::{make_time, milliseconds, now_ms};
+use super::waits::{make_time, make_time_again, milliseconds, ms_of};
 use crate::client::api::{escaped, task_path};
 use crate::client::{items, text};
 use crate::error::{Error, Result};
@@ -117,15 +118,27 @@ impl Receiver {
         has_default: bool,
     ) -> Result {
         let attempt = &operation.attempt;
-        attempt.state.lock().events.of(&self.name).receivers.push(self.key.clone());
-        if operation.earlier != Some(Status::Waiting) {
-            let ms = timeout.map(milliseconds);
-            let until = ms.map_or(0, |ms| now_ms().saturating_add(ms));
+        let (ms, is_resumed) = (timeout.map(milliseconds), operation.earlier == Some(Status::Waiting));
+        let until = if is_resumed {
+            operation.read(|record| record.state.until).filter(|until| *until > 0)
+        } else {
+            ms.map(|ms| timer_start(attempt, &self.key).saturating_add(ms))
+        };
+        attempt.change(|state| {
+            let inbox = state.events.of(&self.name);
+            inbox.receivers.push(self.key.clone());
+            inbox.timeouts.extend(until.map(|until| (self.key.clone(), until)));
+        });
+        if is_resumed {
+            make_time_again(operation).await?;
+        } else {
             make_time(attempt, ms.unwrap_or(0)).await?;
-            operation.commit_wait(None, |record| record.state.until = until).await?;
+            operation.commit_wait(None, |record| record.state.until = until.unwrap_or(0)).await?;
         }
-        let until = operation.read(|record| record.state.until).filter(|until| *until > 0);
         self.await_event(operation, until).await?;
+        let taking = |event: &Value| Next::Outcome { stored: ms_of(&event["at"]), number: number_of(event) };
+        let next = attempt.state.lock().events.of(&self.name).timely_event_for(&self.key).map(taking);
+        order(attempt, &self.key, next.unwrap_or(Next::Timer(until.unwrap_or(0)))).await?;
         self.held = attempt.state.lock().events.of(&self.name).take(&self.key);
         match self.held.clone() {
             Some(event) => {
@@ -147,12 +160,12 @@ impl Receiver {
         }
     }
 
-    /// Returns once the operation has its event, or its time is over.
+    /// Returns once the server has an event for the operation, timely or not, or its time is over.
     async fn await_event(&self, operation: &Operation, until: Option<u64>) -> Result {
         let Self { attempt, name, key, .. } = self;
         loop {
-            let left =
-                until.map_or(Duration::MAX, |until| Duration::from_millis(until.saturating_sub(now_ms())));
+            let left = until
+                .map_or(Duration::MAX, |until| Duration::from_millis(until.saturating_sub(attempt.now_ms())));
             if left.is_zero() {
                 // An event that was stored in time wins, even if its announcement is still on its way.
                 attempt.state.lock().events.of(name).news += 1;
@@ -163,8 +176,8 @@ impl Receiver {
                 return Ok(());
             }
             let has_news = |state: &mut State| {
-                let inbox = state.events.of(name);
-                (!inbox.is_current() || inbox.has_event_for(key)).then_some(())
+                let is_due = until.is_some_and(|until| until <= attempt.now_ms());
+                (is_due || state.events.has_news(name, key)).then_some(())
             };
             let news = async {
                 tokio::time::timeout(left, attempt.until_woken(key, has_news)).await.unwrap_or(Ok(()))
@@ -208,7 +221,7 @@ impl Drop for Receiver {
         }
         attempt.change(|state| {
             let inbox = state.events.of(name);
-            inbox.receivers.retain(|receiver| receiver != key);
+            inbox.leave(key);
             if let Some(event) = held.take() {
                 inbox.give_back(key, event, &mut state.replay.records);
             }

@@ -1,12 +1,14 @@
 //! The events that an attempt has read, and which operation takes which. It does no I/O.
 //!
 //! The waiting operations of one name stand in a line, and the nth of them gets the nth event that no record has taken.
+//! An operation whose timeout ended before that event was stored leaves it to the next.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use serde_json::Value;
 
 use super::records::{Record, Records, Status};
+use super::waits::ms_of;
 
 pub fn number_of(event: &Value) -> u64 {
     event["number"].as_u64().unwrap_or_default()
@@ -17,6 +19,8 @@ pub fn number_of(event: &Value) -> u64 {
 pub struct EventInbox {
     /// The keys of the operations.
     pub receivers: Vec<String>,
+    /// The ends of their timeouts.
+    pub timeouts: HashMap<String, u64>,
     /// The highest number that was read.
     pub read_to: u64,
     /// Grows whenever an event may have come.
@@ -31,13 +35,33 @@ pub struct EventInbox {
 }
 
 impl EventInbox {
-    fn number_for(&self, key: &str) -> Option<u64> {
-        let place = self.receivers.iter().position(|receiver| receiver == key)?;
-        self.events.keys().nth(place).copied()
+    /// The next event at an operation's place in the line, even if it came too late for that operation.
+    fn event_for(&self, key: &str) -> Option<&Value> {
+        let mut events = self.events.values().peekable();
+        for receiver in &self.receivers {
+            if receiver == key || events.peek().is_none() {
+                return events.next();
+            }
+            events.next_if(|event| self.is_in_time(event, receiver));
+        }
+        None
+    }
+
+    fn is_in_time(&self, event: &Value, key: &str) -> bool {
+        self.timeouts.get(key).is_none_or(|until| ms_of(&event["at"]) <= Some(*until))
+    }
+
+    pub fn timely_event_for(&self, key: &str) -> Option<&Value> {
+        self.event_for(key).filter(|event| self.is_in_time(event, key))
+    }
+
+    pub fn leave(&mut self, key: &str) {
+        self.receivers.retain(|receiver| receiver != key);
+        self.timeouts.remove(key);
     }
 
     pub fn has_event_for(&self, key: &str) -> bool {
-        self.number_for(key).is_some()
+        self.event_for(key).is_some()
     }
 
     pub fn is_current(&self) -> bool {
@@ -66,8 +90,8 @@ impl EventInbox {
 
     /// Takes an operation out of the line, with its event if it has one.
     pub fn take(&mut self, key: &str) -> Option<Value> {
-        let event = self.number_for(key).and_then(|number| self.events.remove(&number));
-        self.receivers.retain(|receiver| receiver != key);
+        let event = self.timely_event_for(key).map(number_of).and_then(|number| self.events.remove(&number));
+        self.leave(key);
         event
     }
 }
@@ -78,6 +102,11 @@ pub struct EventInboxes(HashMap<String, EventInbox>);
 impl EventInboxes {
     pub fn of(&mut self, name: &str) -> &mut EventInbox {
         self.0.entry(name.to_owned()).or_default()
+    }
+
+    /// Whether an operation has an event, or the server may have one for it.
+    pub fn has_news(&self, name: &str, key: &str) -> bool {
+        self.0.get(name).is_none_or(|inbox| !inbox.is_current() || inbox.has_event_for(key))
     }
 
     pub fn restore(&mut self, records: &[Record]) {

@@ -9,9 +9,10 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::attempt::Attempt;
-use super::call::{End, check_input, is_over, outcome_of, request_of, task_part};
+use super::call::{End, check_input, child_request, is_over, outcome_of, request_of, task_part};
 use super::children::Creation;
 use super::operation::{Listener, Operation};
+use super::outcomes::Outcomes;
 use super::records::{Kind, Status};
 use super::scope::{Identity, Wait};
 use super::state::State;
@@ -110,7 +111,7 @@ impl Map {
                 let submission = Submission::new(attempt.api.clone(), input).target(target);
                 let submission =
                     self.fields.iter().fold(submission, |all, (name, value)| all.field(name, value.clone()));
-                mapping.progress.unbegun.push_back((index, submission.into_request()?));
+                mapping.progress.unbegun.push_back((index, child_request(submission)?));
             }
         }
         Ok(mapping)
@@ -197,10 +198,15 @@ impl Mapping {
                 (output, true) => replay.scope_mut(&pull.key).final_parts.extend(output),
                 (output, false) => {
                     replay.scope_mut(&pull.key).held.extend(output);
-                    unwritten.push(key);
+                    unwritten.push(key.clone());
                 }
             }
             replay.set_order(&pull.key, order);
+            if let Some((contender, record)) =
+                replay.contenders.get_mut(&pull.key).zip(replay.records.get(&key))
+            {
+                contender.restore(record);
+            }
             self.progress.ready.push_back(index);
         }
         if unwritten.is_empty() { Ok(()) } else { pull.commit(|_| unwritten).await }
@@ -218,7 +224,7 @@ impl Mapping {
                 pull.commit(|state| self.record_created(state, pull, &mut refusal)).await?;
                 refusal.map_or(Ok(()), Err)?;
             }
-            self.read_ends().await?;
+            self.read_ends(pull).await?;
         }
         self.create_more();
         pull.commit(|state| self.record_ended(state, pull)).await
@@ -247,7 +253,7 @@ impl Mapping {
         let mut written = Vec::new();
         for (index, child) in inbox.map(|inbox| std::mem::take(&mut inbox.created)).unwrap_or_default() {
             let Ok(child) = child.map_err(|error| refusal.get_or_insert(error)) else { continue };
-            let (key, id, now) = (self.key_of(index), text(&child["id"]), (state.replay.now)());
+            let (key, id, now) = (self.key_of(index), text(&child["id"]), state.replay.now());
             let tries = state.replay.records.get(&key).map_or(1, |record| record.tries + 1);
             let record = state.replay.put(&self.parent, &key);
             (record.kind, record.name, record.digest) =
@@ -262,10 +268,25 @@ impl Mapping {
         written
     }
 
+    /// Puts the children that have ended into the order of their times, and returns the name of the first one's outcome.
+    fn sort_ends(&self) -> Option<String> {
+        let Outcomes { inboxes, times, .. } = &mut self.attempt.state.lock().outcomes;
+        let name_of = |child: &Value| format!("child:{}", text(&child["id"]));
+        let ended = &mut inboxes.get_mut(&self.listener.key)?.ended;
+        ended.make_contiguous().sort_by_cached_key(|child| times.get(&name_of(child)).copied());
+        ended.front().map(name_of)
+    }
+
     /// A child leaves the inbox only once its result is read, so that a dropped `next` loses none.
-    async fn read_ends(&mut self) -> Result {
+    async fn read_ends(&mut self, pull: &Operation) -> Result {
+        let is_in_race = self.attempt.state.lock().replay.contenders.get(&pull.key).is_some();
+        if is_in_race {
+            let Some(first) = self.sort_ends() else { return Ok(()) };
+            pull.order_outcome(&first).await?;
+        }
         let mut bytes = 0;
-        while bytes < PULL_BYTES
+        // In a race, another branch may come between any two children.
+        while bytes < if is_in_race { 1 } else { PULL_BYTES }
             && let Some(child) = self.listener.until(|inbox| Some(inbox.ended.front().cloned())).await?
         {
             let index = self.progress.open.get(text(&child["id"])).copied().unwrap_or_default();
@@ -286,7 +307,9 @@ impl Mapping {
         for (index, end) in std::mem::take(&mut self.progress.ended) {
             let key = self.key_of(index);
             replay.scope_mut(&pull.key).held.push(end.part.clone().into());
+            let at = replay.contenders.finish(&pull.key, replay.now());
             let record = replay.put(&self.parent, &key);
+            record.state.at = at;
             (record.output, record.state.pull, record.ended_ms) =
                 (vec![end.part.clone().into()], self.progress.pulls, None);
             end.fill(record);

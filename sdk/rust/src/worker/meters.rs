@@ -10,7 +10,7 @@ use super::attempt::Attempt;
 use super::records::ROOT;
 use super::scope::{Scope, Wait};
 use super::state::State;
-use super::waits::{digest, now_ms};
+use super::waits::digest;
 use crate::client::api::task_path;
 use crate::client::random_key;
 use crate::error::{Error, Result};
@@ -127,7 +127,7 @@ async fn wait_for_room(attempt: &Attempt, parkable: Option<&str>, mut report: Va
             None => pause(ms.min(SHORT_WAIT_MS)).await?,
             Some(ROOT) => return Err(attempt.park_for(ms)),
             Some(key) => {
-                let wait = Wait::Backoff { until: now_ms() + ms, needs_new_attempt: false };
+                let wait = Wait::Backoff { until: attempt.now_ms() + ms, needs_new_attempt: false };
                 attempt.wait_in(key, wait, pause(ms.min(POLL_MS))).await?;
             }
         }

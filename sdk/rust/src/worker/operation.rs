@@ -11,6 +11,7 @@ use super::attempt::{Attempt, PLACE};
 use super::outcomes::Inbox;
 use super::records::{Record, Status};
 use super::replay::Replay;
+use super::rivals::{Next, order};
 use super::scope::{Identity, Wait};
 use super::state::State;
 use crate::error::Result;
@@ -137,6 +138,12 @@ impl Operation {
         self.attempt.wait_in(&self.key, wait, end).await
     }
 
+    /// In a race, returns when the operation may take the outcome of this name.
+    pub async fn order_outcome(&self, name: &str) -> Result {
+        let stored = self.attempt.state.lock().outcomes.times.get(name).copied();
+        order(&self.attempt, &self.key, Next::Outcome { stored, number: 0 }).await
+    }
+
     /// Returns when the handler may have its outcome.
     pub async fn end<T>(self, outcome: Result<T>) -> Result<T> {
         let Self { attempt, key, .. } = &self;
@@ -161,7 +168,15 @@ impl Operation {
             state.wake_next();
             has_order
         });
-        let are_done = attempt.until(|state| state.replay.working.is_subset(&state.failing).then_some(()));
+        let are_done = attempt.until(|State { replay, failing, .. }| {
+            // A race ends its other branches anyway, and they may be waiting for this one.
+            let rivals = replay.contenders.rivals(key);
+            let is_ignored = |other: &String| {
+                replay.contenders.get(other).is_some_and(|other| other.is_held)
+                    || rivals.iter().any(|(rival, _)| rival == other)
+            };
+            replay.working.difference(failing).all(is_ignored).then_some(())
+        });
         let _late = timeout(OTHER_BRANCHES_WITHIN, are_done).await;
         if has_order {
             attempt.state.lock().replay.end(key, key);

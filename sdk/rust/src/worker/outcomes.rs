@@ -16,10 +16,23 @@ pub struct Inbox {
     pub ended: VecDeque<Value>,
 }
 
+pub struct MessageListener {
+    /// The key of the scope that it is in.
+    pub scope: String,
+    /// While it waits: what `message_news` was before it last read the messages.
+    pub seen_news: Option<u64>,
+    /// When it last began to read them.
+    pub reads_since: u64,
+}
+
 #[derive(Default)]
 pub struct Outcomes {
-    /// Whether a steering message may have come since they were last read.
-    pub has_new_messages: bool,
+    /// Grows whenever a steering message may have come.
+    pub message_news: u64,
+    /// By the key of the message that each waits for.
+    pub message_listeners: HashMap<String, MessageListener>,
+    /// When the server stored the outcomes, by their names. An older server does not say.
+    pub times: HashMap<String, u64>,
     /// Whether the server is to be asked for what no event has brought.
     pub needs_refresh: bool,
     /// By their listeners' keys.
@@ -50,8 +63,12 @@ impl Outcomes {
         awaited.filter_map(|(name, _)| name.strip_prefix("child:")).collect()
     }
 
+    pub fn has_listeners(&self) -> bool {
+        !self.listeners.is_empty()
+    }
+
     pub fn refresh_soon(&mut self) {
-        self.needs_refresh |= !self.listeners.is_empty();
+        self.needs_refresh |= self.has_listeners();
     }
 
     /// Returns the listener, which is to be woken.

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::attempt::Attempt;
 use super::operation::{Listener, Operation};
-use super::records::{Kind, Record, Status};
+use super::records::{Kind, Record, Status, checked_depth};
 use super::scope::{Identity, Wait};
 use super::state::State;
 use super::waits::{digest, milliseconds};
@@ -72,7 +72,7 @@ impl<T: DeserializeOwned> Question<T> {
     }
 
     async fn run(mut self) -> Result<T> {
-        let asked = digest(self.fields.clone());
+        let asked = digest(checked_depth("a question", self.fields.clone())?);
         let name = self.id.clone().unwrap_or_else(|| asked.clone());
         let (kind, label) = if self.fields["kind"] == "approval" {
             (Kind::Approval, "approval")
@@ -157,7 +157,7 @@ impl<T: DeserializeOwned> Question<T> {
         let listener = Listener::new(attempt, &operation.key);
         let is_open = items(&attempt.task["questions"]).iter().any(|open| open["id"] == id);
         let is_answered = attempt.state.lock().outcomes.is_known(&name);
-        attempt.state.lock().outcomes.listen(name, &listener.key);
+        attempt.state.lock().outcomes.listen(name.clone(), &listener.key);
         if !is_open && !is_answered {
             let mut question = self.fields.clone();
             question["id"] = json!(id);
@@ -174,7 +174,10 @@ impl<T: DeserializeOwned> Question<T> {
                 Err(error) => return Err(error.into_fatal()),
             }
         }
-        operation.wait(Wait::Question(id), listener.until(|inbox| inbox.ended.pop_front())).await
+        let answer =
+            operation.wait(Wait::Question(id), listener.until(|inbox| inbox.ended.pop_front())).await?;
+        operation.order_outcome(&name).await?;
+        Ok(answer)
     }
 }
 

@@ -10,6 +10,7 @@ use serde_json::Value;
 use super::attempt::Attempt;
 use super::operation::Operation;
 use super::records::{Kind, Status};
+use super::rivals::{Next, order};
 use super::scope::{Identity, Recognition};
 use super::steps::{UNKNOWN_ARGUMENTS, complete, from_json, replayed, to_json};
 use crate::error::{Error, Result};
@@ -104,8 +105,13 @@ async fn first_of<T: Serialize>(
         let outcome = replayed(&winner).await;
         return Ok((names[0].clone(), winner.end(outcome).await?));
     }
-    let running =
-        operations.iter().zip(works).map(|(branch, work)| Box::pin(attempt.run_in(&branch.key, work)));
+    let running = operations.iter().zip(works).map(|(branch, work)| {
+        let work = attempt.run_in(&branch.key, work);
+        Box::pin(async move {
+            let outcome = work.await;
+            order(attempt, &branch.key, Next::Branch).await.and(outcome)
+        })
+    });
     let (outcome, place, losers) = select_all(running).await;
     drop(losers);
     let winner = operations.swap_remove(place);

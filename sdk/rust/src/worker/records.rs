@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::outbox::Part;
+use crate::error::{Error, Result};
 
 /// The key of the handler's own scope.
 pub const ROOT: &str = "";
@@ -71,6 +72,9 @@ pub struct RecordState {
     /// The end of a sleep, a backoff or the wait for an event.
     #[serde(skip_serializing_if = "is_default")]
     pub until: u64,
+    /// In a race: the time on its branch's clock at which the operation ended.
+    #[serde(skip_serializing_if = "is_default")]
+    pub at: Option<u64>,
     /// The tries that count against a step's own retries, and whether those are used up.
     #[serde(skip_serializing_if = "is_default")]
     pub failures: u32,
@@ -154,6 +158,8 @@ pub struct Record {
 
 /// The server takes JSON of 64 levels, and a record lies within a request.
 const DEPTH_MAX: usize = 40;
+/// A request puts up to five levels around any other value.
+const LEVELS_MAX: usize = 59;
 
 fn is_deeper_than(value: &Value, levels: usize) -> bool {
     match value {
@@ -161,6 +167,14 @@ fn is_deeper_than(value: &Value, levels: usize) -> bool {
         Value::Object(fields) => levels == 0 || fields.values().any(|item| is_deeper_than(item, levels - 1)),
         _ => false,
     }
+}
+
+/// For JSON that is sent later or with other work, where a refusal would not reach the handler.
+pub fn checked_depth(what: &str, value: Value) -> Result<Value> {
+    if is_deeper_than(&value, LEVELS_MAX) {
+        return Err(Error::fatal(format!("{what} must not nest deeper than {LEVELS_MAX} levels")));
+    }
+    Ok(value)
 }
 
 impl Record {

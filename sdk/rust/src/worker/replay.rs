@@ -22,6 +22,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::checkpoint::import_entries;
+use super::contenders::Contenders;
 use super::failures::Failures;
 use super::logs::Logs;
 use super::namesakes::Namesakes;
@@ -37,9 +38,12 @@ pub struct Replay {
     pub outbox: Outbox,
     pub logs: Logs,
     pub records: Records,
-    pub now: fn() -> u64,
+    pub contenders: Contenders,
+    /// How far the worker's clock is behind the server's.
+    pub behind_ms: u64,
     /// The open operations that neither wait nor contain others.
     pub working: HashSet<String>,
+    clock: fn() -> u64,
     attempt: u64,
     failures: Failures,
     root: Scope,
@@ -72,7 +76,9 @@ impl Replay {
             outbox: Outbox::default(),
             logs: Logs::default(),
             records,
-            now,
+            contenders: Contenders::default(),
+            behind_ms: 0,
+            clock: now,
             working: HashSet::new(),
             attempt,
             failures: Failures::default(),
@@ -84,6 +90,10 @@ impl Replay {
             has_failed: false,
             unfinished_records: BTreeSet::new(),
         }
+    }
+
+    pub fn now(&self) -> u64 {
+        (self.clock)() + self.behind_ms
     }
 
     /// The handler's own for an operation that has ended, since work that a step has begun may outlive the step.
@@ -110,6 +120,8 @@ impl Replay {
             }
             Recognition::Place => namesakes.key_by_place(),
         };
+        let now = self.now();
+        self.contenders.join(parent, identity.kind, &key, &self.records, now);
         let is_mark = self.records.marks.get(parent) == Some(&key);
         self.working.remove(parent);
         let parent = self.scope_mut(parent);
@@ -120,7 +132,7 @@ impl Replay {
             path: parent.path.iter().chain([&key]).cloned().collect(),
             is_replaying: self.records.marks.contains_key(&key),
             tries: 1,
-            started_ms: (self.now)(),
+            started_ms: now,
             began: self.records.last_order,
             ..Scope::default()
         };
@@ -142,6 +154,10 @@ impl Replay {
     pub fn reach(&mut self, key: &str) -> Option<&Record> {
         self.reached.insert(key.to_owned());
         self.records.get(key)
+    }
+
+    pub fn has_reached(&self, key: &str) -> bool {
+        self.reached.contains(key)
     }
 
     pub fn set_wait(&mut self, key: &str, wait: Option<Wait>) {
@@ -183,6 +199,9 @@ impl Replay {
         let Some(scope) = self.operations.remove(key) else { return };
         self.working.remove(key);
         self.failures.note_end(key);
+        if self.contenders.get(key).is_some() {
+            self.contenders.leave(key, self.now());
+        }
         let parent_key = scope.parent().to_owned();
         if let Some(order) = scope.order {
             self.ending.remove(&(order, key.to_owned()));

@@ -11,7 +11,8 @@ use super::inboxes::EventInboxes;
 use super::outcomes::{Outcomes, child_outcome};
 use super::records::Record;
 use super::replay::Replay;
-use super::waits::now_ms;
+use super::scope::Wait;
+use super::waits::{ms_of, now_ms};
 use crate::client::text;
 use crate::error::{Error, Result};
 
@@ -35,6 +36,8 @@ pub struct State {
     pub is_spent: bool,
     /// The order of the last operation that a retry has taken over.
     pub last_inherited_order: u32,
+    /// Whether an earlier attempt or task has run the handler.
+    pub is_replay: bool,
     /// Set if the handler was ended in order to sleep for so long.
     pub sleep_ms: Option<u64>,
     /// Grows whenever an operation begins, waits, goes on or ends.
@@ -50,9 +53,12 @@ pub struct State {
 }
 
 impl State {
-    pub fn new(attempt: u64) -> Self {
+    pub fn new(attempt: u64, behind_ms: u64) -> Self {
+        let mut replay = Replay::new(Vec::new(), &Value::Null, attempt, now_ms);
+        replay.behind_ms = behind_ms;
         Self {
-            replay: Replay::new(Vec::new(), &Value::Null, attempt, now_ms),
+            replay,
+            is_replay: attempt > 1,
             outcomes: Outcomes::default(),
             children: Children::default(),
             events: EventInboxes::default(),
@@ -74,7 +80,10 @@ impl State {
     }
 
     pub fn restore(&mut self, records: Vec<Record>, checkpoint: &Value, attempt: u64) {
+        self.is_replay |= !records.is_empty();
+        let behind_ms = self.replay.behind_ms;
         self.replay = Replay::new(records, checkpoint, attempt, now_ms);
+        self.replay.behind_ms = behind_ms;
         let all = self.replay.records.all();
         self.events.restore(all);
         self.question_ids.extend(
@@ -128,6 +137,19 @@ impl State {
         }
     }
 
+    /// The ids of the children that open operations wait for.
+    pub fn awaited_children(&self) -> Vec<&str> {
+        let listener_of = |wait| if let Wait::Children(listener) = wait { Some(listener) } else { None };
+        let listeners: HashSet<String> = self.replay.waits().into_iter().filter_map(listener_of).collect();
+        self.outcomes.awaited_children(|listener| listeners.contains(listener))
+    }
+
+    /// Whether this attempt may be keeping a child from running that it waits for.
+    pub fn blocks_child(&self) -> bool {
+        let blocked = &self.children.blocked;
+        !blocked.is_empty() && self.awaited_children().into_iter().any(|child| blocked.contains(child))
+    }
+
     pub fn acknowledge(&mut self) {
         self.replay.outbox.acknowledge();
         while let Some((_, key)) =
@@ -138,17 +160,17 @@ impl State {
     }
 
     /// An event leaves a large answer out.
-    pub fn answered(&mut self, question: &str, answer: Value) {
+    pub fn answered(&mut self, question: &str, answer: Value, at: &Value) {
         if answer.is_null() {
             self.outcomes.refresh_soon();
         } else {
-            self.announce(format!("question:{question}"), answer);
+            self.announce(format!("question:{question}"), answer, at);
         }
     }
 
     pub fn child_ended(&mut self, child: &Value) {
         let (name, outcome) = child_outcome(child);
-        if self.announce(name, outcome) {
+        if self.announce(name, outcome, &child["completed_at"]) {
             self.children.note_end();
         }
     }
@@ -158,7 +180,9 @@ impl State {
         let mut read = |record: &mut Value| {
             match (record["outcome"].take(), record.get("question")) {
                 (Value::Null, _) => {}
-                (answer, Some(question)) => self.answered(text(question), answer),
+                (answer, Some(question)) => {
+                    self.answered(text(question), answer, record.get("answered_at").unwrap_or(&Value::Null))
+                }
                 (child, None) => self.child_ended(&child),
             }
             Ok(Record::deserialize(record.take())?)
@@ -167,10 +191,11 @@ impl State {
     }
 
     /// Returns whether it is news.
-    fn announce(&mut self, name: String, outcome: Value) -> bool {
+    fn announce(&mut self, name: String, outcome: Value, at: &Value) -> bool {
         if self.outcomes.is_known(&name) {
             return false;
         }
+        self.outcomes.times.extend(ms_of(at).map(|ms| (name.clone(), ms)));
         if let Some(listener) = self.outcomes.announce(name, outcome) {
             self.progress += 1;
             self.wake(&listener);

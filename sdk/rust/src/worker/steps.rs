@@ -15,9 +15,10 @@ use super::attempt::Attempt;
 use super::meters::{Reports, check_budget};
 use super::operation::Operation;
 use super::records::{Kind, ROOT, Status};
+use super::rivals::{Next, order};
 use super::scope::{Identity, Recognition, Wait};
 use super::started::continue_children_in;
-use super::waits::{make_time, milliseconds, now_ms, wait_until};
+use super::waits::{make_time, make_time_again, milliseconds, wait_until};
 use crate::client::random_key;
 use crate::error::{Error, Result};
 
@@ -126,12 +127,16 @@ impl Step {
             let mut until = operation
                 .read(|record| record.state.until)
                 .filter(|_| operation.earlier == Some(Status::Waiting));
+            if until.is_some() {
+                make_time_again(&operation).await?;
+            }
             let mut needs_new_attempt = false;
             loop {
                 back_off(&operation, until, needs_new_attempt).await?;
                 if !self.is_exempt_from_budget {
                     check_budget(attempt, &operation.key).await?;
                 }
+                order(attempt, &operation.key, Next::Step).await?;
                 let Some(work) = next_try() else {
                     needs_new_attempt = true;
                     continue;
@@ -177,7 +182,7 @@ impl Step {
             );
             return Err(error);
         };
-        let until = now_ms().saturating_add(delay_ms);
+        let until = attempt.now_ms().saturating_add(delay_ms);
         let needs_new_attempt = attempt.change(|state| {
             let needs_new_attempt = state.replay.restart(key, &error);
             state.replay.scope_mut(key).failures += u32::from(!error.is_retry_later());
@@ -194,6 +199,7 @@ impl Step {
 async fn back_off(operation: &Operation, until: Option<u64>, needs_new_attempt: bool) -> Result {
     if let Some(until) = until {
         wait_until(operation, Wait::Backoff { until, needs_new_attempt }).await?;
+        order(&operation.attempt, &operation.key, Next::Timer(until)).await?;
         let state = &mut *operation.attempt.state.lock();
         let scope = state.replay.scope_mut(&operation.key);
         (scope.tries, scope.is_recorded) = (scope.tries + 1, false);

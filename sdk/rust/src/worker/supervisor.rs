@@ -1,6 +1,6 @@
 //! Accompanies a handler: sends its output, renews its claim, and completes, fails, parks or releases its task.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -8,13 +8,14 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::attempt::Attempt;
-use super::children::create_children;
+use super::children::{create_children, watch_children};
 use super::consumer::Consumer;
 use super::records::ROOT;
+use super::rivals::UNPOLLED_MS_MAX;
 use super::scope::Wait;
 use super::state::State;
 use super::turn_states;
-use super::waits::{make_time, now_ms};
+use super::waits::make_time;
 use crate::error::{Error, Result};
 
 /// How long a waiting task keeps its slot, since a quick answer spares it a replay.
@@ -28,6 +29,9 @@ const SHORT_HOLD_MS: u64 = 20;
 const ROOM_POLL_MS: u64 = 5_000;
 /// Well within the shortest `quiet_ms` that a task may have.
 const RENEW_AFTER: Duration = Duration::from_secs(3);
+/// A task that is parked for a blocked child polls less often with each attempt, or it would take the slot back at once.
+const YIELD_MS_PER_ATTEMPT: u64 = 1_000;
+const YIELD_MS_MAX: u64 = 30_000;
 const DELAY_MS_MAX: u64 = 30 * 86_400_000;
 
 enum Outcome {
@@ -49,6 +53,7 @@ impl Supervisor<'_> {
             outcome = self.outcome(handler) => outcome,
             Err(refusal) = self.send_chunks() => Err(refusal),
             never = create_children(attempt) => never,
+            never = watch_children(attempt, self.consumer) => never,
             never = self.refresh_outcomes() => never,
         };
         attempt.ended.cancel();
@@ -97,9 +102,7 @@ impl Supervisor<'_> {
     /// Returns when the handler has done nothing but wait for so long that its task is to be parked.
     async fn lasting_waits(&self) -> Result<Value> {
         let attempt = self.attempt;
-        let idle = |state: &mut State| {
-            (state.replay.is_waiting() && !state.children.is_busy()).then_some(state.progress)
-        };
+        let idle = |state: &mut State| is_idle(state).then_some(state.progress);
         loop {
             let progress = attempt.until(idle).await;
             tokio::select! {
@@ -110,20 +113,29 @@ impl Supervisor<'_> {
             let mut state = attempt.state.lock();
             if idle(&mut state) == Some(progress) {
                 attempt.ended.cancel();
-                return state.replay.check_waits().map(|()| release_of(&state));
+                return state.replay.check_waits().map(|()| release_of(&state, attempt.number));
             }
         }
     }
 
     /// Keeps the slot of a waiting task for a while.
     async fn hold(&self) {
-        sleep(Duration::from_millis(SHORT_HOLD_MS)).await;
-        let (waits, records) =
-            self.attempt.change(|state| (state.replay.waits(), state.replay.records.all().len()));
-        if waits.iter().any(|wait| matches!(wait, Wait::Backoff { needs_new_attempt: true, .. })) {
+        let polls = |state: &State| timers_ms(state).into_iter().any(|ms| ms <= HOLD_MS);
+        // The sleeps of a poll may be shorter than any hold.
+        let must_yield = |state: &State| state.blocks_child() && polls(state);
+        if must_yield(&self.attempt.state.lock()) {
             return;
         }
-        if shortest_sleep_ms(&waits).is_some_and(|ms| ms <= HOLD_MS) {
+        sleep(Duration::from_millis(SHORT_HOLD_MS)).await;
+        let (waits, records, blocks_child, polls) = self.attempt.change(|state| {
+            (state.replay.waits(), state.replay.records.all().len(), state.blocks_child(), polls(state))
+        });
+        if blocks_child
+            || waits.iter().any(|wait| matches!(wait, Wait::Backoff { needs_new_attempt: true, .. }))
+        {
+            return;
+        }
+        if polls {
             std::future::pending::<()>().await;
         }
         let is_in_vain = waits.iter().all(|wait| matches!(wait, Wait::Sleep(_) | Wait::Backoff { .. }));
@@ -221,27 +233,47 @@ impl Supervisor<'_> {
     }
 }
 
-fn release_of(State { replay, outcomes, events, .. }: &State) -> Value {
-    let waits = replay.waits();
-    let (mut unanswered, mut listeners) = (Vec::new(), HashSet::new());
-    let mut awaited = BTreeMap::new();
+/// Whether the handler does nothing but wait. Listening for messages counts only if that blocks a child.
+fn is_idle(state: &State) -> bool {
+    let listeners = || state.outcomes.message_listeners.values();
+    let listens = |key: &String| listeners().any(|listener| listener.scope == *key);
+    let waits =
+        state.replay.is_waiting() || (state.blocks_child() && state.replay.working.iter().all(listens));
+    // Parking the task while a listener reads the messages could leave one unread.
+    let reads = listeners().any(|listener| {
+        listener.seen_news.is_none() && state.replay.now() < listener.reads_since + UNPOLLED_MS_MAX
+    });
+    waits && !reads && !state.children.is_busy()
+}
+
+fn release_of(state: &State, attempt: u64) -> Value {
+    let waits = state.replay.waits();
+    let (mut unanswered, mut awaited, mut has_calls) = (Vec::new(), BTreeMap::new(), false);
     for wait in &waits {
         match wait {
             Wait::Question(id) => unanswered.push(id),
-            Wait::Children(listener) => drop(listeners.insert(listener.as_str())),
-            Wait::Event { name, .. } => _ = awaited.insert(name, events.known_number(name)),
+            Wait::Children(_) => has_calls = true,
+            Wait::Event { name, .. } => _ = awaited.insert(name, state.events.known_number(name)),
             Wait::Sleep(_) | Wait::Backoff { .. } => {}
         }
     }
-    let tasks = outcomes.awaited_children(|listener| listeners.contains(listener));
-    let room_poll_ms = (tasks.is_empty() && !listeners.is_empty()).then_some(ROOM_POLL_MS);
-    let sleep_ms = shortest_sleep_ms(&waits).into_iter().chain(room_poll_ms).min();
-    let awaited = Some(awaited).filter(|awaited| !awaited.is_empty());
-    json!({ "wake_at_first": true, "tasks": tasks, "unanswered": unanswered, "events": awaited, "sleep_ms": sleep_ms })
+    let tasks = state.awaited_children();
+    let room_poll_ms = (tasks.is_empty() && has_calls).then_some(ROOM_POLL_MS);
+    let yield_ms = if state.blocks_child() { (attempt * YIELD_MS_PER_ATTEMPT).min(YIELD_MS_MAX) } else { 0 };
+    let timers = timers_ms(state).into_iter().map(|ms| if ms > HOLD_MS { ms } else { ms.max(yield_ms) });
+    json!({
+        "wake_at_first": true,
+        "wake_at_message": (!state.outcomes.message_listeners.is_empty()).then_some(true),
+        "tasks": tasks,
+        "unanswered": unanswered,
+        "events": Some(awaited).filter(|awaited| !awaited.is_empty()),
+        "sleep_ms": timers.chain(room_poll_ms).min(),
+    })
 }
 
-fn shortest_sleep_ms(waits: &[Wait]) -> Option<u64> {
-    waits.iter().filter_map(Wait::until).min().map(|until| until.saturating_sub(now_ms()).min(DELAY_MS_MAX))
+fn timers_ms(State { replay, .. }: &State) -> Vec<u64> {
+    let left_ms = |until: u64| until.saturating_sub(replay.now()).min(DELAY_MS_MAX);
+    replay.waits().iter().filter_map(Wait::until).map(left_ms).collect()
 }
 
 /// Names the step whose record the server has refused.

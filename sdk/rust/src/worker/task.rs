@@ -14,6 +14,7 @@ use super::events::{self, Receive};
 use super::map::Map;
 use super::question::Question;
 use super::race::Race;
+use super::records::checked_depth;
 use super::steps::{self, Step};
 use super::uploads::transfers_of;
 use super::waits::{self, Messages};
@@ -112,7 +113,7 @@ impl Task {
                 "a part is an object with a type other than 'step', which task.step() writes",
             ));
         }
-        self.0.write(part).await
+        self.0.write(checked_depth("a part", part)?).await
     }
 
     /// The earlier turns and this turn's message.

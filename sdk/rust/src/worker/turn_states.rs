@@ -4,7 +4,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::attempt::Attempt;
-use super::records::ROOT;
+use super::records::{ROOT, checked_depth};
 use crate::client::api::{escaped, task_path};
 use crate::error::{Error, Result};
 
@@ -27,6 +27,7 @@ pub fn keep(attempt: &Attempt, name: &str, state: Value) -> Result {
     if attempt.scope()? != ROOT {
         return Err(Error::fatal("call keep() outside steps and races, since a replay skips those"));
     }
+    let state = checked_depth("a state", state)?;
     attempt.state.lock().kept.insert(name.to_owned(), state);
     Ok(())
 }

@@ -8,7 +8,9 @@ use sha2::{Digest, Sha256};
 
 use super::attempt::Attempt;
 use super::operation::Operation;
+use super::outcomes::MessageListener;
 use super::records::{Kind, Status};
+use super::rivals::{Next, order, timer_start};
 use super::scope::{Identity, Recognition, Wait};
 use crate::client::api::task_path;
 use crate::client::file::without_signatures;
@@ -17,6 +19,8 @@ use crate::error::{Error, Result};
 
 /// A shorter sleep keeps its slot, and is worth no request about the deadline.
 const SHORT_SLEEP_MS: u64 = 2_000;
+/// The number that `ms_of` gives to 1 January 1970 when it counts days.
+const DAYS_TO_1970: u64 = 719_469;
 
 pub(crate) fn milliseconds(duration: Duration) -> u64 {
     duration.as_millis().try_into().unwrap_or(u64::MAX)
@@ -24,6 +28,18 @@ pub(crate) fn milliseconds(duration: Duration) -> u64 {
 
 pub(super) fn now_ms() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, milliseconds)
+}
+
+/// One of the server's times, such as `2026-01-31T12:00:00.000Z`, in Unix milliseconds.
+pub(super) fn ms_of(time: &Value) -> Option<u64> {
+    let fields = time.as_str()?.strip_suffix('Z')?.split(['-', 'T', ':', '.']);
+    let fields: Vec<u64> =
+        fields.map(|field| field.parse::<u16>().ok().map(u64::from)).collect::<Option<_>>()?;
+    let [year, month, day, hour, minute, second, ms] = fields[..] else { return None };
+    // A year that begins in March has its leap day last.
+    let (year, month) = if month > 2 { (year, month - 3) } else { (year.checked_sub(1)?, month + 9) };
+    let days = year * 365 + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 + day;
+    Some((((days.checked_sub(DAYS_TO_1970)? * 24 + hour) * 60 + minute) * 60 + second) * 1_000 + ms)
 }
 
 pub(super) fn digest(mut value: Value) -> String {
@@ -45,16 +61,25 @@ pub(super) async fn make_time(attempt: &Attempt, ms: u64) -> Result<bool> {
     }
 }
 
+/// A retry has a new deadline, which an inherited wait has not moved yet.
+pub(super) async fn make_time_again(operation: &Operation) -> Result {
+    let until = operation.read(|record| if record.attempt == 0 { record.state.until } else { 0 });
+    let attempt = &operation.attempt;
+    make_time(attempt, until.unwrap_or(0).saturating_sub(attempt.now_ms())).await.map(drop)
+}
+
 pub(super) async fn wait_until(operation: &Operation, wait: Wait) -> Result {
-    let left = match wait {
-        Wait::Backoff { needs_new_attempt: true, .. } => Duration::MAX,
-        _ => Duration::from_millis(wait.until().unwrap_or(0).saturating_sub(now_ms())),
+    let Operation { attempt, key, .. } = operation;
+    let until = match wait {
+        Wait::Backoff { needs_new_attempt: true, .. } => u64::MAX,
+        _ => wait.until().unwrap_or(0),
     };
+    let left = Duration::from_millis(until.saturating_sub(attempt.now_ms()));
     if left.is_zero() {
-        Ok(())
-    } else {
-        operation.wait(wait, operation.attempt.unless_ended(tokio::time::sleep(left))).await
+        return Ok(());
     }
+    let due = attempt.until_woken(key, |_| (until <= attempt.now_ms()).then_some(()));
+    operation.wait(wait, async { tokio::time::timeout(left, due).await.unwrap_or(Ok(())) }).await
 }
 
 pub(super) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result {
@@ -68,8 +93,10 @@ pub(super) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result 
     if operation.is_finished() {
         return operation.end(Ok(())).await;
     }
-    if operation.earlier != Some(Status::Waiting) {
-        let until = now_ms().saturating_add(ms);
+    if operation.earlier == Some(Status::Waiting) {
+        make_time_again(&operation).await?;
+    } else {
+        let until = timer_start(attempt, &operation.key).saturating_add(ms);
         // In a race a sleep is a timeout, which need not end.
         if !make_time(attempt, ms).await? && !is_in_race(&operation) {
             return Err(Error::fatal(format!(
@@ -78,7 +105,9 @@ pub(super) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result 
         }
         operation.commit_wait(None, |record| record.state.until = until).await?;
     }
-    wait_until(&operation, Wait::Sleep(operation.read(|record| record.state.until).unwrap_or(0))).await?;
+    let until = operation.read(|record| record.state.until).unwrap_or(0);
+    wait_until(&operation, Wait::Sleep(until)).await?;
+    order(attempt, &operation.key, Next::Timer(until)).await?;
     attempt.state.lock().replay.finish(&operation.key, |_| {});
     operation.end(Ok(())).await
 }
@@ -105,32 +134,34 @@ impl Messages {
 
     /// Waits for the next message.
     pub async fn next(&mut self) -> Result<String> {
+        let reader = Reader::new(self, true);
         loop {
-            if let Some(message) = self.take(true).await? {
+            let news = self.attempt.state.lock().outcomes.message_news;
+            if let Some(message) = self.take(&reader.key, true).await? {
                 return Ok(message);
             }
-            let news = self
-                .attempt
-                .until(|state| std::mem::take(&mut state.outcomes.has_new_messages).then_some(()));
-            self.attempt.unless_ended(news).await?;
+            reader.set_seen_news(Some(news));
+            let has_news = self.attempt.until(|state| (state.outcomes.message_news != news).then_some(()));
+            self.attempt.unless_ended(has_news).await?;
+            reader.set_seen_news(None);
         }
     }
 
     /// The next message, if it has come.
     pub async fn try_next(&mut self) -> Result<Option<String>> {
+        let reader = Reader::new(self, false);
         let is_replaying = self.attempt.state.lock().replay.scope(&self.scope).is_replaying;
-        self.take(!is_replaying).await
+        self.take(&reader.key, !is_replaying).await
     }
 
-    async fn take(&mut self, may_be_new: bool) -> Result<Option<String>> {
-        let key = format!("{}/{}", self.prefix, self.taken + 1);
+    async fn take(&mut self, key: &str, may_be_new: bool) -> Result<Option<String>> {
         let recorded = || {
-            self.attempt.state.lock().replay.records.get(&key).map(|record| text(&record.result).to_owned())
+            self.attempt.state.lock().replay.records.get(key).map(|record| text(&record.result).to_owned())
         };
         if may_be_new && recorded().is_none() {
-            self.record_next(&key).await?;
+            self.record_next(key).await?;
         }
-        self.attempt.change(|state| state.replay.show_message(&key));
+        self.attempt.change(|state| state.replay.show_message(key));
         let message = recorded();
         self.taken += u32::from(message.is_some());
         Ok(message)
@@ -140,14 +171,70 @@ impl Messages {
         let attempt = &self.attempt;
         let path = task_path(attempt.id(), "/messages?steering=true");
         let steering = attempt.unless_ended(attempt.api.get(&path)).await??;
-        attempt.change(|state| {
-            if let Some(message) = items(&steering)
-                .iter()
-                .find(|message| state.message_ids.insert(text(&message["id"]).to_owned()))
-            {
-                state.replay.take_message(&self.scope, key, text(&message["id"]), text(&message["content"]));
+        for message in items(&steering) {
+            let id = text(&message["id"]);
+            if attempt.state.lock().message_ids.contains(id) {
+                continue;
+            }
+            order(attempt, key, Next::Outcome { stored: ms_of(&message["inserted_at"]), number: 0 }).await?;
+            let state = &mut *attempt.state.lock();
+            // Another listener may have taken it meanwhile.
+            if state.message_ids.insert(id.to_owned()) {
+                state.replay.take_message(&self.scope, key, id, text(&message["content"]));
+                return Ok(());
+            }
+            if let Some(contender) = state.replay.contenders.get_mut(key) {
+                contender.end = None;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Makes the reading of one message known to the supervisor and to a race around it, until it is dropped.
+struct Reader {
+    attempt: Arc<Attempt>,
+    key: String,
+}
+
+impl Reader {
+    fn new(Messages { attempt, scope, prefix, taken }: &Messages, listens: bool) -> Self {
+        let (key, now) = (format!("{prefix}/{}", taken + 1), attempt.now_ms());
+        let state = &mut *attempt.state.lock();
+        state.replay.contenders.join(scope, Kind::Message, &key, &state.replay.records, now);
+        if listens {
+            let listener = MessageListener { scope: scope.clone(), seen_news: None, reads_since: now };
+            state.outcomes.message_listeners.insert(key.clone(), listener);
+        }
+        Self { attempt: attempt.clone(), key }
+    }
+
+    fn set_seen_news(&self, news: Option<u64>) {
+        self.attempt.change(|state| {
+            if let Some(listener) = state.outcomes.message_listeners.get_mut(&self.key) {
+                (listener.seen_news, listener.reads_since) = (news, self.attempt.now_ms());
             }
         });
-        Ok(())
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.attempt.change(|state| {
+            state.outcomes.message_listeners.remove(&self.key);
+            state.replay.contenders.leave(&self.key, self.attempt.now_ms());
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_servers_times_are_read_as_unix_milliseconds() {
+        assert_eq!(ms_of(&json!("1970-01-01T00:00:00.001Z")), Some(1));
+        assert_eq!(ms_of(&json!("2028-02-29T23:59:58.999Z")), Some(1_835_481_598_999));
+        assert_eq!(ms_of(&Value::Null), None);
     }
 }

@@ -7,7 +7,8 @@ import { MusterError } from "../client/errors.js";
 import type { Fields, Part, TaskView } from "../client/values.js";
 import type { Checkpoint } from "./checkpoint.js";
 import { Children } from "./children.js";
-import { now } from "./clock.js";
+import { now, serverClock } from "./clock.js";
+import { checkedName } from "./encoding.js";
 import { awaitedLater, Interrupted, ReplayDiverged } from "./errors.js";
 import { Inboxes } from "./inboxes.js";
 import { languageError } from "./language.js";
@@ -110,6 +111,7 @@ export class Attempt {
   /** Set if the handler was ended in order to sleep for so long. */
   sleepMs: number | undefined;
   readonly #hasBudget: boolean;
+  readonly #isReplay: boolean;
   #saved: Claim | undefined;
   #isLost = false;
   #isRefused = false;
@@ -131,8 +133,9 @@ export class Attempt {
     this.conversation = claim.conversation ?? null;
     this.hasEarlierOutput = claim.last_seq > 0;
     this.#hasBudget = claim.check_budget ?? false;
+    this.#isReplay = (claim.attempt ?? 1) > 1 || Boolean(claim.records);
     this.outcomes = new Outcomes(this);
-    this.replay = new Replay({}, claim.attempt ?? 1, now);
+    this.replay = new Replay({}, claim.attempt ?? 1, serverClock((claim.task as { updated_at?: string }).updated_at));
     this.#saved = claim;
   }
 
@@ -153,7 +156,7 @@ export class Attempt {
     const records = first ? await this.outcomes.readRecords(first) : [];
     const error = languageError(records);
     if (error) return this.failWith(error);
-    this.replay = new Replay({ records, checkpoint: checkpoint?.state }, this.replay.attempt, now);
+    this.replay = new Replay({ records, checkpoint: checkpoint?.state }, this.replay.attempt, this.replay.now);
     this.inboxes.restore(this.replay.records);
     for (const { question, state, attempt, order } of this.replay.records.all()) {
       if (!attempt) this.lastInheritedOrder = Math.max(this.lastInheritedOrder, order ?? 0);
@@ -217,6 +220,7 @@ export class Attempt {
   ): Promise<T> {
     const { replay } = this;
     const parent = within ?? this.scope();
+    checkedName(operation.name);
     if (this.isFailing && parent === replay.root) throw new Interrupted();
     const isAnchored = this.#isAnchored;
     const scope = replay.enter(parent, operation, isAnchored);
@@ -279,8 +283,13 @@ export class Attempt {
   async wait(scope: Scope, wait: Wait, condition: () => unknown): Promise<void> {
     if (condition()) return;
     this.replay.setWait(scope, wait);
+    const { contender } = scope;
+    // In a replay, a child that is being created may turn out to exist and to have ended.
+    const isCall = this.#isReplay && contender?.kind === "call";
+    if (contender) contender.hasNews = () => condition() || (isCall && this.children.isSending);
     this.changed.notify();
     await this.until(scope, condition);
+    if (contender) contender.hasNews = undefined;
     this.replay.setWait(scope, undefined);
     this.changed.notify();
   }
@@ -357,7 +366,7 @@ export class Attempt {
     if (this.hasEnded) return;
     for (const scope of replay.working) {
       const isUnseen = scope.operation.kind === "step" && scope.key && !scope.isRecorded;
-      if (isUnseen && scope.startedMs + LONG_STEP_MS < now()) replay.record(scope, { status: "running" });
+      if (isUnseen && scope.startedMs + LONG_STEP_MS < replay.now()) replay.record(scope, { status: "running" });
     }
     if (replay.records.hasPending || !replay.logs.isEmpty) replay.save();
     this.sendOutbox();

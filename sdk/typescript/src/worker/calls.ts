@@ -14,6 +14,7 @@ import { checkedJson, decodeResult, encodeResult } from "./encoding.js";
 import { ChildFailed, Fatal, ReplayDiverged } from "./errors.js";
 import type { Child } from "./outcomes.js";
 import type { Changes, StepRecord } from "./records.js";
+import { orderOutcome } from "./rivals.js";
 import type { Scope } from "./scope.js";
 
 /** The server's default for one task's open children. */
@@ -101,7 +102,9 @@ async function run(attempt: Attempt, scope: Scope, task: Fields, record: StepRec
     if (hasEnded(child)) outcomes.childEnded(child);
   }
   outcomes.listen(`child:${id}`, () => attempt.wake(scope));
+  attempt.children.watch();
   await attempt.wait(scope, { children: [id] }, () => outcomes.child(id));
+  await orderOutcome(attempt, scope, outcomes.timeOf(`child:${id}`));
   const child = outcomes.child(id) as Child;
   const end = await endOf(attempt, child, text);
   if (text === undefined) await attempt.finish(scope, end, taskPart(child));
@@ -211,6 +214,7 @@ class Mapping {
 
   #watch(index: number, child: string): void {
     this.#open.set(child, index);
+    this.#attempt.children.watch();
     this.#attempt.outcomes.listen(`child:${child}`, () => {
       this.#ended.push(child);
       this.#wake();
@@ -227,6 +231,7 @@ class Mapping {
     const records = indexes.map((index) => this.record(index));
     const unwritten = records.filter(({ marks }) => !marks);
     this.#attempt.replay.setOrder(scope, records.at(-1)?.order);
+    for (const record of records.slice(-1)) scope.contender?.restore(record);
     scope.final = records.flatMap(({ marks, output = [] }) => (marks ? output : []));
     scope.held = unwritten.flatMap(({ output = [] }) => output);
     if (unwritten.length > 0) await this.#attempt.commit(scope, () => unwritten.map(({ key }) => key));
@@ -288,10 +293,19 @@ class Mapping {
     if (refusal) throw refusal[1] as Error;
   }
 
+  #orderFirstEnd(scope: Scope): Promise<void> {
+    const timeOf = (child = ""): number | undefined => this.#attempt.outcomes.timeOf(`child:${child}`);
+    this.#ended.sort((a, b) => (timeOf(a) ?? 0) - (timeOf(b) ?? 0));
+    return orderOutcome(this.#attempt, scope, timeOf(this.#ended[0]));
+  }
+
   async #commitEnded(scope: Scope, pull: number): Promise<number[]> {
     const { replay, outcomes } = this.#attempt;
     const ends: [number, Child, Changes][] = [];
-    for (let chars = 0; this.#ended.length > 0 && chars < PULL_CHARS; ) {
+    const { contender } = scope;
+    if (contender) await this.#orderFirstEnd(scope);
+    // In a race, another branch may come between any two children.
+    for (let chars = 0; this.#ended.length > 0 && chars < PULL_CHARS && !(contender && ends.length > 0); ) {
       const child = outcomes.child(this.#ended.shift() ?? "") as Child;
       const end = await endOf(this.#attempt, child);
       ends.push([this.#open.get(child.id) ?? 0, child, end]);
@@ -304,7 +318,8 @@ class Mapping {
       const ending = replay.ending();
       scope.held.push(taskPart(child));
       replay.setOrder(scope, ending.order);
-      const changes = { ...end, ...ending, output: [taskPart(child)], state: { ...end.state, pull } };
+      const state = { ...end.state, pull, ...(contender && { at: contender.position(replay.now()).time }) };
+      const changes = { ...end, ...ending, output: [taskPart(child)], state };
       return replay.put(this.#parent, this.#keyOf(index), changes).key;
     };
     await this.#attempt.commit(scope, () => ends.map(write));

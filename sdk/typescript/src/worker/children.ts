@@ -1,10 +1,11 @@
 // Creates a task's children: many in one request, and no more than the server lets one task have open.
 
+import { setTimeout as sleep } from "node:timers/promises";
 import { pathOf } from "../client/api.js";
-import { MusterError } from "../client/errors.js";
+import { MusterError, NotFound } from "../client/errors.js";
 import type { Fields } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { checkedJson } from "./encoding.js";
+import { checkedDepth, checkedJson } from "./encoding.js";
 import type { Child } from "./outcomes.js";
 
 const BATCH_MAX = 100;
@@ -12,6 +13,10 @@ const BATCH_MAX = 100;
 const BATCH_CHARS = 128 * 1024;
 /** The reason for cancelling a child that has no record. A later try finds that child by its key, and needs another. */
 const UNWANTED = "its call was abandoned";
+/** How often a task that keeps its slot asks whether its children can start. Most waiting tasks are parked before that. */
+const WATCH_MS = 2_500;
+/** A replay asks sooner, or a queue of parents that poll would take turns with the slot that their children need. */
+const FIRST_WATCH_MS = 100;
 
 export interface Creation {
   request: { task: Fields; record: number | undefined };
@@ -38,14 +43,30 @@ export class Children {
   /** How many more the server takes. It is unknown until the server refuses one. */
   #room = Infinity;
   #ends = 0;
+  #isWatching = false;
+  /** The children that could not start at the last look, and might if this task were parked. */
+  #blocked = new Set<string>();
 
   constructor(attempt: Attempt) {
     this.#attempt = attempt;
   }
 
+  /** Whether this attempt may be keeping a child from running that it waits for. */
+  get areBlocked(): boolean {
+    return this.#blocked.size > 0 && this.#awaited().some((child) => this.#blocked.has(child));
+  }
+
+  /** From now on, keeps `areBlocked` up to date. */
+  watch(): void {
+    if (this.#isWatching || this.#attempt.isCheck) return;
+    this.#isWatching = true;
+    void this.#watch();
+  }
+
   create(creation: Creation): void {
     // The request is sent later, in a batch. An error at that point would not reach the operation that caused it.
     const request = checkedJson("a child's options", creation.request) as Creation["request"];
+    checkedDepth("a child's input and options", request.task);
     this.#queue.push({ ...creation, request });
     this.#start();
   }
@@ -54,6 +75,36 @@ export class Children {
     this.#ends += 1;
     this.#room += 1;
     this.#start();
+  }
+
+  #awaited(): string[] {
+    return this.#attempt.replay.waits.flatMap(({ children = [] }) => [...children]);
+  }
+
+  async #watch(): Promise<void> {
+    const attempt = this.#attempt;
+    const { replay } = attempt;
+    const pause = (ms: number): Promise<void> => sleep(ms, undefined, { ref: false });
+    await pause(FIRST_WATCH_MS);
+    if (attempt.hasEnded) return;
+    const polls = replay.waits.some(({ until = Infinity }) => until < replay.now() + WATCH_MS);
+    if (replay.attempt === 1 || !(polls || replay.listening.length > 0)) await pause(WATCH_MS);
+    for (; !attempt.hasEnded; await pause(WATCH_MS)) {
+      try {
+        if (this.#awaited().length > 0) await this.#look();
+      } catch (error) {
+        // An older server does not have this route.
+        if (error instanceof NotFound) return;
+      }
+    }
+  }
+
+  async #look(): Promise<void> {
+    const { api, task, transport, changed } = this.#attempt;
+    const path = `${pathOf("tasks", task.id)}/children/queued`;
+    const queued = await api.request<{ for_rule: string[]; for_worker: string[] }>("GET", path);
+    this.#blocked = new Set([...queued.for_rule, ...(transport.needsSlot ? queued.for_worker : [])]);
+    if (this.areBlocked) changed.notify();
   }
 
   #start(): void {

@@ -4,3 +4,12 @@
 export const skipped = { ms: 0 };
 
 export const now = (): number => Date.now() + skipped.ms;
+
+/** A task's `updated_at` may be a few milliseconds ahead of the server's own clock. */
+const SKEW_MS_MIN = 20;
+
+/** Timers are compared with the server's times. If the worker's clock were behind, a timely event would seem late. */
+export function serverClock(claimedAt: unknown): () => number {
+  const behindMs = Date.parse(String(claimedAt)) - now();
+  return behindMs >= SKEW_MS_MIN ? () => now() + behindMs : now;
+}

@@ -6,6 +6,8 @@ import type { State } from "./records.js";
 const TAG = "$muster";
 /** The server takes JSON of 64 levels, and a record lies within a request. */
 const DEPTH_MAX = 40;
+/** A request puts up to five levels around any other value. */
+const LEVELS_MAX = 59;
 
 type Replacer = (this: Record<string, unknown>, name: string, item: unknown) => unknown;
 
@@ -41,6 +43,18 @@ function stringify(what: string, value: unknown, replacer: Replacer): string {
 /** The value as it would come back from the server. */
 export function checkedJson(what: string, value: unknown): unknown {
   return value === undefined ? undefined : JSON.parse(stringify(what, value, refuseLosses));
+}
+
+/** For plain JSON that is sent later or with other work, where a refusal would not reach the handler. */
+export function checkedDepth<T>(what: string, value: T): T {
+  if (isDeeperThan(value, LEVELS_MAX)) throw new Fatal(`${what} must not nest deeper than ${LEVELS_MAX} levels`);
+  return value;
+}
+
+/** The server refuses such a name only when it is stored, which would fail the task. */
+export function checkedName(name: string): string {
+  if (/\p{Surrogate}/u.test(name)) throw new Fatal(`the name ${JSON.stringify(name)} has an unpaired surrogate`);
+  return name;
 }
 
 export function checkedString(what: string, value: unknown): string {

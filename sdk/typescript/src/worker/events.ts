@@ -5,14 +5,14 @@ import { pathOf } from "../client/api.js";
 import { InvalidRequest, MusterError } from "../client/errors.js";
 import type { Json } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { now } from "./clock.js";
 import { checkedString } from "./encoding.js";
 import { describe, Fatal, TimedOut } from "./errors.js";
 import type { Inbox, StoredEvent } from "./inboxes.js";
 import { isFinished, type StepRecord } from "./records.js";
+import { orderOutcome, orderTimer, TIMER_MS_MAX, timerStart } from "./rivals.js";
 import type { Scope } from "./scope.js";
 import { step } from "./steps.js";
-import { makeTime, TIMER_MS_MAX } from "./waits.js";
+import { makeTime, makeTimeAgain } from "./waits.js";
 
 /** What a task's client has sent, or what has come to its callback URL. */
 export interface TaskEvent<Body = Json> {
@@ -82,19 +82,24 @@ async function run(
   options: ReceiveOptions,
 ): Promise<void> {
   const inbox = attempt.inboxes.of(scope.label);
+  const ms = options.timeoutMs === undefined ? undefined : Math.max(0, Math.round(options.timeoutMs));
+  const newUntil = ms === undefined ? undefined : timerStart(attempt, scope) + ms;
+  const until = record?.status === "waiting" ? record.state?.until : newUntil;
   inbox.receivers.push(scope);
-  let until = record?.status === "waiting" ? record.state?.until : undefined;
-  if (record?.status !== "waiting") {
-    if (options.timeoutMs !== undefined) {
-      const ms = Math.max(0, Math.round(options.timeoutMs));
-      until = now() + ms;
-      await makeTime(attempt, ms);
-    }
+  if (until !== undefined) inbox.timeouts.set(scope, until);
+  if (record?.status === "waiting") {
+    await makeTimeAgain(attempt, record);
+  } else {
+    if (ms !== undefined) await makeTime(attempt, ms);
     await attempt.begin(scope, until === undefined ? {} : { state: { until } });
   }
   await awaitEvent(attempt, scope, inbox, until);
+  const first = inbox.timelyEventFor(scope);
+  if (first) await orderOutcome(attempt, scope, Date.parse(first.at), first.number);
+  else await orderTimer(attempt, scope, until ?? 0);
   attempt.throwIfEnded(scope);
-  const event = inbox.eventFor(scope);
+  // Another operation may have left the line or given an event back meanwhile.
+  const event = inbox.timelyEventFor(scope);
   inbox.leave(scope, event);
   if (event) {
     attempt.inboxes.held.set(scope, event);
@@ -111,8 +116,9 @@ async function run(
   }
 }
 
-/** Returns once the operation has its event, or its time is over. */
+/** Returns once the server has an event for the operation, timely or not, or its time is over. */
 async function awaitEvent(attempt: Attempt, scope: Scope, inbox: Inbox, until: number | undefined): Promise<void> {
+  const { now } = attempt.replay;
   for (;;) {
     const leftMs = (until ?? Infinity) - now();
     // An event that was stored in time wins, even if its announcement is still on its way.
@@ -130,7 +136,7 @@ async function awaitEvent(attempt: Attempt, scope: Scope, inbox: Inbox, until: n
     const timer = setTimeout(end, Math.min(Math.max(0, (until ?? Infinity) - now()), TIMER_MS_MAX));
     const wait = { event: scope.label, ...(until !== undefined && { until }) };
     await attempt
-      .wait(scope, wait, () => isOver || !inbox.isCurrent || inbox.eventFor(scope))
+      .wait(scope, wait, () => isOver || now() >= (until ?? Infinity) || !inbox.isCurrent || inbox.eventFor(scope))
       .finally(() => clearTimeout(timer));
   }
 }

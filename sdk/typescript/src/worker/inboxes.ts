@@ -1,6 +1,7 @@
 // The events that an attempt has read, and which operation takes which. It does no I/O.
 //
 // The waiting operations of one name stand in a line, and the nth of them gets the nth event that no record has taken.
+// An operation whose timeout ended before that event was stored leaves it to the next.
 
 import { isOpen, type Records } from "./records.js";
 import type { Scope } from "./scope.js";
@@ -9,6 +10,7 @@ import type { Scope } from "./scope.js";
 export interface StoredEvent {
   number: number;
   name: string;
+  at: string;
   text?: string;
   base64?: string;
   headers?: Record<string, string>;
@@ -17,6 +19,8 @@ export interface StoredEvent {
 /** The events of one name. */
 export class Inbox {
   receivers: Scope[] = [];
+  /** The ends of their timeouts. */
+  readonly timeouts = new Map<Scope, number>();
   /** Those that are read and not taken, by their numbers. */
   events: StoredEvent[] = [];
   /** The highest number that was read, and the highest that a record has taken. */
@@ -32,8 +36,20 @@ export class Inbox {
     return this.events.length > 0 ? 0 : Math.max(this.readTo, this.takenTo);
   }
 
+  /** The next event at an operation's place in the line, even if it came too late for that operation. */
   eventFor(scope: Scope): StoredEvent | undefined {
-    return this.events[this.receivers.indexOf(scope)];
+    let place = 0;
+    for (const receiver of this.receivers) {
+      const event = this.events[place];
+      if (!event || receiver === scope) return event;
+      if (this.#isInTime(event, receiver)) place += 1;
+    }
+    return undefined;
+  }
+
+  timelyEventFor(scope: Scope): StoredEvent | undefined {
+    const event = this.eventFor(scope);
+    return event && this.#isInTime(event, scope) ? event : undefined;
   }
 
   add(event: StoredEvent): void {
@@ -44,6 +60,11 @@ export class Inbox {
   leave(scope: Scope, event?: StoredEvent): void {
     this.receivers = this.receivers.filter((other) => other !== scope);
     this.events = this.events.filter((other) => other !== event);
+    this.timeouts.delete(scope);
+  }
+
+  #isInTime({ at }: StoredEvent, scope: Scope): boolean {
+    return Date.parse(at) <= (this.timeouts.get(scope) ?? Infinity);
   }
 }
 

@@ -6,7 +6,6 @@ import { MusterError } from "../client/errors.js";
 import type { Amount } from "../client/options.js";
 import type { Fields } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { now } from "./clock.js";
 import { digest } from "./digests.js";
 import { Interrupted } from "./errors.js";
 import type { Reports, Scope } from "./scope.js";
@@ -93,7 +92,8 @@ async function waitForRoom(attempt: Attempt, parkable: Scope | undefined, report
   for (let ms = await ask(attempt, report); ms > 0; ms = await ask(attempt, report)) {
     if (!parkable || parkable.open.size > 0 || parkable.wait || ms <= SHORT_WAIT_MS)
       await sleep(Math.min(ms, SHORT_WAIT_MS));
-    else if (parkable.parent) await waitUntil(attempt, parkable, { until: now() + ms, isBackoff: true }, POLL_MS);
+    else if (parkable.parent)
+      await waitUntil(attempt, parkable, { until: attempt.replay.now() + ms, isBackoff: true }, POLL_MS);
     else attempt.parkFor(ms);
     attempt.throwIfEnded(parkable);
   }

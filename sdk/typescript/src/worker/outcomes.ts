@@ -6,11 +6,14 @@ import type { Attempt } from "./attempt.js";
 import type { StepRecord } from "./records.js";
 
 export interface RecordPage {
-  records: (StepRecord & { outcome?: Outcome })[];
+  records: (StepRecord & { outcome?: Outcome; answered_at?: string })[];
   next: number | null;
 }
 
-export type Child = Pick<TaskView, "id" | "capability" | "status" | "output" | "error"> & { output_omitted?: boolean };
+export type Child = Pick<TaskView, "id" | "capability" | "status" | "output" | "error"> & {
+  output_omitted?: boolean;
+  completed_at?: string | null;
+};
 type Outcome = Part | Child;
 
 /** The fields of the agent's events that concern an attempt. */
@@ -19,6 +22,7 @@ export interface News {
   question?: string;
   name?: string;
   answer?: Part;
+  answered_at?: string;
   task?: TaskView;
   payload?: { task_id?: string } | null;
 }
@@ -33,11 +37,14 @@ export function addresseeOf(event: string, { task_id, task, payload }: News): st
 }
 
 export class Outcomes {
-  /** Whether a steering message may have come since they were last read. */
-  hasNewMessages = false;
+  /** Grows whenever a steering message may have come. */
+  messageNews = 0;
+  /** How many listeners are reading those messages. Parking the task meanwhile could leave one unread. */
+  messageReaders = 0;
   readonly #attempt: Attempt;
   /** By `question:<id>` or `child:<id>`. */
   readonly #known = new Map<string, Outcome>();
+  readonly #times = new Map<string, number>();
   readonly #listeners = new Map<string, () => void>();
 
   constructor(attempt: Attempt) {
@@ -52,6 +59,11 @@ export class Outcomes {
     return this.#known.get(`child:${id}`) as Child | undefined;
   }
 
+  /** When the server stored an outcome. An older server does not say. */
+  timeOf(name: `question:${string}` | `child:${string}`): number | undefined {
+    return this.#times.get(name);
+  }
+
   /** Calls `listener` once the outcome is known, which may be at once. */
   listen(name: `question:${string}` | `child:${string}`, listener: () => void): void {
     if (this.#known.has(name)) listener();
@@ -63,17 +75,17 @@ export class Outcomes {
     if (event === "new_message") this.noteMessages();
     else if (event === "task.event") this.noteEvents(news.name);
     else if (news.task) this.childEnded(news.task);
-    else if (news.answer) this.#announce(`question:${news.question}`, news.answer);
+    else if (news.answer) this.#announce(`question:${news.question}`, news.answer, news.answered_at);
     else this.refreshSoon();
   }
 
-  childEnded({ id, capability, status, output, output_omitted = false, error }: Child): void {
-    if (this.#announce(`child:${id}`, { id, capability, status, output, output_omitted, error }))
+  childEnded({ id, capability, status, output, output_omitted = false, error, completed_at }: Child): void {
+    if (this.#announce(`child:${id}`, { id, capability, status, output, output_omitted, error }, completed_at))
       this.#attempt.children.noteEnd();
   }
 
   noteMessages(): void {
-    this.hasNewMessages = true;
+    this.messageNews += 1;
     this.#attempt.changed.notify();
   }
 
@@ -101,9 +113,9 @@ export class Outcomes {
       ;
       page = await api.request("GET", `${pathOf("tasks", task.id)}/records?from=${page.next}${query}`)
     ) {
-      for (const { outcome, ...record } of page.records) {
+      for (const { outcome, answered_at, ...record } of page.records) {
         records.push(record);
-        if (outcome && record.question) this.#announce(`question:${record.question}`, outcome);
+        if (outcome && record.question) this.#announce(`question:${record.question}`, outcome, answered_at);
         else if (outcome) this.childEnded(outcome as Child);
       }
       if (page.next === null) return records;
@@ -111,9 +123,10 @@ export class Outcomes {
   }
 
   /** Returns whether it is news. */
-  #announce(name: string, outcome: Outcome): boolean {
+  #announce(name: string, outcome: Outcome, at: string | null | undefined): boolean {
     if (this.#known.has(name)) return false;
     this.#known.set(name, outcome);
+    if (at) this.#times.set(name, Date.parse(at));
     this.#listeners.get(name)?.();
     this.#listeners.delete(name);
     return true;

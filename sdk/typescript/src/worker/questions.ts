@@ -4,9 +4,10 @@ import { MusterError } from "../client/errors.js";
 import { asText, type Fields, type Part } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { digest } from "./digests.js";
-import { checkedJson, decodeResult, encodeResult } from "./encoding.js";
+import { checkedDepth, checkedJson, decodeResult, encodeResult } from "./encoding.js";
 import { Fatal, ReplayDiverged } from "./errors.js";
 import { isFinished, type StepRecord } from "./records.js";
+import { orderOutcome } from "./rivals.js";
 import type { Scope } from "./scope.js";
 
 /** Leaves room for a suffix within the server's 128. */
@@ -28,7 +29,7 @@ export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, se
         throw new ReplayDiverged(
           `the question '${name}' differs from the one that an earlier attempt asked under this id`,
         );
-      if (!record) checkedJson("a question", { ...question, timeoutMs });
+      if (!record) checkedDepth("a question", checkedJson("a question", { ...question, timeoutMs }));
       if (isFinished(record)) await attempt.replayOutput(scope, record);
       else await run(attempt, scope, record, name, question, send ?? sendAlone);
       const answer = decodeResult(attempt.replay.records.get(scope.key) ?? {}) as Part;
@@ -94,5 +95,6 @@ async function awaitAnswer(attempt: Attempt, scope: Scope, id: string, question:
     }
   }
   await attempt.wait(scope, { question: id }, () => outcomes.answer(id));
+  await orderOutcome(attempt, scope, outcomes.timeOf(`question:${id}`));
   return outcomes.answer(id) as Part;
 }

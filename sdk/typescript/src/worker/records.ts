@@ -26,6 +26,8 @@ export interface State {
   repeated?: boolean;
   /** The end of a sleep, a backoff or the wait for an event. */
   until?: number;
+  /** In a race: the time on its branch's clock at which the operation ended. */
+  at?: number;
   /** The tries that count against a step's own retries, and whether those are used up. */
   failures?: number;
   exhausted?: boolean;

@@ -13,6 +13,7 @@
 // writes. Parallel steps hold their output until they end, and end in the same *order* in every attempt.
 
 import { type Checkpoint, importEntries } from "./checkpoint.js";
+import { type Contender, join } from "./contenders.js";
 import { Fatal, ReplayDiverged } from "./errors.js";
 import { Failures } from "./failures.js";
 import { Logs } from "./logs.js";
@@ -39,6 +40,10 @@ export class Replay {
   /** The open operations that neither wait nor contain others, and those that wait. */
   readonly working = new Set<Scope>();
   readonly #waiting = new Set<Scope>();
+  /** A scope for each listener that waits for a steering message. */
+  readonly listening: Scope[] = [];
+  /** The open operations in races. */
+  readonly contending = new Map<Contender, Scope>();
   /** The open operations that have their order, sorted by it. */
   readonly #ending: Scope[] = [];
   readonly #reached = new Set<string>();
@@ -93,6 +98,9 @@ export class Replay {
     this.failures.noteBeginning(scope);
     const record = this.reach(scope.key);
     if (record) this.#restore(scope, record);
+    if (!parent.open.has(scope)) return true;
+    scope.contender = join(parent.contender, operation.kind ?? "call", scope.key, this.records, this.now());
+    if (scope.contender) this.contending.set(scope.contender, scope);
     return true;
   }
 
@@ -156,6 +164,8 @@ export class Replay {
     this.working.delete(scope);
     this.#waiting.delete(scope);
     scope.among?.namesakes.end();
+    if (scope.contender) this.contending.delete(scope.contender);
+    scope.contender?.leave(this.now());
     if (parent.parent?.open.has(parent)) {
       if (parent.open.size === 0 && !parent.wait) this.working.add(parent);
       for (const output of scope.final) append(parent.final, output);
@@ -226,7 +236,7 @@ export class Replay {
   }
 
   /** Taking a message ends no step, since a listener takes messages in the middle of other output. */
-  takeMessage(scope: Scope, key: string, id: string, text: string): void {
+  takeMessage(scope: Scope, key: string, id: string, text: string, at?: number): void {
     const output = [{ type: "message" as const, id, text }];
     const own = {
       kind: "message",
@@ -234,7 +244,7 @@ export class Replay {
       status: "completed",
       output,
       result: text,
-      state: { message: id },
+      state: { message: id, ...(at !== undefined && { at }) },
     } as const;
     this.showMessage(this.put(scope, key, { ...own, ended_ms: this.now() }));
   }
@@ -289,6 +299,10 @@ export class Replay {
     // A race always replays its winner, which has the output.
     const output = all.length > 0 && fits && kind !== "race" ? all : undefined;
     const state = { ...changes.state, ...(!fits && { output_omitted: true }) };
+    if (scope.contender?.parent) {
+      scope.contender.end = scope.contender.position(this.now());
+      state.at = scope.contender.end.time;
+    }
     const record = this.record(scope, { ...changes, ...this.ending(), output, state });
     this.setOrder(scope, record.order);
     return record;

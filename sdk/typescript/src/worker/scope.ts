@@ -1,5 +1,6 @@
 // The handler, or one of its operations, while it runs.
 
+import type { Contender } from "./contenders.js";
 import type { Namesakes } from "./namesakes.js";
 import type { Output } from "./outbox.js";
 import type { Kind, State } from "./records.js";
@@ -61,6 +62,8 @@ export class Scope {
   held: Output[] = [];
 
   wait: Wait | undefined;
+  /** Set if it is a race, or inside one. */
+  contender: Contender | undefined;
   /** Its place among the operations that have ended, once it has one. */
   order: number | undefined;
   /** The order of the operation that last ended directly inside it. */

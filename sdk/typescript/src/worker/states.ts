@@ -2,7 +2,7 @@
 
 import { pathOf } from "../client/api.js";
 import type { Attempt } from "./attempt.js";
-import { checkedJson, checkedString } from "./encoding.js";
+import { checkedDepth, checkedJson, checkedName, checkedString } from "./encoding.js";
 import { Fatal, Interrupted } from "./errors.js";
 
 const pathFor = ({ task }: Attempt): string => `${pathOf("tasks", task.id)}/state`;
@@ -18,7 +18,10 @@ export async function readState<State>(attempt: Attempt, name: string): Promise<
 export function keepState(attempt: Attempt, state: unknown, name: string): void {
   if (attempt.scope() !== attempt.replay.root)
     throw new Fatal("call keep() outside steps and races, since a replay skips those");
-  attempt.states.set(checkedString("a state's name", name ?? ""), checkedJson("a state", state));
+  attempt.states.set(
+    checkedName(checkedString("a state's name", name ?? "")),
+    checkedDepth("a state", checkedJson("a state", state)),
+  );
 }
 
 /** Before the completion, with which they count. */

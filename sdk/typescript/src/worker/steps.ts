@@ -5,15 +5,15 @@ import { randomUUID } from "node:crypto";
 import * as clientErrors from "../client/errors.js";
 import type { Fields } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { now } from "./clock.js";
 import { digestOfArguments } from "./digests.js";
 import { decodeResult, type Encoded, encodeResult } from "./encoding.js";
 import { ChildFailed, describe, Fatal, isFatal, printable, Retry, RetryLater, TimedOut } from "./errors.js";
 import { checkBudget } from "./meters.js";
 import { isFinished, type StepRecord } from "./records.js";
+import { orderBranch, orderStep, orderTimer } from "./rivals.js";
 import type { Operation, Scope } from "./scope.js";
 import { continueChildren, requestsToContinue } from "./started.js";
-import { makeTime, waitUntil } from "./waits.js";
+import { makeTime, makeTimeAgain, waitUntil } from "./waits.js";
 
 const BACKOFF_MS = 1_000;
 const BACKOFF_MS_MAX = 600_000;
@@ -92,10 +92,16 @@ export function runOnce(
 ): Promise<unknown> {
   return attempt.operation(operation, async (scope, record) => {
     if (isFinished(record)) return replayed(attempt, scope, record);
-    if (record?.status === "waiting") await backOff(attempt, scope, record.state?.until ?? 0, false);
+    const { contender } = scope;
+    if (record?.status === "waiting") {
+      await makeTimeAgain(attempt, record);
+      await backOff(attempt, scope, record.state?.until ?? 0, false);
+    }
     for (;;) {
       if (attempt.checksBudget && operation.kind === "step" && !options.isExemptFromBudget)
         await checkBudget(attempt, scope);
+      if (contender?.kind === "step") await orderStep(attempt, scope, contender);
+      attempt.throwIfEnded(scope);
       let encoded: Encoded;
       try {
         encoded = encodeResult(
@@ -108,6 +114,7 @@ export function runOnce(
         await retryOrThrow(attempt, scope, error, options);
         continue;
       }
+      if (contender?.kind === "branch") await orderBranch(attempt, scope, contender);
       attempt.throwIfEnded(scope);
       options.onSettled?.(scope);
       attempt.reportLeftBehind(scope);
@@ -163,6 +170,8 @@ async function retryOrThrow(
   const { failures = 0 } = scope.state;
   const delayMs = delayAfter(error, failures, options);
   if (delayMs === undefined) {
+    if (scope.contender?.kind === "branch") await orderBranch(attempt, scope, scope.contender);
+    attempt.throwIfEnded(scope);
     options.onSettled?.(scope);
     const exhausted = options.retries !== undefined && !isFatal(error);
     const state = { thrown: JSON.stringify(copyOf(error)), ...(exhausted && { exhausted }) };
@@ -171,7 +180,7 @@ async function retryOrThrow(
   }
   attempt.aborted([...replay.abandonTry(scope), scope]);
   const needsNewAttempt = replay.restart(scope, error);
-  const until = now() + Math.round(delayMs);
+  const until = replay.now() + Math.round(delayMs);
   if (!(error instanceof RetryLater)) scope.state.failures = failures + 1;
   replay.record(scope, { status: "waiting", error: describe(error), state: { until } });
   await attempt.save(scope);
@@ -181,6 +190,11 @@ async function retryOrThrow(
 
 async function backOff(attempt: Attempt, scope: Scope, until: number, needsNewAttempt: boolean): Promise<void> {
   await waitUntil(attempt, scope, { until, isBackoff: true, needsNewAttempt });
+  if (scope.contender) {
+    await orderTimer(attempt, scope, until);
+    scope.contender.resume(attempt.replay.now(), true);
+    attempt.changed.notify();
+  }
   scope.tries += 1;
   scope.isRecorded = false;
 }

@@ -2,7 +2,6 @@
 
 import { inSpan } from "../client/tracing.js";
 import { type Attempt, warn } from "./attempt.js";
-import { now } from "./clock.js";
 import { captureConsole } from "./console.js";
 import { describe, isFatal, Retry, RetryLater, TimedOut } from "./errors.js";
 import { checkBudget } from "./meters.js";
@@ -19,9 +18,18 @@ const HOLDS_MAX = 30;
 const SHORT_HOLD_MS = 20;
 /** When a task wakes that waits only for room among children that it does not await. */
 const ROOM_POLL_MS = 5_000;
+/** A task that is parked for a blocked child polls less often with each attempt, or it would take the slot back at once. */
+const YIELD_MS_PER_ATTEMPT = 1_000;
+const YIELD_MS_MAX = 30_000;
 const DELAY_MS_MAX = 30 * 86_400_000;
 
-type Outcome = { output: unknown } | { error: unknown } | { waits: Wait[] };
+interface Parking {
+  waits: Wait[];
+  listens: boolean;
+  isBlocking: boolean;
+}
+
+type Outcome = { output: unknown } | { error: unknown } | Parking;
 
 export async function supervise(attempt: Attempt, handler: () => Promise<unknown>, timeoutMs?: number): Promise<void> {
   captureConsole();
@@ -44,7 +52,7 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
     await flush(attempt);
     if (attempt.sleepMs) await attempt.send("release", { wake_at_first: true, sleep_ms: attempt.sleepMs });
     else if (!outcome) await attempt.send("release", { delay_ms: 0, reason: "the worker is shutting down" });
-    else if ("waits" in outcome) await park(attempt, outcome.waits);
+    else if ("waits" in outcome) await park(attempt, outcome);
     else if ("output" in outcome) await complete(attempt, outcome.output);
   } catch (error) {
     attempt.interrupt();
@@ -65,7 +73,7 @@ async function outcomeOf(
   handler: () => Promise<unknown>,
   timeoutMs: number | undefined,
 ): Promise<Outcome | undefined> {
-  const { replay, changed, task } = attempt;
+  const { replay, changed, task, children, outcomes } = attempt;
   let returned: Outcome | undefined;
   let stopped: Outcome | undefined;
   const settle = (outcome: Outcome): void => {
@@ -90,10 +98,12 @@ async function outcomeOf(
         attempt.end();
         return returned;
       }
-      if (!replay.isWaiting || attempt.children.isSending) await changed.wait();
+      const onlyListens = (): boolean => [...replay.working].every((scope) => replay.listening.includes(scope));
+      const isIdle = replay.isWaiting || (!returned && children.areBlocked && onlyListens());
+      if (!isIdle || children.isSending || outcomes.messageReaders > 0) await changed.wait();
       else if (!(await changesWhileHeld(attempt))) {
         replay.checkWaits();
-        stopped = { waits: replay.waits };
+        stopped = { waits: replay.waits, listens: replay.listening.length > 0, isBlocking: children.areBlocked };
         attempt.interrupt();
       }
     }
@@ -114,19 +124,21 @@ function timeOut(attempt: Attempt, ms: number): Outcome | undefined {
   return { error };
 }
 
-const firstEndMs = (waits: Wait[]): number =>
-  waits.reduce((first, { until = Infinity }) => Math.min(first, until), Infinity) - now();
+const timersMs = (waits: Wait[], now: number): number[] => waits.map(({ until = Infinity }) => until - now);
 
 const asDelay = (ms: number): number => Math.max(0, Math.min(Math.round(ms), DELAY_MS_MAX));
 
 /** Keeps the slot of a waiting task for a while. Returns whether anything has happened meanwhile. */
-async function changesWhileHeld({ replay, changed, transport, outcomes }: Attempt): Promise<boolean> {
+async function changesWhileHeld({ replay, changed, transport, outcomes, children }: Attempt): Promise<boolean> {
   const { count } = changed;
   const hasChanged = async (ms?: number): Promise<boolean> => (await changed.wait(ms)) || changed.count !== count;
+  const polls = (): boolean => timersMs(replay.waits, replay.now()).some((ms) => ms <= HOLD_MS);
+  // The sleeps of a poll may be shorter than any hold.
+  if (children.areBlocked && polls()) return hasChanged(0);
   if (await hasChanged(SHORT_HOLD_MS)) return true;
   const { waits } = replay;
-  if (waits.some(({ needsNewAttempt }) => needsNewAttempt)) return false;
-  if (firstEndMs(waits) <= HOLD_MS) return hasChanged();
+  if (children.areBlocked || waits.some(({ needsNewAttempt }) => needsNewAttempt)) return false;
+  if (polls()) return hasChanged();
   if (waits.every(({ until, event }) => until !== undefined && event === undefined)) return false;
   const holds = Math.min(HOLDS_MAX, Math.ceil((replay.records.size + 1) / RECORDS_PER_HOLD));
   for (let hold = 0; hold < holds && !transport.needsSlot; hold += 1) {
@@ -137,15 +149,19 @@ async function changesWhileHeld({ replay, changed, transport, outcomes }: Attemp
   return false;
 }
 
-function park(attempt: Attempt, waits: Wait[]): Promise<void> {
+function park(attempt: Attempt, { waits, listens, isBlocking }: Parking): Promise<void> {
   const tasks = waits.flatMap(({ children = [] }) => [...children]);
   const unanswered = waits.flatMap(({ question }) => question ?? []);
   const events = waits.flatMap(({ event }) => event ?? []).map((name) => [name, attempt.inboxes.of(name).knownNumber]);
   const lacksRoom =
     tasks.length === 0 && waits.some(({ question, event, until }) => !question && !event && until === undefined);
-  const sleepMs = Math.min(firstEndMs(waits), lacksRoom ? ROOM_POLL_MS : Infinity);
+  const yieldMs = isBlocking ? Math.min(attempt.replay.attempt * YIELD_MS_PER_ATTEMPT, YIELD_MS_MAX) : 0;
+  const sleepMs = timersMs(waits, attempt.replay.now())
+    .map((ms) => (ms > HOLD_MS ? ms : Math.max(ms, yieldMs)))
+    .reduce((first, ms) => Math.min(first, ms), lacksRoom ? ROOM_POLL_MS : Infinity);
   return attempt.send("release", {
     wake_at_first: true,
+    wake_at_message: listens || undefined,
     tasks,
     unanswered,
     events: events.length > 0 ? Object.fromEntries(events) : undefined,

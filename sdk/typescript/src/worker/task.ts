@@ -13,7 +13,7 @@ import { asText, type Fields, isFields, type Json, type Part } from "../client/v
 import type { Attempt } from "./attempt.js";
 import { deleteSchedule, post, type PostOptions, schedule, schedules, setTitle, start } from "./background.js";
 import { call, type CallOptions, map, type MapOptions, type MapResult } from "./calls.js";
-import { checkedJson, checkedString } from "./encoding.js";
+import { checkedDepth, checkedJson, checkedString } from "./encoding.js";
 import { awaitedLater, Fatal } from "./errors.js";
 import { receive, type ReceiveOptions, type TaskEvent, url } from "./events.js";
 import { ask } from "./questions.js";
@@ -220,7 +220,7 @@ function checkedPart(given: unknown): Part {
   }
   if (part.type === "text" || part.type === "reasoning") part.text = checkedString("a text", part.text ?? "");
   part.arguments &&= asText(part.arguments);
-  return part as Part;
+  return checkedDepth("a part", part as Part);
 }
 
 /**

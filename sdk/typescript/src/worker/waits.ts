@@ -4,18 +4,19 @@ import { pathOf } from "../client/api.js";
 import { MusterError } from "../client/errors.js";
 import { asText } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { now } from "./clock.js";
+import { Contender } from "./contenders.js";
 import { Fatal } from "./errors.js";
+import type { StepRecord } from "./records.js";
+import { hold, orderTimer, TIMER_MS_MAX, timerStart } from "./rivals.js";
 import type { Scope, Wait } from "./scope.js";
 
-export const TIMER_MS_MAX = 2 ** 31 - 1;
 const DAY_MS = 86_400_000;
 /** A shorter sleep keeps its slot, and is worth no request unless it passes the deadline. */
 const SHORT_SLEEP_MS = 2_000;
 
 /** Moves a default deadline that a wait comes close to. Returns false if the client's own is in the way. */
 export async function makeTime(attempt: Attempt, ms: number): Promise<boolean> {
-  const leftMs = Date.parse(attempt.task.deadline_at ?? "") - now();
+  const leftMs = Date.parse(attempt.task.deadline_at ?? "") - attempt.replay.now();
   if (!(ms + (ms > SHORT_SLEEP_MS ? DAY_MS : 0) > leftMs)) return true;
   try {
     await attempt.send("renew", { needs_ms: Math.round(ms) });
@@ -26,6 +27,12 @@ export async function makeTime(attempt: Attempt, ms: number): Promise<boolean> {
   }
 }
 
+/** A retry has a new deadline, which an inherited wait has not moved yet. */
+export async function makeTimeAgain(attempt: Attempt, record: StepRecord): Promise<void> {
+  const leftMs = (record.state?.until ?? 0) - attempt.replay.now();
+  if (!record.attempt && leftMs > 0) await makeTime(attempt, leftMs);
+}
+
 /** Returns after `msMax` at the latest, unless the task is parked. */
 export async function waitUntil(
   attempt: Attempt,
@@ -34,6 +41,7 @@ export async function waitUntil(
   msMax = Infinity,
 ): Promise<void> {
   if (wait.needsNewAttempt) return attempt.wait(scope, wait, () => false);
+  const { now } = attempt.replay;
   const until = Math.min(wait.until, now() + msMax);
   while (now() < until) {
     let isOver = false;
@@ -42,7 +50,7 @@ export async function waitUntil(
       attempt.wake(scope);
     };
     const timer = setTimeout(end, Math.min(until - now(), TIMER_MS_MAX));
-    await attempt.wait(scope, wait, () => isOver).finally(() => clearTimeout(timer));
+    await attempt.wait(scope, wait, () => isOver || now() >= until).finally(() => clearTimeout(timer));
   }
 }
 
@@ -56,44 +64,94 @@ export function sleep(attempt: Attempt, given: number): Promise<void> {
       if (record?.status === "completed") return;
       let until = record?.status === "waiting" ? record.state?.until : undefined;
       if (until === undefined) {
-        until = now() + ms;
+        until = timerStart(attempt, scope) + ms;
         // In a race a sleep is a timeout, which need not end.
         if (!(await makeTime(attempt, ms)) && !scope.path.some(({ operation }) => operation.kind === "race"))
           throw new Fatal(`a sleep of ${ms} ms would end after the deadline that the task's caller has set`);
         await attempt.begin(scope, { state: { until } });
+      } else if (record) {
+        await makeTimeAgain(attempt, record);
       }
       await waitUntil(attempt, scope, { until });
+      await orderTimer(attempt, scope, until);
+      attempt.throwIfEnded(scope);
       attempt.replay.finish(scope, { status: "completed" });
     },
   );
 }
 
 export async function* messages(attempt: Attempt, waits: boolean): AsyncGenerator<string, void> {
-  const { replay, outcomes, messageIds } = attempt;
+  const { replay, outcomes } = attempt;
   const scope = attempt.scope();
   const prefix = replay.nextKey(scope, "messages");
   for (let number = 1; ; number += 1) {
     const key = `${prefix}/${number}`;
     const recorded = replay.records.get(key);
-    if (recorded) replay.showMessage(recorded);
-    while (!replay.records.get(key)) {
-      if (scope.isReplaying && !waits) return;
-      outcomes.hasNewMessages = false;
-      const path = `${pathOf("tasks", attempt.task.id)}/messages?steering=true`;
-      const steering = await attempt.api.request<{ id: string; content: string }[]>("GET", path);
-      attempt.throwIfEnded(scope);
-      const next = steering.find(({ id }) => !messageIds.has(id));
-      if (next) {
-        messageIds.add(next.id);
-        replay.takeMessage(scope, key, next.id, next.content);
-      } else if (waits) {
-        await attempt.changed.until(() => attempt.hasEnded || outcomes.hasNewMessages);
-        attempt.throwIfEnded(scope);
-      } else {
-        return;
+    if (!recorded && scope.isReplaying && !waits) return;
+    const outer = scope.contender;
+    const contender = outer && new Contender(outer, "message", key, outer.clock, replay.now());
+    try {
+      if (recorded) replay.showMessage(recorded);
+      if (recorded) contender?.restore(recorded);
+      while (!replay.records.get(key)) {
+        const news = outcomes.messageNews;
+        if (await takeMessage(attempt, scope, key, contender, waits)) continue;
+        if (!waits) return;
+        await listen(attempt, scope, contender, news);
       }
+    } finally {
+      contender?.leave(replay.now());
+      if (contender) attempt.changed.notify();
     }
     attempt.sendOutbox();
     yield asText(replay.records.get(key)?.result);
   }
+}
+
+/** Returns false if there is no new message. */
+async function takeMessage(
+  attempt: Attempt,
+  scope: Scope,
+  key: string,
+  contender: Contender | undefined,
+  isListener: boolean,
+): Promise<boolean> {
+  const { outcomes, messageIds } = attempt;
+  if (isListener) outcomes.messageReaders += 1;
+  try {
+    const path = `${pathOf("tasks", attempt.task.id)}/messages?steering=true`;
+    const steering = await attempt.api.request<{ id: string; content: string; inserted_at: string }[]>("GET", path);
+    attempt.throwIfEnded(scope);
+    const next = steering.find(({ id }) => !messageIds.has(id));
+    if (!next) return false;
+    if (contender) {
+      await hold(attempt, scope, contender, contender.positionOf(Date.parse(next.inserted_at)));
+      attempt.throwIfEnded(scope);
+      if (messageIds.has(next.id)) {
+        // Another listener has taken it meanwhile.
+        contender.end = undefined;
+        return true;
+      }
+    }
+    messageIds.add(next.id);
+    attempt.replay.takeMessage(scope, key, next.id, next.content, contender?.end?.time);
+    return true;
+  } finally {
+    if (isListener) {
+      outcomes.messageReaders -= 1;
+      attempt.changed.notify();
+    }
+  }
+}
+
+async function listen(attempt: Attempt, scope: Scope, contender: Contender | undefined, news: number): Promise<void> {
+  const { listening } = attempt.replay;
+  const hasNews = (): boolean => attempt.outcomes.messageNews !== news;
+  listening.push(scope);
+  if (contender) contender.hasNews = hasNews;
+  attempt.changed.notify();
+  await attempt.changed.until(() => attempt.hasEnded || scope.isAborted || hasNews());
+  listening.splice(listening.indexOf(scope), 1);
+  if (contender) contender.hasNews = undefined;
+  attempt.throwIfEnded(scope);
 }

@@ -3,12 +3,29 @@
 use std::collections::BTreeMap;
 
 use muster_agents::worker::Task;
-use muster_agents::{Result, Value};
+use muster_agents::{Result, Value, json};
 
-pub async fn execute(task: &Task, operation: &str) -> Result<Value> {
+async fn refuses_deep(task: &Task, operation: &str) -> bool {
+    let deep = (0..100).fold(json!(0), |inner, _| Value::Array(vec![inner]));
+    match operation {
+        "part" => task.part(json!({ "type": "data", "name": "a", "data": deep })).await.is_err(),
+        "keep state" => task.keep(deep).is_err(),
+        "ask default" => task.ask::<Value>("a").default(deep).await.is_err(),
+        "call input" => task.call("script", deep).await.is_err(),
+        "call beside another" => {
+            let (good, bad) = (task.call("script", json!({ "options": [] })), task.call("script", deep));
+            matches!(tokio::join!(good.into_future(), bad.into_future()), (Ok(_), Err(_)))
+        }
+        "map input" => task.map("script", [deep]).next().await.is_err(),
+        other => panic!("unknown operation: {other}"),
+    }
+}
+
+pub async fn execute(task: &Task, operation: &str, value: &str) -> Result<Value> {
     // JSON has no keys other than strings.
     let bad = BTreeMap::from([((1_u8, 2_u8), 3_u8)]);
     let has_failed = match operation {
+        _ if value == "deep" => Box::pin(refuses_deep(task, operation)).await,
         "step result" => task.step("a", || async { Ok(bad) }).await.is_err(),
         "race result" => task.race().branch("a", async { Ok(bad) }).await.is_err(),
         "call input" => task.call("script", bad).await.is_err(),

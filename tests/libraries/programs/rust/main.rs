@@ -174,7 +174,7 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "log" => log_to_task(log::Level::Warn, text(a)).into(),
         "deep" => (0..a.as_u64().unwrap()).fold(json!(0), |inner, _| json!([inner])),
         "value" => a.clone(),
-        "badValue" => Box::pin(bad_values::execute(task, text(a))).await?,
+        "badValue" => Box::pin(bad_values::execute(task, text(a), text(b))).await?,
         "large" => "x".repeat(a.as_u64().unwrap() as usize).into(),
         "note" => note(task, text(a)).into(),
         "pause" => sleep(ms(a)).await.into(),

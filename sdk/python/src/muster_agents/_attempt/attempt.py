@@ -18,10 +18,11 @@ from .._replay.replay import Replay
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import Api, path_of
 from .._shared.documents import TaskRequest, TaskView, UsageAnswer, UsageReport
+from .._shared.encoding import checked_name
 from .._shared.errors import Fatal, MusterError, ReplayDiverged
 from .._shared.notifier import Notifier
 from .._shared.parts import Part, WorkerPart
-from .._shared.values import now_ms
+from .._shared.values import ms_of, now_ms
 from .anchoring import Anchoring, began_in_set_order
 from .children import Children
 from .outcomes import Outcomes
@@ -40,6 +41,8 @@ _NAMESAKES_SECONDS = 1
 _NAMESAKE_WAITS_MAX = 2
 # A step that has run this long is recorded before its end, so that people see it.
 _LONG_STEP_MS = 2_000
+# A task's `updated_at` may be a few milliseconds ahead of the server's own clock.
+_SKEW_MS_MIN = 20
 
 
 class Transport(Protocol):
@@ -85,7 +88,7 @@ class Attempt:
         self.conversation: str | None = claim.get("conversation")
         self.claim: Claim = {"task_id": self.task["id"], "attempt": self.number}
         self.has_earlier_output = claim["last_seq"] > 0
-        self.replay = Replay([], None, self.number, now_ms)
+        self.replay = Replay([], None, self.number, _server_clock(self.task))
         self.outcomes = Outcomes(self)
         self.children = Children(self)
         self.inboxes = Inboxes()
@@ -113,6 +116,7 @@ class Attempt:
         self.stand_ins: Mapping[str, Callable[..., Any]] = {}
         self._has_budget: bool = claim.get("check_budget", False)
         self._saved = claim.get("records"), claim.get("checkpoint")
+        self._is_replay = self.number > 1 or bool(claim.get("records"))
         self._thread = threading.get_ident()
         self._written = Notifier()
         self._is_lost = False
@@ -140,7 +144,7 @@ class Attempt:
             records = await self.outcomes.read_records(first) if first else []
             if error := language_error(records):
                 return self.fail_with(error)
-            self.replay = Replay(records, checkpoint and checkpoint["state"], self.number, now_ms)
+            self.replay = Replay(records, checkpoint and checkpoint["state"], self.number, self.replay.now)
             self.inboxes.restore(self.replay.records)
             for record in self.replay.records.all():
                 self.question_ids |= {record.get("question"), *state_of(record).get("former_ids", ())}
@@ -210,6 +214,7 @@ class Attempt:
     ) -> AsyncIterator[tuple[Scope, Record]]:
         replay = self.replay
         parent = within or self.scope()
+        checked_name(operation.name)
         if self.is_failing and parent is replay.root:
             raise asyncio.CancelledError
         is_anchored = self._anchoring.is_anchored and not began_in_set_order()
@@ -264,8 +269,14 @@ class Attempt:
         """Like `until`, but meanwhile the task may be parked."""
         if not condition():
             self.replay.set_wait(scope, wait)
+            if contender := scope.contender:
+                # In a replay, a child that is being created may turn out to exist and to have ended.
+                is_call = self._is_replay and contender.kind == "call"
+                contender.has_news = lambda: condition() or (is_call and self.children.is_sending)
             self.changed.notify()
             await self.until(scope, condition)
+            if contender:
+                contender.has_news = None
             self.replay.set_wait(scope, None)
             self.changed.notify()
 
@@ -338,7 +349,7 @@ class Attempt:
             return
         for scope in replay.working:
             is_unseen = scope.operation.kind == "step" and scope.key and not scope.is_recorded
-            if is_unseen and scope.started_ms + _LONG_STEP_MS < now_ms():
+            if is_unseen and scope.started_ms + _LONG_STEP_MS < replay.now():
                 replay.record(scope, {"status": "running"})
         if replay.records.has_pending or not replay.logs.is_empty:
             replay.save()
@@ -417,11 +428,18 @@ class Attempt:
         replay, has_order = self.replay, failing.order is not None
         if replay.working <= {failing}:
             return
+
+        def are_done() -> bool:
+            # A race ends its other branches anyway, and they may be waiting for this one.
+            rivals = set(failing.contender.rivals()) if failing.contender else set()
+            others = (scope.contender for scope in replay.working - self._failing)
+            return all(other and (other.is_held or other in rivals) for other in others)
+
         self._failing.add(failing)
         replay.set_order(failing, None)
         self._let_others_go_on()
         try:
-            await self.changed.until(lambda: replay.working <= self._failing, _OTHER_BRANCHES_SECONDS)
+            await self.changed.until(are_done, _OTHER_BRANCHES_SECONDS)
             # All that wait here see the same before one of them goes on.
             await asyncio.sleep(0)
         finally:
@@ -444,6 +462,12 @@ class Attempt:
         for scope in [scope for scope in self._blocked if not scope.is_open or self.replay.may_commit(scope)]:
             del self._blocked[scope]
             self.wake(scope)
+
+
+def _server_clock(task: TaskView) -> Callable[[], int]:
+    """Timers are compared with the server's times. By a clock that is behind, a timely event would seem late."""
+    behind_ms = ms_of(task["updated_at"]) - now_ms() if "updated_at" in task else 0
+    return now_ms if behind_ms < _SKEW_MS_MIN else lambda: now_ms() + behind_ms
 
 
 def _refusal_of(error: MusterError, records: list[Record]) -> MusterError:

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 
 from .._rest.api import path_of
 from .._shared.documents import Child, ChildRequest, CreatedChild, Refusal
-from .._shared.errors import Fatal, MusterError, error_class
+from .._shared.encoding import checked_depth
+from .._shared.errors import Fatal, MusterError, NotFound, error_class
 from .._shared.values import copy_json, encode
 
 if TYPE_CHECKING:
@@ -21,6 +22,10 @@ _BATCH_MAX = 100
 _BATCH_BYTES = 128 * 1024
 # The reason for cancelling a child that has no record. A later try finds that child by its key, and needs another.
 _UNWANTED = "its call was abandoned"
+# How often a task that keeps its slot asks whether its children can start. Most waiting tasks are parked before that.
+_WATCH_SECONDS = 2.5
+# A replay asks sooner, or a queue of parents that poll would take turns with the slot that their children need.
+_FIRST_WATCH_SECONDS = 0.1
 _STATUSES = {"not_found": 404, "forbidden": 403}
 
 
@@ -51,6 +56,7 @@ class Creation:
             self.request = copy_json(self.request)
         except (TypeError, ValueError, RecursionError) as error:
             raise Fatal(f"a child's options must be JSON: {error}") from None
+        checked_depth("a child's input and options", self.request["task"])
 
 
 class Children:
@@ -62,6 +68,22 @@ class Children:
         # How many more the server takes. It is unknown until the server refuses one.
         self._room = math.inf
         self._ends = 0
+        self._is_watching = False
+        # The children that could not start at the last look, and might if this task were parked.
+        self._blocked: set[str] = set()
+
+    @property
+    def are_blocked(self) -> bool:
+        """Whether this attempt may be keeping a child from running that it waits for."""
+        return bool(self._blocked) and any(
+            not self._blocked.isdisjoint(wait.children) for wait in self._attempt.replay.waits
+        )
+
+    def watch(self) -> None:
+        """From now on, keeps `are_blocked` up to date."""
+        if not self._is_watching and not self._attempt.is_check:
+            self._is_watching = True
+            self._attempt.spawn(self._watch())
 
     def create(self, creation: Creation) -> None:
         self._queue.append(creation)
@@ -71,6 +93,37 @@ class Children:
         self._ends += 1
         self._room += 1
         self._start()
+
+    async def _watch(self) -> None:
+        attempt, replay = self._attempt, self._attempt.replay
+        await asyncio.sleep(_FIRST_WATCH_SECONDS)
+        soon = replay.now() + _WATCH_SECONDS * 1000
+        polls = any(wait.until is not None and wait.until < soon for wait in replay.waits)
+        if attempt.number == 1 or not (polls or replay.listening):
+            await asyncio.sleep(_WATCH_SECONDS)
+        # An older server does not have this route.
+        with suppress(NotFound):
+            while True:
+                if any(wait.children for wait in replay.waits):
+                    await self._look()
+                await asyncio.sleep(_WATCH_SECONDS)
+
+    async def _look(self) -> None:
+        attempt = self._attempt
+        try:
+            queued = await attempt.api.request(
+                "GET", f"{path_of('tasks', attempt.task['id'])}/children/queued"
+            )
+        except NotFound:
+            raise
+        except MusterError:
+            return
+        self._blocked = {
+            *queued["for_rule"],
+            *(queued["for_worker"] if attempt.transport.needs_slot() else ()),
+        }
+        if self.are_blocked:
+            attempt.changed.notify()
 
     def _start(self) -> None:
         if not self.is_sending and self._queue and self._room > 0:

@@ -9,20 +9,24 @@ from .._replay.records import Record
 from .._rest.api import path_of
 from .._shared.documents import Answer, Child
 from .._shared.errors import MusterError
+from .._shared.values import ms_of
 
 if TYPE_CHECKING:
     from .attempt import Attempt
 
-_CHILD_FIELDS = ("id", "capability", "status", "output", "output_omitted", "error")
+_CHILD_FIELDS = ("id", "capability", "status", "output", "output_omitted", "error", "completed_at")
 
 
 class Outcomes:
     def __init__(self, attempt: "Attempt") -> None:
-        # Whether a steering message may have come since they were last read.
-        self.has_new_messages = False
+        # Grows whenever a steering message may have come.
+        self.message_news = 0
+        # How many listeners are reading those messages. Parking the task meanwhile could leave one unread.
+        self.message_readers = 0
         self._attempt = attempt
         # By `question:<id>` or `child:<id>`.
         self._known: dict[str, Answer | Child] = {}
+        self._times: dict[str, int] = {}
         self._listeners: dict[str, Callable[[], None]] = {}
 
     def answer(self, id: str) -> Answer:
@@ -32,6 +36,10 @@ class Outcomes:
     def child(self, id: str) -> Child:
         return cast(Child, self._known.get(f"child:{id}", {}))
 
+    def time_of(self, name: str) -> int | None:
+        """When the server stored an outcome. An older server does not say."""
+        return self._times.get(name)
+
     def listen(self, name: str, listener: Callable[[], None]) -> None:
         """Calls `listener` once the outcome is known, which may be at once."""
         if name in self._known:
@@ -39,21 +47,20 @@ class Outcomes:
         else:
             self._listeners[name] = listener
 
-    def answered(self, question: str, answer: Answer | None) -> None:
+    def answered(self, question: str, answer: Answer | None, at: str | None) -> None:
         """An event leaves a large answer out."""
         if answer:
-            self._announce(f"question:{question}", answer)
+            self._announce(f"question:{question}", answer, at)
         else:
             self.refresh_soon()
 
     def child_ended(self, child: Child) -> None:
-        if self._announce(
-            f"child:{child['id']}", cast(Child, {name: child.get(name) for name in _CHILD_FIELDS})
-        ):
+        outcome = cast(Child, {name: child.get(name) for name in _CHILD_FIELDS})
+        if self._announce(f"child:{child['id']}", outcome, outcome["completed_at"]):
             self._attempt.children.note_end()
 
     def note_messages(self) -> None:
-        self.has_new_messages = True
+        self.message_news += 1
         self._attempt.changed.notify()
 
     async def refresh(self) -> None:
@@ -75,9 +82,9 @@ class Outcomes:
         records: list[Record] = []
         while True:
             for record in page["records"]:
-                outcome = record.pop("outcome", None)
+                outcome, answered_at = record.pop("outcome", None), record.pop("answered_at", None)
                 if outcome and "question" in record:
-                    self.answered(record["question"], cast(Answer, outcome))
+                    self.answered(record["question"], cast(Answer, outcome), answered_at)
                 elif outcome:
                     self.child_ended(cast(Child, outcome))
             records += page["records"]
@@ -87,11 +94,13 @@ class Outcomes:
             query["from"] = page["next"]
             page = await self._attempt.api.request("GET", path, **query)
 
-    def _announce(self, name: str, outcome: Answer | Child) -> bool:
+    def _announce(self, name: str, outcome: Answer | Child, at: str | None) -> bool:
         """Returns whether it is news."""
         if name in self._known:
             return False
         self._known[name] = outcome
+        if at:
+            self._times[name] = ms_of(at)
         if listener := self._listeners.pop(name, None):
             listener()
         return True

@@ -9,7 +9,7 @@ from typing import Any, Generic
 from .._attempt.attempt import Attempt
 from .._attempt.children import Creation, has_ended
 from .._messages.history import text_of
-from .._replay.records import Record, RecordChanges, state_of
+from .._replay.records import Record, RecordChanges, RecordState, state_of
 from .._replay.results import decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import path_of
@@ -22,6 +22,7 @@ from .._shared.file_values import Files, identity_of
 from .._shared.parts import Part
 from .._shared.values import digest, encode
 from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, encode_input, resolve
+from .rivals import order_outcome
 
 # A pull ends with the result that passes this size, so that its commit fits a request.
 _PULL_BYTES = 128 * 1024
@@ -111,7 +112,9 @@ async def _run(attempt: Attempt, scope: Scope, task: TaskRequest, record: Record
         if has_ended(child):
             outcomes.child_ended(child)
     outcomes.listen(f"child:{id}", lambda: attempt.wake(scope))
+    attempt.children.watch()
     await attempt.wait(scope, Wait(children=[id]), lambda: outcomes.child(id))
+    await order_outcome(attempt, scope, outcomes.time_of(f"child:{id}"))
     end = await _end_of(attempt, outcomes.child(id), text)
     if text is None:
         await attempt.finish(scope, end, _task_part(outcomes.child(id)))
@@ -218,6 +221,7 @@ class _Mapping:
 
         self._open[child] = index
         self._attempt.outcomes.listen(f"child:{child}", note_end)
+        self._attempt.children.watch()
 
     def _note_creation(self, index: int, outcome: Child | Exception) -> None:
         self._created.append((index, outcome))
@@ -232,6 +236,8 @@ class _Mapping:
         records = [self.record(index) for index in indexes]
         unwritten = [record for record in records if "marks" not in record]
         self._attempt.replay.set_order(scope, records[-1].get("order") if records else None)
+        if scope.contender and records:
+            scope.contender.restore(records[-1])
         scope.final = [part for record in records if "marks" in record for part in record.get("output", [])]
         scope.held = [part for record in unwritten for part in record.get("output", [])]
         if unwritten:
@@ -286,11 +292,21 @@ class _Mapping:
             if isinstance(refusal, Exception):
                 raise refusal
 
+    async def _order_first_end(self, scope: Scope) -> None:
+        outcomes = self._attempt.outcomes
+        first = min(self._ended, key=lambda child: outcomes.time_of(f"child:{child}") or 0)
+        self._ended.remove(first)
+        self._ended.appendleft(first)
+        await order_outcome(self._attempt, scope, outcomes.time_of(f"child:{first}"))
+
     async def _commit_ended(self, scope: Scope, pull: int) -> list[int]:
         replay = self._attempt.replay
         ends: list[tuple[int, Part, RecordChanges]] = []
         size = 0
-        while self._ended and size < _PULL_BYTES:
+        if scope.contender:
+            await self._order_first_end(scope)
+        # In a race, another branch may come between any two children.
+        while self._ended and size < _PULL_BYTES and not (scope.contender and ends):
             child = self._attempt.outcomes.child(self._ended.popleft())
             end = await _end_of(self._attempt, child)
             ends.append((self._open.pop(child["id"]), _task_part(child), end))
@@ -299,12 +315,10 @@ class _Mapping:
         self._create_more()
 
         def write(index: int, part: Part, end: RecordChanges) -> str:
-            changes: RecordChanges = {
-                **end,
-                **replay.ending(),
-                "output": [part],
-                "state": {**state_of(end), "pull": pull},
-            }
+            state: RecordState = {**state_of(end), "pull": pull}
+            if scope.contender:
+                state["at"] = scope.contender.position(replay.now()).time
+            changes: RecordChanges = {**end, **replay.ending(), "output": [part], "state": state}
             scope.held.append(part)
             replay.set_order(scope, changes["order"])
             return replay.put(self._parent, self._key_of(index), changes)["key"]

@@ -17,9 +17,10 @@ from .._shared.class_paths import pin_class_paths
 from .._shared.documents import TaskEvent
 from .._shared.encoding import checked_str
 from .._shared.errors import Fatal, InvalidRequest, MusterError, TimedOut, describe
-from .._shared.values import Duration, milliseconds, now_ms
+from .._shared.values import Duration, milliseconds, ms_of
+from .rivals import order_outcome, order_timer, timer_start
 from .steps import Step, StepRun, await_same_cancellation
-from .waits import make_time
+from .waits import make_time, make_time_again
 
 
 @dataclass(frozen=True)
@@ -89,16 +90,27 @@ async def _run(
 ) -> Record:
     name, replay = scope.operation.label, attempt.replay
     inbox = attempt.inboxes.by_name[name]
-    inbox.receivers.append(scope)
-    if record.get("status") == "waiting":
+    if is_resumed := record.get("status") == "waiting":
         until = state_of(record).get("until")
     else:
-        until = None if timeout is None else now_ms() + milliseconds(timeout)
+        until = None if timeout is None else timer_start(attempt, scope) + milliseconds(timeout)
+    inbox.receivers.append(scope)
+    if until is not None:
+        inbox.timeouts[scope] = until
+    if is_resumed:
+        await make_time_again(attempt, record)
+    else:
         if timeout is not None:
             await make_time(attempt, milliseconds(timeout))
         await attempt.begin(scope, {"state": {} if until is None else {"until": until}})
-    event = await _await_event(attempt, scope, inbox, until)
-    inbox.receivers.remove(scope)
+    await _await_event(attempt, scope, inbox, until)
+    if event := _timely_event(inbox, scope):
+        await order_outcome(attempt, scope, ms_of(event["at"]), event["number"])
+    else:
+        await order_timer(attempt, scope, until or 0)
+    # Another operation may have left the line or given an event back meanwhile.
+    event = _timely_event(inbox, scope)
+    inbox.leave(scope)
     if event:
         inbox.events.remove(event)
         attempt.inboxes.held[scope] = event
@@ -115,25 +127,34 @@ async def _run(
     return replay.records.get(scope.key)
 
 
-async def _await_event(attempt: Attempt, scope: Scope, inbox: Inbox, until: int | None) -> TaskEvent | None:
-    is_over = asyncio.Event()
+def _timely_event(inbox: Inbox, scope: Scope) -> TaskEvent | None:
+    event = inbox.event_for(scope)
+    return event if event and inbox.is_in_time(event, scope) else None
 
-    def end() -> None:
-        # An event that was stored in time wins, even if its announcement is still on its way.
-        inbox.is_current = False
-        is_over.set()
+
+async def _await_event(attempt: Attempt, scope: Scope, inbox: Inbox, until: int | None) -> None:
+    """Returns once the server has an event for the operation, timely or not, or its time is over."""
+    now, has_rung = attempt.replay.now, asyncio.Event()
+
+    def ring() -> None:
+        has_rung.set()
         attempt.wake(scope)
 
-    timer = None if until is None else attempt.loop.call_later((until - now_ms()) / 1000, end)
+    def is_over() -> bool:
+        return until is not None and (has_rung.is_set() or now() >= until)
+
+    timer = None if until is None else attempt.loop.call_later((until - now()) / 1000, ring)
     wait = Wait(event=scope.operation.label, until=until)
     try:
         while True:
-            is_last_look = is_over.is_set()
+            if is_last_look := is_over():
+                # An event that was stored in time wins, even if its announcement is still on its way.
+                inbox.is_current = False
             await _read(attempt, scope, inbox)
-            if (event := inbox.event_for(scope)) or is_last_look:
-                return event
+            if inbox.event_for(scope) or is_last_look:
+                return
             await attempt.wait(
-                scope, wait, lambda: is_over.is_set() or not inbox.is_current or inbox.event_for(scope)
+                scope, wait, lambda: is_over() or not inbox.is_current or inbox.event_for(scope)
             )
     finally:
         if timer:

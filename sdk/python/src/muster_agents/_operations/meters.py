@@ -176,7 +176,9 @@ async def _wait_for_room(attempt: Attempt, parkable: Scope | None, report: Usage
         if not parkable or parkable.open or parkable.wait or ms <= _SHORT_WAIT_MS:
             await asyncio.sleep(min(ms, _SHORT_WAIT_MS) / 1000)
         elif parkable.parent:
-            await wait_until(attempt, parkable, Wait(until=now_ms() + ms, is_backoff=True), _POLL_MS)
+            await wait_until(
+                attempt, parkable, Wait(until=attempt.replay.now() + ms, is_backoff=True), _POLL_MS
+            )
         else:
             attempt.park_for(ms)
         attempt.raise_if_ended(parkable)

@@ -7,9 +7,11 @@ from .._replay.records import Kind, Record, RecordChanges, is_finished
 from .._replay.results import decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
 from .._shared.documents import Answer, Question
+from .._shared.encoding import checked_depth
 from .._shared.errors import Fatal, MusterError, ReplayDiverged
 from .._shared.parts import ToolCallPart, ToolResultPart
 from .._shared.values import Duration, as_text, digest, milliseconds
+from .rivals import order_outcome
 
 # Leaves room for a suffix within the server's 128.
 _QUESTION_ID_CHARS = 120
@@ -17,7 +19,7 @@ _QUESTION_ID_CHARS = 120
 
 async def ask(attempt: Attempt, id: str | None, question: Question, timeout: Duration | None) -> Any:
     expires_ms = None if timeout is None else max(1, milliseconds(timeout))
-    asked = digest(question)
+    asked = digest(checked_depth("a question", question))
     name = str(id or asked)
     kind: Kind = "approval" if question["kind"] == "approval" else "question"
     async with attempt.operation(Operation(f"question:{name}", kind, str(id or kind), asked)) as (
@@ -90,4 +92,5 @@ async def _await_answer(attempt: Attempt, scope: Scope, question: Question, expi
             await attempt.save(scope)
             await outcomes.refresh()
     await attempt.wait(scope, Wait(question=id), lambda: outcomes.answer(id))
+    await order_outcome(attempt, scope, outcomes.time_of(f"question:{id}"))
     return outcomes.answer(id)

@@ -5,7 +5,7 @@ from typing import Any
 
 from .._attempt.attempt import Attempt
 from .._rest.api import path_of
-from .._shared.encoding import checked_json, checked_str
+from .._shared.encoding import checked_depth, checked_json, checked_name, checked_str
 from .._shared.errors import Fatal
 
 
@@ -30,8 +30,8 @@ def keep_state(attempt: Attempt, state: Any, name: str) -> None:
     if attempt.scope() is not attempt.replay.root:
         raise Fatal("call keep() outside steps and races, since a replay skips those")
     if name is not None:
-        checked_str("a state's name", name)
-    attempt.states[name] = checked_json("a state", state)
+        checked_name(checked_str("a state's name", name))
+    attempt.states[name] = checked_depth("a state", checked_json("a state", state))
 
 
 async def send_states(attempt: Attempt) -> None:

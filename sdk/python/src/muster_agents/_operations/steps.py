@@ -16,10 +16,11 @@ from .._replay.results import Declared, decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
 from .._shared.class_paths import pin_class_paths
 from .._shared.errors import Fatal, Retry, RetryLater, TimedOut, describe, printable
-from .._shared.values import Duration, Object, copy_json, milliseconds, now_ms, without_none
+from .._shared.values import Duration, Object, copy_json, milliseconds, without_none
 from .meters import check_budget
+from .rivals import order_branch, order_step, order_timer
 from .started import continue_children_in
-from .waits import make_time, wait_until
+from .waits import make_time, make_time_again, wait_until
 
 _TIMEOUT_MARGIN_SECONDS = 5
 _BACKOFF_MS_MAX = 600_000
@@ -81,10 +82,15 @@ class StepRun:
                 return await self._replayed(scope, record)
             encoded = await self._result(scope, record)
             attempt.raise_if_ended(scope)
-            self.on_settled(scope)
+            await self._settle(scope)
             attempt.report_left_behind(scope)
             await attempt.finish(scope, {"status": "completed", **encoded})
             return decode_result(encoded, self.declared)
+
+    async def _settle(self, scope: Scope) -> None:
+        if scope.operation.kind == "branch":
+            await order_branch(self.attempt, scope)
+        self.on_settled(scope)
 
     async def _replayed(self, scope: Scope, record: Record) -> Any:
         await self.attempt.replay_output(scope, record)
@@ -98,11 +104,13 @@ class StepRun:
         began, status, state = time.monotonic(), record.get("status"), state_of(record)
         try:
             if status == "waiting":
+                await make_time_again(self.attempt, record)
                 await self._back_off(scope, state.get("until", 0), needs_new_attempt=False)
             await await_same_cancellation(record)
             while True:
                 if scope.operation.kind == "step":
                     await check_budget(self.attempt, scope)
+                    await order_step(self.attempt, scope)
                 try:
                     value = await self._try_once(scope)
                     self.attempt.replay.check_output(scope)
@@ -147,7 +155,7 @@ class StepRun:
         failures = scope.state.get("failures", 0)
         delay_ms = self._delay_ms(error, failures)
         if delay_ms is None:
-            self.on_settled(scope)
+            await self._settle(scope)
             state: RecordState = {"thrown": json.dumps(_copy_of(error))}
             if self.step.retries is not None and not isinstance(error, Fatal):
                 state["exhausted"] = True
@@ -155,7 +163,7 @@ class StepRun:
             raise error
         attempt.aborted(replay.abandon_try(scope))
         needs_new_attempt = replay.restart(scope, error)
-        until = now_ms() + delay_ms
+        until = replay.now() + delay_ms
         if not isinstance(error, RetryLater):
             scope.state["failures"] = failures + 1
         replay.record(scope, {"status": "waiting", "error": describe(error), "state": {"until": until}})
@@ -167,6 +175,10 @@ class StepRun:
         await wait_until(
             self.attempt, scope, Wait(until=until, is_backoff=True, needs_new_attempt=needs_new_attempt)
         )
+        if contender := scope.contender:
+            await order_timer(self.attempt, scope, until)
+            contender.resume(self.attempt.replay.now(), has_waited=True)
+            self.attempt.changed.notify()
         scope.tries += 1
         scope.is_recorded = False
 

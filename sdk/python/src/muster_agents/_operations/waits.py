@@ -1,36 +1,28 @@
 """Waits for a time, and for steering messages."""
 
 import asyncio
-import calendar
 import itertools
 import math
-import time
 from collections.abc import AsyncGenerator
 
 from .._attempt.attempt import Attempt
-from .._replay.records import state_of
+from .._replay.contenders import Contender
+from .._replay.records import Record, state_of
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import path_of
 from .._shared.errors import Fatal, MusterError
-from .._shared.values import Duration, milliseconds, now_ms
+from .._shared.values import Duration, milliseconds, ms_of
+from .rivals import hold, order_timer, timer_start
 
 _DAY_MS = 86_400_000
 # A shorter sleep keeps its slot, and is worth no request unless it passes the deadline.
 _SHORT_SLEEP_MS = 2_000
 
 
-def _left_ms(deadline: str | None) -> float:
-    """Rounded down to a second, since Python 3.10 does not read all of RFC 3339."""
-    return (
-        calendar.timegm(time.strptime(deadline[:19], "%Y-%m-%dT%H:%M:%S")) * 1000 - now_ms()
-        if deadline
-        else math.inf
-    )
-
-
 async def make_time(attempt: Attempt, ms: int) -> bool:
     """Moves a default deadline that a wait comes close to. Returns False if the client's own is in the way."""
-    if ms + (_DAY_MS if ms > _SHORT_SLEEP_MS else 0) > _left_ms(attempt.task.get("deadline_at")):
+    deadline = attempt.task.get("deadline_at")
+    if deadline and ms + (_DAY_MS if ms > _SHORT_SLEEP_MS else 0) > ms_of(deadline) - attempt.replay.now():
         try:
             await attempt.send("renew", needs_ms=ms)
         except MusterError as error:
@@ -38,6 +30,12 @@ async def make_time(attempt: Attempt, ms: int) -> bool:
                 raise
             return False
     return True
+
+
+async def make_time_again(attempt: Attempt, record: Record) -> None:
+    """A retry has a new deadline, which an inherited wait has not moved yet."""
+    if not record.get("attempt") and (left_ms := state_of(record).get("until", 0) - attempt.replay.now()) > 0:
+        await make_time(attempt, left_ms)
 
 
 async def wait_until(attempt: Attempt, scope: Scope, wait: Wait, ms_max: float = math.inf) -> None:
@@ -50,10 +48,11 @@ async def wait_until(attempt: Attempt, scope: Scope, wait: Wait, ms_max: float =
         is_over.set()
         attempt.wake(scope)
 
-    if (left_ms := (wait.until or 0) - now_ms()) > 0:
+    now, until = attempt.replay.now, wait.until or 0
+    if (left_ms := until - now()) > 0:
         timer = attempt.loop.call_later(min(left_ms, ms_max) / 1000, end)
         try:
-            await attempt.wait(scope, wait, is_over.is_set)
+            await attempt.wait(scope, wait, lambda: is_over.is_set() or now() >= until)
         finally:
             timer.cancel()
 
@@ -66,8 +65,9 @@ async def sleep(attempt: Attempt, duration: Duration) -> None:
             return
         if record.get("status") == "waiting":
             until = state_of(record)["until"]
+            await make_time_again(attempt, record)
         else:
-            until = now_ms() + ms
+            until = timer_start(attempt, scope) + ms
             # In a race a sleep is a timeout, which need not end.
             if not await make_time(attempt, ms) and all(
                 outer.operation.kind != "race" for outer in scope.path
@@ -75,31 +75,77 @@ async def sleep(attempt: Attempt, duration: Duration) -> None:
                 raise Fatal(f"a sleep of {ms} ms would end after the deadline that the task's caller has set")
             await attempt.begin(scope, {"state": {"until": until}})
         await wait_until(attempt, scope, Wait(until=until))
+        await order_timer(attempt, scope, until)
         attempt.replay.finish(scope, {"status": "completed"})
 
 
 async def messages(attempt: Attempt, wait: bool) -> AsyncGenerator[str, None]:
-    replay, outcomes, scope = attempt.replay, attempt.outcomes, attempt.scope()
+    replay, scope = attempt.replay, attempt.scope()
     prefix = replay.next_key(scope, "messages")
     for key in (f"{prefix}/{number}" for number in itertools.count(1)):
-        if recorded := replay.records.get(key):
-            replay.show_message(recorded)
-        while not replay.records.get(key):
-            if scope.is_replaying and not wait:
+        outer = scope.contender
+        contender = outer and Contender(outer, "message", key, outer.clock, replay.now())
+        try:
+            if recorded := replay.records.get(key):
+                replay.show_message(recorded)
+                if contender:
+                    contender.restore(recorded)
+            elif scope.is_replaying and not wait:
                 return
-            outcomes.has_new_messages = False
-            path = f"{path_of('tasks', attempt.task['id'])}/messages"
-            steering = await attempt.api.request("GET", path, steering=True)
-            attempt.raise_if_ended(scope)
-            if message := next(
-                (message for message in steering if message["id"] not in attempt.message_ids), None
-            ):
-                attempt.message_ids.add(message["id"])
-                replay.take_message(scope, key, message["id"], message["content"])
-            elif wait:
-                await attempt.changed.until(lambda: attempt.has_ended or outcomes.has_new_messages)
-                attempt.raise_if_ended(scope)
-            else:
-                return
+            while not replay.records.get(key):
+                news = attempt.outcomes.message_news
+                if await _take_message(attempt, scope, key, contender, wait):
+                    continue
+                if not wait:
+                    return
+                await _listen(attempt, scope, contender, news)
+        finally:
+            if contender:
+                contender.leave(replay.now())
+                attempt.changed.notify()
         attempt.send_outbox()
         yield replay.records.get(key)["result"]
+
+
+async def _take_message(
+    attempt: Attempt, scope: Scope, key: str, contender: Contender | None, is_listener: bool
+) -> bool:
+    """Returns False if there is no new message."""
+    attempt.outcomes.message_readers += is_listener
+    try:
+        path = f"{path_of('tasks', attempt.task['id'])}/messages"
+        steering = await attempt.api.request("GET", path, steering=True)
+        attempt.raise_if_ended(scope)
+        message = next((message for message in steering if message["id"] not in attempt.message_ids), None)
+        if not message:
+            return False
+        end = contender and contender.position_of(ms_of(message["inserted_at"]))
+        if contender and end:
+            await hold(attempt, scope, contender, end)
+            if message["id"] in attempt.message_ids:
+                # Another listener has taken it meanwhile.
+                contender.end = None
+                return True
+        attempt.message_ids.add(message["id"])
+        attempt.replay.take_message(scope, key, message["id"], message["content"], end.time if end else None)
+        return True
+    finally:
+        if is_listener:
+            attempt.outcomes.message_readers -= 1
+            attempt.changed.notify()
+
+
+async def _listen(attempt: Attempt, scope: Scope, contender: Contender | None, news: int) -> None:
+    def has_news() -> bool:
+        return attempt.outcomes.message_news != news
+
+    attempt.replay.listening.append(scope)
+    if contender:
+        contender.has_news = has_news
+    try:
+        await attempt.changed.until(lambda: attempt.has_ended or scope.is_aborted or has_news())
+    finally:
+        attempt.replay.listening.remove(scope)
+        if contender:
+            contender.has_news = None
+    attempt.raise_if_ended(scope)

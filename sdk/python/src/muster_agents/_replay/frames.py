@@ -61,6 +61,7 @@ class FrameFields(TypedDict, total=False):
     needs_ms: int
     # For `release`.
     wake_at_first: bool
+    wake_at_message: bool | None
     tasks: list[str]
     unanswered: list[str]
     events: dict[str, int] | None

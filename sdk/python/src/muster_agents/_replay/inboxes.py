@@ -1,6 +1,7 @@
 """The events that an attempt has read, and which operation takes which. It does no I/O.
 
 The waiting operations of one name stand in a line, and the nth of them gets the nth event that no record has taken.
+An operation whose timeout ended before that event was stored leaves it to the next.
 """
 
 import asyncio
@@ -9,6 +10,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 from .._shared.documents import TaskEvent
+from .._shared.values import ms_of
 from .records import Records, is_open
 from .scope import Scope
 
@@ -18,6 +20,8 @@ class Inbox:
     """The events of one name."""
 
     receivers: list[Scope] = field(default_factory=list)
+    # The ends of their timeouts.
+    timeouts: dict[Scope, int] = field(default_factory=dict)
     # Those that are read and not taken, by their numbers.
     events: list[TaskEvent] = field(default_factory=list)
     # The highest number that was read, and the highest that a record has taken.
@@ -29,8 +33,23 @@ class Inbox:
     reading: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def event_for(self, scope: Scope) -> TaskEvent | None:
-        place = self.receivers.index(scope) if scope in self.receivers else len(self.events)
-        return self.events[place] if place < len(self.events) else None
+        """The next event at an operation's place in the line, even if it came too late for that operation."""
+        place = 0
+        for receiver in self.receivers:
+            if place == len(self.events):
+                break
+            if receiver is scope:
+                return self.events[place]
+            place += self.is_in_time(self.events[place], receiver)
+        return None
+
+    def is_in_time(self, event: TaskEvent, scope: Scope) -> bool:
+        return scope not in self.timeouts or ms_of(event["at"]) <= self.timeouts[scope]
+
+    def leave(self, scope: Scope) -> None:
+        if scope in self.receivers:
+            self.receivers.remove(scope)
+        self.timeouts.pop(scope, None)
 
     def add(self, event: TaskEvent) -> None:
         bisect.insort(self.events, event, key=lambda known: known["number"])
@@ -63,8 +82,7 @@ class Inboxes:
     def withdraw(self, scope: Scope, records: Records) -> list[Scope]:
         """Ends an operation's wait, and gives back an event that its caller will not get. Returns those to wake."""
         inbox = self.by_name[scope.operation.label]
-        if scope in inbox.receivers:
-            inbox.receivers.remove(scope)
+        inbox.leave(scope)
         if event := self.held.pop(scope, None):
             self._give_back(scope.key, event, records)
         return inbox.receivers

@@ -31,6 +31,7 @@ class RecordState(TypedDict, total=False):
     unordered: bool  # Steps of this name began in an order that can vary.
     repeated: bool  # Several steps of this name had these arguments.
     until: int  # The end of a sleep, a backoff or the wait for an event.
+    at: int  # In a race: the time on its branch's clock at which the operation ended.
     failures: int  # The tries that count against a step's own retries.
     exhausted: bool  # Those retries are used up.
     thrown: str  # The copy of a step's exception, as JSON text.
@@ -82,6 +83,7 @@ class Record(_RecordFields, total=False):
     output: list[Part]
     # The server adds this to a waiting record whose wait is over.
     outcome: Answer | Child
+    answered_at: str
 
 
 class RecordChanges(_RecordFields, total=False):

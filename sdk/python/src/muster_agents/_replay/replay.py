@@ -21,6 +21,7 @@ from .._shared.errors import Fatal, ReplayDiverged
 from .._shared.parts import Part
 from .._shared.values import encode
 from .checkpoint import import_entries
+from .contenders import Contender, join
 from .failures import Failures
 from .logs import Logs
 from .namesakes import Namesakes
@@ -64,6 +65,10 @@ class Replay:
         # The open operations that neither wait nor contain others, and those that wait.
         self.working: set[Scope] = set()
         self._waiting: dict[Scope, Wait] = {}
+        # A scope for each listener that waits for a steering message.
+        self.listening: list[Scope] = []
+        # The open operations in races.
+        self.contending: dict[Contender, Scope] = {}
         self._attempt = attempt
         # A heap of the open operations that have their order. An item whose scope has another order is stale.
         self._ending: list[tuple[int, int, Scope]] = []
@@ -111,6 +116,12 @@ class Replay:
         self.failures.note_beginning(scope)
         if record := self.reach(scope.key):
             self._restore(scope, record)
+        if scope.is_open:
+            scope.contender = join(
+                parent.contender, operation.kind or "call", scope.key, self.records, self.now()
+            )
+        if scope.contender:
+            self.contending[scope.contender] = scope
         return True
 
     def next_key(self, parent: Scope, name: str) -> str:
@@ -177,6 +188,9 @@ class Replay:
         self.working.discard(scope)
         self._waiting.pop(scope, None)
         scope.among.end()
+        if scope.contender:
+            del self.contending[scope.contender]
+            scope.contender.leave(self.now())
         if parent.is_open:
             if not parent.open and not parent.wait:
                 self.working.add(parent)
@@ -245,13 +259,12 @@ class Replay:
         self._unfinished_records[record["key"]] = None
         return False
 
-    def take_message(self, scope: Scope, key: str, id: str, text: str) -> None:
+    def take_message(self, scope: Scope, key: str, id: str, text: str, at: int | None = None) -> None:
         """Taking a message ends no step, since a listener takes messages in the middle of other output."""
         output: list[Part] = [{"type": "message", "id": id, "text": text}]
         own: RecordChanges = {"kind": "message", "name": "", "status": "completed", "ended_ms": self.now()}
-        self.show_message(
-            self.put(scope, key, {**own, "output": output, "result": text, "state": {"message": id}})
-        )
+        state: RecordState = {"message": id} if at is None else {"message": id, "at": at}
+        self.show_message(self.put(scope, key, {**own, "output": output, "result": text, "state": state}))
 
     def show_message(self, record: Record) -> None:
         """Sends a message's part, unless the stream has it for good."""
@@ -319,6 +332,9 @@ class Replay:
         # A race always replays its winner, which has the output.
         elif parts and scope.operation.kind != "race":
             changes = {**changes, "output": parts}
+        if (contender := scope.contender) and contender.parent:
+            contender.end = contender.position(self.now())
+            changes = {**changes, "state": {**state_of(changes), "at": contender.end.time}}
         record = self.record(scope, changes | self.ending())
         self.set_order(scope, record["order"])
         return record

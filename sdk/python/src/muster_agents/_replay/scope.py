@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from .._shared.parts import Part
+from .contenders import Contender
 from .namesakes import Namesakes
 from .records import Kind, RecordState
 
@@ -74,6 +75,8 @@ class Scope:
         self.held: list[Part] = []
 
         self.wait: Wait | None = None
+        # Set if it is a race, or inside one.
+        self.contender: Contender | None = None
         # Its place among the operations that have ended, once it has one.
         self.order: int | None = None
         # The order of the operation that last ended directly inside it.

@@ -57,6 +57,7 @@ class TaskView(TaskSummary, total=False):
     is_instruction: bool
     schedule: _Schedule | None
     questions: list[Question]
+    updated_at: str
     deadline_at: str | None
     tries: int | None
     existed: bool
@@ -79,6 +80,7 @@ class Child(TaskSummary, total=False):
     output: Any
     output_omitted: bool | None
     error: Any
+    completed_at: str | None
 
 
 class TaskRequest(TypedDict, total=False):
@@ -110,6 +112,7 @@ class CreatedChild(TypedDict, total=False):
 class TaskEvent(TypedDict):
     number: int
     name: str
+    at: str
     text: NotRequired[str]
     base64: NotRequired[str]
     headers: NotRequired[dict[str, str]]

@@ -4,13 +4,20 @@ import base64
 import dataclasses
 import enum
 import json
+import re
 from datetime import date, time, timedelta
 from decimal import Decimal
 from pathlib import PurePath
-from typing import Any
+from typing import Any, TypeVar
 from uuid import UUID
 
 from .errors import Fatal
+
+T = TypeVar("T")
+
+# The server takes JSON of 64 levels by default, and a request puts up to five around a value.
+_LEVELS_MAX = 59
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 SCALARS = (date, time, timedelta, Decimal, UUID, PurePath)
 _KEPT = (
@@ -77,6 +84,23 @@ def checked_json(what: str, value: Any) -> Any:
     except Exception as error:
         # A model's serializer or a property may raise any exception.
         raise Fatal(f"{what} must be JSON: {error}") from None
+
+
+def checked_depth(what: str, value: T) -> T:
+    """For plain JSON that is sent later or with other work, where a refusal would not reach the handler."""
+    level: list[Any] = [value]
+    for _ in range(_LEVELS_MAX + 1):
+        if not (outer := [item for item in level if isinstance(item, dict | list)]):
+            return value
+        level = [inner for item in outer for inner in (item.values() if isinstance(item, dict) else item)]
+    raise Fatal(f"{what} must not nest deeper than {_LEVELS_MAX} levels")
+
+
+def checked_name(name: str) -> str:
+    """The server refuses such a name only when it is stored, which would fail the task."""
+    if _SURROGATE.search(name):
+        raise Fatal(f"the name {name!r} has an unpaired surrogate")
+    return name
 
 
 def checked_str(what: str, value: object) -> str:

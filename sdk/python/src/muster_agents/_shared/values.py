@@ -3,7 +3,7 @@
 import hashlib
 import json
 import time
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 from .file_values import without_signatures
@@ -45,6 +45,12 @@ def milliseconds(duration: Duration) -> int:
 
 def now_ms() -> int:
     return time.time_ns() // 1_000_000 + skipped_ms
+
+
+def ms_of(text: str) -> int:
+    """One of the server's times, in Unix milliseconds."""
+    # Python 3.10 reads no "Z".
+    return round(datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp() * 1000)
 
 
 def without_none(**fields: Any) -> Object:

@@ -119,7 +119,8 @@ class Consumer:
             case "task.revoked", {"task_id": task_id, "attempt": number}:
                 self._revoke(task_id, number)
             case "task.answered", {"task_id": task_id, "question": question} if task_id in self._by_task:
-                self._by_task[task_id].outcomes.answered(question, payload.get("answer"))
+                outcomes = self._by_task[task_id].outcomes
+                outcomes.answered(question, payload.get("answer"), payload.get("answered_at"))
             case "task.event", {"task_id": task_id, "name": name} if task_id in self._by_task:
                 attempt = self._by_task[task_id]
                 attempt.wake(*attempt.inboxes.note_news(name))

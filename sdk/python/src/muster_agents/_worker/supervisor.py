@@ -13,7 +13,6 @@ from .._replay.records import Record, state_of
 from .._replay.scope import Wait
 from .._shared.encoding import checked_json
 from .._shared.errors import Fatal, MusterError, Retry, RetryLater, TimedOut, describe
-from .._shared.values import now_ms
 from .logging import capture_logging
 
 # How long a waiting task keeps its slot, since a quick answer spares it a replay.
@@ -25,6 +24,9 @@ _HOLDS_MAX = 30
 _SHORT_HOLD_MS = 20
 # When a task wakes that waits only for room among children that it does not await.
 _ROOM_POLL_MS = 5_000
+# A task that is parked for a blocked child polls less often with each attempt, or it would take the slot back at once.
+_YIELD_MS_PER_ATTEMPT = 1_000
+_YIELD_MS_MAX = 30_000
 _DELAY_MS_MAX = 30 * 86_400_000
 
 
@@ -47,6 +49,8 @@ async def supervise(
     try:
         waits = await _await_outcome(attempt, running)
         was_stopped = attempt.has_ended
+        # Ending the attempt ends its listeners and its waits.
+        listens, is_blocking = bool(attempt.replay.listening), attempt.children.are_blocked
         attempt.end()
         running.cancel()
         if timeouts:
@@ -58,7 +62,7 @@ async def supervise(
             await _flush(attempt)
             await attempt.send("release", delay_ms=0, reason="the worker is shutting down")
         elif waits:
-            await _park(attempt, waits)
+            await _park(attempt, waits, listens, is_blocking)
         elif running.cancelled():
             await _fail(attempt, RuntimeError("the handler raised CancelledError"))
         elif failure := running.exception():
@@ -114,15 +118,18 @@ async def _await_outcome(attempt: Attempt, running: asyncio.Task[Any]) -> list[W
     replay = attempt.replay
     # Steps of other branches may commit first, or the next try would repeat them.
     while not attempt.has_ended and (not running.done() or replay.working):
-        if not replay.is_waiting or attempt.children.is_sending:
+        must_yield = attempt.children.are_blocked and not running.done()
+        is_idle = replay.is_waiting or (must_yield and replay.working <= {*replay.listening})
+        if not is_idle or attempt.children.is_sending or attempt.outcomes.message_readers:
             await attempt.changed.wait()
         elif not await _changes_while_held(attempt) and not running.done():
             return replay.waits
     return []
 
 
-def _first_end_ms(waits: list[Wait]) -> float:
-    return min((wait.until for wait in waits if wait.until is not None), default=math.inf) - now_ms()
+def _timers_ms(attempt: Attempt, waits: list[Wait]) -> list[int]:
+    now = attempt.replay.now()
+    return [wait.until - now for wait in waits if wait.until is not None]
 
 
 def _as_delay(ms: float) -> int:
@@ -136,12 +143,18 @@ async def _changes_while_held(attempt: Attempt) -> bool:
     async def has_changed(ms: int) -> bool:
         return await changed.wait(ms / 1000) or changed.count != count
 
+    def polls() -> bool:
+        return any(ms <= _HOLD_MS for ms in _timers_ms(attempt, attempt.replay.waits))
+
+    # The sleeps of a poll may be shorter than any hold.
+    if attempt.children.are_blocked and polls():
+        return False
     if await has_changed(_SHORT_HOLD_MS):
         return True
     waits = attempt.replay.waits
-    if any(wait.needs_new_attempt for wait in waits):
+    if attempt.children.are_blocked or any(wait.needs_new_attempt for wait in waits):
         return False
-    if _first_end_ms(waits) <= _HOLD_MS:
+    if polls():
         return await changed.wait()
     if all(wait.until is not None and wait.event is None for wait in waits):
         return False
@@ -162,18 +175,23 @@ async def _flush(attempt: Attempt) -> None:
         raise attempt.fault
 
 
-async def _park(attempt: Attempt, waits: list[Wait]) -> None:
+async def _park(attempt: Attempt, waits: list[Wait], listens: bool, is_blocking: bool) -> None:
     attempt.replay.check_waits()
     tasks = [child for wait in waits for child in wait.children]
     unanswered = [wait.question for wait in waits if wait.question]
     events = {wait.event: attempt.inboxes.known_number(wait.event) for wait in waits if wait.event}
     await _flush(attempt)
     lacks_room = not tasks and any(not (wait.question or wait.event) and wait.until is None for wait in waits)
-    ms = min(_first_end_ms(waits), _ROOM_POLL_MS if lacks_room else math.inf)
+    timers = _timers_ms(attempt, waits)
+    if is_blocking:
+        yield_ms = min(attempt.number * _YIELD_MS_PER_ATTEMPT, _YIELD_MS_MAX)
+        timers = [ms if ms > _HOLD_MS else max(ms, yield_ms) for ms in timers]
+    ms = min([*timers, _ROOM_POLL_MS if lacks_room else math.inf])
     sleep_ms = None if ms == math.inf else _as_delay(ms)
     await attempt.send(
         "release",
         wake_at_first=True,
+        wake_at_message=listens or None,
         tasks=tasks,
         unanswered=unanswered,
         events=events or None,

@@ -24,7 +24,7 @@ from .._rest.schedules import ScheduledBy, time_of
 from .._rest.transfers import Destination
 from .._rest.uploads import FileData
 from .._shared.documents import Question
-from .._shared.encoding import checked_json, checked_str
+from .._shared.encoding import checked_depth, checked_json, checked_str
 from .._shared.errors import Fatal
 from .._shared.file_values import FileLike, StoredFile, TaskFile, files_of
 from .._shared.options import Amount, ScheduleOptions, TaskOptions, TurnOptions
@@ -397,7 +397,7 @@ def _checked_part(given: object) -> WorkerPart:
         part["text"] = checked_str("a text", part.get("text") or "")
     if part.get("arguments") is not None:
         part["arguments"] = as_text(part["arguments"])
-    return cast(WorkerPart, part)
+    return cast(WorkerPart, checked_depth("a part", part))
 
 
 async def write_withheld(task: Task, text: str) -> None:

@@ -23,7 +23,6 @@ from .._check.attempt import ReadOnlyApi
 from .._check.check import Check
 from .._client.sync_client import Client, TaskHandle, _loop
 from .._rest.api import Api
-from .._rest.schedules import time_of
 from .._rest.settings import read_env_file
 from .._shared import values
 from .._shared.documents import TaskRow, TaskSummary
@@ -32,7 +31,7 @@ from .._shared.errors import MusterError, NotFound, TaskFailed
 from .._shared.options import SubmitOptions
 from .._shared.parts import Part
 from .._shared.threads import block_on
-from .._shared.values import Duration, Object, milliseconds, now_ms
+from .._shared.values import Duration, Object, milliseconds, ms_of, now_ms
 from .._typed.task_type import Input, Output, Typed
 from .._worker.handler import Handler
 from .._worker.worker import Worker
@@ -253,7 +252,7 @@ class TestServer:
             fault = "is paused" if schedule["paused"] else "has no next time"
             raise AssertionError(f"the schedule {name!r} {fault}")
         due_at = schedule["next_times"][0]
-        self._skip_until(_ms_of(due_at), parked)
+        self._skip_until(ms_of(due_at), parked)
         # Not the newest run, since a short interval may have come again.
         runs = [run for run in self.client.get_schedule(name, user=user)["runs"] if run["due_at"] == due_at]
         if not runs:
@@ -347,7 +346,7 @@ class TestServer:
 
     def _skip_until(self, end_ms: int, parked: _Parked) -> None:
         while True:
-            due_ms = [_ms_of(time) for schedule in self._schedules() for time in schedule["next_times"]]
+            due_ms = [ms_of(time) for schedule in self._schedules() for time in schedule["next_times"]]
             if (next_ms := min([parked.first_wake_ms, *due_ms])) > end_ms:
                 return self._advance_to(end_ms)
             self._advance_to(next_ms)
@@ -359,10 +358,6 @@ class TestServer:
         block_on(
             _loop(), self._operator.request("POST", "/api/v1/admin/drills/clock", {"advance_ms": step_ms})
         )
-
-
-def _ms_of(text: str) -> int:
-    return round(time_of(text).timestamp() * 1000)
 
 
 def _describe(task: TaskRow) -> str:

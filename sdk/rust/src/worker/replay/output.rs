@@ -34,7 +34,7 @@ impl Replay {
     }
 
     pub fn log(&mut self, key: &str, level: &str, line: &str) {
-        self.logs.add(key, self.operations.get(key).unwrap_or(&self.root), level, line, (self.now)());
+        self.logs.add(key, self.operations.get(key).unwrap_or(&self.root), level, line, self.now());
     }
 
     /// Gives a scope the output of its finished record. Returns whether the stream lacks it, so that it is to be committed.
@@ -64,8 +64,10 @@ impl Replay {
 
     /// Taking a message ends no step, since a listener takes messages in the middle of other output.
     pub fn take_message(&mut self, scope: &str, key: &str, id: &str, text: &str) {
-        let now = (self.now)();
+        let now = self.now();
+        let at = self.contenders.finish(key, now);
         let record = self.put(scope, key);
+        record.state.at = at;
         record.complete(text.into());
         (record.kind, record.ended_ms, record.state.message) =
             (Kind::Message, Some(now), Some(id.to_owned()));

@@ -48,9 +48,10 @@ impl Replay {
             self.record(parent, Status::Running);
         }
         let (is_new, began) = (self.records.get(key).is_none(), self.records.last_order);
+        let now = self.now();
         let record = self.records.put(key, parent);
         if is_new {
-            (record.tries, record.started_ms, record.began) = (1, (self.now)(), began);
+            (record.tries, record.started_ms, record.began) = (1, now, began);
         }
         record.attempt = self.attempt;
         record
@@ -59,9 +60,9 @@ impl Replay {
     /// Gives a record, and the scope that has written it, the next place among the operations that have ended.
     pub fn end(&mut self, scope: &str, key: &str) {
         self.records.last_order += 1;
-        let order = Some(self.records.last_order);
+        let (order, now) = (Some(self.records.last_order), self.now());
         let record = self.records.change(key);
-        (record.ended_ms, record.order) = (record.ended_ms.or(Some((self.now)())), order);
+        (record.ended_ms, record.order) = (record.ended_ms.or(Some(now)), order);
         self.set_order(scope, order);
     }
 
@@ -70,7 +71,9 @@ impl Replay {
         let scope = self.scope(key);
         let mut parts = Vec::new();
         extend(&mut parts, scope.final_parts.iter().chain(&scope.unfinished).chain(&scope.held).cloned());
+        let at = self.contenders.finish(key, self.now());
         let record = self.record(key, Status::Completed);
+        record.state.at = at;
         outcome(record);
         let bytes: usize = parts.iter().map(Part::bytes).sum();
         if bytes > OUTPUT_BYTES_ALWAYS_KEPT
@@ -128,7 +131,7 @@ impl Replay {
     /// Sends what people would miss while a step takes long.
     pub fn save_progress(&mut self) {
         for key in self.running_steps() {
-            if !self.scope(&key).is_recorded && self.scope(&key).started_ms + LONG_STEP_MS < (self.now)() {
+            if !self.scope(&key).is_recorded && self.scope(&key).started_ms + LONG_STEP_MS < self.now() {
                 self.record(&key, Status::Running);
             }
         }
@@ -143,9 +146,10 @@ impl Replay {
             .filter(|record| record.status.is_open())
             .map(|record| record.key.clone())
             .collect();
+        let now = self.now();
         for key in open {
             let record = self.records.change(&key);
-            (record.status, record.ended_ms) = (Status::Withdrawn, Some((self.now)()));
+            (record.status, record.ended_ms) = (Status::Withdrawn, Some(now));
             self.withdraw_inside(&key);
         }
     }

@@ -1,0 +1,123 @@
+"""Holds an operation in a race back until no other branch can have come first. `contenders` has the rules."""
+
+import asyncio
+
+from .._attempt.attempt import Attempt, log
+from .._replay.contenders import Contender, Position
+from .._replay.scope import Scope
+from .._shared.errors import MusterError
+
+
+def timer_start(attempt: Attempt, scope: Scope) -> int:
+    """The time from which a new sleep or timeout counts."""
+    now = attempt.replay.now()
+    return scope.contender.timer_start(now) if scope.contender and not scope.is_restored else now
+
+
+async def order_outcome(attempt: Attempt, scope: Scope, stored: int | None, number: int = 0) -> None:
+    """Before a wait takes what has come for it. `stored` is None if the server has named no time."""
+    if contender := scope.contender:
+        end = contender.position_of(attempt.replay.now() if stored is None else stored, number)
+        await hold(attempt, scope, contender, end)
+
+
+async def order_timer(attempt: Attempt, scope: Scope, until: int) -> None:
+    """Before a sleep, a timeout or a backoff ends."""
+    if contender := scope.contender:
+        await hold(attempt, scope, contender, contender.position_of(until), is_timer=True)
+
+
+async def order_step(attempt: Attempt, scope: Scope) -> None:
+    """Before a step's function is called."""
+    if contender := scope.contender:
+        await hold(attempt, scope, contender, contender.position(attempt.replay.now()), is_start=True)
+        contender.resume(attempt.replay.now(), has_waited=False)
+        attempt.changed.notify()
+
+
+async def order_branch(attempt: Attempt, scope: Scope) -> None:
+    """Before a branch wins."""
+    if contender := scope.contender:
+        await hold(attempt, scope, contender, contender.position(attempt.replay.now()))
+
+
+async def hold(
+    attempt: Attempt,
+    scope: Scope,
+    contender: Contender,
+    end: Position,
+    *,
+    is_timer: bool = False,
+    is_start: bool = False,
+) -> None:
+    contender.end, contender.is_held = end, True
+    attempt.changed.notify()
+    known_until = min(end.time, attempt.replay.now())
+    while True:
+        attempt.raise_if_ended(scope)
+        if ms := _delay_ms(attempt, contender, end, is_timer, is_start):
+            await attempt.changed.wait(None if ms == float("inf") else ms / 1000)
+            continue
+        # A request before every step would cost too much, and only the end of a wait or a branch decides the race.
+        rivals = () if is_start else contender.rivals()
+        if not (stale := [rival for rival in rivals if rival.has_news and rival.checked_at < known_until]):
+            break
+        await _check(attempt, stale)
+    contender.is_held = False
+
+
+def _delay_ms(attempt: Attempt, contender: Contender, end: Position, is_timer: bool, is_start: bool) -> float:
+    replay = attempt.replay
+    for rival in contender.rivals():
+        scope = replay.contending.get(rival)
+        # The rival cannot begin its wait until a step outside the race has stopped writing, which may take long.
+        if is_start and scope and not rival.end and not replay.may_commit(scope):
+            continue
+        ignores_lag = not is_timer and not _is_replaying(attempt, rival)
+        if ms := rival.delay_ms(end, replay.now(), ignores_lag=ignores_lag):
+            if scope and rival.has_news:
+                # Its timer is late if the machine was suspended.
+                attempt.wake(scope)
+            return ms
+    return 0
+
+
+def _is_replaying(attempt: Attempt, rival: Contender) -> bool:
+    """Whether it has yet to reach recorded operations, which may have ended long ago."""
+    replay = attempt.replay
+    return rival.clock.jumps or any(
+        record["kind"] != "message"
+        and record["status"] != "withdrawn"
+        and not replay.has_reached(record["key"])
+        for record in replay.records.inside(rival.key)
+    )
+
+
+async def _check(attempt: Attempt, rivals: list[Contender]) -> None:
+    """Asks the server about these waits, because an announcement may be lost or still on its way."""
+    replay, asked = attempt.replay, []
+    for rival in rivals:
+        rival.checked_at = replay.now()
+        scope = replay.contending.get(rival)
+        wait = scope.wait if scope else None
+        if not wait:
+            attempt.outcomes.note_messages()
+        elif wait.event is not None:
+            attempt.wake(*attempt.inboxes.note_news(wait.event))
+        elif wait.question or wait.children:
+            rival.is_being_checked = True
+            asked.append(rival)
+    try:
+        if asked:
+            await attempt.outcomes.refresh()
+    except MusterError as error:
+        log.warning("task %s: its records cannot be read: %s", attempt.task["id"], error)
+        attempt.end()
+    except asyncio.CancelledError:
+        for rival in asked:
+            rival.checked_at = 0
+        raise
+    finally:
+        for rival in asked:
+            rival.is_being_checked = False
+        attempt.changed.notify()

@@ -1,0 +1,109 @@
+// Holds an operation in a race back until no other branch can have come first. `contenders.ts` has the rules.
+
+import { setImmediate as nextTurn } from "node:timers/promises";
+import { type Attempt, warn } from "./attempt.js";
+import type { Contender, Position } from "./contenders.js";
+import type { Scope } from "./scope.js";
+
+export const TIMER_MS_MAX = 2 ** 31 - 1;
+
+type Reason = "outcome" | "timer" | "step" | "branch";
+
+/** The time from which a new sleep or timeout counts. */
+export function timerStart({ replay }: Attempt, { contender, isRestored }: Scope): number {
+  return contender && !isRestored ? contender.timerStart(replay.now()) : replay.now();
+}
+
+/** Before a wait takes what has come for it. `stored` is absent if the server has named no time. */
+export async function orderOutcome(attempt: Attempt, scope: Scope, stored?: number, number = 0): Promise<void> {
+  const { contender } = scope;
+  if (contender) await hold(attempt, scope, contender, contender.positionOf(stored ?? attempt.replay.now(), number));
+}
+
+/** Before a sleep, a timeout or a backoff ends. */
+export async function orderTimer(attempt: Attempt, scope: Scope, until: number): Promise<void> {
+  const { contender } = scope;
+  if (contender) await hold(attempt, scope, contender, contender.positionOf(until), "timer");
+}
+
+/** Before a step's function is called. */
+export async function orderStep(attempt: Attempt, scope: Scope, contender: Contender): Promise<void> {
+  await hold(attempt, scope, contender, contender.position(attempt.replay.now()), "step");
+  contender.resume(attempt.replay.now(), false);
+  attempt.changed.notify();
+}
+
+/** Before a branch wins. */
+export function orderBranch(attempt: Attempt, scope: Scope, contender: Contender): Promise<void> {
+  return hold(attempt, scope, contender, contender.position(attempt.replay.now()), "branch");
+}
+
+export async function hold(
+  attempt: Attempt,
+  scope: Scope,
+  contender: Contender,
+  end: Position,
+  reason: Reason = "outcome",
+): Promise<void> {
+  [contender.end, contender.isHeld] = [end, true];
+  attempt.changed.notify();
+  const knownUntil = Math.min(end.time, attempt.replay.now());
+  for (;;) {
+    attempt.throwIfEnded(scope);
+    const ms = delayMs(attempt, contender, end, reason);
+    if (ms > 0) {
+      await attempt.changed.wait(ms === Infinity ? undefined : Math.min(ms, TIMER_MS_MAX));
+      // A rival that has ended an operation reaches its next one first.
+      await nextTurn();
+      continue;
+    }
+    // A request before every step would cost too much, and only the end of a wait or a branch decides the race.
+    const rivals = reason === "step" ? [] : [...contender.rivals()];
+    const stale = rivals.filter(({ hasNews, checkedAt }) => hasNews && checkedAt < knownUntil);
+    if (stale.length === 0) break;
+    await check(attempt, stale);
+  }
+  contender.isHeld = false;
+}
+
+function delayMs(attempt: Attempt, contender: Contender, end: Position, reason: Reason): number {
+  const { replay } = attempt;
+  for (const rival of contender.rivals()) {
+    const scope = replay.contending.get(rival);
+    // The rival cannot begin its wait until a step outside the race has stopped writing, which may take long.
+    if (reason === "step" && scope && !rival.end && !replay.mayCommit(scope)) continue;
+    const ms = rival.delayMs(end, replay.now(), reason !== "timer" && !isReplaying(attempt, rival));
+    // Its timer is late if the machine was suspended.
+    if (ms > 0 && scope && rival.hasNews) attempt.wake(scope);
+    if (ms > 0) return ms;
+  }
+  return 0;
+}
+
+/** Whether it has yet to reach recorded operations, which may have ended long ago. */
+function isReplaying({ replay }: Attempt, rival: Contender): boolean {
+  if (rival.clock.jumps) return true;
+  const inner = replay.records.inside(rival.key);
+  return inner.some(({ kind, status, key }) => kind !== "message" && status !== "withdrawn" && !replay.hasReached(key));
+}
+
+/** Asks the server about these waits, because an announcement may be lost or still on its way. */
+async function check(attempt: Attempt, rivals: Contender[]): Promise<void> {
+  const { replay, outcomes } = attempt;
+  const asked: Contender[] = [];
+  for (const rival of rivals) {
+    rival.checkedAt = replay.now();
+    const wait = replay.contending.get(rival)?.wait;
+    if (!wait) outcomes.noteMessages();
+    else if (wait.event !== undefined) outcomes.noteEvents(wait.event);
+    else if (wait.question || wait.children) asked.push(rival);
+  }
+  if (asked.length === 0) return;
+  for (const rival of asked) rival.isBeingChecked = true;
+  await outcomes.refresh().catch((error: Error) => {
+    if (!attempt.hasEnded) warn(`task ${attempt.task.id}: its records cannot be read: ${error.message}`);
+    attempt.interrupt();
+  });
+  for (const rival of asked) rival.isBeingChecked = false;
+  attempt.changed.notify();
+}
