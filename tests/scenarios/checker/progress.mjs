@@ -71,7 +71,11 @@ export function* failures(history) {
     if (text.includes(PLANNED) || ["budget_spent", "input_expired"].includes(type)) continue;
     if (snapshot.tasks.some(isPassedOn) || hasLostItsTries || namesAnotherRetry) continue;
     const bad = badValueBefore(history, snapshot, task.id);
-    if (history.changedLanguage(task.id, snapshot)) {
+    // A library that refuses another language's records does not run the handler, so it prints no line.
+    const isPorted = ({ kind, language, index }) =>
+      kind === "deploy" && language && language !== history.scenario.language && index < snapshot.index;
+    const isRefused = type === "replay_diverged" && history.all("action").some(isPorted);
+    if (isRefused || history.changedLanguage(task.id, snapshot)) {
       if (!/language|python|typescript|rust/i.test(text))
         yield violation("G9 another language failed without naming the cause", snapshot, text);
     } else if (bad)

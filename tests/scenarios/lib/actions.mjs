@@ -229,6 +229,13 @@ async function advance(run) {
   return true;
 }
 
+/** A task that a library has refused to replay can only continue in the language that its error names. */
+function languageToReturnTo({ tasks }) {
+  const lastTries = tasks.filter(({ id }) => !tasks.some(({ retry_of }) => retry_of === id));
+  const named = lastTries.map(({ error }) => /another language \((\w+)\)/.exec(error?.message ?? "")?.[1]);
+  return named.findLast(Boolean)?.toLowerCase();
+}
+
 /** Removes every obstacle, and then answers, retries and skips time until all work has ended. */
 export async function finish(run) {
   await run.settle();
@@ -240,6 +247,8 @@ export async function finish(run) {
   await ACTIONS.deploy(run, { ...run.code, version });
   for (let round = 0; round < ROUNDS_MAX; round += 1) {
     await run.settle();
+    const language = languageToReturnTo(run);
+    if (language) await ACTIONS.deploy(run, { version, language });
     if (await advance(run)) continue;
     if (!run.tasks.some(isOpen)) return;
     const state = JSON.stringify(run.tasks);
