@@ -10,7 +10,6 @@ import { generate } from "./lib/generate.mjs";
 import { byKind, describe, trace } from "./lib/report.mjs";
 import { format, LANGUAGES } from "./lib/scenario.mjs";
 import { shrink } from "./lib/shrink.mjs";
-import { OPEN_VIOLATIONS } from "./open-violations.mjs";
 
 const USAGE = `Usage: scripts/chaos scenarios [OPTION]… [FILE]…
 
@@ -110,8 +109,8 @@ async function main(options) {
   const { failed, passed } = await search(scenarios, options, folder);
   const groups = byKind(failed);
   const end = Date.now() + options["shrink-minutes"] * 60_000;
-  const newFirst = groups.toSorted(([a], [b]) => OPEN_VIOLATIONS.has(a) - OPEN_VIOLATIONS.has(b));
-  await inParallel(newFirst, options.jobs, async ([kind, results]) => {
+
+  await inParallel(groups, options.jobs, async ([kind, results]) => {
     try {
       results[0] = await shrinkResult(results[0], kind, options.batch, end);
     } catch (error) {
@@ -125,7 +124,7 @@ async function main(options) {
       .map(({ scenario }) => scenario.seed)
       .join(", ");
     console.log(`\n${describe(results[0], kind)}`);
-    console.log(`    ${OPEN_VIOLATIONS.has(kind) ? "Known" : "New"}. Scenarios: ${results.length}. Seeds: ${seeds}.`);
+    console.log(`     Scenarios: ${results.length}. Seeds: ${seeds}.`);
   }
   for (const { scenario, error } of failed.filter((result) => result.error))
     console.log(`\nSeed ${scenario.seed} has no verdict: ${error}`);

@@ -5,7 +5,6 @@ import { test } from "node:test";
 import { runBatch } from "./lib/batch.mjs";
 import { generate } from "./lib/generate.mjs";
 import { describe, trace } from "./lib/report.mjs";
-import { OPEN_VIOLATIONS } from "./open-violations.mjs";
 
 /** These have one slot, and neither rushed actions nor kills at arbitrary lines, so every run takes the same course. */
 const SEEDS = { embedded: [179, 232, 267, 298, 374], postgres: [276, 311, 319, 346] };
@@ -19,15 +18,13 @@ test("generated scenarios keep the guarantees", async (t) => {
   const batches = await Promise.all(Object.entries(SEEDS).map(run));
   for (const result of batches.flatMap(({ results }) => results)) {
     const { scenario, shape, error, violations, log } = result;
-    await t.test(`seed ${scenario.seed} in ${scenario.language}, ${shape}`, (one) => {
+    await t.test(`seed ${scenario.seed} in ${scenario.language}, ${shape}`, () => {
       assert.equal(error, undefined);
       assert.ok(
         log.some(({ type }) => type === "returned"),
         "the handler has run",
       );
-      const unknown = violations.find(({ kind }) => !OPEN_VIOLATIONS.has(kind));
-      if (unknown) assert.fail(`${describe(result, unknown.kind)}\n${trace(result)}`);
-      if (violations.length > 0) one.skip(`known to be open: ${violations.map(({ kind }) => kind).join("; ")}`);
+      if (violations.length > 0) assert.fail(`${describe(result, violations[0].kind)}\n${trace(result)}`);
     });
   }
 });

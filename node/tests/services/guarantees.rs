@@ -95,3 +95,24 @@ async fn a_conversation_does_not_expire_while_its_background_work_is_open() {
     conversations.purge(&CancellationToken::new()).await.unwrap();
     assert!(conversations.get(id).await.is_err());
 }
+
+#[tokio::test]
+async fn a_question_that_expires_after_another_wait_has_ended_fails_the_task_only_if_it_is_still_needed() {
+    for has_lost_race in [true, false] {
+        let node = TestNode::start().await;
+        let task = node.submit(json!({})).await;
+        let record = |revision: u32, status: &str| json!([{ "number": 1, "revision": revision, "key": "q", "name": "q", "kind": "question", "status": status, "question": "q" }]);
+        let wait = json!({
+            "records": record(1, "waiting"), "questions": [{ "id": "q", "kind": "input" }], "expires_ms": 2 * DAY,
+            "sleep_ms": DAY, "wake_at_first": true,
+        });
+        node.park(node.claim().await.unwrap(), wait).await;
+        node.advance(3 * DAY).await;
+        let status = if has_lost_race { "withdrawn" } else { "waiting" };
+        let wait = json!({ "records": record(2, status), "sleep_ms": DAY, "wake_at_first": true });
+        node.park(node.claim().await.unwrap(), wait).await;
+        node.advance(1_000).await;
+        let error = node.result(task).await.map(|result| result.unwrap_err()["type"].clone());
+        assert_eq!(error, (!has_lost_race).then(|| json!("input_expired")));
+    }
+}

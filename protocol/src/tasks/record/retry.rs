@@ -22,7 +22,7 @@ impl QueueRecord {
             has_forwarded_options: self.has_forwarded_options,
             schedule: self.schedule.clone(),
             post_chain: self.post_chain.clone(),
-            is_steered: self.is_steered,
+            is_follow_up: self.is_follow_up,
             backend_tags: self.backend_tags.clone(),
             retry_of: Some(task),
             attempt: 0,

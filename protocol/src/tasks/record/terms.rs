@@ -170,7 +170,7 @@ pub struct QueueRecord {
     pub is_erased: bool,
     /// Whether steering messages have become this turn. The store's query for a failed turn's followers looks for this name.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub is_steered: bool,
+    pub is_follow_up: bool,
     /// Of a turn that an end user has derived from another: those of its tags that the backend has set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend_tags: Option<Tags>,
@@ -199,7 +199,7 @@ impl QueueRecord {
             schedule: None,
             post_chain: None,
             is_erased: false,
-            is_steered: false,
+            is_follow_up: false,
             backend_tags: None,
             replaces: Vec::new(),
         })

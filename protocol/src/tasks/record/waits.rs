@@ -44,6 +44,9 @@ pub struct OpenQuestion {
     pub question: Question,
     /// `None` for a descendant's question, which expires there.
     pub expires_at: Option<Timestamp>,
+    /// Whether it has expired while its task was waiting for a worker. It takes no answer, and fails the task at the next park.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_overdue: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -223,6 +226,9 @@ impl Waits {
                     return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, status.as_str()));
                 }
                 (None, _) => return invalid("question", NOT_OPEN),
+                _ if self.open.iter().any(|open| open.is_overdue && open.question.id == answer.question) => {
+                    return Err(Refusal::saying(ErrorCode::TaskNotActive, "the question has expired"));
+                }
                 (Some(question), _) if !question.admits(by) => {
                     return Err(Refusal::saying(
                         ErrorCode::Forbidden,

@@ -141,10 +141,20 @@ impl RetryRequest {
         let (mut dropped, mut reopened) = (Vec::new(), Vec::new());
         // What these contain stays as it is. By number: whether a replay can no longer enter the record.
         let mut kept: HashMap<u32, bool> = HashMap::new();
+        // The reopened races, and the unfinished operations inside them.
+        let mut undecided: HashSet<u32> = HashSet::new();
         for record in records {
             let is_final = record.parent.and_then(|parent| kept.get(&parent).copied());
             let fate = match record.parent {
                 Some(parent) if dropped.binary_search(&parent).is_ok() => Fate::Dropped,
+                // The race runs again, so a child that had lost it continues instead of repeating its steps.
+                Some(parent)
+                    if undecided.contains(&parent)
+                        && record.kind == StepKind::Call
+                        && record.status == StepStatus::Withdrawn =>
+                {
+                    Fate::Reopened
+                }
                 // A step that was cancelled or has failed may run again. What it waited for has ended with the task.
                 _ if is_final == Some(false) && record.status == StepStatus::Waiting => {
                     usual_fate(record, status)
@@ -155,6 +165,14 @@ impl RetryRequest {
                     .or_else(|| handled.contains(&record.number).then_some(Fate::Kept))
                     .unwrap_or_else(|| usual_fate(record, status)),
             };
+            let is_in_race = record.kind == StepKind::Race
+                || record.parent.is_some_and(|parent| undecided.contains(&parent));
+            if is_in_race
+                && (fate == Fate::Reopened
+                    || record.kind != StepKind::Race && record.status == StepStatus::Withdrawn)
+            {
+                undecided.insert(record.number);
+            }
             match fate {
                 Fate::Kept => {
                     _ = kept.insert(

@@ -263,7 +263,7 @@ pub(super) async fn first_follower(
 ) -> Result<Option<TaskId>, Failure> {
     let own = entries(sql, "task = ?1", &values![turn]).await?.pop().ok_or(StoreError::NotFound)?;
     let query = format!(
-        "{PATH} SELECT id, (SELECT {IS_INSTRUCTION} OR strpos(queue, '\"is_steered\":true') > 0 FROM tasks WHERE tasks.id = path.id)
+        "{PATH} SELECT id, (SELECT {IS_INSTRUCTION} OR strpos(queue, '\"is_follow_up\":true') > 0 FROM tasks WHERE tasks.id = path.id)
         FROM path WHERE id IS NOT NULL ORDER BY distance DESC"
     );
     let distance = head.depth.saturating_sub(own.position.depth);

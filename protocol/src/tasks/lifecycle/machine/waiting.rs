@@ -12,6 +12,7 @@ use crate::streams::part::{Part, PartKind};
 use crate::tasks::lifecycle::event::{Act, Effect, Reason, Signal, Wait};
 use crate::tasks::lifecycle::state::{Claim, Hold, Phase};
 use crate::tasks::record::budget::RuleQuestion;
+use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
 use crate::tasks::record::questions::{
     Answer, AnsweredBy, AnswersRequest, Question, QuestionKind, Respondent,
 };
@@ -30,6 +31,7 @@ impl Step<'_> {
             return self.end(Ending { status: TaskStatus::Cancelled, document: error }, None);
         }
         self.apply_budget_timeout();
+        self.defer_expiry();
         let now = self.now;
         let expired = self.work.waits.open.iter().filter(|open| open.expires_at.is_some_and(|at| at <= now));
         let expired: Vec<Question> = expired.map(|open| open.question.clone()).collect();
@@ -48,6 +50,28 @@ impl Step<'_> {
         }
         if self.work.waits.wakes_at().is_some_and(|until| until <= now) {
             self.wake();
+        }
+    }
+
+    /// Another wait may have ended before a question expired, and so have won a race against it. Only a replay can tell, so
+    /// the question does not fail a task that is still waiting for the worker which would have withdrawn it.
+    fn defer_expiry(&mut self) {
+        let (now, wakes_at) = (self.now, self.work.waits.wakes_at());
+        let is_woken = matches!(self.work.phase, Phase::Queued | Phase::Limited(_));
+        let may_race = self.has_records();
+        for open in self
+            .work
+            .waits
+            .open
+            .iter_mut()
+            .filter(|open| may_race && !open.is_overdue && open.question.default.is_none())
+        {
+            if open
+                .expires_at
+                .is_some_and(|at| at <= now && (is_woken || wakes_at.is_some_and(|woken| woken < at)))
+            {
+                (open.is_overdue, open.expires_at) = (true, Some(now.plus_ms(DEADLINE_MS_DEFAULT)));
+            }
         }
     }
 
@@ -149,6 +173,9 @@ impl Step<'_> {
     }
 
     pub(super) fn park(&mut self, claim: Claim) {
+        for open in self.work.waits.open.iter_mut().filter(|open| open.is_overdue) {
+            open.expires_at = Some(self.now);
+        }
         self.work.phase = Phase::Parked;
         self.work.claim = None;
         self.work.input_needed = false;
@@ -221,6 +248,7 @@ impl Step<'_> {
         let open = |question: &Question| OpenQuestion {
             question: question.clone(),
             expires_at: is_own.then_some(expires_at),
+            is_overdue: false,
         };
         self.work.waits.open.extend(questions.iter().map(open));
         self.work.waits.count += u32::from(is_own);
@@ -245,7 +273,7 @@ impl Step<'_> {
         let Some(place) = waits.questions().position(|question| question.id == answer.question) else {
             return;
         };
-        let OpenQuestion { question, expires_at } = waits.open.remove(place);
+        let OpenQuestion { question, expires_at, .. } = waits.open.remove(place);
         let Question { task_id: descendant, ends_step, .. } = question;
         // After an outage the server notices an expiry late, which must not change the winner of a race.
         let at = expires_at.map_or(self.now, |expiry| expiry.min(self.now));

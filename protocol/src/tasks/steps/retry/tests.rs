@@ -144,3 +144,12 @@ fn later_work_in_the_same_map_or_another_scope_does_not_act_on_a_failure() {
     steps.push("apologise step completed 1 2");
     assert_eq!(after_failure(&steps, None), Some([vec![], vec![]]));
 }
+
+#[test]
+fn the_children_that_lost_a_race_are_continued_only_if_that_race_runs_again() {
+    let race = |status: &'static str| {
+        [status, "a branch withdrawn 0 - 1", "a call withdrawn 0 - 2", "after step failed 1 2"]
+    };
+    assert_eq!(after_failure(&race("race race failed 0 1"), None), Some([vec![], vec![1, 3, 4]]));
+    assert_eq!(after_failure(&race("race race completed 0 1"), None), Some([vec![], vec![4]]));
+}

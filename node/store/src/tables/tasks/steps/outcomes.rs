@@ -175,11 +175,11 @@ pub async fn keep_answers(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
     };
     let has_value =
         |part: &Json| part.parse::<HashMap<String, Json>>().is_ok_and(|part| part.contains_key("value"));
-    let complete = "UPDATE steps SET status = 'completed', result = ?3, bytes = bytes + ?4,
+    let complete = "UPDATE steps SET status = 'completed', result = ?3, bytes = bytes + ?4, ended_at = ?5,
         end_order = (SELECT coalesce(max(end_order), 0) + 1 FROM steps WHERE task = ?1) WHERE task = ?1 AND number = ?2";
     for (number, id) in &open {
-        if let Some(part) = answers.find(sql, id).await?.filter(has_value) {
-            sql.execute(complete, &values![job.id, *number, &part, part.as_bytes().len()]).await?;
+        if let Some((part, at)) = answers.find(sql, id).await?.filter(|(part, _)| has_value(part)) {
+            sql.execute(complete, &values![job.id, *number, &part, part.as_bytes().len(), at]).await?;
         }
     }
     Ok(())
