@@ -59,7 +59,9 @@ export function* failures(history) {
     const { type, message, details } = task.error;
     const text = `${type}: ${message} ${details?.last_error?.message ?? ""}`;
     if (type === "deadline_exceeded") {
-      const sleep = interruptedSleep(history, seen);
+      // One skip of the clock can pass both the end of a child's shorter sleep and its deadline.
+      const hasExpired = (child) => child.parent_task_id === task.id && child.error?.type === type;
+      const sleep = snapshot.tasks.some(hasExpired) ? undefined : interruptedSleep(history, seen);
       const who = sleep?.handler === task.handler ? "its own" : "a descendant's";
       if (sleep)
         yield violation(`G5 a task expired during ${who} long wait`, snapshot, `${task.handler} during ${sleep.id}`);

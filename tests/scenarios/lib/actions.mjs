@@ -222,8 +222,10 @@ async function advance(run) {
   else if (open.length > 0) return false;
   else if (last && canBeRetried(last) && !wasTried()) {
     run.note("continuing", { task: last.id });
-    // Some retries are accepted, and then fail with the advice to name an earlier step.
-    await retrySomehow(run, last, /\bfrom\b/.test(last.error?.message) ? { from: "start" } : {});
+    // Some retries are accepted, and then fail with the advice to name an earlier step. Others only replay a failure that
+    // the handler has caught before it raised an error of its own.
+    const hasOnlyReplayed = last.retry_of && !run.log.some(({ type, task }) => type === "effect" && task === last.id);
+    await retrySomehow(run, last, hasOnlyReplayed || /\bfrom\b/.test(last.error?.message) ? { from: "start" } : {});
   } else if (await hasReminder(run)) await run.act({ kind: "skip" });
   else return false;
   return true;

@@ -158,6 +158,9 @@ export class Run {
   /** Whether a task should change without a further action. */
   #isBusy(task) {
     if (task.status !== "pending") return isOpen(task);
+    // The end of a parent only marks its children, and a later transaction cancels them.
+    const parent = this.tasks.find(({ id }) => id === task.parent_task_id);
+    if (["failed", "cancelled"].includes(parent?.status) && !task.retry_of) return true;
     const waits = task.waiting_for ?? [];
     const others = this.tasks.filter((other) => other !== task && isOpen(other));
     const wakesIt = ({ parent_task_id, handler, status, completed_at }) =>
