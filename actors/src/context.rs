@@ -10,6 +10,7 @@ use muster_protocol::limits::{Estimate, Limits};
 use muster_protocol::step_records::writes::StepWrites;
 use tokio::sync::{Notify, broadcast};
 
+use crate::expiry::ExpiryBacklog;
 use crate::journal_clearing::JournalClearing;
 use crate::metric_definitions::Metrics;
 use crate::ports::cluster::Cluster;
@@ -39,6 +40,7 @@ pub struct Context {
     /// Notified when any node has erased an agent.
     pub agent_erased: Notify,
     pub upgrades: UpgradeGate,
+    pub expiry: ExpiryBacklog,
     /// The size of each task's step records.
     step_bytes: Cache<TaskId, Estimate>,
 }
@@ -59,6 +61,7 @@ impl Context {
         Arc::new(Self {
             journals: JournalClearing::start(store.clone(), &environment, &metrics),
             quotas: Quotas::new(store.clone(), environment.clone(), limits.clone()),
+            expiry: ExpiryBacklog::new(&environment),
             upgrades: UpgradeGate::new(store.clone(), cluster.is_alone()),
             store,
             cluster,

@@ -36,6 +36,7 @@ pub mod conversations;
 pub mod deadlines;
 pub mod egress;
 pub mod erasure;
+pub mod expiry;
 pub mod files;
 pub mod hosted;
 pub mod idempotency;

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use muster_protocol::base::idempotency;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::Clocks;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
+use crate::expiry::Expiry;
 use crate::ports::store::StoreResult;
 use crate::runtime::pacing::Pacer;
 
@@ -57,30 +59,43 @@ impl Maintenance {
     /// Deletes expired rows in batches, until none is left or `stop` is cancelled. A table that fails is logged, and
     /// does not keep the others from being purged.
     pub async fn purge(&self, stop: &CancellationToken) {
-        let (store, mut deleted) = (&self.context.store, [0; 5]);
+        let (store, now) = (&self.context.store, self.context.environment.now());
+        let before = |kept_ms: i64| now.plus_ms(-kept_ms);
         let stream_retention_ms = i64::try_from(self.stream_retention_ms).unwrap_or(i64::MAX);
-        while !stop.is_cancelled() {
-            let (now, deleted_before) = (self.context.environment.now(), deleted);
-            let batches = [
-                store.purge_streams(now.plus_ms(-stream_retention_ms), PURGE_ROWS_MAX).await,
-                store.purge_credentials(now.plus_ms(-ENDED_KEPT_MS), PURGE_ROWS_MAX).await,
-                store.purge_requests(now.plus_ms(-idempotency::KEPT_MS), PURGE_ROWS_MAX).await,
-                store.purge_channels(now, PURGE_ROWS_MAX).await,
-                store.purge_interventions(now.plus_ms(-ENDED_KEPT_MS), PURGE_ROWS_MAX).await,
-            ];
-            for (total, batch) in deleted.iter_mut().zip(batches) {
-                match batch {
-                    Ok(rows) => *total += rows,
-                    Err(error) => tracing::warn!(%error, "cannot purge expired rows"),
-                }
-            }
-            if deleted == deleted_before {
-                break;
-            }
+        let run = self.context.expiry.begin(Expiry::Streams);
+        let (chunks, is_done) =
+            purge_all(stop, || store.purge_streams(before(stream_retention_ms), PURGE_ROWS_MAX)).await;
+        if is_done {
+            run.end();
         }
-        if deleted != [0; 5] {
-            let [chunks, credentials, keys, messages, questions] = deleted;
+        let (credentials, _) =
+            purge_all(stop, || store.purge_credentials(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)).await;
+        let (keys, _) =
+            purge_all(stop, || store.purge_requests(before(idempotency::KEPT_MS), PURGE_ROWS_MAX)).await;
+        let (messages, _) = purge_all(stop, || store.purge_channels(now, PURGE_ROWS_MAX)).await;
+        let (questions, _) =
+            purge_all(stop, || store.purge_interventions(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)).await;
+        if chunks + credentials + keys + messages + questions > 0 {
             tracing::info!(chunks, credentials, keys, messages, questions, "purged expired rows");
         }
     }
+}
+
+/// Returns how many rows the batches have deleted, and whether none is left.
+async fn purge_all<'a>(
+    stop: &CancellationToken,
+    batch: impl Fn() -> BoxFuture<'a, StoreResult<usize>>,
+) -> (usize, bool) {
+    let mut deleted = 0;
+    while !stop.is_cancelled() {
+        match batch().await {
+            Ok(0) => return (deleted, true),
+            Ok(rows) => deleted += rows,
+            Err(error) => {
+                tracing::warn!(%error, "cannot purge expired rows");
+                break;
+            }
+        }
+    }
+    (deleted, false)
 }

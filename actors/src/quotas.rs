@@ -4,11 +4,12 @@
 //! second. From time to time an owner's rows are counted, which corrects the estimate and notices what was deleted. They
 //! are also counted before a refusal, so whoever has made room can go on at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::AgentId;
 use muster_protocol::limit;
 use muster_protocol::limits::{Estimate, Limit, Limits};
 use parking_lot::Mutex;
@@ -86,6 +87,12 @@ impl Quotas {
     pub fn changed(&self, owner: QuotaOwner) {
         self.add(owner, 0);
         self.usage.with(&owner, |usage| (usage.bytes.paused_until_ms, usage.is_counted_full) = (0, false));
+    }
+
+    /// Like [`Self::changed`], for the owners of these agents. If they cannot be read, a periodic count makes up for it.
+    pub(crate) async fn changed_for_agents(&self, agents: BTreeSet<AgentId>) {
+        let found = self.store.candidates(Vec::from_iter(agents), self.environment.now()).await;
+        found.into_iter().flatten().for_each(|(_, candidate)| self.changed(candidate.agent.owner));
     }
 
     /// Notes the bytes of new work, or refuses it if the owner is at the quota.

@@ -34,6 +34,14 @@ metrics! {
         pub event_streams: Gauge = "event_streams", "Event streams (SSE) open now";
         pub damaged_rows: Counter = "store_damaged_rows",
             "Damaged rows that this node has read, counted once for each table and task", muster_store::damage::DAMAGED_ROWS.clone();
+        pub store_pool_wait: Histogram = "store_pool_wait" in Seconds,
+            "Time that a store call has waited for a connection", muster_store::metrics::POOL_WAIT.clone();
+        pub store_rule_lock_wait: Histogram = "store_rule_lock_wait" in Seconds,
+            "Time to lock and read the counters of rules, including one round trip", muster_store::metrics::RULE_LOCK_WAIT.clone();
+        pub store_lock_timeouts: Counter = "store_lock_timeouts",
+            "Transactions that gave up waiting for a lock, and ran again", muster_store::metrics::LOCK_TIMEOUTS.clone();
+        pub expiry_backlog: Family<Label, Gauge> = "expiry_backlog" in Seconds,
+            "How far behind this node is with deleting expired data, by kind";
         pub mcp_sessions: Gauge = "mcp_sessions", "MCP sessions open now";
         pub longpoll_sessions: Gauge = "longpoll_sessions",
             "Long-poll sessions open now; each is a socket too";

@@ -26,9 +26,10 @@ use muster_protocol::tasks::record::Ending;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
+use crate::expiry::Expiry;
 use crate::files::Files;
 use crate::ports::store::schedules::ScheduleSelection;
-use crate::ports::store::{ErasedTasks, Store, StoreError, StoreResult, TurnRemoval};
+use crate::ports::store::{ErasedTasks, Store, StoreResult, TurnRemoval};
 use crate::queues::{Queues, Submissions};
 use crate::runtime::rate_limits::Buckets;
 use crate::settings::ConversationSettings;
@@ -45,8 +46,8 @@ use crate::tasks::turn_notices::{UPDATED, notify_changed, notify_list_changed};
 
 pub use self::history::{HistoryPage, HistoryParams};
 
-/// Conversations that one run of the retention job deletes.
-const EXPIRED_MAX: usize = 100;
+/// Conversations that the retention job deletes together.
+const EXPIRED_MAX: usize = 256;
 
 pub struct Conversations {
     pub(crate) context: Arc<Context>,
@@ -145,9 +146,9 @@ impl Conversations {
 
     /// For an erasure, which clears the journals once at its end.
     pub(crate) async fn delete_rows(&self, id: ConversationId) -> Result<(), Refusal> {
-        let deleted = self.store().delete_conversation(id, None).await?;
+        let deleted = self.store().delete_conversation(id).await?;
         let client = deleted.owner.client;
-        self.erase(deleted).await?;
+        self.erase(vec![deleted]).await?;
         Ok(self.files.delete_released(vec![client]).await?)
     }
 
@@ -162,17 +163,19 @@ impl Conversations {
         Ok(Vec::new())
     }
 
-    async fn erase(&self, deleted: Conversation) -> Result<(), Refusal> {
-        notify_changed(&self.context.pubsub, deleted.id, events::DELETED);
-        notify_list_changed(&self.context.pubsub, &deleted.owner);
-        self.cancel_all(deleted.open, None).await?;
-        while let Some(ErasedTasks { erased, open }) = self.store().erase_conversation(deleted.id).await? {
+    async fn erase(&self, deleted: Vec<Conversation>) -> Result<(), Refusal> {
+        let ids: Vec<ConversationId> = deleted.iter().map(|conversation| conversation.id).collect();
+        let clients = deleted.iter().map(|conversation| conversation.owner.client).collect();
+        for Conversation { id, owner, open, .. } in deleted {
+            notify_changed(&self.context.pubsub, id, events::DELETED);
+            notify_list_changed(&self.context.pubsub, &owner);
+            self.cancel_all(open, None).await?;
+        }
+        while let Some(ErasedTasks { erased, open }) = self.store().erase_conversations(ids.clone()).await? {
             self.queues.hints.erased(erased);
             self.cancel_all(open, None).await?;
         }
-        if let Ok(client) = self.store().agent(deleted.owner.client).await {
-            self.context.quotas.changed(client.owner);
-        }
+        self.context.quotas.changed_for_agents(clients).await;
         Ok(())
     }
 
@@ -182,17 +185,20 @@ impl Conversations {
         let kept_ms =
             i64::try_from(self.settings.retention_ms).ok().filter(|ms| (1..now.unix_ms()).contains(ms));
         let idle_since = kept_ms.map(|ms| now.plus_ms(-ms)).unwrap_or_default();
-        loop {
+        let run = self.context.expiry.begin(Expiry::Conversations);
+        while !stop.is_cancelled() {
             let due = self.store().conversations_to_delete(idle_since, EXPIRED_MAX).await?;
-            if due.is_empty() || stop.is_cancelled() {
-                return Ok(());
+            let deleted = if due.is_empty() {
+                Vec::new()
+            } else {
+                self.store().delete_idle_conversations(due, idle_since).await?
+            };
+            if deleted.is_empty() {
+                break;
             }
-            for id in due {
-                match self.store().delete_conversation(id, Some(idle_since)).await {
-                    Err(StoreError::NotFound) => {}
-                    deleted => self.erase(deleted?).await?,
-                }
-            }
+            self.erase(deleted).await?;
         }
+        run.end();
+        Ok(())
     }
 }

@@ -148,6 +148,6 @@ impl Upload<'_> {
             return Ok(());
         }
         // An erasure may have deleted the record while this upload was writing to the bucket.
-        self.files.delete(&self.file).await
+        self.files.delete(std::slice::from_ref(&self.file)).await
     }
 }

@@ -27,6 +27,7 @@ use crate::agents::addresses::{Address, Addresses};
 use crate::agents::changes::AgentChanges;
 use crate::agents::counterpart::{are_acquainted, takes_no_work, unknown};
 use crate::context::Context;
+use crate::expiry::Expiry;
 use crate::ports::store::storage::ROW_BYTES;
 use crate::ports::store::{
     MessageFilter, NewMessage, Outcome, Page, PageRequest, Settle, StoreError, StoreResult, queued_bytes,
@@ -404,6 +405,7 @@ impl Messages {
         let now = self.context.environment.now();
         let kept_ms = i64::try_from(self.context.limits.message_ids_kept_ms).unwrap_or(i64::MAX);
         let (mut ended, mut forgotten) = (0, 0);
+        let run = self.context.expiry.begin(Expiry::Messages);
         loop {
             let (looked, expired) = self.context.store.expire_messages(now, SWEPT_AT_ONCE).await?;
             self.telling.settled(expired.iter());
@@ -417,6 +419,7 @@ impl Messages {
             let gone = self.context.store.purge_messages(before, SWEPT_AT_ONCE).await?;
             forgotten += gone;
             if gone < SWEPT_AT_ONCE {
+                run.end();
                 return Ok((ended, forgotten));
             }
         }

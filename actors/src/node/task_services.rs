@@ -121,7 +121,7 @@ pub(super) fn build(
             settings: conversation_settings, rates: rates),
         schedules: service!(Schedules: context, queues, batches, access, admission, factory; cursor: Default::default()),
         rules: service!(Rules: context, queues),
-        usage: service!(Usage: context, queues),
+        usage: Arc::new(Usage::new(context, queues)),
         tasks: Arc::new(Tasks {
             queries,
             access,

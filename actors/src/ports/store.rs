@@ -80,10 +80,12 @@ pub use self::rules::RuleStore;
 pub use self::stalls::{StallStore, UnattendedTask};
 pub use self::steps::{StepList, StepSelection, StepStore};
 pub use self::stream_tickets::{StreamTicket, StreamTicketStore};
-pub use self::streams::{Append, AppendDone, Saved, StreamHead, StreamStore, TaskSteps, Urgency};
+pub use self::streams::{
+    Append, AppendDone, CREATED_EPOCH, Saved, StreamHead, StreamStore, TaskSteps, Urgency,
+};
 pub use self::task_channel::{ChannelState, ChunkRange, CloseStream, NOBODY, StoredChunk, TaskChannelStore};
 pub use self::teams::TeamStore;
-pub use self::usage::UsageStore;
+pub use self::usage::{Reported, UsageStore};
 pub use self::waits::WaitStore;
 pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookScope, WebhookStore};
 pub use self::work::{DueWork, LaneCount, Orphan, WorkGroup, WorkStore};
@@ -113,6 +115,9 @@ pub enum StoreError {
     /// The credential's user is suspended.
     #[error("the user is suspended")]
     Suspended,
+    /// Another transaction has held a lock for longer than this one may wait.
+    #[error("another transaction holds a lock")]
+    Locked,
     /// The store cannot be reached or written now.
     #[error("store unavailable: {0}")]
     Unavailable(String),
@@ -131,7 +136,7 @@ impl From<StoreError> for Refusal {
                 Self::new(ErrorCode::InsufficientBalance).with("available", &available)
             }
             StoreError::WrongStatus(status) => Self::wrong_status(ErrorCode::TaskNotActive, status.as_str()),
-            StoreError::Conflict | StoreError::Fenced | StoreError::Unavailable(_) => {
+            StoreError::Conflict | StoreError::Fenced | StoreError::Locked | StoreError::Unavailable(_) => {
                 tracing::error!(%error, "store");
                 if matches!(error, StoreError::Unavailable(_)) {
                     crate::metric_definitions::STORE_FAILURES.inc();

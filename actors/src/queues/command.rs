@@ -50,6 +50,16 @@ pub(super) enum Command {
     CheckSilent,
 }
 
+/// Those who wait for a batch, in the order of its contents.
+#[derive(Default)]
+pub(super) struct Replies {
+    pub events: Vec<Reply<Answered>>,
+    pub tasks: Vec<(TaskId, Reply<bool>)>,
+    /// Those who learn only that the batch has committed.
+    pub commits: Vec<Reply<()>>,
+    pub turns: Vec<Reply<AddedTurn>>,
+}
+
 /// The outcome of adding a turn, and the turn's task as it was created.
 pub(crate) type AddedTurn = (Placed, Option<Arc<Task>>);
 

@@ -11,12 +11,14 @@ use muster_protocol::conversations::conversation::NewTurn;
 use muster_protocol::queues::batch::{Batch, BatchResult, Heartbeat};
 use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::lifecycle::job::Job;
+use parking_lot::Mutex;
 use ractor::ActorRef;
 use tokio::task::JoinSet;
 
 use super::Queues;
 use super::caller::Answered;
-use super::command::{AddedTurn, BATCH_MAX, Command, added_turn};
+use super::command::{AddedTurn, BATCH_MAX, Command, Replies, added_turn};
+use super::deferred::{self, Deferred};
 use super::hints::Hints;
 use super::notifier::{BatchListener, Notifier};
 use super::state::{QueueState, new_id};
@@ -44,6 +46,14 @@ struct Additions {
 }
 
 impl Additions {
+    fn is_empty(&self) -> bool {
+        self.tasks.is_empty()
+            && self.children.is_empty()
+            && self.messages.is_empty()
+            && self.turns.is_empty()
+            && self.sweeps.is_empty()
+    }
+
     fn move_to(&mut self, batch: &mut Batch, replies: &mut Replies) {
         for (job, reply) in self.tasks.drain(..self.tasks.len().min(BATCH_MAX)) {
             replies.tasks.push((job.id, reply));
@@ -61,19 +71,13 @@ impl Additions {
             batch.new_jobs.extend(jobs);
             replies.commits.push(reply);
         }
-        (batch.new_turns, replies.turns) = self.turns.drain(..self.turns.len().min(BATCH_MAX)).unzip();
+        for (turn, reply) in self.turns.drain(..self.turns.len().min(BATCH_MAX)) {
+            batch.new_turns.push(turn);
+            replies.turns.push(reply);
+        }
         batch.has_due_allowances = !self.sweeps.is_empty();
         replies.commits.append(&mut self.sweeps);
     }
-}
-
-#[derive(Default)]
-struct Replies {
-    events: Vec<Reply<Answered>>,
-    tasks: Vec<(TaskId, Reply<bool>)>,
-    /// Those who learn only that the batch has committed.
-    commits: Vec<Reply<()>>,
-    turns: Vec<Reply<AddedTurn>>,
 }
 
 pub struct Dispatcher {
@@ -81,6 +85,7 @@ pub struct Dispatcher {
     hints: Arc<Hints>,
     notifier: Notifier,
     require_base_price: bool,
+    deferred: Mutex<Deferred>,
 }
 
 impl Dispatcher {
@@ -92,6 +97,7 @@ impl Dispatcher {
             hints: queues.hints.clone(),
             notifier: queues.notifier(listener),
             require_base_price: queues.require_base_price,
+            deferred: Mutex::default(),
         }))
     }
 
@@ -160,11 +166,24 @@ impl Dispatcher {
             claims_max: self.state.settings.claims_per_agent_max,
             require_base_price: self.require_base_price,
             may_store_answers: context.upgrades.has_allowed(Feature::StepRecords),
+            may_defer: true,
             limits: context.limits.clone(),
             ..Batch::default()
         };
         let mut replies = Replies::default();
-        while batch.events.len() < BATCH_MAX
+        let (now_ms, mut deferred) = (self.state.monotonic_ms(), self.deferred.lock());
+        if deferred.is_due(now_ms) || !workers.events.is_empty() || !additions.is_empty() {
+            deferred.move_to(
+                &mut batch,
+                &mut replies,
+                workers,
+                (now_ms, context.limits.store_call_timeout_ms),
+            );
+        }
+        drop(deferred);
+        // Deferred events take no room, or one blocked tenant could fill every batch.
+        let events_max = batch.events.len() + BATCH_MAX;
+        while batch.events.len() < events_max
             && let Some((task, event, reply)) = workers.events.pop_front()
         {
             workers.add_event(&mut batch, task, event);
@@ -230,16 +249,26 @@ impl Worker for Dispatcher {
         self.state.inbox.attach(actor);
     }
 
-    async fn drain_inbox(self: &Arc<Self>, _actor: &ActorRef<Wake>, _wake: Wake) {
+    async fn drain_inbox(self: &Arc<Self>, actor: &ActorRef<Wake>, _wake: Wake) {
         let mut additions = Additions::default();
         let mut notifying = JoinSet::new();
-        while let Some((batch, replies)) = self.plan(&mut additions) {
-            let batch = Arc::new(batch);
+        while let Some((batch, mut replies)) = self.plan(&mut additions) {
+            let mut batch = Arc::new(batch);
             self.state.context.metrics.work_rounds.inc();
             let result = self.state.context.store.apply_batch(batch.clone()).await;
             self.state.note_store(result.is_ok());
             match result {
                 Ok(result) => {
+                    if !(batch.deferred.is_empty() && result.deferred.is_empty()) {
+                        self.deferred.lock().keep(
+                            &batch,
+                            &mut replies,
+                            &result.deferred,
+                            self.state.monotonic_ms(),
+                        );
+                        batch = Arc::new(batch.without(&result.deferred));
+                        actor.send_after(deferred::RETRY + Duration::from_millis(1), || Wake::Work);
+                    }
                     // A batch's notifications overlap the next transaction, but finish before the next batch's
                     // notifications begin.
                     notifying.join_next().await;

@@ -16,6 +16,7 @@
 mod caller;
 mod calls;
 mod command;
+mod deferred;
 mod dispatcher;
 mod groups;
 mod hints;

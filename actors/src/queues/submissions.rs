@@ -74,7 +74,9 @@ impl Submissions {
     }
 
     fn job_of(&self, submission: &Submission) -> Box<Job> {
-        Box::new(Job { last_seq: self.streams.prepare(&submission.task).then_some(0), ..submission.job() })
+        let mut job = Box::new(submission.job());
+        self.streams.prepare(&mut job);
+        job
     }
 
     /// Stores a task. `notify` runs once it is stored, and before its batch announces a claim on it.
@@ -152,7 +154,7 @@ impl Submissions {
     /// Adds a turn to its conversation.
     pub async fn submit_turn(&self, mut turn: NewTurn) -> Result<AddedTurn, Refusal> {
         let task = turn.job.as_created.clone().ok_or(ErrorCode::Internal)?;
-        turn.job.last_seq = self.streams.prepare(&task).then_some(0);
+        self.streams.prepare(&mut turn.job);
         let added = if turn.poster.is_none() && self.may_join_batch(&turn.job) {
             let share = self.shares.take(AgentId::from_bytes(position::owner_of(&task)), 1).await;
             let (reply, added) = Reply::channel();

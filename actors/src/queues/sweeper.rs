@@ -7,6 +7,7 @@ use std::time::Duration;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::Member;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::lifecycle::event::Event;
 
 use super::Queues;
@@ -88,11 +89,12 @@ impl Sweeper {
         self.handle_changed_agents().await.and(orphans)
     }
 
-    /// Reads the groups that other nodes have used, and drops cached counts that are stale.
+    /// Reads the groups that other nodes have used, drops cached counts that are stale, and looks for older nodes.
     pub async fn refresh_caches(&self) -> StoreResult<()> {
         let queues = &self.queues;
         queues.stats.forget_old(self.state.monotonic_ms());
         queues.quota.forget_old(self.state.monotonic_ms());
+        self.state.context.upgrades.allows(Feature::CreatedStreams).await?;
         queues.groups.refresh().await
     }
 

@@ -19,6 +19,11 @@ impl Pacer {
         Self { environment: environment.clone(), next_at_us: 0 }
     }
 
+    /// Lets the next batch run at once.
+    pub const fn skip_pause(&mut self) {
+        self.next_at_us = 0;
+    }
+
     /// Runs a batch once the pause after the previous one is over.
     pub async fn run<T>(&mut self, batch: impl Future<Output = T>) -> T {
         if let pause_us @ 1.. = self.next_at_us.saturating_sub(self.environment.monotonic_us()) {

@@ -203,7 +203,7 @@ impl State {
 
     async fn run(&mut self, myself: &ActorRef<Wake>, mut commands: Vec<Command>) {
         if !self.registry.context.cluster.is_alone() {
-            commands.iter().for_each(|command| self.producer.count(command));
+            commands.iter().for_each(|command| self.producer.count(command, self.epoch));
             commands = commands.into_iter().map(|command| self.as_chunk(command)).collect();
         }
         commands.dedup_by(merges);

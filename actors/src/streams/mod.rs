@@ -37,9 +37,10 @@ use self::actor::Parked;
 use self::command::Command;
 use self::reader::{Joining, lost_ending};
 use self::registry::Registry;
+use self::unopened::UnopenedTask;
 use crate::context::Context;
 use crate::egress::Outlet;
-use crate::ports::store::StoreError;
+use crate::ports::store::{CREATED_EPOCH, StoreError, StreamHead};
 use crate::reports::analytics::Analytics;
 use crate::runtime::inbox::{Inbox, Refused};
 use crate::runtime::rate_limits::Buckets;
@@ -367,18 +368,33 @@ impl Streams {
 
     async fn start(&self, task: TaskId) -> Result<Arc<Handle>, Refusal> {
         let registry = &self.registry;
-        if let Some(head) = registry.unopened.take(task) {
+        let is_alone = registry.context.cluster.is_alone();
+        let mut unopened = registry.unopened.take(task);
+        let producer_node =
+            unopened.as_ref().filter(|_| !is_alone).and_then(|_| registry.name_as_creator(task));
+        unopened.take_if(|_| !is_alone && producer_node.is_none());
+        if let Some(UnopenedTask::Current(task)) = unopened {
+            let epoch = if is_alone { 0 } else { CREATED_EPOCH };
+            let head = StreamHead {
+                epoch,
+                task: *task,
+                last_seq: 0,
+                newest: Vec::new(),
+                first_seq: 1,
+                producer_node,
+            };
             return registry.start(head, true).await;
         }
         let (chunks_max, bytes_max) = registry.head_bounds();
-        if registry.context.cluster.is_alone() {
+        if is_alone {
             let head = registry.context.store.claim_stream(task, chunks_max, bytes_max).await?;
             return registry.start(head, true).await;
         }
         let head = registry.context.store.stream_head(task, chunks_max, bytes_max).await?;
         // An ended stream is immutable, so every node serves it from the store.
         let has_ended = head.task.status.is_final();
-        registry.start(head, has_ended).await
+        let is_unclaimed = unopened.is_some() && head.epoch == CREATED_EPOCH;
+        registry.start(head, has_ended || is_unclaimed).await
     }
 }
 

@@ -12,6 +12,8 @@ use crate::runtime::inbox::Refused;
 impl Streams {
     /// Notifies all streams that a node has joined or left, or that messages to or from it may have been lost.
     pub fn node_changed(&self, node: &NodeKey) {
+        // Its news of a changed task or a claimed stream may be among them.
+        self.registry.unopened.clear();
         self.registry.gone(node);
         self.tell_all(|| Command::Gone(node.clone()));
     }
@@ -49,19 +51,26 @@ impl Streams {
             },
             None => (node, what),
         };
+        // A stream that is opening may become the owner, and so has to hear of a release.
+        let is_opening = what == StreamPeerMessage::Release && registry.live.lock().contains_key(&task);
+        let needs_stream = is_opening
+            || matches!(what, StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. });
         match what {
-            StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. } => {
+            _ if needs_stream => {
                 asked.insert(task, vec![(node, follow, what)]);
                 let streams = self.clone();
                 runtime::spawn(async move { streams.open_for_nodes(task).await });
             }
             StreamPeerMessage::Release => {
+                registry.unopened.take(task);
                 let _gone = registry.peer(node, task, follow).tell(StreamPeerMessage::Released);
             }
             StreamPeerMessage::Following { .. } | StreamPeerMessage::Chunks { .. } => {
                 let _gone = registry.peer(node, task, follow).tell(StreamPeerMessage::Unfollow);
             }
-            StreamPeerMessage::Unfollow
+            StreamPeerMessage::Follow { .. }
+            | StreamPeerMessage::Request { .. }
+            | StreamPeerMessage::Unfollow
             | StreamPeerMessage::Changed
             | StreamPeerMessage::NotOwner
             | StreamPeerMessage::Answers(_)

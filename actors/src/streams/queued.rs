@@ -6,6 +6,7 @@ use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
+use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::{NOBODY, Task};
 
 use super::Streams;
@@ -36,14 +37,17 @@ impl Streams {
         let _once = self.registry.queues.set(queues);
     }
 
-    /// Prepares the stream of a task that is about to be stored. Returns whether the stream must be stored with it: not in
-    /// a cluster, where its owner claims it.
-    pub(crate) fn prepare(&self, task: &Task) -> bool {
-        let is_alone = self.registry.context.cluster.is_alone();
-        if is_alone {
-            self.registry.unopened.add(task);
-        }
-        is_alone
+    /// Has a new task stored with its stream, which this node then owns without a claim.
+    pub(crate) fn prepare(&self, job: &mut Job) {
+        let (Some(task), registry) = (job.task(), &self.registry) else { return };
+        let owner = if registry.context.cluster.is_alone() {
+            None
+        } else {
+            let Some(name) = registry.name_as_creator(task.id) else { return };
+            Some(name)
+        };
+        registry.unopened.add(task);
+        (job.last_seq, job.stream_owner) = (Some(0), owner);
     }
 
     /// Gives a stream the record that this node has just committed, and the store's last seq if that is known.
@@ -57,7 +61,11 @@ impl Streams {
 
     /// Has a stream read its task again. `provider` is the current one, if known.
     pub(crate) fn changed(&self, task: TaskId, provider: Option<AgentId>) {
-        self.registry.unopened.take(task);
+        if self.registry.context.cluster.is_alone() {
+            self.registry.unopened.take(task);
+        } else {
+            self.registry.unopened.outdate(task);
+        }
         self.notify(task, provider, || Command::Changed);
     }
 

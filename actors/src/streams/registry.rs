@@ -10,10 +10,13 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Members;
+use muster_protocol::cluster::feature::Feature;
+use muster_protocol::cluster::owner::owner_with_producer;
 use muster_protocol::cluster::stream::StreamPeerMessage;
 use muster_protocol::tasks::record::Task;
 use parking_lot::{Mutex, RwLock};
 use ractor::Actor;
+use smol_str::{SmolStr, ToSmolStr};
 use tokio::sync::{oneshot, watch};
 
 use super::ack::Peer;
@@ -29,7 +32,7 @@ use crate::runtime::inbox::Inbox;
 use crate::runtime::rate_limits::Buckets;
 use crate::runtime::span;
 use crate::runtime::supervisor::DynamicSupervisor;
-use crate::settings::StreamSettings;
+use crate::settings::{StreamOwner, StreamSettings};
 
 /// The live streams and their shared dependencies.
 pub(super) struct Registry {
@@ -72,6 +75,17 @@ const RELEASE_MS: u64 = 1_000;
 impl Registry {
     pub fn queues(&self) -> Option<Arc<dyn WorkClaims>> {
         self.queues.get()?.upgrade()
+    }
+
+    /// This node's name, if all nodes would take it for the owner of a stream that it creates.
+    pub fn name_as_creator(&self, task: TaskId) -> Option<SmolStr> {
+        let me = self.context.cluster.me();
+        let (name, members) = (me.to_smolstr(), self.members.borrow().clone());
+        let is_owner = self.settings.owner == StreamOwner::Producer
+            && self.context.upgrades.has_allowed(Feature::CreatedStreams)
+            && !members.isolated
+            && owner_with_producer(task, Some(&name), &members.nodes) == Some(me);
+        is_owner.then_some(name)
     }
 
     /// A number unique within this process.
@@ -303,7 +317,7 @@ impl Registry {
             awaits_store: AtomicBool::new(false),
             bucket: Mutex::default(),
             tail: watch::Sender::new(tail),
-            is_held: AtomicBool::new(false),
+            is_held: AtomicBool::new(is_owner && head.epoch != 0 && !self.context.cluster.is_alone()),
             parked: Mutex::default(),
         });
         let supervisor = self.supervisor.supervisor().ok_or(ErrorCode::Draining)?;

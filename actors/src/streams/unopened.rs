@@ -1,15 +1,20 @@
-//! The streams that a lone node has stored with their tasks, and that nobody has used yet. They are known to be empty,
-//! so opening one needs neither a read nor a claim. One that is forgotten here is opened from the store like any other.
+//! The streams that this node has stored with their tasks, and that nobody has used yet. They are known to be empty and to
+//! belong to this node, so opening one needs no claim. One that is forgotten here is opened from the store like any other.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::{Task, TaskParties};
 
-use crate::ports::store::StreamHead;
 use crate::runtime::cache::Cache;
 
 const UNOPENED_MAX: usize = 4_096;
 
-pub(super) struct Unopened(Cache<TaskId, Box<Task>>);
+pub(super) enum UnopenedTask {
+    Current(Box<Task>),
+    /// Another node has changed the task.
+    Outdated,
+}
+
+pub(super) struct Unopened(Cache<TaskId, UnopenedTask>);
 
 impl Unopened {
     pub fn new() -> Self {
@@ -17,38 +22,35 @@ impl Unopened {
     }
 
     pub fn add(&self, task: &Task) {
-        self.0.insert(task.id, Box::new(task.without_input()));
+        self.0.insert(task.id, UnopenedTask::Current(Box::new(task.without_input())));
     }
 
     pub fn update(&self, task: &Task) {
         if task.status.is_final() {
             self.0.remove(&task.id);
         } else {
-            self.0.with(&task.id, |known| {
+            self.0.with(&task.id, |known| match known {
                 // A batch of its own may be announced after a later one of the dispatcher.
-                if task.supersedes(known) {
-                    **known = task.without_input();
-                }
+                UnopenedTask::Current(known) if task.supersedes(known) => **known = task.without_input(),
+                _ => {}
             });
         }
     }
 
-    pub fn parties(&self, task: TaskId) -> Option<TaskParties> {
-        self.0.with(&task, |task| task.parties())
+    pub fn outdate(&self, task: TaskId) {
+        self.0.with(&task, |known| *known = UnopenedTask::Outdated);
     }
 
-    /// Returns the stream's head to the first caller only, who then writes under the epoch that the stream was created
-    /// with.
-    pub fn take(&self, task: TaskId) -> Option<StreamHead> {
-        let task = *self.0.remove(&task)?;
-        Some(StreamHead {
-            epoch: 0,
-            task,
-            last_seq: 0,
-            newest: Vec::new(),
-            first_seq: 1,
-            producer_node: None,
-        })
+    pub fn parties(&self, task: TaskId) -> Option<TaskParties> {
+        self.0.with(&task, |known| match known {
+            UnopenedTask::Current(task) => Some(task.parties()),
+            UnopenedTask::Outdated => None,
+        })?
+    }
+
+    /// Only the first caller gets the task, and may then write under the epoch that the stream was created with.
+    pub fn take(&self, task: TaskId) -> Option<UnopenedTask> {
+        self.0.remove(&task)
     }
 
     pub fn clear(&self) {

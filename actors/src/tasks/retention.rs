@@ -10,6 +10,7 @@ use muster_protocol::cluster::feature::Feature;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
+use crate::expiry::Expiry;
 use crate::ports::store::StoreResult;
 use crate::ports::store::erasure::DeletedTask;
 use crate::queues::Queues;
@@ -20,6 +21,8 @@ use crate::settings::TaskSettings;
 /// faster than they are deleted.
 const BATCH_MIN: usize = 32;
 const BATCH_MAX: usize = 2_048;
+/// A node on which no task has ended for this long counts as idle.
+const IDLE_MS: u64 = 1_000;
 
 pub struct Retention {
     pub(crate) context: Arc<Context>,
@@ -39,7 +42,9 @@ impl Retention {
             return Ok(());
         }
         self.context.store.index_responses().await?;
+        let run = self.context.expiry.begin(Expiry::Tasks);
         while self.purge_once(now.plus_ms(-kept_ms), stop).await? {}
+        run.end();
         Ok(())
     }
 
@@ -50,8 +55,18 @@ impl Retention {
         let mut has_deleted = false;
         let mut has_spared = false;
         self.ended_since_purge.store(0, Ordering::Relaxed);
+        let mut busy_until_ms = self.context.environment.monotonic_ms() + IDLE_MS / 10;
         while !stop.is_cancelled() {
-            let limit = (2 * self.ended_since_purge.swap(0, Ordering::Relaxed)).clamp(BATCH_MIN, BATCH_MAX);
+            let (ended, now_ms) =
+                (self.ended_since_purge.swap(0, Ordering::Relaxed), self.context.environment.monotonic_ms());
+            let limit = (2 * ended).clamp(BATCH_MIN, BATCH_MAX);
+            if ended > 0 {
+                busy_until_ms = now_ms + IDLE_MS;
+            }
+            // Pauses serve nobody on an idle node, and a node that falls behind cannot afford them.
+            if now_ms > busy_until_ms || limit == BATCH_MAX {
+                pacer.skip_pause();
+            }
             let Some(batch) = pacer.run(self.context.store.expire_tasks(ended_before, after, limit)).await?
             else {
                 break;

@@ -1,5 +1,7 @@
 //! Counts what tasks use, and stops them at a spent budget.
 
+mod counting;
+
 use std::sync::Arc;
 
 use muster_protocol::agents::agent::Agent;
@@ -12,9 +14,10 @@ use muster_protocol::tasks::record::budget::BudgetChange;
 use muster_protocol::usage::report::{UNTIL_HELD_MS, UsageAnswer, UsageReport, Verdict};
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
+use self::counting::Counting;
 use crate::context::Context;
 use crate::ports::store::storage::ROW_BYTES;
-use crate::ports::store::{StoreError, StoreResult};
+use crate::ports::store::{Reported, StoreError, StoreResult};
 use crate::queues::{Queues, task_of};
 
 /// The sleep of a task that its root will wake. It ends by itself only as a precaution.
@@ -23,11 +26,16 @@ const UNTIL_WOKEN_MS: i64 = 3_600_000;
 const POLL_MS: i64 = 60_000;
 
 pub struct Usage {
-    pub(crate) context: Arc<Context>,
-    pub(crate) queues: Arc<Queues>,
+    context: Arc<Context>,
+    queues: Arc<Queues>,
+    counting: Counting,
 }
 
 impl Usage {
+    pub(crate) fn new(context: &Arc<Context>, queues: &Arc<Queues>) -> Self {
+        Self { context: context.clone(), queues: queues.clone(), counting: Counting::start(context) }
+    }
+
     pub async fn report(
         &self,
         agent: &Agent,
@@ -42,7 +50,7 @@ impl Usage {
         let is_own = agent.shares_owner_with(task.client, task.client_owner);
         let report = UsageReport { is_foreign: !is_own, ..report };
         context.quotas.admit_running(task.client_owner, ROW_BYTES * report.amounts.iter().count()).await?;
-        match context.store.report_usage(id, agent.id, report, context.environment.now()).await? {
+        match self.counting.count(Reported { task: id, agent: agent.id, report }).await? {
             Verdict::Counted { is_spent } => Ok(UsageAnswer { wait_ms: 0, is_spent }),
             Verdict::Wait(wait_ms) => Ok(UsageAnswer { wait_ms, is_spent: true }),
             Verdict::Stop(root) => {

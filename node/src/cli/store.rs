@@ -1,4 +1,4 @@
-//! `muster store copy` and `muster store distribute`.
+//! `muster store copy`, `distribute` and `index`.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -37,6 +37,8 @@ pub(super) enum StoreCommand {
     },
     /// Spread task streams over the workers of Citus. `store.url` must lead to its coordinator.
     Distribute(StoreSettings),
+    /// Add the indexes that a large store from an earlier release lacks. Stop the node first if the store is embedded.
+    Index(StoreSettings),
 }
 
 #[derive(Args)]
@@ -98,6 +100,7 @@ pub(super) fn describe(damage: &BTreeSet<Damage>) -> Option<String> {
 pub(super) async fn run(command: StoreCommand) -> Result<(), RunError> {
     match command {
         StoreCommand::Copy { from, to, settings } => copy_store(&from, &to, &settings.load()?).await,
+        StoreCommand::Index(settings) => index(&settings.load()?).await,
         StoreCommand::Distribute(settings) => {
             let config = settings.load()?;
             let workers =
@@ -108,6 +111,19 @@ pub(super) async fn run(command: StoreCommand) -> Result<(), RunError> {
             Ok(())
         }
     }
+}
+
+async fn index(config: &Config) -> Result<(), RunError> {
+    let exist = match config.store.postgres() {
+        Some(settings) => Box::pin(muster_store::postgres::indexes::create(&settings)).await,
+        None => muster_store::sqlite::create_indexes(&config.store.data_dir).map(|()| true),
+    };
+    print(if exist.map_err(problem)? {
+        "The store has all its indexes."
+    } else {
+        "A node is building the indexes."
+    });
+    Ok(())
 }
 
 async fn copy_store(from: &str, to: &str, config: &Config) -> Result<(), RunError> {

@@ -89,6 +89,7 @@ fn table(app: &App) -> Vec<Job<App>> {
             |app| app.core.webhooks.send_due().await?)
             .skipping(shared_among_nodes),
         job!("damage alert", EveryMs(alerts_ms), |app| app.core.alerts.note_damaged_rows(app.metrics.damaged_rows.get())),
+        job!("expiry backlog", EveryMs(1_000), |app| report_expiry_backlog(app)),
         job!("app usage", EveryMs(1_000), |app| app.realtime.meters.flush().await?),
         job!("token expiry", After(|app| Box::pin(app.realtime.expiries.wait(&app.core.environment))),
             |app| app.realtime.expiries.end_expired(app.core.environment.now())),
@@ -183,6 +184,12 @@ async fn expire_messages(core: &Core) -> Result<(), RunError> {
         tracing::info!(ended, forgotten, "expired messages");
     }
     Ok(())
+}
+
+fn report_expiry_backlog(app: &App) {
+    for (kind, ms) in app.core.expiry.behind_ms() {
+        app.metrics.expiry_backlog.get_or_create(&[("kind", kind)]).set((ms / 1_000).cast_signed());
+    }
 }
 
 async fn check_disk(app: &App) -> Result<(), RunError> {

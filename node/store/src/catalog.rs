@@ -96,6 +96,7 @@ pub const TABLES: &[Table] = &[
     table("rule_sets", &[WithAccount("owner", OF_OWNER)]),
     table("rule_claims", &[OF_TASK]),
     table("allowances", &[WithAccount("id", OF_OWNER)]),
+    table("allowance_versions", &[WithAccount("id, version", OF_OWNER)]),
     table("wait_lanes", &[WithAccount("lane", OF_OWNER)]),
     table("schedules", &[ByOwnCode, WithAccount("id", "client = ANY(?1)")]),
 

@@ -3,7 +3,7 @@
 //!
 //! # Layout
 //! From the lowest layer up:
-//! * [`damage`]: reports of rows that cannot be read
+//! * [`damage`]: reports of rows that cannot be read; [`metrics`]: waits for connections and locks
 //! * [`sql`]: one interface for statements and rows, with a driver for each database
 //! * `migrations`: the schema; `catalog`: how each table is erased and copied
 //! * `logs`: the formats in which chunks are stored, and reading them
@@ -21,6 +21,7 @@ mod conformance;
 pub mod copy;
 pub mod damage;
 mod logs;
+pub mod metrics;
 mod migrations;
 pub mod postgres;
 pub mod sql;
@@ -40,6 +41,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::Clocks;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limits::Limits;
+use tokio::sync::Semaphore;
 
 use crate::sql::{Execution, Statements, Transaction, Typed, transaction};
 use crate::tables::rules::RuleCache;
@@ -54,6 +56,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct SqlStore {
     database: Database,
     rules: Arc<RuleCache>,
+    /// Lists and scans may each take only a part of the connections, so that slow ones leave some for all other reads.
+    list_permits: Semaphore,
+    scan_permits: Semaphore,
 }
 
 enum Database {
@@ -76,15 +81,8 @@ impl SqlStore {
     /// # Errors
     /// As for [`Self::embedded`].
     pub fn embedded_with(folder: &Path, limits: &Limits, allow_readable: bool) -> StoreResult<Self> {
-        Ok(Self {
-            rules: Arc::default(),
-            database: Database::Embedded(sqlite::Database::open(
-                folder,
-                limits,
-                allow_readable,
-                begin_streaming,
-            )?),
-        })
+        let database = sqlite::Database::open(folder, limits, allow_readable, begin_streaming)?;
+        Ok(Self::new(sqlite::READERS, Database::Embedded(database)))
     }
 
     /// Connects to the cluster's shared PostgreSQL database and migrates it. `tls_ca` names a PEM file with the
@@ -98,12 +96,13 @@ impl SqlStore {
 
     /// Like [`Self::postgres`], with all settings.
     pub async fn postgres_with(settings: &postgres::Settings<'_>, limits: &Limits) -> StoreResult<Self> {
-        Ok(Self {
-            rules: Arc::default(),
-            database: Database::Postgres(Box::new(
-                postgres::Database::open(settings, limits, begin_streaming).await?,
-            )),
-        })
+        let database = postgres::Database::open(settings, limits, begin_streaming).await?;
+        Ok(Self::new(database.readers(), Database::Postgres(Box::new(database))))
+    }
+
+    fn new(readers: usize, database: Database) -> Self {
+        let share = |part: usize| Semaphore::new((readers / part).max(1));
+        Self { database, rules: Arc::default(), list_permits: share(2), scan_permits: share(3) }
     }
 
     /// Opens the analytics store that belongs to this store.
@@ -119,8 +118,40 @@ impl SqlStore {
         self.read(transaction!(|sql| copy::is_empty(sql).await)).await
     }
 
+    fn has_filter_indexes(&self) -> bool {
+        match &self.database {
+            Database::Embedded(database) => database.has_filter_indexes,
+            Database::Postgres(database) => database.filter_indexes.exist(),
+        }
+    }
+
     fn read<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
         Typed::new(self.database.read(run.statements))
+    }
+
+    /// Like `read`, for a few small rows that are found by their keys. On PostgreSQL, such reads share their round trips.
+    fn read_shared<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
+        Typed::new(match &self.database {
+            Database::Embedded(database) => database.read(run.statements),
+            Database::Postgres(database) => Box::pin(database.shared_reads.call(None, run.statements)),
+        })
+    }
+
+    /// Like `read`, for a page of a list, which several filters together can make slow.
+    fn read_list<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
+        Typed::new(self.read_with(&self.list_permits, run.statements))
+    }
+
+    /// Like `read`, for one part of a scan over an owner's history.
+    fn read_scan<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
+        Typed::new(self.read_with(&self.scan_permits, run.statements))
+    }
+
+    fn read_with<'a>(&'a self, permits: &'a Semaphore, statements: Statements) -> Execution<'a> {
+        Box::pin(async move {
+            let _permit = permits.acquire().await;
+            self.database.read(statements).await
+        })
     }
 
     /// Runs a transaction and returns its result once it is durable.
@@ -131,6 +162,16 @@ impl SqlStore {
     /// Like `write`, but ordered after all appends already queued for the task.
     fn write_settled<T>(&self, task: TaskId, run: Transaction<T>) -> Typed<'_, T> {
         Typed::new(self.database.write(Some(task), run.statements))
+    }
+
+    /// Like `write_settled`, for a small change of a stream's row. On PostgreSQL, such writes share a transaction.
+    fn write_stream<T>(&self, task: TaskId, run: Transaction<T>) -> Typed<'_, T> {
+        let Database::Postgres(database) = &self.database else { return self.write_settled(task, run) };
+        let statements = run.statements;
+        Typed::new(Box::pin(async move {
+            database.appends.settle(task).await?;
+            database.shared_writes.call(Some(task), statements).await
+        }))
     }
 }
 

@@ -44,10 +44,11 @@ const DOCUMENTS: [Document; 20] = [
 ];
 
 /// The tables and columns of JSON that belongs to no task.
-const OTHER_DOCUMENTS: [(&str, &str); 15] = [
+const OTHER_DOCUMENTS: [(&str, &str); 16] = [
     ("agents", "capabilities"),
     ("agents", "metadata"),
     ("allowances", "state"),
+    ("allowance_versions", "state"),
     ("app_keys", "body"),
     ("apps", "body"),
     ("hosted_instances", "state"),

@@ -11,4 +11,6 @@ pub enum Feature {
     Files,
     /// Events that are stored once for a task and all its retries. An older node would not find those of an earlier task.
     RetryChains,
+    /// Streams that belong to the node which stored their task. An older node would choose another owner.
+    CreatedStreams,
 }

@@ -317,6 +317,11 @@ impl<'a> Assigner<'a> {
         cursor.found.is_end &= !cursor.rotation.is_full();
     }
 
+    /// Has the lane scanned again from this position.
+    pub fn scan_again(&mut self, lane: Lane, position: i64) {
+        self.result.queued.insert(lane, position);
+    }
+
     pub fn end_scan(&mut self, cursor: Cursor<'_>) {
         self.result.scanned.push(Some(cursor.found));
         if cursor.found.is_end {

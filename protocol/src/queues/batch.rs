@@ -74,6 +74,10 @@ pub struct Batch {
     pub require_base_price: bool,
     /// Whether all nodes know that a task's older answers are in a table of their own.
     pub may_store_answers: bool,
+    /// Whether the store may leave out the tasks whose locks another transaction keeps, instead of waiting for those.
+    pub may_defer: bool,
+    /// The tasks that the previous batch has left out.
+    pub deferred: HashSet<TaskId>,
     pub limits: Arc<Limits>,
 }
 
@@ -99,6 +103,16 @@ impl Batch {
         named.chain(self.firings.iter().filter_map(Firing::interrupted))
     }
 
+    /// The batch without the events and additions of these tasks.
+    #[must_use]
+    pub fn without(&self, tasks: &HashSet<TaskId>) -> Self {
+        let mut rest = self.clone();
+        rest.events.retain(|(task, _)| !tasks.contains(task));
+        rest.new_jobs.retain(|job| !tasks.contains(&job.id));
+        rest.new_turns.retain(|turn| !tasks.contains(&turn.job.id));
+        rest
+    }
+
     /// The agents that may claim a job in this batch.
     #[must_use]
     pub fn claimants(&self) -> Vec<AgentId> {
@@ -117,6 +131,8 @@ impl Batch {
 /// The result of a [`Batch`].
 #[derive(Clone, Debug, Default)]
 pub struct BatchResult {
+    /// The tasks that were left out. All other fields are about the batch [`Batch::without`] them.
+    pub deferred: HashSet<TaskId>,
     /// Per event: the latest attempt number after applying it, or the rejection.
     pub answers: Vec<Result<u32, Refusal>>,
     /// The new jobs that were not added, because a task has their key.

@@ -1,12 +1,13 @@
-//! The allowances and wait lanes within one batch. The store reads what is [`Admission::missing`] under the rules' lock,
+//! The allowances and wait lanes within one batch. The store locks and reads what is [`Admission::take_wanted`],
 //! and writes the [`RuleChanges`] with the jobs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use super::allowance::{AllowanceId, AllowanceRow, AllowanceState, Bound};
+use super::allowance::{AllowanceId, AllowanceRow, AllowanceState, Bound, KEPT_IDLE_MS};
 use super::rulebook::{Need, Rulebook, party_of_wait_lane, wait_lane};
 use super::wait_lane::{WaitLane, share_out};
+use super::wanted::{Purpose, Wanted, WantedAllowance};
 use crate::base::ids::{TaskId, UserId};
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{Effect, Signal};
@@ -27,7 +28,7 @@ const ROWS_MAX: usize = 512;
 
 /// An allowance as the store has it.
 pub struct StoredAllowance {
-    pub id: AllowanceId,
+    pub is_locked: bool,
     pub claims: u32,
     pub has_wait_lanes: bool,
     pub row: Option<AllowanceRow>,
@@ -55,6 +56,7 @@ impl RuleChanges {
 }
 
 struct Allowance {
+    is_locked: bool,
     stored: Option<AllowanceRow>,
     owner: UserId,
     state: AllowanceState,
@@ -70,7 +72,9 @@ pub struct Admission<'a> {
     rules: &'a Rulebook,
     now: Timestamp,
     needs: HashMap<TaskId, Arc<[Need<'a>]>>,
-    missing: BTreeMap<AllowanceId, Option<Need<'a>>>,
+    wanted: Wanted,
+    /// The rows that count the claims of the jobs that were wanted.
+    stored_claims: HashSet<(AllowanceId, TaskId)>,
     allowances: BTreeMap<AllowanceId, Allowance>,
     started: HashSet<TaskId>,
     /// Wait lanes that are known to have jobs, and the allowance that each waits for.
@@ -94,7 +98,8 @@ impl<'a> Admission<'a> {
             rules,
             now,
             needs: HashMap::new(),
-            missing: BTreeMap::new(),
+            wanted: Wanted::default(),
+            stored_claims: HashSet::new(),
             allowances: BTreeMap::new(),
             started: HashSet::new(),
             busy_lanes: HashMap::new(),
@@ -137,25 +142,35 @@ impl<'a> Admission<'a> {
     // Loading
 
     /// Asks for the allowances that decide about a job's next claim, or that count its last.
-    pub fn want(&mut self, job: &Job) {
+    pub fn want(&mut self, job: &Job, purpose: Purpose) {
         for need in self.next_needs(job) {
+            if is_for_running(&&need) && had_claim(job) {
+                self.wanted.claims.insert(job.id);
+            }
+            let wanted = WantedAllowance::new(need.allowance, need.owner, Some(need.bound), purpose);
             match self.allowances.get_mut(&need.allowance) {
-                Some(known) => known.state.bound = Some(need.bound),
-                None => _ = self.missing.insert(need.allowance, Some(need)),
+                Some(known) if known.is_locked || !wanted.needs_lock => known.state.bound = wanted.bound,
+                _ => self.wanted.add(wanted),
             }
         }
     }
 
     /// Asks for allowances that are due.
-    pub fn want_due(&mut self, ids: Vec<AllowanceId>) {
-        for id in ids.into_iter().filter(|id| !self.allowances.contains_key(id)) {
-            self.missing.entry(id).or_default();
+    pub fn want_due(&mut self, due: Vec<(AllowanceId, UserId)>) {
+        for (id, owner) in due {
+            if !self.allowances.get(&id).is_some_and(|known| known.is_locked) {
+                self.wanted.add(WantedAllowance::new(id, owner, None, Purpose::Choose));
+            }
         }
     }
 
     #[must_use]
-    pub fn missing(&self) -> Vec<AllowanceId> {
-        self.missing.keys().copied().collect()
+    pub fn has_wanted(&self) -> bool {
+        !self.wanted.is_empty()
+    }
+
+    pub fn take_wanted(&mut self) -> Wanted {
+        std::mem::take(&mut self.wanted)
     }
 
     #[must_use]
@@ -163,14 +178,40 @@ impl<'a> Admission<'a> {
         !self.allowances.is_empty()
     }
 
-    pub fn add(&mut self, StoredAllowance { id, claims, has_wait_lanes, row }: StoredAllowance) {
-        let need = self.missing.remove(&id).flatten();
-        let Some(owner) = need.map(|need| need.owner).or(row.as_ref().map(|row| row.owner)) else { return };
+    /// Whether all allowances that decide about a job's next claim were read.
+    pub fn can_decide(&mut self, job: &Job) -> bool {
+        self.next_needs(job).iter().all(|need| self.allowances.contains_key(&need.allowance))
+    }
+
+    /// Takes an allowance that was read. Returns whether it holds jobs back. If so, it counts only under its lock, and is
+    /// otherwise wanted again.
+    pub fn add(&mut self, wanted: WantedAllowance, stored: StoredAllowance) -> bool {
+        let StoredAllowance { is_locked, claims, has_wait_lanes, row } = stored;
         let mut state = row.as_ref().map(|row| row.state.clone()).unwrap_or_default();
-        state.bound = need.map(|need| need.bound).or(state.bound);
-        let allowance =
-            Allowance { stored: row, owner, state, claims, has_wait_lanes, admitted: 0, has_more: false };
-        self.allowances.insert(id, allowance);
+        let earlier = self.allowances.remove(&wanted.id);
+        state.bound = wanted.bound.or(earlier.and_then(|earlier| earlier.state.bound)).or(state.bound);
+        let holds_jobs = has_wait_lanes || state.is_spent(self.now);
+        if holds_jobs && !is_locked {
+            self.wanted.add(WantedAllowance { needs_lock: true, ..wanted });
+        } else {
+            let owner = wanted.owner;
+            let allowance = Allowance {
+                is_locked,
+                stored: row,
+                owner,
+                state,
+                claims,
+                has_wait_lanes,
+                admitted: 0,
+                has_more: false,
+            };
+            self.allowances.insert(wanted.id, allowance);
+        }
+        holds_jobs
+    }
+
+    pub fn add_claims(&mut self, claims: Vec<(AllowanceId, TaskId)>) {
+        self.stored_claims.extend(claims);
     }
 
     // Claims
@@ -279,14 +320,13 @@ impl<'a> Admission<'a> {
     }
 
     pub fn count_lost_claim(&mut self, job: &Job) {
-        let was_counted = self.has_claim(job);
-        if self.changes.new_claims.remove(&job.id).is_none() {
+        let counted = self.changes.new_claims.remove(&job.id).unwrap_or_else(|| {
             self.changes.ended_claims.push(job.id);
-        }
-        for need in self.next_needs(job).iter().filter(is_for_running).filter(|_| was_counted) {
-            self.allowances
-                .entry(need.allowance)
-                .and_modify(|known| known.claims = known.claims.saturating_sub(1));
+            let needed = self.next_needs(job).into_iter().map(|need| need.allowance);
+            needed.filter(|id| self.stored_claims.contains(&(*id, job.id))).collect()
+        });
+        for id in counted {
+            self.allowances.entry(id).and_modify(|known| known.claims = known.claims.saturating_sub(1));
         }
     }
 
@@ -328,6 +368,11 @@ impl<'a> Admission<'a> {
         chosen
     }
 
+    /// Leaves a wait lane that was chosen to the next batch.
+    pub fn postpone(&mut self, row: &WaitLane) {
+        self.allowances.entry(row.allowance).and_modify(|known| known.has_more = true);
+    }
+
     /// Decides about the first jobs of a wait lane, of which `limit` were asked for. Returns a signal for each that leaves.
     pub fn serve(&mut self, mut row: WaitLane, limit: usize, jobs: &[Job]) -> Vec<Signal> {
         let (served, mut signals) = (row.allowance, Vec::new());
@@ -360,27 +405,28 @@ impl<'a> Admission<'a> {
     }
 
     fn due_at(&self, id: AllowanceId, known: &Allowance) -> Option<Timestamp> {
+        // An earlier time stays, so that most batches leave the row as it is.
+        let kept = known.stored.as_ref().and_then(|row| row.due_at).filter(|kept| *kept > self.now);
         let room = self.room(id);
         let at = match known.state.bound {
-            _ if !known.has_wait_lanes => known.state.ends_at(self.now)?,
+            _ if !known.has_wait_lanes && known.claims > 0 => self.now.plus_ms(KEPT_IDLE_MS),
+            _ if !known.has_wait_lanes => known.state.ends_at(self.now).or(kept)?,
             _ if room > 0 && known.has_more => return Some(self.now),
             _ if room > 0 || known.admitted > 0 => self.now.plus_ms(RECHECK_MS),
             Some(Bound::Running(max)) if max > 0 => self.now.plus_ms(FULL_RECHECK_MS),
             _ => known.state.opens_at(self.now)?,
         };
-        // An earlier time stays, so that most batches leave the row as it is.
-        let kept = known.stored.as_ref().and_then(|row| row.due_at).filter(|kept| *kept > self.now);
         Some(kept.map_or(at, |kept| kept.min(at)))
     }
 
     #[must_use]
     pub fn finish(mut self) -> RuleChanges {
         let mut rows = Vec::new();
-        for (id, known) in &self.allowances {
+        for (id, known) in self.allowances.iter().filter(|(_, known)| known.is_locked) {
             let due_at = self.due_at(*id, known);
             // An outdated question would count again if the rule were changed back.
             let state = AllowanceState { asked: known.state.asked(self.now), ..known.state.clone() };
-            let row = AllowanceRow { owner: known.owner, state, due_at };
+            let row = AllowanceRow { owner: known.owner, state, due_at, claims: Some(known.claims) };
             let row = (known.has_wait_lanes || due_at.is_some()).then_some(row);
             if row != known.stored {
                 rows.push((*id, row));

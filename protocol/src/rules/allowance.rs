@@ -12,6 +12,9 @@ use crate::tasks::record::budget::Asked;
 
 pub type AllowanceId = [u8; 16];
 
+/// An allowance keeps its row for this long after it was created, and for as long again whenever it still has claims.
+pub const KEPT_IDLE_MS: i64 = 3_600_000;
+
 /// How much of a meter a period may have, in millionths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cap {
@@ -53,13 +56,15 @@ pub struct AllowanceState {
     pub asked: Option<Asked>,
 }
 
-/// The row that an allowance has while wait lanes name it, or its window keeps something.
+/// The row that an allowance has while it is in use, wait lanes name it, or its window keeps something.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AllowanceRow {
     pub owner: UserId,
     pub state: AllowanceState,
     /// When a batch has to look at it, even if no job is concerned.
     pub due_at: Option<Timestamp>,
+    /// How many claims it counts; `None` if the store has to count their rows.
+    pub claims: Option<u32>,
 }
 
 impl AllowanceState {

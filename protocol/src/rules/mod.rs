@@ -10,7 +10,7 @@
 //! * [`rule`]: one rule, as an owner writes it; [`rulebook`]: the rules of all owners, and what a job needs of them
 //! * [`allowance`]: what is used of one limit; [`window`]: for how long that counts
 //! * [`line`]: the requests that wait in `acquire`; [`wait_lane`]: how wait lanes take turns
-//! * [`admission`]: the allowances and wait lanes within a batch
+//! * [`admission`]: the allowances and wait lanes within a batch; [`wanted`]: those that it has yet to read
 
 pub mod admission;
 pub mod allowance;
@@ -19,4 +19,5 @@ pub mod rule;
 
 pub mod rulebook;
 pub mod wait_lane;
+pub mod wanted;
 pub mod window;

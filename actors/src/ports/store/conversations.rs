@@ -123,14 +123,16 @@ pub trait ConversationStore: Send + Sync + 'static {
         idle_since: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<ConversationId>>;
-    /// Marks the conversation as deleted. `NotFound` also if it has had a turn since `idle_since`.
-    async fn delete_conversation(
+    /// Marks the conversation as deleted.
+    async fn delete_conversation(&self, id: ConversationId) -> StoreResult<Conversation>;
+    /// Likewise for those that have had no turn since `idle_since`, and are not in use. Returns those that are marked now.
+    async fn delete_idle_conversations(
         &self,
-        id: ConversationId,
-        idle_since: Option<Timestamp>,
-    ) -> StoreResult<Conversation>;
-    /// Erases some more of a deleted conversation. `None` once nothing is left of it.
-    async fn erase_conversation(&self, id: ConversationId) -> StoreResult<Option<ErasedTasks>>;
+        ids: Vec<ConversationId>,
+        idle_since: Timestamp,
+    ) -> StoreResult<Vec<Conversation>>;
+    /// Erases some more of these deleted conversations. `None` once nothing is left of them.
+    async fn erase_conversations(&self, ids: Vec<ConversationId>) -> StoreResult<Option<ErasedTasks>>;
     /// Makes a turn a task of its own.
     async fn remove_turn(&self, id: ConversationId, task: TaskId, now: Timestamp)
     -> StoreResult<TurnRemoval>;

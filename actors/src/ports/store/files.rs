@@ -123,9 +123,8 @@ pub trait FileStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<FileId>>;
 
-    /// Decides about such a file. Returns it if it is to be deleted; should that fail, it is due again in a minute.
-    async fn review_file(&self, id: FileId, now: Timestamp) -> StoreResult<Option<StoredFile>>;
-
-    /// Deletes some pieces of a discarded file, or else its record. Returns whether the file is gone.
-    async fn delete_file_rows(&self, id: FileId) -> StoreResult<bool>;
+    /// Decides about such files. Returns those that are to be deleted; should that fail, they are due again in a minute.
+    async fn review_files(&self, ids: Vec<FileId>, now: Timestamp) -> StoreResult<Vec<StoredFile>>;
+    /// Deletes a few pieces for each of these discarded files, or else their records. Returns whether the files are gone.
+    async fn delete_file_rows(&self, ids: Vec<FileId>) -> StoreResult<bool>;
 }

@@ -12,6 +12,9 @@ use smol_str::SmolStr;
 
 use super::StoreResult;
 
+/// The epoch of a stream that a node of a cluster has stored with its task, and has owned since.
+pub const CREATED_EPOCH: u64 = 1;
+
 /// How soon a write needs its commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {

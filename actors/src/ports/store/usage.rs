@@ -9,16 +9,23 @@ use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
 use super::StoreResult;
 
+/// A report, with its task and its sender.
+#[derive(Clone, Debug)]
+pub struct Reported {
+    pub task: TaskId,
+    pub agent: AgentId,
+    pub report: UsageReport,
+}
+
 #[async_trait]
 pub trait UsageStore: Send + Sync + 'static {
-    /// Decides about a report, and counts it for the task, its budget and its rules.
+    /// Decides about the reports in order, and counts them for their tasks, budgets and rules. One fails with `Locked` if another
+    /// transaction keeps a lock that it needs.
     async fn report_usage(
         &self,
-        task: TaskId,
-        agent: AgentId,
-        report: UsageReport,
+        reports: Vec<Reported>,
         now: Timestamp,
-    ) -> StoreResult<Verdict>;
+    ) -> StoreResult<Vec<StoreResult<Verdict>>>;
 
     /// Leaves `budget` out. Without `with_tree`, no children are looked for.
     async fn task_usage(&self, task: TaskId, with_tree: bool) -> StoreResult<TaskUsage>;

@@ -1,6 +1,6 @@
 //! Moves a stream to the node that its chunks come from, so that a token crosses one link at most.
 //!
-//! A reader usually opens a stream before any producer is known, so it begins at the node that its id hashes to. Only the
+//! A stream begins at the node that has stored its task, or else at the node that its id hashes to. Only the
 //! owner decides on a move, and stores it before it lets go. A node that missed the news reads it from the store.
 
 use muster_protocol::base::node_key::NodeKey;
@@ -11,6 +11,7 @@ use ractor::ActorRef;
 use smol_str::{SmolStr, ToSmolStr};
 
 use super::{Role, State};
+use crate::ports::store::CREATED_EPOCH;
 use crate::runtime::inbox::Wake;
 use crate::runtime::span;
 use crate::settings::StreamOwner;
@@ -37,7 +38,8 @@ impl Producer {
         Self { node, ..Self::default() }
     }
 
-    pub fn count(&mut self, command: &Command) {
+    pub fn count(&mut self, command: &Command, epoch: u64) {
+        let has_moved = self.node.is_some() && epoch != CREATED_EPOCH;
         let is_flush = |claim: Option<ChunkClaim>| claim.is_some_and(|claim| claim.is_last);
         match command {
             Command::Emit { chunk, .. } if !is_flush(chunk.claim) => self.streak = None,
@@ -49,8 +51,8 @@ impl Producer {
                 let before = self.streak.take().filter(|(last, _)| last == node);
                 self.is_move_due &= before.is_some();
                 let count: u64 = before.map_or(1, |(_, count)| count + 1);
-                self.is_move_due |= count == FIRST_MOVE_AFTER && self.node.is_none()
-                    || count.is_multiple_of(MOVE_AGAIN_AFTER);
+                self.is_move_due |=
+                    count == FIRST_MOVE_AFTER && !has_moved || count.is_multiple_of(MOVE_AGAIN_AFTER);
                 self.streak = Some((node.clone(), count));
             }
             _ => {}

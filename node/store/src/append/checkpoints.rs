@@ -16,7 +16,7 @@ use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 pub async fn save(sql: &Sql<'_>, task: TaskId, new: &NewCheckpoint, now: Timestamp) -> Result<(), Failure> {
     let save = "INSERT INTO worker_checkpoints (task, seq, updated_at, state) VALUES (?1, coalesce(?2::bigint, 1), ?3, ?4)
         ON CONFLICT (task) DO UPDATE SET seq = coalesce(?2, worker_checkpoints.seq + 1), updated_at = ?3, state = excluded.state";
-    sql.execute(save, &values![task, new.seq, now, &new.state]).await.map(drop)
+    sql.defer(save, &values![task, new.seq, now, &new.state]).await
 }
 
 /// The tasks whose appends save something for a claim that has ended. The next claim may already have read what was

@@ -78,7 +78,7 @@ pub async fn save(sql: &Sql<'_>, all: &[&TaskSteps]) -> Result<(), Failure> {
         }
     }
     let rows: Vec<_> = newest.into_iter().map(|((task, _), record)| row_of(task, record)).collect();
-    sql.each(&UPSERT, &rows).await?;
+    sql.defer_each(&UPSERT, &rows).await?;
     for steps in all.iter().filter(|steps| !steps.writes.logs.is_empty()) {
         Box::pin(save_log(sql, steps)).await?;
     }

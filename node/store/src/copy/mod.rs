@@ -146,6 +146,7 @@ async fn transfer(
 /// Sets what the two databases keep in different ways.
 async fn adapt(target: &Sql<'_>) -> Result<(), Failure> {
     target.batch("UPDATE streams SET newest_journal = NULL WHERE newest_journal IS NOT NULL").await?;
+    crate::migrations::filter_indexes::create(target).await?;
     let epoch = target.count("SELECT coalesce(max(epoch), 0) + 1 FROM streams", &[]).await?;
     if target.dialect() == Dialect::Sqlite {
         return streams::save_epoch(target, epoch).await;

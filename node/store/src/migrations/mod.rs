@@ -6,6 +6,8 @@
 //! In PostgreSQL the nodes share a migration lock. A step waits only briefly for a table and is then retried, because
 //! every other query on that table queues behind it, and a backup may hold the table for hours.
 
+pub mod filter_indexes;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -104,6 +106,7 @@ const STORE: &[Step] = &[
     step!("51_files"),
     step!("52_retry_chains"),
     step!("53_answer_times"),
+    step!("54_allowance_versions"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
@@ -373,6 +376,8 @@ pub(crate) mod tests {
         // `tables::outcomes` names this one.
         released(Dialect::Postgres, 32, "CREATE TABLE pending_outcomes");
         released(Dialect::Postgres, crate::logs::FORMAT, "CREATE TABLE stream_journals");
+        // `tables::rules::allowances` names this one.
+        released(Dialect::Postgres, 50, "CREATE TABLE allowance_versions");
     }
 
     #[test]

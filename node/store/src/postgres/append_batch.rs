@@ -73,7 +73,7 @@ impl Batch {
             let run = |connection: Connection| async move {
                 Box::pin(append_all(&Sql::Postgres(&connection), request)).await
             };
-            writer.pool.write_pipelined(run).await
+            writer.pool.write(run).await
         };
         let (results, skipped, attached) = match written.await {
             Ok(outcome) => (outcome.results, outcome.skipped, outcome.attached),

@@ -1,5 +1,5 @@
 //! The transaction that appends to many streams under their locks: it reads their heads, decides, and writes with one
-//! statement. That makes two round trips, and more when it starts a task, saves a step, compacts or attaches.
+//! statement. That makes two round trips, and more when it starts a task, saves a step or attaches.
 
 use std::collections::{HashMap, HashSet};
 
@@ -18,7 +18,7 @@ use crate::logs::journals::{self, Attachment};
 use crate::logs::segments::{self, KEYED_SEQ_MAX, Packed};
 use crate::logs::{pending, rows};
 use crate::sql::pages::whole;
-use crate::sql::postgres::pool::LastStatement;
+
 use crate::sql::{Failure, Row, Sql, Value};
 
 /// What a transaction does about a stream whose row another has locked.
@@ -69,10 +69,7 @@ impl Stream {
 type LockedStreams = HashMap<TaskId, Stream>;
 
 /// A rejected append does not affect the others.
-pub(super) async fn append_all<'a>(
-    sql: &Sql<'_>,
-    request: &Request<'a>,
-) -> Result<(Outcome, Option<LastStatement<'a>>), Failure> {
+pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<Outcome, Failure> {
     let appends = request.appends;
     // Pipelined. Reading keys before the lock is held is safe, because the previous owner's writes were all committed
     // by the time of the claim.
@@ -107,15 +104,30 @@ pub(super) async fn append_all<'a>(
         .collect();
     streams.retain(|_, stream| stream.is_changed);
     let attached = new_tails(sql, request, &streams).await?;
-    Ok((Outcome { results, skipped, attached }, write(sql, request, &streams).await?))
+    write(sql, request, &streams).await?;
+    Ok(Outcome { results, skipped, attached })
 }
 
 async fn lock(sql: &Sql<'_>, request: &Request<'_>) -> Result<LockedStreams, Failure> {
+    let mut values = vec![Value::ids(request.streams.iter().copied())];
+    let (condition, skip) = match request.locked {
+        Locked::Wait => ("", ""),
+        Locked::Skip => {
+            // An append that starts its task also changes the task's row.
+            values.push(Value::ids(
+                request.appends.iter().filter(|append| append.begins_task).map(|append| append.task),
+            ));
+            (
+                "AND (task <> ALL(?2) OR (SELECT true FROM tasks WHERE id = task FOR NO KEY UPDATE SKIP LOCKED))",
+                "SKIP LOCKED",
+            )
+        }
+    };
     // All nodes lock in this order, to avoid deadlocks.
     let lock = format!(
-        "SELECT task, epoch, last_seq, closed, packed_bytes > 0, journal FROM streams WHERE task = ANY(?1) ORDER BY task FOR NO KEY UPDATE{}",
-        if request.locked == Locked::Skip { " SKIP LOCKED" } else { "" }
-    );
+        "SELECT task, epoch, last_seq, closed, packed_bytes > 0, journal FROM streams WHERE task = ANY(?1) {condition}
+         ORDER BY task FOR NO KEY UPDATE {skip}"
+);
     let read = |row: &mut Row<'_>| {
         let task = row.take()?;
         let head = Head { epoch: row.take()?, last_seq: row.take()?, closed: row.take()? };
@@ -130,7 +142,7 @@ async fn lock(sql: &Sql<'_>, request: &Request<'_>) -> Result<LockedStreams, Fai
             },
         ))
     };
-    Ok(sql.many(&lock, &[Value::ids(request.streams.iter().copied())], read).await?.into_iter().collect())
+    Ok(sql.many(&lock, &values, read).await?.into_iter().collect())
 }
 
 /// Gives the attached streams their tails, except those that have another owner by now.
@@ -298,15 +310,8 @@ async fn new_tails(
     Ok(attached.into_iter().map(tail).collect())
 }
 
-/// Writes the segments, and returns the one statement that writes all else.
-async fn write<'a>(
-    sql: &Sql<'_>,
-    request: &Request<'a>,
-    streams: &LockedStreams,
-) -> Result<Option<LastStatement<'a>>, Failure> {
-    if streams.is_empty() {
-        return Ok(None);
-    }
+async fn write(sql: &Sql<'_>, request: &Request<'_>, streams: &LockedStreams) -> Result<(), Failure> {
+    let (Sql::Postgres(connection), false) = (sql, streams.is_empty()) else { return Ok(()) };
     let mut packed = Packed::default();
     let mut packed_bytes = Vec::new();
     for (task, stream) in streams {
@@ -342,7 +347,7 @@ async fn write<'a>(
         column(streams.keys().map(|task| request.journal.filter(|_| request.to_attach.contains(task)))),
         column(chunks().map(|chunk| rows::checksum(chunk))),
     ];
-    Ok(Some(LastStatement { sql, parameters }))
+    connection.defer(sql, &parameters.iter().map(|value| &**value as _).collect::<Vec<_>>()).await
 }
 
 fn column<T: ToSql + Send + Sync + 'static>(values: impl Iterator<Item = T>) -> Box<dyn ToSql + Send + Sync> {

@@ -33,6 +33,8 @@ use crate::sql::postgres::pool::Pool;
 
 /// A journal that lives longer makes better segments, but reading a tail searches all the journal's rows.
 const ROTATE_EVERY: Duration = Duration::from_secs(10);
+const LOCK_AGAIN: Duration = Duration::from_millis(50);
+
 /// The most transactions of appends at once, each on its own connection.
 pub const APPENDERS: usize = 4;
 /// Bytes per transaction, measured by [`Append::weight`]; a single append may exceed it.
@@ -123,6 +125,8 @@ enum Commit {
     /// A commit that also compacts streams out of an earlier journal.
     Rotation,
     Locked(Locked),
+    /// A commit that pauses, and then tries again to lock the streams that were skipped.
+    Later,
 }
 
 struct Dispatcher {
@@ -162,6 +166,13 @@ impl Dispatcher {
 
     fn is_running(&self, commit: Commit) -> bool {
         self.busy.values().any(|(running, _)| *running == commit)
+    }
+
+    /// Commits that wait for a lock may take only half of the connections, so that other streams go on.
+    fn commit_for_locked(&self) -> Commit {
+        let waiting =
+            self.busy.values().filter(|(commit, _)| *commit == Commit::Locked(Locked::Wait)).count();
+        if waiting < self.appenders.div_ceil(2) { Commit::Locked(Locked::Wait) } else { Commit::Later }
     }
 
     /// Takes the waiting entries of streams that are in no commit. A second write to the journal would only wait for its fence.
@@ -226,6 +237,10 @@ impl Dispatcher {
                 Commit::Journal => return batch.write_to_journal(&writer).await,
                 Commit::Rotation => Locked::Skip,
                 Commit::Locked(locked) => locked,
+                Commit::Later => {
+                    tokio::time::sleep(LOCK_AGAIN).await;
+                    Locked::Skip
+                }
             };
             Box::pin(batch.write_locked(&writer, locked, begin_tasks)).await
         });
@@ -237,14 +252,15 @@ impl Dispatcher {
         let linger = tokio::time::sleep(LINGER);
         tokio::pin!(linger);
         loop {
-            let has_connection = self.running.len() < self.appenders;
+            let has_connection =
+                self.busy.values().filter(|(commit, _)| *commit != Commit::Later).count() < self.appenders;
             tokio::select! {
                 biased;
                 ended = self.running.join_next_with_id() => match ended {
                     None => return,
                     Some(Ok((id, undone))) => {
                         let was_refused = matches!(self.busy.remove(&id), Some((Commit::Journal, _)));
-                        self.begin(undone, Commit::Locked(if was_refused { Locked::Skip } else { Locked::Wait }));
+                        self.begin(undone, if was_refused { Commit::Locked(Locked::Skip) } else { self.commit_for_locked() });
                     }
                     Some(Err(crashed)) => {
                         let streams = self.busy.remove(&crashed.id()).into_iter().flat_map(|(_, streams)| streams);

@@ -31,7 +31,7 @@ pub fn any_writer_before(format: usize) -> String {
 pub fn any_node_without(feature: Feature) -> String {
     match feature {
         Feature::Waits => any_node_before(35),
-        Feature::StepRecords => any_writer_before(43),
+        Feature::StepRecords | Feature::CreatedStreams => any_writer_before(43),
         Feature::Files => any_writer_before(47),
         Feature::RetryChains => any_writer_before(48),
     }

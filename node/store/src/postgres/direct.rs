@@ -13,7 +13,7 @@ use crate::sql::postgres::session::Plans;
 use crate::sql::{Failure, Sql};
 
 /// A table takes as long as it takes, and each side of a copy is idle while the other works.
-const NO_TIMEOUTS: &str = "SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET jit = off";
+pub(super) const NO_TIMEOUTS: &str = "SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET jit = off";
 
 /// Runs a call on one connection, and passes it the schema's name.
 pub async fn connected<T>(

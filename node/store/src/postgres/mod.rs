@@ -13,12 +13,15 @@ mod append_plan;
 mod append_transaction;
 pub mod appends;
 pub(crate) mod clocks;
+pub(crate) mod contention;
 pub(crate) mod direct;
 pub mod distribute;
 mod grants;
+pub mod indexes;
 pub mod inspect;
 mod journal_writer;
 pub mod privileges;
+mod sharing;
 mod tails;
 #[cfg(test)]
 mod tests;
@@ -32,6 +35,9 @@ use muster_protocol::cluster::clocks::Clocks;
 use muster_protocol::limits::Limits;
 
 use self::appends::{APPENDERS, Appends};
+use self::contention::Contention;
+use self::indexes::FilterIndexes;
+use self::sharing::SharedCalls;
 use crate::append::BeginTasks;
 use crate::migrations;
 pub use crate::sql::postgres::connect::Settings;
@@ -47,10 +53,14 @@ pub(crate) const MARK_COPIED: &str = "COMMENT ON TABLE muster_schema IS 'copied'
 pub const UNMARK_COPIED: &str = "COMMENT ON TABLE muster_schema IS NULL";
 
 pub struct Database {
-    pool: Arc<Pool>,
+    pub(crate) pool: Arc<Pool>,
     /// A separate pool, so that appends and the batches of queues do not wait for readers.
-    append_pool: Arc<Pool>,
+    pub(crate) append_pool: Arc<Pool>,
     pub(crate) appends: Appends,
+    pub(crate) contention: Contention,
+    pub(crate) filter_indexes: FilterIndexes,
+    pub(crate) shared_reads: SharedCalls,
+    pub(crate) shared_writes: SharedCalls,
     shared: Shared,
     target: Target,
     sizes: PoolSizes,
@@ -61,7 +71,7 @@ pub struct Database {
 struct PoolSizes {
     calls: usize,
     appends: usize,
-    /// How many of those the chunks use. The one that is left over is for the queues, which run one batch at a time.
+    /// How many of those the chunks use. The others are for the queues and for usage, which each run one batch at a time.
     appenders: usize,
     figures: usize,
 }
@@ -72,7 +82,7 @@ impl PoolSizes {
         // With a small limit, leave more connections for ordinary calls.
         let figures = if all > 2 * APPENDERS { 2 } else { 1 };
         let appenders = APPENDERS.min(all / 3).max(1);
-        let appends = appenders + usize::from(all > APPENDERS);
+        let appends = appenders + usize::from(all > APPENDERS) + usize::from(all > 3 * APPENDERS);
         Self { calls: all.saturating_sub(figures + appends).max(1), appends, appenders, figures }
     }
 }
@@ -126,7 +136,32 @@ impl Database {
         let reached = append_pool.read(|c| async move { c.count("SELECT 1::bigint", &[]).await }).await;
         reached.map_err(|error| privileges::explained(error, &target))?;
         let appends = Appends::start(&append_pool, shares.appenders, limits, begin_tasks);
-        Ok(Self { pool, append_pool, appends, shared, target, sizes: shares })
+        let filter_indexes = FilterIndexes::default();
+        if !filter_indexes.check(&pool).await? {
+            let own = (!target.is_pooled)
+                .then(|| Pool::new(&target, 1, Shared::default(), limits, Plans::ByStatistics));
+            filter_indexes.build(own.transpose()?);
+        }
+        let contention = Contention::new(limits);
+        let (shared_reads, shared_writes) =
+            (SharedCalls::reads(&pool), SharedCalls::writes(&pool, contention.lock_wait));
+        Ok(Self {
+            pool,
+            append_pool,
+            appends,
+            contention,
+            filter_indexes,
+            shared_reads,
+            shared_writes,
+            shared,
+            target,
+            sizes: shares,
+        })
+    }
+
+    /// The connections for ordinary calls.
+    pub(crate) const fn readers(&self) -> usize {
+        self.sizes.calls
     }
 
     /// Creates the analytics connection pool.
@@ -149,15 +184,11 @@ impl Database {
         read(&self.append_pool, statements)
     }
 
-    /// Like [`Self::write`], on a connection that plans [`Plans::ByKey`].
-    pub(crate) fn write_by_key(&self, statements: Statements) -> Execution<'_> {
-        write(&self.append_pool, statements)
-    }
-
     /// Deletes the tickets of this writer's settled writes, and all tickets and clocks older than a day. Also closes idle
     /// connections, and retires the journals of nodes that are gone.
     pub(crate) async fn clean_up(&self) -> StoreResult<()> {
         self.shared.connections.close_idle();
+        self.filter_indexes.check(&self.pool).await?;
         let (writer, settled) = self.shared.tickets.settled();
         let purge = "WITH gone AS (DELETE FROM clocks WHERE at < now() - interval '1 day')
             DELETE FROM writes WHERE writer = $1 AND number < $2 OR at < now() - interval '1 day'";
@@ -191,10 +222,7 @@ pub(crate) fn read(pool: &Pool, statements: Statements) -> Execution<'_> {
 }
 
 fn write(pool: &Pool, statements: Statements) -> Execution<'_> {
-    Box::pin(async move {
-        let statements = &statements;
-        pool.write(|c| async move { statements.run(&Sql::Postgres(&c)).await }).await
-    })
+    Box::pin(async move { contention::write(pool, None, &statements).await })
 }
 
 pub(crate) async fn migrate(sql: &Sql<'_>, schema: Option<&str>, trusted: &[String]) -> Result<(), Failure> {

@@ -3,6 +3,9 @@
 use muster_actors::ports::store::StoreError;
 use tokio_postgres::error::SqlState;
 
+/// The SQLSTATE that the function `muster_require` raises.
+const ASSUMPTION_FAILED: &str = "MU001";
+
 /// Why one attempt of a store call failed.
 #[derive(Debug)]
 pub enum Failure {
@@ -34,6 +37,9 @@ impl From<Failure> for StoreError {
         match failure {
             Failure::Refused(error) => error,
             Failure::Sql(error) if error.code() == Some(&SqlState::UNIQUE_VIOLATION) => Self::AlreadyExists,
+            Failure::Sql(error) if error.code().is_some_and(|code| code.code() == ASSUMPTION_FAILED) => {
+                Self::Conflict
+            }
             Failure::Sql(error) => Self::Unavailable(text_of(&error)),
             Failure::NoConnection(problem) => Self::Unavailable(problem),
             Failure::RetryAfter(_) => Self::Unavailable("some of a stream's chunks cannot be read".into()),
@@ -77,6 +83,8 @@ impl Failure {
                         SqlState::FEATURE_NOT_SUPPORTED,
                         // Behind a pooler, another process has left a statement of that name.
                         SqlState::DUPLICATE_PSTATEMENT,
+                        // An earlier statement of the same round trip has failed, and its error was not read first.
+                        SqlState::IN_FAILED_SQL_TRANSACTION,
                     ]
                     .contains(code)
                         || code.code().starts_with("08")
@@ -84,6 +92,12 @@ impl Failure {
                 None => is_of_connection(error),
             },
         }
+    }
+
+    /// Whether the statement has failed only because an earlier one of its transaction has.
+    #[must_use]
+    pub fn is_consequence(&self) -> bool {
+        matches!(self, Self::Sql(error) if error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION))
     }
 
     /// Whether a unique constraint was violated.

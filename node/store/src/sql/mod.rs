@@ -3,12 +3,13 @@
 //! Statements use PostgreSQL syntax with `?1` for the first value, and each driver adapts them ([`statement`]). SQLite
 //! has a single writer, so `Sql::lock` and `FOR UPDATE` cost nothing there. Its futures are ready at once, which lets
 //! the writer thread poll them once within a group commit. PostgreSQL's tickets and retries stay below this port.
-//! `Sql::each` handles many rows in one round trip.
+//! `Sql::each` handles many rows in one round trip, and `Sql::defer` takes no round trip of its own.
 //!
 //! Only the chunk append paths, which have nothing in common, and a few statements (`Sql::dialect`) exist twice.
 
 pub mod failure;
 mod ids;
+pub(crate) mod locks;
 pub(crate) mod pages;
 pub mod postgres;
 pub mod row;
@@ -26,7 +27,7 @@ use futures_util::TryStreamExt;
 use muster_actors::ports::store::StoreError;
 
 pub use self::failure::Failure;
-use self::postgres::pool::Lease;
+use self::postgres::lease::Lease;
 pub use self::row::{Column, Row};
 use self::sqlite::{Embedded, sql_error};
 pub use self::transaction::ready;
@@ -72,6 +73,29 @@ impl Sql<'_> {
                 let changed =
                     connection.execute(&statement::for_postgres(sql), &value::borrowed(values)).await?;
                 Ok(usize::try_from(changed).unwrap_or(usize::MAX))
+            }
+        }
+    }
+
+    /// Runs a statement whose result is not needed. PostgreSQL gets it together with the transaction's next statement or its
+    /// COMMIT, and that one fails if this one does.
+    pub async fn defer(&self, sql: &str, values: &[Value<'_>]) -> Result<(), Failure> {
+        match self {
+            Self::Sqlite(_) => self.execute(sql, values).await.map(drop),
+            Self::Postgres(connection) => {
+                connection.defer(&statement::for_postgres(sql), &value::borrowed(values)).await
+            }
+        }
+    }
+
+    /// Like [`Self::each`], and deferred like [`Self::defer`].
+    pub async fn defer_each(&self, sql: &str, rows: &[Vec<Value<'_>>]) -> Result<(), Failure> {
+        match (self, rows) {
+            (_, [row]) => self.defer(sql, row).await,
+            (Self::Sqlite(_), _) | (_, []) => self.each(sql, rows).await.map(drop),
+            (Self::Postgres(connection), _) => {
+                let (sql, columns) = for_rows(connection, sql, rows).await?;
+                connection.defer(&sql, &value::borrowed(&columns)).await
             }
         }
     }
@@ -219,11 +243,12 @@ impl Sql<'_> {
         Ok(self.optional(sql, values, |_| Ok(())).await?.is_some())
     }
 
-    /// Locks the rows of a query until the transaction ends. A no-op in SQLite, which has a single writer.
+    /// Locks the rows of a query before the next statement runs, and until the transaction ends. A no-op in SQLite, which has a
+    /// single writer.
     pub async fn lock(&self, sql: &str, values: &[Value<'_>]) -> Result<(), Failure> {
         match self {
             Self::Sqlite(_) => Ok(()),
-            Self::Postgres(_) => self.execute(sql, values).await.map(drop),
+            Self::Postgres(_) => self.defer(sql, values).await,
         }
     }
 

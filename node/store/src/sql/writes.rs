@@ -1,6 +1,9 @@
 //! Writes to several tables that PostgreSQL gets as one statement.
 
-use super::{Decode, Failure, Sql, Value, Visit, collecting, for_rows, statement, value, visit_postgres};
+use muster_actors::ports::store::StoreError;
+
+use super::postgres::lease::Lease;
+use super::{Decode, Failure, Sql, Value, collecting, for_rows, statement, value, visit_postgres};
 
 /// Statements with their rows. None may read what another writes, and no two rows may change the same stored row.
 #[derive(Default)]
@@ -17,8 +20,36 @@ impl<'a> Writes<'a> {
         }
     }
 
+    /// Defers the writes, as [`Sql::defer`] does.
     pub async fn run(&self, sql: &Sql<'_>) -> Result<(), Failure> {
-        self.visit_with(sql, "SELECT 1", &mut |_| Ok(false)).await
+        self.run_if(sql, None).await
+    }
+
+    /// Like [`Self::run`]. The transaction fails with `Conflict` unless the condition holds, which may use the value as `?1`.
+    pub async fn run_if(&self, sql: &Sql<'_>, required: Option<(&str, i64)>) -> Result<(), Failure> {
+        if self.statements.is_empty() {
+            return Ok(());
+        }
+        let Sql::Postgres(connection) = sql else {
+            self.run_each(sql).await?;
+            return match required {
+                Some((condition, value))
+                    if !sql.exists(&format!("SELECT 1 WHERE {condition}"), &[value.into()]).await? =>
+                {
+                    Err(StoreError::Conflict.into())
+                }
+                _ => Ok(()),
+            };
+        };
+        let (with, mut values) = self.combined(connection).await?;
+        let check = required.map_or("1".into(), |(condition, _)| {
+            format!(
+                "muster_require({})",
+                statement::renumbered(&statement::for_postgres(condition), values.len())
+            )
+        });
+        values.extend(required.map(|(_, value)| Value::from(value)));
+        connection.defer(&format!("{with} SELECT {check}"), &value::borrowed(&values)).await
     }
 
     /// Runs the writes together with a query for one row, without parameters. `None` if there is nothing to write.
@@ -28,21 +59,29 @@ impl<'a> Writes<'a> {
         query: &str,
         read: Decode<T>,
     ) -> Result<Option<T>, Failure> {
+        if self.statements.is_empty() {
+            return Ok(None);
+        }
+        let Sql::Postgres(connection) = sql else {
+            self.run_each(sql).await?;
+            return sql.optional(query, &[], read).await;
+        };
+        let (with, values) = self.combined(connection).await?;
+        let rows = connection.query(&format!("{with} {query}"), &value::borrowed(&values)).await?;
         let mut found = Vec::new();
-        self.visit_with(sql, query, &mut collecting(&mut found, read)).await?;
+        visit_postgres(&rows, &mut collecting(&mut found, read))?;
         Ok(found.pop())
     }
 
-    async fn visit_with(&self, sql: &Sql<'_>, query: &str, visit: Visit<'_>) -> Result<(), Failure> {
-        if self.statements.is_empty() {
-            return Ok(());
+    async fn run_each(&self, sql: &Sql<'_>) -> Result<(), Failure> {
+        for (statement, rows) in &self.statements {
+            sql.each(statement, rows).await?;
         }
-        let Sql::Postgres(connection) = sql else {
-            for (statement, rows) in &self.statements {
-                sql.each(statement, rows).await?;
-            }
-            return sql.visit(query, &[], visit).await;
-        };
+        Ok(())
+    }
+
+    /// The statements as a `WITH` clause, and its values.
+    async fn combined(&self, connection: &Lease) -> Result<(String, Vec<Value<'_>>), Failure> {
         // One form for all, because each combination is a statement that the connection keeps prepared.
         let has_lists = self.statements.iter().any(|(_, rows)| rows.len() > 1);
         let mut parts = Vec::new();
@@ -56,7 +95,6 @@ impl<'a> Writes<'a> {
             parts.push(format!("write{} AS ({})", parts.len(), statement::renumbered(&text, values.len())));
             values.extend(own_values);
         }
-        let combined = format!("WITH {} {query}", parts.join(", "));
-        visit_postgres(&connection.query(&combined, &value::borrowed(&values)).await?, visit)
+        Ok((format!("WITH {}", parts.join(", ")), values))
     }
 }

@@ -21,7 +21,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, TransactionBehavior};
+use rusqlite::{Connection, OpenFlags, TransactionBehavior};
 
 use self::journal::{Journal, Memtable};
 use self::readers::Readers;
@@ -29,8 +29,9 @@ use self::writer::{Answer, Write, Writer};
 use crate::append::AppendReply;
 use crate::append::BeginTasks;
 use crate::migrations;
+use crate::migrations::filter_indexes;
 use crate::sql::sqlite::{Embedded, sql_error};
-use crate::sql::{Execution, Output, Statements, Typed, transaction};
+use crate::sql::{Execution, Output, Sql, Statements, Typed, ready, transaction};
 
 pub struct Database {
     folder: PathBuf,
@@ -38,13 +39,14 @@ pub struct Database {
     readers: Arc<Readers>,
     /// Chunks that are durable but not in their table yet.
     pub(crate) memtable: Arc<Mutex<Memtable>>,
+    pub(crate) has_filter_indexes: bool,
     /// Whether a reader has kept the write-ahead log from being emptied.
     is_log_due: AtomicBool,
     /// Held as long as the store is open: two processes on one folder would keep fencing each other off.
     _lock: File,
 }
 
-const READERS: usize = 4;
+pub(crate) const READERS: usize = 6;
 const BUSY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 /// Pages of 4 KiB that the write-ahead log gathers before they are copied into the database. Every write waits for
 /// that copy.
@@ -88,6 +90,12 @@ impl Database {
         let connection = Embedded::new(connection);
         migrations::sqlite(&connection)?;
         vacuum::convert(&connection.lock(), folder)?;
+        let has_filter_indexes = ready(filter_indexes::create_if_quick(&Sql::Sqlite(&connection)))?;
+        if !has_filter_indexes {
+            tracing::warn!(
+                "listing tasks by capability or end user reads this store's whole history. To add the indexes, stop the node and run `muster store index`"
+            );
+        }
         // Statement journals would spill to disk at 64 KiB. Set after the migrations, which may sort a whole table.
         connection.lock().pragma_update(None, "temp_store", "MEMORY").map_err(sql_error)?;
         let readers = Arc::new(Readers::open(&path, READERS)?);
@@ -99,6 +107,7 @@ impl Database {
             folder: folder.to_owned(),
             writer,
             readers,
+            has_filter_indexes,
             memtable,
             is_log_due: false.into(),
             _lock: lock,
@@ -161,6 +170,19 @@ impl Database {
         self.writer.close().await;
         self.readers.close();
     }
+}
+
+/// Adds the indexes that a large store does not get at its start.
+///
+/// # Errors
+/// The store is in use, or cannot be written.
+pub fn create_indexes(folder: &Path) -> StoreResult<()> {
+    let _lock = folder::lock(folder)?;
+    let connection =
+        Connection::open_with_flags(folder.join(folder::STORE), OpenFlags::SQLITE_OPEN_READ_WRITE)
+            .map_err(sql_error)?;
+    migrations::check(&connection)?;
+    ready(filter_indexes::create(&Sql::Sqlite(&Embedded::new(connection))))
 }
 
 /// The analytics database. It uses `synchronous=NORMAL`, so commits do not fsync.

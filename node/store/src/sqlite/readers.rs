@@ -9,6 +9,7 @@ use rusqlite::{Connection, OpenFlags};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::configure;
+use crate::metrics;
 use crate::sql::sqlite::{Embedded, sql_error};
 use crate::sql::{Output, Statements};
 
@@ -34,7 +35,7 @@ impl Readers {
     /// Runs a read on a blocking thread. Fails if the pool is closed.
     pub(crate) async fn read(self: &Arc<Self>, statements: Statements) -> StoreResult<Output> {
         let closed = || StoreError::Unavailable("closed".into());
-        let permit = self.permits.clone().acquire_owned().await.map_err(|_| closed())?;
+        let permit = metrics::pool_wait(self.permits.clone().acquire_owned()).await.map_err(|_| closed())?;
         let connection = self.idle.lock().pop().ok_or_else(closed)?;
         let lease = Lease { pool: self.clone(), connection: Some(connection), _permit: permit };
         let read = tokio::task::spawn_blocking(move || {

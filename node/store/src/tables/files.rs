@@ -186,11 +186,11 @@ impl FileStore for SqlStore {
         self.read(transaction!(|sql| deletion::released(sql, &clients, now, limit).await)).await
     }
 
-    async fn review_file(&self, id: FileId, now: Timestamp) -> StoreResult<Option<StoredFile>> {
-        self.write(transaction!(|sql| deletion::review(sql, id, now).await)).await
+    async fn review_files(&self, ids: Vec<FileId>, now: Timestamp) -> StoreResult<Vec<StoredFile>> {
+        self.write(transaction!(|sql| deletion::review(sql, &ids, now).await)).await
     }
 
-    async fn delete_file_rows(&self, id: FileId) -> StoreResult<bool> {
-        self.write(transaction!(|sql| deletion::delete_some(sql, id).await)).await
+    async fn delete_file_rows(&self, ids: Vec<FileId>) -> StoreResult<bool> {
+        self.write(transaction!(|sql| deletion::delete_some(sql, &ids).await)).await
     }
 }

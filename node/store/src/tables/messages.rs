@@ -409,7 +409,7 @@ impl MessageStore for SqlStore {
     }
 
     async fn messages(&self, filter: MessageFilter, page: PageRequest) -> StoreResult<Page<Message>> {
-        self.read(transaction!(|sql| lists::list(sql, &filter, &page).await)).await
+        self.read_list(transaction!(|sql| lists::list(sql, &filter, &page).await)).await
     }
 
     async fn fetch_mail(

@@ -29,6 +29,7 @@ pub(crate) mod row_counts;
 pub(crate) mod rules;
 mod schedules;
 mod storage;
+mod stream_expiry;
 pub(crate) mod stream_tickets;
 pub(crate) mod streams;
 pub mod tasks;

@@ -26,10 +26,10 @@ pub async fn add(
         ON CONFLICT (kind, owner) DO UPDATE SET total = row_counts.total + excluded.total";
     let rows: Vec<_> =
         changes.iter().map(|(owner, change)| Vec::from(values![kind, owner.to_vec(), *change])).collect();
-    sql.each(add, &rows).await?;
+    sql.defer_each(add, &rows).await?;
     let lowered = changes.iter().filter(|(_, change)| **change < 0);
     let lowered: Vec<_> = lowered.map(|(owner, _)| Vec::from(values![kind, owner.to_vec()])).collect();
-    sql.each("DELETE FROM row_counts WHERE kind = ?1 AND owner = ?2 AND total <= 0", &lowered).await.map(drop)
+    sql.defer_each("DELETE FROM row_counts WHERE kind = ?1 AND owner = ?2 AND total <= 0", &lowered).await
 }
 
 pub async fn of(sql: &Sql<'_>, kind: &'static str, owner: &[u8]) -> Result<usize, Failure> {

@@ -1,4 +1,4 @@
-//! Task streams: claims, reads and purging. Appends are specific to the engine: see [`crate::sqlite::journal`] and
+//! Task streams: claims and reads. Appends are specific to the engine: see [`crate::sqlite::journal`] and
 //! [`crate::postgres::appends`].
 
 use async_trait::async_trait;
@@ -10,11 +10,11 @@ use muster_protocol::streams::fold::Fold;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
-use super::tasks::{channels, reads};
+use super::tasks::reads;
 use crate::append::AppendReply;
 use crate::append::head::Head;
 use crate::logs::reading::{Log, read_chunks};
-use crate::logs::{FORMAT, journals, pending};
+use crate::logs::{FORMAT, journals};
 use crate::postgres::clocks::any_writer_before;
 use crate::sql::{Dialect, Failure, Row, Sql, transaction, values};
 use crate::sqlite::journal::{self, Memtable};
@@ -67,7 +67,7 @@ pub async fn claim(
                 Box::pin(journals::detach(sql, vec![id])).await?;
             }
             // A batch that is ending the task cannot close a row that is new. Wait for it, so that the head shows the end.
-            sql.exists("SELECT 1 FROM tasks WHERE id = ?1 FOR SHARE", &values![id]).await?;
+            sql.lock("SELECT 1 FROM tasks WHERE id = ?1 FOR SHARE", &values![id]).await?;
         }
     }
     head(sql, id, chunks_max, bytes_max).await
@@ -139,48 +139,6 @@ pub async fn seqs_of_keys(
     Log::open(sql, task).await?.seqs_of_keys(sql, keys).await
 }
 
-/// Deletes a bounded number of chunks of one task that ended before the cutoff; returns the count.
-pub async fn purge(sql: &Sql<'_>, ended_before: Timestamp, rows_max: usize) -> Result<usize, Failure> {
-    // Nodes that purge concurrently each take a different task.
-    let due =
-        "SELECT id FROM tasks WHERE has_chunks = true AND ended_at IS NOT NULL AND ended_at < ?1 LIMIT 1
-        FOR NO KEY UPDATE SKIP LOCKED";
-    let Some(task) = sql.optional(due, &values![ended_before], |row| row.take::<TaskId>()).await? else {
-        return Ok(0);
-    };
-    super::conversations::history::preserve(sql, task).await?;
-    sql.execute("DELETE FROM worker_checkpoints WHERE task = ?1", &values![task]).await?;
-    // Report progress even for an empty stream, so that the caller continues with the next.
-    Ok(drop_chunks(sql, task, rows_max).await?.max(1))
-}
-
-/// Deletes a bounded number of an ended task's chunks, oldest first; returns the count.
-pub async fn drop_chunks(sql: &Sql<'_>, task: TaskId, rows_max: usize) -> Result<usize, Failure> {
-    let query = "SELECT first_seq, last_seq, packed_bytes > 0 FROM streams WHERE task = ?1";
-    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
-    let (first_seq, last_seq, has_segments): (usize, usize, bool) =
-        sql.optional(query, &values![task], read).await?.unwrap_or((1, 0, false));
-    let kept_from = first_seq.saturating_add(rows_max).min(last_seq + 1);
-    let range = values![task, kept_from];
-    if has_segments {
-        Box::pin(pending::require_deletable(sql, &[task], kept_from as u64)).await?;
-        sql.execute("DELETE FROM stream_segments WHERE task = ?1 AND last_seq < ?2", &range).await?;
-    }
-    sql.execute("DELETE FROM chunks WHERE task = ?1 AND seq < ?2", &range).await?;
-    let is_emptied = kept_from > last_seq;
-    if is_emptied {
-        Box::pin(journals::erase(sql, &[task])).await?;
-    }
-    // A concurrent deletion may have gone further.
-    let note = "UPDATE streams SET first_seq = ?2, packed_bytes = CASE WHEN ?2 > last_seq THEN 0 ELSE packed_bytes END
-        WHERE task = ?1 AND first_seq <= ?2";
-    sql.execute(note, &range).await?;
-    let of_channel = channels::purge(sql, task).await?;
-    let note = "UPDATE tasks SET has_chunks = ?2 OR EXISTS (SELECT 1 FROM task_channel_chunks WHERE task = ?1) WHERE id = ?1";
-    sql.execute(note, &values![task, !is_emptied]).await?;
-    Ok(kept_from.saturating_sub(first_seq) + of_channel)
-}
-
 impl SqlStore {
     /// Chunks of the embedded store that are durable but not in their table yet.
     fn memtable(&self) -> Option<&Mutex<Memtable>> {
@@ -204,7 +162,7 @@ impl StreamStore for SqlStore {
             return self.stream_head(task, chunks_max, bytes_max).await;
         }
         // Ordered after queued appends, so that those of a stream actor that just crashed are included.
-        self.write_settled(task, transaction!(|sql| claim(sql, task, chunks_max, bytes_max).await)).await
+        self.write_stream(task, transaction!(|sql| claim(sql, task, chunks_max, bytes_max).await)).await
     }
 
     async fn stream_head(
@@ -215,7 +173,8 @@ impl StreamStore for SqlStore {
     ) -> StoreResult<StreamHead> {
         // Read the memtable first, as in `read_chunks`.
         let fresh = self.memtable().and_then(|memtable| memtable.lock().newest(task, chunks_max));
-        let mut found = self.read(transaction!(|sql| head(sql, task, chunks_max, bytes_max).await)).await?;
+        let mut found =
+            self.read_shared(transaction!(|sql| head(sql, task, chunks_max, bytes_max).await)).await?;
         if let Some((last_seq, fresh)) = fresh {
             found.last_seq = found.last_seq.max(last_seq);
             found.newest = journal::newest(found.newest, fresh, chunks_max, bytes_max);
@@ -224,12 +183,13 @@ impl StreamStore for SqlStore {
     }
 
     async fn set_producer_node(&self, task: TaskId, epoch: u64, node: SmolStr) -> StoreResult<bool> {
-        self.write_settled(task, transaction!(|sql| set_producer_node(sql, task, epoch, &node).await)).await
+        self.write_stream(task, transaction!(|sql| set_producer_node(sql, task, epoch, &node).await)).await
     }
 
     async fn producer_node(&self, task: TaskId) -> StoreResult<Option<SmolStr>> {
         const QUERY: &str = "SELECT producer_node FROM streams WHERE task = ?1 AND producer_node IS NOT NULL";
-        self.read(transaction!(|sql| sql.optional(QUERY, &values![task], |row| row.take()).await)).await
+        self.read_shared(transaction!(|sql| sql.optional(QUERY, &values![task], |row| row.take()).await))
+            .await
     }
 
     async fn append_chunks(&self, append: Append, done: AppendDone) {
@@ -274,13 +234,13 @@ impl StreamStore for SqlStore {
         let is_fresh = |key: &&SmolStr| found.iter().any(|(fresh, _)| fresh == *key);
         let others: Vec<SmolStr> = keys.iter().filter(|key| !is_fresh(key)).cloned().collect();
         if !others.is_empty() {
-            found.extend(self.read(transaction!(|sql| seqs_of_keys(sql, task, &others).await)).await?);
+            found.extend(self.read_shared(transaction!(|sql| seqs_of_keys(sql, task, &others).await)).await?);
         }
         found.sort_by_key(|(found, _)| keys.iter().position(|key| key == found));
         Ok(found)
     }
 
     async fn purge_streams(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize> {
-        self.write(transaction!(|sql| purge(sql, ended_before, rows_max).await)).await
+        self.write(transaction!(|sql| super::stream_expiry::purge(sql, ended_before, rows_max).await)).await
     }
 }

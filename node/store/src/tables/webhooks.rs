@@ -7,6 +7,9 @@
 //! entries. A counter in the webhook's row would make all task and money transactions of one owner wait for each other,
 //! in no fixed lock order.
 
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+
 use async_trait::async_trait;
 use muster_actors::ports::store::{
     AttemptEntry, Claim, Page, PageRequest, Settled, StoreError, StoreResult, WebhookScope, WebhookStore,
@@ -145,10 +148,7 @@ pub async fn queue_all(
     if !sql.exists(ANY, &[]).await? {
         return Ok(());
     }
-    for happening in happened() {
-        queue(sql, &happening).await?;
-    }
-    Ok(())
+    queue_each(sql, &happened()).await
 }
 
 /// Finds a row if any webhook exists.
@@ -167,25 +167,46 @@ pub const CONCERNED: &str = "SELECT id FROM webhooks WHERE id = ANY(ARRAY(
 
 /// Queues an event for the webhooks of its agents, their owners and its users.
 pub async fn queue(sql: &Sql<'_>, happening: &WebhookEvent) -> Result<(), Failure> {
-    // A suspended agent's webhooks receive only status changes.
-    let is_status = happening.event == EventKind::AgentStatusChanged;
-    let values = [
-        Value::ids(happening.agents.iter().copied()),
-        Value::ids(happening.users.iter().copied()),
-        happening.event.bit().into(),
-        is_status.into(),
-    ];
-    for webhook in sql.many(CONCERNED, &values, |row| row.take::<WebhookId>()).await? {
-        let delivery = Delivery {
-            id: happening.delivery(webhook),
-            event: happening.event.as_str().to_owned(),
-            data: happening.data.clone(),
-            created_at: happening.at,
-            attempts: 0,
-        };
-        insert(sql, webhook, &delivery, happening.subject).await?;
+    queue_each(sql, std::slice::from_ref(happening)).await
+}
+
+/// Like [`queue`], in one round trip.
+pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), Failure> {
+    let mut places = HashMap::new();
+    let mut lookups = Vec::new();
+    let audience = |event: &WebhookEvent| (event.agents.clone(), event.users.clone(), event.event.bit());
+    for event in events {
+        if let Entry::Vacant(place) = places.entry(audience(event)) {
+            place.insert(lookups.len());
+            lookups.push(concerned(sql, event));
+        }
+    }
+    let webhooks = sql.pipelined(lookups).await?;
+    for event in events {
+        for webhook in &webhooks[places[&audience(event)]] {
+            let delivery = Delivery {
+                id: event.delivery(*webhook),
+                event: event.event.as_str().to_owned(),
+                data: event.data.clone(),
+                created_at: event.at,
+                attempts: 0,
+            };
+            sql.defer(INSERT, &inserted(*webhook, &delivery, event.subject)).await?;
+        }
     }
     Ok(())
+}
+
+async fn concerned(sql: &Sql<'_>, event: &WebhookEvent) -> Result<Vec<WebhookId>, Failure> {
+    // A suspended agent's webhooks receive only status changes.
+    let is_status = event.event == EventKind::AgentStatusChanged;
+    let values = [
+        Value::ids(event.agents.iter().copied()),
+        Value::ids(event.users.iter().copied()),
+        event.event.bit().into(),
+        is_status.into(),
+    ];
+    sql.many(CONCERNED, &values, |row| row.take()).await
 }
 
 /// Counts only one partition of the backlog, because this runs inside task and ledger transactions. A counter in the
@@ -196,15 +217,10 @@ pub const INSERT: &str = "INSERT INTO deliveries (id, webhook, event, data, crea
     WHERE (SELECT count(*) FROM (SELECT 1 FROM deliveries d WHERE d.webhook = ?2 AND d.id BETWEEN ?7 AND ?8 LIMIT ?6) part) < ?6
     ON CONFLICT (id) DO NOTHING";
 
-/// Returns whether the delivery was queued. A concurrently deleted webhook is skipped without failing the transaction.
-async fn insert(
-    sql: &Sql<'_>,
-    webhook: WebhookId,
-    delivery: &Delivery,
-    subject: [u8; 16],
-) -> Result<bool, Failure> {
+/// The values for [`INSERT`], which skips a concurrently deleted webhook without failing the transaction.
+fn inserted(webhook: WebhookId, delivery: &Delivery, subject: [u8; 16]) -> [Value<'_>; 10] {
     let (first, last) = part_of(delivery.id);
-    let values = values![
+    values![
         delivery.id,
         webhook,
         &delivery.event,
@@ -215,13 +231,12 @@ async fn insert(
         last,
         first_due(delivery.created_at),
         subject,
-    ];
-    Ok(sql.execute(INSERT, &values).await? > 0)
+    ]
 }
 
 /// Queues a delivery for one webhook; `LimitReached` if its backlog is full.
 pub async fn queue_delivery(sql: &Sql<'_>, webhook: WebhookId, delivery: &Delivery) -> Result<(), Failure> {
-    if insert(sql, webhook, delivery, *webhook.as_bytes()).await? {
+    if sql.execute(INSERT, &inserted(webhook, delivery, *webhook.as_bytes())).await? > 0 {
         Ok(())
     } else {
         Err(StoreError::LimitReached.into())

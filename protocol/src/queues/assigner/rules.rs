@@ -7,6 +7,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::rules::allowance::AllowanceId;
 use crate::rules::wait_lane::WaitLane;
+use crate::rules::wanted::Purpose;
 use crate::tasks::lifecycle::event::{Event, Signal};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::machine::claim_lost;
@@ -28,8 +29,13 @@ impl Assigner<'_> {
         let claiming: HashSet<TaskId> = claiming.map(|(id, _)| *id).collect();
         for job in jobs.iter().filter(|job| claiming.contains(&job.id) && !job.work.status().is_final()) {
             if !self.admission.has_claim(job) {
-                self.admission.want(job);
+                self.admission.want(job, Purpose::Decide);
             }
+        }
+        // Allowances that are locked in one go are locked in the same order on all nodes.
+        if self.admission.has_wanted() {
+            let claimed = jobs.iter().filter(|job| job.work.held().is_some());
+            claimed.chain(self.batch.additions()).for_each(|job| self.admission.want(job, Purpose::Decide));
         }
     }
 
@@ -37,12 +43,10 @@ impl Assigner<'_> {
     pub fn want_allowances_after_events(&mut self) {
         for job in self.jobs.values().chain(&self.batch.new_jobs) {
             let has_asked = job.work.waits.budget.rule_question.is_some();
-            if job.as_created.is_some()
-                || has_asked
-                || self.admission.has_lost_claim(job)
-                || self.admission.may_leave_tickets(job)
-            {
-                self.admission.want(job);
+            if has_asked || self.admission.may_leave_tickets(job) {
+                self.admission.want(job, Purpose::Change);
+            } else if job.as_created.is_some() || self.admission.has_lost_claim(job) {
+                self.admission.want(job, Purpose::Decide);
             }
         }
     }
@@ -69,7 +73,20 @@ impl Assigner<'_> {
     }
 
     pub fn want_allowances_for_rows(&mut self, rows: &[(Place, Option<Job>)]) {
-        rows.iter().filter_map(|(_, job)| job.as_ref()).for_each(|job| self.admission.want(job));
+        rows.iter()
+            .filter_map(|(_, job)| job.as_ref())
+            .for_each(|job| self.admission.want(job, Purpose::Choose));
+    }
+
+    /// Treats the rows whose allowances another transaction has as if they were locked. Returns the position of the first.
+    pub fn skip_undecidable(&mut self, rows: &mut [(Place, Option<Job>)]) -> Option<i64> {
+        let mut first = None;
+        for ((position, _), job) in rows {
+            if job.take_if(|job| !self.admission.can_decide(job)).is_some() {
+                first.get_or_insert(*position);
+            }
+        }
+        first
     }
 
     /// Refuses an event that would give its worker a claim for which a rule has no room.
@@ -120,7 +137,10 @@ impl Assigner<'_> {
     }
 
     /// Admits the rows at a wait lane's front for which the rules have room.
-    pub fn serve_wait_lane(&mut self, lane: WaitLane, limit: usize, rows: Vec<(Place, Option<Job>)>) {
+    pub fn serve_wait_lane(&mut self, lane: WaitLane, limit: usize, mut rows: Vec<(Place, Option<Job>)>) {
+        if self.skip_undecidable(&mut rows).is_some() {
+            return self.admission.postpone(&lane);
+        }
         let stored = rows.into_iter().filter_map(|(_, job)| job);
         // The batch may have a newer state of a job.
         let mut jobs: Vec<Job> = stored.map(|job| self.jobs.get(&job.id).cloned().unwrap_or(job)).collect();

@@ -7,6 +7,7 @@ mod records;
 use std::sync::Arc;
 
 use serde::Deserialize;
+use smol_str::SmolStr;
 
 use super::event::{Act, Effect, Event, Reason, Signal, Wait};
 use super::machine::{DEADLINE_EXCEEDED, INPUT_EXPIRED, claim_lost};
@@ -86,6 +87,8 @@ pub struct Job {
     /// The last seq of the task's stream, if the task has a stream and it was read. A new task with a seq here is
     /// stored with its stream.
     pub last_seq: Option<u64>,
+    /// In a cluster, the node that owns the stream which is stored with a new task.
+    pub stream_owner: Option<SmolStr>,
     pub checkpoint: Option<Checkpoint>,
     /// The records that a new task copies from the task that it retries.
     pub inheritance: Option<Arc<Inheritance>>,
@@ -111,6 +114,7 @@ impl Job {
             goes_first: false,
             settlement: None,
             last_seq: None,
+            stream_owner: None,
             checkpoint: None,
             inheritance: None,
             conversation_name: None,

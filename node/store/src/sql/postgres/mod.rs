@@ -2,6 +2,8 @@
 
 pub mod connect;
 mod connections;
+pub mod lease;
+mod parameters;
 mod permits;
 pub mod pool;
 mod pooler;

@@ -9,7 +9,7 @@ use muster_actors::runtime::cache::Cache;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, Row, Statement};
 
-use super::pool::Parameter;
+use super::parameters::Parameter;
 
 /// More than the store has statements.
 const STATEMENTS_MAX: usize = 4_096;
@@ -42,12 +42,12 @@ impl Pooler {
 }
 
 /// A statement that one request can run.
-pub(super) enum Prepared<'a> {
+pub(super) enum Prepared {
     Named(Statement),
-    Unnamed(&'a str, Arc<[Type]>),
+    Unnamed(String, Arc<[Type]>),
 }
 
-impl Prepared<'_> {
+impl Prepared {
     pub fn types(&self) -> &[Type] {
         match self {
             Self::Named(statement) => statement.params(),

@@ -6,15 +6,20 @@ use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::backoff::Backoff;
 use tokio_postgres::error::SqlState;
 
-use super::pool::Lease;
+use super::lease::Lease;
 use crate::sql::failure::Failure;
 
 const BACKOFF: Backoff = Backoff { first_ms: 5, max_ms: 250 };
 /// Maximum attempts per call. The call timeout also applies.
 const TRIES_MAX: u32 = 100;
 
-/// Commits each statement by itself. One that times out is skipped, since the next attempt asks for it again.
-pub(super) async fn commit_each(connection: &Lease, statements: &[String]) -> Result<(), Failure> {
+/// Commits each statement that a failure asks for by itself. One that times out is skipped, since the next attempt asks for it
+/// again.
+pub(super) async fn prepare_retry(connection: &Lease, failure: &Failure) -> Result<(), Failure> {
+    let Failure::RetryAfter(statements) = failure else { return Ok(()) };
+    if !connection.set_at_rest(false) {
+        return Ok(());
+    }
     for statement in statements {
         let transaction = format!("BEGIN; {statement}; COMMIT");
         match connection.batch(&transaction).await {
@@ -24,6 +29,7 @@ pub(super) async fn commit_each(connection: &Lease, statements: &[String]) -> Re
             committed => committed?,
         }
     }
+    connection.set_at_rest(true);
     Ok(())
 }
 

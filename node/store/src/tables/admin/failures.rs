@@ -3,17 +3,18 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use muster_actors::ports::store::{AdminQuery, Page, PageRequest};
+use muster_actors::ports::store::{AdminQuery, Page};
 use muster_protocol::admin::stored::{FailureRow, StoredRow};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::text::cut_middle;
 use muster_protocol::step_records::record::failed_step;
 use muster_protocol::tasks::record::{cause_of, error_reason, error_type};
 
-use super::Rows;
-use super::select::{Order, page_of};
-use super::work::filtered_tasks;
-use crate::sql::{Failure, Row, Sql};
+use super::select::page_of;
+use super::{Rows, task_history};
+use crate::sql::{Failure, Row, Sql, values};
+use crate::tables::lists::List;
+use crate::tables::lists::tasks::TaskList;
 use crate::tables::tasks::damaged;
 use crate::tables::tasks::selection::awaits_retry;
 
@@ -36,14 +37,16 @@ fn read(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
     }))
 }
 
-pub async fn failures(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let mut select = filtered_tasks(&query.filter, false);
-    select.and(&format!("t.status = 'failed' AND {}", awaits_retry("t")));
+pub async fn failures(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Rows {
+    let mut list = task_history::matching(tasks, &query.filter);
+    list.statuses(&["failed"]);
+    list.and(&awaits_retry("tasks"));
     let columns =
         "t.id, CASE WHEN octet_length(t.error) <= 65536 THEN t.error END, t.capability, t.created_at";
-    let newest = PageRequest { limit: TASKS_MAX, after: None };
+    let List { listing, mut values, .. } = list.build("t", columns);
+    values.extend(values![[0xFF; 16], TASKS_MAX, 0_u8]);
     let mut groups = BTreeMap::new();
-    for row in select.page(sql, Order::Id("t.id"), &newest, columns, read).await?.items {
+    for row in sql.many(&listing, &values, read).await? {
         if let StoredRow::Failure(row) = row {
             let key = (row.capability.clone(), row.error_type.clone(), row.failed_step.clone());
             groups.entry(key).or_insert(row).count += 1;

@@ -1,5 +1,5 @@
-//! The console's lists and figures. They add no full index, because that slows the writes of all agents. Open and
-//! failed work is found through partial indexes; a search in text or in ended records may scan its table.
+//! The console's lists and figures. They add no full index, because that slows the writes of all agents. Open work is
+//! found through partial indexes, and ended tasks as in the API's lists. A search in the text of other records may scan their table.
 
 mod accounts;
 mod failures;
@@ -9,6 +9,7 @@ mod rules;
 mod schedules;
 mod select;
 mod storage;
+mod task_history;
 mod work;
 
 use async_trait::async_trait;
@@ -20,13 +21,15 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::names::Key;
 use muster_protocol::reports::backlog::{Load, QueueLoad};
 
+use super::lists::tasks::TaskList;
 use crate::SqlStore;
 use crate::sql::Row;
 use crate::sql::{Failure, Sql, transaction, values};
 
 type Rows = Result<Page<StoredRow>, Failure>;
 
-async fn rows(sql: &Sql<'_>, list: StoredList, query: &AdminQuery) -> Rows {
+async fn rows(sql: &Sql<'_>, list: StoredList, query: &AdminQuery, has_indexes: bool) -> Rows {
+    let tasks = TaskList::new(sql.dialect(), has_indexes);
     match list {
         StoredList::Agents => accounts::agents(sql, query).await,
         StoredList::Keys => accounts::keys(sql, query).await,
@@ -34,11 +37,11 @@ async fn rows(sql: &Sql<'_>, list: StoredList, query: &AdminQuery) -> Rows {
         StoredList::AppKeys => accounts::app_keys(sql, query).await,
         StoredList::Instances => hosted::instances(sql, query).await,
         StoredList::Storage => storage::owners(sql, query).await,
-        StoredList::Tasks => work::tasks(sql, query).await,
+        StoredList::Tasks => Box::pin(work::tasks(sql, query, tasks)).await,
         StoredList::Queues => work::queues(sql, query).await,
         StoredList::Rules => Box::pin(rules::rules(sql, query)).await,
         StoredList::Schedules => Box::pin(schedules::schedules(sql, query)).await,
-        StoredList::Failures => Box::pin(failures::failures(sql, query)).await,
+        StoredList::Failures => Box::pin(failures::failures(sql, query, tasks)).await,
         StoredList::Messages => work::messages(sql, query).await,
         StoredList::Webhooks => work::webhooks(sql, query).await,
         StoredList::Negotiations => money::negotiations(sql, query).await,
@@ -77,7 +80,8 @@ async fn unused_lists(sql: &Sql<'_>) -> Result<Vec<&'static str>, Failure> {
 #[async_trait]
 impl AdminStore for SqlStore {
     async fn admin_list(&self, list: StoredList, query: AdminQuery) -> StoreResult<Page<StoredRow>> {
-        self.read(transaction!(|sql| rows(sql, list, &query).await)).await
+        let has_indexes = self.has_filter_indexes();
+        self.read_list(transaction!(|sql| rows(sql, list, &query, has_indexes).await)).await
     }
 
     async fn backlog(
@@ -86,7 +90,7 @@ impl AdminStore for SqlStore {
         stuck_before: Timestamp,
         now: Timestamp,
     ) -> StoreResult<Backlog> {
-        self.read(transaction!(|sql| work::backlog(sql, user, stuck_before, now).await)).await
+        self.read_list(transaction!(|sql| work::backlog(sql, user, stuck_before, now).await)).await
     }
 
     async fn troubled_queues(&self, stuck_before: Timestamp, limit: usize) -> StoreResult<Vec<QueueLoad>> {

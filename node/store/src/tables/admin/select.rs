@@ -115,14 +115,8 @@ impl Select {
         }
     }
 
-    /// SQL's `lower` may know only ASCII, so other letters are tried as typed, lower, upper and capitalised.
     pub fn with_any_case(&mut self, condition: &str, text: &str) {
-        let lower = text.to_lowercase();
-        let capitalised =
-            lower.chars().take(1).flat_map(char::to_uppercase).chain(lower.chars().skip(1)).collect();
-        let forms = [text.to_owned(), text.to_uppercase(), capitalised, lower];
-        let forms = BTreeSet::from(forms.map(|form| form.to_ascii_lowercase()));
-        let condition = any(forms.into_iter().map(|form| self.bind(condition, form)));
+        let condition = any(cases_of(text).into_iter().map(|form| self.bind(condition, form)));
         self.and(&condition);
     }
 
@@ -185,6 +179,17 @@ pub fn page_of<T>(all: Vec<T>, request: &PageRequest) -> (Vec<T>, Page<StoredRow
     let (total, end) = (all.len() as u64, skipped.saturating_add(request.limit as u64));
     let items = all.into_iter().skip(usize::try_from(skipped).unwrap_or(usize::MAX)).take(request.limit);
     (items.collect(), Page { items: Vec::new(), total, next: (end < total).then(|| place_bytes(end)) })
+}
+
+/// What SQL's `lower` may make of a text in any case. It may know only ASCII, so other letters are tried as typed, lower, upper
+/// and capitalised.
+pub fn cases_of(text: &str) -> BTreeSet<String> {
+    let lower = text.to_lowercase();
+    let capitalised =
+        lower.chars().take(1).flat_map(char::to_uppercase).chain(lower.chars().skip(1)).collect();
+    BTreeSet::from(
+        [text.to_owned(), text.to_uppercase(), capitalised, lower].map(|form| form.to_ascii_lowercase()),
+    )
 }
 
 fn any(conditions: impl Iterator<Item = String>) -> String {

@@ -1,6 +1,6 @@
 //! Lists and counts of tasks, queues, messages and webhook deliveries.
 
-use muster_actors::ports::store::{AdminQuery, Page, StoreError};
+use muster_actors::ports::store::{AdminQuery, Page, PageRequest, StoreError};
 use muster_protocol::admin::stored::{AttemptRow, MessageRow, QueueRow, StoredRow, TaskRow, WebhookRow};
 use muster_protocol::admin::{Backlog, Filter};
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -11,10 +11,11 @@ use muster_protocol::reports::backlog::{Load, Queue, QueueLoad};
 use muster_protocol::tasks::record::terms::QueueRecord;
 use muster_protocol::tasks::record::{NOBODY, TaskStatus};
 
-use super::Rows;
 use super::select::{Order, Select};
+use super::{Rows, task_history};
 use crate::sql::pages::{page_rows, place_after, place_bytes, whole};
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::tables::lists::tasks::TaskList;
 use crate::tables::tasks::{damaged, selection};
 
 const OPEN: &str = "t.status IN ('pending', 'in_progress')";
@@ -33,31 +34,25 @@ const PREVIEW_CHARS: usize = 80;
 const WEBHOOK_STATUS: &str = "CASE WHEN h.disabled_at IS NOT NULL THEN 'disabled'
     WHEN h.failing_since IS NOT NULL THEN 'failing' ELSE 'active' END";
 
-fn select_tasks(filter: &Filter, only_open: bool) -> Select {
-    let index = if only_open && filter.agent.is_none() { " INDEXED BY tasks_open" } else { "" };
-    // With a join, SQLite reads all of an agent's tasks to find the newest.
-    let work = if only_open { " LEFT JOIN work w ON w.id = t.id" } else { "" };
-    let mut select = Select::from(&format!("tasks t{index}{work}"));
-    if only_open {
-        select.and(OPEN);
-    }
+fn open_tasks(filter: &Filter) -> Select {
+    let index = if filter.agent.is_none() { " INDEXED BY tasks_open" } else { "" };
+    let mut select = Select::from(&format!("tasks t{index} LEFT JOIN work w ON w.id = t.id"));
+    select.and(OPEN);
     select.of_user(filter.user, &["t.client_owner"], &["t.provider"]);
     select.of_agent(filter.agent, &["t.client", "t.provider"]);
     select
 }
 
-/// The tasks that match all of a filter but its status.
-pub(super) fn filtered_tasks(filter: &Filter, only_open: bool) -> Select {
-    let mut select = select_tasks(filter, only_open);
+/// The open tasks that match all of a filter but its status.
+fn matching_open_tasks(filter: &Filter) -> Select {
+    let mut select = open_tasks(filter);
     if let Some(text) = &filter.text {
         // An end user's name may look like an id.
-        let of_end_user = select.bind("SELECT id FROM tasks WHERE external_client = ?", text.clone());
-        let by_id = filter.id().map(|id| {
-            select.bind(" UNION ALL SELECT ?::uuid UNION ALL SELECT id FROM tasks WHERE hiring = ?", id)
-        });
-        select.and(&format!("t.id IN ({of_end_user}{})", by_id.unwrap_or_default()));
+        let of_end_user = select.bind("t.external_client = ?", text.clone());
+        let by_id = filter.id().map(|id| select.bind(" OR t.id = ? OR t.hiring = ?", id));
+        select.and(&(of_end_user + &by_id.unwrap_or_default()));
     }
-    select.with("t.id IN (SELECT id FROM tasks WHERE parent = ?)", filter.parent);
+    select.with("t.parent = ?", filter.parent);
     if let Some(capability) = &filter.capability {
         select.with_any_case("lower(t.capability) = ?", capability);
     }
@@ -66,31 +61,47 @@ pub(super) fn filtered_tasks(filter: &Filter, only_open: bool) -> Select {
     select
 }
 
-pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Rows {
     let (filter, status) = (&query.filter, query.filter.status.as_deref());
-    let only_open =
-        matches!(status, Some("open" | "waiting" | "parked" | "held" | "stuck" | "pending" | "in_progress"));
-    let mut select = filtered_tasks(filter, only_open);
+    let mut select = matching_open_tasks(filter);
     match status {
         Some("open") => {}
         Some("held") => select.and(LIMITED),
         Some("waiting") => select.and(WAITING),
         Some("parked") => select.and(PARKED),
         Some("stuck") => select.with(STUCK, Some(query.stuck_before)),
-        Some("dead_letter") => select.and("t.id IN (SELECT task FROM dead_letters)"),
-        // Written out, so that the partial index applies.
-        Some(status @ ("failed" | "cancelled")) => {
-            select.and(&format!("t.status IN ('failed', 'cancelled') AND t.status = '{status}'"))
-        }
-        _ => select.with("t.status = ?", filter.status.clone()),
+        Some("pending" | "in_progress") => select.with("t.status = ?", filter.status.clone()),
+        _ => return Box::pin(any_tasks(sql, query, tasks)).await,
     }
+    task_rows(sql, select, query, &query.page).await
+}
+
+async fn any_tasks(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Rows {
+    let mut list = task_history::matching(tasks, &query.filter);
+    match query.filter.status.as_deref() {
+        None => {}
+        Some("dead_letter") => list.among("SELECT task FROM dead_letters"),
+        Some(status) => list.statuses(TaskStatus::parse(status).map(TaskStatus::as_str).as_slice()),
+    }
+    let Page { items: ids, total, next } =
+        task_history::ids(sql, &list.build("tasks", "id"), &query.page).await?;
+    let mut select = Select::from("tasks t");
+    select.with("t.id = ANY(?)", Some(Value::Ids(ids)));
+    Ok(Page {
+        total,
+        next,
+        ..task_rows(sql, select, query, &PageRequest { after: None, ..query.page }).await?
+    })
+}
+
+async fn task_rows(sql: &Sql<'_>, mut select: Select, query: &AdminQuery, request: &PageRequest) -> Rows {
     let stuck = select.bind(STUCK, query.stuck_before);
     let columns = format!(
         "t.queue, t.id, t.status, t.capability, t.client, t.provider,
         EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND {WAITING}), {OPEN} AND ({stuck}), {INPUT_BEGINNING},
         t.external_client, t.ended_at - t.created_at, t.created_at, t.updated_at, t.tags"
     );
-    select.page(sql, Order::Id("t.id"), &query.page, &columns, read_task_row).await
+    select.page(sql, Order::Id("t.id"), request, &columns, read_task_row).await
 }
 
 fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
@@ -119,7 +130,7 @@ fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
 
 /// In alphabetical order. A capability does not fit into a cursor, which therefore holds an offset.
 pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let mut select = select_tasks(&query.filter, true);
+    let mut select = open_tasks(&query.filter);
     select.and("w.id IS NOT NULL");
     select.search(&query.filter, "t.id = ?", &["t.capability"]);
     let skipped = query.page.after.map_or(0, |_| place_after(&query.page));
@@ -159,7 +170,7 @@ pub async fn troubled_queues(
     stuck_before: Timestamp,
     limit: usize,
 ) -> Result<Vec<QueueLoad>, Failure> {
-    let mut tasks = select_tasks(&Filter::all(None), true);
+    let mut tasks = open_tasks(&Filter::all(None));
     let (stuck, limit) = (tasks.bind(STUCK, stuck_before), tasks.bind("?", whole(limit)));
     let list = format!(
         "SELECT owner, capability, version, waiting, running, stuck FROM (
@@ -187,7 +198,7 @@ pub async fn capability_loads(sql: &Sql<'_>, limit: usize) -> Result<Vec<(String
     let of_tasks = format!(
         "SELECT lower(t.capability), count(*) FILTER (WHERE {WAITING}), count(*) FILTER (WHERE {RUNNING})
         FROM {} AND ({WAITING} OR {RUNNING}) GROUP BY 1 ORDER BY count(t.client_owner) = 0, count(*) DESC, 1 LIMIT ?1",
-        select_tasks(&Filter::all(None), true).rows
+        open_tasks(&Filter::all(None)).rows
     );
     let limit = whole(limit);
     let mut loads = sql.many(&of_tasks, &values![limit], read_load).await?;
@@ -291,7 +302,7 @@ pub async fn backlog(
     let messages_waiting = select_messages(&filter, Some("waiting")).count(sql).await?;
     let dead_letters = select_messages(&filter, Some("dead_letter")).count(sql).await?;
 
-    let mut tasks = select_tasks(&filter, true);
+    let mut tasks = open_tasks(&filter);
     let stuck = tasks.bind(STUCK, stuck_before);
     let counts = format!(
         "SELECT count(*) FILTER (WHERE t.status = 'pending'), count(*) FILTER (WHERE t.status = 'in_progress'),

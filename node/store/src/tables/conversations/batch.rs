@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use futures_util::future::try_join;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::conversations::conversation::Conversation;
 use muster_protocol::conversations::steering::SteeredTurn;
@@ -56,10 +57,10 @@ pub async fn read(
     for owner in &owners {
         counting.push(row_counts::of(sql, row_counts::CONVERSATIONS, owner));
     }
-    let counts = sql.pipelined(counting).await?;
+    let bases = versions::bases(sql, new.iter().map(|turn| turn.conversation.id).collect());
+    let (counts, base_versions) = try_join(sql.pipelined(counting), bases).await?;
     relations.counts = owners.into_iter().zip(counts).collect();
-    relations.base_versions =
-        versions::bases(sql, new.iter().map(|turn| turn.conversation.id).collect()).await?;
+    relations.base_versions = base_versions;
     Ok(())
 }
 

@@ -1,6 +1,6 @@
-//! Deletes a conversation: marks it at once, and erases its tasks a few at a time. Their rows stay, for the ledger.
+//! Deletes conversations: marks them at once, and erases their tasks a few at a time. Their rows stay, for the ledger.
 
-use muster_actors::ports::store::{ErasedTasks, StoreError};
+use muster_actors::ports::store::ErasedTasks;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -8,15 +8,23 @@ use muster_protocol::conversations::conversation::Conversation;
 use muster_protocol::conversations::end_user::bare_error;
 use muster_protocol::tasks::record::Task;
 
-use super::{UPDATE, count, lock, updated, versions};
-use crate::sql::{Failure, Sql, values};
+use super::{UPDATE, count, lock, select, updated, versions};
+use crate::sql::{Dialect, Failure, Sql, Value, values};
 use crate::tables::erasure::tasks;
-use crate::tables::streams;
-use crate::tables::tasks::reads;
+use crate::tables::stream_expiry::{self, CHUNK_COUNT};
 
-/// Bounds of one transaction.
-const TASKS_MAX: usize = 32;
+use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
+
+/// Chunks that one transaction deletes.
 const CHUNKS_MAX: usize = 2_000;
+
+/// Tasks that one transaction erases. All writes to the embedded store wait for it.
+const fn tasks_max(dialect: Dialect) -> usize {
+    match dialect {
+        Dialect::Sqlite => 32,
+        Dialect::Postgres => 256,
+    }
+}
 
 /// The lowest id of a turn that was added at this time.
 fn first_id_at(time: Timestamp) -> TaskId {
@@ -31,91 +39,102 @@ pub async fn due(sql: &Sql<'_>, idle_since: Timestamp, limit: usize) -> Result<V
     sql.many(list, &values![first_id_at(idle_since), limit], |row| row.take()).await
 }
 
-pub async fn mark(
-    sql: &Sql<'_>,
-    id: ConversationId,
-    idle_since: Option<Timestamp>,
-) -> Result<Conversation, Failure> {
-    let mut conversation = lock(sql, id).await?;
-    if conversation.is_deleted {
-        return Ok(conversation);
-    }
-    // A turn or the retry of a child may have come since the conversation was found idle.
-    let has_open_child =
-        "SELECT 1 FROM tasks WHERE conversation = ?1 AND parent IS NOT NULL AND ended_at IS NULL LIMIT 1";
-    if let Some(since) = idle_since
-        && (conversation.last_turn >= first_id_at(since) || sql.exists(has_open_child, &values![id]).await?)
-    {
-        return Err(StoreError::NotFound.into());
-    }
-    conversation.is_deleted = true;
-    sql.execute(&UPDATE, &updated(&conversation)).await?;
-    count(sql, std::slice::from_ref(&conversation), -1).await?;
+pub async fn mark(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, Failure> {
+    let mut conversations = [lock(sql, id).await?];
+    mark_locked(sql, &mut conversations).await?;
+    let [conversation] = conversations;
     Ok(conversation)
 }
 
-pub async fn erase_some(sql: &Sql<'_>, id: ConversationId) -> Result<Option<ErasedTasks>, Failure> {
-    if !sql
-        .exists("SELECT 1 FROM conversations WHERE id = ?1 AND is_deleted = true FOR UPDATE", &values![id])
-        .await?
-    {
-        return Ok(None);
-    }
-    let list = "SELECT id FROM tasks WHERE conversation = ?1 AND parent IS NOT NULL
-        UNION ALL SELECT task FROM turns WHERE conversation = ?1 LIMIT ?2";
-    let tasks: Vec<TaskId> = sql.many(list, &values![id, TASKS_MAX], |row| row.take()).await?;
-    if tasks.is_empty() {
-        let delete = "DELETE FROM conversations WHERE id = ?1 RETURNING version";
-        versions::note_deleted(sql, id, sql.one(delete, &values![id], |row| row.take()).await?).await?;
-        return Ok(None);
-    }
-    let mut done = ErasedTasks::default();
-    let mut chunks_left = CHUNKS_MAX;
-    for id in tasks {
-        let task = reads::without_input(sql, id).await?;
-        if !task.status.is_final() {
-            done.open.push(id);
-            continue;
-        }
-        chunks_left = chunks_left.saturating_sub(streams::drop_chunks(sql, id, chunks_left).await?);
-        if sql.exists("SELECT 1 FROM tasks WHERE id = ?1 AND has_chunks", &values![id]).await? {
-            break;
-        }
-        erase(sql, task).await?;
-        done.erased.push(id);
-    }
-    Ok(Some(done))
+/// Marks those of the conversations that are still idle, unless they are locked. Also returns those that were marked before.
+pub async fn mark_idle(
+    sql: &Sql<'_>,
+    ids: &[ConversationId],
+    idle_since: Timestamp,
+) -> Result<Vec<Conversation>, Failure> {
+    let ids = [Value::ids(ids.iter().copied())];
+    let mut found = select(sql, "id = ANY(?1) FOR UPDATE SKIP LOCKED", &ids).await?;
+    // A turn or the retry of a child may have come since a conversation was found idle.
+    let query = "SELECT conversation FROM tasks WHERE conversation = ANY(?1) AND parent IS NOT NULL AND ended_at IS NULL";
+    let with_open_child: Vec<ConversationId> = sql.many(query, &ids, |row| row.take()).await?;
+    found.retain(|one| {
+        one.is_deleted || one.last_turn < first_id_at(idle_since) && !with_open_child.contains(&one.id)
+    });
+    mark_locked(sql, &mut found).await.map(|()| found)
 }
 
-async fn erase(sql: &Sql<'_>, mut task: Task) -> Result<(), Failure> {
-    tasks::lock(sql, &[task.id]).await?;
-    tasks::erase_copies(sql, &[task.id]).await?;
+async fn mark_locked(sql: &Sql<'_>, conversations: &mut [Conversation]) -> Result<(), Failure> {
+    let mut marked = Vec::new();
+    for conversation in conversations.iter_mut().filter(|conversation| !conversation.is_deleted) {
+        conversation.is_deleted = true;
+        marked.push(conversation.clone());
+    }
+    sql.defer_each(&UPDATE, &marked.iter().map(updated).collect::<Vec<_>>()).await?;
+    count(sql, &marked, -1).await
+}
+
+pub async fn erase_some(sql: &Sql<'_>, ids: &[ConversationId]) -> Result<Option<ErasedTasks>, Failure> {
+    let lock =
+        "SELECT id FROM conversations WHERE id = ANY(?1) AND is_deleted IS TRUE ORDER BY id FOR UPDATE";
+    let ids: Vec<ConversationId> =
+        sql.many(lock, &[Value::ids(ids.iter().copied())], |row| row.take()).await?;
+    if ids.is_empty() {
+        return Ok(None);
+    }
+    let list = format!(
+        "SELECT {}, {CHUNK_COUNT} FROM tasks WHERE id = ANY(ARRAY(
+             SELECT id FROM tasks WHERE conversation = ANY(?1) AND parent IS NOT NULL
+             UNION ALL SELECT task FROM turns WHERE conversation = ANY(?1) LIMIT ?2))",
+        *WITHOUT_INPUT
+    );
+    let asked = [Value::ids(ids), tasks_max(sql.dialect()).into()];
+    let found: Vec<(Task, usize)> = sql.many(&list, &asked, |row| Ok((read_task(row)?, row.take()?))).await?;
+    let (mut ended, open): (Vec<_>, Vec<_>) = found.into_iter().partition(|(task, _)| task.status.is_final());
+    let sizes: Vec<_> = ended.iter().map(|(task, chunks)| (task.id, *chunks)).collect();
+    let (erased, _) = stream_expiry::first_within(&sizes, CHUNKS_MAX);
+    ended.truncate(erased.len());
+    match sizes.first() {
+        Some((long, _)) if erased.is_empty() => {
+            _ = Box::pin(stream_expiry::drop_chunks(sql, *long, CHUNKS_MAX)).await?
+        }
+        Some(_) => Box::pin(erase(sql, ended.into_iter().map(|(task, _)| task).collect())).await?,
+        None => {}
+    }
+    let delete = "DELETE FROM conversations WHERE id = ANY(?1)
+        AND (SELECT 1 FROM turns WHERE conversation = conversations.id LIMIT 1) IS NULL
+        AND (SELECT 1 FROM tasks WHERE conversation = conversations.id AND parent IS NOT NULL LIMIT 1) IS NULL RETURNING id, version";
+    versions::note_deleted(sql, sql.many(delete, &asked[..1], |row| Ok((row.take()?, row.take()?))).await?)
+        .await?;
+    Ok(Some(ErasedTasks { erased, open: open.into_iter().map(|(task, _)| task.id).collect() }))
+}
+
+async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
+    let ids: Vec<TaskId> = ended.iter().map(|task| task.id).collect();
+    tasks::lock(sql, &ids).await?;
+    stream_expiry::drop_streams(sql, &ids).await?;
+    tasks::erase_copies(sql, &ids).await?;
+    let ids = [Value::ids(ids)];
     let saved = ["worker_checkpoints", "task_checkpoints", "steps", "task_logs", "answered_questions"];
     for table in
         ["turns", "turn_parts", "turn_states", "notes", "task_events", "callbacks"].into_iter().chain(saved)
     {
-        sql.execute(&format!("DELETE FROM {table} WHERE task = ?1"), &values![task.id]).await?;
+        sql.defer(&format!("DELETE FROM {table} WHERE task = ANY(?1)"), &ids).await?;
     }
-    if let Some(record) = &mut task.queue {
+    for record in ended.iter_mut().filter_map(|task| task.queue.as_mut()) {
         // The name may be used again, and the id with it.
         record.links.conversation = None;
         record.waits.answered.clear();
         record.schedule = None;
         record.is_erased = true;
     }
-    sql.execute(
-        "UPDATE timeline SET message = NULL WHERE task = ?1 AND message IS NOT NULL",
-        &values![task.id],
-    )
-    .await?;
+    sql.defer("UPDATE timeline SET message = NULL WHERE task = ANY(?1) AND message IS NOT NULL", &ids)
+        .await?;
     // The tags and the amounts stay, or an end user could take their cost out of their organisation's sums.
-    sql.execute("UPDATE task_usage SET step = NULL WHERE task = ?1", &values![task.id]).await?;
-    let erase = "UPDATE tasks SET input = 'null', output = NULL, error = ?2, progress_message = NULL, metadata = NULL, claims = NULL,
-        conversation = NULL, queue = ?3, updated_at = updated_at + 1 WHERE id = ?1";
-    sql.execute(
-        erase,
-        &values![task.id, task.error.as_ref().map(bare_error), task.queue.as_ref().map(Json::of)],
-    )
-    .await
-    .map(drop)
+    sql.defer("UPDATE task_usage SET step = NULL WHERE task = ANY(?1)", &ids).await?;
+    let erase = "UPDATE tasks SET input = 'null', output = NULL, error = ?2, progress_message = NULL, metadata = NULL,
+        claims = NULL, conversation = NULL, queue = ?3, updated_at = updated_at + 1 WHERE id IN (?1)";
+    let row = |task: &Task| {
+        Vec::from(values![task.id, task.error.as_ref().map(bare_error), task.queue.as_ref().map(Json::of)])
+    };
+    sql.defer_each(erase, &ended.iter().map(row).collect::<Vec<_>>()).await
 }

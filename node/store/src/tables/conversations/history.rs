@@ -17,7 +17,7 @@ use crate::damage::Damage;
 use crate::sql::pages::marks;
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::streams;
-use crate::tables::tasks::columns::{WHOLE, read_task};
+use crate::tables::tasks::columns::{WHOLE, WITHOUT_INPUT, read_task};
 use crate::tables::tasks::damaged::{self, LOST_PARTS};
 use crate::tables::tasks::reads;
 use crate::tables::tasks::{notes, retries};
@@ -196,28 +196,43 @@ pub(super) async fn save_fold(sql: &Sql<'_>, task: TaskId, folded: &Folded) -> R
 async fn insert_fold(sql: &Sql<'_>, task: TaskId, folded: &Folded) -> Result<(), Failure> {
     let insert =
         "INSERT INTO turn_parts (task, last_seq, parts) VALUES (?1, ?2, ?3) ON CONFLICT (task) DO NOTHING";
-    sql.execute(insert, &values![task, folded.last_seq, &folded.parts]).await.map(drop)
+    sql.defer(insert, &values![task, folded.last_seq, &folded.parts]).await
 }
 
 const CHILD_FOLD_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Folds an ended task whose chunks are about to be dropped: a turn that nobody has read, or a child whose text is its
-/// result while its parent is open or can be retried.
-pub async fn preserve(sql: &Sql<'_>, id: TaskId) -> Result<(), Failure> {
-    let is_needed =
-        "SELECT 1 FROM tasks t WHERE id = ?1 AND NOT EXISTS (SELECT 1 FROM turn_parts WHERE task = ?1)
-        AND (EXISTS (SELECT 1 FROM turns WHERE task = ?1) OR status = 'completed' AND octet_length(output) = 4
-            AND EXISTS (SELECT 1 FROM tasks p WHERE p.id = t.parent AND p.status <> 'completed'))";
-    if !sql.exists(is_needed, &values![id]).await? {
-        return Ok(());
+/// Folds that are in memory at once.
+const FOLDED_AT_ONCE: usize = 64;
+
+/// Folds the ended tasks whose chunks are about to be dropped, if they are turns that nobody has read, or children whose text
+/// is their result while their parent is open or can be retried.
+pub async fn preserve(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), Failure> {
+    let needed = format!(
+        "SELECT {} FROM tasks t WHERE id = ANY(?1) AND (SELECT 1 FROM turn_parts WHERE task = t.id) IS NULL
+         AND ((SELECT 1 FROM turns WHERE task = t.id) IS NOT NULL OR status = 'completed' AND octet_length(output) = 4
+             AND (SELECT p.status FROM tasks p WHERE p.id = t.parent) <> 'completed')",
+        *WITHOUT_INPUT
+    );
+    for tasks in
+        sql.many(&needed, &[Value::ids(ids.iter().copied())], read_task).await?.chunks(FOLDED_AT_ONCE)
+    {
+        let mut folds = Vec::new();
+        for task in tasks {
+            folds.push(preserve_one(sql, task));
+        }
+        sql.pipelined(folds).await?;
     }
-    let task = reads::without_input(sql, id).await?;
+    Ok(())
+}
+
+async fn preserve_one(sql: &Sql<'_>, task: &Task) -> Result<(), Failure> {
+    let id = task.id;
     if task.turn_of().is_some() {
         let mut fold = streams::fold(sql, id).await?;
-        if steering::keeps_untaken(&task) {
-            steering::add_untaken(&mut fold, &task, &notes::notes(sql, id).await?);
+        if steering::keeps_untaken(task) {
+            steering::add_untaken(&mut fold, task, &notes::notes(sql, id).await?);
         }
-        return save_fold(sql, id, &Folded::of_ended(fold, &task)).await;
+        return save_fold(sql, id, &Folded::of_ended(fold, task)).await;
     }
     // Only the output of turns is bounded when it is written.
     let mut fold = Fold::default();
@@ -230,7 +245,7 @@ pub async fn preserve(sql: &Sql<'_>, id: TaskId) -> Result<(), Failure> {
     if fold.bytes > CHILD_FOLD_BYTES_MAX || task.output != Some(Json::null()) {
         return Ok(());
     }
-    insert_fold(sql, id, &Folded::of_ended(fold, &task)).await
+    insert_fold(sql, id, &Folded::of_ended(fold, task)).await
 }
 
 /// A year of daily digests.

@@ -201,7 +201,8 @@ async fn patch(
 #[async_trait]
 impl ConversationStore for SqlStore {
     async fn conversation(&self, id: ConversationId) -> StoreResult<Option<Conversation>> {
-        let mut found = self.read(transaction!(|sql| select(sql, "id = ?1", &values![id]).await)).await?;
+        let mut found =
+            self.read_shared(transaction!(|sql| select(sql, "id = ?1", &values![id]).await)).await?;
         Ok(found.pop().filter(|found| !found.is_deleted))
     }
 
@@ -219,7 +220,7 @@ impl ConversationStore for SqlStore {
         words: TitleSearch,
         page: PageRequest,
     ) -> StoreResult<Page<Conversation>> {
-        self.read(transaction!(|sql| search(sql, owner.id(), &words, &page).await)).await
+        self.read_list(transaction!(|sql| search(sql, owner.id(), &words, &page).await)).await
     }
 
     async fn patch_conversation(
@@ -289,12 +290,16 @@ impl ConversationStore for SqlStore {
         self.read(transaction!(|sql| erasure::due(sql, idle_since, limit).await)).await
     }
 
-    async fn delete_conversation(
+    async fn delete_conversation(&self, id: ConversationId) -> StoreResult<Conversation> {
+        self.write(transaction!(|sql| erasure::mark(sql, id).await)).await
+    }
+
+    async fn delete_idle_conversations(
         &self,
-        id: ConversationId,
-        idle_since: Option<Timestamp>,
-    ) -> StoreResult<Conversation> {
-        self.write(transaction!(|sql| erasure::mark(sql, id, idle_since).await)).await
+        ids: Vec<ConversationId>,
+        idle_since: Timestamp,
+    ) -> StoreResult<Vec<Conversation>> {
+        self.write(transaction!(|sql| erasure::mark_idle(sql, &ids, idle_since).await)).await
     }
 
     async fn remove_turn(
@@ -306,7 +311,7 @@ impl ConversationStore for SqlStore {
         self.write(transaction!(|sql| removal::remove_turn(sql, id, task, now).await)).await
     }
 
-    async fn erase_conversation(&self, id: ConversationId) -> StoreResult<Option<ErasedTasks>> {
-        self.write(transaction!(|sql| erasure::erase_some(sql, id).await)).await
+    async fn erase_conversations(&self, ids: Vec<ConversationId>) -> StoreResult<Option<ErasedTasks>> {
+        self.write(transaction!(|sql| erasure::erase_some(sql, &ids).await)).await
     }
 }

@@ -26,7 +26,7 @@ pub async fn remove_turn(
         return Ok(TurnRemoval::Removed);
     };
     if conversation.turn_count == 1 || conversation.is_deleted {
-        return erasure::mark(sql, id, None).await.map(|_| TurnRemoval::WasLast);
+        return erasure::mark(sql, id).await.map(|_| TurnRemoval::WasLast);
     }
     // The states of later turns go too, since they may repeat what this turn has said.
     change_from(sql, task, "DELETE FROM turn_states").await?;

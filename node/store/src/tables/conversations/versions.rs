@@ -2,7 +2,7 @@
 //!
 //! A row stands for all ids with the same first two bytes. So the table is bounded, and says nothing about any user.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use muster_protocol::base::ids::ConversationId;
 
@@ -13,10 +13,17 @@ fn bucket(id: ConversationId) -> u32 {
     u16::from_be_bytes([first, second]).into()
 }
 
-pub async fn note_deleted(sql: &Sql<'_>, id: ConversationId, version: u64) -> Result<(), Failure> {
+pub async fn note_deleted(sql: &Sql<'_>, deleted: Vec<(ConversationId, u64)>) -> Result<(), Failure> {
+    let mut highest = BTreeMap::new();
+    for (id, version) in deleted {
+        let kept = highest.entry(bucket(id)).or_insert(version);
+        *kept = version.max(*kept);
+    }
     let raise = "INSERT INTO deleted_versions (bucket, version) VALUES (?1, ?2)
         ON CONFLICT (bucket) DO UPDATE SET version = greatest(deleted_versions.version, excluded.version)";
-    sql.execute(raise, &values![bucket(id), version]).await.map(drop)
+    let rows: Vec<_> =
+        highest.into_iter().map(|(bucket, version)| Vec::from(values![bucket, version])).collect();
+    sql.defer_each(raise, &rows).await
 }
 
 async fn base(sql: &Sql<'_>, id: ConversationId) -> Result<u64, Failure> {

@@ -47,7 +47,8 @@ impl ErasureStore for SqlStore {
         if due.is_empty() {
             return Ok(Some(ExpiredTasks { deleted: Vec::new(), has_spared, next: last }));
         }
-        let (deleted, is_all) = self.write(transaction!(|sql| tasks::delete(sql, &due).await)).await?;
+        let (deleted, is_all) =
+            self.write(transaction!(|sql| tasks::delete_unlocked(sql, &due).await)).await?;
         Ok(Some(ExpiredTasks { deleted, has_spared, next: if is_all { last } else { after } }))
     }
 

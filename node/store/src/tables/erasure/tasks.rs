@@ -1,5 +1,6 @@
 //! Deletes ended tasks, for retention and for erasure. Children go before their parents.
 
+use futures_util::future::try_join;
 use muster_actors::ports::store::erasure::{
     AccountId, DeletedTask, ExpiryCursor, NAMED_MAX, TaskBatch, TaskSelection,
 };
@@ -12,9 +13,11 @@ use super::list;
 use crate::catalog::{self, Erased};
 use crate::damage::Damage;
 use crate::logs::{journals, pending};
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::locks::Lockable;
+use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+use crate::tables::stream_expiry::{self, CHUNK_COUNT};
 use crate::tables::tasks::{reads, retries};
-use crate::tables::{files, idempotency, messages, streams};
+use crate::tables::{files, idempotency, messages};
 
 /// Tasks that one transaction erases.
 const TASKS_MAX: usize = 32;
@@ -156,7 +159,7 @@ pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
 /// A cancellation is still delivered, without content, because it may be the only way to release what the task has booked.
 async fn erase_deliveries(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     let values = values![Value::ids(tasks.iter().copied()), EventKind::TaskCancelled.as_str()];
-    sql.execute("DELETE FROM deliveries WHERE subject = ANY(?1) AND event <> ?2", &values).await?;
+    sql.defer("DELETE FROM deliveries WHERE subject = ANY(?1) AND event <> ?2", &values).await?;
     let read = |row: &mut Row<'_>| {
         let id: [u8; 16] = row.take()?;
         let data = row.cell()?.json_or("{}", Damage::somewhere_in("deliveries")).unwrap_or_else(Json::null);
@@ -170,7 +173,7 @@ async fn erase_deliveries(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
 /// Deliveries that an older node has queued have no subject, so their data is searched for these ids.
 pub async fn erase_older_deliveries(sql: &Sql<'_>, ids: &[impl ToString + Sync]) -> Result<(), Failure> {
     let rows: Vec<_> = ids.iter().map(|id| Vec::from(values![id.to_string()])).collect();
-    sql.each("DELETE FROM deliveries WHERE subject IS NULL AND strpos(data, ?1) > 0", &rows).await.map(drop)
+    sql.defer_each("DELETE FROM deliveries WHERE subject IS NULL AND strpos(data, ?1) > 0", &rows).await
 }
 
 /// Locks tasks and their streams. Also waits for the responses that are being stored.
@@ -179,15 +182,29 @@ pub async fn lock(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     sql.lock("SELECT 1 FROM tasks WHERE id = ANY(?1) ORDER BY id FOR UPDATE", &list(tasks)).await
 }
 
+/// Like [`delete`]. A task that another transaction has locked is left for a later run.
+pub async fn delete_unlocked(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>, bool), Failure> {
+    let mut tasks = tasks.to_vec();
+    if sql.dialect() == Dialect::Postgres {
+        let try_lock = |table, key| {
+            Lockable { table, key, strength: "UPDATE" }
+                .try_lock(sql, tasks.iter().map(|id| *id.as_bytes()).collect())
+        };
+        let (streams, rows) = try_join(try_lock("streams", "task"), try_lock("tasks", "id")).await?;
+        tasks.retain(|id| !streams.contains(id.as_bytes()) && !rows.contains(id.as_bytes()));
+    }
+    Box::pin(delete(sql, &tasks)).await
+}
+
 /// Deletes as many of these ended, childless tasks as suit one transaction. Also returns whether that was all of them.
 pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>, bool), Failure> {
     lock(sql, tasks).await?;
-    let weighed = "SELECT id, client_owner, capability, has_chunks, (octet_length(input) + coalesce(octet_length(output), 0)) / 1024
+    let weighed = format!(
+        "SELECT id, client_owner, capability, has_chunks, (octet_length(input) + coalesce(octet_length(output), 0)) / 1024
             + coalesce((SELECT sum(1 + bytes / 1024)::bigint FROM steps WHERE task = tasks.id), 0)
             + coalesce((SELECT sum(1 + coalesce(octet_length(body), 0) / 1024)::bigint FROM task_events WHERE task = tasks.id), 0)
-            + CASE WHEN has_chunks THEN coalesce((SELECT last_seq + 1 - first_seq FROM streams WHERE task = tasks.id), 0)
-                + coalesce((SELECT sum(chunks + bytes / 1024)::bigint FROM task_channel_streams WHERE task = tasks.id), 0) ELSE 0 END
-        FROM tasks WHERE id = ANY(?1)";
+            + {CHUNK_COUNT}
+        FROM tasks WHERE id = ANY(?1)");
     let read = |row: &mut Row<'_>| {
         Ok((
             DeletedTask { id: row.take()?, owner: row.take()?, capability: row.take()? },
@@ -195,7 +212,7 @@ pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>
             row.take()?,
         ))
     };
-    let found: Vec<(DeletedTask, bool, usize)> = sql.many(weighed, &list(tasks), read).await?;
+    let found: Vec<(DeletedTask, bool, usize)> = sql.many(&weighed, &list(tasks), read).await?;
     let count = found.len();
     let mut room = WEIGHT_MIN.max(tasks.len() * WEIGHT_PER_TASK);
     let mut deleted = Vec::new();
@@ -204,7 +221,7 @@ pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>
             break;
         }
         if weight > room && has_chunks {
-            streams::drop_chunks(sql, task.id, room).await?;
+            stream_expiry::drop_chunks(sql, task.id, room).await?;
             return Ok((deleted, false));
         }
         room = room.saturating_sub(weight);
@@ -226,11 +243,11 @@ async fn delete_rows(sql: &Sql<'_>, tasks: &[Value<'_>]) -> Result<(), Failure> 
         "UPDATE handoffs SET parent_task = NULL WHERE parent_task = ANY(?1)",
         "UPDATE tasks SET hiring = NULL WHERE hiring = ANY(ARRAY(SELECT id FROM hirings WHERE task = ANY(?1))) AND id <> ALL(?1)",
     ] {
-        sql.execute(unlink, tasks).await?;
+        sql.defer(unlink, tasks).await?;
     }
     for (table, rule) in catalog::erasure_rules() {
         if let Erased::WithTask(condition) = rule {
-            sql.execute(&format!("DELETE FROM {table} WHERE {condition}"), tasks).await?;
+            sql.defer(&format!("DELETE FROM {table} WHERE {condition}"), tasks).await?;
         }
     }
     Ok(())

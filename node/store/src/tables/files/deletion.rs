@@ -1,5 +1,7 @@
 //! Finds the files that nothing keeps, and deletes their rows.
 
+use std::collections::HashMap;
+
 use muster_actors::ports::store::files::{AT_ONCE, FileSelection};
 use muster_protocol::base::ids::{AgentId, FileId, TaskId};
 use muster_protocol::base::time::Timestamp;
@@ -8,7 +10,7 @@ use muster_protocol::files::file::StoredFile;
 use super::{COLUMNS, read};
 use crate::sql::{Failure, Row, Sql, Value, values};
 
-/// Pieces that one transaction deletes. The embedded store overwrites them.
+/// Pieces that one transaction deletes of each file. The embedded store overwrites them.
 const PIECES_MAX: usize = 4;
 
 /// A deletion that has failed is tried again after this time.
@@ -73,50 +75,56 @@ pub async fn released(
     sql.many(&query, &asked, |row| row.take()).await
 }
 
-pub async fn review(sql: &Sql<'_>, id: FileId, now: Timestamp) -> Result<Option<StoredFile>, Failure> {
+/// Returns the files that are to be deleted.
+pub async fn review(sql: &Sql<'_>, ids: &[FileId], now: Timestamp) -> Result<Vec<StoredFile>, Failure> {
     let due = format!(
-        "SELECT {COLUMNS}, state = 'ready', kept_until FROM files WHERE id = ?1 AND (due_at <= ?2 OR state = 'discarded') FOR UPDATE"
+        "SELECT {COLUMNS}, state = 'ready', kept_until FROM files WHERE id = ANY(?1) AND (due_at <= ?2 OR state = 'discarded')
+         ORDER BY id FOR UPDATE"
     );
     let read_due = |row: &mut Row<'_>| Ok((read(row)?, row.take()?, row.take()?));
-    let found: Option<(StoredFile, bool, Timestamp)> =
-        sql.optional(&due, &values![id, now], read_due).await?;
-    let Some((file, is_ready, kept_until)) = found else { return Ok(None) };
-    if is_ready {
-        let never_stored =
-            format!("DELETE FROM task_files WHERE file = ?1 AND stored_by <= ?2 AND NOT {HAS_TASK}");
-        sql.execute(&never_stored, &values![id, now]).await?;
-        let awaited = format!("SELECT max(stored_by) FROM task_files WHERE file = ?1 AND NOT {HAS_TASK}");
-        let awaited_until: Option<Timestamp> = sql.one(&awaited, &values![id], |row| row.take()).await?;
-        let is_held = is_held(sql, id).await?;
-        let next = awaited_until.or(Some(kept_until).filter(|until| !is_held && *until > now));
-        if is_held || next.is_some() {
-            return sql
-                .execute("UPDATE files SET due_at = ?2 WHERE id = ?1", &values![id, next])
-                .await
-                .map(|_| None);
-        }
-    }
-    sql.execute(
-        "UPDATE files SET state = 'discarded', due_at = ?2 WHERE id = ?1",
-        &values![id, now.plus_ms(AGAIN_MS)],
+    let found: Vec<(StoredFile, bool, Timestamp)> =
+        sql.many(&due, &[Value::ids(ids.iter().copied()), now.into()], read_due).await?;
+    let ready =
+        [Value::ids(found.iter().filter(|(_, is_ready, _)| *is_ready).map(|(file, ..)| file.id)), now.into()];
+    sql.defer(
+        &format!("DELETE FROM task_files WHERE file = ANY(?1) AND stored_by <= ?2 AND NOT {HAS_TASK}"),
+        &ready,
     )
     .await?;
-    Ok(Some(file))
+    let holders = format!(
+        "SELECT id, (SELECT 1 FROM task_files WHERE file = files.id AND {HAS_TASK} LIMIT 1) IS NOT NULL,
+             (SELECT max(stored_by) FROM task_files WHERE file = files.id AND NOT {HAS_TASK}) FROM files WHERE id = ANY(?1)"
+    );
+    let holders =
+        sql.many(&holders, &ready[..1], |row| Ok((row.take()?, (row.take()?, row.take()?)))).await?;
+    let holders: HashMap<FileId, (bool, Option<Timestamp>)> = holders.into_iter().collect();
+    let (mut kept, mut discarded) = (Vec::new(), Vec::new());
+    for (file, _, kept_until) in found {
+        match holders.get(&file.id).copied() {
+            Some((true, next) | (_, next @ Some(_))) => kept.push(Vec::from(values![file.id, next])),
+            Some(_) if kept_until > now => kept.push(Vec::from(values![file.id, kept_until])),
+            _ => discarded.push(file),
+        }
+    }
+    sql.defer_each("UPDATE files SET due_at = ?2 WHERE id IN (?1)", &kept).await?;
+    let asked = [Value::ids(discarded.iter().map(|file| file.id)), now.plus_ms(AGAIN_MS).into()];
+    sql.defer("UPDATE files SET state = 'discarded', due_at = ?2 WHERE id = ANY(?1)", &asked).await?;
+    Ok(discarded)
 }
 
-/// Returns whether the file is gone.
-pub async fn delete_some(sql: &Sql<'_>, id: FileId) -> Result<bool, Failure> {
-    let id = values![id];
-    if !sql.exists("SELECT 1 FROM files WHERE id = ?1 AND state = 'discarded' FOR UPDATE", &id).await? {
+/// Returns whether the files are gone.
+pub async fn delete_some(sql: &Sql<'_>, ids: &[FileId]) -> Result<bool, Failure> {
+    let lock = "SELECT id FROM files WHERE id = ANY(?1) AND state = 'discarded' ORDER BY id FOR UPDATE";
+    let ids: Vec<FileId> = sql.many(lock, &[Value::ids(ids.iter().copied())], |row| row.take()).await?;
+    if ids.is_empty() {
         return Ok(true);
     }
-    let some = format!(
-        "DELETE FROM file_pieces WHERE file = ?1
-            AND number IN (SELECT number FROM file_pieces WHERE file = ?1 ORDER BY number LIMIT {PIECES_MAX})"
-    );
-    if sql.execute(&some, &id).await? == PIECES_MAX {
+    let pieces_max = PIECES_MAX * ids.len();
+    let asked = [Value::ids(ids), pieces_max.into()];
+    let some = "DELETE FROM file_pieces WHERE ctid = ANY(ARRAY(SELECT ctid FROM file_pieces WHERE file = ANY(?1) LIMIT ?2))";
+    if sql.execute(some, &asked).await? == pieces_max {
         return Ok(false);
     }
-    sql.execute("DELETE FROM task_files WHERE file = ?1", &id).await?;
-    sql.execute("DELETE FROM files WHERE id = ?1", &id).await.map(|_| true)
+    sql.defer("DELETE FROM task_files WHERE file = ANY(?1)", &asked[..1]).await?;
+    sql.defer("DELETE FROM files WHERE id = ANY(?1)", &asked[..1]).await.map(|()| true)
 }

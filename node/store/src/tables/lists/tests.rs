@@ -1,9 +1,10 @@
 //! Uses each database's own diagnostics to check that lists do not scan a long history.
 
-use muster_actors::ports::store::{PageRequest, Store};
-use muster_protocol::base::ids::AgentId;
+use muster_actors::ports::store::{COUNTED_MAX, PageRequest, Store, TaskFilter};
+use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::limits::Limits;
 use muster_protocol::money::ledger::Account;
+use muster_protocol::tasks::record::TaskStatus;
 use rusqlite::{Connection, StatementStatus, ToSql};
 use tokio_postgres::NoTls;
 use tokio_postgres::types::ToSql as PostgresToSql;
@@ -11,6 +12,7 @@ use tokio_postgres::types::ToSql as PostgresToSql;
 use super::*;
 use crate::SqlStore;
 use crate::conformance::{add_agent, user};
+use crate::sql::Value;
 use crate::sql::statement::{for_postgres, for_sqlite};
 
 /// Rows of each table for each pair of agents.
@@ -137,7 +139,7 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
     use muster_protocol::tasks::hiring::HiringStatus;
     let (agent, user) = (Some(cast.own), Some(cast.user));
     let (long, page) = (COUNTED_MAX, ROWS as usize);
-    let tasks = |filter| super::tasks(dialect, &filter);
+    let tasks = |filter| tasks::filtered(tasks::TaskList::new(dialect, true), &filter);
     let hirings = |filter| super::hirings(dialect, "id, status", &filter);
     let negotiations = |filter| super::negotiations(dialect, &filter);
     let mut lists = Vec::new();

@@ -47,25 +47,31 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
     }
     // SQLite would otherwise pick the narrower index of all messages.
     let received = if is_queued { "messages INDEXED BY messages_open" } else { "messages" };
+    let not_sent = format!(" AND NOT (from_agent {own})");
     let sides = match sides(filter) {
         (true, true) => vec![
             format!("messages WHERE from_agent {own}"),
-            format!("{received} WHERE to_agent {own} AND NOT (from_agent {own})"),
+            format!("{received} WHERE to_agent {own}{not_sent}"),
         ],
         (true, false) => vec![format!("messages WHERE from_agent {own}")],
         _ => vec![format!("{received} WHERE to_agent {own}")],
     };
-    let of_sides =
-        |part: &dyn Fn(&String) -> String| sides.iter().map(part).collect::<Vec<_>>().join(" UNION ALL ");
-    let counted = of_sides(&|side| format!("SELECT seq FROM {side}{conditions}"));
+    let counted = sides
+        .iter()
+        .map(|side| format!("SELECT seq FROM {side}{conditions}"))
+        .collect::<Vec<_>>()
+        .join(" UNION ALL ");
     let (after, rows) = (values.len() + 1, values.len() + 2);
-    let listed = of_sides(&|side| {
+    // A page does not exclude the first side's messages from the second, where it would pass over all of them.
+    let newest = |side: &String| {
+        let side = side.replace(&not_sent, "");
         format!(
-            "SELECT * FROM (SELECT {COLUMNS} FROM {side}{conditions} AND seq < ?{after}
-             ORDER BY seq DESC LIMIT ?{rows}) AS side"
+            "SELECT * FROM (SELECT seq FROM {side}{conditions} AND seq < ?{after} ORDER BY seq DESC LIMIT ?{rows}) AS side"
         )
-    });
-    let listing = format!("{listed} ORDER BY seq DESC LIMIT ?{rows}");
+    };
+    let listing = format!(
+        "SELECT {COLUMNS} FROM messages WHERE seq = ANY(ARRAY(SELECT seq FROM ({}) AS sides ORDER BY seq DESC LIMIT ?{rows}))
+         ORDER BY seq DESC", sides.iter().map(newest).collect::<Vec<_>>().join(" UNION "));
     (counting(&format!("({counted}) AS sides")), listing, values)
 }
 

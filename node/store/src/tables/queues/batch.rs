@@ -1,27 +1,59 @@
 //! The transaction of a batch: reads what the [`Assigner`] asks for, and writes what it has decided.
 
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use futures_util::future::{try_join, try_join4};
-use muster_protocol::queues::assigner::Assigner;
+use muster_protocol::base::ids::AgentId;
+use muster_protocol::queues::assigner::{Assigner, Cursor};
 use muster_protocol::queues::batch::{Batch, BatchResult};
 use muster_protocol::queues::planner::Scan;
 use muster_protocol::queues::relations::Missing;
 use muster_protocol::rules::admission::RuleChanges;
 use muster_protocol::rules::rulebook::Rulebook;
-use muster_protocol::tasks::lifecycle::event::Effect;
+use muster_protocol::rules::wanted::Purpose;
+use muster_protocol::tasks::lifecycle::event::{Act, Effect, Event};
 use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::position::Place;
 
-use super::{keys, workers};
+use super::{blocked, keys, workers};
 use crate::logs::journals;
+use crate::sql::locks::Locks;
 use crate::sql::{Failure, Sql};
-use crate::tables::tasks::jobs::{self, QueueChanges, locks, positions};
+use crate::tables::outcomes::KnownOutcomes;
+use crate::tables::rules::RuleCache;
+use crate::tables::rules::allowances::Allowances;
+use crate::tables::rules::batch::Loader;
+use crate::tables::tasks::jobs::{self, Assumptions, QueueChanges, locks, positions};
 use crate::tables::tasks::{events, steps, waits};
 use crate::tables::{conversations, rules};
 
-/// Fails with `Conflict` if the rules are no longer the stored ones.
-pub async fn apply(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<BatchResult, Failure> {
-    let (mut jobs, mut rule_changes, mut result) = Box::pin(decide(sql, batch, rules)).await?;
+/// What a batch is decided by, apart from its own rows.
+#[derive(Clone, Copy)]
+pub struct Setting<'a> {
+    pub rules: &'a Rulebook,
+    pub cache: &'a RuleCache,
+    pub locks: Locks,
+}
+
+/// Fails with `Conflict` if the rules are no longer the stored ones, or if a first webhook was added.
+pub async fn apply(
+    sql: &Sql<'_>,
+    batch: &Batch,
+    Setting { rules, cache, locks }: Setting<'_>,
+) -> Result<BatchResult, Failure> {
+    let mut loader = Loader { allowances: Allowances::new(rules.version, batch.now), cache, locks };
+    let (mut rest, mut deferred) = (None, HashSet::new());
+    if locks == Locks::Skip {
+        let blocked = Box::pin(blocked::find(sql, batch, rules, &mut loader.allowances)).await?;
+        rest = Some(blocked.rest_of(batch));
+        deferred = blocked.tasks;
+    }
+    let batch = rest.as_ref().unwrap_or(batch);
+    let outcomes = KnownOutcomes::read(sql, ending_agents(batch), locks);
+    let (outcomes, decided) = try_join(outcomes, Box::pin(decide(sql, batch, rules, &mut loader))).await?;
+    let (mut jobs, mut rule_changes, result) = decided;
+    let mut result = BatchResult { deferred, ..result };
     locks::read_inputs(sql, &mut jobs).await?;
     // All at once: each fence that is found missing costs an attempt.
     let with_parts =
@@ -38,10 +70,11 @@ pub async fn apply(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bat
     let queue = QueueChanges {
         positions: positions::take(sql, &jobs, &batch.floors, batch.now).await?,
         heartbeat: batch.heartbeat.as_ref(),
-        rules_version: Some(rules.version),
+        assumptions: Some(Assumptions { rules_version: rules.version, has_webhooks: cache.has_webhooks() }),
+        outcomes,
     };
     jobs::save(sql, &mut jobs, &queue, batch.now).await?;
-    Box::pin(rules::batch::write(sql, &mut rule_changes)).await?;
+    Box::pin(rules::batch::write(sql, &mut rule_changes, &loader.allowances)).await?;
     result.allowance_due_at = rule_changes.due_at();
     let new_messages = batch.new_jobs.iter().filter_map(|job| Some((job.lane, job.position()?)));
     let unlimited = jobs.iter().filter(|job| !job.is_limited());
@@ -54,10 +87,20 @@ pub async fn apply(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bat
     Ok(result)
 }
 
+/// The agents whose calls may count for their reputation.
+fn ending_agents(batch: &Batch) -> Vec<AgentId> {
+    let agents = batch.events.iter().filter_map(|(_, event)| match event {
+        Event::Call(worker, _, Act::Complete(_) | Act::Fail { .. } | Act::GiveUp(_)) => Some(worker.agent),
+        _ => None,
+    });
+    agents.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
 async fn decide(
     sql: &Sql<'_>,
     batch: &Batch,
     rules: &Rulebook,
+    loader: &mut Loader<'_>,
 ) -> Result<(Vec<Job>, RuleChanges, BatchResult), Failure> {
     let claimants = batch.claimants();
     let uncounted = claimants.iter().copied().filter(|agent| !batch.claims.contains_key(agent)).collect();
@@ -73,18 +116,26 @@ async fn decide(
     let mut assigner = Assigner::new(batch, rules, candidates, claims);
     assigner.skip_repeated(taken_keys);
     assigner.inboxes = inboxes;
-    apply_events(sql, batch, &mut assigner, jobs).await?;
+    apply_events(sql, batch, &mut assigner, loader, jobs).await?;
     assigner.want_allowances_after_events();
     if batch.has_due_allowances {
         assigner.admission.want_due(rules::batch::due(sql, batch.now).await?);
     }
-    load_allowances(sql, &mut assigner).await?;
+    // The first scan's rows are read first, so that their allowances are locked together with the others.
+    let mut scans = batch.scans.iter();
+    let mut found = read_scan(sql, &mut assigner, scans.next()).await?;
+    load_allowances(sql, &mut assigner, loader).await?;
     assigner.count_new_room();
-    for scan in &batch.scans {
-        run_scan(sql, &mut assigner, scan).await?;
+    loop {
+        if let Some(found) = found {
+            Box::pin(assign_scanned(sql, &mut assigner, loader, found)).await?;
+        }
+        let Some(scan) = scans.next() else { break };
+        found = read_scan(sql, &mut assigner, Some(scan)).await?;
+        load_allowances(sql, &mut assigner, loader).await?;
     }
     if assigner.admission.has_allowances() {
-        Box::pin(rules::batch::serve_wait_lanes(sql, &mut assigner)).await?;
+        Box::pin(rules::batch::serve_wait_lanes(sql, &mut assigner, loader)).await?;
     }
     assigner.assign_new();
     for agent in assigner.agents_with_stale_leases() {
@@ -93,23 +144,29 @@ async fn decide(
     Ok(assigner.finish())
 }
 
-async fn load_allowances(sql: &Sql<'_>, assigner: &mut Assigner<'_>) -> Result<(), Failure> {
-    Box::pin(rules::batch::load(sql, assigner)).await
+async fn load_allowances(
+    sql: &Sql<'_>,
+    assigner: &mut Assigner<'_>,
+    loader: &mut Loader<'_>,
+) -> Result<(), Failure> {
+    Box::pin(loader.load(sql, &mut assigner.admission)).await
 }
 
 async fn apply_events(
     sql: &Sql<'_>,
     batch: &Batch,
     assigner: &mut Assigner<'_>,
+    loader: &mut Loader<'_>,
     mut jobs: Vec<Job>,
 ) -> Result<(), Failure> {
     conversations::batch::read(sql, batch, &jobs, &mut assigner.relations).await?;
     assigner.want_allowances_for_events(&jobs);
-    if !assigner.admission.missing().is_empty() {
-        // Whoever has one of them may be waiting for the rules' lock, so they must be locked before that.
+    if assigner.admission.has_wanted() {
+        // Whoever has one of them may be waiting for an allowance, so they must be locked before those.
+
         Box::pin(locks::relatives(sql, jobs.iter().flat_map(Job::relatives).collect())).await?;
     }
-    load_allowances(sql, assigner).await?;
+    load_allowances(sql, assigner, loader).await?;
     while let Some(missing) = assigner.apply_events(std::mem::take(&mut jobs)) {
         match missing {
             Missing::Jobs(ids) => jobs = locks::relatives(sql, ids).await?,
@@ -122,8 +179,22 @@ async fn apply_events(
     Ok(())
 }
 
-async fn run_scan<'a>(sql: &Sql<'_>, assigner: &mut Assigner<'a>, scan: &'a Scan) -> Result<(), Failure> {
-    let Some(mut cursor) = assigner.begin_scan(scan) else { return Ok(()) };
+/// A scan with the locked rows at the front of its lane.
+struct Found<'a> {
+    scan: &'a Scan,
+    cursor: Cursor<'a>,
+    rows: Vec<(Place, Option<Job>)>,
+}
+
+/// `None` if the scan's workers have no free slot any more.
+async fn read_scan<'a>(
+    sql: &Sql<'_>,
+    assigner: &mut Assigner<'a>,
+    scan: Option<&'a Scan>,
+) -> Result<Option<Found<'a>>, Failure> {
+    let Some((scan, cursor)) = scan.and_then(|scan| Some((scan, assigner.begin_scan(scan)?))) else {
+        return Ok(None);
+    };
     let rows = locks::front(sql, scan, cursor.limit).await?;
     let unlocked =
         rows.iter().filter_map(|(_, job)| assigner.relations.missing_conversation(job.as_ref()?)).collect();
@@ -132,33 +203,52 @@ async fn run_scan<'a>(sql: &Sql<'_>, assigner: &mut Assigner<'a>, scan: &'a Scan
         assigner.set_leased_load(agent, workers::leased_load(sql, agent).await?);
     }
     assigner.want_allowances_for_rows(&rows);
-    load_allowances(sql, assigner).await?;
+    Ok(Some(Found { scan, cursor, rows }))
+}
+
+async fn assign_scanned(
+    sql: &Sql<'_>,
+    assigner: &mut Assigner<'_>,
+    loader: &mut Loader<'_>,
+    Found { scan, mut cursor, mut rows }: Found<'_>,
+) -> Result<(), Failure> {
+    // While a lock is held for long, the next poll is soon enough for the rows that it keeps.
+    if let Some(position) = assigner.skip_undecidable(&mut rows).filter(|_| loader.locks == Locks::Wait) {
+        assigner.scan_again(scan.lane, position);
+    }
     assigner.assign_queued(&mut cursor, rows);
     if assigner.wants_direct(&cursor) {
         let jobs = locks::claimable_direct(sql, scan.lane, cursor.limit).await?;
-        jobs.iter().for_each(|job| assigner.admission.want(job));
-        load_allowances(sql, assigner).await?;
+        jobs.iter().for_each(|job| assigner.admission.want(job, Purpose::Decide));
+        load_allowances(sql, assigner, loader).await?;
         assigner.assign_direct(&mut cursor, jobs);
     }
     assigner.end_scan(cursor);
     Ok(())
 }
 
-/// Reads where earlier attempts left the tasks that were just claimed again. The states that they have kept do not count.
+/// Reads where earlier attempts left the tasks that were just claimed again.
 async fn read_earlier_output(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
+    let mut reads = Vec::new();
     for job in jobs {
         if job.work.attempt > 1
             && job.task().is_some()
             && matches!(job.effects.last(), Some(Effect::Claimed(_)))
         {
-            let last_seq = waits::last_seq(sql, job.id, job.work.waits.parts);
-            let (last_seq, checkpoint) = try_join(last_seq, waits::checkpoint(sql, job.id)).await?;
-            job.last_seq = Some(last_seq);
-            job.checkpoint = checkpoint;
-            if job.turn_of().is_some() {
-                conversations::states::delete(sql, job.id).await?;
-            }
+            reads.push(read_output_of(sql, job));
         }
+    }
+    sql.pipelined(reads).await.map(drop)
+}
+
+/// The states that an earlier attempt has kept do not count.
+async fn read_output_of(sql: &Sql<'_>, job: &mut Job) -> Result<(), Failure> {
+    let last_seq = waits::last_seq(sql, job.id, job.work.waits.parts);
+    let (last_seq, checkpoint) = try_join(last_seq, waits::checkpoint(sql, job.id)).await?;
+    job.last_seq = Some(last_seq);
+    job.checkpoint = checkpoint;
+    if job.turn_of().is_some() {
+        conversations::states::delete(sql, job.id).await?;
     }
     Ok(())
 }

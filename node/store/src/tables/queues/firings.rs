@@ -2,14 +2,18 @@
 
 use muster_protocol::queues::batch::{Batch, BatchResult};
 use muster_protocol::queues::firings;
-use muster_protocol::rules::rulebook::Rulebook;
+
 use muster_protocol::schedules::firing::Firing;
 
 use super::batch;
 use crate::sql::{Failure, Sql};
 use crate::tables::schedules;
 
-pub async fn apply(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<BatchResult, Failure> {
+pub async fn apply(
+    sql: &Sql<'_>,
+    batch: &Batch,
+    setting: batch::Setting<'_>,
+) -> Result<BatchResult, Failure> {
     let versions =
         schedules::try_lock(sql, batch.firings.iter().map(|firing| firing.schedule.id).collect()).await?;
     let is_current = |firing: &&Firing| versions.get(&firing.schedule.id) == Some(&firing.schedule.version);
@@ -17,7 +21,7 @@ pub async fn apply(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bat
     let starting = firings::batch_of(&firings, batch);
     let mut result = BatchResult::default();
     if starting.has_work() {
-        result = Box::pin(batch::apply(sql, &starting, rules)).await?;
+        result = Box::pin(batch::apply(sql, &starting, setting)).await?;
     }
     result.fired = firings::fired(&firings, &result, batch.now);
     schedules::save_fired(sql, &result.fired, batch.now).await?;

@@ -1,7 +1,8 @@
 //! Work queues. An operation on a given task waits for its locks, in this order: conversation, stream, root, task, work
-//! row, the rules, agents, accounts. A claim for the next available work skips locked rows.
+//! row, allowances, agents, accounts. A claim for the next available work skips locked rows.
 
 mod batch;
+mod blocked;
 mod firings;
 mod groups;
 mod keys;
@@ -27,43 +28,68 @@ use muster_protocol::tasks::record::terms::{Lane, QueueAudience};
 use smol_str::SmolStr;
 
 use super::tasks::writes;
+use crate::sql::locks::Locks;
 use crate::sql::pages::counting;
-use crate::sql::{Transaction, Typed, transaction, values};
-use crate::{Database, SqlStore};
+use crate::sql::{Execution, Output, Statements, Transaction, Typed, transaction, values};
+use crate::{Database, SqlStore, postgres};
 
 /// A batch that meets more fails, and its tasks are stored one by one.
 const KEY_CONFLICTS_MAX: usize = 3;
 
 impl SqlStore {
     async fn try_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {
-        match self.try_batch_with(batch.clone(), false).await {
-            Err(StoreError::Conflict) => self.try_batch_with(batch, true).await,
-            result => result,
+        // The rules cannot change once a try has read them, but a first webhook can still be added.
+        for has_stale_rules in [false, true] {
+            match self.try_batch_with(batch.clone(), has_stale_rules).await {
+                Err(StoreError::Conflict) => {}
+                result => return result,
+            }
         }
+        self.try_batch_with(batch, true).await
     }
 
     async fn try_batch_with(&self, batch: Arc<Batch>, has_stale_rules: bool) -> StoreResult<BatchResult> {
         // The journal checks appends against cached heads, so first settle the streams that may end.
         let named = batch.affected_tasks(|_| true).collect();
-        let may_end = batch.affected_tasks(|event| !event.is_upkeep()).collect();
-        let cache = self.rules.clone();
-        let apply: Transaction<BatchResult> = transaction!(|sql| {
-            let rules = if has_stale_rules { Box::pin(cache.refresh(sql)).await? } else { cache.get() };
-            if batch.firings.is_empty() {
-                batch::apply(sql, &batch, &rules).await
-            } else {
-                Box::pin(firings::apply(sql, &batch, &rules)).await
-            }
-        });
-        let execution = match &self.database {
-            Database::Embedded(database) => database.write(named, apply.statements),
-            Database::Postgres(database) => {
-                database.appends.detach(may_end).await?;
-                database.write_by_key(apply.statements)
-            }
+        let statements = |locks| {
+            let (batch, cache) = (batch.clone(), self.rules.clone());
+            let apply: Transaction<BatchResult> = transaction!(|sql| {
+                let rules = if has_stale_rules { Box::pin(cache.refresh(sql)).await? } else { cache.get() };
+                let setting = batch::Setting { rules: &rules, cache: &cache, locks };
+                if batch.firings.is_empty() {
+                    Box::pin(batch::apply(sql, &batch, setting)).await
+                } else {
+                    Box::pin(firings::apply(sql, &batch, setting)).await
+                }
+            });
+            apply.statements
+        };
+        let execution: Execution<'_> = match &self.database {
+            Database::Embedded(database) => database.write(named, statements(Locks::Wait)),
+            Database::Postgres(database) => Box::pin(write_to_postgres(database, &batch, &statements)),
         };
         Typed::new(execution).await
     }
+}
+
+async fn write_to_postgres(
+    database: &postgres::Database,
+    batch: &Batch,
+    statements: &(dyn Fn(Locks) -> Statements + Sync),
+) -> StoreResult<Output> {
+    let (contention, pool) = (&database.contention, &database.append_pool);
+    let may_end =
+        batch.affected_tasks(|event| !event.is_upkeep()).filter(|task| !batch.deferred.contains(task));
+    let detached = database.appends.detach(may_end.collect());
+    if !batch.may_defer {
+        detached.await?;
+        return contention.write_in_turns(pool, contention.lock_wait, &statements(Locks::Wait)).await;
+    }
+    match tokio::time::timeout(contention.lock_wait, detached).await {
+        Ok(detached) => detached?,
+        Err(_) => contention.begin_skipping(batch.now),
+    }
+    contention.write_shared(pool, batch.now, statements).await
 }
 
 #[async_trait]
@@ -155,7 +181,7 @@ impl WorkStore for SqlStore {
         agents: Vec<AgentId>,
         now: Timestamp,
     ) -> StoreResult<HashMap<AgentId, Candidate>> {
-        self.read(transaction!(|sql| workers::candidates(sql, &agents, now).await)).await
+        self.read_shared(transaction!(|sql| workers::candidates(sql, &agents, now).await)).await
     }
 
     async fn agents_within(
@@ -163,7 +189,7 @@ impl WorkStore for SqlStore {
         audience: QueueAudience,
         agents: Vec<AgentId>,
     ) -> StoreResult<Vec<AgentId>> {
-        self.read(transaction!(|sql| workers::within(sql, audience, &agents).await)).await
+        self.read_shared(transaction!(|sql| workers::within(sql, audience, &agents).await)).await
     }
 
     async fn claims_of(&self, agents: Vec<AgentId>) -> StoreResult<Vec<(TaskId, AgentId, String)>> {

@@ -1,74 +1,83 @@
-//! What a batch reads and writes for the rules. One lock covers all allowances and wait lanes, since a batch learns only
-//! as it goes which of them it needs. A batch whose tasks match no rule runs none of this.
+//! What a batch reads and writes for the rules. An allowance's lock also covers its wait lanes. A batch whose tasks match no
+//! rule runs none of this.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
-use muster_protocol::base::json::Json;
+use futures_util::future::try_join;
+use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::assigner::Assigner;
-use muster_protocol::rules::admission::{RuleChanges, StoredAllowance};
-use muster_protocol::rules::allowance::{AllowanceId, AllowanceRow, AllowanceState};
+use muster_protocol::rules::admission::{Admission, RuleChanges};
+use muster_protocol::rules::allowance::{AllowanceId, Bound};
 use muster_protocol::rules::wait_lane::{self, WaitLane};
+use muster_protocol::rules::wanted::{Wanted, WantedAllowance};
 
-use crate::damage::Damage;
-use crate::sql::pages::listed_ids;
-use crate::sql::row::Cell;
+use super::RuleCache;
+use super::allowances::Allowances;
+use crate::sql::locks::Locks;
 use crate::sql::{Failure, Row, Sql, Value, Writes, values};
 use crate::tables::tasks::jobs::locks;
-use crate::tables::tasks::rules_version::{VERSION, check_version};
 
-/// The key is `rules` in ASCII.
-pub const LOCK: &str = "SELECT pg_advisory_xact_lock(491261224307)";
 const DUE_MAX: usize = 128;
 /// Wait lanes of one allowance that a batch chooses from.
 const WAIT_LANES_MAX: usize = 32;
 
-pub const UPSERT_ALLOWANCE: &str = "INSERT INTO allowances (id, owner, due_at, state) VALUES (?1, ?2, ?3, ?4)
-    ON CONFLICT (id) DO UPDATE SET due_at = excluded.due_at, state = excluded.state";
 pub const INSERT_CLAIM: &str =
     "INSERT INTO rule_claims (allowance, task) VALUES (?1, ?2) ON CONFLICT DO NOTHING";
 
-/// A damaged window counts anew.
-pub fn read_state(cell: Cell<'_>) -> AllowanceState {
-    let read = (!matches!(cell, Cell::Null)).then(|| serde_json::from_slice(cell.bytes()));
-    let state = read.transpose().inspect_err(|_| Damage::somewhere_in("allowances").report());
-    state.ok().flatten().unwrap_or_default()
+/// Reads the allowances that a batch asks for.
+pub struct Loader<'a> {
+    pub allowances: Allowances,
+    pub cache: &'a RuleCache,
+    pub locks: Locks,
 }
 
-fn read_allowance(row: &mut Row<'_>) -> Result<(i64, StoredAllowance), Failure> {
-    let (version, id, claims, has_wait_lanes) = (row.take()?, row.take()?, row.take()?, row.take()?);
-    let (owner, due_at, state) = (row.take::<Option<_>>()?, row.take()?, read_state(row.cell()?));
-    let row = owner.map(|owner| AllowanceRow { owner, state, due_at });
-    Ok((version, StoredAllowance { id, claims, has_wait_lanes, row }))
+impl Loader<'_> {
+    pub async fn load(&mut self, sql: &Sql<'_>, admission: &mut Admission<'_>) -> Result<(), Failure> {
+        while admission.has_wanted() {
+            let Wanted { allowances: mut wanted, claims } = admission.take_wanted();
+            wanted.values_mut().for_each(|one| one.needs_lock |= self.cache.holds_jobs(one.id));
+            let busy = self.lock(sql, wanted.values().filter(|one| one.needs_lock).collect()).await?;
+            wanted.retain(|id, _| !busy.contains(id));
+            let reading = self.allowances.read(sql, wanted.keys().copied().collect());
+            let (allowances, claims) = try_join(reading, claims_of(sql, claims)).await?;
+            admission.add_claims(claims);
+            for (id, stored) in allowances {
+                let Some(wanted) = wanted.remove(&id) else { continue };
+                let holds_jobs = admission.add(wanted, stored);
+                self.cache.set_holds_jobs(id, holds_jobs && matches!(wanted.bound, Some(Bound::Use(_))));
+            }
+        }
+        Ok(())
+    }
+
+    /// Only the first locks are in the order that all nodes share. Later ones are not waited for unless the batch needs them.
+    /// Returns the allowances that it did not get.
+    async fn lock(
+        &mut self,
+        sql: &Sql<'_>,
+        wanted: Vec<&WantedAllowance>,
+    ) -> Result<HashSet<AllowanceId>, Failure> {
+        let waits_for_all = self.locks == Locks::Wait && !self.allowances.has_locks();
+        let (needed, optional): (Vec<_>, Vec<_>) =
+            wanted.into_iter().partition(|one| waits_for_all || !one.is_optional);
+        let keys = |all: Vec<&WantedAllowance>| all.into_iter().map(|one| (one.id, one.owner)).collect();
+        self.allowances.lock(sql, keys(needed)).await?;
+        self.allowances.try_lock(sql, keys(optional)).await
+    }
 }
 
-/// Reads the allowances that the assigner has asked for.
-pub async fn load(sql: &Sql<'_>, assigner: &mut Assigner<'_>) -> Result<(), Failure> {
-    let missing = assigner.admission.missing();
-    if missing.is_empty() {
-        return Ok(());
+async fn claims_of(sql: &Sql<'_>, tasks: BTreeSet<TaskId>) -> Result<Vec<(AllowanceId, TaskId)>, Failure> {
+    if tasks.is_empty() {
+        return Ok(Vec::new());
     }
-    // A statement of its own, or the next would not see what the lock's last holder has written.
-    if !assigner.admission.has_allowances() {
-        sql.lock(LOCK, &[]).await?;
-    }
-    let query = format!(
-        "SELECT {VERSION}, wanted.value, (SELECT count(*) FROM rule_claims WHERE allowance = wanted.value),
-            (SELECT lane FROM wait_lanes WHERE allowance = wanted.value ORDER BY served_at LIMIT 1) IS NOT NULL,
-            a.owner, a.due_at, a.state
-        FROM {} LEFT JOIN allowances a ON a.id = wanted.value",
-        listed_ids(sql.dialect())
-    );
-    for (version, allowance) in sql.many(&query, &[Value::Ids(missing)], read_allowance).await? {
-        check_version(version, assigner.admission.rules().version)?;
-        assigner.admission.add(allowance);
-    }
-    Ok(())
+    let query = "SELECT allowance, task FROM rule_claims WHERE task = ANY(?1) AND task IS NOT NULL";
+    sql.many(query, &[Value::ids(tasks)], |row| Ok((row.take()?, row.take()?))).await
 }
 
-pub async fn due(sql: &Sql<'_>, now: Timestamp) -> Result<Vec<AllowanceId>, Failure> {
-    let query = "SELECT id FROM allowances WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2";
-    sql.many(query, &values![now, DUE_MAX], |row| row.take()).await
+pub async fn due(sql: &Sql<'_>, now: Timestamp) -> Result<Vec<(AllowanceId, UserId)>, Failure> {
+    let query = "SELECT id, owner FROM allowances WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2";
+    sql.many(query, &values![now, DUE_MAX], |row| Ok((row.take()?, row.take()?))).await
 }
 
 async fn wait_lanes(sql: &Sql<'_>, allowance: AllowanceId) -> Result<Vec<WaitLane>, Failure> {
@@ -90,7 +99,11 @@ async fn wait_lanes(sql: &Sql<'_>, allowance: AllowanceId) -> Result<Vec<WaitLan
 }
 
 /// Has the assigner admit jobs from the wait lanes of the allowances that have room.
-pub async fn serve_wait_lanes(sql: &Sql<'_>, assigner: &mut Assigner<'_>) -> Result<(), Failure> {
+pub async fn serve_wait_lanes(
+    sql: &Sql<'_>,
+    assigner: &mut Assigner<'_>,
+    loader: &mut Loader<'_>,
+) -> Result<(), Failure> {
     let with_room = assigner.admission.with_room();
     let mut reads = Vec::new();
     for id in &with_room {
@@ -106,7 +119,7 @@ pub async fn serve_wait_lanes(sql: &Sql<'_>, assigner: &mut Assigner<'_>) -> Res
     }
     let fronts = sql.pipelined(reads).await?;
     fronts.iter().for_each(|rows| assigner.want_allowances_for_rows(rows));
-    load(sql, assigner).await?;
+    loader.load(sql, &mut assigner.admission).await?;
     for ((lane, limit), rows) in chosen.into_iter().zip(fronts) {
         assigner.serve_wait_lane(lane, limit, rows);
     }
@@ -135,7 +148,7 @@ async fn position_lanes(sql: &Sql<'_>, changes: &mut RuleChanges) -> Result<(), 
 }
 
 /// It follows the jobs' own rows, which show whether a wait lane is empty.
-pub async fn write(sql: &Sql<'_>, changes: &mut RuleChanges) -> Result<(), Failure> {
+pub async fn write(sql: &Sql<'_>, changes: &mut RuleChanges, allowances: &Allowances) -> Result<(), Failure> {
     position_lanes(sql, changes).await?;
     let mut writes = Writes::default();
     let claims = changes.new_claims.iter().flat_map(|(task, ids)| ids.iter().map(move |id| (*id, *task)));
@@ -144,13 +157,7 @@ pub async fn write(sql: &Sql<'_>, changes: &mut RuleChanges) -> Result<(), Failu
         "DELETE FROM rule_claims WHERE task IN (?1)",
         changes.ended_claims.iter().map(|task| Vec::from(values![*task])),
     );
-    let kept = changes.allowances.iter().filter_map(|(id, row)| Some((*id, row.as_ref()?)));
-    writes.add(
-        UPSERT_ALLOWANCE,
-        kept.map(|(id, row)| Vec::from(values![id, row.owner, row.due_at, Json::of(&row.state)])),
-    );
-    let unused = changes.allowances.iter().filter(|(_, row)| row.is_none());
-    writes.add("DELETE FROM allowances WHERE id IN (?1)", unused.map(|(id, _)| Vec::from(values![*id])));
+    allowances.write(&changes.allowances, &mut writes);
     writes.add(
         "INSERT INTO wait_lanes (lane, owner, allowance, served_at, party, position) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
             ON CONFLICT (lane) DO UPDATE SET allowance = excluded.allowance, position = excluded.position
@@ -168,7 +175,7 @@ pub async fn write(sql: &Sql<'_>, changes: &mut RuleChanges) -> Result<(), Failu
     if !changes.served_lanes.is_empty() {
         let delete = "DELETE FROM wait_lanes WHERE lane = ANY(?1)
             AND (SELECT min(turn) FROM work WHERE work.lane = wait_lanes.lane AND turn IS NOT NULL) IS NULL";
-        sql.execute(delete, &[Value::ids(changes.served_lanes.keys().copied())]).await?;
+        sql.defer(delete, &[Value::ids(changes.served_lanes.keys().copied())]).await?;
     }
     Ok(())
 }

@@ -1,44 +1,78 @@
 //! Owners' rules. Batches use a copy in memory, and check its version in a statement that they run anyway.
 
+pub mod allowances;
 pub mod batch;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{COUNTED_MAX, RuleStore, StoreError, StoreResult};
+use muster_actors::runtime::cache::Cache;
 use muster_protocol::base::ids::UserId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::rules::allowance::{AllowanceState, Bound};
+use muster_protocol::rules::allowance::{AllowanceId, AllowanceState, Bound};
 use muster_protocol::rules::rule::{Rule, RuleUse, RuleView};
 use muster_protocol::rules::rulebook::{AllowanceIds, RUNNING, RuleSet, Rulebook, needs_of};
 use parking_lot::Mutex;
 
 use super::tasks::columns::{WITHOUT_INPUT, read_task};
 use super::tasks::rules_version::VERSION;
-use crate::SqlStore;
 use crate::damage::Damage;
 use crate::sql::pages::counting;
 use crate::sql::row::Cell;
-use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::sql::{Failure, Row, Sql, Transaction, Typed, Value, transaction, values};
+use crate::tables::webhooks;
+use crate::{Database, SqlStore};
 
 const RULES_MAX: usize = 100;
 const SET_BYTES_MAX: usize = 1024 * 1024;
 /// The name of the pause that stands for rules which cannot be read.
 const DAMAGED: &str = "damaged rules";
 
-/// The rules as this node has last read them.
-#[derive(Default)]
-pub struct RuleCache(Mutex<Arc<Rulebook>>);
+const HOLDING_MAX: usize = 16_384;
+
+/// What this node has last read of the rules and the webhooks.
+pub struct RuleCache {
+    rules: Mutex<Arc<Rulebook>>,
+    has_webhooks: AtomicBool,
+    /// The allowances for meters that have held jobs back. A batch locks these together with its others.
+    holding: Cache<AllowanceId, ()>,
+}
+
+impl Default for RuleCache {
+    fn default() -> Self {
+        Self { rules: Mutex::default(), has_webhooks: false.into(), holding: Cache::new(HOLDING_MAX) }
+    }
+}
 
 impl RuleCache {
     pub fn get(&self) -> Arc<Rulebook> {
-        self.0.lock().clone()
+        self.rules.lock().clone()
+    }
+
+    pub fn has_webhooks(&self) -> bool {
+        self.has_webhooks.load(Ordering::Relaxed)
+    }
+
+    fn holds_jobs(&self, id: AllowanceId) -> bool {
+        self.holding.get(&id).is_some()
+    }
+
+    fn set_holds_jobs(&self, id: AllowanceId, holds_jobs: bool) {
+        if holds_jobs {
+            self.holding.insert(id, ());
+        } else {
+            self.holding.remove(&id);
+        }
     }
 
     /// Reads what has changed. The rules then stay as they are until the transaction ends.
     pub async fn refresh(&self, sql: &Sql<'_>) -> Result<Arc<Rulebook>, Failure> {
-        let version = sql.one(&format!("SELECT {VERSION}"), &[], |row| row.take()).await?;
+        let query = format!("SELECT {VERSION}, EXISTS ({})", webhooks::ANY);
+        let (version, has_webhooks) = sql.one(&query, &[], |row| Ok((row.take()?, row.take()?))).await?;
+        self.has_webhooks.store(has_webhooks, Ordering::Relaxed);
         if version == self.get().version {
             return Ok(self.get());
         }
@@ -50,7 +84,7 @@ impl RuleCache {
         book.version = version;
         book.sets.extend(changed.into_iter().map(|(owner, set)| (owner, Arc::new(set))));
         book.sets.retain(|_, set| !set.is_empty());
-        *self.0.lock() = rules.clone();
+        *self.rules.lock() = rules.clone();
         Ok(rules)
     }
 }
@@ -91,11 +125,14 @@ async fn change(
     let upsert = "INSERT INTO rule_sets (owner, version, document)
         VALUES (?1, greatest((SELECT coalesce(max(version), 0) + 1 FROM rule_sets), ?2), ?3)
         ON CONFLICT (owner) DO UPDATE SET version = excluded.version, document = excluded.document";
-    sql.execute(upsert, &values![owner, now.unix_ms() * 1_000, document]).await?;
+    sql.defer(upsert, &values![owner, now.unix_ms() * 1_000, document]).await?;
     if let Some(deleted) = before.as_ref().filter(|_| rule.is_none()) {
         for meter in deleted.meters().into_iter().chain([RUNNING]) {
             let [first, last] = AllowanceIds::of(owner, name, deleted, meter).range();
-            sql.execute("DELETE FROM allowances WHERE id BETWEEN ?1 AND ?2", &values![first, last]).await?;
+            for table in ["allowances", "allowance_versions"] {
+                sql.defer(&format!("DELETE FROM {table} WHERE id BETWEEN ?1 AND ?2"), &values![first, last])
+                    .await?;
+            }
         }
     }
     let counted = |rule: &Rule| rule.limits_running().then(|| (rule.wanted.clone(), rule.per.clone()));
@@ -104,7 +141,9 @@ async fn change(
     }
     if sql.execute("UPDATE wait_lanes SET allowance = ?1 WHERE owner = ?1", &values![owner]).await? > 0 {
         let state = Json::of(&AllowanceState::default());
-        sql.execute(batch::UPSERT_ALLOWANCE, &values![owner, owner, now, state]).await?;
+        let make_due = "INSERT INTO allowances (id, owner, due_at, state) VALUES (?1, ?1, ?2, ?3)
+            ON CONFLICT (id) DO UPDATE SET due_at = excluded.due_at";
+        sql.defer(make_due, &values![owner, now, state]).await?;
     }
     Ok(())
 }
@@ -117,10 +156,10 @@ async fn recount_claims(
     rule: Option<&Rule>,
     now: Timestamp,
 ) -> Result<(), Failure> {
-    if let Some(before) = before {
-        let [first, last] = AllowanceIds::of(owner, name, before, RUNNING).range();
-        sql.execute("DELETE FROM rule_claims WHERE allowance BETWEEN ?1 AND ?2", &values![first, last])
-            .await?;
+    for counted in before.into_iter().chain(rule) {
+        let range = AllowanceIds::of(owner, name, counted, RUNNING).range().map(Value::from);
+        sql.defer("DELETE FROM rule_claims WHERE allowance BETWEEN ?1 AND ?2", &range).await?;
+        sql.defer("UPDATE allowance_versions SET claims = NULL WHERE id BETWEEN ?1 AND ?2", &range).await?;
     }
     let Some(rule) = rule.filter(|rule| rule.limits_running()) else { return Ok(()) };
     let claimed = format!(
@@ -134,7 +173,7 @@ async fn recount_claims(
             .filter(|need| matches!(need.bound, Bound::Running(_)));
         rows.extend(needs.map(|need| Vec::from(values![need.allowance, task.id])));
     }
-    sql.each(batch::INSERT_CLAIM, &rows).await.map(drop)
+    sql.defer_each(batch::INSERT_CLAIM, &rows).await
 }
 
 /// A rule with what is used of it: by one `value` of its tag, or by all.
@@ -151,9 +190,10 @@ pub async fn view(
     );
     let query = format!(
         "SELECT (SELECT count(*) FROM rule_claims WHERE allowance BETWEEN ?1 AND ?2), ({held}),
-            (SELECT state FROM allowances WHERE id = ?1)"
+            (SELECT {} FROM allowances a WHERE id = ?1)",
+        allowances::STATE
     );
-    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, batch::read_state(row.cell()?)));
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, allowances::read_state(row.cell()?)));
     let mut in_use = RuleUse::default();
     for meter in rule.meters().into_iter().chain(rule.limits_running().then_some(RUNNING)) {
         let ids = AllowanceIds::of(owner, &name, &rule, meter);
@@ -183,7 +223,12 @@ impl RuleStore for SqlStore {
         rule: Option<Rule>,
         now: Timestamp,
     ) -> StoreResult<()> {
-        self.write(transaction!(|sql| change(sql, owner, &name, rule.as_ref(), now).await)).await
+        let run: Transaction<()> = transaction!(|sql| change(sql, owner, &name, rule.as_ref(), now).await);
+        let Database::Postgres(database) = &self.database else { return self.write(run).await };
+        // All batches queue behind a change that waits for its lock, so it gives up before they would.
+        let lock_wait = database.contention.lock_wait / 2;
+        Typed::new(Box::pin(database.contention.write_in_turns(&database.pool, lock_wait, &run.statements)))
+            .await
     }
 
     async fn rule_view(

@@ -118,7 +118,7 @@ impl Rows<'_> {
         );
         loop {
             let page = PageQuery { text: query.clone(), values: [value.clone(), after] };
-            let rows = store.read(transaction!(|sql| page.run(sql).await)).await?;
+            let rows = store.read_scan(transaction!(|sql| page.run(sql).await)).await?;
             rows.iter().for_each(|row| visit(&row.key, row.number));
             let Some(Measured { key: last, .. }) = rows.into_iter().nth(ROWS_MAX - 1) else { return Ok(()) };
             after = last;

@@ -7,8 +7,8 @@ pub mod positions;
 mod strikes;
 
 use std::collections::HashMap;
-use std::sync::LazyLock;
 
+use muster_actors::ports::store::CREATED_EPOCH;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::Heartbeat;
@@ -22,6 +22,7 @@ use muster_protocol::webhooks::WebhookEvent;
 use super::{columns, events, reads, retries, rules_version, steps};
 use crate::logs::journals;
 use crate::sql::{Dialect, Failure, Sql, Writes, values};
+use crate::tables::outcomes::KnownOutcomes;
 use crate::tables::{ledger, outcomes, webhooks};
 
 /// What queued jobs are written with.
@@ -30,8 +31,17 @@ pub struct QueueChanges<'a> {
     /// The positions of the jobs that have begun to wait.
     pub positions: HashMap<TaskId, i64>,
     pub heartbeat: Option<&'a Heartbeat>,
-    /// The version of the rules that the jobs were decided by. The write fails with `Conflict` if they have changed.
-    pub rules_version: Option<i64>,
+    /// Without these, the write takes a round trip of its own.
+    pub assumptions: Option<Assumptions>,
+    pub outcomes: KnownOutcomes,
+}
+
+/// What a batch was decided by. Its transaction fails with `Conflict` if that has changed.
+#[derive(Clone, Copy)]
+pub struct Assumptions {
+    pub rules_version: i64,
+    /// Only `false` is checked.
+    pub has_webhooks: bool,
 }
 
 /// Writes jobs that are new or locked. Locks agents, then accounts.
@@ -59,7 +69,7 @@ fn changed_tasks(jobs: &[Job]) -> impl Iterator<Item = (&Job, &Task)> {
     jobs.iter().filter(|job| job.is_changed).filter_map(|job| Some((job, job.task()?)))
 }
 
-/// Writes what most tasks need, in one statement. Returns whether any webhook exists.
+/// Writes what most tasks need, in one statement. Returns whether any webhook may exist.
 async fn write_rows(
     sql: &Sql<'_>,
     jobs: &[Job],
@@ -67,7 +77,7 @@ async fn write_rows(
     now: Timestamp,
 ) -> Result<bool, Failure> {
     let mut writes = Writes::default();
-    outcomes::count(sql, &history::outcomes(jobs), &mut writes).await?;
+    outcomes::count(sql, &history::outcomes(jobs), &queue.outcomes, &mut writes).await?;
     write_tasks(sql.dialect(), jobs, &mut writes);
     write_timelines(jobs, &mut writes);
     entries::write(jobs, &queue.positions, now, &mut writes);
@@ -75,11 +85,13 @@ async fn write_rows(
         "INSERT INTO holders (id, node, seen_at) VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET seen_at = excluded.seen_at",
         queue.heartbeat.map(|beat| Vec::from(values![beat.holder, beat.node.as_str(), now])),
     );
-    static QUERY: LazyLock<String> =
-        LazyLock::new(|| format!("SELECT EXISTS ({}), {}", webhooks::ANY, rules_version::VERSION));
-    let found = writes.run_with(sql, &QUERY, |row| Ok((row.take()?, row.take()?))).await?;
-    let Some((has_webhooks, version)) = found else { return Ok(false) };
-    rules_version::check_version(version, queue.rules_version.unwrap_or(version))?;
+    let Some(Assumptions { rules_version, has_webhooks }) = queue.assumptions else {
+        let query = format!("SELECT EXISTS ({})", webhooks::ANY);
+        return Ok(writes.run_with(sql, &query, |row| row.take()).await?.unwrap_or(false));
+    };
+    let mut condition = format!("{} = ?1", rules_version::VERSION);
+    condition.extend((!has_webhooks).then(|| format!(" AND NOT EXISTS ({})", webhooks::ANY)));
+    writes.run_if(sql, Some((&condition, rules_version))).await?;
     Ok(has_webhooks)
 }
 
@@ -103,10 +115,13 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
         "INSERT INTO task_tags (tag, task) VALUES (?1, ?2) ON CONFLICT DO NOTHING",
         tags.chain(chains).chain(errors).map(|(tag, task)| Vec::from(values![tag, task])),
     );
-    // Every claim of a stream draws an epoch above 0, and so fences off the node that created it.
+    // Every claim of a stream draws a higher epoch, and so fences off the node that created it.
     writes.add(
-        "INSERT INTO streams (task, epoch, first_seq, last_seq) VALUES (?1, 0, 1, 0)",
-        new().filter(|(job, _)| has_stream(job)).map(|(job, _)| Vec::from(values![job.id])),
+        "INSERT INTO streams (task, epoch, first_seq, last_seq, producer_node) VALUES (?1, ?2, 1, 0, ?3)",
+        new().filter(|(job, _)| has_stream(job)).map(|(job, _)| {
+            let owner = job.stream_owner.as_deref();
+            Vec::from(values![job.id, owner.map_or(0, |_| CREATED_EPOCH), owner])
+        }),
     );
     writes.add(
         "UPDATE streams SET closed = true WHERE task IN (?1)",
@@ -171,12 +186,12 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
     let update_hiring =
         "UPDATE hirings SET agent = ?2, agent_did = (SELECT did FROM agents WHERE agents.id = ?2),
         updated_at = greatest(?3, updated_at) WHERE id = ?1";
-    sql.each(update_hiring, &hirings).await?;
-    sql.each("DELETE FROM dead_letters WHERE client = ?1 AND task = ?2", &retried).await?;
+    sql.defer_each(update_hiring, &hirings).await?;
+    sql.defer_each("DELETE FROM dead_letters WHERE client = ?1 AND task = ?2", &retried).await?;
 
-    sql.each("INSERT INTO dead_letters (client, task) VALUES (?1, ?2)", &dead).await?;
-    sql.each("DELETE FROM task_channel_chunks WHERE task = ?1 AND direction = 1", &restarted).await?;
-    sql.each("DELETE FROM task_channel_streams WHERE task = ?1 AND direction = 1", &restarted).await?;
+    sql.defer_each("INSERT INTO dead_letters (client, task) VALUES (?1, ?2)", &dead).await?;
+    sql.defer_each("DELETE FROM task_channel_chunks WHERE task = ?1 AND direction = 1", &restarted).await?;
+    sql.defer_each("DELETE FROM task_channel_streams WHERE task = ?1 AND direction = 1", &restarted).await?;
     Ok(())
 }
 
@@ -189,14 +204,12 @@ async fn move_money(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
 
 async fn queue_webhooks(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
     locks::read_inputs(sql, jobs).await?;
+    let mut events = Vec::new();
     for job in jobs {
-        let mut events = WebhookEvent::of_job(job);
+        events.extend(WebhookEvent::of_job(job));
         if let Some(root) = WebhookEvent::root_to_tell(job) {
             events.extend(WebhookEvent::of_background_question(job, &reads::without_input(sql, root).await?));
         }
-        for event in events {
-            webhooks::queue(sql, &event).await?;
-        }
     }
-    Ok(())
+    webhooks::queue_each(sql, &events).await
 }

@@ -26,8 +26,8 @@ use muster_protocol::tasks::hiring::Hiring;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Note, Task, TimelineEntry};
 
-use crate::SqlStore;
 use crate::sql::transaction;
+use crate::{Database, SqlStore};
 
 #[async_trait]
 impl TaskStore for SqlStore {
@@ -36,11 +36,18 @@ impl TaskStore for SqlStore {
     }
 
     async fn task(&self, id: TaskId) -> StoreResult<Task> {
+        if let Database::Postgres(_) = self.database {
+            // A large input would delay the reads that share the connection.
+            let task = self.read_shared(transaction!(|sql| reads::brief(sql, id).await)).await?;
+            if !task.input_omitted {
+                return Ok(task);
+            }
+        }
         self.read(transaction!(|sql| reads::task(sql, id).await)).await
     }
 
     async fn task_without_input(&self, id: TaskId) -> StoreResult<Task> {
-        self.read(transaction!(|sql| reads::without_input(sql, id).await)).await
+        self.read_shared(transaction!(|sql| reads::without_input(sql, id).await)).await
     }
 
     async fn task_of_request(&self, request: RequestHash) -> StoreResult<Task> {
@@ -48,7 +55,8 @@ impl TaskStore for SqlStore {
     }
 
     async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<Page<Task>> {
-        self.read(transaction!(|sql| reads::tasks(sql, &filter, &page).await)).await
+        let has_indexes = self.has_filter_indexes();
+        self.read_list(transaction!(|sql| reads::tasks(sql, &filter, &page, has_indexes).await)).await
     }
 
     async fn finish_task(&self, finish: Finish) -> StoreResult<Task> {
@@ -81,7 +89,7 @@ impl TaskStore for SqlStore {
     }
 
     async fn hirings(&self, filter: HiringFilter, page: PageRequest) -> StoreResult<Page<Hiring>> {
-        self.read(transaction!(|sql| hirings::hirings(sql, &filter, &page).await)).await
+        self.read_list(transaction!(|sql| hirings::hirings(sql, &filter, &page).await)).await
     }
 
     async fn retry_hiring(&self, id: HiringId, task: Task) -> StoreResult<Hiring> {

@@ -7,6 +7,7 @@ use muster_protocol::tasks::record::{Task, TimelineEntry};
 
 use super::columns::{BRIEF, WHOLE, WITHOUT_INPUT, read_task};
 use crate::sql::{Failure, Row, Sql, values};
+use crate::tables::lists::tasks::TaskList;
 use crate::tables::lists::{self, listed};
 
 /// A page ends once its tasks have this many bytes.
@@ -49,8 +50,13 @@ pub async fn task_of_request(sql: &Sql<'_>, request: RequestHash) -> Result<Task
 }
 
 /// Tasks, newest first.
-pub async fn tasks(sql: &Sql<'_>, filter: &TaskFilter, request: &PageRequest) -> Result<Page<Task>, Failure> {
-    let list = lists::tasks(sql.dialect(), filter);
+pub async fn tasks(
+    sql: &Sql<'_>,
+    filter: &TaskFilter,
+    request: &PageRequest,
+    has_filter_indexes: bool,
+) -> Result<Page<Task>, Failure> {
+    let list = lists::tasks::filtered(TaskList::new(sql.dialect(), has_filter_indexes), filter);
     fill_page(sql, listed(sql, &list, request, 0, read_task, |task| *task.id.as_bytes()).await?).await
 }
 

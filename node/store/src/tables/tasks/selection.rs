@@ -19,7 +19,8 @@ fn first_id_at(at: Timestamp) -> Value<'static> {
     TaskId::from_bytes((u128::from(at.unix_ms_unsigned()) << 80).to_be_bytes()).into()
 }
 
-fn has_tag(table: &str, name: &str, value: &str, bind: Bind<'_>) -> String {
+/// A tag is looked up for each task, because all tasks with that tag may be far too many to read.
+pub fn has_tag(table: &str, name: &str, value: &str, bind: Bind<'_>) -> String {
     match name {
         tags::CAPABILITY => {
             let [given, lower] = [value.to_owned(), value.to_lowercase()].map(|form| bind(form.into()));
@@ -30,20 +31,32 @@ fn has_tag(table: &str, name: &str, value: &str, bind: Bind<'_>) -> String {
             format!("{table}.conversation = {}", bind(value.parse::<ConversationId>().ok().into()))
         }
         _ => format!(
-            "{table}.id IN (SELECT task FROM task_tags WHERE tag = {})",
+            "(SELECT 1 FROM task_tags WHERE tag = {} AND task = {table}.id) IS NOT NULL",
             bind(tag_id(name, value).into())
         ),
     }
 }
 
+/// The tags that a selection asks for, with those for errors.
+pub fn tags_of(selection: &Selection) -> impl Iterator<Item = (&str, &str)> {
+    let errors = [(tags::ERROR_TYPE, &selection.error_type), (tags::FAILED_STEP, &selection.failed_step)];
+    selection.tags.iter().chain(errors.into_iter().filter_map(|(name, text)| Some((name, text.as_deref()?))))
+}
+
+/// The conditions on the column with the tasks' ids.
+pub fn bounds(id: &str, selection: &Selection, bind: Bind<'_>) -> Vec<String> {
+    let bounds = [(">=", selection.created_after), ("<", selection.created_before)];
+    bounds
+        .into_iter()
+        .filter_map(|(sign, at)| Some(format!("{id} {sign} {}", bind(first_id_at(at?)))))
+        .collect()
+}
+
 /// The conditions on the tasks in `table`.
 pub fn conditions(table: &str, selection: &Selection, bind: Bind<'_>) -> Vec<String> {
-    let Selection { tags, error_type, failed_step, created_after, created_before } = selection;
-    let mut all: Vec<String> = tags.iter().map(|(name, value)| has_tag(table, name, value, bind)).collect();
-    all.extend(error_type.as_ref().map(|text| has_tag(table, tags::ERROR_TYPE, text, bind)));
-    all.extend(failed_step.as_ref().map(|text| has_tag(table, tags::FAILED_STEP, text, bind)));
-    all.extend(created_after.map(|at| format!("{table}.id >= {}", bind(first_id_at(at)))));
-    all.extend(created_before.map(|at| format!("{table}.id < {}", bind(first_id_at(at)))));
+    let mut all: Vec<String> =
+        tags_of(selection).map(|(name, value)| has_tag(table, name, value, bind)).collect();
+    all.extend(bounds(&format!("{table}.id"), selection, bind));
     all
 }
 

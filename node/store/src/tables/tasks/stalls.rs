@@ -119,6 +119,6 @@ impl StallStore for SqlStore {
     }
 
     async fn stalled_since(&self, task: TaskId) -> StoreResult<Option<Timestamp>> {
-        self.read(transaction!(|sql| since(sql, task).await)).await
+        self.read_shared(transaction!(|sql| since(sql, task).await)).await
     }
 }

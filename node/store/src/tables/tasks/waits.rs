@@ -58,7 +58,7 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
     }
     let insert =
         "INSERT INTO server_parts (task, number, attempt, part, answered_at) VALUES (?1, ?2, ?3, ?4, ?5)";
-    sql.each(insert, &parts).await?;
+    sql.defer_each(insert, &parts).await?;
     if job.work.waits.parts > 0 && job.has_just_ended() {
         if job.work.waits.count > 0 && job.work.status() != TaskStatus::Completed {
             Box::pin(steps::outcomes::keep_answers(sql, job)).await?;
@@ -222,7 +222,7 @@ impl WaitStore for SqlStore {
     }
 
     async fn server_parts(&self, task: TaskId, after: u32) -> StoreResult<Vec<ServerPart>> {
-        self.read(transaction!(|sql| server_parts(sql, task, after).await)).await
+        self.read_shared(transaction!(|sql| server_parts(sql, task, after).await)).await
     }
 
     async fn worker_checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
@@ -230,6 +230,6 @@ impl WaitStore for SqlStore {
     }
 
     async fn children_among(&self, parent: TaskId, tasks: Vec<TaskId>) -> StoreResult<Vec<TaskId>> {
-        self.read(transaction!(|sql| children_among(sql, parent, &tasks).await)).await
+        self.read_shared(transaction!(|sql| children_among(sql, parent, &tasks).await)).await
     }
 }

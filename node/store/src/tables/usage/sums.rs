@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use muster_actors::ports::store::StoreError;
+use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::amounts::{Amounts, ONE};
@@ -10,10 +10,13 @@ use muster_protocol::tasks::record::tags::{self, Tags};
 use muster_protocol::tasks::selection::Selection;
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::SqlStore;
+use crate::sql::{Dialect, Failure, Row, Sql, Value, transaction, values};
 use crate::tables::tasks::selection;
 
-const GROUPS_MAX: usize = 100_000;
+const SUMS_MAX: usize = 100_000;
+/// The rows of usage that one read adds up.
+const PAGE_ROWS: usize = 10_000;
 /// In whole units and millionths, since a database refuses a sum that overflows.
 const SUM: &str = "sum(amount / 1000000)::bigint, sum(amount % 1000000)::bigint";
 
@@ -67,22 +70,33 @@ fn read_group(row: &mut Row<'_>) -> Result<Group, Failure> {
     })
 }
 
-pub async fn of_owner(
+/// A time in an owner's usage, which is ordered by these two.
+type Place = ([u8; 16], i64);
+
+/// Adds up the rows from a place on, about [`PAGE_ROWS`] of them. Returns where the owner's next page begins, if one does.
+async fn page(
     sql: &Sql<'_>,
-    owner: Option<[u8; 16]>,
+    (owner, from_ms): Place,
     query: &UsageQuery,
-) -> Result<Vec<UsageSum>, Failure> {
-    let mut bound: Vec<Value<'static>> = Vec::new();
+) -> Result<(Vec<Group>, Option<i64>), Failure> {
+    let before_ms = query.selection.created_before.map_or(i64::MAX, Timestamp::unix_ms);
+    let end = format!(
+        "SELECT at FROM task_usage WHERE owner = ?1 AND at >= ?2 AND at < ?3 ORDER BY owner, at LIMIT 1 OFFSET {PAGE_ROWS}"
+    );
+    let next_ms = sql
+        .optional(&end, &values![owner, from_ms, before_ms], |row| row.take::<i64>())
+        .await?
+        .map(|ms| ms + 1);
+    let mut bound = Vec::from(values![owner, from_ms, next_ms.unwrap_or(before_ms)]);
     let mut bind = |value| {
         bound.push(value);
         format!("?{}", bound.len())
     };
-    let Selection { created_after: after, created_before: before, .. } = query.selection;
     let selection = Selection { created_after: None, created_before: None, ..query.selection.clone() };
-    let mut conditions = selection::conditions("t", &selection, &mut bind);
-    conditions.extend(owner.map(|owner| format!("u.owner = {}", bind(owner.into()))));
-    conditions.push(format!("u.at >= {}", bind(after.unwrap_or_default().into())));
-    conditions.extend(before.map(|at| format!("u.at < {}", bind(at.into()))));
+    let conditions: String = selection::conditions("t", &selection, &mut bind)
+        .iter()
+        .flat_map(|condition| [" AND ", condition])
+        .collect();
     let columns = match query.per.as_deref() {
         None => "NULL::text, NULL::uuid, NULL::bytea",
         Some(tags::CAPABILITY) => "t.capability, NULL::uuid, NULL::bytea",
@@ -90,23 +104,51 @@ pub async fn of_owner(
         Some(tags::CONVERSATION) => "NULL::text, t.conversation, NULL::bytea",
         Some(_) => "NULL::text, NULL::uuid, t.tags",
     };
+    // Each task is looked up by its key. A join could read all tasks for every page.
+    let task = match sql.dialect() {
+        Dialect::Sqlite => "tasks t ON t.id = u.task",
+        Dialect::Postgres => "LATERAL (SELECT * FROM tasks WHERE id = u.task LIMIT 1) t",
+    };
     let interval = query.every.map_or("u.at * 0".into(), |every| format!("u.at / {0} * {0}", every.ms()));
     let select = format!(
-        "SELECT {interval}, u.meter, {SUM}, {columns} FROM task_usage u JOIN tasks t ON t.id = u.task
-        WHERE {} GROUP BY 1, 2, 5, 6, 7 LIMIT {GROUPS_MAX}",
-        conditions.join(" AND ")
+        "SELECT {interval}, u.meter, {SUM}, {columns} FROM task_usage u CROSS JOIN {task}
+         WHERE u.owner = ?1 AND u.at >= ?2 AND u.at < ?3{conditions} GROUP BY 1, 2, 5, 6, 7"
     );
-    let groups = sql.many(&select, &bound, read_group).await?;
-    if groups.len() == GROUPS_MAX {
-        return Err(StoreError::LimitReached.into());
-    }
-    let per = query.per.as_deref().unwrap_or_default();
+    Ok((sql.many(&select, &bound, read_group).await?, next_ms))
+}
+
+async fn next_owner(store: &SqlStore, after: [u8; 16]) -> StoreResult<Option<[u8; 16]>> {
+    const QUERY: &str = "SELECT owner FROM task_usage WHERE owner > ?1 ORDER BY owner LIMIT 1";
+    store.read_scan(transaction!(|sql| sql.optional(QUERY, &values![after], |row| row.take()).await)).await
+}
+
+/// Reads in pages, so that no statement takes longer as the history grows, and other scans get their turn.
+pub async fn of_owner(
+    store: &SqlStore,
+    only: Option<[u8; 16]>,
+    query: UsageQuery,
+) -> StoreResult<Vec<UsageSum>> {
+    let first_ms = query.selection.created_after.unwrap_or_default().unix_ms();
+    let per = query.per.clone().unwrap_or_default();
     let mut sums: BTreeMap<(i64, Option<String>), Amounts> = BTreeMap::new();
-    for Group { at, meter, amount, text, conversation, tags } in groups {
-        let tagged = tags.iter().find(|(name, _)| *name == per).map(|(_, value)| value.to_owned());
-        let text = text.map(|text| tags::comparable(per, &text).into_owned());
-        let value = text.or(conversation.map(|id| id.to_string())).or(tagged);
-        sums.entry((at, value)).or_default().add(meter, amount);
+    // The lowest id is that of what the workers of other owners have reported.
+    let mut next = Some((only.unwrap_or_default(), first_ms));
+    while let Some(place @ (owner, _)) = next {
+        let asked = query.clone();
+        let (groups, next_ms) = store.read_scan(transaction!(|sql| page(sql, place, &asked).await)).await?;
+        for Group { at, meter, amount, text, conversation, tags } in groups {
+            let text = text.map(|text| tags::comparable(&per, &text).into_owned());
+            let value = text.or(conversation.map(|id| id.to_string())).or(tags.get(&per).map(str::to_owned));
+            sums.entry((at, value)).or_default().add(meter, amount);
+        }
+        if sums.len() > SUMS_MAX {
+            return Err(StoreError::LimitReached);
+        }
+        next = match (next_ms, only) {
+            (Some(ms), _) => Some((owner, ms)),
+            (None, Some(_)) => None,
+            (None, None) => next_owner(store, owner).await?.map(|owner| (owner, first_ms)),
+        };
     }
     let sum = |((at, value), amounts)| UsageSum {
         at: query.every.map(|_| Timestamp::from_unix_ms(at)),

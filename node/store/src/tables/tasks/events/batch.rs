@@ -69,5 +69,5 @@ pub async fn write(sql: &Sql<'_>, deliveries: &[Delivery], now: Timestamp) -> Re
         }
     }
     let insert = "INSERT INTO task_events (task, number, name, key, at, headers, body) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
-    sql.each(insert, &rows).await.map(drop)
+    sql.defer_each(insert, &rows).await
 }

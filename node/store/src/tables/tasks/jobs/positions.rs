@@ -107,7 +107,7 @@ async fn overtake(
                 moved.push(Vec::from(values![id, ahead]));
             }
         }
-        sql.each("UPDATE work SET turn = ?2 WHERE id IN (?1)", &moved).await?;
+        sql.defer_each("UPDATE work SET turn = ?2 WHERE id IN (?1)", &moved).await?;
     }
     Ok(())
 }

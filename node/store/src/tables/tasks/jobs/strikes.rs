@@ -21,7 +21,8 @@ pub async fn count(
     sql.lock(lock, &[Value::ids(strikes.keys().copied())]).await?;
     let cleared = strikes.iter().filter(|(_, strikes)| strikes.is_cleared);
     let cleared: Vec<_> = cleared.map(|(agent, _)| Vec::from(values![*agent])).collect();
-    sql.each("UPDATE work_strikes SET in_a_row = 0 WHERE agent = ?1 AND in_a_row > 0", &cleared).await?;
+    sql.defer_each("UPDATE work_strikes SET in_a_row = 0 WHERE agent = ?1 AND in_a_row > 0", &cleared)
+        .await?;
     for (agent, Strikes { added, .. }) in strikes {
         for _ in 0..*added {
             // Claims lost during a ban predate it and do not count, so one crash with many slots is not penalised

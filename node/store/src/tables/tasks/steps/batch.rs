@@ -89,5 +89,5 @@ pub async fn write(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(),
     }
     steps::save(sql, &all_steps.iter().collect::<Vec<_>>()).await?;
     let store = "INSERT INTO answered_questions (task, question, fingerprint) VALUES (?1, ?2, ?3) ON CONFLICT (task, question) DO NOTHING";
-    sql.each(store, &answers).await.map(drop)
+    sql.defer_each(store, &answers).await
 }

@@ -1,0 +1,35 @@
+//! What the store measures of itself. The node registers these with its other metrics.
+
+use std::future::Future;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use muster_actors::metric_definitions::histogram;
+use muster_actors::ports::environment::Environment;
+use muster_platform::system_clock;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::histogram::Histogram;
+
+/// How long calls have waited for a connection, in seconds.
+pub static POOL_WAIT: LazyLock<Histogram> = LazyLock::new(|| histogram(0.001, 14));
+/// How long transactions have taken to lock and read the counters of rules, in seconds.
+pub static RULE_LOCK_WAIT: LazyLock<Histogram> = LazyLock::new(|| histogram(0.001, 14));
+/// How often a shared transaction has given up waiting for a lock.
+pub static LOCK_TIMEOUTS: LazyLock<Counter> = LazyLock::new(Counter::default);
+
+static CLOCK: LazyLock<Environment> = LazyLock::new(system_clock::environment);
+
+async fn observe<T>(histogram: &Histogram, waiting: impl Future<Output = T>) -> T {
+    let began_us = CLOCK.monotonic_us();
+    let result = waiting.await;
+    histogram.observe(Duration::from_micros(CLOCK.monotonic_us() - began_us).as_secs_f64());
+    result
+}
+
+pub(crate) async fn pool_wait<T>(waiting: impl Future<Output = T>) -> T {
+    observe(&POOL_WAIT, waiting).await
+}
+
+pub(crate) async fn rule_lock_wait<T>(waiting: impl Future<Output = T>) -> T {
+    observe(&RULE_LOCK_WAIT, waiting).await
+}

@@ -1,0 +1,147 @@
+//! Lets small calls about single tasks share their round trips, without a statement for many rows.
+//!
+//! The calls that wait run side by side on one connection, which pipelines their statements. The next group begins when the
+//! previous one has ended, or after [`LINGER`].
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use muster_actors::ports::store::{StoreError, StoreResult};
+use muster_actors::runtime::group_commit::{self, Batches, Bounds, LINGER, Queue, Weight};
+use muster_actors::runtime::{self, reply::Reply};
+use muster_protocol::base::ids::TaskId;
+use tokio::task::JoinSet;
+
+use super::contention;
+use crate::sql::postgres::pool::{Connection, Pool};
+use crate::sql::{Failure, Output, Sql, Statements};
+
+const CALLS_MAX: usize = 128;
+const GROUPS_MAX: usize = 4;
+
+struct Call {
+    /// The task whose rows a write locks.
+    task: Option<TaskId>,
+    statements: Statements,
+    reply: Reply<Output, StoreError>,
+}
+
+#[derive(Clone, Copy)]
+enum Kind {
+    Reads,
+    /// They share a transaction, which waits this long for a lock.
+    Writes(Duration),
+}
+
+pub struct SharedCalls(Queue<Call>);
+
+impl SharedCalls {
+    pub fn reads(pool: &Arc<Pool>) -> Self {
+        Self::start(pool, Kind::Reads)
+    }
+
+    pub fn writes(pool: &Arc<Pool>, lock_wait: Duration) -> Self {
+        Self::start(pool, Kind::Writes(lock_wait))
+    }
+
+    fn start(pool: &Arc<Pool>, kind: Kind) -> Self {
+        // Each call has a caller that waits for it, and the callers are bounded.
+        let (queue, batches) = group_commit::queue(Bounds { rows_max: CALLS_MAX, ..Bounds::NONE });
+        runtime::spawn(run(pool.clone(), kind, batches));
+        Self(queue)
+    }
+
+    pub async fn call(&self, task: Option<TaskId>, statements: Statements) -> StoreResult<Output> {
+        let (reply, answer) = Reply::channel();
+        self.0.submit(Weight::row(0), Call { task, statements, reply }).await;
+        answer.await
+    }
+}
+
+async fn run(pool: Arc<Pool>, kind: Kind, mut batches: Batches<Call>) {
+    let mut running = JoinSet::new();
+    while batches.wait().await {
+        // Two writes for one task would see each other half done.
+        let mut tasks = HashSet::new();
+        let calls = batches.next(|call| call.task.is_none_or(|task| tasks.insert(task))).await;
+        while running.try_join_next().is_some() {}
+        match kind {
+            Kind::Reads => running.spawn(read(pool.clone(), calls)),
+            Kind::Writes(lock_wait) => running.spawn(write(pool.clone(), lock_wait, calls)),
+        };
+        if running.len() < GROUPS_MAX {
+            drop(tokio::time::timeout(LINGER, running.join_next()).await);
+        } else if tokio::time::timeout(SLOW, running.join_next()).await.is_err() {
+            running.detach_all();
+        }
+    }
+    running.detach_all();
+}
+
+/// Groups that take longer than this no longer hold up the next. During an outage, a call would otherwise time out in the
+/// queue and then once more in its group.
+const SLOW: Duration = Duration::from_millis(250);
+
+/// Fails if any call may succeed when it is tried again.
+async fn run_all(
+    connection: Connection,
+    calls: &[Statements],
+) -> Result<Vec<Result<Output, Failure>>, Failure> {
+    let sql = Sql::Postgres(&connection);
+    let (mut results, mut before_retry) = (Vec::new(), None);
+    let mut transient = None;
+    for result in join_all(calls.iter().map(|statements| statements.run(&sql))).await {
+        match result {
+            Err(Failure::RetryAfter(statements)) => {
+                before_retry.get_or_insert_with(Vec::new).extend(statements)
+            }
+            Err(failure) if failure.is_transient() && !failure.is_consequence() => {
+                _ = transient.get_or_insert(failure)
+            }
+            result => results.push(result),
+        }
+    }
+    transient.or(before_retry.map(Failure::RetryAfter)).map_or(Ok(results), Err)
+}
+
+async fn read(pool: Arc<Pool>, calls: Vec<Call>) {
+    let (statements, replies) = split(calls);
+    match pool.read(|connection| run_all(connection, &statements)).await {
+        Ok(results) => replies
+            .into_iter()
+            .zip(results)
+            .for_each(|(reply, result)| reply.send(result.map_err(Into::into))),
+        Err(error) => replies.into_iter().for_each(|reply| reply.send(Err(error.clone()))),
+    }
+}
+
+fn split(calls: Vec<Call>) -> (Vec<Statements>, Vec<Reply<Output, StoreError>>) {
+    calls.into_iter().map(|call| (call.statements, call.reply)).unzip()
+}
+
+/// If one call is refused or has to wait for a lock, each gets a transaction of its own.
+async fn write(pool: Arc<Pool>, lock_wait: Duration, mut calls: Vec<Call>) {
+    // All nodes lock streams in this order.
+    calls.sort_by_key(|call| call.task);
+    let (statements, replies) = split(calls);
+    let together = |connection| async {
+        let (outputs, mut failures): (Vec<_>, Vec<_>) =
+            run_all(connection, &statements).await?.into_iter().partition(Result::is_ok);
+        failures.sort_by_key(|result| result.as_ref().is_err_and(Failure::is_consequence));
+        failures.into_iter().chain(outputs).collect::<Result<Vec<Output>, Failure>>()
+    };
+    match pool.write_within(Some(lock_wait), together).await {
+        Ok(outputs) => replies.into_iter().zip(outputs).for_each(|(reply, output)| reply.send(Ok(output))),
+        Err(error @ StoreError::Unavailable(_)) => {
+            replies.into_iter().for_each(|reply| reply.send(Err(error.clone())))
+        }
+        Err(_) => {
+            for (statements, reply) in statements.into_iter().zip(replies) {
+                let pool = pool.clone();
+                runtime::spawn(async move { reply.send(contention::write(&pool, None, &statements).await) });
+            }
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! A borrowed connection, and the order in which its statements are sent.
+//!
+//! On a remote database, round trips cost more than statements do. Two things save them:
+//!
+//! * BEGIN is sent together with a transaction's first queries. Any other statement waits for BEGIN's reply, because it would
+//!   be committed on its own if BEGIN had failed.
+//! * A *deferred* statement, whose result nobody reads, is sent together with the next statement or with COMMIT. That one
+//!   also reports its error.
+
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+use deadpool_postgres::Object;
+use futures_util::future::{BoxFuture, MaybeDone, maybe_done, try_join};
+use muster_actors::ports::store::StoreError;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use super::connections::Borrowed;
+use super::parameters::{Encoded, Parameter};
+use super::pooler::{Pooler, Prepared};
+use crate::sql::failure::Failure;
+
+/// A statement on its way. Boxed, to keep the future of a transaction with many statements small.
+type Statement<'a, T> = BoxFuture<'a, Result<T, Failure>>;
+
+/// A counter that advances whenever the current server is abandoned.
+#[derive(Debug, Default)]
+pub struct ServerGeneration(AtomicU64);
+
+impl ServerGeneration {
+    pub(super) fn current(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Advances once, however many connections report the same failure.
+    fn end(&self, generation: u64) {
+        let ended = self.0.compare_exchange(generation, generation + 1, Ordering::Relaxed, Ordering::Relaxed);
+        if ended.is_ok() {
+            tracing::warn!(
+                "the database's server is gone or takes no writes: all connections to it are made anew"
+            );
+        }
+    }
+}
+
+/// What a pool lends a connection with.
+pub(super) struct Terms {
+    pub server_generation: Arc<ServerGeneration>,
+    pub generation: u64,
+    /// Reply timeout per statement; `None` waits indefinitely.
+    pub answer_timeout: Option<Duration>,
+    pub pooler: Option<Arc<Pooler>>,
+    pub _background_permit: Option<OwnedSemaphorePermit>,
+}
+
+struct Deferred {
+    statement: Prepared,
+    parameters: Vec<Encoded>,
+}
+
+/// A borrowed connection. It is discarded if a statement may still be running or its server was abandoned.
+pub struct Lease {
+    object: Option<Borrowed>,
+    terms: Terms,
+    is_at_rest: AtomicBool,
+    /// How many statements were answered.
+    answers: AtomicU64,
+    /// Whether BEGIN was sent and has not been answered yet.
+    is_beginning: watch::Sender<bool>,
+    deferred: Mutex<Vec<Deferred>>,
+}
+
+impl Lease {
+    pub(super) fn new(object: Borrowed, terms: Terms) -> Self {
+        Self {
+            object: Some(object),
+            terms,
+            is_at_rest: AtomicBool::new(true),
+            answers: AtomicU64::new(0),
+            is_beginning: watch::Sender::new(false),
+            deferred: Mutex::default(),
+        }
+    }
+
+    fn object(&self) -> Result<&Object, Failure> {
+        self.object
+            .as_ref()
+            .map(|borrowed| &borrowed.object)
+            .ok_or_else(|| Failure::NoConnection("closed".into()))
+    }
+
+    /// Waits for one reply. The server times out every statement, so a longer silence means that it hangs.
+    async fn answer<T>(
+        &self,
+        mut asked: Pin<&mut (dyn Future<Output = Result<T, tokio_postgres::Error>> + Send)>,
+    ) -> Result<T, Failure> {
+        let Some(answer_timeout) = self.terms.answer_timeout else { return Ok(asked.await?) };
+        loop {
+            let before = self.answers.load(Ordering::Relaxed);
+            if let Ok(answer) = tokio::time::timeout(answer_timeout, asked.as_mut()).await {
+                self.answers.fetch_add(1, Ordering::Relaxed);
+                return Ok(answer?);
+            }
+            // Pipelined statements are answered in order, so time out only if none made progress.
+            if self.answers.load(Ordering::Relaxed) == before {
+                return Err(Failure::NoAnswer);
+            }
+        }
+    }
+
+    async fn prepare(&self, sql: &str) -> Result<Prepared, Failure> {
+        let object = self.object()?;
+        Ok(match &self.terms.pooler {
+            None => Prepared::Named(self.answer(Box::pin(object.prepare_cached(sql)).as_mut()).await?),
+            Some(pooler) => Prepared::Unnamed(
+                sql.into(),
+                self.answer(Box::pin(pooler.types(object, sql)).as_mut()).await?,
+            ),
+        })
+    }
+
+    async fn wait_for_begin(&self, sql: &str) {
+        if *self.is_beginning.borrow() && !sql.starts_with("SELECT") {
+            // The sender is a field of this lease, so it cannot have been dropped.
+            drop(self.is_beginning.subscribe().wait_for(|is_beginning| !is_beginning).await);
+        }
+    }
+
+    /// Sends the deferred statements and then `next`, and waits for all. `next` must be sent by its first poll.
+    async fn after_deferred<T>(&self, next: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+        let deferred = std::mem::take(&mut *self.deferred.lock());
+        let mut next = pin!(maybe_done(next));
+        let mut earlier: Vec<_> = deferred.iter().map(|one| maybe_done(self.run_deferred(one))).collect();
+        // The combinators for many futures may yield before they have polled all, and COMMIT would then overtake some.
+        poll_fn(|context| {
+            earlier.iter_mut().for_each(|statement| _ = Pin::new(statement).poll(context));
+            Poll::Ready(_ = next.as_mut().poll(context))
+        })
+        .await;
+        for statement in &mut earlier {
+            output(Pin::new(statement)).await?;
+        }
+        output(next).await
+    }
+
+    fn run_deferred<'a>(&'a self, deferred: &'a Deferred) -> Statement<'a, u64> {
+        Box::pin(async move {
+            let parameters: Vec<Parameter<'_>> = deferred.parameters.iter().map(|value| value as _).collect();
+            self.answer(pin!(deferred.statement.execute(self.object()?, &parameters))).await
+        })
+    }
+
+    /// Queues a statement, which is sent before the next one that is awaited.
+    pub fn defer<'a>(&'a self, sql: &'a str, parameters: &'a [Parameter<'a>]) -> Statement<'a, ()> {
+        Box::pin(async move {
+            let statement = self.prepare(sql).await?;
+            self.wait_for_begin(sql).await;
+            let parameters = Encoded::all(parameters, statement.types())?;
+            self.deferred.lock().push(Deferred { statement, parameters });
+            Ok(())
+        })
+    }
+
+    pub fn query<'a>(&'a self, sql: &'a str, parameters: &'a [Parameter<'a>]) -> Statement<'a, Vec<Row>> {
+        Box::pin(async move {
+            let statement = self.prepare(sql).await?;
+            self.wait_for_begin(sql).await;
+            self.after_deferred(self.answer(pin!(statement.query(self.object()?, parameters)))).await
+        })
+    }
+
+    /// The rows of a query without parameters, as they arrive.
+    pub async fn stream(&self, sql: &str) -> Result<tokio_postgres::RowStream, Failure> {
+        self.after_deferred(self.answer(pin!(self.object()?.query_raw(sql, [0_i64; 0])))).await
+    }
+
+    /// The first row of a query, if there is one.
+    pub async fn optional(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Option<Row>, Failure> {
+        Ok(self.query(sql, parameters).await?.into_iter().next())
+    }
+
+    /// The first row of a query; `NotFound` if there is none.
+    pub async fn one(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Row, Failure> {
+        self.optional(sql, parameters).await?.ok_or(Failure::Refused(StoreError::NotFound))
+    }
+
+    /// Runs a query that returns a single number.
+    pub async fn count(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<u64, Failure> {
+        let number: i64 = self.one(sql, parameters).await?.try_get(0)?;
+        Ok(u64::try_from(number).unwrap_or(0))
+    }
+
+    /// Runs a statement; returns the number of changed rows.
+    pub fn execute<'a>(&'a self, sql: &'a str, parameters: &'a [Parameter<'a>]) -> Statement<'a, u64> {
+        Box::pin(async move {
+            let statement = self.prepare(sql).await?;
+            self.wait_for_begin(sql).await;
+            self.after_deferred(self.answer(pin!(statement.execute(self.object()?, parameters)))).await
+        })
+    }
+
+    /// A statement's parameter types.
+    pub async fn types(&self, sql: &str) -> Result<Vec<Type>, Failure> {
+        Ok(self.prepare(sql).await?.types().to_vec())
+    }
+
+    /// Runs statements without parameters, in one round trip.
+    pub fn batch<'a>(&'a self, sql: &'a str) -> Statement<'a, ()> {
+        Box::pin(async move {
+            self.wait_for_begin("").await;
+            self.after_deferred(self.send_batch(sql)).await
+        })
+    }
+
+    async fn send_batch(&self, sql: &str) -> Result<(), Failure> {
+        let pooled = self.terms.pooler.as_ref().and_then(|pooler| pooler.with_settings(sql));
+        self.answer(pin!(self.object()?.batch_execute(pooled.as_deref().unwrap_or(sql)))).await
+    }
+
+    /// Sends `begin`, and runs `statements` without waiting for its reply. The outer error is that of `begin`.
+    pub(super) async fn begin_with<T>(
+        &self,
+        begin: &str,
+        statements: impl Future<Output = T>,
+    ) -> Result<T, Failure> {
+        self.is_beginning.send_replace(true);
+        let begun = async {
+            self.send_batch(begin).await?;
+            self.is_beginning.send_replace(false);
+            Ok(())
+        };
+        try_join(begun, async { Ok(statements.await) }).await.map(|((), result)| result)
+    }
+
+    /// COMMIT has no reply timeout, because it blocks while a synchronous standby is unavailable. It rolls back if a deferred
+    /// statement has failed.
+    pub(super) async fn commit(&self) -> Result<(), Failure> {
+        self.after_deferred(async { Ok(self.object()?.batch_execute("COMMIT").await?) }).await
+    }
+
+    pub(super) async fn roll_back(&self) -> Result<(), Failure> {
+        self.deferred.lock().clear();
+        self.is_beginning.send_replace(false);
+        self.send_batch("ROLLBACK").await
+    }
+
+    /// For calls that need a transaction only because of a pooler.
+    pub(super) async fn in_transaction<T>(
+        &self,
+        call: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let ((), result) = try_join(self.send_batch("BEGIN"), async { Ok(call.await) }).await?;
+        if !matches!(result, Err(Failure::NoAnswer)) {
+            // After a failed statement this rolls back.
+            self.batch("COMMIT").await?;
+        }
+        result
+    }
+
+    /// Ends the server generation if the server itself has failed.
+    pub(super) fn note_failure(&self, failure: &Failure) {
+        if failure.is_server_failure() {
+            self.terms.server_generation.end(self.terms.generation);
+        }
+    }
+
+    /// Returns the previous value.
+    pub(super) fn set_at_rest(&self, is_at_rest: bool) -> bool {
+        self.is_at_rest.swap(is_at_rest, Ordering::Relaxed)
+    }
+}
+
+async fn output<T>(
+    mut statement: Pin<&mut MaybeDone<impl Future<Output = Result<T, Failure>>>>,
+) -> Result<T, Failure> {
+    statement.as_mut().await;
+    statement.take_output().unwrap_or(Err(Failure::NoAnswer))
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let is_current = self.terms.server_generation.current() == self.terms.generation;
+        match self.object.take() {
+            Some(object) if !(*self.is_at_rest.get_mut() && is_current) => drop(Object::take(object.object)),
+            _ => {}
+        }
+    }
+}

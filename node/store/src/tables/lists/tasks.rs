@@ -1,0 +1,132 @@
+//! The filters of task lists, each with the index that finds its tasks.
+
+use muster_actors::ports::store::TaskFilter;
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::tasks::bulk::Action;
+use muster_protocol::tasks::record::TaskStatus;
+use muster_protocol::tasks::record::tags::{self, tag_id};
+use muster_protocol::tasks::selection::Selection;
+
+use super::builder::{Builder, Entries, List};
+use crate::sql::Dialect;
+use crate::tables::tasks::{columns, selection};
+
+const OPEN: [&str; 2] = ["pending", "in_progress"];
+
+pub struct TaskList {
+    pub builder: Builder,
+    /// See [`crate::migrations::filter_indexes`].
+    has_filter_indexes: bool,
+}
+
+impl TaskList {
+    pub const fn new(dialect: Dialect, has_filter_indexes: bool) -> Self {
+        Self { builder: Builder::new(dialect, "tasks", "id"), has_filter_indexes }
+    }
+
+    /// Only chooses an index, and leaves it to a condition whether the case of the letters counts.
+    pub fn find_by_capability(&mut self, capability: &str) {
+        // The databases do not agree with Rust on the case of other letters.
+        if self.has_filter_indexes && capability.is_ascii() {
+            let value = format!("lower({}::text)", self.builder.value(capability.to_owned()));
+            self.builder.walk(Entries { table: "tasks", column: "lower(capability)", value, id: "id" });
+        }
+    }
+
+    pub fn of_end_user(&mut self, name: &str) {
+        let value = self.builder.value(name.to_owned()) + "::text";
+        if self.has_filter_indexes {
+            self.builder.and(&format!("external_client = {value}"));
+            self.builder.walk(Entries { table: "tasks", column: "external_client", value, id: "id" });
+        } else {
+            self.builder.among(&format!("SELECT id FROM tasks WHERE external_client = {value}"));
+        }
+    }
+
+    pub fn of_parent(&mut self, parent: TaskId) {
+        let value = self.builder.value(parent) + "::uuid";
+        self.builder.and(&format!("parent = {value}"));
+        self.builder.walk(Entries { table: "tasks", column: "parent", value, id: "id" });
+    }
+
+    fn find_by_tag(&mut self, name: &str, value: &str) {
+        match name {
+            tags::CAPABILITY => self.find_by_capability(value),
+            tags::USER => self.of_end_user(value),
+            tags::CONVERSATION => {
+                let id = self.builder.value(value.parse::<ConversationId>().ok());
+                self.builder.among(&format!(
+                    "SELECT task FROM turns WHERE conversation = {id}
+                     UNION ALL SELECT id FROM tasks WHERE conversation = {id} AND parent IS NOT NULL"
+                ));
+            }
+            _ => {
+                let value = self.builder.value(tag_id(name, value)) + "::uuid";
+                self.builder.walk(Entries { table: "task_tags", column: "tag", value, id: "task" });
+            }
+        }
+    }
+
+    pub fn select(&mut self, selection: &Selection) {
+        selection::tags_of(selection).for_each(|(name, value)| self.find_by_tag(name, value));
+        let list = &mut self.builder;
+        for (name, value) in selection::tags_of(selection) {
+            let condition = selection::has_tag("tasks", name, value, &mut |value| list.value(value));
+            list.and(&condition);
+        }
+        for bound in selection::bounds("id", selection, &mut |value| list.value(value)) {
+            list.within(&bound);
+        }
+    }
+
+    fn admits(&mut self, action: &Action) {
+        let list = &mut self.builder;
+        list.statuses(if matches!(action, Action::Retry) { &["failed", "cancelled"] } else { &OPEN });
+        let condition = selection::admits("tasks", action, &mut |value| list.value(value));
+        list.and(&condition);
+    }
+}
+
+pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> List {
+    tasks.select(&filter.selection);
+    filter.capability.iter().for_each(|capability| tasks.find_by_capability(capability));
+    filter.external_client.iter().for_each(|name| tasks.of_end_user(name));
+    filter.parent.into_iter().for_each(|parent| tasks.of_parent(parent));
+    filter.admits.iter().for_each(|action| tasks.admits(action));
+    let mut list = tasks.builder;
+    filter.status.into_iter().for_each(|status| list.statuses(&[status.as_str()]));
+    if let Some(capability) = filter.capability.clone().map(|capability| list.value(capability)) {
+        list.and(&format!("capability = {capability}"));
+    }
+    if let Some(hiring) = filter.hiring.map(|hiring| list.value(hiring)) {
+        list.among(&format!("SELECT id FROM tasks WHERE hiring = {hiring}"));
+    }
+    if let Some(conversation) = filter.conversation.map(|conversation| list.value(conversation)) {
+        list.among(&format!("SELECT task FROM turns WHERE conversation = {conversation}"));
+    }
+    if let Some(agent) = filter.tree_of.map(|agent| list.value(agent)) {
+        list.and(&format!(
+            "client = {agent} OR (SELECT top.client FROM tasks AS top WHERE top.id = tasks.root) = {agent}"
+        ));
+    }
+    if filter.asks_owner {
+        list.statuses(&OPEN);
+        let condition = selection::asks_owner("tasks", &mut |value| list.value(value));
+        list.and(&condition);
+    }
+    list.role("client_owner", filter.client_owner);
+    list.role("provider", filter.provider);
+    list.role("client", filter.client);
+    // The party filter is redundant if the agent is already the client or provider filter.
+    let is_named = [filter.provider, filter.client].contains(&filter.agent);
+    list.party(["client", "provider"], filter.agent.filter(|_| !is_named));
+    list.party(["client", "provider"], filter.with.filter(|_| filter.with != filter.agent));
+    list.user("client_owner", "provider", filter.user);
+    // A provider looks here for work, and cannot begin a task that is held, parked or limited.
+    if let (Some(TaskStatus::Pending), Some(agent)) = (filter.status, filter.agent.or(filter.provider)) {
+        let agent = list.value(agent);
+        let phase = "coalesce((SELECT phase FROM work WHERE work.id = tasks.id), '')";
+        list.and(&format!("client = {agent} OR {phase} NOT IN ('held', 'parked', 'limited')"));
+    }
+    list.build("tasks", &columns::LISTED)
+}
