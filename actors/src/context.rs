@@ -83,7 +83,8 @@ impl Context {
             return Ok(());
         }
         let fits = |bytes: &Estimate| bytes.fits(more, limit.value as u64);
-        let is_first = writes.records.iter().any(|record| record.revision <= 1);
+        // A quick first step is sent only once, when it has begun and ended.
+        let is_first = writes.records.iter().any(|record| record.revision <= 2);
         let known = self.step_bytes.get(&task).or_else(|| is_first.then(Estimate::default)).filter(fits);
         let mut bytes = known.unwrap_or_default();
         if known.is_none() {

@@ -131,8 +131,11 @@ describe("usage", () => {
     await rules.set("daily", daily);
     const terms = { tags: { org: "a" } };
     const claim = await claimed(terms);
-    assert.deepEqual([claim.check_budget, await use(claim, { cost: 1 })], [true, SPENT]);
+    assert.deepEqual([claim.check_budget, claim.has_room, await use(claim, { cost: 1 })], [true, true, SPENT]);
     assert.equal(await acquire(claim, {}), "BUDGET_SPENT");
+    const later = await claimed(terms);
+    assert.deepEqual([later.check_budget, later.has_room], [true, undefined]);
+    await fleet.ok(fleet.client, `POST /${later.task.id}/cancel`);
     await rules.set("daily", { ...daily, then: "wait" });
     const held = await fleet.give(terms);
     await becomes(async () => (await fleet.show(held)).held_by, "daily");

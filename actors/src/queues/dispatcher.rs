@@ -144,7 +144,7 @@ impl Dispatcher {
     fn plan(&self, additions: &mut Additions) -> Option<(Batch, Replies)> {
         let context = &self.state.context;
         let workers = &mut *self.state.workers.lock();
-        let has_failed = workers.unconfirmed_since_ms.take().is_some();
+        let has_failed = std::mem::take(&mut workers.has_unconfirmed_batch);
         if has_failed {
             workers.replace_holder(new_id(&context.environment));
         }
@@ -197,7 +197,7 @@ impl Dispatcher {
             workers.heartbeat_at = Some(now);
         }
         let is_needed = batch.has_work() || batch.heartbeat.is_some();
-        workers.unconfirmed_since_ms = is_needed.then(|| self.state.monotonic_ms());
+        workers.has_unconfirmed_batch = is_needed;
         is_needed.then_some((batch, replies))
     }
 

@@ -28,8 +28,7 @@ use crate::streams::Streams;
 
 /// The largest input of a task in a batch.
 const BATCHED_INPUT_BYTES_MAX: usize = 64 * 1024;
-/// A batch that takes longer probably waits for a lock, so new tasks do not wait for it.
-const BLOCKED_MS: u64 = 250;
+
 /// One owner's tasks that wait for a batch.
 const WAITING_PER_OWNER: usize = BATCH_MAX / 4;
 
@@ -90,7 +89,7 @@ impl Submissions {
     ) -> StoreResult<()> {
         let (task, job) = (&submission.task, self.job_of(submission));
         let give_up_ms = self.state.monotonic_ms() + self.state.context.limits.store_call_timeout_ms;
-        let stored = if self.may_join_batch(&job) {
+        let stored = if may_join_batch(&job) {
             match self.store_in_batch(job, position::owner_of(task), notify.clone()).await {
                 Some(true) => Ok(()),
                 Some(false) => Err(StoreError::AlreadyExists),
@@ -119,7 +118,7 @@ impl Submissions {
             let delay_ms =
                 task.queue.as_ref().map_or(0, |record| record.available_at.ms_since(task.created_at));
             let event = Event::AddChild { child: task.id, by: task.client, delay_ms };
-            if self.may_join_batch(&job) {
+            if may_join_batch(&job) {
                 let share = self.shares.take(AgentId::from_bytes(position::owner_of(task)), 1).await;
                 let (reply, answer) = Reply::channel();
                 self.state.send(Command::AddChild(job, parent, event, reply.holding(share)));
@@ -155,7 +154,7 @@ impl Submissions {
     pub async fn submit_turn(&self, mut turn: NewTurn) -> Result<AddedTurn, Refusal> {
         let task = turn.job.as_created.clone().ok_or(ErrorCode::Internal)?;
         self.streams.prepare(&mut turn.job);
-        let added = if turn.poster.is_none() && self.may_join_batch(&turn.job) {
+        let added = if turn.poster.is_none() && may_join_batch(&turn.job) {
             let share = self.shares.take(AgentId::from_bytes(position::owner_of(&task)), 1).await;
             let (reply, added) = Reply::channel();
             self.state.send(Command::AddTurn(Box::new(turn), reply.holding(share)));
@@ -171,15 +170,6 @@ impl Submissions {
             self.streams.changed(task.id, None);
         }
         added
-    }
-
-    fn may_join_batch(&self, job: &Job) -> bool {
-        let may_be_refused = job.task().is_some_and(|task| task.payment.escrow != Escrow::None);
-        let is_large = job.input_bytes > BATCHED_INPUT_BYTES_MAX || job.inheritance.is_some();
-        let running_since_ms = self.state.workers.lock().unconfirmed_since_ms;
-        let is_blocked =
-            running_since_ms.is_some_and(|since_ms| self.state.monotonic_ms() > since_ms + BLOCKED_MS);
-        !may_be_refused && !is_blocked && !is_large
     }
 
     /// Stores a task whose batch has failed, perhaps for another task's sake, and perhaps only after its commit.
@@ -229,4 +219,10 @@ impl Submissions {
         self.state.send(Command::AddTask(job, reply.holding(share)));
         stored.await.ok()
     }
+}
+
+fn may_join_batch(job: &Job) -> bool {
+    let may_be_refused = job.task().is_some_and(|task| task.payment.escrow != Escrow::None);
+    let is_large = job.input_bytes > BATCHED_INPUT_BYTES_MAX || job.inheritance.is_some();
+    !may_be_refused && !is_large
 }

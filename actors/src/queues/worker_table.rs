@@ -92,8 +92,8 @@ pub(super) struct WorkerTable {
     ending_waits: HashSet<u64>,
     pub events: VecDeque<(TaskId, Event, Reply<Answered>)>,
     pub renewals: HashMap<TaskId, Renewal>,
-    /// When the batch began that is in flight, or that ended with an unknown outcome.
-    pub unconfirmed_since_ms: Option<u64>,
+    /// Whether a batch is in flight, or has ended with an unknown outcome.
+    pub has_unconfirmed_batch: bool,
 }
 
 impl WorkerTable {
@@ -356,7 +356,7 @@ impl WorkerTable {
                 self.planner.scanned(scan, *found);
             }
         }
-        self.unconfirmed_since_ms = None;
+        self.has_unconfirmed_batch = false;
     }
 
     /// Updates the table from a job's stored state. Returns the revocation to send to a worker, if any.

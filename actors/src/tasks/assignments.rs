@@ -63,6 +63,7 @@ impl Assignments {
             records,
             conversation: conversation.as_ref().map(|conversation| conversation.name.as_str()),
             check_budget: false,
+            has_room: false,
         }))
     }
 

@@ -4,9 +4,8 @@ mod counting;
 
 use std::sync::Arc;
 
-use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::lifecycle::event::{Event, Signal};
 use muster_protocol::tasks::record::Task;
@@ -36,9 +35,11 @@ impl Usage {
         Self { context: context.clone(), queues: queues.clone(), counting: Counting::start(context) }
     }
 
+    /// `owner` is the user of the reporting agent.
     pub async fn report(
         &self,
-        agent: &Agent,
+        agent: AgentId,
+        owner: Option<UserId>,
         id: TaskId,
         report: UsageReport,
     ) -> Result<UsageAnswer, Refusal> {
@@ -46,11 +47,11 @@ impl Usage {
         // An older node would leave the rows behind when it erases the task.
         context.upgrades.require(Feature::StepRecords).await?;
         let task = self.context.store.task_without_input(id).await?;
-        report.check_worker(&task, agent.id)?;
-        let is_own = agent.shares_owner_with(task.client, task.client_owner);
+        report.check_worker(&task, agent)?;
+        let is_own = agent == task.client || owner.is_some() && owner == task.client_owner;
         let report = UsageReport { is_foreign: !is_own, ..report };
         context.quotas.admit_running(task.client_owner, ROW_BYTES * report.amounts.iter().count()).await?;
-        match self.counting.count(Reported { task: id, agent: agent.id, report }).await? {
+        match self.counting.count(Reported { task: id, agent, report }).await? {
             Verdict::Counted { is_spent } => Ok(UsageAnswer { wait_ms: 0, is_spent }),
             Verdict::Wait(wait_ms) => Ok(UsageAnswer { wait_ms, is_spent: true }),
             Verdict::Stop(root) => {

@@ -131,7 +131,7 @@ pub(super) fn admit(app: &App, principal: &Principal, scope: Scope, origin: &Ori
     taken
 }
 
-/// The caller that emits chunks. Unlike a [`Caller`] it has no agent record, so it usually takes no read of the store.
+/// The caller that emits chunks or reports usage. Unlike a [`Caller`] it has no agent record, so it usually takes no read of the store.
 pub struct Producer(pub Principal);
 
 impl Producer {

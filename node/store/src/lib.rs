@@ -44,6 +44,7 @@ use muster_protocol::limits::Limits;
 use tokio::sync::Semaphore;
 
 use crate::sql::{Execution, Statements, Transaction, Typed, transaction};
+use crate::tables::caller_lookups::CallerLookups;
 use crate::tables::rules::RuleCache;
 use crate::tables::tasks::writes::begin_streaming;
 use crate::tables::{accounts, agents, deadlines};
@@ -56,6 +57,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct SqlStore {
     database: Database,
     rules: Arc<RuleCache>,
+    caller_lookups: CallerLookups,
     /// Lists and scans may each take only a part of the connections, so that slow ones leave some for all other reads.
     list_permits: Semaphore,
     scan_permits: Semaphore,
@@ -102,7 +104,13 @@ impl SqlStore {
 
     fn new(readers: usize, database: Database) -> Self {
         let share = |part: usize| Semaphore::new((readers / part).max(1));
-        Self { database, rules: Arc::default(), list_permits: share(2), scan_permits: share(3) }
+        Self {
+            database,
+            rules: Arc::default(),
+            caller_lookups: CallerLookups::default(),
+            list_permits: share(2),
+            scan_permits: share(3),
+        }
     }
 
     /// Opens the analytics store that belongs to this store.

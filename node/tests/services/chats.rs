@@ -116,7 +116,7 @@ async fn a_chain_of_posts_ends_soon_after_it_has_spent_its_budget() {
     while let Some(claim) = node.claim().await {
         let report = parse(&json!({ "id": "model", "amounts": { "cost": 1 } }));
         outcomes.push(post(&node, claim.task).await.map(drop).map_err(|refusal| refusal.code));
-        node.core.usage.report(&node.provider, claim.task, report).await.unwrap();
+        node.core.usage.report(node.provider.id, node.provider.owner, claim.task, report).await.unwrap();
         node.complete(claim, json!(null)).await.unwrap();
     }
     assert_eq!(outcomes, [Ok(()), Ok(()), Ok(()), Ok(()), Ok(()), Err(ErrorCode::BudgetSpent)]);

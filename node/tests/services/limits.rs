@@ -10,7 +10,7 @@ use crate::test_node::{TestNode, parse};
 
 /// Returns how long the worker is told to wait.
 async fn report(node: &TestNode, task: TaskId, report: Value) -> i64 {
-    node.core.usage.report(&node.provider, task, parse(&report)).await.unwrap().wait_ms
+    node.core.usage.report(node.provider.id, node.provider.owner, task, parse(&report)).await.unwrap().wait_ms
 }
 
 /// Submits and claims a task of an organisation, and has it ask for one request.
@@ -103,7 +103,7 @@ async fn another_owners_worker_spends_no_budget_after_it_has_released_the_task()
         .unwrap();
     node.core
         .usage
-        .report(&stranger, task, parse(&json!({ "id": "late", "amounts": { "cost": 5 } })))
+        .report(stranger.id, stranger.owner, task, parse(&json!({ "id": "late", "amounts": { "cost": 5 } })))
         .await
         .unwrap();
     node.claim().await.unwrap();

@@ -413,6 +413,7 @@ impl<'a> Assigner<'a> {
             let conversation = job.turn_of().and_then(|id| self.relations.conversations.get(&id));
             job.conversation_name = conversation.map(|conversation| conversation.name.clone());
             job.has_rule_budget = job.work.held().is_some() && self.admission.has_rule_budget(job);
+            job.rules_have_room = job.has_rule_budget && self.admission.has_room_in_meters(job);
         }
         self.result.conversations = self.relations.finish(&self.jobs, self.batch.now);
         (self.jobs.into_values().collect(), self.admission.finish(), self.result)

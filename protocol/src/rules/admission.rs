@@ -87,6 +87,10 @@ fn had_claim(job: &Job) -> bool {
     matches!(&job.placement, Placement::Stored(entry) if entry.work.held().is_some())
 }
 
+const fn fails(bound: Bound) -> bool {
+    matches!(bound, Bound::Use(cap) if cap.fails)
+}
+
 fn is_for_running(need: &&Need<'_>) -> bool {
     matches!(need.bound, Bound::Running(_))
 }
@@ -139,10 +143,36 @@ impl<'a> Admission<'a> {
         self.all_needs(job).is_some_and(|needs| needs.iter().any(is_budget))
     }
 
+    /// Whether this batch has read all allowances of a job's meters, and none of them is spent.
+    pub fn has_room_in_meters(&mut self, job: &Job) -> bool {
+        let Some(needs) = self.all_needs(job) else { return true };
+        needs.iter().all(|need| match need.bound {
+            Bound::Use(cap) => {
+                cap.spent_at > 0
+                    && self
+                        .allowances
+                        .get(&need.allowance)
+                        .is_some_and(|known| !known.state.is_spent(self.now))
+            }
+            _ => true,
+        })
+    }
+
     // Loading
 
     /// Asks for the allowances that decide about a job's next claim, or that count its last.
     pub fn want(&mut self, job: &Job, purpose: Purpose) {
+        // A budget that fails decides nothing here, but a claim that says it has room saves the worker a request.
+        for need in self.all_needs(job).filter(|_| !had_claim(job)).iter().flat_map(|needs| needs.iter()) {
+            if fails(need.bound) && !self.allowances.contains_key(&need.allowance) {
+                self.wanted.add(WantedAllowance::new(
+                    need.allowance,
+                    need.owner,
+                    Some(need.bound),
+                    Purpose::Choose,
+                ));
+            }
+        }
         for need in self.next_needs(job) {
             if is_for_running(&&need) && had_claim(job) {
                 self.wanted.claims.insert(job.id);
@@ -191,6 +221,9 @@ impl<'a> Admission<'a> {
         let earlier = self.allowances.remove(&wanted.id);
         state.bound = wanted.bound.or(earlier.and_then(|earlier| earlier.state.bound)).or(state.bound);
         let holds_jobs = has_wait_lanes || state.is_spent(self.now);
+        if holds_jobs && !is_locked && wanted.bound.is_some_and(fails) {
+            return false;
+        }
         if holds_jobs && !is_locked {
             self.wanted.add(WantedAllowance { needs_lock: true, ..wanted });
         } else {

@@ -25,6 +25,8 @@ async function steps(engine, count, bytes) {
   assert.equal(await engine.run("steps", input), await checksumOfSteps(input), "the checksum of the steps");
 }
 
+export const tenSteps = (engine) => steps(engine, 10, SHORT_BYTES);
+
 async function parent(engine, handler, count) {
   const input = inputOf(count, SHORT_BYTES);
   const expected = checksumOfChildren(await Promise.all(childInputs(input).map(checksumOfSteps)));
@@ -43,7 +45,7 @@ async function repeat(ms, most, act) {
 }
 
 async function shortRuns(engine, callers, ms) {
-  const runs = await together(scaled(callers), () => repeat(ms, 200, () => steps(engine, 10, SHORT_BYTES)));
+  const runs = await together(scaled(callers), () => repeat(ms, 200, () => tenSteps(engine)));
   return runs.reduce((sum, count) => sum + count);
 }
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the rivals if they are missing, and runs main.mjs on TEST_MUSTER_BIN in a network that has only loopback.
+# Installs the rivals if they are missing, and runs main.mjs, or BENCH_MAIN, on TEST_MUSTER_BIN in a network that has only loopback.
 set -euo pipefail
 here=$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")
 # Restate's library needs Node 22.
@@ -11,4 +11,4 @@ fi
 # Restate's check for a newer release has no switch.
 network=(--net)
 ((EUID == 0)) || network+=(--map-current-user --keep-caps)
-exec unshare "${network[@]}" sh -c 'ip link set lo up && exec "$@"' sh node "$here/main.mjs" "$@"
+exec unshare "${network[@]}" sh -c 'ip link set lo up && exec "$@"' sh node "$here/${BENCH_MAIN:-main.mjs}" "$@"

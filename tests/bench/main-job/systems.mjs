@@ -13,7 +13,12 @@ import { freePort, Server } from "../../harness/server.mjs";
 import { warmUp } from "./scenarios.mjs";
 
 const MS_PER_TICK = 10;
-const RATES = ["chunks_per_agent", "requests_per_credential", "messages_per_socket"];
+/** Settings that lift the rate limits. */
+export const UNLIMITED = ["chunks_per_agent", "requests_per_credential", "messages_per_socket"].map(
+  (rate) => `limits.${rate}={tokens=100000000,period_ms=1000,burst=100000000}`,
+);
+/** The graphile-worker stack's connections to PostgreSQL: 10 of the gateway, and 20 of the workers. */
+export const STACK_CONNECTIONS = 30;
 
 /** Of a process and of its children, ended or not. */
 export function cpuMs(pid) {
@@ -64,7 +69,7 @@ export class System {
     forget(this.folder);
   }
 
-  async #fork(file, options) {
+  async fork(file, options) {
     const child = fork(new URL(file, import.meta.url), [JSON.stringify(options)]);
     const onExit = () => {
       throw new Error(`${file} has ended`);
@@ -120,31 +125,31 @@ export class System {
   async startMuster({ onPostgres, onCitus, more = [], env = {} }) {
     if (onPostgres) env.MUSTER_STORE_URL = await this.startPostgres();
     if (onCitus) env.MUSTER_STORE_URL = await this.#startCitus();
-    const set = RATES.map((rate) => `limits.${rate}={tokens=100000000,period_ms=1000,burst=100000000}`);
-    const server = await Server.start({ env, set: [...set, ...more], dataDir: path.join(this.folder, "data") });
+
+    const server = await Server.start({ env, set: [...UNLIMITED, ...more], dataDir: path.join(this.folder, "data") });
     this.#closers.push(() => server.end());
     this.#serverPids.push(server.process.pid);
     const owner = await server.user();
     const worker = await server.agent({ owner, capabilities: ["chat"] });
-    await this.#fork("muster-worker.mjs", { url: server.ws, key: worker.key, agentId: worker.id });
+    await this.fork("muster-worker.mjs", { url: server.ws, key: worker.key, agentId: worker.id });
     this.server = server;
     this.port = server.port;
     this.key = (await server.agent({ owner })).key;
   }
 
-  async startStack({ onPostgres }) {
+  async startStack({ onPostgres, slots: firstSlots = onPostgres ? 64 : 400 }) {
     const postgresUrl = onPostgres ? await this.startPostgres() : undefined;
     // Beside PostgreSQL, Redis holds only tokens, and runs as people run it.
     const redis = await this.#startRedis(onPostgres ? "everysec" : "always");
     this.port = await freePort();
-    const gateway = await this.#fork("stack-gateway.mjs", { port: this.port, redis, postgresUrl });
+    const gateway = await this.fork("stack-gateway.mjs", { port: this.port, redis, postgresUrl });
     this.#serverPids.push(gateway.pid);
     // Each idle slot of graphile-worker polls, so it has no more than a scenario needs.
     let slots = 0;
     this.makeRoom = async (tasks) => {
-      if (tasks > slots) await this.#fork("stack-worker.mjs", { redis, postgresUrl, concurrency: tasks - slots });
+      if (tasks > slots) await this.fork("stack-worker.mjs", { redis, postgresUrl, concurrency: tasks - slots });
       slots = Math.max(slots, tasks);
     };
-    await this.makeRoom(onPostgres ? 64 : 400);
+    await this.makeRoom(firstSlots);
   }
 }

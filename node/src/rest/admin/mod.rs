@@ -254,6 +254,8 @@ pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>)
     if request.purge {
         app.core.conversations.purge(&app.closing).await?;
         app.core.tasks.retention.purge(&app.closing).await?;
+        app.core.files.purge(&app.closing).await?;
+        app.core.messages.sweep().await?;
         app.core.maintenance.purge(&app.closing).await;
         app.core.maintenance.shrink(&app.closing).await?;
     }

@@ -2,6 +2,7 @@
 
 use muster_actors::tasks::access::Requester;
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::limits::Tenant;
 use muster_protocol::tasks::record::budget::BudgetChange;
 use muster_protocol::tasks::record::tags;
 use muster_protocol::tasks::selection::TypedSelection;
@@ -10,7 +11,7 @@ use muster_protocol::usage::view::{Interval, TaskUsage, UsageQuery, UsageSum};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::extract::{Body, Id, Params, State};
+use super::extract::{Body, Id, Params, Producer, State};
 use super::tasks::steps::visible;
 use super::views::{Envelope, Refusals};
 use crate::app::App;
@@ -23,11 +24,12 @@ use crate::http::answer::{Answer, Handled, Refused};
     responses((status = 200, body = Envelope<UsageAnswer>), Refusals))]
 pub async fn report_usage(
     app: State,
-    caller: Caller,
+    Producer(worker): Producer,
     Id(id): Id<TaskId>,
     Body(report): Body<UsageReport>,
 ) -> Handled {
-    Answer::ok(&Box::pin(app.core.usage.report(caller.acting()?, id, report)).await?)
+    let owner = if let Tenant::User(user) = worker.tenant { Some(user) } else { None };
+    Answer::ok(&Box::pin(app.core.usage.report(worker.acting_agent()?, owner, id, report)).await?)
 }
 
 /// Shows what a task, its steps and its tree have used.

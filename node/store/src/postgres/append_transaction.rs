@@ -1,9 +1,9 @@
 //! The transaction that appends to many streams under their locks: it reads their heads, decides, and writes with one
-//! statement. That makes two round trips, and more when it starts a task, saves a step or attaches.
+//! statement. That makes two round trips, and more when it starts a task or attaches a stream that has rows.
 
 use std::collections::{HashMap, HashSet};
 
-use futures_util::future::try_join;
+use futures_util::future::try_join3;
 use muster_actors::ports::store::{Append, StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
@@ -73,7 +73,12 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
     let appends = request.appends;
     // Pipelined. Reading keys before the lock is held is safe, because the previous owner's writes were all committed
     // by the time of the claim.
-    let (mut streams, mut taken) = try_join(lock(sql, request), keys_in_rows(sql, appends)).await?;
+    // The claims have to be read under the lock.
+    sql.prepare(lock_query(request.locked)).await?;
+    let (mut streams, mut taken, too_late) =
+        try_join3(lock(sql, request), keys_in_rows(sql, appends), checkpoints::too_late(sql, appends))
+            .await?;
+    too_late.iter().for_each(|task| _ = streams.entry(*task).and_modify(|stream| stream.head.closed = true));
     read_tails(sql, request, &mut streams).await?;
     // Appends to streams with pending keys fail at once: waiting would take the connections of all other streams.
     let pending = Box::pin(with_pending_keys(sql, request, &streams)).await?;
@@ -108,26 +113,28 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
     Ok(Outcome { results, skipped, attached })
 }
 
+/// All nodes lock in this order, to avoid deadlocks. An append that starts its task also changes the task's row.
+const fn lock_query(locked: Locked) -> &'static str {
+    match locked {
+        Locked::Wait => {
+            "SELECT task, epoch, last_seq, closed, packed_bytes > 0, journal FROM streams WHERE task = ANY(?1)
+             ORDER BY task FOR NO KEY UPDATE"
+        }
+        Locked::Skip => {
+            "SELECT task, epoch, last_seq, closed, packed_bytes > 0, journal FROM streams WHERE task = ANY(?1)
+             AND (task <> ALL(?2) OR (SELECT true FROM tasks WHERE id = task FOR NO KEY UPDATE SKIP LOCKED))
+             ORDER BY task FOR NO KEY UPDATE SKIP LOCKED"
+        }
+    }
+}
+
 async fn lock(sql: &Sql<'_>, request: &Request<'_>) -> Result<LockedStreams, Failure> {
     let mut values = vec![Value::ids(request.streams.iter().copied())];
-    let (condition, skip) = match request.locked {
-        Locked::Wait => ("", ""),
-        Locked::Skip => {
-            // An append that starts its task also changes the task's row.
-            values.push(Value::ids(
-                request.appends.iter().filter(|append| append.begins_task).map(|append| append.task),
-            ));
-            (
-                "AND (task <> ALL(?2) OR (SELECT true FROM tasks WHERE id = task FOR NO KEY UPDATE SKIP LOCKED))",
-                "SKIP LOCKED",
-            )
-        }
-    };
-    // All nodes lock in this order, to avoid deadlocks.
-    let lock = format!(
-        "SELECT task, epoch, last_seq, closed, packed_bytes > 0, journal FROM streams WHERE task = ANY(?1) {condition}
-         ORDER BY task FOR NO KEY UPDATE {skip}"
-);
+    if request.locked == Locked::Skip {
+        values.push(Value::ids(
+            request.appends.iter().filter(|append| append.begins_task).map(|append| append.task),
+        ));
+    }
     let read = |row: &mut Row<'_>| {
         let task = row.take()?;
         let head = Head { epoch: row.take()?, last_seq: row.take()?, closed: row.take()? };
@@ -142,7 +149,7 @@ async fn lock(sql: &Sql<'_>, request: &Request<'_>) -> Result<LockedStreams, Fai
             },
         ))
     };
-    Ok(sql.many(&lock, &values, read).await?.into_iter().collect())
+    Ok(sql.many(lock_query(request.locked), &values, read).await?.into_iter().collect())
 }
 
 /// Gives the attached streams their tails, except those that have another owner by now.
@@ -249,13 +256,11 @@ async fn decide(
     taken: &HashSet<(TaskId, String)>,
 ) -> Result<Vec<StoreResult<()>>, Failure> {
     let appends = request.appends;
-    let mut heads: HashMap<TaskId, Head> = streams
+    let heads: HashMap<TaskId, Head> = streams
         .iter()
         .map(|(task, stream)| (*task, Head { last_seq: stream.last_seq(), ..stream.head }))
         .collect();
-    for task in checkpoints::too_late(sql, appends).await? {
-        heads.entry(task).and_modify(|head| head.closed = true);
-    }
+
     let mut plan = AppendPlan::of(appends, &heads, taken, &HashMap::new());
     if !plan.begun.is_empty() {
         let asked: Vec<_> =
@@ -277,19 +282,20 @@ async fn new_tails(
     let Some(journal) = request.journal else { return Ok(Vec::new()) };
     let attached: Vec<_> = streams.iter().filter(|(task, _)| request.to_attach.contains(task)).collect();
     let mut hashes: HashMap<TaskId, KeyHashes> = HashMap::new();
-    let mut with_segments = Vec::new();
+    let (mut with_rows, mut with_segments) = (Vec::new(), Vec::new());
     for (task, stream) in &attached {
         let new: KeyHashes = segments::keys_of(&stream.chunks).map(segments::hash).collect();
         if !new.is_empty() && stream.last_seq() < KEYED_SEQ_MAX {
             hashes.insert(**task, new);
+            with_rows.extend((stream.head.last_seq > 0).then_some(**task));
             with_segments.extend(stream.has_segments.then_some(**task));
         }
     }
     let mut stored: Vec<(TaskId, Vec<u8>)> = Vec::new();
-    if !hashes.is_empty() {
+    if !with_rows.is_empty() {
         let query = "SELECT task, key FROM chunks WHERE task = ANY(?1) AND key IS NOT NULL";
         let read = |row: &mut Row<'_>| Ok((row.take()?, segments::hash(row.take()?).to_vec()));
-        stored = sql.many(query, &[Value::ids(hashes.keys().copied())], read).await?;
+        stored = sql.many(query, &[Value::ids(with_rows)], read).await?;
     }
     if !with_segments.is_empty() {
         let query = "SELECT task, key_hashes FROM stream_segments WHERE task = ANY(?1)";

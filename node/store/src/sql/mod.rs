@@ -88,6 +88,14 @@ impl Sql<'_> {
         }
     }
 
+    /// Makes sure that a query is sent as soon as it is polled, so that no query which is pipelined after it overtakes it.
+    pub async fn prepare(&self, sql: &str) -> Result<(), Failure> {
+        match self {
+            Self::Sqlite(_) => Ok(()),
+            Self::Postgres(connection) => connection.types(&statement::for_postgres(sql)).await.map(drop),
+        }
+    }
+
     /// Like [`Self::each`], and deferred like [`Self::defer`].
     pub async fn defer_each(&self, sql: &str, rows: &[Vec<Value<'_>>]) -> Result<(), Failure> {
         match (self, rows) {

@@ -336,7 +336,7 @@ impl AccountStore for SqlStore {
     }
 
     async fn caller_by_hash(&self, hash: SecretHash) -> StoreResult<(Credential, Option<Agent>)> {
-        self.read(transaction!(|sql| caller_by_hash(sql, hash).await)).await
+        self.look_up_caller(hash).await
     }
 
     async fn credential(&self, id: CredentialId) -> StoreResult<Credential> {

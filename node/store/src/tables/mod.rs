@@ -8,6 +8,7 @@ pub(crate) mod agents;
 pub(crate) mod app_history;
 mod app_positions;
 pub(crate) mod apps;
+pub mod caller_lookups;
 pub mod conversations;
 pub(crate) mod deadlines;
 mod erasure;

@@ -96,6 +96,8 @@ pub struct Job {
     pub conversation_name: Option<String>,
     /// Whether a batch has found a budget among its rules.
     pub has_rule_budget: bool,
+    /// Whether that batch has found none of its rules spent.
+    pub rules_have_room: bool,
 }
 
 impl Job {
@@ -119,6 +121,7 @@ impl Job {
             inheritance: None,
             conversation_name: None,
             has_rule_budget: false,
+            rules_have_room: false,
         }
     }
 

@@ -3,11 +3,13 @@
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::channel::Channel;
@@ -23,6 +25,8 @@ use crate::error::{Error, Result};
 
 /// A task's `updated_at` may be a few milliseconds ahead of the server's own clock.
 const SKEW_MS_MIN: u64 = 20;
+/// How long the claim's own check of the budgets covers the steps that begin before any operation has ended.
+const HAS_ROOM_FOR: Duration = Duration::from_millis(20);
 
 tokio::task_local! {
     /// The attempt and the key of the scope that is being polled. A task that the handler spawns has none.
@@ -37,6 +41,8 @@ pub struct Attempt {
     pub has_earlier_output: bool,
     /// Whether each step has to ask before it begins.
     pub has_budget: bool,
+    /// See `HAS_ROOM_FOR`.
+    pub has_room_until: Option<Instant>,
     pub state: Mutex<State>,
     /// The claim is over, so nothing more can be sent.
     pub lost: CancellationToken,
@@ -64,6 +70,7 @@ impl Attempt {
             number,
             has_earlier_output: claim["last_seq"] != 0,
             has_budget: claim["check_budget"] == true,
+            has_room_until: (claim["has_room"] == true).then(|| Instant::now() + HAS_ROOM_FOR),
             state: Mutex::new(State::new(number, behind_ms)),
             checking: tokio::sync::Mutex::default(),
             behind_ms,

@@ -50,7 +50,9 @@ pub(super) async fn acquire(attempt: &Attempt, amounts: Value) -> Result {
 
 /// Before new work begins in a scope.
 pub(super) async fn check_budget(attempt: &Attempt, key: &str) -> Result {
-    if !attempt.has_budget && !attempt.state.lock().is_spent {
+    let has_room = attempt.has_room_until.is_some_and(|until| tokio::time::Instant::now() < until)
+        && attempt.state.lock().replay.records.last_order == 0;
+    if (has_room || !attempt.has_budget) && !attempt.state.lock().is_spent {
         return Ok(());
     }
     Box::pin(wait_for_room(attempt, if_parkable(attempt, key), json!({ "id": random_key() }))).await

@@ -25,6 +25,8 @@ const NAMESAKES_MS = 1_000;
 const NAMESAKE_WAITS_MAX = 2;
 /** A step that has run this long is recorded before its end, so that people see it. */
 const LONG_STEP_MS = 2_000;
+/** How long the claim's own check of the budgets covers the steps that begin before any operation has ended. */
+const HAS_ROOM_MS = 20;
 
 export type Action = "stream_chunk" | "renew" | "release" | "complete" | "fail";
 
@@ -47,6 +49,7 @@ export interface Claim {
   records?: RecordPage | undefined;
   conversation?: string | undefined;
   check_budget?: boolean | undefined;
+  has_room?: boolean | undefined;
 }
 
 export interface UsageAnswer {
@@ -111,6 +114,7 @@ export class Attempt {
   /** Set if the handler was ended in order to sleep for so long. */
   sleepMs: number | undefined;
   readonly #hasBudget: boolean;
+  readonly #hasRoomUntil: number;
   readonly #isReplay: boolean;
   #saved: Claim | undefined;
   #isLost = false;
@@ -133,6 +137,7 @@ export class Attempt {
     this.conversation = claim.conversation ?? null;
     this.hasEarlierOutput = claim.last_seq > 0;
     this.#hasBudget = claim.check_budget ?? false;
+    this.#hasRoomUntil = claim.has_room ? performance.now() + HAS_ROOM_MS : 0;
     this.#isReplay = (claim.attempt ?? 1) > 1 || Boolean(claim.records);
     this.outcomes = new Outcomes(this);
     this.replay = new Replay({}, claim.attempt ?? 1, serverClock((claim.task as { updated_at?: string }).updated_at));
@@ -145,7 +150,8 @@ export class Attempt {
 
   /** Whether a step has to ask before it begins. */
   get checksBudget(): boolean {
-    return this.#hasBudget || this.isSpent;
+    const hasRoom = this.replay.records.lastOrder === 0 && performance.now() < this.#hasRoomUntil;
+    return (this.#hasBudget && !hasRoom) || this.isSpent;
   }
 
   /** Reads the records that did not fit into the claim. */

@@ -16,6 +16,7 @@ use super::{Rows, task_history};
 use crate::sql::pages::{page_rows, place_after, place_bytes, whole};
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::lists::tasks::TaskList;
+use crate::tables::lists::{Builder, List};
 use crate::tables::tasks::{damaged, selection};
 
 const OPEN: &str = "t.status IN ('pending', 'in_progress')";
@@ -226,7 +227,23 @@ fn select_messages(filter: &Filter, status: Option<&str>) -> Select {
 }
 
 pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let mut select = select_messages(&query.filter, query.filter.status.as_deref());
+    let Filter { status, text, user, agent, .. } = &query.filter;
+    if status.is_some() || text.is_some() || (user.is_none() && agent.is_none()) {
+        return message_rows(sql, select_messages(&query.filter, status.as_deref()), query, &query.page)
+            .await;
+    }
+    let mut list = Builder::new(sql.dialect(), "messages", "seq");
+    list.party(["from_agent", "to_agent"], *agent);
+    list.user_of_either(["from_agent", "to_agent"], *user);
+    let List { counting, listing, mut values } = list.build("m", "id");
+    let total = sql.count(&counting, &values).await?;
+    values.extend(values![place_after(&query.page), page_rows(&query.page), 0_u8]);
+    let mut select = Select::from("messages m");
+    select.with("m.id = ANY(?)", Some(Value::Ids(sql.many(&listing, &values, |row| row.take()).await?)));
+    Ok(Page { total, ..message_rows(sql, select, query, &PageRequest { after: None, ..query.page }).await? })
+}
+
+async fn message_rows(sql: &Sql<'_>, mut select: Select, query: &AdminQuery, request: &PageRequest) -> Rows {
     select.search(&query.filter, "m.id = ?", &["m.kind"]);
     let columns = "m.id, m.from_agent, m.to_agent, m.kind, m.status, m.retries, m.reason, m.inserted_at";
     let read = |row: &mut Row<'_>| {
@@ -241,7 +258,7 @@ pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             created_at: row.take()?,
         }))
     };
-    select.page(sql, Order::Seq("m.seq"), &query.page, columns, read).await
+    select.page(sql, Order::Seq("m.seq"), request, columns, read).await
 }
 
 pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {

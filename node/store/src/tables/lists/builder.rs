@@ -34,6 +34,16 @@ struct Side {
     distinct: String,
 }
 
+impl Side {
+    fn condition(&self) -> String {
+        let Self { column, whose, .. } = self;
+        match self.is_through_agents {
+            true => format!("{column} IN (SELECT id FROM agents WHERE owner = {whose})"),
+            false => format!("{column} = {whose}"),
+        }
+    }
+}
+
 /// The entries of an index in list order that have one value.
 pub struct Entries {
     pub table: &'static str,
@@ -43,10 +53,11 @@ pub struct Entries {
     pub id: &'static str,
 }
 
-/// The rows of one side that have one status.
+/// The rows of one side of each group that have one status.
 #[derive(Clone, Copy)]
 struct Part<'a> {
     side: Option<&'a Side>,
+    second: Option<&'a Side>,
     status: Option<&'static str>,
 }
 
@@ -60,6 +71,8 @@ pub struct Builder {
     /// Bounds on the column `order`.
     range: String,
     sides: Vec<Side>,
+    /// A second group of sides, which is walked. Its columns hold the id itself.
+    second_sides: Vec<Side>,
     statuses: Option<Vec<&'static str>>,
     walked: Vec<Entries>,
     is_narrow: bool,
@@ -75,6 +88,7 @@ impl Builder {
             conditions: String::new(),
             range: String::new(),
             sides: Vec::new(),
+            second_sides: Vec::new(),
             statuses: None,
             walked: Vec::new(),
             is_narrow: false,
@@ -115,38 +129,40 @@ impl Builder {
     /// Rows must have this id in `column`.
     pub fn role(&mut self, column: &'static str, id: Option<impl Into<Value<'static>>>) {
         let Some(whose) = id.map(|id| self.value(id)) else { return };
-        if self.sides.is_empty() {
-            self.sides.push(Side { column, whose, is_through_agents: false, distinct: String::new() });
-        } else {
-            self.and(&format!("{column} = {whose}"));
-        }
+        self.add_sides(&whose, &[(column, false)], "");
     }
 
-    fn add_sides(&mut self, whose: &str, sides: [(&'static str, bool); 2], distinct: &str) {
-        let is_own = |(column, is_through_agents): (&str, bool)| match is_through_agents {
-            true => format!("{column} IN (SELECT id FROM agents WHERE owner = {whose})"),
-            false => format!("{column} = {whose}"),
+    /// Rows must have one of these sides. `distinct` excludes the rows of the first from the second.
+    fn add_sides(&mut self, whose: &str, columns: &[(&'static str, bool)], distinct: &str) {
+        let side = |(&(column, is_through_agents), distinct)| Side {
+            column,
+            whose: whose.to_owned(),
+            is_through_agents,
+            distinct,
         };
-        if !self.sides.is_empty() {
-            return self.and(&sides.map(is_own).join(" OR "));
+        let mut sides: Vec<Side> =
+            columns.iter().zip([String::new(), format!(" AND {distinct}")]).map(side).collect();
+        let is_direct = |sides: &[Side]| !sides.iter().any(|side| side.is_through_agents);
+        if self.sides.is_empty() || !is_direct(&sides) && is_direct(&self.sides) {
+            std::mem::swap(&mut self.sides, &mut sides);
         }
-        for ((column, is_through_agents), distinct) in
-            sides.into_iter().zip([String::new(), format!(" AND {distinct}")])
-        {
-            self.sides.push(Side { column, whose: whose.to_owned(), is_through_agents, distinct });
+        if self.second_sides.is_empty() && self.order == "id" && is_direct(&sides) {
+            self.second_sides = sides;
+        } else if !sides.is_empty() {
+            self.and(&sides.iter().map(Side::condition).collect::<Vec<_>>().join(" OR "));
         }
     }
 
     /// Rows must name the agent on one of two sides.
     pub fn party(&mut self, [one, other]: [&'static str; 2], agent: Option<AgentId>) {
         let Some(agent) = agent.map(|agent| self.value(agent)) else { return };
-        self.add_sides(&agent, [(one, false), (other, false)], &format!("{one} <> {agent}"));
+        self.add_sides(&agent, &[(one, false), (other, false)], &format!("{one} <> {agent}"));
     }
 
     /// Rows must be the user's own, or name an agent of the user.
     pub fn user(&mut self, own: &'static str, agent: &'static str, user: Option<UserId>) {
         let Some(user) = user.map(|user| self.value(user)) else { return };
-        self.add_sides(&user, [(own, false), (agent, true)], &format!("{own} IS DISTINCT FROM {user}"));
+        self.add_sides(&user, &[(own, false), (agent, true)], &format!("{own} IS DISTINCT FROM {user}"));
     }
 
     /// Rows must name an agent of the user on one of two sides.
@@ -154,7 +170,7 @@ impl Builder {
         let Some(user) = user.map(|user| self.value(user)) else { return };
         let is_first =
             format!("SELECT 1 FROM agents AS first WHERE first.id = {one} AND first.owner = {user}");
-        self.add_sides(&user, [(one, true), (other, true)], &format!("NOT EXISTS ({is_first})"));
+        self.add_sides(&user, &[(one, true), (other, true)], &format!("NOT EXISTS ({is_first})"));
     }
 
     /// The condition that `column` has a value, and the order of its entries from the newest. With a plain `=`, PostgreSQL
@@ -169,7 +185,7 @@ impl Builder {
     }
 
     /// The condition for a part's rows, and their order.
-    fn index_of(&self, Part { side, status }: Part<'_>) -> (String, String) {
+    fn index_of(&self, Part { side, status, .. }: Part<'_>) -> (String, String) {
         let (mut condition, order) = match side {
             None => ("true".into(), format!("{} DESC", self.order)),
             Some(Side { column, whose, is_through_agents, .. }) => {
@@ -193,9 +209,17 @@ impl Builder {
     fn ids(&self, part: Part<'_>, more: &str, below: Option<&str>, limit: &str) -> String {
         let Self { table, order: key, conditions, .. } = self;
         let (index, order) = self.index_of(part);
+        let more = part.second.map_or(more.to_owned(), |second| format!("{more} AND {}", second.condition()));
+        let second = part.second.map(|Side { column, whose, .. }| Entries {
+            table,
+            column,
+            value: format!("{whose}::uuid"),
+            id: "id",
+        });
+        let walked: Vec<&Entries> = self.walked.iter().chain(&second).collect();
         let before =
             |bound: Option<&str>| bound.map(|bound| format!(" AND {key} < {bound}")).unwrap_or_default();
-        if self.walked.is_empty() || self.is_narrow {
+        if walked.is_empty() || self.is_narrow {
             return format!(
                 "SELECT id, {key} AS place FROM {table} WHERE {index}{more}{conditions}{} ORDER BY {order} LIMIT {limit}",
                 before(below)
@@ -204,7 +228,7 @@ impl Builder {
         let step = |bound: Option<&str>| {
             let first =
                 format!("(SELECT id FROM {table} WHERE {index}{} ORDER BY {order} LIMIT 1)", before(bound));
-            self.walked.iter().fold(first, |at_most, Entries { table, column, value, id }| {
+            walked.iter().fold(first, |at_most, Entries { table, column, value, id }| {
                 let (condition, order) = self.newest(column, value, id);
                 format!("(SELECT {id} FROM {table} WHERE {condition} AND {id} <= {at_most} ORDER BY {order} LIMIT 1)")
             })
@@ -237,17 +261,18 @@ impl Builder {
     }
 
     fn parts(&self) -> Vec<Part<'_>> {
-        let sides: Vec<_> =
-            if self.sides.is_empty() { vec![None] } else { self.sides.iter().map(Some).collect() };
         let statuses: Vec<_> = match self.statuses.as_deref() {
             None => vec![None],
             Some([]) => vec![Some("none")],
             Some(statuses) => statuses.iter().copied().map(Some).collect(),
         };
-        sides
-            .into_iter()
-            .flat_map(|side| statuses.iter().map(move |status| Part { side, status: *status }))
-            .collect()
+        let mut parts = Vec::new();
+        for side in each_or_none(&self.sides) {
+            for second in each_or_none(&self.second_sides) {
+                parts.extend(statuses.iter().map(|status| Part { side, second, status: *status }));
+            }
+        }
+        parts
     }
 
     /// `columns` may call the table by the name `alias`.
@@ -256,12 +281,9 @@ impl Builder {
         let most = format!("CAST({rows} AS bigint) + CAST({skipped} AS bigint)");
         let (parts, Self { table, order, .. }) = (self.parts(), &self);
         let counted = parts.iter().map(|part| {
-            self.ids_of_all(
-                *part,
-                part.side.map_or("", |side| &side.distinct),
-                None,
-                &COUNTED_MAX.to_string(),
-            )
+            let distinct: String =
+                [part.side, part.second].iter().flatten().map(|side| side.distinct.as_str()).collect();
+            self.ids_of_all(*part, &distinct, None, &COUNTED_MAX.to_string())
         });
         let listed = parts.iter().map(|part| self.ids_of_all(*part, "", Some(&after), &most));
         let listed = listed.collect::<Vec<_>>().join(" UNION ");
@@ -274,4 +296,8 @@ impl Builder {
             values: self.values,
         }
     }
+}
+
+fn each_or_none(sides: &[Side]) -> impl Iterator<Item = Option<&Side>> {
+    sides.iter().map(Some).chain(sides.is_empty().then_some(None))
 }

@@ -189,7 +189,7 @@ impl StepStore for SqlStore {
 
     async fn step_bytes(&self, task: TaskId) -> StoreResult<usize> {
         let query = "SELECT coalesce(sum(bytes), 0)::bigint FROM steps WHERE task = ?1";
-        self.read(transaction!(|sql| sql.one(query, &values![task], |row| row.take()).await)).await
+        self.read_shared(transaction!(|sql| sql.one(query, &values![task], |row| row.take()).await)).await
     }
 
     async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>> {

@@ -31,6 +31,10 @@ pub struct Assignment<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub check_budget: bool,
+    /// True if no budget was spent when the claim was made. The worker need not ask about work that begins at once.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub has_room: bool,
 }
 
 impl Job {
@@ -46,6 +50,7 @@ impl Job {
             records: None,
             conversation: self.conversation_name.as_deref(),
             check_budget: self.has_rule_budget || self.task()?.budget_root().is_some(),
+            has_room: self.rules_have_room && self.task()?.budget_root().is_none(),
         })
     }
 }

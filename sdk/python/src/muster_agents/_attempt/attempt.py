@@ -41,6 +41,8 @@ _NAMESAKES_SECONDS = 1
 _NAMESAKE_WAITS_MAX = 2
 # A step that has run this long is recorded before its end, so that people see it.
 _LONG_STEP_MS = 2_000
+# How long the claim's own check of the budgets covers the steps that begin before any operation has ended.
+_HAS_ROOM_SECONDS = 0.02
 # A task's `updated_at` may be a few milliseconds ahead of the server's own clock.
 _SKEW_MS_MIN = 20
 
@@ -115,6 +117,7 @@ class Attempt:
         # By a step's name, what a test runs in place of its function.
         self.stand_ins: Mapping[str, Callable[..., Any]] = {}
         self._has_budget: bool = claim.get("check_budget", False)
+        self._has_room_until = time.monotonic() + _HAS_ROOM_SECONDS if claim.get("has_room") else 0
         self._saved = claim.get("records"), claim.get("checkpoint")
         self._is_replay = self.number > 1 or bool(claim.get("records"))
         self._thread = threading.get_ident()
@@ -134,7 +137,8 @@ class Attempt:
     @property
     def checks_budget(self) -> bool:
         """Whether a step has to ask before it begins."""
-        return self._has_budget or self.is_spent
+        has_room = self.replay.records.last_order == 0 and time.monotonic() < self._has_room_until
+        return (self._has_budget and not has_room) or self.is_spent
 
     async def load(self) -> None:
         """Reads the records that did not fit into the claim."""

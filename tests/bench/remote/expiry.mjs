@@ -1,0 +1,123 @@
+// Whether deletion keeps up: each kind of expiry beside its creation, and a long run with short retention.
+
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+import { residentKiB } from "../../harness/hosted-load.mjs";
+import { query } from "../../harness/stored.mjs";
+import { DAY_MS, HOUR_MS } from "../../harness/time.mjs";
+import { atLeast, atMost, judged, shown } from "../main-job/report.mjs";
+import { chat, request, together } from "../main-job/scenarios.mjs";
+import { RemoteSystem } from "./remote-system.mjs";
+import { NEAR } from "./scaling.mjs";
+
+const CREATING_MS = 10_000;
+const MINUTES = Number(process.env.BENCH_MINUTES ?? 20);
+const ROOMY = ["drills.enabled=true", "limits.messages_per_agent={tokens=100000000,period_ms=1000,burst=100000000}"];
+const post = (system, path, body) => request(system, `/api/v1${path}`, body, () => undefined);
+
+/** `kept` are the settings for its retention, and `afterMs` is when it has expired with the longest of them. */
+const KINDS = {
+  streams: {
+    create: (system) => chat(system, { tokens: 1 }),
+    kept: ["stream.retention_ms"],
+    rows: "tasks WHERE has_chunks",
+  },
+  tasks: { create: (system) => chat(system, { tokens: 1 }), kept: ["tasks.retention_ms"], rows: "tasks" },
+  conversations: {
+    create: (system) => chat(system, { tokens: 1 }, randomUUID()),
+    kept: ["conversations.retention_ms"],
+    rows: "conversations",
+  },
+  messages: {
+    create: (system, caller) =>
+      post(system, "/messages", { to_agent_id: system.recipients[caller].id, type: "note", payload: {} }),
+    kept: ["limits.message_retention_ms", "limits.message_ids_kept_ms"],
+    rows: "messages",
+  },
+  files: {
+    create: (system) => post(system, "/files?name=notes.json", { text: "word ".repeat(200) }),
+    kept: [],
+    afterMs: 2 * DAY_MS,
+    rows: "files",
+  },
+};
+
+async function start(system, { onPostgres, kinds, keptMs }) {
+  const retention = kinds.flatMap(({ kept }) => kept.map((setting) => `${setting}=${keptMs}`));
+  await system.startMuster({ onPostgres, more: [...ROOMY, ...retention] });
+  system.recipients = await together(NEAR.callers, () => system.server.agent());
+  await system.proxy?.setDelay(NEAR.delayMs);
+}
+
+const countOf = async ({ server }, rows) => Number(await query(server, `SELECT count(*) FROM ${rows}`));
+
+async function createAndExpire(system, kind, onPostgres) {
+  await start(system, { onPostgres, kinds: [kind], keptMs: HOUR_MS });
+  const began = performance.now();
+  await together(NEAR.callers, async (caller) => {
+    while (performance.now() - began < CREATING_MS) await kind.create(system, caller);
+  });
+  const creatingMs = performance.now() - began;
+  const count = await countOf(system, kind.rows);
+  const due = performance.now();
+  await system.server.advanceClock(kind.afterMs ?? 3 * HOUR_MS, { purge: true });
+  const deletingMs = performance.now() - due;
+  assert.equal(await countOf(system, kind.rows), 0, "all have been deleted");
+  const ratio = creatingMs / deletingMs;
+  return {
+    "created a second": shown((count * 1_000) / creatingMs),
+    "deleted a second": shown((count * 1_000) / deletingMs),
+    ratio: shown(ratio),
+    goal: judged(ratio, atLeast(2)),
+  };
+}
+
+export async function expiry() {
+  for (const store of ["postgres", "embedded"]) {
+    const table = {};
+    for (const [name, kind] of Object.entries(KINDS)) {
+      table[`${name}, ${store}`] = await RemoteSystem.use((system) =>
+        createAndExpire(system, kind, store === "postgres"),
+      );
+    }
+    console.table(table);
+  }
+}
+
+async function rowsOfAllTables({ postgres }) {
+  const tables = await postgres.query("SELECT relname FROM pg_stat_user_tables");
+  const counts = tables.map(([table]) => `(SELECT count(*) FROM ${table})`);
+  return Number(await postgres.query(`SELECT ${counts.join(" + ")}`));
+}
+
+/** Files are left out, because one without a task is always kept for a day. */
+export const level = () =>
+  RemoteSystem.use(async (system) => {
+    const kinds = [KINDS.streams, KINDS.tasks, KINDS.conversations, KINDS.messages];
+    await start(system, { onPostgres: true, kinds, keptMs: 20_000 });
+    let isOver = false;
+    let created = 0;
+    const running = together(NEAR.callers, async (caller) => {
+      for (; !isOver; created += 1) await kinds[caller % kinds.length].create(system, caller);
+    });
+    const samples = [];
+    // The jobs run every 30 seconds, so this interval sees each part of their cycle.
+    for (const end = Date.now() + MINUTES * 60_000; Date.now() < end; ) {
+      await Promise.race([running, sleep(13_000)]);
+      samples.push({ created, rows: await rowsOfAllTables(system), MiB: residentKiB(system.server.process.pid) >> 10 });
+    }
+    isOver = true;
+    await running;
+    const size = samples.length / 4;
+    const quarters = [0, 1, 2, 3].map((n) => {
+      const most = (name) => Math.max(...samples.slice(n * size, (n + 1) * size).map((sample) => sample[name]));
+      return { created: most("created"), rows: most("rows"), MiB: most("MiB") };
+    });
+    console.log("The highest values in each quarter of the run:");
+    console.table(quarters);
+    for (const name of ["rows", "MiB"]) {
+      const ratio = quarters[3][name] / quarters[1][name];
+      console.log(`${name}, last quarter to second: ${shown(ratio)} (${judged(ratio, atMost(1.25))})`);
+    }
+  });
