@@ -44,6 +44,43 @@ groups:
           summary: "The store keeps failing {{ $labels.instance }}"
           description: "Requests are refused with store_unavailable. Is the database reachable and writable, and has its disk room? The node's log says what the store answered."
 
+      - alert: MusterStorePoolWaits
+        expr: histogram_quantile(0.99, sum by (instance, le) (rate(muster_store_pool_wait_seconds_bucket[5m]))) > 0.5
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Calls on {{ $labels.instance }} wait up to {{ $value | humanizeDuration }} for a connection to the store"
+          description: "All connections are busy. Look for slow queries and at the database's CPU. If it has room, raise limits.store_connections_max."
+
+      - alert: MusterStoreLockHeld
+        # While one lock is held, a node that needs it times out every five seconds.
+        expr: rate(muster_store_lock_timeouts_total[5m]) > 0.1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} keeps finding rows locked"
+          description: "The tasks that need those rows wait, and others go on. Look in pg_stat_activity for an open transaction, such as that of a psql session or a frozen node."
+
+      - alert: MusterRuleLockWaits
+        expr: histogram_quantile(0.99, sum by (instance, le) (rate(muster_store_rule_lock_wait_seconds_bucket[5m]))) > 0.1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} waits up to {{ $value | humanizeDuration }} for the counters of rules"
+          description: "Nodes take turns at a counter that their tasks share. Give a busy rule a `per`, use fewer and larger nodes, or move the database closer."
+
+      - alert: MusterExpiryBehind
+        expr: muster_expiry_backlog_seconds > 900
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is {{ $value | humanizeDuration }} behind with deleting expired {{ $labels.kind }}"
+          description: "This is expected for a while after you shorten a retention. Otherwise the store keeps growing: look for errors in the node's log, and at the database's load."
+
       - alert: MusterStoreDamaged
         # Damage does not heal, and a node may find it before its first scrape: so no increase is asked for.
         expr: muster_store_damaged_rows_total > 0

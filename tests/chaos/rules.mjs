@@ -1,4 +1,5 @@
 // `scripts/chaos rules`: workers and nodes are killed and paused, and PostgreSQL fails over, under tasks with rules.
+// With TEST_MUSTER_BEFORE, the binary of the last release, the nodes start as that and are upgraded one by one.
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
@@ -13,6 +14,7 @@ import { failover } from "./standby.mjs";
 
 const DURATION_MS = Number(process.env.TEST_RULES_MS ?? 60_000);
 const SEED = Number(process.env.TEST_SEED ?? 1);
+const BEFORE = process.env.TEST_MUSTER_BEFORE;
 const [PER_SECOND, ORGS, RUNNING] = [20, 5, 3];
 
 /** At each commit of a claim, PostgreSQL itself notes how many claims that task's organisation has. */
@@ -26,7 +28,7 @@ const WATCH = `CREATE TABLE alive (claims bigint);
     FOR EACH ROW WHEN (NEW.phase = 'claimed') EXECUTE FUNCTION watch()`;
 
 describe("rules in chaos", () => {
-  const world = onCluster({ balancer: false });
+  const world = onCluster({ balancer: false, before: BEFORE });
 
   test("no more claims are alive than a rule allows, none leaks, and usage adds up", async (t) => {
     const [fleet, { cluster }] = [await Fleet.make(world.one, world.open), world];
@@ -46,6 +48,7 @@ describe("rules in chaos", () => {
     };
     const tasks = range((DURATION_MS / 1_000) * PER_SECOND);
     const giving = Promise.all(tasks.map((n) => sleep((n * 1_000) / PER_SECOND).then(() => give(n))));
+    for (const { name } of BEFORE ? world.nodes : []) await sleep(DURATION_MS / 12).then(() => cluster.restart(name));
     await pool.breakUntil(Date.now() + DURATION_MS / 3, SEED);
     await failover(cluster.postgres, cluster.network);
     await cluster.launchService("postgres");

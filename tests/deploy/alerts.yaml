@@ -40,6 +40,8 @@ tests:
       - {series: 'muster_tasks_stuck{job="muster", instance="a"}', values: "0x37 1x22"}
       - {series: 'muster_store_failures_total{job="muster", instance="a"}', values: "0x37 1x22"}
       - {series: 'muster_store_damaged_rows_total{job="muster", instance="a"}', values: "0x60"}
+      - {series: 'muster_store_lock_timeouts_total{job="muster", instance="a"}', values: "0+1x60"}
+      - {series: 'muster_expiry_backlog_seconds{job="muster", instance="a", kind="streams"}', values: "60x60"}
       - {series: 'muster_store_free_bytes{job="muster", instance="a"}', values: "9000000000-1000000x60"}
       # Two nodes of a cluster, shortly after another has gone: a is given no Redis, b has no other way.
       - {series: 'muster_cluster_nodes{job="muster", instance="a"}', values: "2x60"}
@@ -127,6 +129,14 @@ tests:
       - {series: 'muster_quota_bytes{job="muster", instance="a", owner="none"}', values: "9x60"}
       - {series: 'muster_store_failures_total{job="muster", instance="a"}', values: "0+1x60"}
       - {series: 'muster_store_damaged_rows_total{job="muster", instance="a"}', values: "1x60"}
+      - {series: 'muster_store_pool_wait_seconds_bucket{job="muster", instance="a", le="0.512"}', values: "0+900x60"}
+      - {series: 'muster_store_pool_wait_seconds_bucket{job="muster", instance="a", le="1.024"}', values: "0+1000x60"}
+      - {series: 'muster_store_pool_wait_seconds_bucket{job="muster", instance="a", le="+Inf"}', values: "0+1000x60"}
+      - {series: 'muster_store_rule_lock_wait_seconds_bucket{job="muster", instance="a", le="0.128"}', values: "0+900x60"}
+      - {series: 'muster_store_rule_lock_wait_seconds_bucket{job="muster", instance="a", le="0.256"}', values: "0+1000x60"}
+      - {series: 'muster_store_rule_lock_wait_seconds_bucket{job="muster", instance="a", le="+Inf"}', values: "0+1000x60"}
+      - {series: 'muster_store_lock_timeouts_total{job="muster", instance="a"}', values: "0+12x60"}
+      - {series: 'muster_expiry_backlog_seconds{job="muster", instance="a", kind="streams"}', values: "0+60x60"}
       - {series: 'muster_store_free_bytes{job="muster", instance="a"}', values: "0x60"}
       - {series: 'muster_store_free_bytes{job="muster", instance="b"}', values: "9000000000-100000000x60"}
     promql_expr_test:
@@ -138,6 +148,7 @@ tests:
           - {labels: '{alertname="MusterBroadcastsDropped"}', value: 1}
           - {labels: '{alertname="MusterDiskAlmostFull"}', value: 2}
           - {labels: '{alertname="MusterDiskFull"}', value: 1}
+          - {labels: '{alertname="MusterExpiryBehind"}', value: 1}
           - {labels: '{alertname="MusterFull"}', value: 1}
           - {labels: '{alertname="MusterHostsMissing"}', value: 1}
           - {labels: '{alertname="MusterLinksOverRedis"}', value: 1}
@@ -157,6 +168,7 @@ tests:
           - {labels: '{alertname="MusterReadersStalled"}', value: 1}
           - {labels: '{alertname="MusterRedisAway"}', value: 1}
           - {labels: '{alertname="MusterRedisOverloaded"}', value: 1}
+          - {labels: '{alertname="MusterRuleLockWaits"}', value: 1}
           - {labels: '{alertname="MusterServerErrors"}', value: 1}
           - {labels: '{alertname="MusterSlowAcknowledgements"}', value: 1}
           - {labels: '{alertname="MusterSlowAnswers"}', value: 1}
@@ -164,6 +176,8 @@ tests:
           - {labels: '{alertname="MusterSocketsOverloaded"}', value: 1}
           - {labels: '{alertname="MusterStoreDamaged"}', value: 1}
           - {labels: '{alertname="MusterStoreFails"}', value: 1}
+          - {labels: '{alertname="MusterStoreLockHeld"}', value: 1}
+          - {labels: '{alertname="MusterStorePoolWaits"}', value: 1}
           - {labels: '{alertname="MusterStoreRefuses"}', value: 1}
           - {labels: '{alertname="MusterStreamMemory"}', value: 1}
           - {labels: '{alertname="MusterTasksStuck"}', value: 1}

@@ -21,14 +21,14 @@ files_of() {
       lines tests/projects/{differential,library-agent}.test.mjs
       ;;
     postgres)
-      lines postgres:tests/{tasks/{tasks,report,steps,waits},libraries/steps-rust}.test.mjs
+      lines postgres:tests/{tasks/{tasks,report,steps,waits,list-filters},libraries/steps-rust}.test.mjs
       lines postgres:tests/queues/{events,matching,tags,rules,schedules,usage}.test.mjs
       lines postgres:tests/streams/{streams,replay,crashes,packed}.test.mjs pooled:tests/streams/{parts,packed}.test.mjs
       lines postgres:tests/store/{damage,damage-outside-tasks,erasure,retention,quotas}.test.mjs
       lines postgres:tests/{files/{transfers,holders},conversations/{lists,states}}.test.mjs
       lines postgres:tests/compat/{releases,copy}.test.mjs
       lines postgres:tests/{console/admin-api,rest/null-characters,hosted/durable}.test.mjs
-      lines tests/{store/postgres-providers,queues/query-plans,tasks/statement-count}.test.mjs
+      lines tests/{store/{postgres-providers,round-trips},queues/query-plans,tasks/statement-count}.test.mjs
       ;;
     cluster)
       lines tests/*/*cluster.test.mjs | not_in faults

@@ -172,7 +172,7 @@ describe("the OpenAPI document", () => {
     ];
     const logs = [{ id: "1", key: "/step:a#1", step: "a", at_ms: 1, level: "info", message: "paid" }];
     await v1("POST /tasks/{id}/renew", { ...working, body: { attempt: 2, records, logs } });
-    for (const list of ["steps", "logs", "records"]) await v1(`GET /tasks/{id}/${list}`, working);
+    for (const list of ["steps", "logs", "records", "children/queued"]) await v1(`GET /tasks/{id}/${list}`, working);
     await v1("GET /tasks/{id}/steps/{number}", { ...working, number: 1 });
     await v1("POST /tasks/{id}/children", { ...working, body: { children: [{ task: { capability: "nobody" } }] } });
     await v1("PUT /tasks/{id}/state", { ...working, body: { attempt: 2, state: {} } });

@@ -50,7 +50,8 @@ describe("waiting", () => {
       await act(worker, "renew", claim, { questions: [approval("q", { ends_step })] });
       await write(worker, claim, "unfinished");
       await answer(answers("q", true));
-      const { answer: given, ...event } = await worker.next("task.answered");
+      const { answer: given, answered_at, ...event } = await worker.next("task.answered");
+      assert.ok(answered_at >= task.created_at);
       assert.deepEqual([event, given.value], [{ task_id: task.id, question: "q" }, true]);
       await act(worker, "fail", claim, { error: "x", retry_in_ms: 0 });
       await write(worker, await worker.next(), { type: "step" });

@@ -15,12 +15,12 @@ export const RULES = {
   "fleet-wide rate": [{ use: { requests: "100000000" }, every_ms: 60_000 }],
 };
 
-async function startNodes(system, count) {
+export async function startNodes(system, count, settings = []) {
   const env = { MUSTER_STORE_URL: await system.startPostgres() };
   const links = await together(count, async () => `127.0.0.1:${await freePort()}`);
   return together(count, async (index) => {
     const cluster = [`cluster.node=n${index}`, `cluster.listen=${links[index]}`, `cluster.peers=${links.join()}`];
-    const node = await Server.start({ env, set: [...UNLIMITED, ...cluster] });
+    const node = await Server.start({ env, set: [...UNLIMITED, ...cluster, ...settings] });
     system.onClose(() => node.end());
     return node;
   });

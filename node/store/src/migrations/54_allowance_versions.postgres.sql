@@ -17,8 +17,13 @@ BEGIN
     RETURN true;
 END $$;
 
--- No claim may draw the epoch 1, which a stream has that was stored together with its owner.
-SELECT nextval('stream_epochs');
+-- A stream that is stored together with its owner has the epoch 1, so no claim may draw that. Unlike nextval, a restart can be
+-- rolled back, which `store copy` needs. It skips the epochs that an older node could draw after the check.
+DO $$ BEGIN
+    IF NOT (SELECT is_called FROM stream_epochs) THEN
+        ALTER SEQUENCE stream_epochs RESTART WITH 1000000;
+    END IF;
+END $$;
 
 -- A larger store gets these in the background (migrations/filter_indexes.rs).
 DO $$ BEGIN

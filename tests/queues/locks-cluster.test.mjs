@@ -1,0 +1,111 @@
+// Locks that somebody holds for long, as in psql or on a frozen node, and the counters of rules during an upgrade.
+
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { randomUUID } from "node:crypto";
+import { once } from "node:events";
+import { describe, test } from "node:test";
+import { onCluster } from "../harness/cluster.mjs";
+import { inBatches } from "../harness/hosted-load.mjs";
+import { Fleet } from "../harness/queues.mjs";
+import { Rules } from "../harness/rules.mjs";
+import { until } from "../harness/server.mjs";
+import { metric } from "../harness/streams.mjs";
+
+/** A call that waits for a lock must not time out on a slow machine. */
+const PATIENT = ["limits.store_call_timeout_ms=60000"];
+
+describe("rules and locks on a cluster", () => {
+  const world = onCluster({ count: 2, balancer: false, set: PATIENT });
+  const query = (sql) => world.cluster.postgres.query(sql);
+  const use = (fleet, { agent }, { task }, at) =>
+    fleet.ok(agent, `POST /${task.id}/usage`, { id: randomUUID(), amounts: { tokens: "1" } }, { at });
+
+  async function fleetWithRules({ running = 100, slots = 1 } = {}) {
+    const fleet = await Fleet.make(world.one, world.open);
+    const rules = new Rules(fleet);
+    await rules.set("running", { per: "org", running });
+    await rules.set("budget", { per: "org", use: { tokens: 1_000 }, every_ms: 3_600_000, then: "fail" });
+    return { fleet, rules, worker: await fleet.worker({ slots }) };
+  }
+
+  const claimed = ({ fleet, worker }, org) => fleet.give({ tags: { org } }).then(() => worker.next());
+
+  async function finish({ fleet, worker }, claim) {
+    await use(fleet, worker, claim);
+    await worker.say("stream_chunk", claim, { content: "hello" });
+    assert.equal((await worker.say("complete", claim)).reason, undefined);
+  }
+
+  /** Returns a function that releases the lock. */
+  async function lock(rows) {
+    const { psql, url } = world.cluster.postgres;
+    const session = spawn(psql, ["-qAt", url], { stdio: ["pipe", "pipe", "inherit"] });
+    world.open.push(() => session.kill());
+    session.stdin.write(`BEGIN; SELECT count(*) FROM (SELECT FROM ${rows} FOR UPDATE) AS locked;\n`);
+    const [count] = await once(session.stdout, "data");
+    assert.ok(Number(count) > 0, "a row is locked");
+    return () => session.stdin.end();
+  }
+
+  const ROWS = {
+    task: ({ task }) => `tasks WHERE id = '${task.id}'`,
+    "queue entry": ({ task }) => `work WHERE id = '${task.id}'`,
+    stream: ({ task }) => `streams WHERE task = '${task.id}'`,
+    allowance: ({ task }) => `allowances WHERE id IN (SELECT allowance FROM rule_claims WHERE task = '${task.id}')`,
+  };
+
+  for (const [name, rowsOf] of Object.entries(ROWS)) {
+    test(`a locked ${name} delays only its own task`, async () => {
+      const [own, other] = [await fleetWithRules(), await fleetWithRules()];
+      const claim = await claimed(own, "locked");
+      const neighbour = { ...own, worker: await own.fleet.worker() };
+      const neighbourClaim = await claimed(neighbour, "free");
+      await own.worker.say("stream_chunk", claim, { content: "hello" });
+      const release = await lock(rowsOf(claim));
+      let isAnswered = false;
+      const completing = own.worker.say("complete", claim).finally(() => (isAnswered = true));
+      for (let round = 0; round < 3; round += 1) await finish(other, await claimed(other, "free"));
+      await finish(neighbour, neighbourClaim);
+      assert.equal(isAnswered, false);
+      await until("a lock timeout is counted", () => metric(world.one, "muster_store_lock_timeouts_total"));
+      release();
+      assert.equal((await completing).reason, undefined);
+      await own.fleet.reaches(claim.task, "completed");
+      assert.equal((await own.rules.use("running", "locked")).running, 0);
+    });
+  }
+
+  test("a limit is exact and no report is lost while an older node comes and goes", async () => {
+    const limited = await fleetWithRules({ running: 2, slots: 10 });
+    const { fleet, rules, worker } = limited;
+    const claims = [await claimed(limited, "a"), await claimed(limited, "a")];
+    await inBatches(4, () => fleet.give({ tags: { org: "a" } }));
+    const changes = [
+      "SELECT 1",
+      "INSERT INTO clocks (node, ahead_ms, at, format) VALUES ('older', 0, now(), 47)",
+      "DELETE FROM clocks WHERE node = 'older'",
+    ];
+    for (const [round, change] of changes.entries()) {
+      await query(change);
+      await inBatches(10, (n) => use(fleet, worker, claims[0], world.nodes[n % 2]));
+      await worker.say("complete", claims.shift());
+      claims.push(await worker.next());
+      assert.deepEqual((await rules.use("budget", "a")).used, { tokens: `${10 * (round + 1)}` });
+      assert.deepEqual(await rules.use("running", "a"), { running: 2, held: 3 - round, used: null });
+    }
+  });
+
+  test("a report rewrites no row under the same key, which a long backup would make slow to find", async () => {
+    const limited = await fleetWithRules();
+    const claim = await claimed(limited, "a");
+    const report = () => use(limited.fleet, limited.worker, claim);
+    const rows = () =>
+      query(`SELECT a.xmin, version FROM allowances a JOIN allowance_versions USING (id)
+        WHERE a.owner = '${limited.fleet.owner.id}' AND claims = 0`);
+    await report();
+    const [[written, version]] = await rows();
+    await report();
+    assert.deepEqual(await rows(), [[written, `${Number(version) + 1}`]]);
+  });
+});
