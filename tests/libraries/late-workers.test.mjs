@@ -19,6 +19,11 @@ const child = (...script) => ["call", "script", script];
 /** At hour 3, this question is answered and a task with `steered` gets a message. */
 const ANSWERED = ["ask", "answered"];
 const expiring = (hours) => ["ask", "expiring", "default", hours * HOUR_MS];
+const required = (hours) => ["askWithin", "required", hours * HOUR_MS];
+const failsTwice = (...script) => [
+  "try",
+  [["stepWith", { name: "ship", retries: 1, backoffMs: 50 }, [...script, ["throw", "no"]]]],
+];
 
 /** In a race, the first script must win. `steps` are all that may run. */
 const CASES = {
@@ -53,6 +58,21 @@ const CASES = {
   "an inner race ends with its winner": { race: [[["race", ["a", [sleep(7)]], ["b", [event(1)]]]], [sleep(2)]] },
   "an inner race loses as a whole": {
     race: [[sleep(2)], [["race", ["a", [sleep(7)]], ["b", [event(3), step("late")]]]]],
+  },
+  "a backoff does not add the worker's lateness": { race: [[event(1), failsTwice()], [sleep(2)]] },
+  "a backoff that parks the task does not add the worker's lateness": {
+    race: [[event(1), failsTwice(["write", "A"])], [sleep(2)]],
+  },
+  "a new timeout ends a step of a late branch": {
+    race: [
+      [event(1), ["race", ["a", [["step", "slow", [["pause", HOUR_MS]]]]], ["b", [["sleep", 50]]]]],
+      [["receive", "never"]],
+    ],
+  },
+  "a branch that ends before a question expires wins": { race: [[sleep(1), step("go")], [required(2)]], steps: ["go"] },
+  "a question that expires before another branch ends fails the task": {
+    script: [["race", ["a", [sleep(1), sleep(2), step("late")]], ["b", [required(2)]]]],
+    error: /not answered in time/,
   },
   "a retry keeps the times of its sleep and its event": { race: [[event(3)], [sleep(4)]], isRetried: true },
   "a retry keeps a sleep that ended before its event": { race: [[sleep(2)], [event(3)]], isRetried: true },
@@ -141,7 +161,12 @@ describe("a worker that comes late", { timeout: 300_000 }, () => {
 
   for (const name of Object.keys(CASES))
     test(name, async () => {
-      for (const { task, language, race, result, steps = [] } of runs.filter((run) => run.name === name)) {
+      for (const { task, language, race, result, error, steps = [] } of runs.filter((run) => run.name === name)) {
+        if (error) {
+          await assert.rejects(task.result(), error, language);
+          assert.deepEqual(project.notes(task), steps, language);
+          continue;
+        }
         const output = await task.result();
         assert.deepEqual([race ? output[0] : output, project.notes(task)], [result ?? "winner", steps], language);
       }

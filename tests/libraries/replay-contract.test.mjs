@@ -29,6 +29,12 @@ function expectedRecords({ records, hashed }, language, written) {
   return JSON.parse(JSON.stringify(records).replace(/<(\w+)>/g, valueOf));
 }
 
+/** A vector cannot state a time, so it states where `state.at` lies. A timer can fire a millisecond early. */
+function withTime(record) {
+  const { at } = record.state;
+  return { ...record, at: record.started_ms < at && at <= record.ended_ms + 1 ? "while it ran" : at };
+}
+
 async function checkVector(project, vector) {
   const script = [...vector.script, ["receive", "recorded"], ["receive", "replayed"]];
   const task = await project.submit(script, { conversation: randomUUID() });
@@ -40,7 +46,7 @@ async function checkVector(project, vector) {
   const expected = expectedRecords(vector, project.language, written);
   const statedFields = (record, index) =>
     Object.fromEntries(Object.keys(expected[index] ?? record).map((name) => [name, record[name] ?? null]));
-  assert.deepEqual(written.map(statedFields), expected);
+  assert.deepEqual(written.map(withTime).map(statedFields), expected);
   for (const { state } of written) assert.equal(state.language, NAMES[project.language]);
 
   await task.notify("recorded", 1);

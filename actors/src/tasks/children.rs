@@ -10,6 +10,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
+use muster_protocol::step_records::record::StepStatus;
 use muster_protocol::tasks::record::links::Links;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
@@ -43,7 +44,7 @@ fn not_continued(child: TaskId, why: &str) -> Refusal {
 struct Wanted {
     request: TaskRequest,
     key: Option<RequestHash>,
-    /// The record through which a retry continues an earlier child.
+    /// The record through which a retry or a later try continues an earlier child.
     record: Option<u32>,
     /// Whether a retry looks for an earlier child by its key too, since a parent may end before it has recorded one.
     may_continue: bool,
@@ -155,8 +156,8 @@ impl Children {
         parent: &Task,
         wanted: Wanted,
     ) -> Result<Prepared, Refusal> {
-        let former =
-            if parent.is_retry() { Box::pin(self.former_child(parent, &wanted)).await? } else { None };
+        let may_have_former = parent.is_retry() || wanted.record.is_some();
+        let former = if may_have_former { Box::pin(self.former_child(parent, &wanted)).await? } else { None };
         match former {
             None => Ok(Prepared::New(self.build_child(worker, parent, wanted).await?.into())),
             Some(former) if former.status == TaskStatus::Completed => {
@@ -167,21 +168,29 @@ impl Children {
             Some(former) => {
                 let child = self.build_child(worker, parent, wanted).await?;
                 let continued =
-                    Box::pin(self.continuation.prepare(child, &former, &RetryRequest::default())).await;
-                let (new, copied_bytes) = continued.map_err(|refusal| match refusal.field.as_deref() {
-                    Some("from") => not_continued(former.id, "ran a step after its failure"),
-                    _ => refusal,
-                })?;
+                    Box::pin(self.continuation.prepare(child.clone(), &former, &RetryRequest::default()))
+                        .await;
+                let (new, copied_bytes) = match continued {
+                    Err(refusal) if refusal.field.as_deref() == Some("from") => {
+                        if former.parent() != Some(parent.id) {
+                            return Err(not_continued(former.id, "ran a step after its failure"));
+                        }
+                        // The child may have undone its steps, and nobody can give `from` to an automatic try.
+                        (child.into(), 0)
+                    }
+                    continued => continued?,
+                };
                 self.context.quotas.add(new.task.client_owner, copied_bytes);
                 Ok(Prepared::New(new))
             }
         }
     }
 
-    /// The child that a retry's call continues, or the newest retry that a client has made of that child.
+    /// The child that a call continues, or the newest retry that a client has made of that child.
     async fn former_child(&self, parent: &Task, wanted: &Wanted) -> Result<Option<Task>, Refusal> {
-        let child = match self.former_child_by_key(parent, wanted).await? {
-            None => self.former_child_by_record(parent, wanted).await?,
+        // The record comes first, because a call has another key in each try of its race.
+        let child = match self.former_child_by_record(parent, wanted).await? {
+            None => self.former_child_by_key(parent, wanted).await?,
             found => found,
         };
         let Some(child) = child else { return Ok(None) };
@@ -213,8 +222,23 @@ impl Children {
 
     async fn former_child_by_record(&self, parent: &Task, wanted: &Wanted) -> Result<Option<Task>, Refusal> {
         let Some(record) = wanted.record else { return Ok(None) };
+        match self.withdrawn_child(parent.id, record).await {
+            Ok(None) | Err(StoreError::NotFound) => {}
+            found => return Ok(found?),
+        }
         let Some(id) = self.context.store.former_child(parent.id, record).await? else { return Ok(None) };
         self.stored_child(id).await.map(Some)
+    }
+
+    /// The child that lost a race in an earlier try of this task.
+    async fn withdrawn_child(&self, parent: TaskId, record: u32) -> StoreResult<Option<Task>> {
+        let record = self.context.store.step_record(parent, record).await?;
+        let Some(id) = record.child.filter(|_| record.status == StepStatus::Withdrawn) else {
+            return Ok(None);
+        };
+        let child = self.context.store.task_without_input(id).await?;
+        // A worker may write any id into a record.
+        Ok(Some(child).filter(|child| child.parent() == Some(parent)))
     }
 
     async fn stored_child(&self, id: TaskId) -> Result<Task, Refusal> {

@@ -7,9 +7,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::request::TurnInput;
 use muster_protocol::conversations::share::EndUserUsage;
 use muster_protocol::tasks::lifecycle::event::Event;
-use muster_protocol::tasks::record::questions::{
-    AnswersRequest, OpenQuestions, QuestionKind, Respondent, asking_task,
-};
+use muster_protocol::tasks::record::questions::{AnswersRequest, OpenQuestions, Respondent, asking_task};
 use muster_protocol::tasks::record::sender::SenderTerms;
 use muster_protocol::tasks::record::waits::NOT_OPEN;
 use muster_protocol::tasks::record::{Note, Task};
@@ -107,11 +105,11 @@ impl Replies {
         content: String,
     ) -> Result<Note, Refusal> {
         let (task, roles) = self.access.as_party(requester, id).await?;
+        let waits = task.queue.as_ref().map(|record| &record.waits);
         if let Requester::EndUser(user) = requester {
             // A steering message may become a turn for the same target.
-            let is_answer = task
-                .questions()
-                .any(|open| open.kind == QuestionKind::Input && open.admits(Respondent::Client));
+            let is_answer =
+                waits.is_some_and(|waits| waits.text_questions().any(|open| open.admits(Respondent::Client)));
             if !is_answer && !user.lists_target_of(&task) {
                 return Err(Refusal::saying(
                     ErrorCode::Forbidden,
@@ -132,7 +130,7 @@ impl Replies {
             return self.notes.add(&task, requester.agent(), user, content).await;
         }
         let note = self.notes.new_note(requester.agent(), user, content)?;
-        let first = task.questions().find(|question| question.kind == QuestionKind::Input);
+        let first = waits.and_then(|waits| waits.text_questions().next());
         let respondent = match first {
             Some(question) => self.respondent_to(requester, &task, &[question.id.as_str()]).await?,
             None => requester.respondent(),

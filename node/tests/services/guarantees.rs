@@ -1,10 +1,11 @@
 //! What must hold when retries, versions, children, deadlines and retention are combined.
 
-use muster_actors::tasks::access::Sender;
+use muster_actors::tasks::access::{Requester, Sender};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::DAY;
+use crate::fixtures::principal;
 use crate::test_node::{Claim, TestNode, parse};
 
 #[tokio::test]
@@ -115,4 +116,52 @@ async fn a_question_that_expires_after_another_wait_has_ended_fails_the_task_onl
         let error = node.result(task).await.map(|result| result.unwrap_err()["type"].clone());
         assert_eq!(error, (!has_lost_race).then(|| json!("input_expired")));
     }
+}
+
+#[tokio::test]
+async fn an_expired_question_keeps_its_time_through_a_message_and_a_lost_worker() {
+    let node = TestNode::start().await;
+    let task = node.submit(json!({})).await;
+    let expiry = node.task(task).await.created_at.plus_ms(2 * DAY as i64);
+    let record = json!([{ "name": "q", "kind": "question", "status": "waiting", "question": "q" }]);
+    let claim = node.record(node.claim().await.unwrap(), record).await;
+    let wait = json!({
+        "questions": [{ "id": "q", "kind": "input" }], "expires_ms": 2 * DAY, "sleep_ms": DAY, "wake_at_first": true,
+    });
+    node.park(claim, wait).await;
+    node.advance(3 * DAY).await;
+
+    let client = principal(&node.client);
+    let sending = node.core.tasks.replies.send_message(Requester::Account(&client), task, "late".into());
+    Box::pin(sending).await.unwrap();
+    let next_question = json!({ "questions": [{ "id": "next", "kind": "approval" }] });
+    node.renew(node.claim().await.unwrap(), next_question).await;
+    node.advance(DAY).await;
+    assert!(node.claim().await.is_some());
+    assert_eq!(json!(node.task(task).await.view())["expired_questions"], json!({ "q": expiry }));
+}
+
+#[tokio::test]
+async fn each_try_of_a_race_and_its_retry_continue_the_newest_child() {
+    let node = TestNode::start().await;
+    let task = node.submit(json!({})).await;
+    let claim = node.claim().await.unwrap();
+    let mut newest = None;
+    for (revision, key) in [(1, "key"), (2, "key-1")] {
+        let child = node.call(claim, key, newest.map(|_| 2)).await;
+        assert_eq!(node.task(child).await.view().retry_of, newest.replace(child));
+        let records = json!([
+            { "number": 1, "revision": revision, "key": "race", "name": "race", "kind": "race", "status": "failed" },
+            {
+                "number": 2, "revision": revision, "key": "call", "name": "call", "kind": "call", "status": "withdrawn",
+                "parent": 1, "child": child,
+            },
+        ]);
+        node.renew(claim, json!({ "records": records })).await;
+        node.advance(1_000).await;
+    }
+    node.fail(claim).await;
+    node.retry(task, json!({})).await;
+    let child = node.call(node.claim().await.unwrap(), "key", Some(2)).await;
+    assert_eq!(node.task(child).await.view().retry_of, newest);
 }

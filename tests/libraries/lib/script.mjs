@@ -104,6 +104,7 @@ const INSTRUCTIONS = {
   },
   approve: (task, prompt, id) => task.approve(prompt, { id, to: "owner" }),
   ask: (task, prompt, answer, timeoutMs) => task.ask(prompt, { default: answer, timeoutMs }),
+  askWithin: (task, prompt, timeoutMs) => task.ask(prompt, { timeoutMs }),
   call: (task, target, script) => task.call(target, { options: script }),
   sleep: (task, ms) => task.sleep(ms),
   /** The event's body, or `otherwise` after the timeout. */

@@ -74,6 +74,38 @@ export const WAITING_CASES = {
     assert.equal((await project.record(patient)).attempt, 1);
   },
 
+  async "a step that listens while it works is not parked for a child that cannot start"(projects) {
+    const project = await projects.withWorker({ slots: 1 });
+    // The pause outlasts the worker's first look at its children.
+    const work = [
+      ["note", "begun"],
+      ["pause", 3_200],
+      ["note", "ended"],
+    ];
+    const task = await project.submit([["all", [child(DONE)], [["step", "model", [["all", [LISTENS], work]]]]]]);
+    await until("the work has ended", () => project.notes(task).includes("ended"));
+    await task.send("stop");
+    await task.result();
+    assert.deepEqual(project.notes(task), ["begun", "ended"]);
+  },
+
+  async "the next try of a race continues the child that was withdrawn"(projects) {
+    const project = await projects.withWorker();
+    const pays = child(["step", "pay", [["taskId"]]], ["ask", "Ship?"], ["taskId"]);
+    const fails = [
+      ["receive", "fail"],
+      ["once", "race", [["retry", 1]]],
+      ["receive", "never"],
+    ];
+    const task = await project.submit([["race", ["child", [pays]], ["other", fails]]]);
+    const first = await questionOf(task);
+    await task.notify("fail", 1);
+    await until("the next child asks", async () => (await questionOf(task)).id !== first.id);
+    const second = await questionOf(task);
+    await task.answer(second.id, "yes");
+    assert.deepEqual(await task.result(), ["child", [first.task_id, "yes", second.task_id]]);
+  },
+
   async "a steering message wakes a parent that was parked while it listened"(projects) {
     const project = await projects.withWorker({ slots: 1 });
     const task = await project.submit(beside(LISTENS, child(["receive", "never"])));

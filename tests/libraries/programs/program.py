@@ -143,6 +143,8 @@ async def execute(task, instruction):
             return await task.ask(prompt)
         case "ask", prompt, default, ms:
             return await task.ask(prompt, default=default, timeout=ms / 1000)
+        case "askWithin", prompt, ms:
+            return await task.ask(prompt, timeout=ms / 1000)
         case "call", target, script:
             return await task.call(target, {"options": script})
         case "sleep", ms:

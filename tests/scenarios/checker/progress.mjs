@@ -39,9 +39,12 @@ export function* completion(history) {
 
 /** A sleep beyond the default deadline that a task, or one below it, was still in when that task expired. */
 function interruptedSleep(history, { task, snapshot, previous }) {
+  // One skip of the clock can pass both the end of a child's shorter sleep and its deadline. Such a child is checked by itself.
+  const hasExpired = (id) => snapshot.tasks.some((one) => one.id === id && one.error?.type === "deadline_exceeded");
   const below = previous.tasks.filter(({ id }) => {
     const ancestry = history.ancestry(id);
     const between = ancestry.slice(0, ancestry.indexOf(task.id) + 1);
+    if (between.slice(0, -1).some(hasExpired)) return false;
     return (
       between.length > 0 && between.every((one) => previous.tasks.some((other) => other.id === one && isOpen(other)))
     );
@@ -59,9 +62,7 @@ export function* failures(history) {
     const { type, message, details } = task.error;
     const text = `${type}: ${message} ${details?.last_error?.message ?? ""}`;
     if (type === "deadline_exceeded") {
-      // One skip of the clock can pass both the end of a child's shorter sleep and its deadline.
-      const hasExpired = (child) => child.parent_task_id === task.id && child.error?.type === type;
-      const sleep = snapshot.tasks.some(hasExpired) ? undefined : interruptedSleep(history, seen);
+      const sleep = interruptedSleep(history, seen);
       const who = sleep?.handler === task.handler ? "its own" : "a descendant's";
       if (sleep)
         yield violation(`G5 a task expired during ${who} long wait`, snapshot, `${task.handler} during ${sleep.id}`);

@@ -27,7 +27,7 @@ impl SenderTerms {
         }
         turn.claims.clone_from(&self.claims);
         if let Some(record) = &mut turn.queue {
-            record.options_by = Some(options_by);
+            record.set_options_source(Some(options_by), record.has_forwarded_options);
             record.terms.budget = self.budget.clone().or(record.terms.budget.take());
         }
     }

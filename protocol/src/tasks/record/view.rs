@@ -1,5 +1,7 @@
 //! A task as clients see it.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
 use super::payment::Escrow;
@@ -76,6 +78,10 @@ pub struct TaskView<'a> {
     pub questions: Option<Vec<&'a Question>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting_for: Option<Vec<WaitingFor>>,
+    /// By their ids, when questions expired that may have lost a race before then. The task fails if its worker parks it
+    /// without withdrawing them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expired_questions: Option<BTreeMap<String, Timestamp>>,
     /// The name of the rule that had no room for it, while it waits for rules.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held_by: Option<&'a str>,
@@ -178,6 +184,15 @@ impl Task {
             input_needed: queue.map(|queue| queue.input_needed || !queue.waits.open.is_empty()),
             questions: queue.map(|_| self.questions().collect()),
             waiting_for: queue.map(|queue| queue.waits.waiting_for()),
+            expired_questions: queue
+                .map(|queue| {
+                    queue
+                        .waits
+                        .expired_questions()
+                        .map(|(id, at)| (id.to_owned(), at))
+                        .collect::<BTreeMap<_, _>>()
+                })
+                .filter(|expired| !expired.is_empty()),
             held_by: queue.and_then(|queue| queue.waits.holding_rule()),
             parent_task_id: self.parent(),
             conversation_id: self.turn_of(),

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::TaskStatus;
 use super::budget::BudgetWaits;
-use super::questions::{Answer, Question, Respondent, invalid_item};
+use super::questions::{Answer, Question, QuestionKind, Respondent, invalid_item};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{MessageId, TaskId};
 use crate::base::json::{Json, is_default};
@@ -44,9 +44,9 @@ pub struct OpenQuestion {
     pub question: Question,
     /// `None` for a descendant's question, which expires there.
     pub expires_at: Option<Timestamp>,
-    /// Whether it has expired while its task was waiting for a worker. It takes no answer, and fails the task at the next park.
+    /// Set if it expired while its task was waiting for a worker. It takes no answer, and fails the task when a worker parks that.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub is_overdue: bool,
+    pub expired_at: Option<Timestamp>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,6 +119,21 @@ pub struct Waits {
 impl Waits {
     pub fn questions(&self) -> impl Iterator<Item = &Question> {
         self.open.iter().map(|open| &open.question)
+    }
+
+    /// The open questions that a client's message can answer, oldest first.
+    pub fn text_questions(&self) -> impl Iterator<Item = &Question> {
+        let timely = self.open.iter().filter(|open| open.expired_at.is_none());
+        timely.map(|open| &open.question).filter(|question| question.kind == QuestionKind::Input)
+    }
+
+    /// The ids of the open questions that have expired, with the times at which they did.
+    pub(crate) fn expired_questions(&self) -> impl Iterator<Item = (&str, Timestamp)> {
+        self.open.iter().filter_map(|open| Some((open.question.id.as_str(), open.expired_at?)))
+    }
+
+    pub(crate) fn has_expired(&self, id: &str) -> bool {
+        self.expired_questions().any(|(expired, _)| expired == id)
     }
 
     pub(crate) fn question(&self, id: &str) -> Option<&Question> {
@@ -226,7 +241,7 @@ impl Waits {
                     return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, status.as_str()));
                 }
                 (None, _) => return invalid("question", NOT_OPEN),
-                _ if self.open.iter().any(|open| open.is_overdue && open.question.id == answer.question) => {
+                _ if self.has_expired(&answer.question) => {
                     return Err(Refusal::saying(ErrorCode::TaskNotActive, "the question has expired"));
                 }
                 (Some(question), _) if !question.admits(by) => {

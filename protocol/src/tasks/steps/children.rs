@@ -57,8 +57,8 @@ pub struct ChildrenRequest {
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 pub struct ChildRequest {
     pub task: TaskRequest,
-    /// In a retry, the number of the `pending` record of this call. The child then continues the one that the retried
-    /// task had, or is that one if it has completed.
+    /// The number of this call's record, if that is `pending` in a retry or was `withdrawn`. The child then continues the
+    /// call's earlier child, or is that one if it has completed.
     pub record: Option<u32>,
 }
 

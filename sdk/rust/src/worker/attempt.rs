@@ -169,7 +169,7 @@ impl Attempt {
         error
     }
 
-    /// Ends a handler that has no open operation, in order to sleep.
+    /// Ends the handler in order to sleep. Its open operations do not wake the task.
     pub fn park_for(&self, ms: u64) -> Error {
         self.state.lock().sleep_ms = Some(ms);
         self.ended.cancel();

@@ -195,7 +195,9 @@ pub(super) fn request_of(mut task: Value, key: &str, record: Option<&Record>) ->
     let with = |status| record.filter(|record| record.status == status);
     let suffix = with(Status::Withdrawn).map(|record| format!("-{}", record.tries)).unwrap_or_default();
     task["key"] = (digest(json!(key)) + &suffix).into();
-    json!({ "task": task, "record": with(Status::Pending).map(|record| record.number) })
+    let continued =
+        with(Status::Pending).or_else(|| with(Status::Withdrawn).filter(|record| record.attempt > 0));
+    json!({ "task": task, "record": continued.map(|record| record.number) })
 }
 
 pub(super) fn task_part(child: &Value) -> Value {

@@ -11,6 +11,9 @@
 //! rival may still end earlier. So `receive` goes on first, and sets the *clock* of its branch to second 3. That clock runs while
 //! "ship" does, and the sleep ends only if it reaches second 15. `docs/replay-contract.md` has the rules.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeSet, HashMap};
 
 use super::records::{Kind, Record, Records, Status};
@@ -40,13 +43,34 @@ pub struct Clock {
     /// Whether it jumps to the real time then, because no record shows what the branch did before.
     pub jumps: bool,
     has_waited: bool,
-    /// Whether no step has run since the last wait.
+    /// Whether no step or race has begun since the last wait.
     follows_wait: bool,
+    /// The time to which a wait or a record last set it, and the real time since which the branch's code has run.
+    origin: u64,
+    since: u64,
+    /// When the timer was set that was the branch's last wait, or 0.
+    timer_set_at: u64,
+    /// While it `jumps`: the end of a wait outside the race, which the branch may have been awaiting.
+    outside_end: Option<u64>,
+}
+
+/// The pause between two tries of a step. It takes real time, during which the step's clock runs.
+#[derive(Clone, Copy)]
+pub struct Backoff {
+    /// Its end on the step's clock, and in real time.
+    pub at: u64,
+    pub until: u64,
+    /// The real time at which the step began.
+    pub since: u64,
 }
 
 impl Clock {
+    fn starting(position: Position, runs_from: u64) -> Self {
+        Self { position, runs_from, origin: position.time, since: runs_from, ..Self::default() }
+    }
+
     fn at(time: u64, runs_from: u64) -> Self {
-        Self { position: Position { time, stored: time, number: 0 }, runs_from, ..Self::default() }
+        Self::starting(Position { time, stored: time, number: 0 }, runs_from)
     }
 
     fn read(&self, now: u64) -> Position {
@@ -64,6 +88,11 @@ pub struct Contender {
     pub is_held: bool,
     /// The real time at which the server was last asked about its wait.
     pub checked_at: u64,
+    pub backoff: Option<Backoff>,
+    is_timer: bool,
+    is_restored: bool,
+    /// Whether its function has ended, and its clock runs on while its record is stored.
+    is_committing: bool,
     parent: Option<String>,
     inner: BTreeSet<String>,
     is_wait: bool,
@@ -79,7 +108,19 @@ impl Contender {
 
     /// For the start of a step or the end of a branch.
     pub fn position(&self, now: u64) -> Position {
-        self.end.unwrap_or_else(|| if self.clock.jumps { Clock::at(now, now) } else { self.clock }.read(now))
+        let Clock { jumps, outside_end, runs_from, .. } = self.clock;
+        let jumped = Clock::at(outside_end.filter(|_| now < runs_from).unwrap_or(now), now);
+        self.end.unwrap_or_else(|| if jumps { jumped } else { self.clock }.read(now))
+    }
+
+    /// Begins to wait for its rivals. A timer gives the real time at which it was set.
+    pub fn hold(&mut self, end: Position, timer_set_at: Option<u64>) {
+        (self.end, self.is_held, self.is_timer, self.backoff) =
+            (Some(end), true, timer_set_at.is_some(), None);
+        // A timer that counts from the clock only prolongs the wait before it.
+        if self.is_wait && !(self.is_timer && self.clock.follows_wait) {
+            self.clock.timer_set_at = timer_set_at.unwrap_or(0);
+        }
     }
 
     /// A timer that directly follows a wait counts from the end of that wait, however late the worker is.
@@ -88,20 +129,37 @@ impl Contender {
         if self.clock.follows_wait && now > reached + PAUSE_MS { reached } else { now }
     }
 
-    /// How long it holds back a rival that ends there. The maximum means until it changes.
+    /// Whether its code, which has run since that real time, may use up its lag before a rival goes on.
+    fn lag_counts(&self, held: &Self, since: u64) -> bool {
+        // A lag that is older than a timer has taken nothing from the time which that timer allows.
+        self.clock.origin + START_MS >= held.clock.timer_set_at
+            && (held.is_timer || held.end.is_some_and(|end| end.time < since))
+    }
+
+    /// The real time until which its backoff holds a rival back, if it does.
+    fn backoff_holds_until(&self, held: &Self) -> Option<u64> {
+        let (Backoff { at, until, since }, end) = self.backoff.zip(held.end)?;
+        (at < end.time && self.lag_counts(held, since)).then(|| until.saturating_add(end.time - at))
+    }
+
+    /// How long it holds back a rival. The maximum means until it changes.
     ///
-    /// `has_news` is given while it waits, and tells whether that wait may be over. With `ignores_lag`, running code does
-    /// not delay what has happened since that code began.
-    pub fn delay_ms(&self, end: Position, now: u64, has_news: Option<bool>, ignores_lag: bool) -> u64 {
+    /// `has_news` is given while it waits, and tells whether that wait may be over. `is_replaying` says that it may yet
+    /// reach operations which ended long ago.
+    pub fn delay_ms(&self, held: &Self, now: u64, has_news: Option<bool>, is_replaying: bool) -> u64 {
         let until_it_changes = |holds: bool| if holds { u64::MAX } else { 0 };
-        if let Some(own) = self.end {
+        let Some(end) = held.end else { return 0 };
+        if let Some(own) = self.end.filter(|_| !(self.is_committing && self.kind == Kind::Step)) {
             return until_it_changes(own < end);
+        }
+        if let Some(until) = self.backoff_holds_until(held).filter(|until| *until > now) {
+            return until - now;
         }
         if self.is_wait || has_news.is_some() {
             return until_it_changes(has_news != Some(false) && self.began <= end.time);
         }
-        let Clock { position, runs_from, jumps, .. } = self.clock;
-        if self.clock.read(now) >= end || (ignores_lag && end.time >= runs_from) {
+        let Clock { position, runs_from, jumps, since, .. } = self.clock;
+        if self.clock.read(now) >= end || !(is_replaying || self.lag_counts(held, since)) {
             return 0;
         }
         let left_ms = if jumps { 0 } else { end.time.saturating_sub(position.time) };
@@ -114,7 +172,7 @@ impl Contender {
             time: record.state.at.or(record.ended_ms).unwrap_or(self.began),
             ..Position::default()
         };
-        (self.end, self.clock) = (Some(position), Clock { position, ..Clock::default() });
+        (self.end, self.clock, self.is_restored) = (Some(position), Clock::starting(position, 0), true);
         // A retry may repeat the timer after an inherited wait, and that timer starts anew.
         self.is_wait &= record.attempt > 0;
     }
@@ -157,12 +215,12 @@ impl Contenders {
             return;
         }
         let (record, is_empty) = (records.get(key), records.inside(key).next().is_none());
-        let clock = match outer.as_ref().map(|outer| outer.clock) {
+        let mut clock = match outer.as_ref().map(|outer| outer.clock) {
             None => Clock::at(first_start(records, key, now), now),
             Some(Clock { position, .. })
                 if kind == Kind::Branch && is_empty && records.get(parent).is_some() =>
             {
-                Clock { position, runs_from: now + START_MS, jumps: true, ..Clock::default() }
+                Clock { jumps: true, ..Clock::starting(position, now + START_MS) }
             }
             // The step was cut short, and the time since then counts against its branch.
             Some(_)
@@ -174,6 +232,9 @@ impl Contenders {
             }
             Some(clock) => clock,
         };
+        // What a step or an inner race does begins only now, and so do the timeouts for it.
+        clock.follows_wait &=
+            !has_function(kind) && outer.as_ref().is_none_or(|outer| outer.kind != Kind::Step);
         let parent = outer.map(|outer| {
             outer.inner.insert(key.to_owned());
             parent.to_owned()
@@ -212,9 +273,32 @@ impl Contenders {
         rivals
     }
 
+    /// Whether an operation is held back at least until a rival's backoff ends, so that its task may be parked.
+    pub fn awaits_backoff(&self, key: &str) -> bool {
+        // Parking would repeat a branch's own code, and would fail the task if a question has expired.
+        let may_park =
+            |held: &&Contender| held.is_held && matches!(held.kind, Kind::Sleep | Kind::Event | Kind::Call);
+        self.get(key).filter(may_park).is_some_and(|held| {
+            self.rivals(key).iter().any(|(_, rival)| rival.backoff_holds_until(held).is_some())
+        })
+    }
+
+    /// A branch without operations that goes on right after a wait outside the race is taken to have awaited it.
+    pub fn note_outside_end(&mut self, stored: u64, now: u64) {
+        for Contender { kind, clock, inner, .. } in self.0.values_mut() {
+            if *kind == Kind::Branch && clock.jumps && inner.is_empty() {
+                (clock.outside_end, clock.runs_from) =
+                    (Some(stored.max(clock.position.time)), now + START_MS);
+            }
+        }
+    }
+
     /// Notes that an operation ends, and returns the time on its clock for its record.
     pub fn finish(&mut self, key: &str, now: u64) -> Option<u64> {
         let contender = self.get_mut(key).filter(|contender| contender.parent.is_some())?;
+        let Clock { follows_wait, jumps, .. } = contender.clock;
+        contender.is_committing =
+            has_function(contender.kind) && (contender.kind == Kind::Step || !(follows_wait || jumps));
         Some(contender.end.insert(contender.position(now)).time)
     }
 
@@ -226,19 +310,29 @@ impl Contenders {
         let Some(contender) = self.get_mut(key) else { return };
         let clock = contender.clock;
         contender.end = None;
-        contender.clock = if !has_waited {
-            let runs_from = match contender.kind {
-                Kind::Step if clock.jumps => now,
-                Kind::Step => now.max(clock.runs_from),
-                _ => now + PAUSE_MS,
-            };
-            Clock { position: end, runs_from, jumps: false, ..clock }
+        let restarted = |pause_ms: u64| Clock {
+            timer_set_at: clock.timer_set_at,
+            ..Clock::starting(end, now + pause_ms)
+        };
+        let pause_ms = if contender.kind == Kind::Step { 0 } else { PAUSE_MS };
+        contender.clock = if !has_waited && (clock.jumps || contender.is_restored) {
+            Clock { follows_wait: clock.follows_wait, ..restarted(pause_ms) }
+        } else if contender.is_committing {
+            Clock { position: clock.read(now), runs_from: now.max(clock.runs_from), ..clock }
+        } else if !has_waited {
+            Clock { position: end, runs_from: (now + pause_ms).max(clock.runs_from), ..clock }
+        } else if !contender.is_wait {
+            // A pause after each backoff would slow the clock of a step that polls.
+            restarted(0)
         } else if clock.has_waited && end.stored <= clock.position.time {
             // Without this, a branch that works through a backlog of events would stop its clock.
             Clock { follows_wait: true, ..clock }
         } else {
-            let runs_from = now + if is_tied { HEAD_START_MS } else { PAUSE_MS };
-            Clock { position: end, runs_from, jumps: false, has_waited: true, follows_wait: true }
+            Clock {
+                has_waited: true,
+                follows_wait: true,
+                ..restarted(if is_tied { HEAD_START_MS } else { PAUSE_MS })
+            }
         };
     }
 

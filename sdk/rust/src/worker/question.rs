@@ -11,9 +11,10 @@ use serde_json::{Value, json};
 use super::attempt::Attempt;
 use super::operation::{Listener, Operation};
 use super::records::{Kind, Record, Status, checked_depth};
+use super::rivals::{Next, order};
 use super::scope::{Identity, Wait};
 use super::state::State;
-use super::waits::{digest, milliseconds};
+use super::waits::{digest, milliseconds, ms_of};
 use crate::client::{as_text, items};
 use crate::error::{Error, Result};
 
@@ -154,6 +155,11 @@ impl<T: DeserializeOwned> Question<T> {
 
     async fn await_answer(&self, operation: &Operation, id: String) -> Result<Value> {
         let (attempt, name) = (&self.attempt, format!("question:{id}"));
+        if let Some(expiry) = ms_of(&attempt.task["expired_questions"][&id]) {
+            order(attempt, &operation.key, Next::Timer(expiry)).await?;
+            // No other branch has won before the expiry. The server fails a task that is parked with such a question.
+            return Err(attempt.park_for(1));
+        }
         let listener = Listener::new(attempt, &operation.key);
         let is_open = items(&attempt.task["questions"]).iter().any(|open| open["id"] == id);
         let is_answered = attempt.state.lock().outcomes.is_known(&name);

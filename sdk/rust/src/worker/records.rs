@@ -72,7 +72,7 @@ pub struct RecordState {
     /// The end of a sleep, a backoff or the wait for an event.
     #[serde(skip_serializing_if = "is_default")]
     pub until: u64,
-    /// In a race: the time on its branch's clock at which the operation ended.
+    /// In a race: the time on its branch's clock at which the operation ended, or at which its backoff ends.
     #[serde(skip_serializing_if = "is_default")]
     pub at: Option<u64>,
     /// The tries that count against a step's own retries, and whether those are used up.

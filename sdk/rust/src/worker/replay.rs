@@ -201,6 +201,8 @@ impl Replay {
         self.failures.note_end(key);
         if self.contenders.get(key).is_some() {
             self.contenders.leave(key, self.now());
+        } else if let Some(stored) = scope.stored_end {
+            self.contenders.note_outside_end(stored, self.now());
         }
         let parent_key = scope.parent().to_owned();
         if let Some(order) = scope.order {

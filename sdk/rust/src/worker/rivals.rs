@@ -36,18 +36,7 @@ pub fn timer_start(attempt: &Attempt, key: &str) -> u64 {
 
 /// Returns at once outside races.
 pub async fn order(attempt: &Attempt, key: &str, next: Next) -> Result {
-    let end = attempt.state.lock().replay.contenders.get_mut(key).map(|contender| {
-        let end = match next {
-            Next::Outcome { stored, number } => {
-                contender.position_of(stored.unwrap_or_else(|| attempt.now_ms()), number)
-            }
-            Next::Timer(until) => contender.position_of(until, 0),
-            Next::Step | Next::Branch => contender.position(attempt.now_ms()),
-        };
-        contender.is_held = true;
-        *contender.end.insert(end)
-    });
-    let Some(end) = end else { return Ok(()) };
+    let Some(end) = begin_hold(&mut attempt.state.lock(), key, next) else { return Ok(()) };
     attempt.change(|_| ());
     attempt.unless_ended(Box::pin(hold(attempt, key, end, next))).await??;
     attempt.change(|state| {
@@ -61,6 +50,25 @@ pub async fn order(attempt: &Attempt, key: &str, next: Next) -> Result {
     Ok(())
 }
 
+/// Returns the operation's position, or `None` outside races.
+fn begin_hold(State { replay, .. }: &mut State, key: &str, next: Next) -> Option<Position> {
+    let (now, started_ms) = (replay.now(), replay.scope(key).started_ms);
+    let Some(contender) = replay.contenders.get_mut(key) else {
+        if let Next::Outcome { stored: Some(stored), .. } | Next::Timer(stored) = next {
+            let scope = replay.scope_mut(key);
+            scope.stored_end = (scope.is_restored && scope.identity.kind != Kind::Step).then_some(stored);
+        }
+        return None;
+    };
+    let end = match next {
+        Next::Outcome { stored, number } => contender.position_of(stored.unwrap_or(now), number),
+        Next::Timer(until) => contender.position_of(until, 0),
+        Next::Step | Next::Branch => contender.position(now),
+    };
+    contender.hold(end, matches!(next, Next::Timer(_)).then_some(started_ms));
+    Some(end)
+}
+
 async fn hold(attempt: &Attempt, key: &str, end: Position, next: Next) -> Result {
     let known_until = end.time.min(attempt.now_ms());
     let mut unpolled_since = None;
@@ -68,7 +76,7 @@ async fn hold(attempt: &Attempt, key: &str, end: Position, next: Next) -> Result
         let changed = attempt.next_change();
         let now = attempt.now_ms();
         let skips_unpolled = unpolled_since.is_some_and(|since| now >= since + UNPOLLED_MS_MAX);
-        let delay = delay(&mut attempt.state.lock(), key, end, next, skips_unpolled);
+        let delay = delay(&mut attempt.state.lock(), key, next, skips_unpolled);
         match delay {
             Some(Delay { ms, is_unpolled }) => {
                 unpolled_since = unpolled_since.or(Some(now)).filter(|_| is_unpolled || skips_unpolled);
@@ -91,23 +99,22 @@ struct Delay {
     is_unpolled: bool,
 }
 
-fn delay(state: &mut State, key: &str, end: Position, next: Next, skips_unpolled: bool) -> Option<Delay> {
+fn delay(state: &mut State, key: &str, next: Next, skips_unpolled: bool) -> Option<Delay> {
     let replay = &state.replay;
+    let held = replay.contenders.get(key)?;
     let (rival, delay) = replay.contenders.rivals(key).into_iter().find_map(|(key, rival)| {
         // The rival cannot begin its wait until a step outside the race has stopped writing, which may take long.
         let is_blocked = next == Next::Step && rival.end.is_none() && state.blocked.contains(key);
         let has_news = has_news(state, key);
-        let is_unpolled = rival.end.is_none() && (has_news.is_some() || rival.kind == Kind::Message);
+        let is_unpolled = rival.end.is_none() && (has_news == Some(true) || rival.kind == Kind::Message);
         // Such records may have ended long ago.
         let is_unreached = |record: &Record| {
             record.kind != Kind::Message
                 && record.status != Status::Withdrawn
                 && !replay.has_reached(&record.key)
         };
-        let ignores_lag = !matches!(next, Next::Timer(_))
-            && !rival.clock.jumps
-            && !replay.records.inside(key).any(is_unreached);
-        let ms = rival.delay_ms(end, replay.now(), has_news, ignores_lag);
+        let is_replaying = rival.clock.jumps || replay.records.inside(key).any(is_unreached);
+        let ms = rival.delay_ms(held, replay.now(), has_news, is_replaying);
         (ms > 0 && !is_blocked && !(is_unpolled && skips_unpolled))
             .then(|| (key.to_owned(), Delay { ms, is_unpolled }))
     })?;

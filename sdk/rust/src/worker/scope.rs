@@ -90,6 +90,8 @@ pub struct Scope {
     /// Whether an earlier attempt had recorded it, and whether this one has.
     pub is_restored: bool,
     pub is_recorded: bool,
+    /// For a wait outside races that a replay has resumed: the stored time of its end.
+    pub stored_end: Option<u64>,
 
     pub reports: Reports,
 

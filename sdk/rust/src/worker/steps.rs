@@ -12,6 +12,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::attempt::Attempt;
+use super::contenders::Backoff;
 use super::meters::{Reports, check_budget};
 use super::operation::Operation;
 use super::records::{Kind, ROOT, Status};
@@ -186,7 +187,9 @@ impl Step {
         let needs_new_attempt = attempt.change(|state| {
             let needs_new_attempt = state.replay.restart(key, &error);
             state.replay.scope_mut(key).failures += u32::from(!error.is_retry_later());
+            let at = state.replay.contenders.get(key).map(|contender| contender.position(until).time);
             let record = state.replay.record(key, Status::Waiting);
+            record.state.at = at;
             (record.error, record.state.until) = (error.described(None), until);
             needs_new_attempt
         });
@@ -198,8 +201,15 @@ impl Step {
 
 async fn back_off(operation: &Operation, until: Option<u64>, needs_new_attempt: bool) -> Result {
     if let Some(until) = until {
+        let at = operation.read(|record| record.state.at).flatten().unwrap_or(until);
+        operation.attempt.change(|state| {
+            let since = state.replay.scope(&operation.key).started_ms;
+            if let Some(contender) = state.replay.contenders.get_mut(&operation.key) {
+                contender.backoff = Some(Backoff { at, until, since });
+            }
+        });
         wait_until(operation, Wait::Backoff { until, needs_new_attempt }).await?;
-        order(&operation.attempt, &operation.key, Next::Timer(until)).await?;
+        order(&operation.attempt, &operation.key, Next::Timer(at)).await?;
         let state = &mut *operation.attempt.state.lock();
         let scope = state.replay.scope_mut(&operation.key);
         (scope.tries, scope.is_recorded) = (scope.tries + 1, false);

@@ -10,7 +10,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::attempt::Attempt;
 use super::children::{create_children, watch_children};
 use super::consumer::Consumer;
-use super::records::ROOT;
+use super::records::{Kind, ROOT};
 use super::rivals::UNPOLLED_MS_MAX;
 use super::scope::Wait;
 use super::state::State;
@@ -236,9 +236,15 @@ impl Supervisor<'_> {
 /// Whether the handler does nothing but wait. Listening for messages counts only if that blocks a child.
 fn is_idle(state: &State) -> bool {
     let listeners = || state.outcomes.message_listeners.values();
-    let listens = |key: &String| listeners().any(|listener| listener.scope == *key);
-    let waits =
-        state.replay.is_waiting() || (state.blocks_child() && state.replay.working.iter().all(listens));
+    let replay = &state.replay;
+    // A step's function may be working beside its listener, and parking would repeat that work.
+    let listens = |key: &String| {
+        replay.scope(key).identity.kind != Kind::Step && listeners().any(|listener| listener.scope == *key)
+    };
+    let awaits_backoff = |key: &String| replay.contenders.awaits_backoff(key);
+    let waits = replay.is_waiting()
+        || (!replay.working.is_empty() && replay.working.iter().all(awaits_backoff))
+        || (state.blocks_child() && replay.working.iter().all(listens));
     // Parking the task while a listener reads the messages could leave one unread.
     let reads = listeners().any(|listener| {
         listener.seen_news.is_none() && state.replay.now() < listener.reads_since + UNPOLLED_MS_MAX

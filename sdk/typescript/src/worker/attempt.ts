@@ -190,7 +190,7 @@ export class Attempt {
     if (wasRunning) this.#controller.abort(new Interrupted());
   }
 
-  /** For a handler that has no open operation. */
+  /** Ends the handler in order to sleep. Its open operations do not wake the task. */
   parkFor(ms: number): void {
     this.sleepMs = ms;
     this.interrupt();

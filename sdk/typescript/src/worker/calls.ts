@@ -62,9 +62,10 @@ function checkInput(record: StepRecord | undefined, asked: string, name: string)
 /** The key makes a lost answer harmless. A call that was withdrawn needs another. */
 function requestOf(task: Fields, key: string, record: StepRecord | undefined): Creation["request"] {
   const suffix = record?.status === "withdrawn" ? `-${record.tries}` : "";
+  const continues = record?.status === "pending" || (record?.status === "withdrawn" && record.attempt);
   return {
     task: { ...task, key: digest(key) + suffix },
-    record: record?.status === "pending" ? record.number : undefined,
+    record: continues ? record.number : undefined,
   };
 }
 

@@ -37,11 +37,31 @@ interface Clock {
   /** Whether it jumps to the real time then, because no record shows what the branch did before. */
   jumps?: boolean;
   hasWaited?: boolean;
-  /** Whether no step has run since the last wait. */
-  followsWait?: boolean;
+  /** Whether no step or race has begun since the last wait. */
+  followsWait?: boolean | undefined;
+  /** The time to which a wait or a record last set it, and the real time since which the branch's code has run. */
+  origin: number;
+  since: number;
+  /** When the timer was set that was the branch's last wait, or 0. */
+  timerSetAt: number;
+  /** While it `jumps`: the end of a wait outside the race, which the branch may have been awaiting. */
+  outsideEnd?: number;
 }
 
-const clockAt = (time: number, runsFrom: number): Clock => ({ position: { time, stored: time, number: 0 }, runsFrom });
+/** The pause between two tries of a step. It takes real time, during which the step's clock runs. */
+interface Backoff {
+  /** Its end on the step's clock, and in real time. */
+  at: number;
+  until: number;
+  /** The real time at which the step began. */
+  since: number;
+}
+
+function startClock(position: Position, runsFrom: number, timerSetAt = 0): Clock {
+  return { position, runsFrom, origin: position.time, since: runsFrom, timerSetAt };
+}
+
+const clockAt = (time: number, runsFrom: number): Clock => startClock({ time, stored: time, number: 0 }, runsFrom);
 
 function read({ position, runsFrom, jumps }: Clock, now: number): Position {
   return now < runsFrom ? position : { ...position, time: jumps ? now : position.time + now - runsFrom };
@@ -59,7 +79,12 @@ export class Contender {
   /** The real time at which the server was last asked about its wait, and whether that request is in flight. */
   checkedAt = 0;
   isBeingChecked = false;
+  backoff: Backoff | undefined;
   #isWait: boolean;
+  #isTimer = false;
+  #isRestored = false;
+  /** Whether its function has ended, and its clock runs on while its record is stored. */
+  #isCommitting = false;
 
   constructor(
     readonly parent: Contender | undefined,
@@ -69,6 +94,8 @@ export class Contender {
     now: number,
   ) {
     this.#isWait = kind !== "step" && kind !== "branch" && kind !== "race";
+    // What a step or an inner race does begins only now, and so do the timeouts for it.
+    if (!this.#isWait || parent?.kind === "step") this.clock = { ...clock, followsWait: false };
     const reached = read(clock, now).time;
     this.began = reached - clock.position.time > START_MS ? reached : clock.position.time;
     parent?.inner.add(this);
@@ -81,7 +108,16 @@ export class Contender {
 
   /** For the start of a step or the end of a branch. */
   position(now: number): Position {
-    return this.end ?? read(this.clock.jumps ? clockAt(now, now) : this.clock, now);
+    const { jumps, runsFrom, outsideEnd = now } = this.clock;
+    return this.end ?? read(jumps ? clockAt(now < runsFrom ? outsideEnd : now, now) : this.clock, now);
+  }
+
+  /** Begins to wait for its rivals. A timer gives the real time at which it was set. */
+  hold(end: Position, timerSetAt?: number): void {
+    [this.end, this.isHeld, this.#isTimer, this.backoff] = [end, true, timerSetAt !== undefined, undefined];
+    // A timer that counts from the clock only prolongs the wait before it.
+    if (this.#isWait && !(this.#isTimer && this.clock.followsWait))
+      this.clock = { ...this.clock, timerSetAt: timerSetAt ?? 0 };
   }
 
   /** A timer that directly follows a wait counts from the end of that wait, however late the worker is. */
@@ -99,16 +135,41 @@ export class Contender {
   }
 
   /**
-   * How long it holds back a rival that ends there. Infinity means until it changes.
-   * With `ignoresLag`, running code does not delay what has happened since that code began.
+   * How long it holds back a rival. Infinity means until it changes.
+   * `isReplaying` says that it may yet reach operations which ended long ago.
    */
-  delayMs(end: Position, now: number, ignoresLag: boolean): number {
-    if (this.end) return isBefore(this.end, end) ? Infinity : 0;
+  delayMs(held: Contender, now: number, isReplaying: boolean): number {
+    const { end } = held;
+    if (!end) return 0;
+    if (this.end && !(this.#isCommitting && this.kind === "step")) return isBefore(this.end, end) ? Infinity : 0;
+    const backoffMs = this.#backoffHoldsUntil(held) - now;
+    if (backoffMs > 0) return backoffMs;
     if (this.hasNews && !this.isBeingChecked && !this.hasNews()) return 0;
     if (this.#isWait || this.hasNews) return this.began <= end.time ? Infinity : 0;
-    const { position, runsFrom, jumps } = this.clock;
-    if (!isBefore(read(this.clock, now), end) || (ignoresLag && end.time >= runsFrom)) return 0;
+    const { position, runsFrom, jumps, since } = this.clock;
+    if (!isBefore(read(this.clock, now), end) || !(isReplaying || this.#lagCounts(held, since))) return 0;
     return Math.max(0, runsFrom + (jumps ? 0 : end.time - position.time) + 1 - now);
+  }
+
+  /** Whether it is held back at least until a rival's backoff ends, so that its task may be parked. */
+  get awaitsBackoff(): boolean {
+    // Parking would repeat a branch's own code, and would fail the task if a question has expired.
+    if (!this.isHeld || !["sleep", "event", "call"].includes(this.kind)) return false;
+    return [...this.rivals()].some((rival) => rival.#backoffHoldsUntil(this) > 0);
+  }
+
+  /** A branch without operations that goes on right after a wait outside the race is taken to have awaited it. */
+  noteOutsideEnd(stored: number, now: number): void {
+    const { clock } = this;
+    if (this.kind === "branch" && clock.jumps && this.inner.size === 0)
+      this.clock = { ...clock, outsideEnd: Math.max(stored, clock.position.time), runsFrom: now + START_MS };
+  }
+
+  /** Notes that it ends, and returns the time on its clock for its record. */
+  finish(now: number): number {
+    this.#isCommitting = !this.#isWait && (this.kind === "step" || !(this.clock.followsWait || this.clock.jumps));
+    this.end = this.position(now);
+    return this.end.time;
   }
 
   /** Lets its clock run on from its end. */
@@ -116,17 +177,23 @@ export class Contender {
     const { end, clock } = this;
     this.end = undefined;
     if (!end) return;
-    if (!hasWaited) {
-      const stepRunsFrom = clock.jumps ? now : Math.max(now, clock.runsFrom);
-      const runsFrom = this.kind === "step" ? stepRunsFrom : now + PAUSE_MS;
-      this.clock = { ...clock, position: end, runsFrom, jumps: false };
+    const restarted = (pauseMs: number): Clock => startClock(end, now + pauseMs, clock.timerSetAt);
+    const pauseMs = this.kind === "step" ? 0 : PAUSE_MS;
+    if (!hasWaited && (clock.jumps || this.#isRestored)) {
+      this.clock = { ...restarted(pauseMs), followsWait: clock.followsWait };
+    } else if (this.#isCommitting) {
+      this.clock = { ...clock, position: read(clock, now), runsFrom: Math.max(now, clock.runsFrom) };
+    } else if (!hasWaited) {
+      this.clock = { ...clock, position: end, runsFrom: Math.max(now + pauseMs, clock.runsFrom) };
+    } else if (!this.#isWait) {
+      // A pause after each backoff would slow the clock of a step that polls.
+      this.clock = restarted(0);
     } else if (clock.hasWaited && end.stored <= clock.position.time) {
       // Without this, a branch that works through a backlog of events would stop its clock.
       this.clock = { ...clock, followsWait: true };
     } else {
       const isTied = end.stored < end.time && [...this.rivals()].some((rival) => rival.end?.time === end.time);
-      const runsFrom = now + (isTied ? HEAD_START_MS : PAUSE_MS);
-      this.clock = { position: end, runsFrom, hasWaited: true, followsWait: true };
+      this.clock = { ...restarted(isTied ? HEAD_START_MS : PAUSE_MS), hasWaited: true, followsWait: true };
     }
   }
 
@@ -144,9 +211,24 @@ export class Contender {
   /** Takes the end of an operation that an earlier attempt has finished. It precedes all that ties with it. */
   restore({ state, ended_ms, attempt }: StepRecord): void {
     this.end = { time: state?.at ?? ended_ms ?? this.began, stored: 0, number: 0 };
-    this.clock = { position: this.end, runsFrom: 0 };
+    this.clock = startClock(this.end, 0);
+    this.#isRestored = true;
     // A retry may repeat the timer after an inherited wait, and that timer starts anew.
     this.#isWait &&= Boolean(attempt);
+  }
+
+  /** Whether its code, which has run since that real time, may use up its lag before a rival goes on. */
+  #lagCounts(held: Contender, since: number): boolean {
+    // A lag that is older than a timer has taken nothing from the time which that timer allows.
+    if (this.clock.origin + START_MS < held.clock.timerSetAt) return false;
+    return held.#isTimer || (held.end !== undefined && held.end.time < since);
+  }
+
+  /** The real time until which its backoff holds a rival back, or 0. */
+  #backoffHoldsUntil(held: Contender): number {
+    if (!this.backoff || !held.end) return 0;
+    const { at, until, since } = this.backoff;
+    return at < held.end.time && this.#lagCounts(held, since) ? until + held.end.time - at : 0;
   }
 
   *#innermost(): Generator<Contender> {
@@ -177,7 +259,7 @@ export function join(
   const [record, isEmpty] = [records.get(key), records.inside(key).length === 0];
   let { clock } = parent;
   if (kind === "branch" && isEmpty && records.get(parent.key)) {
-    clock = { position: clock.position, runsFrom: now + START_MS, jumps: true };
+    clock = { ...startClock(clock.position, now + START_MS), jumps: true };
   } else if (kind === "step" && isEmpty && record && record.status !== "waiting") {
     // The step was cut short, and the time since then counts against its branch.
     clock = clockAt(now, now);

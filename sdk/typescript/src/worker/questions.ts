@@ -5,9 +5,9 @@ import { asText, type Fields, type Part } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { digest } from "./digests.js";
 import { checkedDepth, checkedJson, decodeResult, encodeResult } from "./encoding.js";
-import { Fatal, ReplayDiverged } from "./errors.js";
+import { Fatal, Interrupted, ReplayDiverged } from "./errors.js";
 import { isFinished, type StepRecord } from "./records.js";
-import { orderOutcome } from "./rivals.js";
+import { orderOutcome, orderTimer } from "./rivals.js";
 import type { Scope } from "./scope.js";
 
 /** Leaves room for a suffix within the server's 128. */
@@ -82,6 +82,14 @@ const isAlreadyAnswered = (error: unknown): boolean =>
 
 async function awaitAnswer(attempt: Attempt, scope: Scope, id: string, question: Fields, send: Send): Promise<Part> {
   const { outcomes, task } = attempt;
+  const expiry = (task as { expired_questions?: Fields }).expired_questions?.[id];
+  if (typeof expiry === "string") {
+    await orderTimer(attempt, scope, Date.parse(expiry));
+    attempt.throwIfEnded(scope);
+    // No other branch has won before the expiry. The server fails a task that is parked with such a question.
+    attempt.parkFor(1);
+    throw new Interrupted();
+  }
   outcomes.listen(`question:${id}`, () => attempt.wake(scope));
   if (!outcomes.answer(id) && !task.questions?.some((open) => open.id === id)) {
     try {

@@ -26,7 +26,7 @@ export interface State {
   repeated?: boolean;
   /** The end of a sleep, a backoff or the wait for an event. */
   until?: number;
-  /** In a race: the time on its branch's clock at which the operation ended. */
+  /** In a race: the time on its branch's clock at which the operation ended, or at which its backoff ends. */
   at?: number;
   /** The tries that count against a step's own retries, and whether those are used up. */
   failures?: number;

@@ -166,6 +166,8 @@ export class Replay {
     scope.among?.namesakes.end();
     if (scope.contender) this.contending.delete(scope.contender);
     scope.contender?.leave(this.now());
+    if (scope.storedEnd !== undefined)
+      for (const contender of this.contending.keys()) contender.noteOutsideEnd(scope.storedEnd, this.now());
     if (parent.parent?.open.has(parent)) {
       if (parent.open.size === 0 && !parent.wait) this.working.add(parent);
       for (const output of scope.final) append(parent.final, output);
@@ -299,10 +301,7 @@ export class Replay {
     // A race always replays its winner, which has the output.
     const output = all.length > 0 && fits && kind !== "race" ? all : undefined;
     const state = { ...changes.state, ...(!fits && { output_omitted: true }) };
-    if (scope.contender?.parent) {
-      scope.contender.end = scope.contender.position(this.now());
-      state.at = scope.contender.end.time;
-    }
+    if (scope.contender?.parent) state.at = scope.contender.finish(this.now());
     const record = this.record(scope, { ...changes, ...this.ending(), output, state });
     this.setOrder(scope, record.order);
     return record;

@@ -18,12 +18,14 @@ export function timerStart({ replay }: Attempt, { contender, isRestored }: Scope
 export async function orderOutcome(attempt: Attempt, scope: Scope, stored?: number, number = 0): Promise<void> {
   const { contender } = scope;
   if (contender) await hold(attempt, scope, contender, contender.positionOf(stored ?? attempt.replay.now(), number));
+  else if (scope.isRestored) scope.storedEnd = stored;
 }
 
 /** Before a sleep, a timeout or a backoff ends. */
 export async function orderTimer(attempt: Attempt, scope: Scope, until: number): Promise<void> {
   const { contender } = scope;
   if (contender) await hold(attempt, scope, contender, contender.positionOf(until), "timer");
+  else if (scope.isRestored) scope.storedEnd = until;
 }
 
 /** Before a step's function is called. */
@@ -45,12 +47,12 @@ export async function hold(
   end: Position,
   reason: Reason = "outcome",
 ): Promise<void> {
-  [contender.end, contender.isHeld] = [end, true];
+  contender.hold(end, reason === "timer" ? scope.startedMs : undefined);
   attempt.changed.notify();
   const knownUntil = Math.min(end.time, attempt.replay.now());
   for (;;) {
     attempt.throwIfEnded(scope);
-    const ms = delayMs(attempt, contender, end, reason);
+    const ms = delayMs(attempt, contender, reason);
     if (ms > 0) {
       await attempt.changed.wait(ms === Infinity ? undefined : Math.min(ms, TIMER_MS_MAX));
       // A rival that has ended an operation reaches its next one first.
@@ -66,13 +68,13 @@ export async function hold(
   contender.isHeld = false;
 }
 
-function delayMs(attempt: Attempt, contender: Contender, end: Position, reason: Reason): number {
+function delayMs(attempt: Attempt, contender: Contender, reason: Reason): number {
   const { replay } = attempt;
   for (const rival of contender.rivals()) {
     const scope = replay.contending.get(rival);
     // The rival cannot begin its wait until a step outside the race has stopped writing, which may take long.
     if (reason === "step" && scope && !rival.end && !replay.mayCommit(scope)) continue;
-    const ms = rival.delayMs(end, replay.now(), reason !== "timer" && !isReplaying(attempt, rival));
+    const ms = rival.delayMs(contender, replay.now(), isReplaying(attempt, rival));
     // Its timer is late if the machine was suspended.
     if (ms > 0 && scope && rival.hasNews) attempt.wake(scope);
     if (ms > 0) return ms;

@@ -64,6 +64,8 @@ export class Scope {
   wait: Wait | undefined;
   /** Set if it is a race, or inside one. */
   contender: Contender | undefined;
+  /** For a wait outside races that a replay has resumed: the stored time of its end. */
+  storedEnd: number | undefined;
   /** Its place among the operations that have ended, once it has one. */
   order: number | undefined;
   /** The order of the operation that last ended directly inside it. */

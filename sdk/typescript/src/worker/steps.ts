@@ -182,16 +182,19 @@ async function retryOrThrow(
   const needsNewAttempt = replay.restart(scope, error);
   const until = replay.now() + Math.round(delayMs);
   if (!(error instanceof RetryLater)) scope.state.failures = failures + 1;
-  replay.record(scope, { status: "waiting", error: describe(error), state: { until } });
+  const state = { until, ...(scope.contender && { at: scope.contender.position(until).time }) };
+  replay.record(scope, { status: "waiting", error: describe(error), state });
   await attempt.save(scope);
   await makeTime(attempt, delayMs);
   await backOff(attempt, scope, until, needsNewAttempt);
 }
 
 async function backOff(attempt: Attempt, scope: Scope, until: number, needsNewAttempt: boolean): Promise<void> {
+  const at = attempt.replay.records.get(scope.key)?.state?.at ?? until;
+  if (scope.contender) scope.contender.backoff = { at, until, since: scope.startedMs };
   await waitUntil(attempt, scope, { until, isBackoff: true, needsNewAttempt });
   if (scope.contender) {
-    await orderTimer(attempt, scope, until);
+    await orderTimer(attempt, scope, at);
     scope.contender.resume(attempt.replay.now(), true);
     attempt.changed.notify();
   }

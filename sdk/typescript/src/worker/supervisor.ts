@@ -98,8 +98,7 @@ async function outcomeOf(
         attempt.end();
         return returned;
       }
-      const onlyListens = (): boolean => [...replay.working].every((scope) => replay.listening.includes(scope));
-      const isIdle = replay.isWaiting || (!returned && children.areBlocked && onlyListens());
+      const isIdle = replay.isWaiting || (!returned && (awaitsBackoff(attempt) || listensBesideBlockedChild(attempt)));
       if (!isIdle || children.isSending || outcomes.messageReaders > 0) await changed.wait();
       else if (!(await changesWhileHeld(attempt))) {
         replay.checkWaits();
@@ -111,6 +110,18 @@ async function outcomeOf(
   } finally {
     clearTimeout(timer);
   }
+}
+
+function awaitsBackoff({ replay: { working } }: Attempt): boolean {
+  for (const { contender } of working) if (!contender?.awaitsBackoff) return false;
+  return working.size > 0;
+}
+
+/** A step does not count, because its function may be working beside its listener, and parking would repeat that work. */
+function listensBesideBlockedChild({ replay: { working, listening }, children }: Attempt): boolean {
+  return (
+    children.areBlocked && [...working].every((scope) => scope.operation.kind !== "step" && listening.includes(scope))
+  );
 }
 
 function timeOut(attempt: Attempt, ms: number): Outcome | undefined {

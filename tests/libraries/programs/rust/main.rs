@@ -126,6 +126,7 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "map" => map(task, list(a), b, c).await?,
         "approve" => task.approve(text(a)).id(text(b)).to("owner").await?.into(),
         "ask" if b.is_null() => task.ask(text(a)).await?,
+        "askWithin" => task.ask(text(a)).timeout(ms(b)).await?,
         "ask" => task.ask(text(a)).default(b.clone()).timeout(ms(c)).await?,
         "call" => task.call(text(a), json!({ "options": b })).await?,
         "sleep" => task.sleep(ms(a)).await?.into(),

@@ -13,9 +13,7 @@ use crate::tasks::lifecycle::event::{Act, Effect, Reason, Signal, Wait};
 use crate::tasks::lifecycle::state::{Claim, Hold, Phase};
 use crate::tasks::record::budget::RuleQuestion;
 use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
-use crate::tasks::record::questions::{
-    Answer, AnsweredBy, AnswersRequest, Question, QuestionKind, Respondent,
-};
+use crate::tasks::record::questions::{Answer, AnsweredBy, AnswersRequest, Question, Respondent};
 use crate::tasks::record::sender::SenderTerms;
 use crate::tasks::record::terms::Lane;
 use crate::tasks::record::waits::OpenQuestion;
@@ -64,13 +62,13 @@ impl Step<'_> {
             .waits
             .open
             .iter_mut()
-            .filter(|open| may_race && !open.is_overdue && open.question.default.is_none())
+            .filter(|open| may_race && open.expired_at.is_none() && open.question.default.is_none())
         {
             if open
                 .expires_at
                 .is_some_and(|at| at <= now && (is_woken || wakes_at.is_some_and(|woken| woken < at)))
             {
-                (open.is_overdue, open.expires_at) = (true, Some(now.plus_ms(DEADLINE_MS_DEFAULT)));
+                open.expired_at = open.expires_at.replace(now.plus_ms(DEADLINE_MS_DEFAULT));
             }
         }
     }
@@ -161,7 +159,7 @@ impl Step<'_> {
     /// Parks a task whose worker was lost while it waited for answers. With records another branch may have been at
     /// work, which only a replay can tell.
     pub(super) fn park_without_worker(&mut self, claim: Claim) {
-        self.park(claim);
+        self.set_parked(claim);
         if self.has_records() {
             self.wake();
         }
@@ -172,10 +170,15 @@ impl Step<'_> {
         self.has_asked() && self.work.waits.is_asking()
     }
 
+    /// Parks the task for its worker. An expired question that the worker has not withdrawn is still needed, and falls due.
     pub(super) fn park(&mut self, claim: Claim) {
-        for open in self.work.waits.open.iter_mut().filter(|open| open.is_overdue) {
+        for open in self.work.waits.open.iter_mut().filter(|open| open.expired_at.is_some()) {
             open.expires_at = Some(self.now);
         }
+        self.set_parked(claim);
+    }
+
+    fn set_parked(&mut self, claim: Claim) {
         self.work.phase = Phase::Parked;
         self.work.claim = None;
         self.work.input_needed = false;
@@ -248,7 +251,7 @@ impl Step<'_> {
         let open = |question: &Question| OpenQuestion {
             question: question.clone(),
             expires_at: is_own.then_some(expires_at),
-            is_overdue: false,
+            expired_at: None,
         };
         self.work.waits.open.extend(questions.iter().map(open));
         self.work.waits.count += u32::from(is_own);
@@ -295,9 +298,8 @@ impl Step<'_> {
 
     /// A client's message answers the first open `input` question, or else steers the worker.
     pub(super) fn take_message(&mut self, note: &Note, by: Respondent, terms: &SenderTerms) {
-        let takes_text = |question: &&Question| question.kind == QuestionKind::Input && question.admits(by);
-        let question = self.work.waits.questions().find(takes_text).map(|question| question.id.clone());
-        match question {
+        let question = self.work.waits.text_questions().find(|question| question.admits(by));
+        match question.map(|question| question.id.clone()) {
             Some(question) => {
                 let answer = Answer { question, value: Some(Json::of(&note.content)), ..Answer::default() };
                 self.take_answer(&answer, AnsweredBy::Client);
@@ -361,6 +363,8 @@ impl Step<'_> {
             Signal::DescendantAsks(task, true) => _ = waits.asking.insert(*task),
             Signal::DescendantAsks(task, false) => _ = waits.asking.remove(task),
             Signal::Ask(questions, expires_at) => self.ask(questions, *expires_at),
+            // The root takes the answer because it does not know of the expiry.
+            Signal::Answer(answer, _) if waits.has_expired(&answer.question) => {}
             Signal::Answer(answer, by) => self.take_answer(answer, *by),
             Signal::Withdraw(task) => {
                 let asked = waits.questions().filter(|question| question.task_id == Some(*task));

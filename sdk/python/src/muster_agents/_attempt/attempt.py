@@ -177,7 +177,7 @@ class Attempt:
         self.changed.notify()
 
     def park_for(self, ms: int) -> None:
-        """For a handler that has no open operation."""
+        """Ends the handler in order to sleep. Its open operations do not wake the task."""
         self.sleep_ms = ms
         self.end()
 

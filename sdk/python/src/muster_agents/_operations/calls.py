@@ -65,7 +65,8 @@ def _check_input(record: Record, asked: str, name: object) -> None:
 def _request_of(task: TaskRequest, key: str, record: Record) -> ChildRequest:
     """The key makes a lost answer harmless. A call that was withdrawn needs another."""
     suffix = f"-{record['tries']}" if record.get("status") == "withdrawn" else ""
-    number = record["number"] if record.get("status") == "pending" else None
+    continues = record.get("status") == "pending" or (suffix and record.get("attempt"))
+    number = record["number"] if continues else None
     return {"task": {**task, "key": digest(key) + suffix}, "record": number}
 
 

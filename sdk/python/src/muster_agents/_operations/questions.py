@@ -10,8 +10,8 @@ from .._shared.documents import Answer, Question
 from .._shared.encoding import checked_depth
 from .._shared.errors import Fatal, MusterError, ReplayDiverged
 from .._shared.parts import ToolCallPart, ToolResultPart
-from .._shared.values import Duration, as_text, digest, milliseconds
-from .rivals import order_outcome
+from .._shared.values import Duration, as_text, digest, milliseconds, ms_of
+from .rivals import order_outcome, order_timer
 
 # Leaves room for a suffix within the server's 128.
 _QUESTION_ID_CHARS = 120
@@ -79,6 +79,11 @@ def _unused_id(attempt: Attempt, name: str) -> str:
 
 async def _await_answer(attempt: Attempt, scope: Scope, question: Question, expires_ms: int | None) -> Answer:
     id, outcomes = question["id"], attempt.outcomes
+    if expiry := attempt.task.get("expired_questions", {}).get(id):
+        await order_timer(attempt, scope, ms_of(expiry))
+        # No other branch has won before the expiry. The server fails a task that is parked with such a question.
+        attempt.park_for(1)
+        attempt.raise_if_ended(scope)
     outcomes.listen(f"question:{id}", lambda: attempt.wake(scope))
     if not outcomes.answer(id) and all(asked["id"] != id for asked in attempt.task.get("questions") or ()):
         try:

@@ -19,12 +19,16 @@ async def order_outcome(attempt: Attempt, scope: Scope, stored: int | None, numb
     if contender := scope.contender:
         end = contender.position_of(attempt.replay.now() if stored is None else stored, number)
         await hold(attempt, scope, contender, end)
+    elif scope.is_restored:
+        scope.stored_end = stored
 
 
 async def order_timer(attempt: Attempt, scope: Scope, until: int) -> None:
     """Before a sleep, a timeout or a backoff ends."""
     if contender := scope.contender:
         await hold(attempt, scope, contender, contender.position_of(until), is_timer=True)
+    elif scope.is_restored:
+        scope.stored_end = until
 
 
 async def order_step(attempt: Attempt, scope: Scope) -> None:
@@ -50,12 +54,12 @@ async def hold(
     is_timer: bool = False,
     is_start: bool = False,
 ) -> None:
-    contender.end, contender.is_held = end, True
+    contender.hold(end, scope.started_ms if is_timer else None)
     attempt.changed.notify()
     known_until = min(end.time, attempt.replay.now())
     while True:
         attempt.raise_if_ended(scope)
-        if ms := _delay_ms(attempt, contender, end, is_timer, is_start):
+        if ms := _delay_ms(attempt, contender, is_start):
             await attempt.changed.wait(None if ms == float("inf") else ms / 1000)
             continue
         # A request before every step would cost too much, and only the end of a wait or a branch decides the race.
@@ -66,15 +70,14 @@ async def hold(
     contender.is_held = False
 
 
-def _delay_ms(attempt: Attempt, contender: Contender, end: Position, is_timer: bool, is_start: bool) -> float:
+def _delay_ms(attempt: Attempt, contender: Contender, is_start: bool) -> float:
     replay = attempt.replay
     for rival in contender.rivals():
         scope = replay.contending.get(rival)
         # The rival cannot begin its wait until a step outside the race has stopped writing, which may take long.
         if is_start and scope and not rival.end and not replay.may_commit(scope):
             continue
-        ignores_lag = not is_timer and not _is_replaying(attempt, rival)
-        if ms := rival.delay_ms(end, replay.now(), ignores_lag=ignores_lag):
+        if ms := rival.delay_ms(contender, replay.now(), is_replaying=_is_replaying(attempt, rival)):
             if scope and rival.has_news:
                 # Its timer is late if the machine was suspended.
                 attempt.wake(scope)

@@ -11,6 +11,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, TypedDict
 
 from .._attempt.attempt import Attempt, node_key
+from .._replay.contenders import Backoff
 from .._replay.records import Record, RecordChanges, RecordState, is_finished, state_of
 from .._replay.results import Declared, decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
@@ -166,17 +167,23 @@ class StepRun:
         until = replay.now() + delay_ms
         if not isinstance(error, RetryLater):
             scope.state["failures"] = failures + 1
-        replay.record(scope, {"status": "waiting", "error": describe(error), "state": {"until": until}})
+        state = {"until": until}
+        if scope.contender:
+            state["at"] = scope.contender.position(until).time
+        replay.record(scope, {"status": "waiting", "error": describe(error), "state": state})
         await attempt.save(scope)
         await make_time(attempt, delay_ms)
         await self._back_off(scope, until, needs_new_attempt)
 
     async def _back_off(self, scope: Scope, until: int, needs_new_attempt: bool) -> None:
+        at = state_of(self.attempt.replay.records.get(scope.key)).get("at", until)
+        if scope.contender:
+            scope.contender.backoff = Backoff(at, until, scope.started_ms)
         await wait_until(
             self.attempt, scope, Wait(until=until, is_backoff=True, needs_new_attempt=needs_new_attempt)
         )
         if contender := scope.contender:
-            await order_timer(self.attempt, scope, until)
+            await order_timer(self.attempt, scope, at)
             contender.resume(self.attempt.replay.now(), has_waited=True)
             self.attempt.changed.notify()
         scope.tries += 1

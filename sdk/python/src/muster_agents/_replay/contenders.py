@@ -35,6 +35,16 @@ class Position(NamedTuple):
     number: int = 0
 
 
+class Backoff(NamedTuple):
+    """The pause between two tries of a step. It takes real time, during which the step's clock runs."""
+
+    # Its end on the step's clock, and in real time.
+    at: int
+    until: int
+    # The real time at which the step began.
+    since: int
+
+
 @dataclass(frozen=True)
 class Clock:
     """The time that a branch has reached. It is behind the real time if the worker came late."""
@@ -42,15 +52,22 @@ class Clock:
     position: Position
     # The real time at which it starts to run.
     runs_from: int
+    # The time to which a wait or a record last set it, and the real time since which the branch's code has run.
+    origin: int
+    since: int
+    # When the timer was set that was the branch's last wait, or 0.
+    timer_set_at: int
     # Whether it jumps to the real time then, because no record shows what the branch did before.
     jumps: bool = False
     has_waited: bool = False
-    # Whether no step has run since the last wait.
+    # Whether no step or race has begun since the last wait.
     follows_wait: bool = False
+    # While it `jumps`: the end of a wait outside the race, which the branch may have been awaiting.
+    outside_end: int | None = None
 
     @staticmethod
-    def present(now: int) -> "Clock":
-        return Clock(Position(now, now), now)
+    def starting(position: Position, runs_from: int, timer_set_at: int = 0) -> "Clock":
+        return Clock(position, runs_from, position.time, runs_from, timer_set_at)
 
     def read(self, now: int) -> Position:
         if now < self.runs_from:
@@ -66,6 +83,9 @@ class Contender:
         self.clock = clock
         self.inner: set[Contender] = set()
         self.is_wait = kind not in _WITH_FUNCTION
+        if not self.is_wait or (parent and parent.kind == "step"):
+            # What a step or an inner race does begins only now, and so do the timeouts for it.
+            self.clock = replace(clock, follows_wait=False)
         reached = clock.read(now).time
         # A wait cannot end before this time, even if its event was stored earlier.
         self.began = reached if reached - clock.position.time > _START_MS else clock.position.time
@@ -77,6 +97,11 @@ class Contender:
         # The real time at which the server was last asked about its wait, and whether that request is in flight.
         self.checked_at = 0
         self.is_being_checked = False
+        self.backoff: Backoff | None = None
+        self._is_timer = False
+        self._is_restored = False
+        # Whether its function has ended, and its clock runs on while its record is stored.
+        self._is_committing = False
         if parent:
             parent.inner.add(self)
 
@@ -86,7 +111,16 @@ class Contender:
 
     def position(self, now: int) -> Position:
         """For the start of a step or the end of a branch."""
-        return self.end or (Clock.present(now) if self.clock.jumps else self.clock).read(now)
+        clock = self.clock
+        jumped = clock.outside_end if clock.outside_end is not None and now < clock.runs_from else now
+        return self.end or (Position(jumped, jumped) if clock.jumps else clock.read(now))
+
+    def hold(self, end: Position, timer_set_at: int | None = None) -> None:
+        """Begins to wait for its rivals. A timer gives the real time at which it was set."""
+        self.end, self.is_held, self._is_timer, self.backoff = end, True, timer_set_at is not None, None
+        # A timer that counts from the clock only prolongs the wait before it.
+        if self.is_wait and not (self._is_timer and self.clock.follows_wait):
+            self.clock = replace(self.clock, timer_set_at=timer_set_at or 0)
 
     def timer_start(self, now: int) -> int:
         """A timer that directly follows a wait counts from the end of that wait, however late the worker is."""
@@ -102,33 +136,65 @@ class Contender:
                     yield from branch._innermost()
             inner, outer = outer, outer.parent
 
-    def delay_ms(self, end: Position, now: int, *, ignores_lag: bool) -> float:
-        """How long it holds back a rival that ends there. Infinity means until it changes.
+    def delay_ms(self, held: "Contender", now: int, *, is_replaying: bool) -> float:
+        """How long it holds back a rival. Infinity means until it changes.
 
-        With `ignores_lag`, running code does not delay what has happened since that code began.
+        `is_replaying` says that it may yet reach operations which ended long ago.
         """
-        if self.end:
+        if not (end := held.end):
+            return 0
+        if self.end and not (self._is_committing and self.kind == "step"):
             return math.inf if self.end < end else 0
+        if (backoff_ms := self._backoff_holds_until(held) - now) > 0:
+            return backoff_ms
         if self.has_news and not self.is_being_checked and not self.has_news():
             return 0
         if self.is_wait or self.has_news:
             return math.inf if self.began <= end.time else 0
         clock = self.clock
-        if clock.read(now) >= end or (ignores_lag and end.time >= clock.runs_from):
+        if clock.read(now) >= end or not (is_replaying or self._lag_counts(held, clock.since)):
             return 0
         left_ms = 0 if clock.jumps else end.time - clock.position.time
         return max(0, clock.runs_from + left_ms + 1 - now)
+
+    @property
+    def awaits_backoff(self) -> bool:
+        """Whether it is held back at least until a rival's backoff ends, so that its task may be parked."""
+        # Parking would repeat a branch's own code, and would fail the task if a question has expired.
+        may_park = self.is_held and self.kind in ("sleep", "event", "call")
+        return may_park and any(rival._backoff_holds_until(self) for rival in self.rivals())
+
+    def note_outside_end(self, stored: int, now: int) -> None:
+        """A branch without operations that goes on right after a wait outside the race is taken to have awaited it."""
+        clock = self.clock
+        if self.kind == "branch" and clock.jumps and not self.inner:
+            self.clock = replace(
+                clock, outside_end=max(stored, clock.position.time), runs_from=now + _START_MS
+            )
+
+    def finish(self, now: int) -> int:
+        """Notes that it ends, and returns the time on its clock for its record."""
+        runs = self.kind == "step" or not (self.clock.follows_wait or self.clock.jumps)
+        self._is_committing = runs and self.kind in _WITH_FUNCTION
+        self.end = self.position(now)
+        return self.end.time
 
     def resume(self, now: int, *, has_waited: bool) -> None:
         """Lets its clock run on from its end."""
         end, clock, self.end = self.end, self.clock, None
         if not end:
             return
-        if not has_waited:
-            runs_from = (
-                now + _PAUSE_MS if self.kind != "step" else now if clock.jumps else max(now, clock.runs_from)
-            )
-            self.clock = replace(clock, position=end, runs_from=runs_from, jumps=False)
+        runs_from = now if self.kind == "step" else now + _PAUSE_MS
+        if not has_waited and (clock.jumps or self._is_restored):
+            restarted = Clock.starting(end, runs_from, clock.timer_set_at)
+            self.clock = replace(restarted, follows_wait=clock.follows_wait)
+        elif self._is_committing:
+            self.clock = replace(clock, position=clock.read(now), runs_from=max(now, clock.runs_from))
+        elif not has_waited:
+            self.clock = replace(clock, position=end, runs_from=max(runs_from, clock.runs_from))
+        elif not self.is_wait:
+            # A pause after each backoff would slow the clock of a step that polls.
+            self.clock = Clock.starting(end, now, clock.timer_set_at)
         elif clock.has_waited and end.stored <= clock.position.time:
             # Without this, a branch that works through a backlog of events would stop its clock.
             self.clock = replace(clock, follows_wait=True)
@@ -137,7 +203,8 @@ class Contender:
                 rival.end and rival.end.time == end.time for rival in self.rivals()
             )
             runs_from = now + (_HEAD_START_MS if is_tied else _PAUSE_MS)
-            self.clock = Clock(end, runs_from, has_waited=True, follows_wait=True)
+            restarted = Clock.starting(end, runs_from, clock.timer_set_at)
+            self.clock = replace(restarted, has_waited=True, follows_wait=True)
 
     def leave(self, now: int) -> None:
         """Hands its clock to the operation around it, unless it was cut short."""
@@ -158,9 +225,24 @@ class Contender:
         """Takes the end of an operation that an earlier attempt has finished. It precedes all that ties with it."""
         time = state_of(record).get("at", record.get("ended_ms", self.began))
         self.end = Position(time, 0)
-        self.clock = Clock(self.end, 0)
+        self.clock = Clock.starting(self.end, 0)
+        self._is_restored = True
         # A retry may repeat the timer after an inherited wait, and that timer starts anew.
         self.is_wait &= bool(record.get("attempt"))
+
+    def _lag_counts(self, held: "Contender", since: int) -> bool:
+        """Whether its code, which has run since that real time, may use up its lag before a rival goes on."""
+        # A lag that is older than a timer has taken nothing from the time which that timer allows.
+        if self.clock.origin + _START_MS < held.clock.timer_set_at:
+            return False
+        return held._is_timer or (held.end is not None and held.end.time < since)
+
+    def _backoff_holds_until(self, held: "Contender") -> int:
+        """The real time until which its backoff holds a rival back, or 0."""
+        if not self.backoff or not held.end:
+            return 0
+        at, until, since = self.backoff
+        return until + held.end.time - at if at < held.end.time and self._lag_counts(held, since) else 0
 
     def _innermost(self) -> Iterator["Contender"]:
         if self.end or not self.inner:
@@ -187,13 +269,13 @@ def join(parent: Contender | None, kind: str, key: str, records: Records, now: i
     record = records.get(key)
     if not parent:
         start = _first_start(records, key, now)
-        return Contender(None, kind, key, Clock(Position(start, start), now), now)
+        return Contender(None, kind, key, Clock.starting(Position(start, start), now), now)
     clock = parent.clock
     if kind == "branch" and not records.inside(key) and records.get(parent.key):
-        clock = Clock(clock.position, now + _START_MS, jumps=True)
+        clock = replace(Clock.starting(clock.position, now + _START_MS), jumps=True)
     elif kind == "step" and record and record["status"] != "waiting" and not records.inside(key):
         # The step was cut short, and the time since then counts against its branch.
-        clock = Clock.present(now)
+        clock = Clock.starting(Position(now, now), now)
     contender = Contender(parent, kind, key, clock, now)
     if is_finished(record) or (kind == "call" and record.get("status") == "failed"):
         contender.restore(record)

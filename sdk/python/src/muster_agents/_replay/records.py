@@ -31,7 +31,7 @@ class RecordState(TypedDict, total=False):
     unordered: bool  # Steps of this name began in an order that can vary.
     repeated: bool  # Several steps of this name had these arguments.
     until: int  # The end of a sleep, a backoff or the wait for an event.
-    at: int  # In a race: the time on its branch's clock at which the operation ended.
+    at: int  # In a race: the time on its branch's clock at which the operation ended, or at which its backoff ends.
     failures: int  # The tries that count against a step's own retries.
     exhausted: bool  # Those retries are used up.
     thrown: str  # The copy of a step's exception, as JSON text.

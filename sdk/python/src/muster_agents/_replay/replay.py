@@ -191,6 +191,9 @@ class Replay:
         if scope.contender:
             del self.contending[scope.contender]
             scope.contender.leave(self.now())
+        elif scope.stored_end is not None:
+            for contender in self.contending:
+                contender.note_outside_end(scope.stored_end, self.now())
         if parent.is_open:
             if not parent.open and not parent.wait:
                 self.working.add(parent)
@@ -333,8 +336,7 @@ class Replay:
         elif parts and scope.operation.kind != "race":
             changes = {**changes, "output": parts}
         if (contender := scope.contender) and contender.parent:
-            contender.end = contender.position(self.now())
-            changes = {**changes, "state": {**state_of(changes), "at": contender.end.time}}
+            changes = {**changes, "state": {**state_of(changes), "at": contender.finish(self.now())}}
         record = self.record(scope, changes | self.ending())
         self.set_order(scope, record["order"])
         return record

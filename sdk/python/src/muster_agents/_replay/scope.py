@@ -77,6 +77,8 @@ class Scope:
         self.wait: Wait | None = None
         # Set if it is a race, or inside one.
         self.contender: Contender | None = None
+        # For a wait outside races that a replay has resumed: the stored time of its end.
+        self.stored_end: int | None = None
         # Its place among the operations that have ended, once it has one.
         self.order: int | None = None
         # The order of the operation that last ended directly inside it.

@@ -57,6 +57,7 @@ class TaskView(TaskSummary, total=False):
     is_instruction: bool
     schedule: _Schedule | None
     questions: list[Question]
+    expired_questions: dict[str, str]
     updated_at: str
     deadline_at: str | None
     tries: int | None

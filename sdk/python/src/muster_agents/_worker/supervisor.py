@@ -118,13 +118,27 @@ async def _await_outcome(attempt: Attempt, running: asyncio.Task[Any]) -> list[W
     replay = attempt.replay
     # Steps of other branches may commit first, or the next try would repeat them.
     while not attempt.has_ended and (not running.done() or replay.working):
-        must_yield = attempt.children.are_blocked and not running.done()
-        is_idle = replay.is_waiting or (must_yield and replay.working <= {*replay.listening})
+        is_idle = replay.is_waiting or (
+            not running.done() and (_awaits_backoff(attempt) or _listens_beside_blocked_child(attempt))
+        )
         if not is_idle or attempt.children.is_sending or attempt.outcomes.message_readers:
             await attempt.changed.wait()
         elif not await _changes_while_held(attempt) and not running.done():
             return replay.waits
     return []
+
+
+def _awaits_backoff(attempt: Attempt) -> bool:
+    working = attempt.replay.working
+    return bool(working) and all(scope.contender and scope.contender.awaits_backoff for scope in working)
+
+
+def _listens_beside_blocked_child(attempt: Attempt) -> bool:
+    """A step does not count: its function may be working beside its listener, and parking would repeat that work."""
+    replay = attempt.replay
+    return attempt.children.are_blocked and all(
+        scope.operation.kind != "step" and scope in replay.listening for scope in replay.working
+    )
 
 
 def _timers_ms(attempt: Attempt, waits: list[Wait]) -> list[int]:
