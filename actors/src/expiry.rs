@@ -44,6 +44,11 @@ impl ExpiryBacklog {
         Run { backlog: self, kind, began_ms }
     }
 
+    #[must_use]
+    pub fn is_behind(&self, kind: Expiry) -> bool {
+        self.behind_since_ms.lock()[kind as usize].is_some()
+    }
+
     /// The name of each kind, and how many milliseconds it is behind.
     pub fn behind_ms(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let now_ms = self.environment.monotonic_ms();

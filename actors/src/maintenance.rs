@@ -62,19 +62,27 @@ impl Maintenance {
         let (store, now) = (&self.context.store, self.context.environment.now());
         let before = |kept_ms: i64| now.plus_ms(-kept_ms);
         let stream_retention_ms = i64::try_from(self.stream_retention_ms).unwrap_or(i64::MAX);
-        let run = self.context.expiry.begin(Expiry::Streams);
-        let (chunks, is_done) =
-            purge_all(stop, || store.purge_streams(before(stream_retention_ms), PURGE_ROWS_MAX)).await;
-        if is_done {
-            run.end();
-        }
-        let (credentials, _) =
-            purge_all(stop, || store.purge_credentials(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)).await;
-        let (keys, _) =
-            purge_all(stop, || store.purge_requests(before(idempotency::KEPT_MS), PURGE_ROWS_MAX)).await;
-        let (messages, _) = purge_all(stop, || store.purge_channels(now, PURGE_ROWS_MAX)).await;
-        let (questions, _) =
-            purge_all(stop, || store.purge_interventions(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)).await;
+        let streams = async {
+            let run = self.context.expiry.begin(Expiry::Streams);
+            let (chunks, is_done) =
+                purge_all(stop, || store.purge_streams(before(stream_retention_ms), PURGE_ROWS_MAX)).await;
+            if is_done {
+                run.end();
+            }
+            chunks
+        };
+        let others = async {
+            [
+                purge_all(stop, || store.purge_credentials(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)).await.0,
+                purge_all(stop, || store.purge_requests(before(idempotency::KEPT_MS), PURGE_ROWS_MAX))
+                    .await
+                    .0,
+                purge_all(stop, || store.purge_channels(now, PURGE_ROWS_MAX)).await.0,
+                purge_all(stop, || store.purge_interventions(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)).await.0,
+            ]
+        };
+        // A backlog of streams can take hours, which the others must not wait for.
+        let (chunks, [credentials, keys, messages, questions]) = tokio::join!(streams, others);
         if chunks + credentials + keys + messages + questions > 0 {
             tracing::info!(chunks, credentials, keys, messages, questions, "purged expired rows");
         }

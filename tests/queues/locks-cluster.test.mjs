@@ -1,16 +1,17 @@
 // Locks that somebody holds for long, as in psql or on a frozen node, and the counters of rules during an upgrade.
 
 import assert from "node:assert/strict";
-import { spawn } from "node:child_process";
 import { randomUUID } from "node:crypto";
-import { once } from "node:events";
 import { describe, test } from "node:test";
 import { onCluster } from "../harness/cluster.mjs";
 import { inBatches } from "../harness/hosted-load.mjs";
+import { lockRows } from "../harness/locks.mjs";
+import { credit } from "../harness/money.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { Rules } from "../harness/rules.mjs";
 import { until } from "../harness/server.mjs";
 import { metric } from "../harness/streams.mjs";
+import { HOUR_MS } from "../harness/time.mjs";
 
 /** A call that waits for a lock must not time out on a slow machine. */
 const PATIENT = ["limits.store_call_timeout_ms=60000"];
@@ -25,7 +26,7 @@ describe("rules and locks on a cluster", () => {
     const fleet = await Fleet.make(world.one, world.open);
     const rules = new Rules(fleet);
     await rules.set("running", { per: "org", running });
-    await rules.set("budget", { per: "org", use: { tokens: 1_000 }, every_ms: 3_600_000, then: "fail" });
+    await rules.set("budget", { per: "org", use: { tokens: 1_000 }, every_ms: HOUR_MS, then: "fail" });
     return { fleet, rules, worker: await fleet.worker({ slots }) };
   }
 
@@ -37,15 +38,10 @@ describe("rules and locks on a cluster", () => {
     assert.equal((await worker.say("complete", claim)).reason, undefined);
   }
 
-  /** Returns a function that releases the lock. */
   async function lock(rows) {
-    const { psql, url } = world.cluster.postgres;
-    const session = spawn(psql, ["-qAt", url], { stdio: ["pipe", "pipe", "inherit"] });
-    world.open.push(() => session.kill());
-    session.stdin.write(`BEGIN; SELECT count(*) FROM (SELECT FROM ${rows} FOR UPDATE) AS locked;\n`);
-    const [count] = await once(session.stdout, "data");
-    assert.ok(Number(count) > 0, "a row is locked");
-    return () => session.stdin.end();
+    const release = await lockRows(world.cluster.postgres, rows);
+    world.open.push(release);
+    return release;
   }
 
   const ROWS = {
@@ -75,6 +71,64 @@ describe("rules and locks on a cluster", () => {
       assert.equal((await own.rules.use("running", "locked")).running, 0);
     });
   }
+
+  const post = ({ fleet }, path, body) => fleet.node.ok("POST", `/api/v1${path}`, { key: fleet.client.key, body });
+  const addTurn = (own, name) =>
+    post(own, `/conversations/${name}/turns`, { capability: own.fleet.capability, message: "Hi" });
+
+  /** Each returns the rows to lock, and a call that needs them although it names none of them. */
+  const INDIRECT = {
+    async "next turn"(own) {
+      await addTurn(own, "chat");
+      const [claim, next] = [await own.worker.next(), await addTurn(own, "chat")];
+      return [ROWS.task({ task: next }), () => own.worker.say("complete", claim)];
+    },
+    async grandchild(own) {
+      const { fleet, worker } = own;
+      const childOf = ({ task }) =>
+        fleet
+          .ok(worker.agent, "POST", { capability: fleet.capability, parent_task_id: task.id })
+          .then(() => worker.next());
+      const root = await claimed(own, "a");
+      return [ROWS.task(await childOf(await childOf(root))), () => post(own, `/tasks/${root.task.id}/cancel`, {})];
+    },
+    async "count of a worker's outcomes"(own) {
+      const claim = await claimed(own, "a");
+      return [`pending_outcomes WHERE agent = '${own.worker.agent.id}'`, () => own.worker.say("complete", claim)];
+    },
+    async balance(own) {
+      const { fleet, worker } = own;
+      await credit(fleet.node, fleet.client, "10");
+      const task = await fleet.give({ price: "2" });
+      await worker.next();
+      return [`ledger_accounts WHERE account = '${fleet.client.id}'`, () => post(own, `/tasks/${task.id}/cancel`, {})];
+    },
+  };
+
+  for (const [name, prepare] of Object.entries(INDIRECT)) {
+    test(`a locked ${name} delays only the call that needs it`, async () => {
+      const [own, other] = [await fleetWithRules({ slots: 3 }), await fleetWithRules()];
+      const [rows, call] = await prepare(own);
+      const release = await lock(rows);
+      let isAnswered = false;
+      const calling = call().finally(() => (isAnswered = true));
+      for (let round = 0; round < 2; round += 1) await finish(other, await claimed(other, "free"));
+      assert.equal(isAnswered, false);
+      release();
+      assert.equal((await calling).reason, undefined);
+    });
+  }
+
+  test("more locked timers than a batch holds keep no other from firing", async () => {
+    const [own, other] = [await Fleet.make(world.one, world.open), await fleetWithRules()];
+    await inBatches(510, () => own.give({ delay_ms: HOUR_MS }));
+    const release = await lock(`tasks WHERE client = '${own.client.id}'`);
+    await query(`UPDATE work SET due_at = 1 WHERE owner = '${own.owner.id}'`);
+    const task = await other.fleet.give({ delay_ms: 100 });
+    assert.equal((await other.worker.next()).task.id, task.id);
+    await query(`UPDATE work SET due_at = available_at WHERE owner = '${own.owner.id}'`);
+    release();
+  });
 
   test("a limit is exact and no report is lost while an older node comes and goes", async () => {
     const limited = await fleetWithRules({ running: 2, slots: 10 });

@@ -9,6 +9,7 @@ import { becomes } from "../harness/hosted-world.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { credentialOf } from "../harness/rest.mjs";
 import { Rules } from "../harness/rules.mjs";
+import { idIn, query, urlOf } from "../harness/stored.mjs";
 
 const GO = { wait_ms: 0, is_spent: false };
 const SPENT = { wait_ms: 0, is_spent: true };
@@ -33,7 +34,8 @@ describe("usage", () => {
       usage: ({ task }) => fleet.ok(fleet.client, `GET /${task.id}/usage`),
     };
   }
-  const sums = (who, query) => world.server.ok("GET", `/api/v1/usage?${new URLSearchParams(query)}`, credentialOf(who));
+  const sums = (who, params) =>
+    world.server.ok("GET", `/api/v1/usage?${new URLSearchParams(params)}`, credentialOf(who));
 
   test("is counted once for each report, also after the task's end, and only from its workers", async () => {
     const { fleet, worker, claimed, use, acquire, usage } = await working();
@@ -92,6 +94,28 @@ describe("usage", () => {
     const page = async (path) => (await server.request("GET", `/console/${path}`, { headers })).text;
     assert.match(await page("usage?per=org"), /<b>0\.7<[^]*<rect[^]*acme[^]*0\.3[^]*&lt;b&gt;/);
     assert.match(await page(`tasks/${acme.task.id}`), /Usage<[^]*cost 0\.3/);
+  });
+
+  test("is added up exactly over several pages, for an owner, a tag and the operator", async () => {
+    const { server } = world;
+    const owners = [];
+    for (const rows of [2, 10_500, 3]) {
+      const { fleet, claimed, use } = await working();
+      const claim = await claimed({ tags: { book: "same" } });
+      await use(claim, { pages: 1 });
+      await query(
+        server,
+        `INSERT INTO task_usage (task, report, meter, amount, owner, at)
+        WITH RECURSIVE copies (n) AS (SELECT 2 UNION ALL SELECT n + 1 FROM copies WHERE n < ${rows})
+        SELECT task, ${urlOf(server) ? "gen_random_uuid()" : "randomblob(16)"}, meter, amount, owner, at - n / 7
+        FROM copies, task_usage WHERE task = ${idIn(server, claim.task)}`,
+      );
+      owners.push([fleet.owner, rows]);
+    }
+    for (const [who, rows] of [...owners, [{ token: server.adminToken }, 10_505]]) {
+      for (const filter of [{}, { tags: "book=same" }])
+        assert.equal((await sums(who, filter))[0].amounts.pages, `${rows}`);
+    }
   });
 
   test("that another owner's worker reports spends no rule, and that of a deleted chat stays", async () => {

@@ -20,12 +20,16 @@ describe("the filters of lists", () => {
     agents = [await add(users[0]), await add(users[0]), await add(users[1])];
     for (let n = 0; n < 45; n += 1) {
       const [client, provider] = [agents[n % 3], agents[Math.floor(n / 3) % 3]];
-      const terms = { capability: n % 4 ? "chat" : "draw", external_client: `person-${n % 5}`, tags: { org: `${n % 2}` } };
+      if (client === provider) continue;
+      const terms = {
+        capability: n % 4 ? "chat" : "draw",
+        external_client: `person-${n % 5}`,
+        tags: { org: `${n % 2}` },
+      };
       const post = (path, body) => server.ok("POST", `/api/v1${path}`, { key: client.key, body });
       const { id } = await post("/tasks", { ...terms, provider_agent_id: provider.id, input: {} });
       if (n % 7 < 3) await post(`/tasks/${id}/cancel`, {});
       tasks.unshift({ id, client, provider, status: n % 7 < 3 ? "cancelled" : "pending", ...terms });
-      if (client === provider) continue;
       const message = await post("/messages", { to_agent_id: provider.id, type: "note", payload: {} });
       messages.unshift({ id: message.id, client, provider });
     }
@@ -46,12 +50,20 @@ describe("the filters of lists", () => {
   async function assertList(who, path, expected) {
     const found = [];
     for (let cursor = ""; cursor !== null; ) {
-      const { body, text } = await world.server.request("GET", `/api/v1${path}&limit=7&cursor=${cursor}`, credentialOf(who));
-      assert.equal(body.meta.pagination?.total, expected.length, `${path}: ${text.slice(-300)}`);
+      const { body, text } = await world.server.request(
+        "GET",
+        `/api/v1${path}&limit=7&cursor=${cursor}`,
+        credentialOf(who),
+      );
+      assert.equal(body.meta.pagination?.total_count, expected.length, `${path}: ${text.slice(-300)}`);
       found.push(...body.data.map(({ id }) => id));
       cursor = body.meta.pagination.cursor;
     }
-    assert.deepEqual(found, expected.map(({ id }) => id), path);
+    assert.deepEqual(
+      found,
+      expected.map(({ id }) => id),
+      path,
+    );
   }
 
   async function assertPairs(who, path, all) {
@@ -74,10 +86,20 @@ describe("the filters of lists", () => {
     await assertList(users[0], `/admin/messages?agent_id=${agents[2].id}`, withAgent);
   });
 
+  test("work together with one that names a few tasks", async () => {
+    const [{ id, client, capability, tags }] = tasks;
+    for (const filter of [`capability=${capability}`, `tags=org=${tags.org}`]) {
+      await assertList(client.user, `/admin/tasks?q=${id}&${filter}`, [{ id }]);
+      await assertList(client.user, `/admin/tasks?status=dead_letter&${filter}`, []);
+      await assertList(client, `/tasks?hiring_id=${id}&${filter}`, []);
+    }
+  });
+
   test("get their indexes from `muster store index`, or on PostgreSQL from a running node", async () => {
     const { server } = world;
     const catalog = urlOf(server) ? "pg_indexes WHERE indexname" : "sqlite_schema WHERE name";
-    const hasIndex = async () => (await query(server, `SELECT count(*) FROM ${catalog} = 'tasks_by_capability'`)) === "1";
+    const hasIndex = async () =>
+      (await query(server, `SELECT count(*) FROM ${catalog} = 'tasks_by_capability'`)) === "1";
     await server.stop();
     await query(server, "DROP INDEX tasks_by_capability");
     const env = urlOf(server) ? { MUSTER_STORE_URL: urlOf(server) } : { MUSTER_STORE_DATA_DIR: server.dataDir };

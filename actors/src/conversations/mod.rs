@@ -29,7 +29,7 @@ use crate::context::Context;
 use crate::expiry::Expiry;
 use crate::files::Files;
 use crate::ports::store::schedules::ScheduleSelection;
-use crate::ports::store::{ErasedTasks, Store, StoreResult, TurnRemoval};
+use crate::ports::store::{ErasedTasks, IfLocked, Store, StoreResult, TurnRemoval};
 use crate::queues::{Queues, Submissions};
 use crate::runtime::rate_limits::Buckets;
 use crate::settings::ConversationSettings;
@@ -148,7 +148,7 @@ impl Conversations {
     pub(crate) async fn delete_rows(&self, id: ConversationId) -> Result<(), Refusal> {
         let deleted = self.store().delete_conversation(id).await?;
         let client = deleted.owner.client;
-        self.erase(vec![deleted]).await?;
+        self.erase(vec![deleted], IfLocked::Wait).await?;
         Ok(self.files.delete_released(vec![client]).await?)
     }
 
@@ -163,7 +163,7 @@ impl Conversations {
         Ok(Vec::new())
     }
 
-    async fn erase(&self, deleted: Vec<Conversation>) -> Result<(), Refusal> {
+    async fn erase(&self, deleted: Vec<Conversation>, if_locked: IfLocked) -> Result<(), Refusal> {
         let ids: Vec<ConversationId> = deleted.iter().map(|conversation| conversation.id).collect();
         let clients = deleted.iter().map(|conversation| conversation.owner.client).collect();
         for Conversation { id, owner, open, .. } in deleted {
@@ -171,7 +171,9 @@ impl Conversations {
             notify_list_changed(&self.context.pubsub, &owner);
             self.cancel_all(open, None).await?;
         }
-        while let Some(ErasedTasks { erased, open }) = self.store().erase_conversations(ids.clone()).await? {
+        while let Some(ErasedTasks { erased, open }) =
+            self.store().erase_conversations(ids.clone(), if_locked).await?
+        {
             self.queues.hints.erased(erased);
             self.cancel_all(open, None).await?;
         }
@@ -186,17 +188,16 @@ impl Conversations {
             i64::try_from(self.settings.retention_ms).ok().filter(|ms| (1..now.unix_ms()).contains(ms));
         let idle_since = kept_ms.map(|ms| now.plus_ms(-ms)).unwrap_or_default();
         let run = self.context.expiry.begin(Expiry::Conversations);
+        let mut previous = Vec::new();
         while !stop.is_cancelled() {
             let due = self.store().conversations_to_delete(idle_since, EXPIRED_MAX).await?;
-            let deleted = if due.is_empty() {
-                Vec::new()
-            } else {
-                self.store().delete_idle_conversations(due, idle_since).await?
-            };
-            if deleted.is_empty() {
+            // The same conversations come again if they are locked.
+            if due.is_empty() || due == previous {
                 break;
             }
-            self.erase(deleted).await?;
+            previous.clone_from(&due);
+            self.erase(self.store().delete_idle_conversations(due, idle_since).await?, IfLocked::Skip)
+                .await?;
         }
         run.end();
         Ok(())

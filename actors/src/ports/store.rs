@@ -60,7 +60,7 @@ pub use self::admin::{AdminQuery, AdminStore};
 pub use self::app_history::{AppHistoryStore, ChannelSpan, SavedPosition, SubscriptionKey};
 pub use self::apps::{AppStore, AppUsage};
 pub use self::conversations::{
-    ConversationStore, ErasedTasks, HistoryRequest, StateKey, StoredTurn, TurnRemoval,
+    ConversationStore, ErasedTasks, HistoryRequest, IfLocked, StateKey, StoredTurn, TurnRemoval,
 };
 pub use self::events::{EventFilter, EventStore, Recipients};
 pub use self::figures::FigureStore;

@@ -1,9 +1,11 @@
 //! Periodic queue jobs on each node: handle due work, recover the claims of dead nodes, and poll in case a hint was
 //! lost.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::Member;
@@ -30,6 +32,8 @@ const POLLING_NODES: usize = 3;
 const KEEP_POLLING_MS: u64 = 600_000;
 /// Every nth poll also covers tasks with a named provider.
 const THOROUGH_EVERY: u64 = 5;
+/// How many pages of locked jobs a sweep passes over.
+const LOCKED_PAGES_MAX: usize = 40;
 
 pub struct Sweeper {
     queues: Arc<Queues>,
@@ -110,15 +114,38 @@ impl Sweeper {
         !self.state.workers.lock().agents().is_empty()
     }
 
+    /// Sends the due jobs their ticks. Returns when the next job and the next allowance are due.
+    async fn tick_due_jobs(&self, now: Timestamp) -> StoreResult<(Timestamp, Option<Timestamp>)> {
+        let horizon = now.plus_ms(SWEEP_MS);
+        // The jobs that a lock keeps stay the oldest, and would hide all others.
+        let mut locked = HashSet::new();
+        loop {
+            let found = self.state.context.store.work_due(horizon, locked.len() + BATCH_MAX).await;
+            self.state.note_store(found.is_ok());
+            let DueWork { mut jobs, allowance_at } = found?;
+            jobs.retain(|(task, _)| !locked.contains(task));
+            let (due, later) = jobs.split_at(jobs.partition_point(|(_, at)| *at <= now));
+            let answers =
+                self.queues.calls.apply_all(due.iter().map(|(task, _)| (*task, Event::Tick)).collect()).await;
+            if due.len() < BATCH_MAX {
+                return Ok((later.first().map_or(horizon, |(_, at)| *at), allowance_at));
+            }
+            let locked_before = locked.len();
+            for ((task, _), answer) in due.iter().zip(answers) {
+                locked.extend(
+                    answer.is_err_and(|refusal| refusal.code == ErrorCode::StoreUnavailable).then_some(*task),
+                );
+            }
+            if locked.len() == locked_before || locked.len() >= LOCKED_PAGES_MAX * BATCH_MAX {
+                return Ok((now, allowance_at));
+            }
+        }
+    }
+
     /// Processes due work and returns the delay until the next sweep.
     pub async fn sweep(&self) -> StoreResult<Duration> {
         let now = self.state.now();
-        let horizon = now.plus_ms(SWEEP_MS);
-        let found = self.state.context.store.work_due(horizon, BATCH_MAX).await;
-        self.state.note_store(found.is_ok());
-        let DueWork { jobs: found, allowance_at } = found?;
-        let (due, later) = found.split_at(found.partition_point(|(_, at)| *at <= now));
-        self.queues.calls.apply_all(due.iter().map(|(task, _)| (*task, Event::Tick)).collect()).await;
+        let (next, allowance_at) = self.tick_due_jobs(now).await?;
         if allowance_at.is_some_and(|at| at <= now) {
             let (reply, done) = Reply::channel();
             self.state.send(Command::ServeDueAllowances(reply));
@@ -126,7 +153,6 @@ impl Sweeper {
                 return Ok(SECOND);
             }
         }
-        let next = if due.len() == BATCH_MAX { now } else { later.first().map_or(horizon, |(_, at)| *at) };
         let next = allowance_at.map_or(next, |at| at.min(next));
         Ok(Duration::from_millis(next.ms_since(self.state.now()).clamp(0, SWEEP_MS).unsigned_abs()))
     }

@@ -6,6 +6,7 @@ mod runner;
 use std::sync::Arc;
 
 use futures_util::StreamExt;
+use muster_actors::expiry::Expiry;
 use muster_actors::reports::global_stats;
 use muster_actors::runtime;
 use muster_actors::runtime::failure_log::FailureLog;
@@ -61,16 +62,16 @@ fn table(app: &App) -> Vec<Job<App>> {
         job!("stalled tasks", PauseMs(stalls_ms), |app| app.core.stalls.look().await?),
         job!("read positions", EveryMs(250), |app| app.core.news.flush().await?),
         job!("message expiry", EveryMs(5_000), |app| expire_messages(&app.core).await?)
-            .skipping(unless_first),
+            .skipping(|app| unless_first_or_behind(app, Expiry::Messages)),
         job!("retention", EveryMs(30_000), |app| app.core.maintenance.purge(&app.closing).await)
             .skipping(shared_among_nodes),
         job!("store upkeep", EveryMs(30_000), |app| app.core.maintenance.clean_up().await?),
         job!("conversation retention", EveryMs(30_000), |app| app.core.conversations.purge(&app.closing).await?)
-            .skipping(unless_first),
+            .skipping(|app| unless_first_or_behind(app, Expiry::Conversations)),
         job!("task retention", EveryMs(tasks_ms), |app| app.core.tasks.retention.purge(&app.closing).await?)
             .skipping(in_large_cluster),
         job!("files", EveryMs(tasks_ms), |app| app.core.files.purge(&app.closing).await?)
-            .skipping(unless_first),
+            .skipping(|app| unless_first_or_behind(app, Expiry::Files)),
         job!("erasures", EveryMs(30_000), |app| app.erasure.resume().await?)
             .skipping(unless_first),
         job!("erased agents", After(|app| Box::pin(app.core.agent_erased.notified())), |app| app.auth.forget_agents()),
@@ -144,6 +145,11 @@ fn in_large_cluster(app: &App) -> usize {
 /// For the jobs that one node does for all. The others run them rarely, in case the first cannot reach the store.
 fn unless_first(app: &App) -> usize {
     10 * shared_among_nodes(app)
+}
+
+/// A node reports a backlog until a run of its own has found none.
+fn unless_first_or_behind(app: &App, kind: Expiry) -> usize {
+    if app.core.expiry.is_behind(kind) { 0 } else { unless_first(app) }
 }
 
 pub fn start(app: &Arc<App>, stop: &CancellationToken) {

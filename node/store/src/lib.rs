@@ -61,6 +61,7 @@ pub struct SqlStore {
     /// Lists and scans may each take only a part of the connections, so that slow ones leave some for all other reads.
     list_permits: Semaphore,
     scan_permits: Semaphore,
+    permit_timeout: Duration,
 }
 
 enum Database {
@@ -84,7 +85,7 @@ impl SqlStore {
     /// As for [`Self::embedded`].
     pub fn embedded_with(folder: &Path, limits: &Limits, allow_readable: bool) -> StoreResult<Self> {
         let database = sqlite::Database::open(folder, limits, allow_readable, begin_streaming)?;
-        Ok(Self::new(sqlite::READERS, Database::Embedded(database)))
+        Ok(Self::new(sqlite::READERS, Database::Embedded(database), limits))
     }
 
     /// Connects to the cluster's shared PostgreSQL database and migrates it. `tls_ca` names a PEM file with the
@@ -99,10 +100,10 @@ impl SqlStore {
     /// Like [`Self::postgres`], with all settings.
     pub async fn postgres_with(settings: &postgres::Settings<'_>, limits: &Limits) -> StoreResult<Self> {
         let database = postgres::Database::open(settings, limits, begin_streaming).await?;
-        Ok(Self::new(database.readers(), Database::Postgres(Box::new(database))))
+        Ok(Self::new(database.readers(), Database::Postgres(Box::new(database)), limits))
     }
 
-    fn new(readers: usize, database: Database) -> Self {
+    fn new(readers: usize, database: Database, limits: &Limits) -> Self {
         let share = |part: usize| Semaphore::new((readers / part).max(1));
         Self {
             database,
@@ -110,6 +111,7 @@ impl SqlStore {
             caller_lookups: CallerLookups::default(),
             list_permits: share(2),
             scan_permits: share(3),
+            permit_timeout: Duration::from_millis(limits.store_call_timeout_ms),
         }
     }
 
@@ -157,7 +159,10 @@ impl SqlStore {
 
     fn read_with<'a>(&'a self, permits: &'a Semaphore, statements: Statements) -> Execution<'a> {
         Box::pin(async move {
-            let _permit = permits.acquire().await;
+            let waiting = metrics::pool_wait(tokio::time::timeout(self.permit_timeout, permits.acquire()));
+            let _permit = waiting
+                .await
+                .map_err(|_| StoreError::Unavailable("too many slow queries are running".into()))?;
             self.database.read(statements).await
         })
     }

@@ -355,7 +355,7 @@ pub fn check_other(agent: AgentId, other: AgentId, field: &'static str) -> Resul
     if agent != other {
         return Ok(());
     }
-    Err(Refusal::field(ErrorCode::InvalidPayload, field, "must be the agent that asks"))
+    Err(Refusal::field(ErrorCode::InvalidPayload, field, "must not be the agent that asks"))
 }
 
 #[cfg(test)]

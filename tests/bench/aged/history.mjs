@@ -17,6 +17,7 @@ const IDS = {
   streams: ["task"],
   steps: ["task", "child"],
   task_tags: ["task"],
+  dead_letters: ["task"],
   task_usage: ["task"],
   conversations: ["id", "head", "last_turn"],
   turns: ["task", "conversation", "previous", "key"],

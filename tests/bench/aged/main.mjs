@@ -3,8 +3,10 @@
 //   node main.mjs [embedded] [postgres]      TEST_TASKS: 1,000,000; BENCH_ALL=1 prints every request
 
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import path from "node:path";
 import { Server } from "../../harness/server.mjs";
+import { query } from "../../harness/stored.mjs";
 import { atMost, judged, shown } from "../main-job/report.mjs";
 import { System, UNLIMITED } from "../main-job/systems.mjs";
 import { Copier, REAL_TASKS, Tenant } from "./history.mjs";
@@ -12,9 +14,8 @@ import { requestsOf } from "./requests.mjs";
 
 const SIZES = [10_000, Number(process.env.TEST_TASKS ?? 1_000_000)];
 /** The node's periodic jobs only add to a request's cost, so the lowest of some tries is its own. */
-const TRIES = 5;
-/** SQLite does not tell others which pages it reads. Times below this are mostly those of HTTP. */
-const FLOOR_MS = 3;
+const TRIES = 3;
+const SQLITE_PAGE_BYTES = 4_096;
 
 function usualTask(n) {
   const options = { tags: { org: `org-${n % 50}`, plan: "pro" }, user: "regular" };
@@ -38,19 +39,28 @@ async function startPostgres(system) {
   return url;
 }
 
-/** Pages on PostgreSQL, and milliseconds on the embedded store. */
-async function costOf({ postgres }, send) {
-  const takePages = `SELECT coalesce(sum(shared_blks_hit + shared_blks_read), 0) FROM statistics.pg_stat_statements
-    WHERE query NOT LIKE '%statistics.%'; SELECT statistics.pg_stat_statements_reset()`;
-  await postgres?.query(takePages);
-  const costs = [];
-  while (costs.length < TRIES) {
-    const began = performance.now();
-    await send();
-    const ms = performance.now() - began;
-    costs.push(postgres ? Math.max(1, (await postgres.query(takePages))[0][0]) : Math.max(FLOOR_MS, ms));
-  }
-  return Math.min(...costs);
+async function postgresPages(postgres, send) {
+  await postgres.query("SELECT statistics.pg_stat_statements_reset()");
+  await send();
+  const pages = `SELECT coalesce(sum(shared_blks_hit + shared_blks_read), 0) FROM statistics.pg_stat_statements
+    WHERE query NOT LIKE '%statistics.%'`;
+  return Number(await postgres.query(pages));
+}
+
+/** A write by another process empties SQLite's caches, so the node then reads each page that it needs from its file. */
+async function sqlitePages(server, send) {
+  const bytesRead = () => Number(/rchar: (\d+)/.exec(readFileSync(`/proc/${server.process.pid}/io`, "utf8"))[1]);
+  await query(server, "INSERT INTO cache_resets VALUES (1)");
+  const before = bytesRead();
+  await send();
+  return (bytesRead() - before) / SQLITE_PAGE_BYTES;
+}
+
+async function pagesOf({ postgres }, server, send) {
+  const counts = [];
+  while (counts.length < TRIES)
+    counts.push(await (postgres ? postgresPages(postgres, send) : sqlitePages(server, send)));
+  return Math.max(1, Math.round(Math.min(...counts)));
 }
 
 async function measure(system, store) {
@@ -66,6 +76,7 @@ async function measure(system, store) {
   await large.run(REAL_TASKS, usualTask);
   await large.sendMessages(REAL_TASKS);
   await whileStopped(() => copier.keepOriginals());
+  await query(server, "CREATE TABLE cache_resets (one integer)");
   const [parent] = await large.run(30, rareTask);
   await small.run(30, usualTask);
   const requests = await requestsOf({ server, large, small, parent });
@@ -77,7 +88,7 @@ async function measure(system, store) {
         const { status, text } = await server.request("GET", target, { headers });
         assert.equal(status, 200, `${name}: ${text}`);
       };
-      costs[index].push(await costOf(system, send));
+      costs[index].push(await pagesOf(system, server, send));
     }
   }
   return requests.map(([request], index) => ({
@@ -92,14 +103,13 @@ for (const store of named.length > 0 ? named : ["embedded", "postgres"]) {
   const system = new System();
   const rows = await measure(system, store).finally(() => system.close());
   rows.sort((a, b) => b.ratio - a.ratio);
-  const unit = store === "postgres" ? "pages" : "ms";
   console.log(`${store}: ${rows.length} requests; the median ratio is ${shown(rows[rows.length >> 1].ratio)}`);
   console.table(
     rows
       .filter(({ ratio }, index) => process.env.BENCH_ALL || index < 10 || ratio > 3)
       .map(({ request, costs, ratio }) => ({
         request,
-        ...Object.fromEntries(SIZES.map((size, n) => [`${unit} at ${size}`, shown(costs[n])])),
+        ...Object.fromEntries(SIZES.map((size, n) => [`pages at ${size}`, shown(costs[n])])),
         ratio: shown(ratio),
         goal: judged(ratio, atMost(3)),
       })),

@@ -37,8 +37,9 @@ export async function requestsOf({ server, large, small, parent }) {
   ].map((filter) => `tasks?${filter}`);
   const lists = [...ofApi, "tasks/dead-letters?", "conversations?", "conversations?external_client=regular"];
   lists.push("questions?", "queues?", "queues/parked?", "schedules?", "messages?", "messages?status=queued");
+  lists.push("usage?tags=order=7", "usage?tags=user=rare");
   const ofConsole = [
-    ...[...shared, "q=rare", "q=regular", `q=${parent}`, "status=open", "status=stuck"].map(
+    ...[...shared, "q=rare", "q=regular", `q=${parent}`, "status=open", "status=stuck", "status=dead_letter"].map(
       (filter) => `tasks?${filter}`,
     ),
     ...[...LISTS.filter((name) => name !== "tasks"), "overview"].map((name) => `${name}?`),
@@ -52,7 +53,7 @@ export async function requestsOf({ server, large, small, parent }) {
     "small agent": small.site.key,
     user: large.owner.token,
   })) {
-    for (const list of lists.filter((list) => who !== "user" || /^tasks\?(?!role|descendants)/.test(list))) {
+    for (const list of lists.filter((list) => who !== "user" || /^(tasks|messages)\?(?!role|descendants)/.test(list))) {
       add(who, `/api/v1/${list}&limit=20`, { authorization: `Bearer ${token}` });
     }
   }

@@ -39,6 +39,7 @@ async function addOwner([node, ...others], rules) {
 /** Returns a function that submits a task as one caller, and waits for its result. Each caller is an organisation. */
 export async function startCluster(system, { nodes: count, owners: ownerCount = 1, rules = [] }) {
   const nodes = await startNodes(system, count);
+  system.nodes = nodes;
   const owners = await together(ownerCount, () => addOwner(nodes, rules));
   const connections = owners.flatMap((owner) => owner.connections);
   await system.fork(new URL("worker.mjs", import.meta.url), { connections, slots: 200 });

@@ -1,14 +1,15 @@
 // Muster on a PostgreSQL that is some milliseconds away.
 //
-//   node main.mjs [trips] [rules] [nodes] [rivals] [expiry] [level]      all of them by default
+//   node main.mjs [trips] [rules] [nodes] [locks] [rivals] [expiry] [level]      all of them by default
 //
 // BENCH_ROUNDS: 3; BENCH_SECONDS of a round: 6; BENCH_DELAY_MS for `nodes`: 40; BENCH_MINUTES for `level`: 20
 
 import { expiry, level } from "./expiry.mjs";
+import { locks } from "./locks.mjs";
 import { rivals } from "./rivals.mjs";
 import { nodes, rules, trips } from "./scaling.mjs";
 
-const PARTS = { trips, rules, nodes, rivals, expiry, level };
+const PARTS = { trips, rules, nodes, locks, rivals, expiry, level };
 const chosen = process.argv.length > 2 ? process.argv.slice(2) : Object.keys(PARTS);
 const unknown = chosen.find((name) => !Object.hasOwn(PARTS, name));
 if (unknown) throw new Error(`There is no part "${unknown}". The parts are: ${Object.keys(PARTS).join(", ")}.`);

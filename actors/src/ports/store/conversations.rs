@@ -44,6 +44,14 @@ pub struct StateKey {
     pub keeper: Keeper,
 }
 
+/// What a deletion does about rows that another transaction has locked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfLocked {
+    Wait,
+    /// It leaves them for a later run.
+    Skip,
+}
+
 /// One step in erasing a conversation's turns and their descendants.
 #[derive(Clone, Debug, Default)]
 pub struct ErasedTasks {
@@ -131,8 +139,12 @@ pub trait ConversationStore: Send + Sync + 'static {
         ids: Vec<ConversationId>,
         idle_since: Timestamp,
     ) -> StoreResult<Vec<Conversation>>;
-    /// Erases some more of these deleted conversations. `None` once nothing is left of them.
-    async fn erase_conversations(&self, ids: Vec<ConversationId>) -> StoreResult<Option<ErasedTasks>>;
+    /// Erases some more of these deleted conversations. `None` once nothing is left but what it skips.
+    async fn erase_conversations(
+        &self,
+        ids: Vec<ConversationId>,
+        if_locked: IfLocked,
+    ) -> StoreResult<Option<ErasedTasks>>;
     /// Makes a turn a task of its own.
     async fn remove_turn(&self, id: ConversationId, task: TaskId, now: Timestamp)
     -> StoreResult<TurnRemoval>;

@@ -30,5 +30,6 @@ DO $$ BEGIN
     IF NOT EXISTS (SELECT FROM tasks OFFSET 50000) THEN
         CREATE INDEX IF NOT EXISTS tasks_by_capability ON tasks (lower(capability), id);
         CREATE INDEX IF NOT EXISTS tasks_by_external_client ON tasks (external_client, id) WHERE external_client IS NOT NULL;
+        CREATE INDEX IF NOT EXISTS dead_letters_by_task ON dead_letters (task);
     END IF;
 END $$;

@@ -1,9 +1,11 @@
-//! The indexes for listing tasks by capability and by end user. A store works without them, because building them would block
-//! a large one for seconds: PostgreSQL builds them in the background, and a large embedded store only on request.
+//! The indexes for listing dead letters, and tasks by capability and by end user. A store works without them, because building
+//! them would block a large one for seconds: PostgreSQL builds them in the background, and a large embedded store
+//! only on request.
 
 use crate::sql::{Dialect, Failure, Sql};
 
-const INDEXES: [(&str, &str); 2] = [
+const INDEXES: [(&str, &str); 3] = [
+    ("dead_letters_by_task", "dead_letters (task)"),
     ("tasks_by_capability", "tasks (lower(capability), id)"),
     ("tasks_by_external_client", "tasks (external_client, id) WHERE external_client IS NOT NULL"),
 ];
@@ -17,7 +19,12 @@ async fn is_usable(sql: &Sql<'_>, name: &str) -> Result<bool, Failure> {
 }
 
 pub async fn exist(sql: &Sql<'_>) -> Result<bool, Failure> {
-    Ok(is_usable(sql, INDEXES[0].0).await? && is_usable(sql, INDEXES[1].0).await?)
+    for (name, _) in INDEXES {
+        if !is_usable(sql, name).await? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Blocks all writes of tasks meanwhile.

@@ -27,6 +27,15 @@ pub fn any_writer_before(format: usize) -> String {
     format!("({} OR EXISTS ({has_written}))", any_node_before(format))
 }
 
+/// Like [`any_writer_before`], and also true for a day after such a node has fallen silent, which is how long both tables keep
+/// their rows. Use it if a node that returns from a pause or an outage would otherwise compute wrong results.
+pub fn any_recent_writer_before(format: usize) -> String {
+    format!(
+        "(EXISTS (SELECT FROM clocks WHERE format < {format}) OR EXISTS (SELECT FROM writes WHERE writer < {}))",
+        first_writer_of(format)
+    )
+}
+
 /// A condition: whether an active node does not support the feature.
 pub fn any_node_without(feature: Feature) -> String {
     match feature {

@@ -23,7 +23,7 @@ const SEPARATE_MAX: usize = 3;
 pub struct Contention {
     pub lock_wait: Duration,
     skip_for_ms: i64,
-    tries_max: u64,
+    call_timeout: Duration,
     skip_until_ms: AtomicI64,
     separate: Semaphore,
 }
@@ -38,7 +38,7 @@ impl Contention {
         Self {
             lock_wait: Duration::from_millis(timeout_ms) / WAITS_PER_TIMEOUT,
             skip_for_ms: timeout_ms.cast_signed(),
-            tries_max: u64::from(WAITS_PER_TIMEOUT) * limits.store_call_timeout_ms / (2 * timeout_ms),
+            call_timeout: Duration::from_millis(limits.store_call_timeout_ms),
             skip_until_ms: AtomicI64::new(0),
             separate: Semaphore::new(SEPARATE_MAX),
         }
@@ -48,8 +48,10 @@ impl Contention {
         self.skip_until_ms.store(now.unix_ms() + self.skip_for_ms, Ordering::Relaxed);
     }
 
-    fn is_skipping(&self, now: Timestamp) -> bool {
-        (1..=2 * self.skip_for_ms).contains(&(self.skip_until_ms.load(Ordering::Relaxed) - now.unix_ms()))
+    fn locks(&self, now: Timestamp) -> Locks {
+        let left_ms = self.skip_until_ms.load(Ordering::Relaxed) - now.unix_ms();
+        // The upper bound is for a clock that was set back.
+        if (1..=4 * self.skip_for_ms).contains(&left_ms) { Locks::Skip } else { Locks::Wait }
     }
 
     /// Runs a transaction that serves many tasks, and can leave some of them out.
@@ -59,32 +61,42 @@ impl Contention {
         now: Timestamp,
         statements: &(dyn Fn(Locks) -> Statements + Sync),
     ) -> StoreResult<Output> {
-        if !self.is_skipping(now) {
-            match write(pool, Some(self.lock_wait), &statements(Locks::Wait)).await {
-                Err(StoreError::Locked) => self.begin_skipping(now),
-                result => return result,
-            }
+        // A transaction that skips also waits for the shared rows that were locked only a moment ago.
+        match write(pool, Some(self.lock_wait), &statements(self.locks(now))).await {
+            Err(StoreError::Locked) => self.begin_skipping(now),
+            result => return result,
         }
         // It can still meet a lock that it cannot skip, such as that of a table.
         write(pool, None, &statements(Locks::Skip)).await
     }
 
-    /// Runs a transaction that has to wait for its locks. It gives up its connection and its locks between short waits, so
-    /// that the transactions behind it go on.
+    /// Runs a transaction that needs all its locks, and fails with `Locked` where a shared one would skip. It gives up its
+    /// connection and its locks between short waits, so that the transactions behind it go on.
     pub async fn write_in_turns(
         &self,
         pool: &Pool,
         lock_wait: Duration,
-        statements: &Statements,
+        now: Timestamp,
+        statements: &(dyn Fn(Locks) -> Statements + Sync),
     ) -> StoreResult<Output> {
-        for _ in 0..self.tries_max.max(1) {
-            let permit = self.separate.acquire().await;
-            match write(pool, Some(lock_wait), statements).await {
-                Err(StoreError::Locked) => drop(permit),
-                result => return result,
+        let trying = async {
+            loop {
+                let permit = self.separate.acquire().await;
+                let locks = self.locks(now);
+                match write(pool, Some(lock_wait), &statements(locks)).await {
+                    Err(StoreError::Locked) if locks == Locks::Wait => self.begin_skipping(now),
+                    Err(StoreError::Locked) => {}
+                    result => return result,
+                }
+                drop(permit);
+                tokio::time::sleep(2 * self.lock_wait - lock_wait).await;
             }
-            tokio::time::sleep(2 * self.lock_wait - lock_wait).await;
-        }
-        Err(StoreError::Unavailable("another transaction has held a lock for too long".into()))
+        };
+        let late = |_| {
+            Err(StoreError::Unavailable(
+                "a lock was held for too long, or the database does not answer".into(),
+            ))
+        };
+        tokio::time::timeout(self.call_timeout, trying).await.unwrap_or_else(late)
     }
 }

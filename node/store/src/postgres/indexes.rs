@@ -1,16 +1,19 @@
 //! Builds the indexes that a large store does not get from its migration, without blocking its writes.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use muster_actors::ports::store::StoreResult;
 use muster_actors::runtime;
+use muster_protocol::limits::Limits;
 
 use super::Settings;
 use super::direct::{self, NO_TIMEOUTS};
 use crate::migrations::filter_indexes;
 use crate::sql::Sql;
-use crate::sql::postgres::pool::Pool;
+use crate::sql::postgres::connect::Target;
+use crate::sql::postgres::pool::{Pool, Shared};
+use crate::sql::postgres::session::Plans;
 
 /// Returns whether the indexes exist. They may not yet if a node is building them.
 ///
@@ -24,38 +27,64 @@ pub async fn create(settings: &Settings<'_>) -> StoreResult<bool> {
     Ok(Box::pin(direct::connected(settings, run)).await?)
 }
 
-/// Whether the indexes exist, as far as this node knows.
-#[derive(Clone, Default)]
-pub struct FilterIndexes(Arc<AtomicBool>);
+/// A build can be interrupted by a failover, or by the end of the node that ran it. So every so many checks start another.
+const CHECKS_PER_BUILD: usize = 20;
+
+/// Knows whether the indexes exist, and builds them if not.
+pub struct FilterIndexes {
+    exist: Arc<AtomicBool>,
+    checks: AtomicUsize,
+    target: Target,
+    limits: Limits,
+}
+
+async fn note_existence(exist: &AtomicBool, pool: &Pool) -> StoreResult<bool> {
+    let found = pool.read(|c| async move { filter_indexes::exist(&Sql::Postgres(&c)).await }).await?;
+    Ok(exist.fetch_or(found, Ordering::Relaxed) || found)
+}
 
 impl FilterIndexes {
-    pub fn exist(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
-    }
-
-    pub(super) async fn check(&self, pool: &Pool) -> StoreResult<bool> {
-        if !self.exist() {
-            let exist = pool.read(|c| async move { filter_indexes::exist(&Sql::Postgres(&c)).await }).await?;
-            self.0.fetch_or(exist, Ordering::Relaxed);
+    pub(super) fn new(target: &Target, limits: &Limits) -> Self {
+        Self {
+            exist: Arc::default(),
+            checks: AtomicUsize::new(0),
+            target: target.clone(),
+            limits: limits.clone(),
         }
-        Ok(self.exist())
     }
 
-    /// `pool` is for this alone. There is none behind a pooler, where a session cannot turn its timeouts off.
-    pub(super) fn build(&self, pool: Option<Pool>) {
+    pub fn exist(&self) -> bool {
+        self.exist.load(Ordering::Relaxed)
+    }
+
+    pub(super) async fn check(&self, pool: &Pool) -> StoreResult<()> {
+        let are_missing = !self.exist() && !note_existence(&self.exist, pool).await?;
+        if are_missing && self.checks.fetch_add(1, Ordering::Relaxed).is_multiple_of(CHECKS_PER_BUILD) {
+            self.build()?;
+        }
+        Ok(())
+    }
+
+    fn build(&self) -> StoreResult<()> {
         const ADVICE: &str = "listing tasks by capability or end user reads this store's whole history. To add the indexes, run \
                               `muster store index` as the tables' owner, without a pooler";
-        let Some(pool) = pool else { return tracing::warn!("{ADVICE}") };
-        let indexes = self.clone();
+        // Behind a pooler, a session cannot turn its timeouts off.
+        if self.target.is_pooled {
+            tracing::warn!("{ADVICE}");
+            return Ok(());
+        }
+        let pool = Pool::new(&self.target, 1, Shared::default(), &self.limits, Plans::ByStatistics)?;
+        let exist = self.exist.clone();
         runtime::spawn(async move {
             let built = pool.once(|c| async move {
                 c.batch(NO_TIMEOUTS).await?;
                 filter_indexes::create_concurrently(&Sql::Postgres(&c)).await
             });
-            if let Err(error) = built.await.and(indexes.check(&pool).await) {
+            if let Err(error) = built.await.and(note_existence(&exist, &pool).await) {
                 tracing::warn!(%error, "{ADVICE}");
             }
             pool.close();
         });
+        Ok(())
     }
 }

@@ -136,12 +136,8 @@ impl Database {
         let reached = append_pool.read(|c| async move { c.count("SELECT 1::bigint", &[]).await }).await;
         reached.map_err(|error| privileges::explained(error, &target))?;
         let appends = Appends::start(&append_pool, shares.appenders, limits, begin_tasks);
-        let filter_indexes = FilterIndexes::default();
-        if !filter_indexes.check(&pool).await? {
-            let own = (!target.is_pooled)
-                .then(|| Pool::new(&target, 1, Shared::default(), limits, Plans::ByStatistics));
-            filter_indexes.build(own.transpose()?);
-        }
+        let filter_indexes = FilterIndexes::new(&target, limits);
+        filter_indexes.check(&pool).await?;
         let contention = Contention::new(limits);
         let (shared_reads, shared_writes) =
             (SharedCalls::reads(&pool), SharedCalls::writes(&pool, contention.lock_wait));

@@ -84,36 +84,37 @@ async fn run(pool: Arc<Pool>, kind: Kind, mut batches: Batches<Call>) {
 /// queue and then once more in its group.
 const SLOW: Duration = Duration::from_millis(250);
 
-/// Fails if any call may succeed when it is tried again.
+/// Fails if the connection or the transaction has a fault that may pass. Otherwise returns each call's own result.
 async fn run_all(
     connection: Connection,
     calls: &[Statements],
 ) -> Result<Vec<Result<Output, Failure>>, Failure> {
     let sql = Sql::Postgres(&connection);
-    let (mut results, mut before_retry) = (Vec::new(), None);
-    let mut transient = None;
-    for result in join_all(calls.iter().map(|statements| statements.run(&sql))).await {
-        match result {
-            Err(Failure::RetryAfter(statements)) => {
-                before_retry.get_or_insert_with(Vec::new).extend(statements)
-            }
-            Err(failure) if failure.is_transient() && !failure.is_consequence() => {
-                _ = transient.get_or_insert(failure)
-            }
-            result => results.push(result),
-        }
-    }
-    transient.or(before_retry.map(Failure::RetryAfter)).map_or(Ok(results), Err)
+    let results = join_all(calls.iter().map(|statements| statements.run(&sql))).await;
+    let own = results.into_iter().map(|result| match result {
+        Err(failure) if failure.is_transient() && !may_succeed_alone(&failure) => Err(failure),
+        result => Ok(result),
+    });
+    own.collect()
+}
+
+fn may_succeed_alone(failure: &Failure) -> bool {
+    failure.is_consequence() || matches!(failure, Failure::RetryAfter(_))
 }
 
 async fn read(pool: Arc<Pool>, calls: Vec<Call>) {
     let (statements, replies) = split(calls);
-    match pool.read(|connection| run_all(connection, &statements)).await {
-        Ok(results) => replies
-            .into_iter()
-            .zip(results)
-            .for_each(|(reply, result)| reply.send(result.map_err(Into::into))),
-        Err(error) => replies.into_iter().for_each(|reply| reply.send(Err(error.clone()))),
+    let results = match pool.read(|connection| run_all(connection, &statements)).await {
+        Ok(results) => results,
+        Err(error) => return replies.into_iter().for_each(|reply| reply.send(Err(error.clone()))),
+    };
+    for ((result, reply), statements) in results.into_iter().zip(replies).zip(statements) {
+        if result.as_ref().is_err_and(may_succeed_alone) {
+            let pool = pool.clone();
+            runtime::spawn(async move { reply.send(super::read(&pool, statements).await) });
+        } else {
+            reply.send(result.map_err(Into::into));
+        }
     }
 }
 
@@ -121,7 +122,7 @@ fn split(calls: Vec<Call>) -> (Vec<Statements>, Vec<Reply<Output, StoreError>>) 
     calls.into_iter().map(|call| (call.statements, call.reply)).unzip()
 }
 
-/// If one call is refused or has to wait for a lock, each gets a transaction of its own.
+/// If one call is refused, or has to wait for a lock or a stream's chunks, each gets a transaction of its own.
 async fn write(pool: Arc<Pool>, lock_wait: Duration, mut calls: Vec<Call>) {
     // All nodes lock streams in this order.
     calls.sort_by_key(|call| call.task);
@@ -130,7 +131,10 @@ async fn write(pool: Arc<Pool>, lock_wait: Duration, mut calls: Vec<Call>) {
         let (outputs, mut failures): (Vec<_>, Vec<_>) =
             run_all(connection, &statements).await?.into_iter().partition(Result::is_ok);
         failures.sort_by_key(|result| result.as_ref().is_err_and(Failure::is_consequence));
-        failures.into_iter().chain(outputs).collect::<Result<Vec<Output>, Failure>>()
+        match failures.into_iter().chain(outputs).collect::<Result<Vec<Output>, Failure>>() {
+            Err(Failure::RetryAfter(_)) => Err(StoreError::Locked.into()),
+            result => result,
+        }
     };
     match pool.write_within(Some(lock_wait), together).await {
         Ok(outputs) => replies.into_iter().zip(outputs).for_each(|(reply, output)| reply.send(Ok(output))),

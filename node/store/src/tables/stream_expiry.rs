@@ -6,7 +6,10 @@ use muster_protocol::base::time::Timestamp;
 use super::conversations::history;
 use super::tasks::channels;
 use crate::logs::{journals, pending};
+use crate::sql::locks::Lockable;
 use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+
+pub const STREAMS: Lockable = Lockable { table: "streams", key: "task", strength: "UPDATE" };
 
 /// How many chunks a row of `tasks` has, in its stream and in its channel.
 pub const CHUNK_COUNT: &str = "CASE WHEN has_chunks THEN
@@ -43,7 +46,9 @@ pub async fn purge(sql: &Sql<'_>, ended_before: Timestamp, rows_max: usize) -> R
          ORDER BY ended_at LIMIT ?2 FOR NO KEY UPDATE SKIP LOCKED"
     );
     let asked = values![ended_before, streams_max(sql.dialect())];
-    let due: Vec<(TaskId, usize)> = sql.many(&due, &asked, |row| Ok((row.take()?, row.take()?))).await?;
+    let mut due: Vec<(TaskId, usize)> = sql.many(&due, &asked, |row| Ok((row.take()?, row.take()?))).await?;
+    let busy = STREAMS.try_lock(sql, due.iter().map(|(task, _)| *task.as_bytes()).collect()).await?;
+    due.retain(|(task, _)| !busy.contains(task.as_bytes()));
     let Some(&(first, _)) = due.first() else { return Ok(0) };
     let (whole, chunks) = first_within(&due, rows_max);
     let tasks = if whole.is_empty() { &[first][..] } else { &whole };

@@ -38,7 +38,7 @@ fn read(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
 }
 
 pub async fn failures(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Rows {
-    let mut list = task_history::matching(tasks, &query.filter);
+    let mut list = task_history::matching(sql, tasks, &query.filter).await?;
     list.statuses(&["failed"]);
     list.and(&awaits_retry("tasks"));
     let columns =

@@ -9,20 +9,25 @@ use crate::tables::lists::tasks::TaskList;
 use crate::tables::lists::{Builder, List};
 
 /// The tasks that match all of a filter but its status. Conditions call their table `tasks`.
-pub(super) fn matching(mut tasks: TaskList, filter: &Filter) -> Builder {
+pub(super) async fn matching(
+    sql: &Sql<'_>,
+    mut tasks: TaskList,
+    filter: &Filter,
+) -> Result<Builder, Failure> {
+    const IS_KNOWN: &str = "SELECT 1 FROM tasks WHERE id = ?1 UNION ALL SELECT 1 FROM hirings WHERE id = ?1";
     tasks.select(&filter.selection);
     filter.parent.into_iter().for_each(|parent| tasks.of_parent(parent));
     filter.capability.iter().for_each(|capability| tasks.find_by_capability(capability));
     match (&filter.text, filter.id()) {
         // An end user's name may look like an id.
-        (Some(text), Some(id)) => {
+        (Some(text), Some(id)) if sql.exists(IS_KNOWN, &[id.into()]).await? => {
             let (name, id) = (tasks.builder.value(text.clone()), tasks.builder.value(id));
             tasks.builder.among(&format!(
                 "SELECT id FROM tasks WHERE external_client = {name} UNION ALL SELECT {id}::uuid
                  UNION ALL SELECT id FROM tasks WHERE hiring = {id}"
             ));
         }
-        (Some(name), None) => tasks.of_end_user(name),
+        (Some(name), _) => tasks.of_end_user(name),
         (None, _) => {}
     }
     let mut list = tasks.builder;
@@ -32,7 +37,7 @@ pub(super) fn matching(mut tasks: TaskList, filter: &Filter) -> Builder {
     }
     list.party(["client", "provider"], filter.agent);
     list.user("client_owner", "provider", filter.user);
-    list
+    Ok(list)
 }
 
 /// The ids of a page of a list that selects only `id`.

@@ -77,13 +77,13 @@ pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Rows {
     task_rows(sql, select, query, &query.page).await
 }
 
-async fn any_tasks(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Rows {
-    let mut list = task_history::matching(tasks, &query.filter);
+async fn any_tasks(sql: &Sql<'_>, query: &AdminQuery, mut tasks: TaskList) -> Rows {
     match query.filter.status.as_deref() {
         None => {}
-        Some("dead_letter") => list.among("SELECT task FROM dead_letters"),
-        Some(status) => list.statuses(TaskStatus::parse(status).map(TaskStatus::as_str).as_slice()),
+        Some("dead_letter") => tasks.only_dead_letters(),
+        Some(status) => tasks.builder.statuses(TaskStatus::parse(status).map(TaskStatus::as_str).as_slice()),
     }
+    let list = task_history::matching(sql, tasks, &query.filter).await?;
     let Page { items: ids, total, next } =
         task_history::ids(sql, &list.build("tasks", "id"), &query.page).await?;
     let mut select = Select::from("tasks t");

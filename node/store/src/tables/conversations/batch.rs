@@ -73,6 +73,18 @@ pub async fn try_lock(
     add_locked(sql, "id = ANY(?1) FOR UPDATE SKIP LOCKED", ids, relations).await
 }
 
+/// Reads the open turns of these conversations, without a lock.
+pub async fn open_turns(
+    sql: &Sql<'_>,
+    ids: Vec<ConversationId>,
+) -> Result<BTreeMap<ConversationId, Vec<TaskId>>, Failure> {
+    if ids.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let found = select(sql, "id = ANY(?1)", &[Value::ids(ids)]).await?;
+    Ok(found.into_iter().map(|conversation| (conversation.id, conversation.open)).collect())
+}
+
 async fn add_locked(
     sql: &Sql<'_>,
     condition: &str,

@@ -1,6 +1,6 @@
 //! Deletes conversations: marks them at once, and erases their tasks a few at a time. Their rows stay, for the ledger.
 
-use muster_actors::ports::store::ErasedTasks;
+use muster_actors::ports::store::{ErasedTasks, IfLocked};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -10,13 +10,14 @@ use muster_protocol::tasks::record::Task;
 
 use super::{UPDATE, count, lock, select, updated, versions};
 use crate::sql::{Dialect, Failure, Sql, Value, values};
-use crate::tables::erasure::tasks;
+use crate::tables::erasure::tasks::{self, DOCUMENT_KIB};
 use crate::tables::stream_expiry::{self, CHUNK_COUNT};
-
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 
 /// Chunks that one transaction deletes.
 const CHUNKS_MAX: usize = 2_000;
+/// Documents that one transaction deletes, unless a single task has more.
+const DOCUMENT_KIB_MAX: usize = 8_192;
 
 /// Tasks that one transaction erases. All writes to the embedded store wait for it.
 const fn tasks_max(dialect: Dialect) -> usize {
@@ -73,31 +74,46 @@ async fn mark_locked(sql: &Sql<'_>, conversations: &mut [Conversation]) -> Resul
     count(sql, &marked, -1).await
 }
 
-pub async fn erase_some(sql: &Sql<'_>, ids: &[ConversationId]) -> Result<Option<ErasedTasks>, Failure> {
-    let lock =
-        "SELECT id FROM conversations WHERE id = ANY(?1) AND is_deleted IS TRUE ORDER BY id FOR UPDATE";
+pub async fn erase_some(
+    sql: &Sql<'_>,
+    ids: &[ConversationId],
+    if_locked: IfLocked,
+) -> Result<Option<ErasedTasks>, Failure> {
+    let skip = if if_locked == IfLocked::Skip { " SKIP LOCKED" } else { "" };
+    let lock = format!(
+        "SELECT id FROM conversations WHERE id = ANY(?1) AND is_deleted IS TRUE ORDER BY id FOR UPDATE{skip}"
+    );
     let ids: Vec<ConversationId> =
-        sql.many(lock, &[Value::ids(ids.iter().copied())], |row| row.take()).await?;
+        sql.many(&lock, &[Value::ids(ids.iter().copied())], |row| row.take()).await?;
     if ids.is_empty() {
         return Ok(None);
     }
     let list = format!(
-        "SELECT {}, {CHUNK_COUNT} FROM tasks WHERE id = ANY(ARRAY(
+        "SELECT {}, {CHUNK_COUNT}, {DOCUMENT_KIB} FROM tasks WHERE id = ANY(ARRAY(
              SELECT id FROM tasks WHERE conversation = ANY(?1) AND parent IS NOT NULL
              UNION ALL SELECT task FROM turns WHERE conversation = ANY(?1) LIMIT ?2))",
         *WITHOUT_INPUT
     );
     let asked = [Value::ids(ids), tasks_max(sql.dialect()).into()];
-    let found: Vec<(Task, usize)> = sql.many(&list, &asked, |row| Ok((read_task(row)?, row.take()?))).await?;
-    let (mut ended, open): (Vec<_>, Vec<_>) = found.into_iter().partition(|(task, _)| task.status.is_final());
-    let sizes: Vec<_> = ended.iter().map(|(task, chunks)| (task.id, *chunks)).collect();
+    let mut found: Vec<(Task, usize, usize)> =
+        sql.many(&list, &asked, |row| Ok((read_task(row)?, row.take()?, row.take()?))).await?;
+    if if_locked == IfLocked::Skip {
+        let free = tasks::try_lock(sql, found.iter().map(|(task, ..)| task.id).collect()).await?;
+        found.retain(|(task, ..)| free.contains(&task.id));
+    }
+    let is_done = found.is_empty() && if_locked == IfLocked::Skip;
+    let (mut ended, open): (Vec<_>, Vec<_>) =
+        found.into_iter().partition(|(task, ..)| task.status.is_final());
+    let documents: Vec<_> = ended.iter().map(|(task, _, kib)| (task.id, *kib)).collect();
+    ended.truncate(stream_expiry::first_within(&documents, DOCUMENT_KIB_MAX).0.len().max(1));
+    let sizes: Vec<_> = ended.iter().map(|(task, chunks, _)| (task.id, *chunks)).collect();
     let (erased, _) = stream_expiry::first_within(&sizes, CHUNKS_MAX);
     ended.truncate(erased.len());
     match sizes.first() {
         Some((long, _)) if erased.is_empty() => {
             _ = Box::pin(stream_expiry::drop_chunks(sql, *long, CHUNKS_MAX)).await?
         }
-        Some(_) => Box::pin(erase(sql, ended.into_iter().map(|(task, _)| task).collect())).await?,
+        Some(_) => Box::pin(erase(sql, ended.into_iter().map(|(task, ..)| task).collect())).await?,
         None => {}
     }
     let delete = "DELETE FROM conversations WHERE id = ANY(?1)
@@ -105,7 +121,7 @@ pub async fn erase_some(sql: &Sql<'_>, ids: &[ConversationId]) -> Result<Option<
         AND (SELECT 1 FROM tasks WHERE conversation = conversations.id AND parent IS NOT NULL LIMIT 1) IS NULL RETURNING id, version";
     versions::note_deleted(sql, sql.many(delete, &asked[..1], |row| Ok((row.take()?, row.take()?))).await?)
         .await?;
-    Ok(Some(ErasedTasks { erased, open: open.into_iter().map(|(task, _)| task.id).collect() }))
+    Ok((!is_done).then(|| ErasedTasks { erased, open: open.into_iter().map(|(task, ..)| task.id).collect() }))
 }
 
 async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {

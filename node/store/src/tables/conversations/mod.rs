@@ -13,8 +13,8 @@ use std::sync::LazyLock;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    ConversationStore, ErasedTasks, HistoryRequest, Page, PageRequest, StateKey, StoreError, StoreResult,
-    StoredTurn, TurnRemoval,
+    ConversationStore, ErasedTasks, HistoryRequest, IfLocked, Page, PageRequest, StateKey, StoreError,
+    StoreResult, StoredTurn, TurnRemoval,
 };
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -311,7 +311,11 @@ impl ConversationStore for SqlStore {
         self.write(transaction!(|sql| removal::remove_turn(sql, id, task, now).await)).await
     }
 
-    async fn erase_conversations(&self, ids: Vec<ConversationId>) -> StoreResult<Option<ErasedTasks>> {
-        self.write(transaction!(|sql| erasure::erase_some(sql, &ids).await)).await
+    async fn erase_conversations(
+        &self,
+        ids: Vec<ConversationId>,
+        if_locked: IfLocked,
+    ) -> StoreResult<Option<ErasedTasks>> {
+        self.write(transaction!(|sql| erasure::erase_some(sql, &ids, if_locked).await)).await
     }
 }

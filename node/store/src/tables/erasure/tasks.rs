@@ -14,7 +14,7 @@ use crate::catalog::{self, Erased};
 use crate::damage::Damage;
 use crate::logs::{journals, pending};
 use crate::sql::locks::Lockable;
-use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::stream_expiry::{self, CHUNK_COUNT};
 use crate::tables::tasks::{reads, retries};
 use crate::tables::{files, idempotency, messages};
@@ -24,6 +24,10 @@ const TASKS_MAX: usize = 32;
 /// A transaction deletes this many chunks, or KiB of documents, for each task that it is given; `WEIGHT_MIN` at least.
 const WEIGHT_PER_TASK: usize = 64;
 const WEIGHT_MIN: usize = 1_000;
+/// The size of the input, output, step records and events of a row of `tasks`.
+pub const DOCUMENT_KIB: &str = "(octet_length(input) + coalesce(octet_length(output), 0)) / 1024
+    + coalesce((SELECT sum(1 + bytes / 1024)::bigint FROM steps WHERE task = tasks.id), 0)
+    + coalesce((SELECT sum(1 + coalesce(octet_length(body), 0) / 1024)::bigint FROM task_events WHERE task = tasks.id), 0)";
 
 /// The next tasks that ended before the cutoff, and whether each may go now. A task stays while one of its
 /// ancestors, or a retry of it or of them, is open or can still be retried.
@@ -182,29 +186,27 @@ pub async fn lock(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     sql.lock("SELECT 1 FROM tasks WHERE id = ANY(?1) ORDER BY id FOR UPDATE", &list(tasks)).await
 }
 
+/// Like [`lock`], without the tasks that another transaction has locked. Returns those that it has locked.
+pub async fn try_lock(sql: &Sql<'_>, mut tasks: Vec<TaskId>) -> Result<Vec<TaskId>, Failure> {
+    const TASKS: Lockable = Lockable { table: "tasks", key: "id", strength: "UPDATE" };
+    let ids: Vec<_> = tasks.iter().map(|id| *id.as_bytes()).collect();
+    let (streams, rows) =
+        try_join(stream_expiry::STREAMS.try_lock(sql, ids.clone()), TASKS.try_lock(sql, ids)).await?;
+    tasks.retain(|id| !streams.contains(id.as_bytes()) && !rows.contains(id.as_bytes()));
+    Ok(tasks)
+}
+
 /// Like [`delete`]. A task that another transaction has locked is left for a later run.
 pub async fn delete_unlocked(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>, bool), Failure> {
-    let mut tasks = tasks.to_vec();
-    if sql.dialect() == Dialect::Postgres {
-        let try_lock = |table, key| {
-            Lockable { table, key, strength: "UPDATE" }
-                .try_lock(sql, tasks.iter().map(|id| *id.as_bytes()).collect())
-        };
-        let (streams, rows) = try_join(try_lock("streams", "task"), try_lock("tasks", "id")).await?;
-        tasks.retain(|id| !streams.contains(id.as_bytes()) && !rows.contains(id.as_bytes()));
-    }
-    Box::pin(delete(sql, &tasks)).await
+    Box::pin(delete(sql, &try_lock(sql, tasks.to_vec()).await?)).await
 }
 
 /// Deletes as many of these ended, childless tasks as suit one transaction. Also returns whether that was all of them.
 pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>, bool), Failure> {
     lock(sql, tasks).await?;
     let weighed = format!(
-        "SELECT id, client_owner, capability, has_chunks, (octet_length(input) + coalesce(octet_length(output), 0)) / 1024
-            + coalesce((SELECT sum(1 + bytes / 1024)::bigint FROM steps WHERE task = tasks.id), 0)
-            + coalesce((SELECT sum(1 + coalesce(octet_length(body), 0) / 1024)::bigint FROM task_events WHERE task = tasks.id), 0)
-            + {CHUNK_COUNT}
-        FROM tasks WHERE id = ANY(?1)");
+        "SELECT id, client_owner, capability, has_chunks, {DOCUMENT_KIB} + {CHUNK_COUNT} FROM tasks WHERE id = ANY(?1)"
+    );
     let read = |row: &mut Row<'_>| {
         Ok((
             DeletedTask { id: row.take()?, owner: row.take()?, capability: row.take()? },

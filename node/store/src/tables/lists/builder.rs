@@ -47,8 +47,8 @@ impl Side {
 /// The entries of an index in list order that have one value.
 pub struct Entries {
     pub table: &'static str,
-    pub column: &'static str,
-    pub value: String,
+    /// The index's first column, with its value. `None` if the index has only the ids.
+    pub prefix: Option<(&'static str, String)>,
     /// The column with the listed row's id.
     pub id: &'static str,
 }
@@ -198,9 +198,11 @@ impl Builder {
             }
         };
         // SQLite uses a partial index only if the query repeats its condition.
-        if side.is_none() && matches!(status, Some("failed" | "cancelled")) {
-            condition.push_str(" AND status IN ('failed', 'cancelled')");
-        }
+        condition.push_str(match status.filter(|_| side.is_none()) {
+            Some("failed" | "cancelled") => " AND status IN ('failed', 'cancelled')",
+            Some("pending" | "in_progress") => " AND status IN ('pending', 'in_progress')",
+            _ => "",
+        });
         condition.extend(status.map(|status| format!(" AND status = '{status}'")));
         (condition + &self.range, order)
     }
@@ -212,14 +214,16 @@ impl Builder {
         let more = part.second.map_or(more.to_owned(), |second| format!("{more} AND {}", second.condition()));
         let second = part.second.map(|Side { column, whose, .. }| Entries {
             table,
-            column,
-            value: format!("{whose}::uuid"),
+            prefix: Some((column, format!("{whose}::uuid"))),
             id: "id",
         });
         let walked: Vec<&Entries> = self.walked.iter().chain(&second).collect();
         let before =
             |bound: Option<&str>| bound.map(|bound| format!(" AND {key} < {bound}")).unwrap_or_default();
         if walked.is_empty() || self.is_narrow {
+            // PostgreSQL refuses a statement that does not use all of its parameters.
+            let unused = self.walked.iter().filter_map(|entries| entries.prefix.as_ref());
+            let more = unused.fold(more, |more, (_, value)| format!("{more} AND {value} IS NOT NULL"));
             return format!(
                 "SELECT id, {key} AS place FROM {table} WHERE {index}{more}{conditions}{} ORDER BY {order} LIMIT {limit}",
                 before(below)
@@ -228,8 +232,11 @@ impl Builder {
         let step = |bound: Option<&str>| {
             let first =
                 format!("(SELECT id FROM {table} WHERE {index}{} ORDER BY {order} LIMIT 1)", before(bound));
-            walked.iter().fold(first, |at_most, Entries { table, column, value, id }| {
-                let (condition, order) = self.newest(column, value, id);
+            walked.iter().fold(first, |at_most, Entries { table, prefix, id }| {
+                let (condition, order) = match prefix {
+                    Some((column, value)) => self.newest(column, value, id),
+                    None => ("true".into(), format!("{id} DESC")),
+                };
                 format!("(SELECT {id} FROM {table} WHERE {condition} AND {id} <= {at_most} ORDER BY {order} LIMIT 1)")
             })
         };

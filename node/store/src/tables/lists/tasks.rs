@@ -29,7 +29,11 @@ impl TaskList {
         // The databases do not agree with Rust on the case of other letters.
         if self.has_filter_indexes && capability.is_ascii() {
             let value = format!("lower({}::text)", self.builder.value(capability.to_owned()));
-            self.builder.walk(Entries { table: "tasks", column: "lower(capability)", value, id: "id" });
+            self.builder.walk(Entries {
+                table: "tasks",
+                prefix: Some(("lower(capability)", value)),
+                id: "id",
+            });
         }
     }
 
@@ -37,16 +41,25 @@ impl TaskList {
         let value = self.builder.value(name.to_owned()) + "::text";
         if self.has_filter_indexes {
             self.builder.and(&format!("external_client = {value}"));
-            self.builder.walk(Entries { table: "tasks", column: "external_client", value, id: "id" });
+            self.builder.walk(Entries { table: "tasks", prefix: Some(("external_client", value)), id: "id" });
         } else {
             self.builder.among(&format!("SELECT id FROM tasks WHERE external_client = {value}"));
+        }
+    }
+
+    pub fn only_dead_letters(&mut self) {
+        if self.has_filter_indexes {
+            self.builder.and("(SELECT 1 FROM dead_letters WHERE task = tasks.id LIMIT 1) IS NOT NULL");
+            self.builder.walk(Entries { table: "dead_letters", prefix: None, id: "task" });
+        } else {
+            self.builder.among("SELECT task FROM dead_letters");
         }
     }
 
     pub fn of_parent(&mut self, parent: TaskId) {
         let value = self.builder.value(parent) + "::uuid";
         self.builder.and(&format!("parent = {value}"));
-        self.builder.walk(Entries { table: "tasks", column: "parent", value, id: "id" });
+        self.builder.walk(Entries { table: "tasks", prefix: Some(("parent", value)), id: "id" });
     }
 
     fn find_by_tag(&mut self, name: &str, value: &str) {
@@ -62,7 +75,7 @@ impl TaskList {
             }
             _ => {
                 let value = self.builder.value(tag_id(name, value)) + "::uuid";
-                self.builder.walk(Entries { table: "task_tags", column: "tag", value, id: "task" });
+                self.builder.walk(Entries { table: "task_tags", prefix: Some(("tag", value)), id: "task" });
             }
         }
     }
@@ -129,4 +142,10 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> List {
         list.and(&format!("client = {agent} OR {phase} NOT IN ('held', 'parked', 'limited')"));
     }
     list.build("tasks", &columns::LISTED)
+}
+
+/// Whether a list reads only some of one agent's open tasks, as a provider does that looks for work.
+pub fn is_of_open_work(filter: &TaskFilter) -> bool {
+    filter.status.is_some_and(|status| !status.is_final())
+        && filter.agent.or(filter.provider).or(filter.client).is_some()
 }

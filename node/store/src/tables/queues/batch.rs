@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use futures_util::future::{try_join, try_join4};
+use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::queues::assigner::{Assigner, Cursor};
 use muster_protocol::queues::batch::{Batch, BatchResult};
@@ -45,7 +46,10 @@ pub async fn apply(
     let mut loader = Loader { allowances: Allowances::new(rules.version, batch.now), cache, locks };
     let (mut rest, mut deferred) = (None, HashSet::new());
     if locks == Locks::Skip {
-        let blocked = Box::pin(blocked::find(sql, batch, rules, &mut loader.allowances)).await?;
+        let blocked = Box::pin(blocked::find(sql, batch, rules)).await?;
+        if !batch.may_defer && !blocked.tasks.is_empty() {
+            return Err(StoreError::Locked.into());
+        }
         rest = Some(blocked.rest_of(batch));
         deferred = blocked.tasks;
     }
@@ -163,7 +167,6 @@ async fn apply_events(
     assigner.want_allowances_for_events(&jobs);
     if assigner.admission.has_wanted() {
         // Whoever has one of them may be waiting for an allowance, so they must be locked before those.
-
         Box::pin(locks::relatives(sql, jobs.iter().flat_map(Job::relatives).collect())).await?;
     }
     load_allowances(sql, assigner, loader).await?;

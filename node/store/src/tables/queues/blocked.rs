@@ -1,17 +1,20 @@
-//! Finds the parts of a batch that would wait for another transaction, and takes the locks of all its other parts.
+//! Finds the parts of a batch that would wait for another transaction, and locks the tasks of all its other parts.
 
 use std::collections::{BTreeMap, HashSet};
 
-use futures_util::future::try_join;
 use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::Batch;
 use muster_protocol::rules::allowance::Bound;
 use muster_protocol::rules::rulebook::Rulebook;
+use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::payment::Escrow;
 
-use crate::sql::locks::Lockable;
+use crate::sql::locks::{Lockable, SharedRows};
 use crate::sql::{Failure, Sql, Value};
-use crate::tables::rules::allowances::Allowances;
+use crate::tables::conversations;
+use crate::tables::rules::allowances;
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 
 type Id = [u8; 16];
@@ -23,6 +26,12 @@ const ENTRIES: Lockable = Lockable { table: "work", key: "id", strength: "UPDATE
 /// A task's foreign keys take these two.
 const AGENTS: Lockable = Lockable { table: "agents", key: "id", strength: "KEY SHARE" };
 const USERS: Lockable = Lockable { table: "users", key: "id", strength: "KEY SHARE" };
+const OUTCOMES: SharedRows = SharedRows { table: "pending_outcomes", key: "agent", condition: "true" };
+const ACCOUNTS: SharedRows = SharedRows {
+    table: "ledger_accounts",
+    key: "account",
+    condition: "kind IN ('agent', 'user', 'escrow', 'fees')",
+};
 
 pub struct Blocked {
     pub tasks: HashSet<TaskId>,
@@ -60,26 +69,74 @@ impl NeededRows {
     }
 }
 
-pub async fn find(
-    sql: &Sql<'_>,
-    batch: &Batch,
-    rules: &Rulebook,
-    allowances: &mut Allowances,
-) -> Result<Blocked, Failure> {
-    let named = [Value::ids(batch.affected_tasks(|_| true))];
-    let acting: HashSet<TaskId> = batch.affected_tasks(|event| !event.is_upkeep()).collect();
-    let of_named = format!("SELECT {} FROM tasks WHERE id = ANY(?1)", *WITHOUT_INPUT);
-    let of_children = "SELECT id, parent FROM tasks WHERE parent = ANY(?1) AND ended_at IS NULL";
-    let (stored, children): (Vec<Task>, Vec<(TaskId, TaskId)>) = try_join(
-        sql.many(&of_named, &named, read_task),
-        sql.many(of_children, &[Value::ids(acting.iter().copied())], |row| Ok((row.take()?, row.take()?))),
-    )
-    .await?;
-    let tasks: Vec<&Task> = stored.iter().chain(batch.additions().filter_map(|job| job.task())).collect();
+/// By kind of shared row: each row, with a task that needs it.
+#[derive(Default)]
+struct NeededSharedRows(BTreeMap<SharedRows, Vec<(Id, TaskId)>>);
 
-    let mut needed = NeededRows::default();
-    tasks.iter().for_each(|task| needed.add_task(task));
-    children.into_iter().for_each(|(child, parent)| needed.add_job(child, parent));
+impl NeededSharedRows {
+    fn add(&mut self, kind: SharedRows, rows: impl IntoIterator<Item = Id>, task: TaskId) {
+        self.0.entry(kind).or_default().extend(rows.into_iter().map(|row| (row, task)));
+    }
+
+    fn add_allowances(&mut self, of: &Task, rules: &Rulebook, now: Timestamp, task: TaskId) {
+        // A claim does not lock a budget that fails.
+        let needs = rules.needs(of, now).into_iter().flatten();
+        let locked = needs.filter(|need| !matches!(need.bound, Bound::Use(cap) if cap.fails));
+        self.add(allowances::SHARED_ROWS, locked.map(|need| need.allowance), task);
+    }
+
+    fn add_ending(&mut self, task: &Task) {
+        let provider = *task.provider.as_bytes();
+        self.add(OUTCOMES, [provider], task.id);
+        if task.payment.escrow == Escrow::Held {
+            let fees = (task.payment.fee.micros() > 0).then_some([0; 16]);
+            let parties = [*task.id.as_bytes(), *task.client.as_bytes(), provider];
+            let owner = task.client_owner.map(|user| *user.as_bytes());
+            self.add(ACCOUNTS, parties.into_iter().chain(owner).chain(fees), task.id);
+        }
+    }
+}
+
+/// The open tasks that a change of these may signal: the turns of their conversations, and all descendants. Each comes with the
+/// task that may signal it.
+async fn relatives(sql: &Sql<'_>, tasks: &[&Task]) -> Result<Vec<(Task, TaskId)>, Failure> {
+    let conversations = tasks.iter().filter_map(|task| task.turn_of()).collect();
+    let open_turns = conversations::batch::open_turns(sql, conversations).await?;
+    let (mut firsts, mut sources) = (Vec::new(), Vec::new());
+    for task in tasks {
+        let turns = task.turn_of().and_then(|id| open_turns.get(&id));
+        firsts.extend(turns.into_iter().flatten().copied().chain([task.id]));
+        sources.resize(firsts.len(), task.id);
+    }
+    let query = format!(
+        "WITH RECURSIVE family (member, source) AS (SELECT * FROM unnest(?1::uuid[], ?2::uuid[])
+             UNION SELECT id, source FROM family JOIN tasks ON parent = member AND ended_at IS NULL)
+         SELECT {}, source FROM family JOIN tasks ON id = member WHERE member <> source",
+        *WITHOUT_INPUT
+    );
+    sql.many(&query, &[Value::ids(firsts), Value::ids(sources)], |row| Ok((read_task(row)?, row.take()?)))
+        .await
+}
+
+pub async fn find(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Blocked, Failure> {
+    let of_named = format!("SELECT {} FROM tasks WHERE id = ANY(?1)", *WITHOUT_INPUT);
+    let stored = sql.many(&of_named, &[Value::ids(batch.affected_tasks(|_| true))], read_task).await?;
+    let new: Vec<&Task> = batch.additions().filter_map(|job| job.task()).collect();
+    let may_end: HashSet<TaskId> =
+        batch.affected_tasks(|event| !event.is_upkeep() || matches!(event, Event::Tick)).collect();
+    let mut signalling: Vec<&Task> = stored.iter().filter(|task| may_end.contains(&task.id)).collect();
+
+    let (mut needed, mut shared) = (NeededRows::default(), NeededSharedRows::default());
+    signalling.iter().for_each(|task| shared.add_ending(task));
+    signalling.extend(&new);
+    for (relative, task) in relatives(sql, &signalling).await? {
+        needed.add_job(relative.id, task);
+        shared.add_allowances(&relative, rules, batch.now, task);
+    }
+    for task in stored.iter().chain(new) {
+        needed.add_task(task);
+        shared.add_allowances(task, rules, batch.now, task.id);
+    }
     for task in batch.affected_tasks(|_| true) {
         needed.add(STREAMS, task.as_bytes(), task);
         needed.add_job(task, task);
@@ -108,18 +165,10 @@ pub async fn find(
         }
     }
 
-    let needs = tasks
-        .iter()
-        .flat_map(|task| rules.needs(task, batch.now).into_iter().flatten().map(|need| (need, task.id)));
-    // A claim does not lock a budget that fails.
-    let needs: Vec<_> =
-        needs.filter(|(need, _)| !matches!(need.bound, Bound::Use(cap) if cap.fails)).collect();
-    let busy = allowances
-        .try_lock(sql, needs.iter().map(|(need, _)| (need.allowance, need.owner)).collect())
-        .await?;
-    blocked
-        .tasks
-        .extend(needs.iter().filter(|(need, _)| busy.contains(&need.allowance)).map(|(_, task)| *task));
+    for (kind, rows) in shared.0 {
+        let stalled = kind.stalled(sql, rows.iter().map(|(row, _)| *row).collect()).await?;
+        blocked.tasks.extend(rows.iter().filter(|(row, _)| stalled.contains(row)).map(|(_, task)| *task));
+    }
     keep_together(batch, &mut blocked.tasks);
     Ok(blocked)
 }

@@ -83,7 +83,7 @@ async fn write_to_postgres(
     let detached = database.appends.detach(may_end.collect());
     if !batch.may_defer {
         detached.await?;
-        return contention.write_in_turns(pool, contention.lock_wait, &statements(Locks::Wait)).await;
+        return contention.write_in_turns(pool, contention.lock_wait, batch.now, statements).await;
     }
     match tokio::time::timeout(contention.lock_wait, detached).await {
         Ok(detached) => detached?,
@@ -206,7 +206,7 @@ impl WorkStore for SqlStore {
     }
 
     async fn dead_letters(&self, of: Owner, page: PageRequest) -> StoreResult<Page<Task>> {
-        self.read(transaction!(|sql| reads::dead_letters(sql, of, &page).await)).await
+        self.read_list(transaction!(|sql| reads::dead_letters(sql, of, &page).await)).await
     }
 
     async fn use_group(&self, app: AppId, group: WorkGroup, groups_max: usize) -> StoreResult<()> {

@@ -1,8 +1,8 @@
 //! Locks, reads and writes allowances. Each has its own lock, so work waits only for work that shares its limit.
 //!
 //! The row in `allowances` is that lock, and says when the allowance is due. What changes with every task is in
-//! `allowance_versions`, whose key rises with each change, for the reason given in [`crate::tables::outcomes`]. While older
-//! nodes run, the state stays in `allowances`, where they read it.
+//! `allowance_versions`, whose key rises with each change, for the reason given in [`crate::tables::outcomes`]. Until a day
+//! after the last older node has run, the state stays in `allowances`, where such nodes read it.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,8 +14,8 @@ use muster_protocol::rules::allowance::{AllowanceId, AllowanceRow, AllowanceStat
 
 use crate::damage::Damage;
 use crate::metrics;
-use crate::postgres::clocks::any_writer_before;
-use crate::sql::locks::Lockable;
+use crate::postgres::clocks::any_recent_writer_before;
+use crate::sql::locks::{Lockable, SharedRows};
 use crate::sql::pages::listed_ids;
 use crate::sql::row::Cell;
 use crate::sql::{Dialect, Failure, Row, Sql, Value, Writes, values};
@@ -26,6 +26,7 @@ const FORMAT: usize = 50;
 /// Older nodes take this one lock, exclusively, for all allowances. Its key is `rules` in ASCII.
 const OLDER_NODES_LOCK: &str = "pg_advisory_xact_lock_shared(491261224307)";
 const ROWS: Lockable = Lockable { table: "allowances", key: "id", strength: "UPDATE" };
+pub const SHARED_ROWS: SharedRows = SharedRows { table: "allowances", key: "id", condition: "true" };
 
 /// The newest state of the allowance `a`.
 pub const STATE: &str = "coalesce((SELECT state FROM allowance_versions v WHERE v.id = a.id ORDER BY version DESC LIMIT 1), a.state)";
@@ -169,12 +170,12 @@ impl Allowances {
 }
 
 /// Counting the rows of claims also visits those that have ended, as long as a backup runs. So the count is kept, and is
-/// only checked when an allowance that holds jobs back is due.
+/// only checked when the allowance is due.
 fn query(dialect: Dialect) -> String {
     let (has_older_nodes, versions) = match dialect {
         Dialect::Sqlite => ("false".into(), "allowance_versions v ON v.id = wanted.value"),
         Dialect::Postgres => (
-            any_writer_before(FORMAT),
+            any_recent_writer_before(FORMAT),
             "LATERAL (SELECT * FROM allowance_versions WHERE id = wanted.value ORDER BY version DESC LIMIT 1) v ON true",
         ),
     };
@@ -182,7 +183,7 @@ fn query(dialect: Dialect) -> String {
         "(SELECT lane FROM wait_lanes WHERE allowance = wanted.value ORDER BY served_at LIMIT 1) IS NOT NULL";
     format!(
         "SELECT wanted.value, {VERSION}, v.version, a.due_at, {has_older_nodes}, {has_wait_lanes},
-             CASE WHEN v.claims IS NULL OR a.due_at <= ?2 AND {has_wait_lanes}
+             CASE WHEN v.claims IS NULL OR a.due_at <= ?2 OR {has_older_nodes}
              THEN (SELECT count(*) FROM rule_claims WHERE allowance = wanted.value) ELSE v.claims END,
              a.owner, v.claims, coalesce(v.state, a.state)
          FROM {} LEFT JOIN allowances a ON a.id = wanted.value LEFT JOIN {versions}",

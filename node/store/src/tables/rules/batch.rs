@@ -13,7 +13,7 @@ use muster_protocol::rules::wait_lane::{self, WaitLane};
 use muster_protocol::rules::wanted::{Wanted, WantedAllowance};
 
 use super::RuleCache;
-use super::allowances::Allowances;
+use super::allowances::{Allowances, SHARED_ROWS};
 use crate::sql::locks::Locks;
 use crate::sql::{Failure, Row, Sql, Value, Writes, values};
 use crate::tables::tasks::jobs::locks;
@@ -58,12 +58,18 @@ impl Loader<'_> {
         sql: &Sql<'_>,
         wanted: Vec<&WantedAllowance>,
     ) -> Result<HashSet<AllowanceId>, Failure> {
-        let waits_for_all = self.locks == Locks::Wait && !self.allowances.has_locks();
-        let (needed, optional): (Vec<_>, Vec<_>) =
-            wanted.into_iter().partition(|one| waits_for_all || !one.is_optional);
+        let (mut needed, optional): (Vec<_>, Vec<_>) = wanted.into_iter().partition(|one| !one.is_optional);
         let keys = |all: Vec<&WantedAllowance>| all.into_iter().map(|one| (one.id, one.owner)).collect();
-        self.allowances.lock(sql, keys(needed)).await?;
-        self.allowances.try_lock(sql, keys(optional)).await
+        if self.allowances.has_locks() {
+            self.allowances.lock(sql, keys(needed)).await?;
+            return self.allowances.try_lock(sql, keys(optional)).await;
+        }
+        let stalled = match self.locks {
+            Locks::Wait => HashSet::new(),
+            Locks::Skip => SHARED_ROWS.stalled(sql, optional.iter().map(|one| one.id).collect()).await?,
+        };
+        needed.extend(optional.into_iter().filter(|one| !stalled.contains(&one.id)));
+        self.allowances.lock(sql, keys(needed)).await.map(|()| stalled)
     }
 }
 

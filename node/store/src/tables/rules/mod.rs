@@ -223,11 +223,15 @@ impl RuleStore for SqlStore {
         rule: Option<Rule>,
         now: Timestamp,
     ) -> StoreResult<()> {
-        let run: Transaction<()> = transaction!(|sql| change(sql, owner, &name, rule.as_ref(), now).await);
-        let Database::Postgres(database) = &self.database else { return self.write(run).await };
+        let run = || -> Transaction<()> {
+            let (name, rule) = (name.clone(), rule.clone());
+            transaction!(|sql| change(sql, owner, &name, rule.as_ref(), now).await)
+        };
+        let Database::Postgres(database) = &self.database else { return self.write(run()).await };
         // All batches queue behind a change that waits for its lock, so it gives up before they would.
         let lock_wait = database.contention.lock_wait / 2;
-        Typed::new(Box::pin(database.contention.write_in_turns(&database.pool, lock_wait, &run.statements)))
+        let statements = |_| run().statements;
+        Typed::new(Box::pin(database.contention.write_in_turns(&database.pool, lock_wait, now, &statements)))
             .await
     }
 

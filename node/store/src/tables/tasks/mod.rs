@@ -56,7 +56,9 @@ impl TaskStore for SqlStore {
 
     async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<Page<Task>> {
         let has_indexes = self.has_filter_indexes();
-        self.read_list(transaction!(|sql| reads::tasks(sql, &filter, &page, has_indexes).await)).await
+        let is_quick = super::lists::tasks::is_of_open_work(&filter);
+        let run = transaction!(|sql| reads::tasks(sql, &filter, &page, has_indexes).await);
+        if is_quick { self.read(run).await } else { self.read_list(run).await }
     }
 
     async fn finish_task(&self, finish: Finish) -> StoreResult<Task> {

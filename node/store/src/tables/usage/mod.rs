@@ -1,5 +1,6 @@
 //! What tasks have used.
 
+mod pages;
 mod reports;
 mod sums;
 
@@ -46,7 +47,7 @@ impl UsageStore for SqlStore {
 
     async fn usage_of_tagged_trees(&self, tag: [u8; 16]) -> StoreResult<Amounts> {
         let roots = "id = ANY(ARRAY(SELECT task FROM task_tags WHERE tag = ?1))";
-        self.read(transaction!(|sql| sums::of_trees(sql, roots, tag.into()).await)).await
+        self.read_scan(transaction!(|sql| sums::of_trees(sql, roots, tag.into()).await)).await
     }
 
     async fn usage_sums(&self, owner: Option<[u8; 16]>, query: UsageQuery) -> StoreResult<Vec<UsageSum>> {

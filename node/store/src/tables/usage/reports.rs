@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use futures_util::future::{try_join, try_join3};
+use futures_util::future::try_join3;
 use muster_actors::ports::store::{Reported, StoreError, StoreResult};
 use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
@@ -15,14 +15,14 @@ use muster_protocol::tasks::record::amounts::Amounts;
 use muster_protocol::usage::report::{Metered, Tree, Verdict};
 
 use crate::append::steps::hash_of;
-use crate::sql::locks::{Lockable, Locks};
+use crate::sql::locks::{Lockable, Locks, SharedRows};
 use crate::sql::{Failure, Sql, Value, Writes, values};
 use crate::tables::rules::RuleCache;
-use crate::tables::rules::allowances::Allowances;
+use crate::tables::rules::allowances::{Allowances, SHARED_ROWS};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 
 const TASKS: Lockable = Lockable { table: "tasks", key: "id", strength: "KEY SHARE" };
-const BUDGETS: Lockable = Lockable { table: "budget_usage", key: "task", strength: "NO KEY UPDATE" };
+const BUDGETS: SharedRows = SharedRows { table: "budget_usage", key: "task", condition: "true" };
 
 /// A task, and the hash of a report's id.
 type ReportKey = (TaskId, [u8; 16]);
@@ -149,7 +149,7 @@ pub async fn count(
 
     let mut allowances = Allowances::new(rules.version, now);
     if locks == Locks::Skip {
-        Box::pin(skip_busy(sql, &mut charges, &mut allowances)).await?;
+        Box::pin(skip_busy(sql, &mut charges)).await?;
     }
     let mut stored = Counters { known, ..Counters::default() };
     if charges.iter().flatten().any(|charge| charge.root.is_some() || !charge.needs.is_empty()) {
@@ -188,14 +188,10 @@ fn needed(charges: &[StoreResult<Charge<'_>>]) -> Vec<(AllowanceId, UserId)> {
         .collect()
 }
 
-async fn skip_busy(
-    sql: &Sql<'_>,
-    charges: &mut [StoreResult<Charge<'_>>],
-    allowances: &mut Allowances,
-) -> Result<(), Failure> {
+async fn skip_busy(sql: &Sql<'_>, charges: &mut [StoreResult<Charge<'_>>]) -> Result<(), Failure> {
     let roots = charges.iter().flatten().filter_map(|charge| Some(*charge.root?.id.as_bytes())).collect();
-    let (busy, busy_roots) =
-        try_join(allowances.try_lock(sql, needed(charges)), BUDGETS.try_lock(sql, roots)).await?;
+    let busy = SHARED_ROWS.stalled(sql, needed(charges).into_iter().map(|(id, _)| id).collect()).await?;
+    let busy_roots = BUDGETS.stalled(sql, roots).await?;
     let is_busy = |charge: &Charge<'_>| {
         charge.needs.iter().any(|need| busy.contains(&need.allowance))
             || charge.root.is_some_and(|root| busy_roots.contains(root.id.as_bytes()))

@@ -10,13 +10,12 @@ use muster_protocol::tasks::record::tags::{self, Tags};
 use muster_protocol::tasks::selection::Selection;
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
+use super::pages::{Page, Scope};
 use crate::SqlStore;
 use crate::sql::{Dialect, Failure, Row, Sql, Value, transaction, values};
 use crate::tables::tasks::selection;
 
 const SUMS_MAX: usize = 100_000;
-/// The rows of usage that one read adds up.
-const PAGE_ROWS: usize = 10_000;
 /// In whole units and millionths, since a database refuses a sum that overflows.
 const SUM: &str = "sum(amount / 1000000)::bigint, sum(amount % 1000000)::bigint";
 
@@ -70,28 +69,18 @@ fn read_group(row: &mut Row<'_>) -> Result<Group, Failure> {
     })
 }
 
-/// A time in an owner's usage, which is ordered by these two.
-type Place = ([u8; 16], i64);
-
-/// Adds up the rows from a place on, about [`PAGE_ROWS`] of them. Returns where the owner's next page begins, if one does.
-async fn page(
+async fn of_page(
     sql: &Sql<'_>,
-    (owner, from_ms): Place,
+    scope: Scope,
+    page: &Page,
     query: &UsageQuery,
-) -> Result<(Vec<Group>, Option<i64>), Failure> {
-    let before_ms = query.selection.created_before.map_or(i64::MAX, Timestamp::unix_ms);
-    let end = format!(
-        "SELECT at FROM task_usage WHERE owner = ?1 AND at >= ?2 AND at < ?3 ORDER BY owner, at LIMIT 1 OFFSET {PAGE_ROWS}"
-    );
-    let next_ms = sql
-        .optional(&end, &values![owner, from_ms, before_ms], |row| row.take::<i64>())
-        .await?
-        .map(|ms| ms + 1);
-    let mut bound = Vec::from(values![owner, from_ms, next_ms.unwrap_or(before_ms)]);
+) -> Result<Vec<Group>, Failure> {
+    let mut bound = Vec::new();
     let mut bind = |value| {
         bound.push(value);
         format!("?{}", bound.len())
     };
+    let rows = scope.condition_for(page, &mut bind);
     let selection = Selection { created_after: None, created_before: None, ..query.selection.clone() };
     let conditions: String = selection::conditions("t", &selection, &mut bind)
         .iter()
@@ -112,30 +101,23 @@ async fn page(
     let interval = query.every.map_or("u.at * 0".into(), |every| format!("u.at / {0} * {0}", every.ms()));
     let select = format!(
         "SELECT {interval}, u.meter, {SUM}, {columns} FROM task_usage u CROSS JOIN {task}
-         WHERE u.owner = ?1 AND u.at >= ?2 AND u.at < ?3{conditions} GROUP BY 1, 2, 5, 6, 7"
+         WHERE {rows}{conditions} GROUP BY 1, 2, 5, 6, 7"
     );
-    Ok((sql.many(&select, &bound, read_group).await?, next_ms))
+    sql.many(&select, &bound, read_group).await
 }
 
-async fn next_owner(store: &SqlStore, after: [u8; 16]) -> StoreResult<Option<[u8; 16]>> {
-    const QUERY: &str = "SELECT owner FROM task_usage WHERE owner > ?1 ORDER BY owner LIMIT 1";
-    store.read_scan(transaction!(|sql| sql.optional(QUERY, &values![after], |row| row.take()).await)).await
-}
-
-/// Reads in pages, so that no statement takes longer as the history grows, and other scans get their turn.
+/// Each page is a read of its own, so that other scans get their turn.
 pub async fn of_owner(
     store: &SqlStore,
     only: Option<[u8; 16]>,
     query: UsageQuery,
 ) -> StoreResult<Vec<UsageSum>> {
-    let first_ms = query.selection.created_after.unwrap_or_default().unix_ms();
+    let scope = Scope::new(only, &query.selection);
     let per = query.per.clone().unwrap_or_default();
     let mut sums: BTreeMap<(i64, Option<String>), Amounts> = BTreeMap::new();
-    // The lowest id is that of what the workers of other owners have reported.
-    let mut next = Some((only.unwrap_or_default(), first_ms));
-    while let Some(place @ (owner, _)) = next {
+    for page in scope.pages(store, query.selection.clone()).await? {
         let asked = query.clone();
-        let (groups, next_ms) = store.read_scan(transaction!(|sql| page(sql, place, &asked).await)).await?;
+        let groups = store.read_scan(transaction!(|sql| of_page(sql, scope, &page, &asked).await)).await?;
         for Group { at, meter, amount, text, conversation, tags } in groups {
             let text = text.map(|text| tags::comparable(&per, &text).into_owned());
             let value = text.or(conversation.map(|id| id.to_string())).or(tags.get(&per).map(str::to_owned));
@@ -144,11 +126,6 @@ pub async fn of_owner(
         if sums.len() > SUMS_MAX {
             return Err(StoreError::LimitReached);
         }
-        next = match (next_ms, only) {
-            (Some(ms), _) => Some((owner, ms)),
-            (None, Some(_)) => None,
-            (None, None) => next_owner(store, owner).await?.map(|owner| (owner, first_ms)),
-        };
     }
     let sum = |((at, value), amounts)| UsageSum {
         at: query.every.map(|_| Timestamp::from_unix_ms(at)),
