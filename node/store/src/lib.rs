@@ -99,7 +99,7 @@ impl SqlStore {
 
     /// Like [`Self::postgres`], with all settings.
     pub async fn postgres_with(settings: &postgres::Settings<'_>, limits: &Limits) -> StoreResult<Self> {
-        let database = postgres::Database::open(settings, limits, begin_streaming).await?;
+        let database = Box::pin(postgres::Database::open(settings, limits, begin_streaming)).await?;
         Ok(Self::new(database.readers(), Database::Postgres(Box::new(database)), limits))
     }
 

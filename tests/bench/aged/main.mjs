@@ -4,6 +4,7 @@
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
+import { createRequire } from "node:module";
 import path from "node:path";
 import { Server } from "../../harness/server.mjs";
 import { query } from "../../harness/stored.mjs";
@@ -12,9 +13,12 @@ import { System, UNLIMITED } from "../main-job/systems.mjs";
 import { Copier, REAL_TASKS, Tenant } from "./history.mjs";
 import { requestsOf } from "./requests.mjs";
 
+const pg = createRequire(new URL("../main-job/", import.meta.url))("pg");
+
 const SIZES = [10_000, Number(process.env.TEST_TASKS ?? 1_000_000)];
 /** The node's periodic jobs only add to a request's cost, so the lowest of some tries is its own. */
 const TRIES = 3;
+const FAR_ABOVE_JOBS_PAGES = 20_000;
 const SQLITE_PAGE_BYTES = 4_096;
 
 function usualTask(n) {
@@ -36,15 +40,17 @@ async function startPostgres(system) {
   await system.postgres.kill();
   await system.postgres.launch();
   await system.postgres.query("CREATE SCHEMA statistics; CREATE EXTENSION pg_stat_statements SCHEMA statistics");
+  system.statistics = new pg.Client(url).on("error", () => undefined);
+  await system.statistics.connect();
   return url;
 }
 
-async function postgresPages(postgres, send) {
-  await postgres.query("SELECT statistics.pg_stat_statements_reset()");
+async function postgresPages(statistics, send) {
+  await statistics.query("SELECT statistics.pg_stat_statements_reset()");
   await send();
-  const pages = `SELECT coalesce(sum(shared_blks_hit + shared_blks_read), 0) FROM statistics.pg_stat_statements
-    WHERE query NOT LIKE '%statistics.%'`;
-  return Number(await postgres.query(pages));
+  const { rows } = await statistics.query(`SELECT sum(shared_blks_hit + shared_blks_read) AS pages
+    FROM statistics.pg_stat_statements WHERE query NOT LIKE '%statistics.%'`);
+  return Number(rows[0].pages);
 }
 
 /** A write by another process empties SQLite's caches, so the node then reads each page that it needs from its file. */
@@ -56,11 +62,13 @@ async function sqlitePages(server, send) {
   return (bytesRead() - before) / SQLITE_PAGE_BYTES;
 }
 
-async function pagesOf({ postgres }, server, send) {
-  const counts = [];
-  while (counts.length < TRIES)
-    counts.push(await (postgres ? postgresPages(postgres, send) : sqlitePages(server, send)));
-  return Math.max(1, Math.round(Math.min(...counts)));
+async function pagesOf({ statistics }, server, send) {
+  let pages = Infinity;
+  for (let n = 0; n < TRIES; n += 1) {
+    pages = Math.min(pages, await (statistics ? postgresPages(statistics, send) : sqlitePages(server, send)));
+    if (pages > FAR_ABOVE_JOBS_PAGES) break;
+  }
+  return Math.max(1, Math.round(pages));
 }
 
 async function measure(system, store) {

@@ -117,11 +117,8 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "key" => note(task, &format!("key {}", task.idempotency_key().await?)).into(),
         "race" => {
             let branches = list(instruction)[1..].iter();
-            json!(
-                branches
-                    .fold(task.race(), |race, one| race.branch(text(&one[0]), run(task, &one[1])))
-                    .await?
-            )
+            let race = branches.fold(task.race(), |race, one| race.branch(text(&one[0]), run(task, &one[1])));
+            json!(race.await?)
         }
         "map" => map(task, list(a), b, c).await?,
         "approve" => task.approve(text(a)).id(text(b)).to("owner").await?.into(),

@@ -240,9 +240,11 @@ impl Builder {
                 format!("(SELECT {id} FROM {table} WHERE {condition} AND {id} <= {at_most} ORDER BY {order} LIMIT 1)")
             })
         };
-        // As a column, the conditions cannot make a planner look the row up by anything but its key.
+        // As a column, the conditions cannot make a planner look the row up by anything but its key. Without NOT MATERIALIZED,
+        // SQLite would walk to the end before it applies the limit.
         format!(
-            "SELECT * FROM (WITH RECURSIVE walk (reached) AS (SELECT {} UNION ALL SELECT {} FROM walk WHERE reached IS NOT NULL)
+            "SELECT * FROM (WITH RECURSIVE walk (reached) AS NOT MATERIALIZED
+                 (SELECT {} UNION ALL SELECT {} FROM walk WHERE reached IS NOT NULL)
              SELECT reached AS id, reached AS place FROM walk
              WHERE (SELECT {index}{more}{conditions} FROM {table} WHERE id = reached) LIMIT {limit}) AS walked",
             step(below),

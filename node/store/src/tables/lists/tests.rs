@@ -149,6 +149,9 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
         };
         let all = TaskFilter { agent, user, ..TaskFilter::default() };
         add("tasks", tasks(all.clone()), long, page);
+        let of = |capability: &str| tasks(TaskFilter { capability: Some(capability.into()), ..all.clone() });
+        add("tasks of the usual capability", of("code"), long, page);
+        add("tasks of another capability", of("draw"), 0, 0);
         add("failed tasks", tasks(TaskFilter { status: Some(TaskStatus::Failed), ..all.clone() }), 2, 2);
         add("pending tasks", tasks(TaskFilter { status: Some(TaskStatus::Pending), ..all }), 0, 0);
         let all = HiringFilter { agent, user, ..HiringFilter::default() };

@@ -63,10 +63,11 @@ pub fn conditions(table: &str, selection: &Selection, bind: Bind<'_>) -> Vec<Str
 /// A child is continued by its root's retry, a hiring has a retry of its own, and that of an earlier turn would take its
 /// chat back.
 pub fn awaits_retry(table: &str) -> String {
+    // PostgreSQL takes a bare `= 0` for very rare, and would then read and sort all failed tasks.
     format!(
         "{table}.{UNSUCCESSFUL} AND {table}.parent IS NULL AND {table}.hiring IS NULL
         AND NOT EXISTS (SELECT 1 FROM retried_tasks r WHERE r.task = {table}.id)
-        AND coalesce(strpos({table}.queue, '\"is_erased\":true'), 0) = 0
+        AND coalesce(strpos({table}.queue, '\"is_erased\":true') = 0, true)
         AND ({table}.conversation IS NULL OR {table}.id = (SELECT head FROM conversations c WHERE c.id = {table}.conversation))"
     )
 }
