@@ -9,13 +9,13 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::queues::batch::Batch;
 use muster_protocol::tasks::lifecycle::event::Event;
 
-use super::command::{BATCH_MAX, Command, Replies};
+use super::command::{Command, Replies};
 use super::worker_table::WorkerTable;
 
 /// The pause before a batch that has nothing but deferred commands.
 pub(super) const RETRY: Duration = Duration::from_millis(25);
-/// A command keeps a share that other callers need too. When more than this many wait, they are refused much sooner.
-const PATIENT_MAX: usize = BATCH_MAX / 8;
+/// A command keeps a share that other callers need too. When enough wait to fill one, they are refused sooner.
+const CROWDED: usize = super::submissions::WAITING_PER_OWNER;
 
 #[derive(Default)]
 pub(super) struct Deferred {
@@ -82,7 +82,7 @@ impl Deferred {
         workers: &mut WorkerTable,
         (now_ms, timeout_ms): (u64, u64),
     ) {
-        let timeout_ms = if self.commands.len() > PATIENT_MAX { timeout_ms / 20 } else { timeout_ms };
+        let timeout_ms = if self.commands.len() >= CROWDED { timeout_ms / 4 } else { timeout_ms };
         let overdue: HashSet<TaskId> = self
             .since_ms
             .extract_if(|_, since_ms| now_ms >= *since_ms + timeout_ms)

@@ -30,7 +30,7 @@ use crate::streams::Streams;
 const BATCHED_INPUT_BYTES_MAX: usize = 64 * 1024;
 
 /// One owner's tasks that wait for a batch.
-const WAITING_PER_OWNER: usize = BATCH_MAX / 4;
+pub(super) const WAITING_PER_OWNER: usize = BATCH_MAX / 4;
 
 /// A new task, and what it takes over if it is a retry.
 pub(crate) struct Submission {
