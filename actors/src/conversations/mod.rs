@@ -47,7 +47,7 @@ use crate::tasks::turn_notices::{UPDATED, notify_changed, notify_list_changed};
 pub use self::history::{HistoryPage, HistoryParams};
 
 /// Conversations that the retention job deletes together.
-const EXPIRED_MAX: usize = 256;
+const EXPIRED_MAX: usize = 1_024;
 
 pub struct Conversations {
     pub(crate) context: Arc<Context>,

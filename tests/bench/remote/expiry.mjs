@@ -13,6 +13,8 @@ import { NEAR } from "./scaling.mjs";
 
 const CREATING_MS = 10_000;
 const MINUTES = Number(process.env.BENCH_MINUTES ?? 20);
+/** The long run has a fixed rate, so that its row counts do not follow the speed of the machine. */
+const PER_SECOND = Number(process.env.BENCH_PER_SECOND ?? 200);
 const ROOMY = ["drills.enabled=true", "limits.messages_per_agent={tokens=100000000,period_ms=1000,burst=100000000}"];
 const post = (system, path, body) => request(system, `/api/v1${path}`, body, () => undefined);
 
@@ -36,7 +38,8 @@ const KINDS = {
     rows: "messages",
   },
   files: {
-    create: (system) => post(system, "/files?name=notes.json", { text: "word ".repeat(200) }),
+    // Files with the same content would be stored once.
+    create: (system) => post(system, "/files?name=notes.json", { text: randomUUID().repeat(30) }),
     kept: [],
     afterMs: 2 * DAY_MS,
     rows: "files",
@@ -99,7 +102,12 @@ export const level = () =>
     let isOver = false;
     let created = 0;
     const running = together(NEAR.callers, async (caller) => {
-      for (; !isOver; created += 1) await kinds[caller % kinds.length].create(system, caller);
+      for (; !isOver; created += 1) {
+        await Promise.all([
+          kinds[caller % kinds.length].create(system, caller),
+          sleep((1_000 * NEAR.callers) / PER_SECOND),
+        ]);
+      }
     });
     const samples = [];
     // The jobs run every 30 seconds, so this interval sees each part of their cycle.

@@ -2,7 +2,8 @@
 //
 //   node main.mjs [trips] [rules] [nodes] [locks] [rivals] [expiry] [level]      all of them by default
 //
-// BENCH_ROUNDS: 3; BENCH_SECONDS of a round: 6; BENCH_DELAY_MS for `nodes`: 40; BENCH_MINUTES for `level`: 20
+// BENCH_ROUNDS: 3; BENCH_SECONDS of a round: 6; BENCH_DELAY_MS for `nodes`: 80; BENCH_MINUTES and BENCH_PER_SECOND for
+// `level`: 20 and 200
 
 import { expiry, level } from "./expiry.mjs";
 import { locks } from "./locks.mjs";

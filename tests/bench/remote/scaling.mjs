@@ -7,7 +7,7 @@ import { RemoteSystem } from "./remote-system.mjs";
 
 export const ROUNDS = Number(process.env.BENCH_ROUNDS ?? 3);
 export const NEAR = { callers: 128, delayMs: 2 };
-const FAR = { callersPerNode: 48, delayMs: Number(process.env.BENCH_DELAY_MS ?? 40) };
+const FAR = { callersPerNode: 48, delayMs: Number(process.env.BENCH_DELAY_MS ?? 80) };
 const INPUTS = { plain: {}, "model call": { callsModel: true } };
 
 /** Measures the variants in turns, each on a new system. Gives the medians of each variant's figures. */

@@ -59,10 +59,12 @@ pub async fn purge(sql: &Sql<'_>, ended_before: Timestamp, rows_max: usize) -> R
         // Report progress even if nothing was left, so that the caller continues with the next.
         return Ok(drop_chunks(sql, first, rows_max).await?.max(1));
     }
-    drop_streams(sql, &whole).await.map(|()| chunks)
+    drop_streams(sql, &whole).await?;
+    sql.defer("UPDATE tasks SET has_chunks = false WHERE id = ANY(?1)", &[Value::ids(whole)]).await?;
+    Ok(chunks)
 }
 
-/// Deletes all chunks of these ended tasks.
+/// Deletes all chunks of these ended tasks. The caller clears `has_chunks`, together with its other changes of their rows.
 pub async fn drop_streams(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     Box::pin(pending::require_deletable(sql, tasks, u64::MAX)).await?;
     Box::pin(journals::erase(sql, tasks)).await?;
@@ -72,7 +74,6 @@ pub async fn drop_streams(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
         "DELETE FROM chunks WHERE task = ANY(?1)",
         "DELETE FROM task_channel_chunks WHERE task = ANY(?1)",
         "UPDATE streams SET first_seq = last_seq + 1, packed_bytes = 0 WHERE task = ANY(?1)",
-        "UPDATE tasks SET has_chunks = false WHERE id = ANY(?1) AND has_chunks",
     ] {
         sql.defer(statement, &tasks).await?;
     }

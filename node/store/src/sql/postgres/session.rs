@@ -16,13 +16,12 @@ pub enum Plans {
 }
 
 /// The planner's settings for [`Plans::ByKey`].
-pub const BY_KEY_SETTINGS: [(&str, &str); 7] = [
+pub const BY_KEY_SETTINGS: [(&str, &str); 6] = [
     ("enable_seqscan", "off"),
     ("enable_bitmapscan", "off"),
     ("enable_hashjoin", "off"),
     ("enable_mergejoin", "off"),
     ("enable_sort", "off"),
-    ("jit", "off"),
     ("plan_cache_mode", "force_generic_plan"),
 ];
 
@@ -60,8 +59,9 @@ pub(super) fn session_settings(limits: &Limits, plans: Plans, target: &Target) -
             )
         }
     };
+    // PostgreSQL overestimates recursive queries, and would compile one for half a second to run it for a few milliseconds.
     format!(
-        "{path}{plans}{set} statement_timeout = {statement_ms}; {set} lock_timeout = {statement_ms}; \
+        "{path}{plans}{set} jit = off; {set} statement_timeout = {statement_ms}; {set} lock_timeout = {statement_ms}; \
          {set} idle_in_transaction_session_timeout = {statement_ms}; \
          {set} default_transaction_isolation = 'read committed'; \
          SELECT set_config('synchronous_commit', 'on', {is_local}) WHERE current_setting('synchronous_commit') = 'off'"

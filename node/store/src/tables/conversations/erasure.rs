@@ -23,7 +23,7 @@ const DOCUMENT_KIB_MAX: usize = 8_192;
 const fn tasks_max(dialect: Dialect) -> usize {
     match dialect {
         Dialect::Sqlite => 32,
-        Dialect::Postgres => 256,
+        Dialect::Postgres => 1_024,
     }
 }
 
@@ -37,6 +37,8 @@ pub async fn due(sql: &Sql<'_>, idle_since: Timestamp, limit: usize) -> Result<V
         SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = false AND last_turn < ?1 AND open_turns = '[]'
             AND NOT EXISTS (SELECT 1 FROM tasks WHERE conversation = conversations.id AND parent IS NOT NULL AND ended_at IS NULL)
             ORDER BY last_turn LIMIT ?2) AS idle";
+    // Each transaction that erases some of their tasks looks at all of these conversations.
+    let limit = limit.min(8 * tasks_max(sql.dialect()));
     sql.many(list, &values![first_id_at(idle_since), limit], |row| row.take()).await
 }
 
@@ -148,7 +150,7 @@ async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
     // The tags and the amounts stay, or an end user could take their cost out of their organisation's sums.
     sql.defer("UPDATE task_usage SET step = NULL WHERE task = ANY(?1)", &ids).await?;
     let erase = "UPDATE tasks SET input = 'null', output = NULL, error = ?2, progress_message = NULL, metadata = NULL,
-        claims = NULL, conversation = NULL, queue = ?3, updated_at = updated_at + 1 WHERE id IN (?1)";
+        has_chunks = false, claims = NULL, conversation = NULL, queue = ?3, updated_at = updated_at + 1 WHERE id IN (?1)";
     let row = |task: &Task| {
         Vec::from(values![task.id, task.error.as_ref().map(bare_error), task.queue.as_ref().map(Json::of)])
     };
