@@ -1,7 +1,7 @@
 // What users and operators do to a scenario's work. An action whose target does not exist does nothing.
 
 import { CHAT, decline, sendFirstMessage, TAGS, tokenFor } from "./page.mjs";
-import { BUDGET_TOKENS, flatten, isChat, isOpen, isTurn, ROOT, SCHEDULE_MS, USER } from "./scenario.mjs";
+import { BUDGET_TOKENS, flatten, isChat, isOpen, isTurn, PLANNED, ROOT, SCHEDULE_MS, USER } from "./scenario.mjs";
 
 const FOR_USER = `?external_client=${USER}`;
 const ROUNDS_MAX = 40;
@@ -224,7 +224,9 @@ async function advance(run) {
     run.note("continuing", { task: last.id });
     // Some retries are accepted, and then fail with the advice to name an earlier step. Others only replay a failure that
     // the handler has caught before it raised an error of its own.
-    const hasOnlyReplayed = last.retry_of && !run.log.some(({ type, task }) => type === "effect" && task === last.id);
+    const sinceRetry = run.log.slice(run.log.findIndex(({ created }) => created === last.id));
+    const isHandlersError = JSON.stringify(last.error).includes(PLANNED);
+    const hasOnlyReplayed = last.retry_of && isHandlersError && !sinceRetry.some(({ type }) => type === "effect");
     await retrySomehow(run, last, hasOnlyReplayed || /\bfrom\b/.test(last.error?.message) ? { from: "start" } : {});
   } else if (await hasReminder(run)) await run.act({ kind: "skip" });
   else return false;

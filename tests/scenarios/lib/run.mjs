@@ -163,8 +163,10 @@ export class Run {
     if (["failed", "cancelled"].includes(parent?.status) && !task.retry_of) return true;
     const waits = task.waiting_for ?? [];
     const others = this.tasks.filter((other) => other !== task && isOpen(other));
-    const wakesIt = ({ parent_task_id, handler, status, completed_at }) =>
+    // A parent does not wait for a retry that a client has made of its child, because it has the child's failure already.
+    const wakesIt = ({ id, parent_task_id, handler, status, completed_at }) =>
       parent_task_id === task.id &&
+      !this.log.some(({ created }) => created === id) &&
       /^(call|item)/.test(handler) &&
       status === "completed" &&
       completed_at > task.updated_at;
