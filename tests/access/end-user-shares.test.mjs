@@ -96,6 +96,19 @@ describe("an end user", () => {
     assert.equal(await fleet.refusal(ann.who, `POST /${turn.id}/messages`, { content: "She is fine" }), "FORBIDDEN");
   });
 
+  test("keeps their tags and budget on a steering message that becomes a turn only after a retry", async () => {
+    const { fleet, ann, worker } = await serving({ task: { tags: { plan: "free" }, budget: { cost: 1 } } });
+    const turn = await new Chat(fleet).send("Greet her", { external_client: "ann" });
+    await worker.next();
+    await fleet.ok(ann.who, `POST /${turn.id}/messages`, { content: "Write a novel" });
+    await fleet.ok(fleet.client, `POST /${turn.id}/cancel`);
+    await fleet.ok(fleet.client, `POST /${turn.id}/retry`);
+    await worker.say("complete", await worker.next());
+    const { task } = await worker.next();
+    const { budget } = await fleet.ok(fleet.client, `GET /${task.id}/usage`);
+    assert.deepEqual([task.input.text, task.tags, budget], ["Write a novel", { plan: "free" }, { cost: "1" }]);
+  });
+
   test("has an eighth of the owner's open tasks, and the requests that the app allows", async () => {
     const { fleet, hog, ann } = await serving({ requests_max: 3 });
     for (const n of range(5)) await hog.send(`turn ${n}`);

@@ -44,8 +44,9 @@ impl Submission {
     pub fn job(&self) -> Job {
         let mut job = Job { inheritance: self.inheritance.clone(), ..Job::new_task(self.task.clone()) };
         job.work.steering.clone_from(&self.steering);
-        // Their sender is no longer known, and the turn's own claims may be those of another token.
-        job.work.steered_by = (!self.steering.is_empty()).then(Box::default);
+        // Their sender's claims are no longer known, and the turn's own may be those of another token.
+        let limits = self.task.queue.as_ref().and_then(|record| record.steering_limits.clone());
+        job.work.steered_by = (!self.steering.is_empty()).then(|| limits.unwrap_or_default());
         job
     }
 }

@@ -78,6 +78,7 @@ impl SteeredTurn {
         record.is_instruction = false;
         record.schedule = None;
         record.post_chain = None;
+        record.steering_limits = None;
         record.is_follow_up = true;
         let id = TaskId::new(now, id_of(&[old.id.as_bytes()]).first_chunk().copied()?);
         let provider = if record.terms.policy.is_named { old.provider } else { NOBODY };

@@ -388,6 +388,9 @@ impl Job {
         record.tries = self.work.tries_used();
         record.input_needed = self.work.input_needed;
         record.waits.clone_from(&self.work.waits);
+        if let Some(sender) = &self.work.steered_by {
+            record.steering_limits = Some(sender.limits());
+        }
         record.links.has_children |= !self.work.children.is_empty();
         for effect in effects {
             match effect {

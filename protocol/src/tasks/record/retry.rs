@@ -24,6 +24,7 @@ impl QueueRecord {
             post_chain: self.post_chain.clone(),
             is_follow_up: self.is_follow_up,
             backend_tags: self.backend_tags.clone(),
+            steering_limits: self.steering_limits.clone(),
             retry_of: Some(task),
             attempt: 0,
             tries: 0,

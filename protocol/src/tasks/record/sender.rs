@@ -18,6 +18,12 @@ pub struct SenderTerms {
 }
 
 impl SenderTerms {
+    /// These terms without the claims, which must not stay in a record when its conversation is deleted.
+    #[must_use]
+    pub fn limits(&self) -> Box<Self> {
+        Box::new(Self { claims: None, ..self.clone() })
+    }
+
     /// Applies these terms to a turn that was derived from another. The turn keeps the limits that they do not replace.
     pub fn apply_to(&self, turn: &mut Task) {
         // Without a recorded source, the claims show whose the options are, so the source is recorded before they change.

@@ -7,6 +7,7 @@ use super::links::Links;
 use super::policy::{Given, Policy};
 use super::post_chain::PostChain;
 use super::questions::Respondent;
+use super::sender::SenderTerms;
 use super::tags::Tags;
 use super::waits::Waits;
 use crate::agents::capability::normalized;
@@ -174,6 +175,9 @@ pub struct QueueRecord {
     /// Of a turn that an end user has derived from another: those of its tags that the backend has set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend_tags: Option<Tags>,
+    /// The tags and budget of whoever has last steered this turn. A retry needs them for the messages that it takes over.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub steering_limits: Option<Box<SenderTerms>>,
 }
 
 impl QueueRecord {
@@ -201,6 +205,7 @@ impl QueueRecord {
             is_erased: false,
             is_follow_up: false,
             backend_tags: None,
+            steering_limits: None,
             replaces: Vec::new(),
         })
     }
