@@ -8,7 +8,7 @@ use muster_protocol::conversations::request::TurnInput;
 use muster_protocol::conversations::share::EndUserUsage;
 use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::record::questions::{AnswersRequest, OpenQuestions, Respondent, asking_task};
-use muster_protocol::tasks::record::sender::SenderTerms;
+use muster_protocol::tasks::record::terms::SenderTerms;
 use muster_protocol::tasks::record::waits::NOT_OPEN;
 use muster_protocol::tasks::record::{Note, Task};
 

@@ -19,9 +19,8 @@ use crate::base::unknown_fields;
 use crate::limits::rate_limiter::Rate;
 use crate::limits::{Limit, Limits};
 use crate::tasks::record::budget::{BUDGET_SPENT, Budget};
-use crate::tasks::record::sender::SenderTerms;
 use crate::tasks::record::tags::{self, Tags};
-use crate::tasks::record::terms::QueueRecord;
+use crate::tasks::record::terms::{QueueRecord, SenderTerms};
 use crate::tasks::record::{Ending, Task, TaskRequest, cause_of, error_type};
 
 const TARGETS_MAX: usize = 100;

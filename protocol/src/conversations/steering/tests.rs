@@ -6,7 +6,7 @@ use super::*;
 use crate::conversations::fixture::*;
 use crate::tasks::lifecycle::event::{Act, Event};
 use crate::tasks::record::questions::Respondent;
-use crate::tasks::record::sender::SenderTerms;
+use crate::tasks::record::terms::SenderTerms;
 
 const MESSAGES: [&str; 3] = ["taken", "left", "too"];
 

@@ -16,8 +16,7 @@ use crate::tasks::record::amounts::Amounts;
 use crate::tasks::record::budget::Asked;
 use crate::tasks::record::progress::Percent;
 use crate::tasks::record::questions::{Answer, AnsweredBy, AnswersRequest, Question, Respondent};
-use crate::tasks::record::sender::SenderTerms;
-use crate::tasks::record::terms::Lane;
+use crate::tasks::record::terms::{Lane, SenderTerms};
 use crate::tasks::record::{Ending, Note};
 
 /// A worker's connection.

@@ -9,8 +9,7 @@ use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
 use crate::tasks::record::policy::Policy;
-use crate::tasks::record::sender::SenderTerms;
-use crate::tasks::record::terms::Lane;
+use crate::tasks::record::terms::{Lane, SenderTerms};
 use crate::tasks::record::waits::Waits;
 
 /// A job's lifecycle phase. Only `Queued` is assigned to workers, and only `Claimed` holds a slot.

@@ -1,21 +1,9 @@
 //! The limits that a turn gets from whoever has caused it.
 
-use serde::{Deserialize, Serialize};
-
 use super::Task;
-use super::budget::Budget;
 use super::questions::Respondent;
 use super::tags::Tags;
-use crate::base::json::Json;
-
-/// What an end user's token and app give each of that user's turns. For a backend, all fields are empty.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct SenderTerms {
-    pub tags: Option<Tags>,
-    pub claims: Option<Json>,
-    pub budget: Option<Budget>,
-}
+use super::terms::SenderTerms;
 
 impl SenderTerms {
     /// These terms without the claims, which must not stay in a record when its conversation is deleted.

@@ -7,14 +7,22 @@ use super::links::Links;
 use super::policy::{Given, Policy};
 use super::post_chain::PostChain;
 use super::questions::Respondent;
-use super::sender::SenderTerms;
 use super::tags::Tags;
 use super::waits::Waits;
 use crate::agents::capability::normalized;
 use crate::base::idempotency::id_of;
 use crate::base::ids::{AgentId, TaskId, TeamId, UserId};
-use crate::base::json::is_default;
+use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
+
+/// What an end user's token and app give each of that user's turns. For a backend, all fields are empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SenderTerms {
+    pub tags: Option<Tags>,
+    pub claims: Option<Json>,
+    pub budget: Option<Budget>,
+}
 
 /// The agents that may take a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

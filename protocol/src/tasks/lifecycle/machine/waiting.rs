@@ -14,8 +14,7 @@ use crate::tasks::lifecycle::state::{Claim, Hold, Phase};
 use crate::tasks::record::budget::RuleQuestion;
 use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
 use crate::tasks::record::questions::{Answer, AnsweredBy, AnswersRequest, Question, Respondent};
-use crate::tasks::record::sender::SenderTerms;
-use crate::tasks::record::terms::Lane;
+use crate::tasks::record::terms::{Lane, SenderTerms};
 use crate::tasks::record::waits::OpenQuestion;
 use crate::tasks::record::{Ending, Note, TaskStatus};
 
