@@ -62,10 +62,13 @@ impl TestNode {
 
     /// Runs a test on the embedded store and then on PostgreSQL. That takes a second, so use it where the SQL decides.
     pub async fn on_both_stores(test: impl AsyncFn(&Self)) {
-        Box::pin(test(&Self::start().await)).await;
+        Box::pin(test(&Box::pin(Self::start()).await)).await;
         let server = Server::start_without_fsync();
-        let store = SqlStore::postgres(&server.database("services"), None, &Limits::default()).await.unwrap();
-        Box::pin(test(&Self::on(Arc::new(store), tempfile::tempdir().unwrap()).await)).await;
+        let store = Box::pin(SqlStore::postgres(&server.database("services"), None, &Limits::default()))
+            .await
+            .unwrap();
+        let node = Box::pin(Self::on(Arc::new(store), tempfile::tempdir().unwrap())).await;
+        Box::pin(test(&node)).await;
     }
 
     async fn on(store: Arc<dyn Store>, folder: tempfile::TempDir) -> Self {
