@@ -90,7 +90,11 @@ describe("rules and locks on a cluster", () => {
           .ok(worker.agent, "POST", { capability: fleet.capability, parent_task_id: task.id })
           .then(() => worker.next());
       const root = await claimed(own, "a");
-      return [ROWS.task(await childOf(await childOf(root))), () => post(own, `/tasks/${root.task.id}/cancel`, {})];
+      const grandchild = await childOf(await childOf(root));
+      // The request may be answered first, because a cancellation reaches each generation in a transaction of its own.
+      const cancelTree = () =>
+        post(own, `/tasks/${root.task.id}/cancel`, {}).then(() => fleet.reaches(grandchild.task, "cancelled", 60_000));
+      return [ROWS.task(grandchild), cancelTree];
     },
     async "count of a worker's outcomes"(own) {
       const claim = await claimed(own, "a");

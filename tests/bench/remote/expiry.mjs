@@ -15,6 +15,7 @@ const CREATING_MS = 10_000;
 const MINUTES = Number(process.env.BENCH_MINUTES ?? 20);
 /** The long run has a fixed rate, so that its row counts do not follow the speed of the machine. */
 const PER_SECOND = Number(process.env.BENCH_PER_SECOND ?? 200);
+const SMALL_TABLE_ROWS = 200;
 const ROOMY = ["drills.enabled=true", "limits.messages_per_agent={tokens=100000000,period_ms=1000,burst=100000000}"];
 const post = (system, path, body) => request(system, `/api/v1${path}`, body, () => undefined);
 
@@ -88,10 +89,13 @@ export async function expiry() {
   }
 }
 
-async function rowsOfAllTables({ postgres }) {
+async function rowCounts({ postgres }) {
   const tables = await postgres.query("SELECT relname FROM pg_stat_user_tables");
-  const counts = tables.map(([table]) => `(SELECT count(*) FROM ${table})`);
-  return Number(await postgres.query(`SELECT ${counts.join(" + ")}`));
+  const counts = await postgres.query(
+    tables.map(([table]) => `SELECT '${table}', count(*) FROM ${table}`).join(" UNION ALL "),
+  );
+  const rows = counts.reduce((sum, [, count]) => sum + Number(count), 0);
+  return { rows, ...Object.fromEntries(counts.map(([table, count]) => [`rows of ${table}`, Number(count)])) };
 }
 
 /** Files are left out, because one without a task is always kept for a day. */
@@ -113,19 +117,20 @@ export const level = () =>
     // The jobs run every 30 seconds, so this interval sees each part of their cycle.
     for (const end = Date.now() + MINUTES * 60_000; Date.now() < end; ) {
       await Promise.race([running, sleep(13_000)]);
-      samples.push({ created, rows: await rowsOfAllTables(system), MiB: residentKiB(system.server.process.pid) >> 10 });
+      samples.push({ created, MiB: residentKiB(system.server.process.pid) >> 10, ...(await rowCounts(system)) });
     }
     isOver = true;
     await running;
     const size = samples.length / 4;
-    const quarters = [0, 1, 2, 3].map((n) => {
-      const most = (name) => Math.max(...samples.slice(n * size, (n + 1) * size).map((sample) => sample[name]));
-      return { created: most("created"), rows: most("rows"), MiB: most("MiB") };
-    });
-    console.log("The highest values in each quarter of the run:");
-    console.table(quarters);
-    for (const name of ["rows", "MiB"]) {
-      const ratio = quarters[3][name] / quarters[1][name];
-      console.log(`${name}, last quarter to second: ${shown(ratio)} (${judged(ratio, atMost(1.25))})`);
+    const table = {};
+    for (const name of Object.keys(samples[0])) {
+      const values = samples.map((sample) => sample[name]);
+      const quarters = [0, 1, 2, 3].map((n) => Math.max(...values.slice(n * size, (n + 1) * size)));
+      if (name.startsWith("rows of") && quarters[3] < SMALL_TABLE_ROWS) continue;
+      const ratio = quarters[3] / quarters[1];
+      const goal = name === "created" ? "" : judged(ratio, atMost(1.25));
+      table[name] = { ...quarters, "last to second": shown(ratio), goal };
     }
+    console.log("The highest values in each quarter of the run:");
+    console.table(table);
   });
