@@ -142,6 +142,25 @@ async fn an_expired_question_keeps_its_time_through_a_message_and_a_lost_worker(
 }
 
 #[tokio::test]
+async fn a_root_no_longer_offers_the_expired_question_of_a_child_that_waits_for_a_worker() {
+    let node = TestNode::start().await;
+    let root = node.submit(json!({})).await;
+    let parent = node.claim().await.unwrap();
+    let record = json!([{ "name": "q", "kind": "question", "status": "waiting", "question": "q" }]);
+    let child = node.record(node.child_of(parent).await, record).await;
+    node.park(parent, json!({ "sleep_ms": 5 * DAY })).await;
+    let wait = json!({
+        "questions": [{ "id": "q", "kind": "input" }], "expires_ms": 2 * DAY, "sleep_ms": DAY, "wake_at_first": true,
+    });
+    node.park(child, wait).await;
+    assert_eq!(node.task(root).await.questions().count(), 1);
+    node.advance(3 * DAY).await;
+
+    assert_eq!(node.task(root).await.questions().count(), 0);
+    assert!(node.task(child.task).await.view().expired_questions.unwrap().contains_key("q"));
+}
+
+#[tokio::test]
 async fn each_try_of_a_race_and_its_retry_continue_the_newest_child() {
     let node = TestNode::start().await;
     let task = node.submit(json!({})).await;

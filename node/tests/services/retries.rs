@@ -7,6 +7,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::step_records::record::StepStatus;
 use muster_protocol::tasks::events::event::{Callback, NewEvent};
 use muster_protocol::tasks::lifecycle::event::{Event, Worker};
+use muster_protocol::tasks::record::terms::QueueRecord;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
@@ -261,4 +262,25 @@ async fn a_former_worker_of_another_owner_cannot_retry_its_way_back_into_a_tree(
     node.advance(1_000).await;
     assert_eq!(node.task(node.retry(child, json!({})).await).await.parent(), None);
     node.retry(parent, json!({})).await;
+}
+
+#[tokio::test]
+async fn a_retry_that_would_forget_a_child_is_refused_and_names_one_that_works() {
+    let node = TestNode::start().await;
+    let mut newest = node.submit(json!({})).await;
+    // The first task has no child, so the chain can do without it.
+    for run in 0..=QueueRecord::PREDECESSORS_MAX {
+        let claim = node.claim().await.unwrap();
+        if run == 1 {
+            node.complete(node.child_of(claim).await, json!("paid")).await.unwrap();
+        }
+        node.fail(claim).await;
+        newest = node.retry(newest, json!({})).await;
+    }
+    node.fail(node.claim().await.unwrap()).await;
+
+    let refusal = node.try_retry(newest, json!({})).await.unwrap_err();
+    assert_eq!(refusal.code, ErrorCode::LimitReached);
+    assert!(refusal.sentence().contains("`from: 0`"), "{refusal:?}");
+    node.retry(newest, json!({ "from": 0 })).await;
 }

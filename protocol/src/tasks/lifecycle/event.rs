@@ -380,6 +380,8 @@ pub enum Effect {
     },
     /// The task has ended with open questions of its own.
     QuestionsWithdrawn,
+    /// This question takes no answer any more, although its task stays open until a worker has replayed it.
+    QuestionExpired(String),
     /// This agent's claim has ended, and the task waits without a worker.
     Parked(AgentId),
     /// A parked task is back in its queue.

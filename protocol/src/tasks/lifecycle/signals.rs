@@ -3,7 +3,8 @@
 use super::event::{Effect, Signal};
 use super::job::Job;
 use crate::base::ids::TaskId;
-use crate::tasks::record::questions::{Answer, forwarded_id, original_id};
+use crate::base::json::Json;
+use crate::tasks::record::questions::{Answer, AnsweredBy, forwarded_id, original_id};
 use crate::tasks::record::{Ending, Task, TaskStatus};
 
 /// The signals that one of a job's effects sends, each with its receiver.
@@ -35,6 +36,11 @@ pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
         }
         Effect::Resumed(tasks) => tasks.iter().map(|task| (*task, Signal::Resume)).collect(),
         Effect::QuestionsWithdrawn => to_ancestors(Signal::Withdraw(job.id)),
+        Effect::QuestionExpired(question) => {
+            let error = Some(Json::of("the question has expired"));
+            let answer = Answer { question: forwarded_id(job.id, question), error, ..Answer::default() };
+            to_ancestors(Signal::Answer(Box::new(answer), AnsweredBy::Default))
+        }
         Effect::Steps(_, writes) => {
             let children = writes.withdrawn().filter_map(|record| record.child);
             let error = Ending::cancelled(Some("its parent no longer needs it")).document;

@@ -8,6 +8,9 @@ use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 
 impl QueueRecord {
+    /// A task remembers this many of the tasks that it continues.
+    pub const PREDECESSORS_MAX: usize = 100;
+
     /// The record for a retry of the task, with the same time to its deadline and no delay.
     #[must_use]
     pub fn for_retry(&self, task: TaskId, created_at: Timestamp, now: Timestamp) -> Box<Self> {
@@ -44,9 +47,6 @@ impl QueueRecord {
 
     /// Makes this the record of a task that continues `old`. `has_from` says that the caller chose the retry point.
     pub fn continue_from(&mut self, old: &Task, keeps_records: bool, has_from: bool) {
-        /// A task remembers this many of the tasks that it continues.
-        const PREDECESSORS_MAX: usize = 32;
-
         let earlier = old.queue.as_deref();
         self.retry_of = Some(old.id);
         self.recorded = keeps_records.then(|| Recorded { version: earlier.and_then(Self::version) });
@@ -59,7 +59,7 @@ impl QueueRecord {
                 earlier.map_or((1, 0), |record| (1 + record.continues.len(), record.continues_in_part.len()))
             }
         };
-        let mut all = [old.id].into_iter().chain(old.earlier_tasks()).take(PREDECESSORS_MAX);
+        let mut all = [old.id].into_iter().chain(old.earlier_tasks()).take(Self::PREDECESSORS_MAX);
         self.continues = all.by_ref().take(whole).collect();
         self.continues_in_part = all.by_ref().take(partly).collect();
         self.replaces = all.collect();

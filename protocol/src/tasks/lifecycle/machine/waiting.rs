@@ -68,6 +68,7 @@ impl Step<'_> {
                 .is_some_and(|at| at <= now && (is_woken || wakes_at.is_some_and(|woken| woken < at)))
             {
                 open.expired_at = open.expires_at.replace(now.plus_ms(DEADLINE_MS_DEFAULT));
+                self.effects.push(Effect::QuestionExpired(open.question.id.clone()));
             }
         }
     }
@@ -362,7 +363,7 @@ impl Step<'_> {
             Signal::DescendantAsks(task, true) => _ = waits.asking.insert(*task),
             Signal::DescendantAsks(task, false) => _ = waits.asking.remove(task),
             Signal::Ask(questions, expires_at) => self.ask(questions, *expires_at),
-            // The root takes the answer because it does not know of the expiry.
+            // The root has closed its copy, but the task's worker must still learn of the expiry.
             Signal::Answer(answer, _) if waits.has_expired(&answer.question) => {}
             Signal::Answer(answer, by) => self.take_answer(answer, *by),
             Signal::Withdraw(task) => {
