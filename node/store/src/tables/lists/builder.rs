@@ -224,8 +224,13 @@ impl Builder {
             // PostgreSQL refuses a statement that does not use all of its parameters.
             let unused = self.walked.iter().filter_map(|entries| entries.prefix.as_ref());
             let more = unused.fold(more, |more, (_, value)| format!("{more} AND {value} IS NOT NULL"));
+            // The order only serves to choose an index for a count. Most rows are completed, so any order finds those at once.
+            let is_most_rows =
+                part.side.is_none() && part.status == Some("completed") && self.range.is_empty();
+            let order =
+                if below.is_none() && is_most_rows { String::new() } else { format!("ORDER BY {order}") };
             return format!(
-                "SELECT id, {key} AS place FROM {table} WHERE {index}{more}{conditions}{} ORDER BY {order} LIMIT {limit}",
+                "SELECT id, {key} AS place FROM {table} WHERE {index}{more}{conditions}{} {order} LIMIT {limit}",
                 before(below)
             );
         }

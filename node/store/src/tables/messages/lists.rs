@@ -45,16 +45,16 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
     if is_queued {
         conditions += " AND open = true";
     }
-    // SQLite would otherwise pick the narrower index of all messages.
-    let received = if is_queued { "messages INDEXED BY messages_open" } else { "messages" };
+    // SQLite would otherwise pick the narrower index of all messages. For a sender it reads the whole index of open messages,
+    // which is usually far shorter than that sender's history.
+    let table = if is_queued { "messages INDEXED BY messages_open" } else { "messages" };
     let not_sent = format!(" AND NOT (from_agent {own})");
     let sides = match sides(filter) {
-        (true, true) => vec![
-            format!("messages WHERE from_agent {own}"),
-            format!("{received} WHERE to_agent {own}{not_sent}"),
-        ],
-        (true, false) => vec![format!("messages WHERE from_agent {own}")],
-        _ => vec![format!("{received} WHERE to_agent {own}")],
+        (true, true) => {
+            vec![format!("{table} WHERE from_agent {own}"), format!("{table} WHERE to_agent {own}{not_sent}")]
+        }
+        (true, false) => vec![format!("{table} WHERE from_agent {own}")],
+        _ => vec![format!("{table} WHERE to_agent {own}")],
     };
     let counted = sides
         .iter()
@@ -131,7 +131,10 @@ mod tests {
             (all.clone(), &["messages_by_sender (from_agent=?", "messages_by_recipient (to_agent=?"][..]),
             (status(MessageStatus::Failed), failed),
             (status(MessageStatus::Rejected), failed),
-            (status(MessageStatus::Queued), &["messages_open (to_agent=?"][..]),
+            (
+                status(MessageStatus::Queued),
+                &["messages_open (to_agent=?", "SCAN messages USING INDEX messages_open"][..],
+            ),
             (MessageFilter { to: Some(own), ..all.clone() }, &["messages_by_recipient (to_agent=?"][..]),
             (
                 MessageFilter { from: Some(other), ..status(MessageStatus::Failed) },
@@ -145,7 +148,8 @@ mod tests {
                 for index in expected {
                     assert!(plan.iter().any(|step| step.contains(index)), "{filter:?}: {index} in {plan:#?}");
                 }
-                assert!(plan.iter().all(|step| !step.starts_with("SCAN messages")), "{plan:#?}");
+                let mut scans = plan.iter().filter(|step| step.starts_with("SCAN messages"));
+                assert!(scans.all(|step| step.contains("messages_open")), "{plan:#?}");
             }
         }
         let one_side = statements(&MessageFilter { to: Some(own), ..all }).1;

@@ -91,7 +91,7 @@ impl Scope {
                 }
             }
             if let Some(owner) = self.owner
-                && (queries.is_empty() || self.time_after(sql, owner, 10 * most).await?.is_none())
+                && self.time_after(sql, owner, 10 * most).await?.is_none()
             {
                 break;
             }
@@ -100,8 +100,10 @@ impl Scope {
     }
 
     pub async fn pages(self, store: &SqlStore, selection: Selection) -> StoreResult<Vec<Page>> {
-        if let Some(tasks) =
-            store.read_scan(transaction!(|sql| self.few_tasks(sql, &selection).await)).await?
+        let has_tags = selection::tags_of(&selection).any(|tag| tagged_tasks(tag).is_some());
+        if has_tags
+            && let Some(tasks) =
+                store.read_scan(transaction!(|sql| self.few_tasks(sql, &selection).await)).await?
         {
             return Ok(tasks.chunks(PAGE_TASKS).map(|tasks| Page::Tasks(tasks.to_vec())).collect());
         }
