@@ -29,7 +29,7 @@ use crate::context::Context;
 use crate::expiry::Expiry;
 use crate::files::Files;
 use crate::ports::store::schedules::ScheduleSelection;
-use crate::ports::store::{ErasedTasks, IfLocked, Store, StoreResult, TurnRemoval};
+use crate::ports::store::{ErasedTasks, Locks, Store, StoreResult, TurnRemoval};
 use crate::queues::{Queues, Submissions};
 use crate::runtime::rate_limits::Buckets;
 use crate::settings::ConversationSettings;
@@ -148,7 +148,7 @@ impl Conversations {
     pub(crate) async fn delete_rows(&self, id: ConversationId) -> Result<(), Refusal> {
         let deleted = self.store().delete_conversation(id).await?;
         let client = deleted.owner.client;
-        self.erase(vec![deleted], IfLocked::Wait).await?;
+        self.erase(vec![deleted], Locks::Wait).await?;
         Ok(self.files.delete_released(vec![client]).await?)
     }
 
@@ -163,7 +163,7 @@ impl Conversations {
         Ok(Vec::new())
     }
 
-    async fn erase(&self, deleted: Vec<Conversation>, if_locked: IfLocked) -> Result<(), Refusal> {
+    async fn erase(&self, deleted: Vec<Conversation>, locks: Locks) -> Result<(), Refusal> {
         let ids: Vec<ConversationId> = deleted.iter().map(|conversation| conversation.id).collect();
         let clients = deleted.iter().map(|conversation| conversation.owner.client).collect();
         for Conversation { id, owner, open, .. } in deleted {
@@ -172,7 +172,7 @@ impl Conversations {
             self.cancel_all(open, None).await?;
         }
         while let Some(ErasedTasks { erased, open }) =
-            self.store().erase_conversations(ids.clone(), if_locked).await?
+            self.store().erase_conversations(ids.clone(), locks).await?
         {
             self.queues.hints.erased(erased);
             self.cancel_all(open, None).await?;
@@ -196,8 +196,7 @@ impl Conversations {
                 break;
             }
             previous.clone_from(&due);
-            self.erase(self.store().delete_idle_conversations(due, idle_since).await?, IfLocked::Skip)
-                .await?;
+            self.erase(self.store().delete_idle_conversations(due, idle_since).await?, Locks::Skip).await?;
         }
         run.end();
         Ok(())

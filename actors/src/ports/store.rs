@@ -60,7 +60,7 @@ pub use self::admin::{AdminQuery, AdminStore};
 pub use self::app_history::{AppHistoryStore, ChannelSpan, SavedPosition, SubscriptionKey};
 pub use self::apps::{AppStore, AppUsage};
 pub use self::conversations::{
-    ConversationStore, ErasedTasks, HistoryRequest, IfLocked, StateKey, StoredTurn, TurnRemoval,
+    ConversationStore, ErasedTasks, HistoryRequest, StateKey, StoredTurn, TurnRemoval,
 };
 pub use self::events::{EventFilter, EventStore, Recipients};
 pub use self::figures::FigureStore;
@@ -159,6 +159,15 @@ pub type StoreResult<T> = Result<T, StoreError>;
 
 /// Cap on the reported total of a list.
 pub const COUNTED_MAX: u64 = 10_000;
+
+/// What a transaction does about rows that another transaction has locked. Only PostgreSQL has such locks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Locks {
+    /// It waits, since most locks are held for a round trip or two.
+    Wait,
+    /// It leaves the work that would have to wait for a later transaction.
+    Skip,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page<T> {

@@ -87,10 +87,6 @@ fn had_claim(job: &Job) -> bool {
     matches!(&job.placement, Placement::Stored(entry) if entry.work.held().is_some())
 }
 
-const fn fails(bound: Bound) -> bool {
-    matches!(bound, Bound::Use(cap) if cap.fails)
-}
-
 fn is_for_running(need: &&Need<'_>) -> bool {
     matches!(need.bound, Bound::Running(_))
 }
@@ -164,7 +160,7 @@ impl<'a> Admission<'a> {
     pub fn want(&mut self, job: &Job, purpose: Purpose) {
         // A budget that fails decides nothing here, but a claim that says it has room saves the worker a request.
         for need in self.all_needs(job).filter(|_| !had_claim(job)).iter().flat_map(|needs| needs.iter()) {
-            if fails(need.bound) && !self.allowances.contains_key(&need.allowance) {
+            if need.bound.fails() && !self.allowances.contains_key(&need.allowance) {
                 self.wanted.add(WantedAllowance::new(
                     need.allowance,
                     need.owner,
@@ -221,7 +217,7 @@ impl<'a> Admission<'a> {
         let earlier = self.allowances.remove(&wanted.id);
         state.bound = wanted.bound.or(earlier.and_then(|earlier| earlier.state.bound)).or(state.bound);
         let holds_jobs = has_wait_lanes || state.is_spent(self.now);
-        if holds_jobs && !is_locked && wanted.bound.is_some_and(fails) {
+        if holds_jobs && !is_locked && wanted.bound.is_some_and(Bound::fails) {
             return false;
         }
         if holds_jobs && !is_locked {

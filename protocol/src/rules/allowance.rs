@@ -38,6 +38,14 @@ pub enum Bound {
     Use(Cap),
 }
 
+impl Bound {
+    /// Whether this is a budget that fails its tasks instead of holding them.
+    #[must_use]
+    pub const fn fails(self) -> bool {
+        matches!(self, Self::Use(cap) if cap.fails)
+    }
+}
+
 /// The document of an allowance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllowanceState {

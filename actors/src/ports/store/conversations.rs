@@ -14,7 +14,7 @@ use muster_protocol::conversations::view::Folded;
 use muster_protocol::conversations::window::Window;
 use muster_protocol::tasks::record::Task;
 
-use super::{Page, PageRequest, StoreResult};
+use super::{Locks, Page, PageRequest, StoreResult};
 
 #[derive(Clone, Copy, Debug)]
 pub struct HistoryRequest {
@@ -42,14 +42,6 @@ pub struct StateKey {
     pub task: TaskId,
     pub name: String,
     pub keeper: Keeper,
-}
-
-/// What a deletion does about rows that another transaction has locked.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IfLocked {
-    Wait,
-    /// It leaves them for a later run.
-    Skip,
 }
 
 /// One step in erasing a conversation's turns and their descendants.
@@ -143,7 +135,7 @@ pub trait ConversationStore: Send + Sync + 'static {
     async fn erase_conversations(
         &self,
         ids: Vec<ConversationId>,
-        if_locked: IfLocked,
+        locks: Locks,
     ) -> StoreResult<Option<ErasedTasks>>;
     /// Makes a turn a task of its own.
     async fn remove_turn(&self, id: ConversationId, task: TaskId, now: Timestamp)

@@ -8,11 +8,12 @@ use muster_actors::ports::store::Append;
 use muster_actors::runtime::inline;
 use muster_protocol::base::ids::TaskId;
 
-use super::append_transaction::{Locked, Request, Results, append_all};
+use super::append_transaction::{Request, Results, append_all};
 use super::journal_writer::JournalWriter;
 use super::tails::{Tails, is_plain};
 use crate::append::{AppendReply, BeginTasks};
 use crate::sql::Sql;
+use crate::sql::locks::Locks;
 use crate::sql::postgres::pool::Connection;
 
 pub(super) type Streams = HashSet<TaskId, RandomState>;
@@ -60,7 +61,7 @@ impl Batch {
     }
 
     /// Compacts and appends under the locks of the streams' rows. Returns what was skipped.
-    pub async fn write_locked(self, writer: &JournalWriter, locked: Locked, begin_tasks: BeginTasks) -> Self {
+    pub async fn write_locked(self, writer: &JournalWriter, locked: Locks, begin_tasks: BeginTasks) -> Self {
         let mut request = self.request(&writer.tails.lock(), locked, begin_tasks);
         let written = async move {
             if !request.to_attach.is_empty() {
@@ -89,7 +90,7 @@ impl Batch {
         inline::scope(|| self.answer(results, skipped))
     }
 
-    fn request(&self, known: &Tails, locked: Locked, begin_tasks: BeginTasks) -> Request<'_> {
+    fn request(&self, known: &Tails, locked: Locks, begin_tasks: BeginTasks) -> Request<'_> {
         let tails: HashMap<_, _> =
             self.streams.iter().filter_map(|task| Some((*task, known.committed_tail(*task)?))).collect();
         // Detaching takes a commit, so attach only the streams that are likely to go on with tokens.

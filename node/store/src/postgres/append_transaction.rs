@@ -17,16 +17,9 @@ use crate::append::{BeginTasks, checkpoints};
 use crate::logs::journals::{self, Attachment};
 use crate::logs::segments::{self, KEYED_SEQ_MAX, Packed};
 use crate::logs::{pending, rows};
+use crate::sql::locks::Locks;
 use crate::sql::pages::whole;
-
 use crate::sql::{Failure, Row, Sql, Value};
-
-/// What a transaction does about a stream whose row another has locked.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Locked {
-    Skip,
-    Wait,
-}
 
 /// The result of each append; `None` if it has none yet.
 pub(super) type Results = Vec<Option<StoreResult<()>>>;
@@ -39,7 +32,7 @@ pub(super) struct Request<'a> {
     /// This node's current journal. There is none while an older node runs.
     pub journal: Option<i64>,
     pub to_attach: Streams,
-    pub locked: Locked,
+    pub locked: Locks,
     pub begin_tasks: BeginTasks,
 }
 
@@ -99,7 +92,7 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
     }
     checkpoints::save_appended(sql, &accepted).await?;
     let is_skipped = |task: &TaskId| {
-        request.locked == Locked::Skip && !streams.contains_key(task) && !pending.contains(task)
+        request.locked == Locks::Skip && !streams.contains_key(task) && !pending.contains(task)
     };
     let skipped: Streams = request.streams.iter().copied().filter(is_skipped).collect();
     let results = appends
@@ -114,13 +107,13 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
 }
 
 /// All nodes lock in this order, to avoid deadlocks. An append that starts its task also changes the task's row.
-const fn lock_query(locked: Locked) -> &'static str {
+const fn lock_query(locked: Locks) -> &'static str {
     match locked {
-        Locked::Wait => {
+        Locks::Wait => {
             "SELECT task, epoch, last_seq, closed, packed_bytes > 0, journal FROM streams WHERE task = ANY(?1)
              ORDER BY task FOR NO KEY UPDATE"
         }
-        Locked::Skip => {
+        Locks::Skip => {
             "SELECT task, epoch, last_seq, closed, packed_bytes > 0, journal FROM streams WHERE task = ANY(?1)
              AND (task <> ALL(?2) OR (SELECT true FROM tasks WHERE id = task FOR NO KEY UPDATE SKIP LOCKED))
              ORDER BY task FOR NO KEY UPDATE SKIP LOCKED"
@@ -130,7 +123,7 @@ const fn lock_query(locked: Locked) -> &'static str {
 
 async fn lock(sql: &Sql<'_>, request: &Request<'_>) -> Result<LockedStreams, Failure> {
     let mut values = vec![Value::ids(request.streams.iter().copied())];
-    if request.locked == Locked::Skip {
+    if request.locked == Locks::Skip {
         values.push(Value::ids(
             request.appends.iter().filter(|append| append.begins_task).map(|append| append.task),
         ));

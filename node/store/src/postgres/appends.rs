@@ -26,9 +26,9 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
 use super::append_batch::{Batch, Streams};
-use super::append_transaction::Locked;
 use super::journal_writer::{self, JournalWriter};
 use crate::append::{self, AppendReply, BeginTasks};
+use crate::sql::locks::Locks;
 use crate::sql::postgres::pool::Pool;
 
 /// A journal that lives longer makes better segments, but reading a tail searches all the journal's rows.
@@ -124,7 +124,7 @@ enum Commit {
     Journal,
     /// A commit that also compacts streams out of an earlier journal.
     Rotation,
-    Locked(Locked),
+    Locked(Locks),
     /// A commit that pauses, and then tries again to lock the streams that were skipped.
     Later,
 }
@@ -156,7 +156,7 @@ impl Dispatcher {
             }
             let entries = self.next_entries().await;
             let due = self.advance_rotation();
-            let commit = if due.is_empty() { Commit::Locked(Locked::Skip) } else { Commit::Rotation };
+            let commit = if due.is_empty() { Commit::Locked(Locks::Skip) } else { Commit::Rotation };
             let (journaled, locked) = self.divide(entries, due);
             self.begin(journaled, Commit::Journal);
             self.begin(locked, commit);
@@ -170,9 +170,8 @@ impl Dispatcher {
 
     /// Commits that wait for a lock may take only half of the connections, so that other streams go on.
     fn commit_for_locked(&self) -> Commit {
-        let waiting =
-            self.busy.values().filter(|(commit, _)| *commit == Commit::Locked(Locked::Wait)).count();
-        if waiting < self.appenders.div_ceil(2) { Commit::Locked(Locked::Wait) } else { Commit::Later }
+        let waiting = self.busy.values().filter(|(commit, _)| *commit == Commit::Locked(Locks::Wait)).count();
+        if waiting < self.appenders.div_ceil(2) { Commit::Locked(Locks::Wait) } else { Commit::Later }
     }
 
     /// Takes the waiting entries of streams that are in no commit. A second write to the journal would only wait for its fence.
@@ -235,11 +234,11 @@ impl Dispatcher {
         let running = self.running.spawn(async move {
             let locked = match commit {
                 Commit::Journal => return batch.write_to_journal(&writer).await,
-                Commit::Rotation => Locked::Skip,
+                Commit::Rotation => Locks::Skip,
                 Commit::Locked(locked) => locked,
                 Commit::Later => {
                     tokio::time::sleep(LOCK_AGAIN).await;
-                    Locked::Skip
+                    Locks::Skip
                 }
             };
             Box::pin(batch.write_locked(&writer, locked, begin_tasks)).await
@@ -260,7 +259,7 @@ impl Dispatcher {
                     None => return,
                     Some(Ok((id, undone))) => {
                         let was_refused = matches!(self.busy.remove(&id), Some((Commit::Journal, _)));
-                        self.begin(undone, if was_refused { Commit::Locked(Locked::Skip) } else { self.commit_for_locked() });
+                        self.begin(undone, if was_refused { Commit::Locked(Locks::Skip) } else { self.commit_for_locked() });
                     }
                     Some(Err(crashed)) => {
                         let streams = self.busy.remove(&crashed.id()).into_iter().flat_map(|(_, streams)| streams);

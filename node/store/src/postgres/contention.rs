@@ -10,6 +10,7 @@ use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use crate::sql::locks::Locks;
 use crate::sql::postgres::pool::Pool;
@@ -79,12 +80,14 @@ impl Contention {
         now: Timestamp,
         statements: &(dyn Fn(Locks) -> Statements + Sync),
     ) -> StoreResult<Output> {
+        let began = Instant::now();
+        let current_time = || now.plus_ms(i64::try_from(began.elapsed().as_millis()).unwrap_or_default());
         let trying = async {
             loop {
                 let permit = self.separate.acquire().await;
-                let locks = self.locks(now);
+                let locks = self.locks(current_time());
                 match write(pool, Some(lock_wait), &statements(locks)).await {
-                    Err(StoreError::Locked) if locks == Locks::Wait => self.begin_skipping(now),
+                    Err(StoreError::Locked) if locks == Locks::Wait => self.begin_skipping(current_time()),
                     Err(StoreError::Locked) => {}
                     result => return result,
                 }

@@ -2,15 +2,9 @@
 
 use std::collections::HashSet;
 
-use super::{Dialect, Failure, Sql, Value};
+pub use muster_actors::ports::store::Locks;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Locks {
-    /// It waits, since most locks are held for a round trip or two.
-    Wait,
-    /// It leaves out the work that would have to wait. Only PostgreSQL uses this.
-    Skip,
-}
+use super::{Dialect, Failure, Sql, Value};
 
 /// Rows that are found by one id, and the strength of their lock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,5 +1,6 @@
 //! Deletes the chunks of ended tasks: those of many short streams at once, and a long stream in parts.
 
+use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 
@@ -48,6 +49,10 @@ pub async fn purge(sql: &Sql<'_>, ended_before: Timestamp, rows_max: usize) -> R
     let asked = values![ended_before, streams_max(sql.dialect())];
     let mut due: Vec<(TaskId, usize)> = sql.many(&due, &asked, |row| Ok((row.take()?, row.take()?))).await?;
     let busy = STREAMS.try_lock(sql, due.iter().map(|(task, _)| *task.as_bytes()).collect()).await?;
+    if busy.len() == streams_max(sql.dialect()) {
+        // More may be due behind them, so the caller must not take this for the end of the backlog.
+        return Err(StoreError::Locked.into());
+    }
     due.retain(|(task, _)| !busy.contains(task.as_bytes()));
     let Some(&(first, _)) = due.first() else { return Ok(0) };
     let (whole, chunks) = first_within(&due, rows_max);

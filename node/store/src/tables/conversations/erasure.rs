@@ -1,6 +1,6 @@
 //! Deletes conversations: marks them at once, and erases their tasks a few at a time. Their rows stay, for the ledger.
 
-use muster_actors::ports::store::{ErasedTasks, IfLocked};
+use muster_actors::ports::store::{ErasedTasks, Locks};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -79,9 +79,9 @@ async fn mark_locked(sql: &Sql<'_>, conversations: &mut [Conversation]) -> Resul
 pub async fn erase_some(
     sql: &Sql<'_>,
     ids: &[ConversationId],
-    if_locked: IfLocked,
+    locks: Locks,
 ) -> Result<Option<ErasedTasks>, Failure> {
-    let skip = if if_locked == IfLocked::Skip { " SKIP LOCKED" } else { "" };
+    let skip = if locks == Locks::Skip { " SKIP LOCKED" } else { "" };
     let lock = format!(
         "SELECT id FROM conversations WHERE id = ANY(?1) AND is_deleted IS TRUE ORDER BY id FOR UPDATE{skip}"
     );
@@ -99,11 +99,11 @@ pub async fn erase_some(
     let asked = [Value::ids(ids), tasks_max(sql.dialect()).into()];
     let mut found: Vec<(Task, usize, usize)> =
         sql.many(&list, &asked, |row| Ok((read_task(row)?, row.take()?, row.take()?))).await?;
-    if if_locked == IfLocked::Skip {
+    if locks == Locks::Skip {
         let free = tasks::try_lock(sql, found.iter().map(|(task, ..)| task.id).collect()).await?;
         found.retain(|(task, ..)| free.contains(&task.id));
     }
-    let is_done = found.is_empty() && if_locked == IfLocked::Skip;
+    let is_done = found.is_empty() && locks == Locks::Skip;
     let (mut ended, open): (Vec<_>, Vec<_>) =
         found.into_iter().partition(|(task, ..)| task.status.is_final());
     let documents: Vec<_> = ended.iter().map(|(task, _, kib)| (task.id, *kib)).collect();

@@ -13,7 +13,7 @@ use std::sync::LazyLock;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    ConversationStore, ErasedTasks, HistoryRequest, IfLocked, Page, PageRequest, StateKey, StoreError,
+    ConversationStore, ErasedTasks, HistoryRequest, Locks, Page, PageRequest, StateKey, StoreError,
     StoreResult, StoredTurn, TurnRemoval,
 };
 use muster_protocol::base::error_code::Refusal;
@@ -314,8 +314,8 @@ impl ConversationStore for SqlStore {
     async fn erase_conversations(
         &self,
         ids: Vec<ConversationId>,
-        if_locked: IfLocked,
+        locks: Locks,
     ) -> StoreResult<Option<ErasedTasks>> {
-        self.write(transaction!(|sql| erasure::erase_some(sql, &ids, if_locked).await)).await
+        self.write(transaction!(|sql| erasure::erase_some(sql, &ids, locks).await)).await
     }
 }

@@ -54,8 +54,13 @@ pub async fn apply(
         deferred = blocked.tasks;
     }
     let batch = rest.as_ref().unwrap_or(batch);
-    let outcomes = KnownOutcomes::read(sql, ending_agents(batch), locks);
-    let (outcomes, decided) = try_join(outcomes, Box::pin(decide(sql, batch, rules, &mut loader))).await?;
+    let outcomes = Box::pin(KnownOutcomes::read(sql, ending_agents(batch), locks));
+    let deciding = Box::pin(decide(sql, batch, rules, &mut loader));
+    let (outcomes, decided) = match locks {
+        Locks::Wait => try_join(outcomes, deciding).await?,
+        // Deciding may then roll back to a savepoint, which would also undo a statement that ran beside it.
+        Locks::Skip => (outcomes.await?, deciding.await?),
+    };
     let (mut jobs, mut rule_changes, result) = decided;
     let mut result = BatchResult { deferred, ..result };
     locks::read_inputs(sql, &mut jobs).await?;

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, HashSet};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::Batch;
-use muster_protocol::rules::allowance::Bound;
 use muster_protocol::rules::rulebook::Rulebook;
 use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::record::Task;
@@ -81,7 +80,7 @@ impl NeededSharedRows {
     fn add_allowances(&mut self, of: &Task, rules: &Rulebook, now: Timestamp, task: TaskId) {
         // A claim does not lock a budget that fails.
         let needs = rules.needs(of, now).into_iter().flatten();
-        let locked = needs.filter(|need| !matches!(need.bound, Bound::Use(cap) if cap.fails));
+        let locked = needs.filter(|need| !need.bound.fails());
         self.add(allowances::SHARED_ROWS, locked.map(|need| need.allowance), task);
     }
 
