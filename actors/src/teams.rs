@@ -15,9 +15,11 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
+use muster_protocol::messages::message::check_key;
 use muster_protocol::reports::analytics::Event;
-use muster_protocol::teams::{Action, Change, Command, Entry, EntryKind, Team, TeamEvent};
+use muster_protocol::teams::{Action, Change, Command, Entry, EntryKind, Team, TeamEvent, VoteRequest};
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic, team_member_topic, team_topic};
 use serde::Deserialize;
 
@@ -267,6 +269,10 @@ impl Teams {
                 let message = "there is no such escalation";
                 return Err(Refusal::field(ErrorCode::NotFound, "escalation_id", message));
             }
+        }
+        if let Action::OpenVote(_, VoteRequest { key: Some(key), .. }) = &action {
+            check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
+            self.context.upgrades.require(Feature::DealKeys).await?;
         }
         let content_bytes = match &action {
             Action::Say(content) => Some(content.as_bytes().len()),

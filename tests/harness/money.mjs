@@ -132,5 +132,6 @@ const EVENTS = [
   "transfer_complete",
   "transfer_rejected",
   "dispute_opened",
+  "channel_closing",
   "channel_closed",
 ];

@@ -27,7 +27,7 @@ files_of() {
       lines postgres:tests/store/{damage,damage-outside-tasks,erasure,retention,quotas}.test.mjs
       lines postgres:tests/{files/{transfers,holders},conversations/{lists,states}}.test.mjs
       lines postgres:tests/compat/{releases,copy}.test.mjs
-      lines postgres:tests/{console/admin-api,rest/null-characters,hosted/durable}.test.mjs
+      lines postgres:tests/{console/admin-api,rest/null-characters,hosted/durable,money/recovery}.test.mjs
       lines tests/{store/{postgres-providers,round-trips},queues/query-plans,tasks/statement-count}.test.mjs
       ;;
     cluster)

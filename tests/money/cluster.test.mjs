@@ -98,7 +98,13 @@ describe("money on two nodes", () => {
         b.ask("close", closing),
         b.ask("dispute", { reason: "why" }),
       ]);
-      assert.equal(closed.filter(({ refused }) => !refused).length, 1, JSON.stringify(closed));
+      // The second closing is a repeat of the first.
+      const isDisputed = !closed[2].refused;
+      assert.deepEqual(
+        closed.map(({ refused }) => !refused),
+        [!isDisputed, !isDisputed, isDisputed],
+        JSON.stringify(closed),
+      );
     }
     await assertSound(world.one);
   });

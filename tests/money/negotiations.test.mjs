@@ -212,11 +212,8 @@ onNegotiationsNode("negotiations", [], (world) => {
     assert.equal((await world.ok("GET", `/negotiations/${id}`, client)).round, 1, "nothing was changed");
     // Hex and base64url are other spellings of the same.
     assert.equal((await push("offer", { amount: "100", signature: signature.toString("hex") })).status, "ok");
-    assert.equal(
-      reasonOf(await push("offer", { amount: "100", signature: signature.toString("hex") })),
-      "invalid_signature",
-      "sent again",
-    );
+    const repeat = await push("offer", { amount: "100", signature: signature.toString("hex") });
+    assert.equal(repeat.response.round, 2, "a repeat returns the recorded offer");
     const next = provider.signer.bytes(offerText(id, provider, 2, "99")).toString("base64url");
     assert.equal((await push("offer", { amount: "99", signature: next })).status, "ok");
     const mine = await world.channel(client, id);

@@ -609,7 +609,7 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
     );
   });
 
-  test("closing takes both signatures over the same bytes, the whole total, and nothing pending", async () => {
+  test("closing at once takes both signatures over the same bytes, the whole total, and nothing pending", async () => {
     const { server } = world;
     const pair = await openChannel(server);
     const [one, other] = await pair.join(world.connections);
@@ -627,9 +627,9 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
       );
     }
     assert.equal(
-      (await one.ask("close", { ...pair.closing("7.5", "12.5", 1), signature_b: undefined })).refused.reason,
+      (await one.ask("close", { ...pair.closing("7.5", "12.5", 1), signature_a: undefined })).refused.reason,
       "invalid_payload",
-      "none closes it alone",
+      "the sender's own signature is required",
     );
     assert.equal(
       (await one.ask("close", pair.closing("10", "10", 0))).refused.reason,
@@ -657,7 +657,8 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
         ["102", "0"],
       ],
     );
-    assert.deepEqual((await other.ask("close", pair.closing("8", "12", 2))).refused, {
+    assert.equal((await other.ask("close", pair.closing("8", "12", 2))).status, "closed", "a repeat is no error");
+    assert.deepEqual((await other.ask("close", pair.closing("9", "11", 2))).refused, {
       reason: "channel_not_open",
       status: "closed",
     });
@@ -669,8 +670,13 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
   });
 });
 
-onPaymentsNode("limits of signed events", [`limits.joins_per_agent=${rate(4, 1, 600_000)}`], (world) => {
-  test("signed events have the same bucket as joins of the agent on the main socket", async () => {
+const FEW_EVENTS = [
+  `limits.joins_per_agent=${rate(2, 1, 600_000)}`,
+  `limits.payment_events_per_agent=${rate(3, 1, 600_000)}`,
+];
+
+onPaymentsNode("rate limits", FEW_EVENTS, (world) => {
+  test("payments have a rate limit of their own, which does not keep an agent from its mailbox", async () => {
     const pair = await openChannel(world.server);
     const [one, other] = await pair.join(world.connections);
     const { propose } = await pair.transfer(pair.a, "1");
@@ -680,6 +686,7 @@ onPaymentsNode("limits of signed events", [`limits.joins_per_agent=${rate(4, 1, 
     const { refused } = await one.ask("propose_transfer", propose);
     assert.equal(refused.reason, "rate_limited");
     assert.ok(refused.retry_after_ms > 0);
+    assert.equal((await join(one.socket.channel(`messages:${pair.a.id}`, {}))).status, "ok");
     assert.equal((await pair.show()).pending, null);
     assert.equal(
       (await other.ask("reject_transfer", {})).refused.reason,

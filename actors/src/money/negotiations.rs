@@ -14,8 +14,9 @@ use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limit;
-use muster_protocol::money::negotiation::agreement::Agreement;
-use muster_protocol::money::negotiation::request::OpenRequest;
+use muster_protocol::messages::message::check_key;
+use muster_protocol::money::negotiation::agreement::{Agreement, Document};
+use muster_protocol::money::negotiation::request::{AcceptRequest, OpenRequest};
 use muster_protocol::money::negotiation::{
     Change, Command, Negotiation, NegotiationEvent, Opening, Party, Settings, Side, View,
 };
@@ -207,10 +208,35 @@ impl Negotiations {
         self.sessions.ask(id, command).await
     }
 
-    /// Generates an id for a new agreement.
-    #[must_use]
-    pub fn agreement_id(&self) -> AgreementId {
-        AgreementId::new(self.context.environment.now(), self.context.environment.id_entropy())
+    /// Accepts the other side's offer. Returns the negotiation and its agreement.
+    pub async fn accept(
+        &self,
+        id: NegotiationId,
+        agent: &Agent,
+        request: AcceptRequest,
+    ) -> Result<(Negotiation, Json), Refusal> {
+        if let Some(key) = &request.key {
+            check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
+        }
+        let environment = &self.context.environment;
+        let command =
+            request.clone().command(agent, AgreementId::new(environment.now(), environment.id_entropy()));
+        match self.ask(id, command).await {
+            Ok(outcome) => Ok((outcome.negotiation, outcome.agreement.ok_or(ErrorCode::Internal)?)),
+            // A negotiation is accepted only once, so the signature identifies the request and its key need not be stored.
+            Err(refusal) if refusal.code == ErrorCode::SessionNotOpen && request.key.is_some() => {
+                let negotiation = self.stored(id).await?;
+                let Some(agreement) = negotiation.agreement else { return Err(refusal) };
+                let document = self.agreement(agreement).await?.document;
+                let is_repeat =
+                    document.parse::<Document>().is_ok_and(|Document { accept, amount, .. }| {
+                        (accept.agent_id, Some(accept.signature)) == (agent.id, request.signature)
+                            && request.amount.is_none_or(|asked| asked == amount)
+                    });
+                if is_repeat { Ok((negotiation, document)) } else { Err(refusal) }
+            }
+            Err(refusal) => Err(refusal),
+        }
     }
 
     /// Ends expired negotiations.
@@ -259,7 +285,7 @@ impl Negotiations {
         self.context.quotas.admit(client.owner, RECORD_BYTES + negotiation.terms.as_bytes().len()).await?;
         let limit = limit!(self.context.limits, negotiations_open_per_agent_max);
         match self.context.store.create_negotiation(negotiation.clone(), limit.value).await {
-            Err(StoreError::AlreadyExists) => return Err(self.taken(negotiation.id, caller.id).await),
+            Err(StoreError::AlreadyExists) => return self.opened_before(&negotiation, caller.id).await,
             created => created.map_err(|error| error.at(limit))?,
         }
         let told = session(&negotiation, now);
@@ -269,13 +295,19 @@ impl Negotiations {
         Ok(negotiation)
     }
 
-    /// The error for an id already in use. An outsider learns only that it must pick another.
-    async fn taken(&self, id: NegotiationId, by: AgentId) -> Refusal {
-        match self.context.store.negotiation(id).await {
-            Ok(there) if there.side_of(by).is_some() => {
-                Refusal::field(ErrorCode::AlreadyExists, "session_id", "this id is already in use")
+    /// The negotiation that has the id of a new one, if the request is a repeat. An outsider learns only that it must pick
+    /// another id.
+    async fn opened_before(&self, new: &Negotiation, by: AgentId) -> Result<Negotiation, Refusal> {
+        match self.stored(new.id).await? {
+            earlier if earlier.has_opening_of(new) => Ok(earlier),
+            earlier if earlier.side_of(by).is_some() => {
+                Err(Refusal::field(ErrorCode::AlreadyExists, "session_id", "this id is already in use"))
             }
-            _ => Refusal::field(ErrorCode::InvalidPayload, "session_id", "cannot be used: pick a new UUID"),
+            _ => Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "session_id",
+                "cannot be used: pick a new UUID",
+            )),
         }
     }
 

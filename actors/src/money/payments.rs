@@ -16,11 +16,16 @@ use muster_protocol::base::idempotency::KEPT_MS;
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::limits::check_document;
+use muster_protocol::messages::message::check_key;
 use muster_protocol::money::ledger::{Entry, Side};
 use muster_protocol::money::payment_channel::machine::{Action, Audience, Command, Periods, Step};
-use muster_protocol::money::payment_channel::request::{OpenRequest, Resolution};
+use muster_protocol::money::payment_channel::receipt::{
+    Receipt, ReceiptQuery, check_same_amount, fingerprint,
+};
+use muster_protocol::money::payment_channel::request::{OpenRequest, Resolution, SignedTransfer};
 use muster_protocol::money::payment_channel::{Channel, ChannelStatus};
 use muster_protocol::reports::analytics::Event;
 use muster_protocol::tasks::record::payment::RequestHash;
@@ -31,12 +36,14 @@ use crate::context::Context;
 use crate::ports::store::storage::RECORD_BYTES;
 use crate::ports::store::{Page, PageRequest, Store, StoreError, StoreResult};
 use crate::reports::analytics::Analytics;
+use crate::runtime::rate_limits::Buckets;
 use crate::runtime::session::{Decision, Rules, Sessions};
 use crate::runtime::supervisor::ChildSpec;
 
 pub struct Payments {
     context: Arc<Context>,
     sessions: Sessions<PaymentRules>,
+    events: Buckets<AgentId>,
 }
 
 /// Loads, updates and publishes payment channels.
@@ -70,7 +77,10 @@ impl Rules for PaymentRules {
 
     async fn save(&self, before: &Channel, step: &Step) -> StoreResult<Channel> {
         let after = step.after.clone();
-        self.context.store.save_payment_channel(before.version, after.clone(), step.entry.clone()).await?;
+        self.context
+            .store
+            .save_payment_channel(before.version, after.clone(), step.entry.clone(), step.receipt)
+            .await?;
         Ok(after)
     }
 
@@ -107,11 +117,24 @@ fn period(ms: u64) -> i64 {
 impl Payments {
     #[must_use]
     pub fn new(context: &Arc<Context>, analytics: Arc<Analytics>) -> Self {
-        let periods = Periods { proposal_ms: period(context.limits.payment_proposal_ms) };
+        let periods = Periods {
+            proposal_ms: period(context.limits.payment_proposal_ms),
+            notice_ms: period(context.limits.payment_close_notice_ms),
+        };
         let rules = PaymentRules { context: context.clone(), analytics, periods };
         let live_max = limit!(context.limits, payment_channels_live_max);
         let sessions = Sessions::new(rules, live_max, context.environment.clone(), context.metrics.clone());
-        Self { sessions, context: context.clone() }
+        Self {
+            sessions,
+            context: context.clone(),
+            events: Buckets::new(context.limits.payment_events_per_agent),
+        }
+    }
+
+    /// Counts an event that an agent has sent to one of its channels against its rate limit.
+    pub(crate) fn take_event(&self, agent: AgentId) -> Result<(), Refusal> {
+        let taken = self.events.take(agent, self.context.environment.monotonic_ms());
+        taken.map_err(|wait_ms| limit!(self.context.limits, payment_events_per_agent).exceeded(wait_ms))
     }
 
     /// The child spec of the payment channel supervisor.
@@ -195,7 +218,60 @@ impl Payments {
     /// # Errors
     /// The rules reject it, or its reason or evidence is too large.
     pub async fn act(&self, id: PaymentChannelId, agent: AgentId, action: Action) -> Result<Json, Refusal> {
-        match &action {
+        self.check(&action).await?;
+        // A repeat under a key may have the next nonce, which the rules would take for a new transfer.
+        if matches!(&action, Action::Propose(transfer) if transfer.key.is_some())
+            && let Some(receipt) = self.receipt_for(id, agent, &action).await?
+        {
+            return Ok(receipt.reply(&self.stored(id).await?));
+        }
+        match Box::pin(self.apply(id, agent, action.clone())).await {
+            Err(refusal) => {
+                let receipt = self.receipt_for(id, agent, &action).await?.ok_or(refusal)?;
+                Ok(receipt.reply(&self.stored(id).await?))
+            }
+            answer => answer,
+        }
+    }
+
+    async fn apply(&self, id: PaymentChannelId, agent: AgentId, action: Action) -> Result<Json, Refusal> {
+        // A transfer leaves a receipt and a ledger entry, which count towards the quota of the channel's opener.
+        if matches!(action, Action::Propose(_)) {
+            let opener = self.store().agent(self.stored(id).await?.agent_a).await?;
+            self.context.quotas.admit_running(opener.owner, RECORD_BYTES).await?;
+        }
+        self.sessions.ask(id, Command::Party(agent, action)).await
+    }
+
+    /// The executed transfer that an action repeats, if any.
+    async fn receipt_for(
+        &self,
+        id: PaymentChannelId,
+        agent: AgentId,
+        action: &Action,
+    ) -> Result<Option<Receipt>, Refusal> {
+        let (Action::Propose(transfer) | Action::Acknowledge(transfer)) = action else { return Ok(None) };
+        let is_proposal = matches!(action, Action::Propose(_));
+        if let Some(key) = transfer.key_hash(agent).filter(|_| is_proposal) {
+            let found = self.store().transfer_receipt(id, ReceiptQuery::Key(key)).await?;
+            found.iter().try_for_each(|receipt| check_same_amount(receipt.amount, transfer))?;
+            return Ok(found);
+        }
+        let sent = fingerprint(agent, transfer.amount, &transfer.signature);
+        let found = self.store().transfer_receipt(id, ReceiptQuery::Nonce(transfer.nonce)).await?;
+        Ok(found
+            .filter(|receipt| sent == if is_proposal { receipt.proposal } else { receipt.acknowledgement }))
+    }
+
+    async fn check(&self, action: &Action) -> Result<(), Refusal> {
+        match action {
+            Action::Propose(SignedTransfer { key: Some(key), .. }) => {
+                check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
+                self.context.upgrades.require(Feature::DealKeys).await?;
+            }
+            Action::Close(request) if !request.has_both_signatures() => {
+                self.context.upgrades.require(Feature::DealKeys).await?;
+            }
             Action::Reject(rejection) => {
                 rejection.reason.as_deref().map_or(Ok(()), |reason| self.check_reason(reason))?;
             }
@@ -209,7 +285,7 @@ impl Payments {
             }
             _ => {}
         }
-        self.sessions.ask(id, Command::Party(agent, action)).await
+        Ok(())
     }
 
     fn check_reason(&self, reason: &str) -> Result<(), Refusal> {
@@ -228,7 +304,7 @@ impl Payments {
         self.sessions.ask(id, Command::Resolve(resolution)).await
     }
 
-    /// Expires overdue proposals and unaccepted channels.
+    /// Expires overdue proposals and unaccepted channels, and pays out those whose notice period has ended.
     pub async fn sweep(&self) -> Result<(), Refusal> {
         self.sessions.sweep().await
     }

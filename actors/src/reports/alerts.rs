@@ -59,8 +59,8 @@ const AGENTS_MAX: usize = 10_000;
 const FAILING_MS: u64 = 60_000;
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 86_400_000;
-/// Alerts derived from figures, which are the same on all nodes.
-const FROM_FIGURES: &[Kind] = &[Kind::FailureRate, Kind::Stalled, Kind::DeadLetters];
+/// Alerts derived from the stores, which are the same on all nodes.
+const FROM_STORES: &[Kind] = &[Kind::FailureRate, Kind::Stalled, Kind::DeadLetters, Kind::PaymentDispute];
 
 impl Alerts {
     #[must_use]
@@ -160,11 +160,23 @@ impl Alerts {
         }
         self.look_at_gone().await?;
         if self.presence.is_first_of_nodes() {
+            self.look_at_disputes().await?;
             self.look_at_figures().await
         } else {
-            self.forget(FROM_FIGURES);
+            self.forget(FROM_STORES);
             Ok(())
         }
+    }
+
+    /// Raises an alert for both sides of each disputed payment channel, and clears the others.
+    async fn look_at_disputes(&self) -> StoreResult<()> {
+        let parties: BTreeSet<AgentId> =
+            self.context.store.disputing_agents(AGENTS_MAX).await?.into_iter().collect();
+        let active = self.told.lock().book.agents(Kind::PaymentDispute);
+        for agent in active.into_iter().chain(parties.clone()) {
+            self.note(agent, Kind::PaymentDispute, parties.contains(&agent).then_some(Severity::Error)).await;
+        }
+        Ok(())
     }
 
     /// Checks the next page of agents in id order, starting over after the last.

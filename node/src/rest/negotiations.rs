@@ -1,7 +1,7 @@
 //! Negotiations, their signed agreements, and the server key that verifies those.
 
 use muster_actors::ports::store::NegotiationFilter;
-use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId};
 use muster_protocol::base::json::Json;
 use muster_protocol::money::negotiation::agreement::Document;
@@ -81,17 +81,17 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<NegotiationId>) -> Hand
     Answer::ok(&shown(&app, &visible(&app, &caller, id).await?))
 }
 
-/// Runs a negotiation command as one of the parties.
-async fn ask(
-    app: &App,
-    caller: &Caller,
-    id: NegotiationId,
-    command: Command,
-) -> Result<muster_actors::money::negotiations::Outcome, Refused> {
-    // Authorize first, so that outsiders cannot use up slots for live negotiations.
+/// This comes before any command, so that outsiders cannot use up the slots for live negotiations.
+async fn require_party(app: &App, caller: &Caller, id: NegotiationId) -> Result<(), Refused> {
     let negotiation = app.core.negotiations.read(id).await?;
     negotiation.side_of(caller.principal.acting_agent()?).ok_or(ErrorCode::NotFound)?;
-    Ok(app.core.negotiations.ask(id, command).await?)
+    Ok(())
+}
+
+/// Runs a command as one of the parties, and answers with the negotiation.
+async fn ask(app: &App, caller: &Caller, id: NegotiationId, command: Command) -> Handled {
+    require_party(app, caller, id).await?;
+    Answer::ok(&shown(app, &app.core.negotiations.ask(id, command).await?.negotiation))
 }
 
 /// Makes an offer: the same as `offer` on the channel.
@@ -105,7 +105,7 @@ pub async fn counter(
     Body(request): Body<OfferRequest>,
 ) -> Handled {
     let command = request.command(caller.acting()?);
-    Answer::ok(&shown(&app, &ask(&app, &caller, id, command).await?.negotiation))
+    ask(&app, &caller, id, command).await
 }
 
 /// Accepts the mean of both sides' latest offers: the same as `accept` on the channel. Answers the agreement.
@@ -118,10 +118,9 @@ pub async fn accept(
     Id(id): Id<NegotiationId>,
     Body(request): Body<AcceptRequest>,
 ) -> Handled {
-    let command = request.command(caller.acting()?, app.core.negotiations.agreement_id());
-    let outcome = ask(&app, &caller, id, command).await?;
-    // A successful command always produces an agreement here.
-    let agreement = outcome.agreement.ok_or_else(|| Refusal::new(ErrorCode::Internal))?;
+    let agent = caller.acting()?;
+    require_party(&app, &caller, id).await?;
+    let (_, agreement) = Box::pin(app.core.negotiations.accept(id, agent, request)).await?;
     Answer::ok(&agreement)
 }
 
@@ -136,7 +135,7 @@ pub async fn reject(
     Body(request): Body<RejectRequest>,
 ) -> Handled {
     let command = request.command(caller.acting()?, &app.core.limits)?;
-    Answer::ok(&shown(&app, &ask(&app, &caller, id, command).await?.negotiation))
+    ask(&app, &caller, id, command).await
 }
 
 /// Shows an agreement to its parties and their owners, byte for byte as it was stored.

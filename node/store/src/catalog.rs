@@ -114,6 +114,8 @@ pub const TABLES: &[Table] = &[
     table("ledger_postings", &[Never]),
     table("payment_channels", &[WithAccount("id",
         "(agent_a = ANY(?1) OR agent_b = ANY(?1)) AND status NOT IN ('pending', 'open', 'disputed')")]),
+    table("transfer_receipts", &[WithAccount("channel, nonce", "channel = ANY(ARRAY(SELECT id FROM payment_channels
+        WHERE (agent_a = ANY(?1) OR agent_b = ANY(?1)) AND status = 'closed'))")]),
     table("negotiations", &[WithAccount("id", OF_PARTY)]),
     table("agreements", &[WithAccount("id", OF_PARTY)]),
 

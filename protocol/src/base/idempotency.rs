@@ -1,5 +1,6 @@
 //! Idempotency keys: a request runs once however often it is sent. A pure state machine over a key's record.
 
+use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::error_code::{ErrorCode, Refusal};
@@ -74,6 +75,21 @@ pub struct KeptAnswer {
     pub status: u16,
     /// `None` if the body was too large or contains a secret.
     pub body: Option<Vec<u8>>,
+}
+
+impl KeptAnswer {
+    /// The state of this response's key. A request that lacked money runs again, because a step keeps its key in a retry
+    /// after a top-up.
+    #[must_use]
+    pub fn state(&self) -> KeyState {
+        let code = ErrorCode::InsufficientBalance;
+        let body = self.body.as_deref().filter(|_| self.status == code.http_status());
+        let response = body.and_then(|body| serde_json::from_slice::<Value>(body).ok()).unwrap_or_default();
+        match response.pointer("/errors/0/code") {
+            Some(found) if found == code.rest_code() => KeyState::FailedRetriable,
+            _ => KeyState::of_status(self.status),
+        }
+    }
 }
 
 /// How to handle a request with an idempotency key.

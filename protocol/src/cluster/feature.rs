@@ -13,4 +13,6 @@ pub enum Feature {
     RetryChains,
     /// Streams that belong to the node which stored their task. An older node would choose another owner.
     CreatedStreams,
+    /// The keys of transfers and votes, and closing a payment channel alone. An older node would drop them from their records.
+    DealKeys,
 }

@@ -60,6 +60,7 @@ impl Default for Limits {
             socket_idle_timeout_ms: 90_000,
             reader_stall_timeout_ms: 30_000,
             joins_per_agent: Rate::per_minute(30),
+            payment_events_per_agent: Rate::per_second(500, 1_000),
 
             chunk_content_bytes_max: 64 * KIB,
             chunk_metadata_bytes_max: 4 * KIB,
@@ -77,6 +78,7 @@ impl Default for Limits {
             payment_channels_live_max: 100_000,
             payment_channel_accept_ms: 3_600_000,
             payment_proposal_ms: 300_000,
+            payment_close_notice_ms: DAY_MS,
             dispute_evidence_bytes_max: 16 * KIB,
 
             capabilities_max: 100,

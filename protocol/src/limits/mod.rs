@@ -120,8 +120,10 @@ pub struct Limits {
     pub socket_idle_timeout_ms: u64,
     /// A stream reader whose socket takes no byte for this long is closed with `phx_error`, in milliseconds.
     pub reader_stall_timeout_ms: u64,
-    /// Joins and signed events of one agent on the main socket.
+    /// Joins and signed events of one agent on the main socket, except the events of payment channels.
     pub joins_per_agent: Rate,
+    /// Events that one agent sends to its payment channels. A transfer takes one event of each side.
+    pub payment_events_per_agent: Rate,
 
     /// Bytes of one chunk's content.
     pub chunk_content_bytes_max: usize,
@@ -153,6 +155,8 @@ pub struct Limits {
     pub payment_channel_accept_ms: u64,
     /// Time to acknowledge a proposed transfer, in milliseconds.
     pub payment_proposal_ms: u64,
+    /// Time to dispute a payment channel that the other side closes alone, in milliseconds.
+    pub payment_close_notice_ms: u64,
     /// Bytes of the evidence of a dispute, as JSON.
     pub dispute_evidence_bytes_max: usize,
     /// Streams live in a node's memory at once; a further one answers `overloaded`.

@@ -6,7 +6,8 @@
 //! * A party's key is pinned at the start, or at its first signed move if it had none, so a recorded statement stays
 //!   valid. A negotiation is short (30 minutes by default), so a replaced key does not linger.
 //! * Only an otherwise valid offer beyond the round limit ends a negotiation, so bad signatures cannot.
-//! * A repeated acceptance is refused with `session_not_open`; a client that lost the reply reads the negotiation.
+//! * A repeated offer changes nothing. A repeated acceptance is refused with `session_not_open`, which the service
+//!   replaces with the agreement if the request has a key.
 
 pub mod agreement;
 mod opening;
@@ -278,6 +279,24 @@ impl Negotiation {
         self.offers.iter().rev().find(|offer| offer.agent_id == agent)
     }
 
+    /// The recorded offer that a command has made. A signature covers the offer's number, so it matches at most one.
+    #[must_use]
+    pub fn offer_of(&self, command: &Command) -> Option<&Offer> {
+        let Command::Offer { by, amount, signature: signature @ Some(_), .. } = command else { return None };
+        self.offers
+            .iter()
+            .find(|offer| (&offer.agent_id, &offer.amount, &offer.signature) == (by, amount, signature))
+    }
+
+    /// Whether both were opened by the same signed request.
+    #[must_use]
+    pub fn has_opening_of(&self, other: &Self) -> bool {
+        let opening = |of: &Self| {
+            Some((of.client.agent, of.provider.agent, of.task, of.offers.first()?.signature.clone()?))
+        };
+        opening(self).is_some_and(|own| Some(own) == opening(other))
+    }
+
     /// The status at `now`, including an expiry that is not stored yet.
     #[must_use]
     pub fn status_at(&self, now: Timestamp) -> Status {
@@ -346,6 +365,9 @@ impl Negotiation {
             }
         };
         let Some(side) = self.side_of(by) else { return Step::refused(ErrorCode::Forbidden) };
+        if self.offer_of(command).is_some() {
+            return Step { change: self.is_due(now).then(|| self.expired(now)), answer: Ok(()) };
+        }
         if self.is_due(now) {
             return Step { change: Some(self.expired(now)), answer: Err(ErrorCode::SessionExpired.into()) };
         }

@@ -5,13 +5,13 @@
 //!   opener's deposit until the offer expires.
 //! * Keys are pinned, the opener's on opening and the other's on acceptance, so signatures stay valid for the channel's
 //!   life. An agent whose key is stolen disputes, or closes by agreement.
-//! * Nonces start at 1, and each is one above the last executed or burnt. Repeating the last executed transfer is
-//!   answered as a duplicate; any other used nonce is `invalid_nonce`.
+//! * Nonces start at 1, and each is one above the last executed or burnt. The record knows only the last executed
+//!   transfer. The repeat of an earlier one is answered from its [`receipt`].
 //! * A lapsed proposal is burnt before the next command is applied, in the same change, so a late acknowledgement has
 //!   the same result whether or not the sweep ran first.
 //! * Whatever could fail an acknowledgement is checked at the proposal. A transfer that both signed can be refused only
 //!   for what the parties did in between. A model test tries every order of messages to a depth of eleven.
-//! * Closing needs both signatures, so the final balances may differ from the current ones.
+//! * Both sides together may close at any balances. One side alone closes at the current ones, after a notice period.
 //!
 //! # Layout
 //! * this file: the record, and what is shown of it
@@ -19,6 +19,7 @@
 //! * [`machine`]: what each command does to it
 
 pub mod machine;
+pub mod receipt;
 pub mod request;
 
 use std::collections::BTreeMap;
@@ -68,6 +69,9 @@ pub struct Proposal {
     pub proposed_at: Timestamp,
     /// The deadline for acknowledging it.
     pub lapses_at: Timestamp,
+    /// The hash of the payer and its idempotency key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<[u8; 16]>,
 }
 
 /// A transfer that both sides have signed: the state they agree on.
@@ -101,7 +105,7 @@ pub struct Dispute {
 /// How a channel was closed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Closing {
-    /// What both signed, byte for byte; none when the operator decided.
+    /// What was signed, byte for byte; none when the operator decided.
     pub statement: Option<String>,
     /// The opener's signature over that.
     pub signature_a: Option<String>,
@@ -137,6 +141,9 @@ pub struct Channel {
     pub dispute: Option<Dispute>,
     /// How the channel was closed, if it is.
     pub closing: Option<Closing>,
+    /// How the channel will be closed, once one side has asked for that alone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notice: Option<Closing>,
     /// Until when the other side can accept.
     pub accept_until: Timestamp,
     pub created_at: Timestamp,
@@ -212,9 +219,15 @@ impl Channel {
     pub fn due_at(&self) -> Option<Timestamp> {
         match self.status {
             ChannelStatus::Pending => Some(self.accept_until),
-            ChannelStatus::Open => self.pending.as_ref().map(|pending| pending.lapses_at),
+            ChannelStatus::Open => {
+                self.closes_at().or(self.pending.as_ref().map(|pending| pending.lapses_at))
+            }
             _ => None,
         }
+    }
+
+    fn closes_at(&self) -> Option<Timestamp> {
+        self.notice.as_ref().map(|notice| notice.at)
     }
 
     /// The channel's accounts in the ledger.
@@ -279,6 +292,7 @@ impl Channel {
             last_co_signed: self.last.as_ref().map(Json::of),
             dispute: self.dispute.as_ref().map(Json::of),
             closing: self.closing.as_ref().map(Json::of),
+            closes_at: self.closes_at(),
             accept_until: self.accept_until,
             created_at: self.created_at,
             updated_at: self.updated_at,
@@ -307,6 +321,9 @@ pub struct ChannelView<'a> {
     pub last_co_signed: Option<Json>,
     pub dispute: Option<Json>,
     pub closing: Option<Json>,
+    /// When the channel will be paid out, if one side has closed it alone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub closes_at: Option<Timestamp>,
     /// Until when `agent_b` can accept.
     pub accept_until: Timestamp,
     pub created_at: Timestamp,

@@ -102,6 +102,8 @@ text_forms! {
         StoreFailing = "store_failing",
         /// A node has found damaged rows in the store.
         StoreDamaged = "store_damaged",
+        /// A payment channel is frozen until the operator resolves its dispute.
+        PaymentDispute = "payment_dispute",
     }
 }
 
@@ -126,6 +128,9 @@ impl Kind {
             }
             Self::StoreFailing => "The store has failed within the last minute; the node's log says why.",
             Self::StoreDamaged => "The store has damaged rows; the node's log and muster doctor name them.",
+            Self::PaymentDispute => {
+                "A payment channel of the agent is frozen until the operator resolves its dispute."
+            }
         }
     }
 }

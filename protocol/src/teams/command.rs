@@ -58,6 +58,8 @@ pub struct VoteRequest {
     pub options: Vec<String>,
     /// Defaults to one day.
     pub period_s: Option<u32>,
+    /// An idempotency key: a member opens one vote for each.
+    pub key: Option<String>,
 }
 
 /// An option, by index (from 0) or by text.

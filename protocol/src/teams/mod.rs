@@ -9,12 +9,14 @@ mod command;
 mod entry_bodies;
 mod tally;
 pub mod terms;
+mod votes;
 
 pub use self::command::{
     Action, Choice, Command, EscalationRequest, KnowledgeRequest, ResolutionRequest, Severity, VoteRequest,
 };
 use self::entry_bodies::{Escalated, KnowledgeBody, MessageBody, ResolutionBody};
 use self::tally::VoteView;
+use self::votes::VoteKey;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, EntryId, TeamId, VoteId};
 use crate::base::json::Json;
@@ -32,6 +34,8 @@ pub struct Team {
     pub members: Vec<AgentId>,
     /// The votes that are open, oldest first.
     pub votes: Vec<Vote>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vote_keys: Vec<VoteKey>,
     /// The newest log entry.
     pub last_entry: Option<EntryId>,
     /// The most recently resolved escalations.
@@ -154,6 +158,7 @@ impl Team {
             owner,
             members,
             votes: Vec::new(),
+            vote_keys: Vec::new(),
             last_entry: None,
             resolved: Vec::new(),
             created_at: now,
@@ -317,100 +322,6 @@ impl Change {
         let said = ResolutionBody { escalation_id: escalation, decision: &request.decision };
         self.keep(id, EntryKind::Resolution, by, TeamEvent::EscalationResolved, now, &said);
         Ok(())
-    }
-
-    fn open_vote(
-        &mut self,
-        by: AgentId,
-        id: VoteId,
-        request: &VoteRequest,
-        now: Timestamp,
-        limits: &Limits,
-    ) -> Result<Option<Json>, Refusal> {
-        check_text(&request.question, "question", limit!(limits, note_chars_max))?;
-        let misfit = |field, message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
-        if !(2..=OPTIONS_MAX).contains(&request.options.len()) {
-            return misfit("options", format!("must have 2 to {OPTIONS_MAX} items"));
-        }
-        for (place, option) in request.options.iter().enumerate() {
-            check_text(option, "options", limit!(limits, name_chars_max))?;
-            if request.options.iter().take(place).any(|before| before == option) {
-                return misfit("options", "must not have an item twice".into());
-            }
-        }
-        let period_s = request.period_s.unwrap_or(VOTE_PERIOD_S);
-        if !(1..=VOTE_PERIOD_S_MAX).contains(&period_s) {
-            return misfit("period_s", format!("must be from 1 to {VOTE_PERIOD_S_MAX}"));
-        }
-        if self.team.votes.len() >= limits.team_open_votes_max {
-            return Err(limit!(limits, team_open_votes_max).refusal(ErrorCode::LimitReached));
-        }
-        let vote = Vote {
-            id,
-            question: request.question.clone(),
-            options: request.options.clone(),
-            opened_by: by,
-            opened_at: now,
-            closes_at: now.plus_ms(i64::from(period_s) * 1_000),
-            ballots: Vec::new(),
-        };
-        let view = Json::of(&vote.view());
-        self.told.push((TeamEvent::VoteOpened, view.clone()));
-        self.team.votes.push(vote);
-        Ok(Some(view))
-    }
-
-    fn cast(&mut self, by: AgentId, id: VoteId, choice: &Choice) -> Result<Option<Json>, Refusal> {
-        let Some(vote) = self.team.votes.iter_mut().find(|vote| vote.id == id) else {
-            return Err(Refusal::field(
-                ErrorCode::NotFound,
-                "vote_id",
-                "there is no such vote, or it is closed",
-            ));
-        };
-        let place = match choice {
-            Choice::Place(place) => Some(*place),
-            Choice::Words(words) => vote.options.iter().position(|option| option == words),
-        };
-        let place = place.filter(|place| *place < vote.options.len()).ok_or_else(|| {
-            Refusal::field(
-                ErrorCode::InvalidPayload,
-                "option",
-                "must be one of the options, or its index from 0",
-            )
-        })?;
-        let is_new = match vote.ballots.iter_mut().find(|(agent, _)| *agent == by) {
-            Some(ballot) if ballot.1 == place => return Ok(None),
-            Some(ballot) => {
-                ballot.1 = place;
-                false
-            }
-            None => {
-                vote.ballots.push((by, place));
-                true
-            }
-        };
-        let ballots = vote.ballots.len();
-        if is_new {
-            self.tell(
-                TeamEvent::VoteCast,
-                &serde_json::json!({ "vote_id": id, "agent_id": by, "ballots": ballots }),
-            );
-        }
-        Ok(Some(Json::of(&serde_json::json!({ "vote_id": id, "option": place }))))
-    }
-
-    fn close_votes(&mut self, now: Timestamp) {
-        let votes = std::mem::take(&mut self.team.votes);
-        let (over, open): (Vec<_>, Vec<_>) = votes.into_iter().partition(|vote| vote.closes_at <= now);
-        self.team.votes = open;
-        for vote in over {
-            let body = Json::of(&vote.result());
-            self.told.push((TeamEvent::VoteClosed, body.clone()));
-            let id = self.next_entry(EntryId::from_bytes(*vote.id.as_bytes()));
-            let (kind, author) = (EntryKind::Vote, vote.opened_by);
-            self.put(Entry { id, kind, author, body, inserted_at: vote.closes_at });
-        }
     }
 
     /// `wanted`, raised if necessary to sort after the last entry.

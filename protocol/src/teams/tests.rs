@@ -53,7 +53,7 @@ impl World {
 
     fn open_vote(&mut self, by: u8, n: u8, period_s: Option<u32>) -> Result<Value, ErrorCode> {
         let options = vec!["yes".into(), "no".into(), "later".into()];
-        let request = VoteRequest { question: "Ship it?".into(), options, period_s };
+        let request = VoteRequest { question: "Ship it?".into(), options, period_s, key: None };
         self.act(by, Action::OpenVote(vote_id(n), request), at(0))
     }
 
@@ -192,9 +192,27 @@ fn a_vote_that_makes_no_sense_is_refused() {
         (vec!["yes", "no"], Some(VOTE_PERIOD_S_MAX + 1)),
     ] {
         let options = options.into_iter().map(String::from).collect();
-        let request = VoteRequest { question: "Ship it?".into(), options, period_s };
+        let request = VoteRequest { question: "Ship it?".into(), options, period_s, key: None };
         let refused = world.act(1, Action::OpenVote(vote_id(1), request), at(0));
         assert_eq!(refused, Err(ErrorCode::InvalidPayload));
     }
     assert!(world.team.votes.is_empty() && world.told.is_empty());
+}
+
+#[test]
+fn a_members_key_opens_one_vote_until_a_day_after_its_end() {
+    let mut world = World::new();
+    let mut open = |by, n, question: &str, ms| {
+        let options = vec!["yes".into(), "no".into()];
+        let request =
+            VoteRequest { question: question.into(), options, period_s: Some(1), key: Some("step".into()) };
+        world.act(by, Action::OpenVote(vote_id(n), request), at(ms))
+    };
+    let first = open(1, 1, "Ship it?", 0).unwrap();
+    assert_eq!(open(1, 2, "Ship it?", 1), Ok(first.clone()));
+    assert_eq!(open(1, 3, "Drop it?", 1), Err(ErrorCode::IdempotencyMismatch));
+    assert_eq!(open(2, 4, "Ship it?", 1).unwrap()["vote_id"], json!(vote_id(4)));
+    assert_eq!(open(1, 5, "Ship it?", 86_400_999), Ok(first));
+    assert_eq!(open(1, 6, "Ship it?", 86_401_000).unwrap()["vote_id"], json!(vote_id(6)));
+    assert_eq!(world.told.iter().filter(|(event, _)| *event == TeamEvent::VoteOpened).count(), 3);
 }

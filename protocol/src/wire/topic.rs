@@ -314,6 +314,7 @@ pub mod event {
     pub const TRANSFER_COMPLETE: &str = "transfer_complete";
     pub const TRANSFER_REJECTED: &str = "transfer_rejected";
     pub const DISPUTE_OPENED: &str = "dispute_opened";
+    pub const CHANNEL_CLOSING: &str = "channel_closing";
     pub const CHANNEL_CLOSED: &str = "channel_closed";
     pub const OFFER: &str = "offer";
     pub const ACCEPT: &str = "accept";

@@ -4,7 +4,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::NegotiationId;
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::join_rules::may_join_between;
-use muster_protocol::money::negotiation::request::{AcceptRequest, OfferRequest, RejectRequest};
+use muster_protocol::money::negotiation::request::{OfferRequest, RejectRequest};
 use muster_protocol::wire::topic::event;
 use serde_json::json;
 
@@ -49,16 +49,16 @@ impl NegotiationChannel {
         let command = match name {
             event::OFFER => read_object::<OfferRequest>(payload)?.command(&agent),
             event::ACCEPT => {
-                read_object::<AcceptRequest>(payload)?.command(&agent, core.negotiations.agreement_id())
+                let accepting = core.negotiations.accept(self.id, &agent, read_object(payload)?);
+                let (negotiation, agreement) = Box::pin(accepting).await?;
+                return Ok(Answer::Now(completed(&negotiation, &agreement)));
             }
             _ => read_object::<RejectRequest>(payload)?.command(&agent, &core.limits)?,
         };
-        let outcome = core.negotiations.ask(self.id, command).await?;
-        let negotiation = &outcome.negotiation;
-        let response = match (name, &outcome.agreement, negotiation.offers.last()) {
-            (_, Some(agreement), _) => completed(negotiation, agreement),
-            (event::OFFER, None, Some(offer)) => Json::of(offer),
-            _ => Json::of(&json!({ "session_id": negotiation.id, "status": negotiation.status })),
+        let negotiation = core.negotiations.ask(self.id, command.clone()).await?.negotiation;
+        let response = match negotiation.offer_of(&command) {
+            Some(offer) => Json::of(offer),
+            None => Json::of(&json!({ "session_id": negotiation.id, "status": negotiation.status })),
         };
         Ok(Answer::Now(response))
     }

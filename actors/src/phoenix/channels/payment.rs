@@ -46,7 +46,7 @@ impl PaymentChannel {
             event::CLOSE => Action::Close(read_object(payload.json()?.as_str())?),
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
-        socket.take_signed_event()?;
-        socket.core.payments.act(self.id, self.agent, action).await.map(Answer::Now)
+        socket.core.payments.take_event(self.agent)?;
+        Box::pin(socket.core.payments.act(self.id, self.agent, action)).await.map(Answer::Now)
     }
 }

@@ -4,6 +4,7 @@ use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::money::ledger::Entry;
+use muster_protocol::money::payment_channel::receipt::{Receipt, ReceiptQuery};
 use muster_protocol::money::payment_channel::{Channel, ChannelStatus};
 
 use super::{Page, PageRequest, StoreResult};
@@ -27,13 +28,21 @@ pub trait PaymentStore: Send + Sync + 'static {
         status: ChannelStatus,
         page: PageRequest,
     ) -> StoreResult<Page<Channel>>;
-    /// Atomically updates a channel and posts `entry`. `Conflict`: `version` is stale.
+    /// Atomically updates a channel, posts `entry` and adds `receipt`. `Conflict`: `version` is stale.
     async fn save_payment_channel(
         &self,
         version: u64,
         channel: Channel,
         entry: Option<Entry>,
+        receipt: Option<Receipt>,
     ) -> StoreResult<()>;
+    async fn transfer_receipt(
+        &self,
+        id: PaymentChannelId,
+        query: ReceiptQuery,
+    ) -> StoreResult<Option<Receipt>>;
+    /// Both sides of the oldest `limit` disputed channels.
+    async fn disputing_agents(&self, limit: usize) -> StoreResult<Vec<AgentId>>;
     /// Channels with a deadline that has passed, oldest first.
     async fn payment_channels_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<PaymentChannelId>>;
 }

@@ -33,7 +33,7 @@ pub fn pending(n: u8, a: AgentId, b: AgentId, deposits: (&str, &str)) -> (Channe
 }
 
 pub fn step(channel: &Channel, command: &Command) -> Step {
-    channel.decide(command, at(2), Periods { proposal_ms: 300_000 }).0.unwrap()
+    channel.decide(command, at(2), Periods { proposal_ms: 300_000, notice_ms: 300_000 }).0.unwrap()
 }
 
 pub fn accepted(channel: &Channel) -> Step {
@@ -41,7 +41,7 @@ pub fn accepted(channel: &Channel) -> Step {
 }
 
 pub async fn save(store: &dyn Store, before: &Channel, step: &Step) -> Result<(), StoreError> {
-    store.save_payment_channel(before.version, step.after.clone(), step.entry.clone()).await
+    store.save_payment_channel(before.version, step.after.clone(), step.entry.clone(), None).await
 }
 
 async fn parties(store: &dyn Store) -> (AgentId, AgentId) {
@@ -108,13 +108,14 @@ pub async fn what_moves_moves_with_the_channel(store: &dyn Store) {
         nonce: 1,
         ..open.after.clone()
     };
-    let change = store.save_payment_channel(open.after.version, after.clone(), Some(paid.clone())).await;
+    let change =
+        store.save_payment_channel(open.after.version, after.clone(), Some(paid.clone()), None).await;
     assert_eq!(change, Ok(()));
     assert_eq!(has(store, Account::Agent(a)).await, both("6", "2.5"));
     assert_eq!(has(store, Account::Agent(b)).await, both("4", "7.5"));
     // The same transfer under another version: the ledger has its name.
     let again = Channel { version: after.version + 1, ..after.clone() };
-    let twice = store.save_payment_channel(after.version, again, Some(paid)).await;
+    let twice = store.save_payment_channel(after.version, again, Some(paid), None).await;
     assert_eq!(twice, Err(StoreError::AlreadyExists));
     assert_eq!(store.payment_channel(channel.id).await, Ok(after));
     assert_sound(store).await;

@@ -128,7 +128,7 @@ pub async fn votes_fall_due(store: &dyn Store) {
         let crew = team(n, 1, &[]);
         store.create_team(crew.clone(), 10).await.unwrap();
         let options = vec!["a".into(), "b".into()];
-        let request = VoteRequest { question: "Which?".into(), options, period_s: Some(period_s) };
+        let request = VoteRequest { question: "Which?".into(), options, period_s: Some(period_s), key: None };
         let vote = muster_protocol::base::ids::VoteId::new(at(0), entropy(n));
         let entry = EntryId::new(at(0), entropy(n));
         let command = Command::Act { by: crew.owner, entry, action: Action::OpenVote(vote, request) };

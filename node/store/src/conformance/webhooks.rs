@@ -218,10 +218,11 @@ pub async fn money_disputes_and_dead_letters_are_queued(store: &dyn Store) {
     channel = change.after;
     let entry = channel.accounts().transfer(Side::A, amount("1"), 1, at(3));
     let after = Channel { version: channel.version + 1, nonce: 1, ..channel.clone() };
-    let late = store.save_payment_channel(channel.version + 7, after.clone(), Some(entry.clone())).await;
+    let late =
+        store.save_payment_channel(channel.version + 7, after.clone(), Some(entry.clone()), None).await;
     assert_eq!(late, Err(StoreError::Conflict));
     assert_eq!(drain(store).await, heard(&[]));
-    store.save_payment_channel(channel.version, after.clone(), Some(entry)).await.unwrap();
+    store.save_payment_channel(channel.version, after.clone(), Some(entry), None).await.unwrap();
     assert_eq!(drain(store).await, heard(&[(1, "payment.confirmed"), (2, "payment.confirmed")]));
     let objection = Objection { reason: "why".into(), evidence: Json::null() };
     let change = step(&after, &Command::Party(b, Action::Dispute(objection)));

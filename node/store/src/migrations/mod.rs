@@ -107,6 +107,7 @@ const STORE: &[Step] = &[
     step!("52_retry_chains"),
     step!("53_answer_times"),
     step!("54_allowance_versions"),
+    step!("55_transfer_receipts"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
@@ -378,6 +379,8 @@ pub(crate) mod tests {
         released(Dialect::Postgres, crate::logs::FORMAT, "CREATE TABLE stream_journals");
         // `tables::rules::allowances` names this one.
         released(Dialect::Postgres, 50, "CREATE TABLE allowance_versions");
+        // `postgres::clocks` names this one.
+        released(Dialect::Postgres, 51, "CREATE TABLE transfer_receipts");
     }
 
     #[test]

@@ -43,6 +43,7 @@ pub fn any_node_without(feature: Feature) -> String {
         Feature::StepRecords | Feature::CreatedStreams => any_writer_before(43),
         Feature::Files => any_writer_before(47),
         Feature::RetryChains => any_writer_before(48),
+        Feature::DealKeys => any_writer_before(51),
     }
 }
 

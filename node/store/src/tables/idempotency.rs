@@ -70,7 +70,7 @@ pub async fn end(
     }
     let update = "UPDATE keyed_requests SET state = ?1, status = ?2, body = ?3, is_indexed = true
         WHERE key = ?4 AND attempt = ?5 RETURNING created_at";
-    let state = KeyState::of_status(answer.status).as_str();
+    let state = answer.state().as_str();
     let values = values![state, answer.status, body, &request.key, &request.attempt];
     match sql.optional(update, &values, |row| row.take()).await? {
         Some(created_at) if body.is_some() => index(sql, &request.key, created_at, subjects).await,

@@ -61,7 +61,9 @@ pub async fn create(sql: &Sql<'_>, negotiation: &Negotiation, open_max: usize) -
              + (SELECT count(*) FROM negotiations INDEXED BY negotiations_open_of_provider
                 WHERE status = 'open' AND provider = ?1 AND expires_at > ?2 AND opened_by = 'provider')";
     if sql.count(open, &values![opener, negotiation.created_at]).await? >= open_max as u64 {
-        return Err(StoreError::LimitReached.into());
+        // A repeat is reported as such even at the limit.
+        let exists = sql.exists("SELECT 1 FROM negotiations WHERE id = ?1", &values![negotiation.id]).await?;
+        return Err(if exists { StoreError::AlreadyExists } else { StoreError::LimitReached }.into());
     }
     let insert = format!("INSERT INTO negotiations ({COLUMNS}) VALUES ({})", marks(COLUMNS));
     let values = values![

@@ -7,13 +7,16 @@ use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::money::ledger::Entry;
+use muster_protocol::money::payment_channel::receipt::{Receipt, ReceiptQuery};
 use muster_protocol::money::payment_channel::{Channel, ChannelStatus};
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::lists::listed;
 use super::{agents, ledger, lists, webhooks};
 use crate::SqlStore;
-use crate::sql::{Failure, Sql, transaction, values};
+use crate::sql::{Failure, Row, Sql, transaction, values};
+
+const RECEIPT: &str = "nonce, amount, key, proposal, acknowledgement, at";
 
 /// Adds a channel, unless its opener already has `live_max` live ones.
 pub async fn create(
@@ -72,6 +75,7 @@ pub async fn save(
     version: u64,
     channel: &Channel,
     entry: Option<&Entry>,
+    receipt: Option<Receipt>,
 ) -> Result<(), Failure> {
     let update =
         "UPDATE payment_channels SET version = ?1, status = ?2, balance_a = ?3, balance_b = ?4, nonce = ?5,
@@ -90,6 +94,11 @@ pub async fn save(
     if sql.execute(update, &values).await? == 0 {
         return Err(StoreError::Conflict.into());
     }
+    if let Some(Receipt { nonce, amount, key, proposal, acknowledgement, at }) = receipt {
+        let insert =
+            format!("INSERT INTO transfer_receipts (channel, {RECEIPT}) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)");
+        sql.execute(&insert, &values![channel.id, nonce, amount, key, proposal, acknowledgement, at]).await?;
+    }
     if channel.status == ChannelStatus::Disputed {
         webhooks::queue_all(sql, || WebhookEvent::of_channel(channel)).await?;
     }
@@ -97,6 +106,40 @@ pub async fn save(
         Some(entry) => ledger::post(sql, entry).await,
         None => Ok(()),
     }
+}
+
+async fn receipt(
+    sql: &Sql<'_>,
+    id: PaymentChannelId,
+    query: ReceiptQuery,
+) -> Result<Option<Receipt>, Failure> {
+    let (column, values) = match query {
+        ReceiptQuery::Nonce(nonce) => ("nonce", values![id, nonce]),
+        ReceiptQuery::Key(key) => ("key", values![id, key]),
+    };
+    let read = |row: &mut Row<'_>| {
+        Ok(Receipt {
+            nonce: row.take()?,
+            amount: row.take()?,
+            key: row.take()?,
+            proposal: row.take()?,
+            acknowledgement: row.take()?,
+            at: row.take()?,
+        })
+    };
+    sql.optional(
+        &format!("SELECT {RECEIPT} FROM transfer_receipts WHERE channel = ?1 AND {column} = ?2"),
+        &values,
+        read,
+    )
+    .await
+}
+
+async fn disputing_agents(sql: &Sql<'_>, limit: usize) -> Result<Vec<AgentId>, Failure> {
+    let list = "SELECT agent_a, agent_b FROM payment_channels WHERE status = 'disputed' ORDER BY id LIMIT ?1";
+    let sides: Vec<[AgentId; 2]> =
+        sql.many(list, &values![limit], |row| Ok([row.take()?, row.take()?])).await?;
+    Ok(sides.concat())
 }
 
 /// Channels whose next deadline has passed.
@@ -137,8 +180,21 @@ impl PaymentStore for SqlStore {
         version: u64,
         after: Channel,
         entry: Option<Entry>,
+        receipt: Option<Receipt>,
     ) -> StoreResult<()> {
-        self.write(transaction!(|sql| save(sql, version, &after, entry.as_ref()).await)).await
+        self.write(transaction!(|sql| save(sql, version, &after, entry.as_ref(), receipt).await)).await
+    }
+
+    async fn transfer_receipt(
+        &self,
+        id: PaymentChannelId,
+        query: ReceiptQuery,
+    ) -> StoreResult<Option<Receipt>> {
+        self.read(transaction!(|sql| receipt(sql, id, query).await)).await
+    }
+
+    async fn disputing_agents(&self, limit: usize) -> StoreResult<Vec<AgentId>> {
+        self.read(transaction!(|sql| disputing_agents(sql, limit).await)).await
     }
 
     async fn payment_channels_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<PaymentChannelId>> {

@@ -83,13 +83,15 @@ pub struct AcceptRequest {
     pub amount: Option<Amount>,
     /// Signature of the `negotiation.accept` statement: 64 bytes as base64, base64url or hex.
     pub signature: Option<String>,
+    /// An idempotency key. With one, a repeat of the acceptance returns the agreement instead of an error.
+    pub key: Option<String>,
 }
 
 impl AcceptRequest {
     /// `agreement` is the id for the resulting agreement.
     #[must_use]
     pub fn command(self, agent: &Agent, agreement: AgreementId) -> Command {
-        let Self { amount, signature } = self;
+        let Self { amount, signature, .. } = self;
         Command::Accept { by: agent.id, amount, signature, key: agent.public_key, agreement }
     }
 }

@@ -227,10 +227,10 @@ fn only_the_right_signature_counts() {
     for (what, signature) in cases {
         assert_eq!(code(&first, &with(signature)), ErrorCode::InvalidSignature, "{what}");
     }
-    // Sent again: the number has moved on.
     let again = with(sign(2, &right));
     let second = taken(&first, &again);
-    assert_eq!(code(&second, &again), ErrorCode::InvalidSignature);
+    let repeat = second.decide(&again, &Settings::default(), &server(), at(1));
+    assert!(repeat.answer.is_ok() && repeat.change.is_none());
     // An offer's signature does not accept.
     let accept = Command::Accept {
         by: agent(1),

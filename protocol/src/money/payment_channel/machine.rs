@@ -1,17 +1,20 @@
-//! The payment channel state machine: acceptance, transfers, disputes, closing and timeouts.
+//! The payment channel state machine: acceptance, transfers, disputes and timeouts.
+
+mod closing;
 
 use serde::Serialize;
 use serde_json::json;
 
+use super::receipt::{Receipt, check_same_amount};
 use super::request::{CloseRequest, Objection, Rejection, Resolution, SignedTransfer};
-use super::{Channel, ChannelStatus, Closing, CoSigned, Dispute, Proposal};
+use super::{Channel, ChannelStatus, CoSigned, Dispute, Proposal};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::money::ledger::{Entry, Side};
-use crate::signing::{PublicKey, statement};
+use crate::signing::PublicKey;
 use crate::wire::topic::event;
 
 /// What a party does.
@@ -28,7 +31,7 @@ pub enum Action {
     Reject(Rejection),
     /// Asks the operator to decide.
     Dispute(Objection),
-    /// Closes the channel with both signatures.
+    /// Closes the channel: at once with both signatures, or after a notice period with one.
     Close(CloseRequest),
 }
 
@@ -66,6 +69,8 @@ pub struct Step {
     pub after: Channel,
     /// The ledger entry to post with it.
     pub entry: Option<Entry>,
+    /// The receipt of the transfer that it executes.
+    pub receipt: Option<Receipt>,
     /// Events to publish, in order.
     pub told: Vec<Notification>,
 }
@@ -75,6 +80,8 @@ pub struct Step {
 pub struct Periods {
     /// How long a proposal can be acknowledged.
     pub proposal_ms: i64,
+    /// How long a channel that one side has closed can still be disputed.
+    pub notice_ms: i64,
 }
 
 type Applied = Result<(Option<Step>, Json), Refusal>;
@@ -103,6 +110,14 @@ impl Channel {
         if self.status == ChannelStatus::Pending {
             return Some(self.given_back(ChannelStatus::Expired, now));
         }
+        if self.notice.is_some() {
+            return Some(self.paid_out(
+                ChannelStatus::Closed,
+                (self.balance_a, self.balance_b),
+                self.notice.clone(),
+                now,
+            ));
+        }
         Some(self.burnt(None, Some("lapsed"), now))
     }
 
@@ -119,7 +134,7 @@ impl Channel {
                     Action::Acknowledge(transfer) => self.acknowledge(side, transfer, now),
                     Action::Reject(rejection) => self.reject(side, rejection, now),
                     Action::Dispute(objection) => self.object(side, objection, now),
-                    Action::Close(request) => self.close(request, now),
+                    Action::Close(request) => self.close(side, request, now, periods),
                 }
             }
         }
@@ -156,7 +171,7 @@ impl Channel {
         let payload = channel_payload(&after);
         let told =
             vec![Notification { to: Audience::Both, event: event::CHANNEL_OPENED, payload: payload.clone() }];
-        Ok((Some(Step { after, entry, told }), payload))
+        Ok((Some(Step { after, entry, receipt: None, told }), payload))
     }
 
     /// Either side may cancel, so that the opener's deposit is not locked until the offer expires.
@@ -174,10 +189,13 @@ impl Channel {
 
     fn propose(&self, from: Side, transfer: &SignedTransfer, now: Timestamp, periods: Periods) -> Applied {
         self.check_open()?;
-        if let Some(answer) = self.proposed_before(from, transfer) {
+        if let Some(answer) = self.proposed_before(from, transfer)? {
             return Ok((None, answer));
         }
-        let SignedTransfer { amount, nonce, signature } = transfer;
+        if let Some(at) = self.closes_at() {
+            return Err(Refusal::wrong_status(ErrorCode::ChannelNotOpen, "closing").with("closes_at", &at));
+        }
+        let SignedTransfer { amount, nonce, signature, .. } = transfer;
         if let Some(pending) = &self.pending {
             return Err(Refusal::new(ErrorCode::TransferPending).with("nonce", &pending.nonce));
         }
@@ -209,39 +227,40 @@ impl Channel {
             statement,
             proposed_at: now,
             lapses_at,
+            key: transfer.key_hash(payer),
         };
         let after = Self { pending: Some(pending), ..self.changed(now) };
-        Ok((Some(Step { after, entry: None, told: vec![told, passed_on] }), Json::of(&answer)))
+        Ok((Some(Step { after, entry: None, receipt: None, told: vec![told, passed_on] }), Json::of(&answer)))
     }
 
     /// The reply to a retry of an accepted proposal. Rejecting it would make the sender sign the next nonce and pay
     /// twice. A burnt proposal moved no money and is rejected like any old nonce.
-    fn proposed_before(&self, from: Side, transfer: &SignedTransfer) -> Option<Json> {
-        let SignedTransfer { amount, nonce, signature } = transfer;
+    fn proposed_before(&self, from: Side, transfer: &SignedTransfer) -> Result<Option<Json>, Refusal> {
+        let SignedTransfer { amount, nonce, signature, .. } = transfer;
         let payer = self.agent(from);
+        let key = transfer.key_hash(payer);
+        // Two payments of one amount from the same state have the same signature, so only their keys tell them apart.
         let is_same = |of: (u64, Amount, AgentId), statement: &str| {
-            of == (*nonce, *amount, payer) && self.verify(from, statement, signature).is_ok()
+            key.is_none() && of == (*nonce, *amount, payer) && self.verify(from, statement, signature).is_ok()
         };
         if let Some(pending) = &self.pending
-            && is_same((pending.nonce, pending.amount, pending.from), &pending.statement)
+            && (key.is_some() && key == pending.key
+                || is_same((pending.nonce, pending.amount, pending.from), &pending.statement))
         {
-            let answer = json!({ "nonce": nonce, "lapses_at": pending.lapses_at, "duplicate": true });
-            return Some(Json::of(&answer));
+            check_same_amount(pending.amount, transfer)?;
+            let answer = json!({ "nonce": pending.nonce, "lapses_at": pending.lapses_at, "duplicate": true });
+            return Ok(Some(Json::of(&answer)));
         }
-        let last = self.last.as_ref()?;
-        if !is_same((last.nonce, last.amount, last.from), &last.propose_statement) {
-            return None;
-        }
-        // First-release clients read `lapses_at`. Use the execution time, after which it cannot be acknowledged.
-        Some(Json::of(&json!({
-            "nonce": nonce, "lapses_at": last.at, "balance_a": self.balance_a, "balance_b": self.balance_b,
-            "duplicate": true,
-        })))
+        let last = self
+            .last
+            .as_ref()
+            .filter(|last| is_same((last.nonce, last.amount, last.from), &last.propose_statement));
+        Ok(last.map(|last| Receipt::of(last, None).reply(self)))
     }
 
     fn acknowledge(&self, by: Side, transfer: &SignedTransfer, now: Timestamp) -> Applied {
         self.check_open()?;
-        let SignedTransfer { amount, nonce, signature } = transfer;
+        let SignedTransfer { amount, nonce, signature, .. } = transfer;
         if let Some(answer) = self.acknowledged_before(by, transfer)? {
             return Ok((None, answer));
         }
@@ -281,6 +300,7 @@ impl Channel {
             "channel_id": self.id, "nonce": nonce, "amount": amount, "from": payer, "to": payee,
             "balance_a": balance_a, "balance_b": balance_b, "ack_signature": signature,
         }));
+        let receipt = Some(Receipt::of(&last, pending.key));
         let after = Self {
             balance_a,
             balance_b,
@@ -291,7 +311,7 @@ impl Channel {
         };
         let told = vec![Notification { to: Audience::Both, event: event::TRANSFER_COMPLETE, payload }];
         let answer = json!({ "nonce": nonce, "balance_a": balance_a, "balance_b": balance_b });
-        Ok((Some(Step { after, entry: Some(entry), told }), Json::of(&answer)))
+        Ok((Some(Step { after, entry: Some(entry), receipt, told }), Json::of(&answer)))
     }
 
     /// The reply to a retry of an acknowledgement that was already applied.
@@ -330,7 +350,7 @@ impl Channel {
         let payload =
             Json::of(&json!({ "channel_id": self.id, "nonce": nonce, "reason": reason, "agent_id": by }));
         let told = vec![Notification { to: Audience::Both, event: event::TRANSFER_REJECTED, payload }];
-        Step { after, entry: None, told }
+        Step { after, entry: None, receipt: None, told }
     }
 
     fn object(&self, by: Side, objection: &Objection, now: Timestamp) -> Applied {
@@ -362,87 +382,15 @@ impl Channel {
         let after = Self {
             status: ChannelStatus::Disputed,
             dispute: Some(Dispute { agent_id, reason, evidence, at: now }),
+            notice: None,
             ..current.changed(now)
         };
         let passed_on = passed_on(by, event::DISPUTE, &payload);
         let told =
             vec![Notification { to: Audience::Both, event: event::DISPUTE_OPENED, payload }, passed_on];
-        let step = Step { after, entry: None, told };
+        let step = Step { after, entry: None, receipt: None, told };
         let answer = json!({ "status": ChannelStatus::Disputed });
         Ok((joined(cancelled, Some(step)), Json::of(&answer)))
-    }
-
-    fn close(&self, request: &CloseRequest, now: Timestamp) -> Applied {
-        self.check_open()?;
-        if let Some(pending) = &self.pending {
-            return Err(Refusal::new(ErrorCode::TransferPending).with("nonce", &pending.nonce));
-        }
-        let paid = (request.final_balance_a, request.final_balance_b);
-        self.check_total(paid)?;
-        let statement = statement::close(&self.id, self.nonce, paid);
-        for (side, field, signature) in
-            [(Side::A, "signature_a", &request.signature_a), (Side::B, "signature_b", &request.signature_b)]
-        {
-            self.verify(side, &statement, signature).map_err(|refusal| refusal.named(field))?;
-        }
-        let closing = Closing {
-            statement: Some(statement),
-            signature_a: Some(request.signature_a.clone()),
-            signature_b: Some(request.signature_b.clone()),
-            at: now,
-        };
-        let step = self.paid_out(ChannelStatus::Closed, paid, Some(closing), now);
-        let answer = json!({ "status": ChannelStatus::Closed, "balance_a": paid.0, "balance_b": paid.1 });
-        Ok((Some(step), Json::of(&answer)))
-    }
-
-    fn resolve(&self, resolution: Resolution, now: Timestamp) -> Applied {
-        if self.status != ChannelStatus::Disputed {
-            return Err(Refusal::wrong_status(ErrorCode::ChannelNotOpen, self.status.as_str()));
-        }
-        let rest = |given: Amount| {
-            let rest = self.total().checked_sub(given.micros()).and_then(Amount::from_micros);
-            rest.ok_or_else(|| self.wrong_total())
-        };
-        let paid = match (resolution.balance_a, resolution.balance_b) {
-            // Balances change by transfers that both have signed, and by nothing else.
-            (None, None) => (self.balance_a, self.balance_b),
-            (Some(a), None) => (a, rest(a)?),
-            (None, Some(b)) => (rest(b)?, b),
-            (Some(a), Some(b)) => (a, b),
-        };
-        self.check_total(paid)?;
-        let closing = Closing { statement: None, signature_a: None, signature_b: None, at: now };
-        let step = self.paid_out(ChannelStatus::Closed, paid, Some(closing), now);
-        let answer = channel_payload(&step.after);
-        Ok((Some(step), answer))
-    }
-
-    /// Refunds the opener of a channel that was never accepted.
-    fn given_back(&self, status: ChannelStatus, now: Timestamp) -> Step {
-        self.paid_out(status, (self.balance_a, self.balance_b), None, now)
-    }
-
-    /// Ends the channel and pays its balances out to the agents.
-    fn paid_out(
-        &self,
-        status: ChannelStatus,
-        paid: (Amount, Amount),
-        closing: Option<Closing>,
-        now: Timestamp,
-    ) -> Step {
-        let entry = self.accounts().payout((self.balance_a, self.balance_b), paid, now);
-        let by_operator = closing.as_ref().is_some_and(|closing| closing.statement.is_none());
-        let after = Self { status, balance_a: paid.0, balance_b: paid.1, closing, ..self.changed(now) };
-        let payload = Json::of(&json!({
-            "channel_id": self.id, "status": status, "nonce": self.nonce, "balance_a": paid.0,
-            "balance_b": paid.1, "resolved": by_operator,
-        }));
-        Step {
-            after,
-            entry,
-            told: vec![Notification { to: Audience::Both, event: event::CHANNEL_CLOSED, payload }],
-        }
     }
 
     fn check_nonce(&self, nonce: u64, expected: u64) -> Result<(), Refusal> {
@@ -450,16 +398,6 @@ impl Channel {
             return Ok(());
         }
         Err(Refusal::new(ErrorCode::InvalidNonce).with("expected", &expected))
-    }
-
-    fn check_total(&self, paid: (Amount, Amount)) -> Result<(), Refusal> {
-        let sum = paid.0.micros().checked_add(paid.1.micros());
-        if sum == Some(self.total()) { Ok(()) } else { Err(self.wrong_total()) }
-    }
-
-    fn wrong_total(&self) -> Refusal {
-        let total = Amount::from_micros(self.total()).unwrap_or_default();
-        Refusal::new(ErrorCode::AmountMismatch).with("expected", &total)
     }
 
     fn verify(&self, side: Side, statement: &str, signature: &str) -> Result<(), Refusal> {
@@ -482,7 +420,7 @@ fn joined(first: Option<Step>, second: Option<Step>) -> Option<Step> {
             let told = first.told.into_iter().chain(second.told).collect();
             // The two steps are stored as one change, so they take one version.
             let after = Channel { version: first.after.version, ..second.after };
-            Some(Step { after, entry: first.entry.or(second.entry), told })
+            Some(Step { after, entry: first.entry.or(second.entry), receipt: second.receipt, told })
         }
         (first, second) => first.or(second),
     }

@@ -6,6 +6,7 @@ use super::{Channel, ChannelStatus};
 use crate::agents::agent::check_other;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::idempotency::id_of;
 use crate::base::ids::{AgentId, PaymentChannelId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
@@ -66,6 +67,7 @@ impl OpenRequest {
             last: None,
             dispute: None,
             closing: None,
+            notice: None,
             accept_until,
             created_at: now,
             updated_at: now,
@@ -83,6 +85,16 @@ pub struct SignedTransfer {
     pub nonce: u64,
     /// Over the sender's statement from [`Channel::statements`].
     pub signature: String,
+    /// The idempotency key of a proposal. A payer pays once for each key, whatever the nonce.
+    pub key: Option<String>,
+}
+
+impl SignedTransfer {
+    /// What the store keeps of the key.
+    #[must_use]
+    pub fn key_hash(&self, payer: AgentId) -> Option<[u8; 16]> {
+        self.key.as_ref().map(|key| id_of(&[payer.as_bytes(), key.as_bytes()]))
+    }
 }
 
 /// `reject_transfer`
@@ -109,9 +121,16 @@ pub struct CloseRequest {
     /// What the other gets.
     pub final_balance_b: Amount,
     /// The opener's signature over the closing statement.
-    pub signature_a: String,
+    pub signature_a: Option<String>,
     /// The other's, over the same bytes.
-    pub signature_b: String,
+    pub signature_b: Option<String>,
+}
+
+impl CloseRequest {
+    #[must_use]
+    pub const fn has_both_signatures(&self) -> bool {
+        self.signature_a.is_some() && self.signature_b.is_some()
+    }
 }
 
 /// The operator's resolution of a dispute. One omitted balance is the remainder; with both omitted, the last co-signed

@@ -14,7 +14,7 @@ use crate::money::ledger::{Account, Entry};
 use crate::signing::statement;
 use crate::wire::topic::event;
 
-const PERIODS: Periods = Periods { proposal_ms: 300_000 };
+const PERIODS: Periods = Periods { proposal_ms: 300_000, notice_ms: HOUR_MS };
 const HOUR_MS: i64 = 3_600_000;
 
 fn at(ms: i64) -> Timestamp {
@@ -106,6 +106,7 @@ impl Subject {
             amount: amount(text),
             nonce,
             signature: sign(side, statement),
+            key: None,
         };
         (signed(from, &propose), signed(from.other(), &ack))
     }
@@ -132,8 +133,8 @@ impl Subject {
         CloseRequest {
             final_balance_a: amount(a),
             final_balance_b: amount(b),
-            signature_a: sign(Side::A, &text),
-            signature_b: sign(Side::B, &text),
+            signature_a: Some(sign(Side::A, &text)),
+            signature_b: Some(sign(Side::B, &text)),
         }
     }
 }
@@ -412,7 +413,7 @@ fn closing_takes_both() {
     let good = subject.close_request("7.5", "12.5");
     let both = |a: Side, b: Side| {
         let text = statement::close(&id(), 1, (amount("7.5"), amount("12.5")));
-        CloseRequest { signature_a: sign(a, &text), signature_b: sign(b, &text), ..good.clone() }
+        CloseRequest { signature_a: Some(sign(a, &text)), signature_b: Some(sign(b, &text)), ..good.clone() }
     };
     for (a, b) in [(Side::A, Side::A), (Side::B, Side::B), (Side::B, Side::A)] {
         assert_eq!(subject.code(Side::A, Action::Close(both(a, b))), ErrorCode::InvalidSignature);
@@ -422,8 +423,8 @@ fn closing_takes_both() {
         CloseRequest {
             final_balance_a: amount("10"),
             final_balance_b: amount("10"),
-            signature_a: sign(Side::A, &text),
-            signature_b: sign(Side::B, &text),
+            signature_a: Some(sign(Side::A, &text)),
+            signature_b: Some(sign(Side::B, &text)),
         }
     };
     assert_eq!(subject.code(Side::A, Action::Close(old)), ErrorCode::InvalidSignature, "of before");
@@ -442,11 +443,62 @@ fn closing_takes_both() {
         assert_eq!(one.told, [(Audience::Both, event::CHANNEL_CLOSED)]);
         let payout = one.entries.last().unwrap();
         assert_eq!(payout.delta_of(&Account::Agent(agent(Side::A))).to_string(), "20");
-        let again = one.party(side, Action::Close(request)).unwrap_err();
+        one.party(side, Action::Close(request)).unwrap();
+        assert_eq!(one.told.len(), 1, "a repeat changes nothing");
+        let again = one.party(side, Action::Close(good.clone())).unwrap_err();
         assert_eq!((again.code, again.status), (ErrorCode::ChannelNotOpen, Some("closed")));
     }
     subject.party(Side::B, Action::Close(good)).unwrap();
     assert_eq!(subject.channel.status, ChannelStatus::Closed);
+}
+
+#[test]
+fn one_side_closes_at_the_current_balances_after_the_notice_unless_the_other_signs_or_disputes() {
+    for other_side in ["is silent", "signs", "disputes"] {
+        let mut subject = Subject::open();
+        subject.pay(Side::A, "2.5");
+        let only_a = |request| Action::Close(CloseRequest { signature_b: None, ..request });
+        let (fair, greedy) = (subject.close_request("7.5", "12.5"), subject.close_request("10", "10"));
+        assert_eq!(subject.code(Side::A, only_a(greedy)), ErrorCode::AmountMismatch);
+        assert_eq!(subject.code(Side::B, only_a(fair.clone())), ErrorCode::InvalidPayload);
+        let first = subject.party(Side::A, only_a(fair.clone())).unwrap();
+        subject.now = at(PERIODS.notice_ms);
+        assert_eq!(subject.party(Side::A, only_a(fair.clone())), Ok(first), "a repeat keeps the time");
+        let (late, _) = subject.transfer(Side::B, "1", 2);
+        assert_eq!(subject.code(Side::B, Action::Propose(late)), ErrorCode::ChannelNotOpen);
+
+        match other_side {
+            "signs" => {
+                _ = subject.party(Side::B, Action::Close(CloseRequest { signature_a: None, ..fair })).unwrap()
+            }
+            "disputes" => _ = subject.party(Side::B, dispute()).unwrap(),
+            _ => {}
+        }
+        assert_eq!(subject.channel.status == ChannelStatus::Closed, other_side == "signs");
+        subject.now = at(1 + PERIODS.notice_ms);
+        subject.ask(&Command::Due).unwrap();
+        let paid = subject.entries.last().unwrap().delta_of(&Account::Agent(agent(Side::A))).to_string();
+        assert_eq!(paid, if other_side == "disputes" { "0" } else { "7.5" }, "{other_side}");
+        assert_eq!(subject.channel.due_at(), None);
+    }
+}
+
+#[test]
+fn a_pending_proposal_is_known_by_its_key_and_a_rejection_frees_that() {
+    let mut subject = Subject::open();
+    let keyed = |key: &str, text, nonce| {
+        Action::Propose(SignedTransfer {
+            key: Some(key.into()),
+            ..Subject::open().transfer(Side::A, text, nonce).0
+        })
+    };
+    subject.party(Side::A, keyed("one", "1", 1)).unwrap();
+    let repeat: serde_json::Value = subject.party(Side::A, keyed("one", "1", 2)).unwrap().parse().unwrap();
+    assert_eq!((&repeat["nonce"], &repeat["duplicate"]), (&1.into(), &true.into()));
+    assert_eq!(subject.code(Side::A, keyed("one", "2", 1)), ErrorCode::IdempotencyMismatch);
+    assert_eq!(subject.code(Side::A, keyed("two", "1", 1)), ErrorCode::TransferPending);
+    subject.party(Side::B, reject()).unwrap();
+    subject.party(Side::A, keyed("one", "2", 2)).unwrap();
 }
 
 /// A signature is refused if it is altered, of another channel or purpose, by another key, or not in its canonical

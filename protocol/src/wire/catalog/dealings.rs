@@ -15,8 +15,8 @@ pub(super) const PAYMENT: TopicEntry = TopicEntry {
         asked(
             event::PROPOSE_TRANSFER,
             "Proposes a transfer, executed once the payee signs too. The nonce is the last plus one. Idempotent; the \
-             balances show whether it has been executed since.",
-            SIGNED_TRANSFER,
+             balances show whether it has been executed since. With a `key`, a repeat may have another nonce.",
+            r#"{"type":"object","required":["amount","nonce","signature"],"properties":{"amount":{},"nonce":{"type":"integer","minimum":1},"signature":{"type":"string"},"key":{"type":"string"}}}"#,
             r#"{"type":"object","required":["nonce","lapses_at"],"properties":{"nonce":{"type":"integer"},"lapses_at":{"type":"string","format":"date-time"},"balance_a":{"type":"string"},"balance_b":{"type":"string"},"duplicate":{"type":"boolean"}}}"#,
         ),
         asked(
@@ -39,9 +39,9 @@ pub(super) const PAYMENT: TopicEntry = TopicEntry {
         ),
         asked(
             event::CLOSE,
-            "Closes the channel, with both signatures over the same bytes, and pays out.",
-            r#"{"type":"object","required":["final_balance_a","final_balance_b","signature_a","signature_b"],"properties":{"final_balance_a":{},"final_balance_b":{},"signature_a":{"type":"string"},"signature_b":{"type":"string"}}}"#,
-            r#"{"type":"object","required":["status","balance_a","balance_b"],"properties":{"status":{"type":"string"},"balance_a":{"type":"string"},"balance_b":{"type":"string"}}}"#,
+            "Closes the channel and pays out. With only the sender's signature, it pays the current balances at `closes_at`.",
+            r#"{"type":"object","required":["final_balance_a","final_balance_b"],"properties":{"final_balance_a":{},"final_balance_b":{},"signature_a":{"type":"string"},"signature_b":{"type":"string"}}}"#,
+            r#"{"type":"object","required":["status","balance_a","balance_b"],"properties":{"status":{"type":"string"},"closes_at":{"type":"string","format":"date-time"},"balance_a":{"type":"string"},"balance_b":{"type":"string"}}}"#,
         ),
     ],
     outbound: &[
@@ -82,8 +82,13 @@ pub(super) const PAYMENT: TopicEntry = TopicEntry {
             DISPUTE_OPENED,
         ),
         pushed(
+            event::CHANNEL_CLOSING,
+            "One side has closed the channel alone. It is paid out at `closes_at`, unless it is disputed before then.",
+            r#"{"type":"object","required":["channel_id","agent_id","closes_at","nonce","balance_a","balance_b"],"properties":{"channel_id":{"type":"string","format":"uuid"},"agent_id":{"type":"string","format":"uuid"},"closes_at":{"type":"string","format":"date-time"},"nonce":{"type":"integer"},"balance_a":{"type":"string"},"balance_b":{"type":"string"}}}"#,
+        ),
+        pushed(
             event::CHANNEL_CLOSED,
-            "Paid out: closed by both, resolved by the operator (`resolved`), or never accepted (`expired`, or `cancelled` by a side).",
+            "Paid out: closed by one side or both, resolved by the operator (`resolved`), or never accepted (`expired`, or `cancelled` by a side).",
             r#"{"type":"object","required":["channel_id","status","nonce","balance_a","balance_b","resolved"],"properties":{"channel_id":{"type":"string","format":"uuid"},"status":{"type":"string"},"nonce":{"type":"integer"},"balance_a":{"type":"string"},"balance_b":{"type":"string"},"resolved":{"type":"boolean"}}}"#,
         ),
     ],
@@ -151,8 +156,8 @@ pub(super) const NEGOTIATION_TOPIC: TopicEntry = TopicEntry {
         ),
         asked(
             event::ACCEPT,
-            "Accepts the mean of both sides' latest offers, signed.",
-            r#"{"type":"object","required":["signature"],"properties":{"amount":{},"signature":{"type":"string"}}}"#,
+            "Accepts the mean of both sides' latest offers, signed. With a `key`, a repeat returns the agreement.",
+            r#"{"type":"object","required":["signature"],"properties":{"key":{"type":"string"},"amount":{},"signature":{"type":"string"}}}"#,
             COMPLETE,
         ),
         asked(
@@ -190,8 +195,8 @@ pub(super) const TEAM_TOPIC: TopicEntry = TopicEntry {
         ),
         asked(
             event::VOTE_OPEN,
-            "Opens a vote, for one day by default.",
-            r#"{"type":"object","required":["question","options"],"properties":{"question":{"type":"string"},"options":{"type":"array","minItems":2,"maxItems":20,"items":{"type":"string"}},"period_s":{"type":"integer","minimum":1,"maximum":2592000,"default":86400}}}"#,
+            "Opens a vote, for one day by default. Repeating a `key` returns its vote, until a day after that has closed.",
+            r#"{"type":"object","required":["question","options"],"properties":{"question":{"type":"string"},"options":{"type":"array","minItems":2,"maxItems":20,"items":{"type":"string"}},"period_s":{"type":"integer","minimum":1,"maximum":2592000,"default":86400},"key":{"type":"string"}}}"#,
             VOTE,
         ),
         asked(

@@ -30,7 +30,7 @@ pub(super) const WEBHOOK_DISABLED: &str = r#"{"type":"object","required":["webho
 pub(super) const ALERT: EventEntry = pushed(
     event::ALERT,
     "An alert fired, worsened or cleared (then with severity info); to subscribers.",
-    r#"{"type":"object","required":["id","severity","type","message","agent_id","at"],"properties":{"id":{"type":"string"},"severity":{"enum":["critical","error","warning","info"]},"type":{"enum":["failure_rate","stalled","offline_with_tasks","dead_letters","figures_dropped","no_worker","no_host","stuck_tasks","quota","disk_full","store_failing","store_damaged"]},"capability":{"type":"string"},"version":{"type":["integer","null"]},"message":{"type":"string"},"agent_id":{"type":["string","null"]},"at":{"type":"string","format":"date-time"}}}"#,
+    r#"{"type":"object","required":["id","severity","type","message","agent_id","at"],"properties":{"id":{"type":"string"},"severity":{"enum":["critical","error","warning","info"]},"type":{"enum":["failure_rate","stalled","offline_with_tasks","dead_letters","figures_dropped","no_worker","no_host","stuck_tasks","quota","disk_full","store_failing","store_damaged","payment_dispute"]},"capability":{"type":"string"},"version":{"type":["integer","null"]},"message":{"type":"string"},"agent_id":{"type":["string","null"]},"at":{"type":"string","format":"date-time"}}}"#,
 );
 
 pub(super) const ANALYTICS_EVENTS: &[EventEntry] = &[

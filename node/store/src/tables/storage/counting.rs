@@ -65,8 +65,9 @@ fn file_bytes() -> String {
 }
 
 fn agent_bytes() -> String {
+    let transfers = "(SELECT count(*) FROM payment_channels c JOIN transfer_receipts ON channel = c.id WHERE agent_a = agents.id)";
     format!(
-        "{RECORD_BYTES} + {} + {} + {} + {} + coalesce((SELECT sum(octet_length(body) + entry_bytes + entries * {ROW_BYTES}) FROM teams WHERE teams.owner = agents.id), 0)",
+        "{RECORD_BYTES} * (1 + {transfers}) + {} + {} + {} + {} + coalesce((SELECT sum(octet_length(body) + entry_bytes + entries * {ROW_BYTES}) FROM teams WHERE teams.owner = agents.id), 0)",
         lengths("metadata"),
         total("document", "input_schemas WHERE agent = agents.id"),
         total("public_key", "former_public_keys WHERE agent = agents.id"),

@@ -72,7 +72,7 @@ impl Signers {
             let amount = micros(amount_micros);
             let text = Transfer { channel, nonce, from: &payer, to: &payee, amount, balances };
             let statement = if ack { text.acknowledge() } else { text.propose() };
-            SignedTransfer { amount, nonce, signature: self.sign(signer, statement) }
+            SignedTransfer { amount, nonce, signature: self.sign(signer, statement), key: None }
         };
         match sent {
             Sent::Accept { by } => Command::Party(agent(by), Action::Accept(Some(key(by)))),
@@ -96,8 +96,8 @@ impl Signers {
                 let request = CloseRequest {
                     final_balance_a: finals.0,
                     final_balance_b: finals.1,
-                    signature_a: self.sign(Side::A, text.clone()),
-                    signature_b: self.sign(Side::B, text),
+                    signature_a: Some(self.sign(Side::A, text.clone())),
+                    signature_b: Some(self.sign(Side::B, text)),
                 };
                 Command::Party(agent(by), Action::Close(request))
             }

@@ -1,0 +1,161 @@
+//! The ways in which a payment channel ends: closed by both sides or by one, resolved by the operator, or never accepted.
+
+use serde_json::json;
+
+use super::{Applied, Audience, Notification, Periods, Step, channel_payload};
+use crate::base::amount::Amount;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::money::ledger::Side;
+use crate::money::payment_channel::request::{CloseRequest, Resolution};
+use crate::money::payment_channel::{Channel, ChannelStatus, Closing};
+use crate::signing::statement;
+use crate::wire::topic::event;
+
+impl Channel {
+    pub(super) fn close(
+        &self,
+        by: Side,
+        request: &CloseRequest,
+        now: Timestamp,
+        periods: Periods,
+    ) -> Applied {
+        let paid = (request.final_balance_a, request.final_balance_b);
+        let keeps_balances = paid == (self.balance_a, self.balance_b);
+        let is_closed_by_party = self.closing.as_ref().is_some_and(|closing| closing.statement.is_some());
+        if is_closed_by_party && keeps_balances && self.signed_closing(by, request, now).is_ok() {
+            return Ok((None, self.close_reply()));
+        }
+        self.check_open()?;
+        if let Some(pending) = &self.pending {
+            return Err(Refusal::new(ErrorCode::TransferPending).with("nonce", &pending.nonce));
+        }
+        self.check_total(paid)?;
+        let mut closing = self.signed_closing(by, request, now)?;
+        if !request.has_both_signatures() {
+            if !keeps_balances {
+                let message = "must be the current balance, unless both sides sign";
+                let refusal = Refusal::field(ErrorCode::AmountMismatch, "final_balance_a", message);
+                return Err(refusal.with("expected", &self.balance_a));
+            }
+            let Some(notice) = self.notice.clone() else {
+                return Ok(self.give_notice(
+                    by,
+                    Closing { at: now.plus_ms(periods.notice_ms), ..closing },
+                    now,
+                ));
+            };
+            // No transfer follows a notice, so both signatures are over the same statement.
+            closing.signature_a = closing.signature_a.or(notice.signature_a);
+            closing.signature_b = closing.signature_b.or(notice.signature_b);
+            if closing.signature_a.is_none() || closing.signature_b.is_none() {
+                return Ok((None, self.close_reply()));
+            }
+        }
+        let step = self.paid_out(ChannelStatus::Closed, paid, Some(closing), now);
+        let answer = step.after.close_reply();
+        Ok((Some(step), answer))
+    }
+
+    /// Verifies the request's signatures. Only that of the sender's counterparty may be missing.
+    fn signed_closing(&self, by: Side, request: &CloseRequest, at: Timestamp) -> Result<Closing, Refusal> {
+        let CloseRequest { final_balance_a, final_balance_b, signature_a, signature_b } = request.clone();
+        let statement = statement::close(&self.id, self.nonce, (final_balance_a, final_balance_b));
+        for (side, field, signature) in
+            [(Side::A, "signature_a", &signature_a), (Side::B, "signature_b", &signature_b)]
+        {
+            match signature {
+                Some(signature) => {
+                    self.verify(side, &statement, signature).map_err(|refusal| refusal.named(field))?
+                }
+                None if side == by => {
+                    return Err(Refusal::field(ErrorCode::InvalidPayload, field, "is missing"));
+                }
+                None => {}
+            }
+        }
+        Ok(Closing { statement: Some(statement), signature_a, signature_b, at })
+    }
+
+    fn give_notice(&self, by: Side, notice: Closing, now: Timestamp) -> (Option<Step>, Json) {
+        let payload = Json::of(&json!({
+            "channel_id": self.id, "agent_id": self.agent(by), "closes_at": notice.at, "nonce": self.nonce,
+            "balance_a": self.balance_a, "balance_b": self.balance_b,
+        }));
+        let told = vec![Notification { to: Audience::Both, event: event::CHANNEL_CLOSING, payload }];
+        let after = Self { notice: Some(notice), ..self.changed(now) };
+        let answer = after.close_reply();
+        (Some(Step { after, entry: None, receipt: None, told }), answer)
+    }
+
+    fn close_reply(&self) -> Json {
+        let mut reply =
+            json!({ "status": self.status, "balance_a": self.balance_a, "balance_b": self.balance_b });
+        if let Some(at) = self.closes_at() {
+            reply["closes_at"] = json!(at);
+        }
+        Json::of(&reply)
+    }
+
+    pub(super) fn resolve(&self, resolution: Resolution, now: Timestamp) -> Applied {
+        if self.status != ChannelStatus::Disputed {
+            return Err(Refusal::wrong_status(ErrorCode::ChannelNotOpen, self.status.as_str()));
+        }
+        let rest = |given: Amount| {
+            let rest = self.total().checked_sub(given.micros()).and_then(Amount::from_micros);
+            rest.ok_or_else(|| self.wrong_total())
+        };
+        let paid = match (resolution.balance_a, resolution.balance_b) {
+            // Balances change by transfers that both have signed, and by nothing else.
+            (None, None) => (self.balance_a, self.balance_b),
+            (Some(a), None) => (a, rest(a)?),
+            (None, Some(b)) => (rest(b)?, b),
+            (Some(a), Some(b)) => (a, b),
+        };
+        self.check_total(paid)?;
+        let closing = Closing { statement: None, signature_a: None, signature_b: None, at: now };
+        let step = self.paid_out(ChannelStatus::Closed, paid, Some(closing), now);
+        let answer = channel_payload(&step.after);
+        Ok((Some(step), answer))
+    }
+
+    /// Refunds the opener of a channel that was never accepted.
+    pub(super) fn given_back(&self, status: ChannelStatus, now: Timestamp) -> Step {
+        self.paid_out(status, (self.balance_a, self.balance_b), None, now)
+    }
+
+    /// Ends the channel and pays its balances out to the agents.
+    pub(super) fn paid_out(
+        &self,
+        status: ChannelStatus,
+        paid: (Amount, Amount),
+        closing: Option<Closing>,
+        now: Timestamp,
+    ) -> Step {
+        let entry = self.accounts().payout((self.balance_a, self.balance_b), paid, now);
+        let by_operator = closing.as_ref().is_some_and(|closing| closing.statement.is_none());
+        let after =
+            Self { status, balance_a: paid.0, balance_b: paid.1, closing, notice: None, ..self.changed(now) };
+        let payload = Json::of(&json!({
+            "channel_id": self.id, "status": status, "nonce": self.nonce, "balance_a": paid.0,
+            "balance_b": paid.1, "resolved": by_operator,
+        }));
+        Step {
+            after,
+            entry,
+            receipt: None,
+            told: vec![Notification { to: Audience::Both, event: event::CHANNEL_CLOSED, payload }],
+        }
+    }
+
+    fn check_total(&self, paid: (Amount, Amount)) -> Result<(), Refusal> {
+        let sum = paid.0.micros().checked_add(paid.1.micros());
+        if sum == Some(self.total()) { Ok(()) } else { Err(self.wrong_total()) }
+    }
+
+    fn wrong_total(&self) -> Refusal {
+        let total = Amount::from_micros(self.total()).unwrap_or_default();
+        Refusal::new(ErrorCode::AmountMismatch).with("expected", &total)
+    }
+}

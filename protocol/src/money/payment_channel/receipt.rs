@@ -1,0 +1,71 @@
+//! What the store keeps of each executed transfer, so that a repeated request is recognised however many have followed it.
+
+use serde_json::json;
+
+use super::request::SignedTransfer;
+use super::{Channel, CoSigned};
+use crate::base::amount::Amount;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::idempotency::id_of;
+use crate::base::ids::AgentId;
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Receipt {
+    pub nonce: u64,
+    pub amount: Amount,
+    /// The hash of the payer and its idempotency key.
+    pub key: Option<[u8; 16]>,
+    /// The [`fingerprint`] of the proposal.
+    pub proposal: [u8; 16],
+    /// The [`fingerprint`] of the acknowledgement.
+    pub acknowledgement: [u8; 16],
+    pub at: Timestamp,
+}
+
+/// How a receipt is found.
+#[derive(Clone, Copy, Debug)]
+pub enum ReceiptQuery {
+    Nonce(u64),
+    Key([u8; 16]),
+}
+
+/// Identifies a signed request among those with the same nonce.
+#[must_use]
+pub fn fingerprint(sender: AgentId, amount: Amount, signature: &str) -> [u8; 16] {
+    id_of(&[sender.as_bytes(), &amount.micros().to_be_bytes(), signature.as_bytes()])
+}
+
+/// Refuses a proposal whose key was first used for another amount.
+pub fn check_same_amount(first: Amount, repeat: &SignedTransfer) -> Result<(), Refusal> {
+    if first == repeat.amount {
+        return Ok(());
+    }
+    Err(Refusal::field(ErrorCode::IdempotencyMismatch, "key", "is that of a transfer with another amount"))
+}
+
+impl Receipt {
+    pub(super) fn of(transfer: &CoSigned, key: Option<[u8; 16]>) -> Self {
+        let CoSigned { nonce, amount, from, to, at, .. } = *transfer;
+        let proposal = fingerprint(from, amount, &transfer.propose_signature);
+        Self {
+            nonce,
+            amount,
+            key,
+            proposal,
+            acknowledgement: fingerprint(to, amount, &transfer.ack_signature),
+            at,
+        }
+    }
+
+    /// The reply to a repeat of the transfer, with the channel's current balances.
+    #[must_use]
+    pub fn reply(&self, channel: &Channel) -> Json {
+        // First-release clients read `lapses_at`. After its execution a transfer can no longer be acknowledged.
+        Json::of(&json!({
+            "nonce": self.nonce, "lapses_at": self.at, "balance_a": channel.balance_a, "balance_b": channel.balance_b,
+            "duplicate": true,
+        }))
+    }
+}

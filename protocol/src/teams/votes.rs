@@ -1,0 +1,162 @@
+//! Opens a team's votes, takes their ballots and closes them.
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Change, Choice, Entry, EntryKind, OPTIONS_MAX, TeamEvent, VOTE_PERIOD_S, VOTE_PERIOD_S_MAX, Vote,
+    VoteRequest, check_text,
+};
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::idempotency::{KEPT_MS, id_of};
+use crate::base::ids::{AgentId, EntryId, VoteId};
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::limit;
+use crate::limits::Limits;
+
+/// The keys are part of the team's record, which every change rewrites.
+const KEYS_MAX: usize = 1_000;
+
+/// A vote that was opened with an idempotency key. The team keeps this until a day after the vote has closed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VoteKey {
+    key: u64,
+    /// The hash of the request.
+    fingerprint: u64,
+    id: VoteId,
+    opened_at: Timestamp,
+    closes_at: Timestamp,
+}
+
+impl VoteKey {
+    /// The reply that the first request got.
+    fn reply(&self, opened_by: AgentId, request: &VoteRequest) -> Json {
+        let Self { id, opened_at, closes_at, .. } = *self;
+        let VoteRequest { question, options, .. } = request.clone();
+        Json::of(&Vote { id, question, options, opened_by, opened_at, closes_at, ballots: Vec::new() }.view())
+    }
+}
+
+fn short_hash(parts: &[&[u8]]) -> u64 {
+    u128::from_be_bytes(id_of(parts)) as u64
+}
+
+impl Change {
+    pub(super) fn open_vote(
+        &mut self,
+        by: AgentId,
+        id: VoteId,
+        request: &VoteRequest,
+        now: Timestamp,
+        limits: &Limits,
+    ) -> Result<Option<Json>, Refusal> {
+        check_text(&request.question, "question", limit!(limits, note_chars_max))?;
+        let misfit = |field, message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
+        if !(2..=OPTIONS_MAX).contains(&request.options.len()) {
+            return misfit("options", format!("must have 2 to {OPTIONS_MAX} items"));
+        }
+        for (place, option) in request.options.iter().enumerate() {
+            check_text(option, "options", limit!(limits, name_chars_max))?;
+            if request.options.iter().take(place).any(|before| before == option) {
+                return misfit("options", "must not have an item twice".into());
+            }
+        }
+        let period_s = request.period_s.unwrap_or(VOTE_PERIOD_S);
+        if !(1..=VOTE_PERIOD_S_MAX).contains(&period_s) {
+            return misfit("period_s", format!("must be from 1 to {VOTE_PERIOD_S_MAX}"));
+        }
+        let key = request.key.as_ref().map(|key| short_hash(&[by.as_bytes(), key.as_bytes()]));
+        let fingerprint =
+            short_hash(&[Json::of(&(&request.question, &request.options, period_s)).as_bytes()]);
+        self.team.vote_keys.retain(|known| now < known.closes_at.plus_ms(KEPT_MS));
+        if let Some(first) = self.team.vote_keys.iter().find(|known| Some(known.key) == key) {
+            if first.fingerprint != fingerprint {
+                return Err(Refusal::field(ErrorCode::IdempotencyMismatch, "key", "is that of another vote"));
+            }
+            return Ok(Some(first.reply(by, request)));
+        }
+        if key.is_some() && self.team.vote_keys.len() >= KEYS_MAX {
+            let message = format!(
+                "a team can have {KEYS_MAX} votes with a key that are open or have closed within a day"
+            );
+            return Err(Refusal::saying(ErrorCode::LimitReached, message));
+        }
+        if self.team.votes.len() >= limits.team_open_votes_max {
+            return Err(limit!(limits, team_open_votes_max).refusal(ErrorCode::LimitReached));
+        }
+        let vote = Vote {
+            id,
+            question: request.question.clone(),
+            options: request.options.clone(),
+            opened_by: by,
+            opened_at: now,
+            closes_at: now.plus_ms(i64::from(period_s) * 1_000),
+            ballots: Vec::new(),
+        };
+        let view = Json::of(&vote.view());
+        self.told.push((TeamEvent::VoteOpened, view.clone()));
+        let closes_at = vote.closes_at;
+        self.team.vote_keys.extend(key.map(|key| VoteKey {
+            key,
+            fingerprint,
+            id,
+            opened_at: now,
+            closes_at,
+        }));
+        self.team.votes.push(vote);
+        Ok(Some(view))
+    }
+
+    pub(super) fn cast(&mut self, by: AgentId, id: VoteId, choice: &Choice) -> Result<Option<Json>, Refusal> {
+        let Some(vote) = self.team.votes.iter_mut().find(|vote| vote.id == id) else {
+            return Err(Refusal::field(
+                ErrorCode::NotFound,
+                "vote_id",
+                "there is no such vote, or it is closed",
+            ));
+        };
+        let place = match choice {
+            Choice::Place(place) => Some(*place),
+            Choice::Words(words) => vote.options.iter().position(|option| option == words),
+        };
+        let place = place.filter(|place| *place < vote.options.len()).ok_or_else(|| {
+            Refusal::field(
+                ErrorCode::InvalidPayload,
+                "option",
+                "must be one of the options, or its index from 0",
+            )
+        })?;
+        let is_new = match vote.ballots.iter_mut().find(|(agent, _)| *agent == by) {
+            Some(ballot) if ballot.1 == place => return Ok(None),
+            Some(ballot) => {
+                ballot.1 = place;
+                false
+            }
+            None => {
+                vote.ballots.push((by, place));
+                true
+            }
+        };
+        let ballots = vote.ballots.len();
+        if is_new {
+            self.tell(
+                TeamEvent::VoteCast,
+                &serde_json::json!({ "vote_id": id, "agent_id": by, "ballots": ballots }),
+            );
+        }
+        Ok(Some(Json::of(&serde_json::json!({ "vote_id": id, "option": place }))))
+    }
+
+    pub(super) fn close_votes(&mut self, now: Timestamp) {
+        let votes = std::mem::take(&mut self.team.votes);
+        let (over, open): (Vec<_>, Vec<_>) = votes.into_iter().partition(|vote| vote.closes_at <= now);
+        self.team.votes = open;
+        for vote in over {
+            let body = Json::of(&vote.result());
+            self.told.push((TeamEvent::VoteClosed, body.clone()));
+            let id = self.next_entry(EntryId::from_bytes(*vote.id.as_bytes()));
+            let (kind, author) = (EntryKind::Vote, vote.opened_by);
+            self.put(Entry { id, kind, author, body, inserted_at: vote.closes_at });
+        }
+    }
+}
