@@ -10,7 +10,6 @@ use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
 
 use crate::sql::locks::Locks;
 use crate::sql::postgres::pool::Pool;
@@ -46,7 +45,12 @@ impl Contention {
     }
 
     pub fn begin_skipping(&self, now: Timestamp) {
-        self.skip_until_ms.store(now.unix_ms() + self.skip_for_ms, Ordering::Relaxed);
+        let until_ms = now.unix_ms() + self.skip_for_ms;
+        match self.locks(now) {
+            // `now` is when the caller began, so a transaction that has waited for long must not shorten the period.
+            Locks::Skip => _ = self.skip_until_ms.fetch_max(until_ms, Ordering::Relaxed),
+            Locks::Wait => self.skip_until_ms.store(until_ms, Ordering::Relaxed),
+        }
     }
 
     fn locks(&self, now: Timestamp) -> Locks {
@@ -80,14 +84,12 @@ impl Contention {
         now: Timestamp,
         statements: &(dyn Fn(Locks) -> Statements + Sync),
     ) -> StoreResult<Output> {
-        let began = Instant::now();
-        let current_time = || now.plus_ms(i64::try_from(began.elapsed().as_millis()).unwrap_or_default());
         let trying = async {
             loop {
                 let permit = self.separate.acquire().await;
-                let locks = self.locks(current_time());
+                let locks = self.locks(now);
                 match write(pool, Some(lock_wait), &statements(locks)).await {
-                    Err(StoreError::Locked) if locks == Locks::Wait => self.begin_skipping(current_time()),
+                    Err(StoreError::Locked) if locks == Locks::Wait => self.begin_skipping(now),
                     Err(StoreError::Locked) => {}
                     result => return result,
                 }
