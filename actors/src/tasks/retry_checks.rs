@@ -1,15 +1,17 @@
 //! Refuses the retries that could not continue their task correctly. Each refusal says what to do instead.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::step_records::record::{StepKind, StepRecord, StepStatus};
 use muster_protocol::tasks::events::redelivery::callback_name;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 use muster_protocol::tasks::steps::retry::Inheritance;
 
 use crate::context::Context;
-use crate::ports::store::StoreError;
+use crate::ports::store::{StoreError, StoreResult};
 
 pub struct RetryChecks {
     pub(crate) context: Arc<Context>,
@@ -62,29 +64,74 @@ impl RetryChecks {
 
     async fn open_retry(&self, task: TaskId) -> Result<Option<TaskId>, Refusal> {
         let Some(retry) = self.context.store.current_retry(task).await? else { return Ok(None) };
-        match self.context.store.task_without_input(retry).await {
-            Err(StoreError::NotFound) => Ok(None),
-            found => Ok((!found?.status.is_final()).then_some(retry)),
-        }
+        let stored = unless_deleted(self.context.store.task_without_input(retry).await)?;
+        Ok(stored.filter(|task| !task.status.is_final()).map(|task| task.id))
     }
 
-    /// A callback URL reaches one task, so two open retries cannot both keep the step that has fetched it.
+    /// A callback URL reaches one task, so two open lines of work cannot both keep the step that has fetched it. That step may
+    /// be in a descendant, which can outlast a retry that has completed.
     pub(super) async fn check_callback_urls(
         &self,
         old: &Task,
         inheritance: Option<&Inheritance>,
     ) -> Result<(), Refusal> {
-        let Some((inheritance, open)) = inheritance.zip(self.open_retry(old.id).await?) else {
+        let store = &self.context.store;
+        let Some((inheritance, earlier)) = inheritance.zip(store.current_retry(old.id).await?) else {
             return Ok(());
         };
-        let records = self.context.store.step_outlines(old.id).await?;
-        let mut urls = records.iter().filter(|record| callback_name(record).is_some());
-        if urls.all(|record| inheritance.dropped.contains(&record.number)) {
-            return Ok(());
+        let open = match self.open_retry(old.id).await? {
+            None => unless_deleted(store.open_descendants(earlier, 1).await)?.unwrap_or_default().pop(),
+            open => open,
+        };
+        let Some(open) = open else { return Ok(()) };
+        let mut kept = store.step_outlines(old.id).await?;
+        kept.retain(|record| !inheritance.dropped.contains(&record.number));
+        if open == earlier && has_url(&kept) || self.continues_child_with_url(old.id, kept).await? {
+            let message = format!(
+                "keeps a callback URL, which the open retry {open} is using. Cancel that retry first, or give 0"
+            );
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "from", message));
         }
-        let message = format!(
-            "keeps a callback URL, which the open retry {open} is using. Cancel that retry first, or give 0"
-        );
-        Err(Refusal::field(ErrorCode::InvalidPayload, "from", message))
+        Ok(())
+    }
+
+    /// Whether these records of a task lead to an unfinished descendant that has fetched a callback URL.
+    async fn continues_child_with_url(&self, task: TaskId, records: Vec<StepRecord>) -> StoreResult<bool> {
+        let store = &self.context.store;
+        // A worker may write any id into a record, so the records could form a cycle.
+        let (mut parents, mut seen) = (vec![(task, records)], HashSet::new());
+        while let Some((parent, records)) = parents.pop() {
+            for call in records {
+                if call.kind != StepKind::Call || call.status == StepStatus::Completed {
+                    continue;
+                }
+                let child = match call.child {
+                    None => store.former_child(parent, call.number).await?,
+                    child => child,
+                };
+                let Some(child) = child.filter(|child| seen.insert(*child)) else { continue };
+                let status = unless_deleted(store.task_without_input(child).await)?.map(|child| child.status);
+                if status.is_none_or(|status| status == TaskStatus::Completed) {
+                    continue;
+                }
+                let records = store.step_outlines(child).await?;
+                if has_url(&records) {
+                    return Ok(true);
+                }
+                parents.push((child, records));
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn has_url(records: &[StepRecord]) -> bool {
+    records.iter().any(|record| callback_name(record).is_some())
+}
+
+fn unless_deleted<T>(read: StoreResult<T>) -> StoreResult<Option<T>> {
+    match read {
+        Err(StoreError::NotFound) => Ok(None),
+        found => found.map(Some),
     }
 }

@@ -284,3 +284,25 @@ async fn a_retry_that_would_forget_a_child_is_refused_and_names_one_that_works()
     assert!(refusal.sentence().contains("`from: 0`"), "{refusal:?}");
     node.retry(newest, json!({ "from": 0 })).await;
 }
+
+#[tokio::test]
+async fn a_second_retry_is_refused_while_a_child_of_the_first_uses_a_callback_url_that_it_would_keep() {
+    let node = TestNode::start().await;
+    let task = node.submit(json!({})).await;
+    let parent = node.claim().await.unwrap();
+    let child = node.call(parent, "render", None).await;
+    node.record(node.claim().await.unwrap(), json!([{ "name": "url of done" }])).await;
+    let operations = json!([{ "name": "render", "kind": "call", "status": "waiting", "child": child }, { "name": "ship" }]);
+    node.fail(node.record(parent, operations).await).await;
+    node.advance(1_000).await;
+    let retry_again = async || node.try_retry(task, json!({ "from": "ship" })).await;
+
+    let first = retry_again().await.unwrap();
+    assert!(retry_again().await.unwrap_err().sentence().contains(&first.to_string()));
+    let parent = node.claim().await.unwrap();
+    let background = node.call(parent, "render", Some(1)).await;
+    node.complete(parent, json!("done")).await.unwrap();
+    assert!(retry_again().await.unwrap_err().sentence().contains(&background.to_string()));
+    node.cancel(background).await;
+    retry_again().await.unwrap();
+}
