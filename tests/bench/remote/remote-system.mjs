@@ -7,8 +7,11 @@ import { together } from "../main-job/scenarios.mjs";
 import { System } from "../main-job/systems.mjs";
 
 const SECONDS = Number(process.env.BENCH_SECONDS ?? 6);
-const WARM_UP_MS = 4_000;
+/** Each connection of three nodes has to prepare its statements. Any that are left would cost round trips in the measurement. */
+const WARM_UP_MS = 15_000;
 const SETTLE_MS = 2_000;
+/** At a long delay, the tasks that began without it take about this many round trips to end. */
+const SETTLE_TRIPS = 75;
 
 export class RemoteSystem extends System {
   /** Runs `use` on a new system, and closes it. */
@@ -33,7 +36,7 @@ export class RemoteSystem extends System {
     // Connections are opened, statements prepared and scripts compiled before the database moves away.
     await Promise.race([running, sleep(WARM_UP_MS)]);
     await this.proxy.setDelay(delayMs);
-    await Promise.race([running, sleep(SETTLE_MS)]);
+    await Promise.race([running, sleep(Math.max(SETTLE_MS, SETTLE_TRIPS * delayMs))]);
     await this.proxy.takeCounts();
     const before = { done, idleMs: idleMs(), at: performance.now() };
     await Promise.race([running, sleep(seconds * 1_000)]);

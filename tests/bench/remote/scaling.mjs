@@ -61,7 +61,7 @@ export async function nodes() {
   for (const [rule, goal] of Object.entries({ "no rule": atLeast(2.5), "both rules": atLeast(2) })) {
     for (const task of Object.keys(INPUTS)) {
       const [one, three] = await inTurns([1, 3], (system, nodes) => {
-        const load = { callers: nodes * FAR.callersPerNode, delayMs: FAR.delayMs, seconds: 10 };
+        const load = { callers: nodes * FAR.callersPerNode, delayMs: FAR.delayMs, seconds: 20 };
         return taskRate(system, { nodes, rule, task, load });
       });
       const ratio = three.perSecond / one.perSecond;
