@@ -97,7 +97,7 @@ describe("private fields", () => {
       await ask("GET", `/negotiations/${UNKNOWN_ID}`, stranger),
     ];
     assert.deepEqual([theirs.status, theirs.error], [404, none.error]);
-    assert.equal((await open(client, session)).status, 409, "one's own");
+    assert.equal((await open(client, session, another)).status, 409, "one's own, with another provider");
     const taken = await open(stranger, session, another);
     assert.deepEqual([taken.status, taken.error.field], [422, "session_id"]);
   });
