@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use muster_actors::admin::Admin;
 use muster_actors::connections::Place;
@@ -65,7 +64,6 @@ pub struct App {
     excuse_buckets: Buckets<IpAddr>,
     registration_buckets: Buckets<IpAddr>,
     name_buckets: Buckets<IpAddr>,
-    ready: AtomicBool,
 }
 
 impl App {
@@ -102,7 +100,6 @@ impl App {
             hosted: actors.hosted.clone(),
             admin: actors.admin.clone(),
             erasure: actors.erasure.clone(),
-            ready: AtomicBool::new(false),
             core,
             config,
             nodes,
@@ -160,16 +157,5 @@ impl App {
             return Ok(());
         }
         buckets.take(limit_key(from), self.core.environment.monotonic_ms())
-    }
-
-    /// Called once the listeners are up.
-    pub fn set_ready(&self) {
-        self.ready.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether the node takes work.
-    #[must_use]
-    pub fn is_ready(&self) -> bool {
-        self.ready.load(Ordering::Relaxed) && !self.core.is_draining()
     }
 }

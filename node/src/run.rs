@@ -137,8 +137,6 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     let websockets = Loops::start(cores, &actors.core.metrics.wakeups)?;
     let app = App::new(&actors, config, operator, nodes, http_metrics, registry, websockets)?;
     let front = Front::new(app.clone()).map_err(std::io::Error::other)?;
-    let socket = door.open(front.clone()).await?;
-    runtime::spawn(listener::serve(front, socket, tls, stop.clone(), connections.clone()));
     if let Some(listen) = metrics_listen {
         let socket = bind(&listen).map_err(|error| format!("cannot listen on {listen}: {error}"))?;
         runtime::spawn(serve_metrics(app.clone(), socket, stop.clone()));
@@ -147,7 +145,9 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         longpoll::forwarding::listen(&app.longpolls);
     }
     jobs::start(&app, &stop);
-    app.set_ready();
+    // This comes last, because the router's probes report the node as started and ready.
+    let socket = door.open(front.clone()).await?;
+    runtime::spawn(listener::serve(front, socket, tls, stop.clone(), connections.clone()));
     let url = format!("{scheme}://{address}");
     Ok(Node { address, url, new_operator_token, actors, app, stop, connections, traces })
 }

@@ -69,8 +69,8 @@ pub struct ReadyParams {
         (status = 404, description = "The node is draining, and `unready=404` was given.", body = Envelope<Json>)))]
 pub async fn ready(app: State, Params(params): Params<ReadyParams>) -> Handled {
     match params.unready {
-        Some(404) if app.is_ready() => Answer::ok(&Health { status: "ready" }),
-        Some(404) => Err(ErrorCode::NotFound.into()),
+        Some(404) if app.core.is_draining() => Err(ErrorCode::NotFound.into()),
+        Some(404) => Answer::ok(&Health { status: "ready" }),
         _ => is_ready(&app).await,
     }
 }
@@ -81,9 +81,6 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 async fn is_ready(app: &State) -> Handled {
     if app.core.is_draining() {
         return Err(ErrorCode::Draining.into());
-    }
-    if !app.is_ready() {
-        return Err(ErrorCode::Starting.into());
     }
     let checked = app.core.maintenance.check_store();
     let checked = tokio::time::timeout(CHECK_TIMEOUT, checked).await;
