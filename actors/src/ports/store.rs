@@ -157,6 +157,14 @@ impl StoreError {
 
 pub type StoreResult<T> = Result<T, StoreError>;
 
+/// Turns [`StoreError::NotFound`] into `None`.
+pub(crate) fn if_found<T>(read: StoreResult<T>) -> StoreResult<Option<T>> {
+    match read {
+        Err(StoreError::NotFound) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
 /// Cap on the reported total of a list.
 pub const COUNTED_MAX: u64 = 10_000;
 

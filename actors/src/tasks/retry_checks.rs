@@ -11,7 +11,7 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 use muster_protocol::tasks::steps::retry::Inheritance;
 
 use crate::context::Context;
-use crate::ports::store::{StoreError, StoreResult};
+use crate::ports::store::{StoreResult, if_found};
 
 pub struct RetryChecks {
     pub(crate) context: Arc<Context>,
@@ -26,7 +26,9 @@ impl RetryChecks {
             return refused("the task was erased with its conversation. Send a new message instead".into());
         }
         for ancestor in &record.links.ancestors {
-            if let Some(retry) = self.open_retry(*ancestor).await? {
+            if let Some(retry) = self.context.store.current_retry(*ancestor).await?
+                && self.is_open(retry).await?
+            {
                 return refused(format!(
                     "a task above it is being retried as {retry}, which continues its children. If that does not continue this one, retry it once {retry} has ended"
                 ));
@@ -62,10 +64,9 @@ impl RetryChecks {
         Ok(None)
     }
 
-    async fn open_retry(&self, task: TaskId) -> Result<Option<TaskId>, Refusal> {
-        let Some(retry) = self.context.store.current_retry(task).await? else { return Ok(None) };
-        let stored = unless_deleted(self.context.store.task_without_input(retry).await)?;
-        Ok(stored.filter(|task| !task.status.is_final()).map(|task| task.id))
+    async fn is_open(&self, task: TaskId) -> StoreResult<bool> {
+        let stored = if_found(self.context.store.task_without_input(task).await)?;
+        Ok(stored.is_some_and(|task| !task.status.is_final()))
     }
 
     /// A callback URL reaches one task, so two open lines of work cannot both keep the step that has fetched it. That step may
@@ -79,9 +80,10 @@ impl RetryChecks {
         let Some((inheritance, earlier)) = inheritance.zip(store.current_retry(old.id).await?) else {
             return Ok(());
         };
-        let open = match self.open_retry(old.id).await? {
-            None => unless_deleted(store.open_descendants(earlier, 1).await)?.unwrap_or_default().pop(),
-            open => open,
+        let open = if self.is_open(earlier).await? {
+            Some(earlier)
+        } else {
+            if_found(store.open_descendants(earlier, 1).await)?.unwrap_or_default().pop()
         };
         let Some(open) = open else { return Ok(()) };
         let mut kept = store.step_outlines(old.id).await?;
@@ -110,7 +112,7 @@ impl RetryChecks {
                     child => child,
                 };
                 let Some(child) = child.filter(|child| seen.insert(*child)) else { continue };
-                let status = unless_deleted(store.task_without_input(child).await)?.map(|child| child.status);
+                let status = if_found(store.task_without_input(child).await)?.map(|child| child.status);
                 if status.is_none_or(|status| status == TaskStatus::Completed) {
                     continue;
                 }
@@ -127,11 +129,4 @@ impl RetryChecks {
 
 fn has_url(records: &[StepRecord]) -> bool {
     records.iter().any(|record| callback_name(record).is_some())
-}
-
-fn unless_deleted<T>(read: StoreResult<T>) -> StoreResult<Option<T>> {
-    match read {
-        Err(StoreError::NotFound) => Ok(None),
-        found => found.map(Some),
-    }
 }
