@@ -97,7 +97,7 @@ pub async fn save(
     if let Some(Receipt { nonce, amount, key, proposal, acknowledgement, at }) = receipt {
         let insert =
             format!("INSERT INTO transfer_receipts (channel, {RECEIPT}) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)");
-        sql.execute(&insert, &values![channel.id, nonce, amount, key, proposal, acknowledgement, at]).await?;
+        sql.defer(&insert, &values![channel.id, nonce, amount, key, proposal, acknowledgement, at]).await?;
     }
     if channel.status == ChannelStatus::Disputed {
         webhooks::queue_all(sql, || WebhookEvent::of_channel(channel)).await?;

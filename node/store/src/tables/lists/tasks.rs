@@ -87,7 +87,10 @@ impl TaskList {
             let condition = selection::has_tag("tasks", name, value, &mut |value| list.value(value));
             list.and(&condition);
         }
-        for bound in selection::bounds("id", selection, &mut |value| list.value(value)) {
+        // The subquery hides the value from PostgreSQL's planner. For a short period, it would read and sort all users' tasks.
+        for bound in
+            selection::bounds("id", selection, &mut |value| format!("(SELECT {}::uuid)", list.value(value)))
+        {
             list.within(&bound);
         }
     }

@@ -149,7 +149,10 @@ mod tests {
                     assert!(plan.iter().any(|step| step.contains(index)), "{filter:?}: {index} in {plan:#?}");
                 }
                 let mut scans = plan.iter().filter(|step| step.starts_with("SCAN messages"));
-                assert!(scans.all(|step| step.contains("messages_open")), "{plan:#?}");
+                assert!(
+                    scans.all(|step| expected.iter().any(|allowed| step.starts_with(allowed))),
+                    "{plan:#?}"
+                );
             }
         }
         let one_side = statements(&MessageFilter { to: Some(own), ..all }).1;
