@@ -126,6 +126,23 @@ test("G5: a parent may expire after its child's long sleep, but not during it", 
   assert.match(onDay(8), /^G5 a task expired during a descendant's/);
 });
 
+test("G5: a task may pass its child's expiry on during its own long sleep, but may not expire itself", () => {
+  const error = { type: "deadline_exceeded" };
+  const day = (number) => new Date(number * DAY_MS).toISOString();
+  const child = task("C", "failed", { parent_task_id: "A", handler: "call2", error });
+  const withDeadline = (number) =>
+    verdict(
+      [op("sleep1", { days: 9 }), op("call2", { body: [] })],
+      [
+        line("begun", "A", "sleep1"),
+        settled(task("A", "pending")),
+        { ...settled({ ...A, error, completed_at: day(8), deadline_at: day(number) }, child), at: 8 * DAY_MS },
+      ],
+    );
+  assert.equal(withDeadline(16), "");
+  assert.match(withDeadline(7), /^G5 a task expired during its own/);
+});
+
 test("G6: a retry keeps its end user, and nothing is left after an erasure", () => {
   assert.equal(verdict(STEPS, [settled(A, B), { type: "erased" }, settled()]), "");
   assert.match(verdict(STEPS, [settled(A, { ...B, external_client: null })]), /^G6 .* lost its end user/);

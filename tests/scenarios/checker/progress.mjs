@@ -62,6 +62,9 @@ export function* failures(history) {
     const { type, message, details } = task.error;
     const text = `${type}: ${message} ${details?.last_error?.message ?? ""}`;
     if (type === "deadline_exceeded") {
+      // A handler that does not catch its child's expiry fails with that error, before its own deadline.
+      const hasExpiredChild = snapshot.tasks.some((one) => one.parent_task_id === task.id && one.error?.type === type);
+      if (hasExpiredChild && Date.parse(task.completed_at) < Date.parse(task.deadline_at)) continue;
       const sleep = interruptedSleep(history, seen);
       const who = sleep?.handler === task.handler ? "its own" : "a descendant's";
       if (sleep)
