@@ -213,11 +213,21 @@ export const ACTIONS = {
   stop: (run) => run.request(`POST /conversations/${CHAT}/stop${FOR_USER}`, {}),
 };
 
+/**
+ * A skip can pass both the end of a sleep and its turn's deadline. If the user then waits for a later turn, retention deletes the
+ * children that a retry needs, and starting over repeats all that. After one such round, the user stops the later turn instead.
+ */
+function mustRetryAtOnce(run, last) {
+  const hasLostChild = ({ type, value }) => type === "raised" && /the earlier child .* was deleted/.test(value);
+  return last?.error?.type === "deadline_exceeded" && openTurn(run) && run.log.some(hasLostChild);
+}
+
 /** Does the next thing that the work needs from outside. Returns false if there is none. */
 async function advance(run) {
   const [last, open] = [tasksOf(run, ROOT).at(-1), run.tasks.filter(isOpen)];
   const wasTried = () => run.log.some(({ type, task }) => type === "continuing" && task === last.id);
   if (open.some((task) => needsCaller(run, task))) await run.act({ kind: "proceed" });
+  else if (mustRetryAtOnce(run, last)) await run.act({ kind: "stop" });
   else if (open.some((task) => task.waiting_for?.includes("time"))) await run.act({ kind: "skip" });
   else if (open.length > 0) return false;
   else if (last && canBeRetried(last) && !wasTried()) {
