@@ -1,4 +1,4 @@
-// Payment channels and escrow on two nodes over one PostgreSQL: whichever node a side is at, it is one channel.
+// Payment channels and escrow on several nodes over one PostgreSQL: whichever node a side is at, it is one channel.
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
@@ -6,6 +6,8 @@ import { onCluster } from "../harness/cluster.mjs";
 import { assertSound, credit, money, openChannel } from "../harness/money.mjs";
 import { until } from "../harness/server.mjs";
 import { range } from "../harness/streams.mjs";
+import { Market } from "./lib/market.mjs";
+import { PAID_WORK_CASES, SETTINGS } from "./lib/paid-work-cases.mjs";
 
 describe("money on two nodes", () => {
   const world = onCluster({ count: 2, balancer: false });
@@ -128,4 +130,10 @@ describe("money on two nodes", () => {
     assert.equal(Number(left) + Number(earned), 5);
     await assertSound(world.one);
   });
+});
+
+describe("paid work on three nodes", () => {
+  const world = onCluster({ balancer: false, set: SETTINGS });
+  for (const [name, check] of Object.entries(PAID_WORK_CASES))
+    test(name, async () => check(await Market.open(world.nodes, world.open)));
 });

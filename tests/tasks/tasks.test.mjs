@@ -130,14 +130,15 @@ describe("tasks", () => {
       { token: world.server.adminToken },
       { status: "suspended" },
     );
+    const versatile = await world.server.agent({ capabilities: ["code", "review"] });
     const cases = [
       [{ provider_agent_id: "me" }, 422, "VALIDATION_ERROR"],
       [{ provider_agent_id: 7 }, 422, "VALIDATION_ERROR"],
       [{ provider_agent_id: UNKNOWN_ID }, 404, "NOT_FOUND", "provider_agent_id"],
       [{ provider_agent_id: suspended.id }, 503, "AGENT_UNAVAILABLE"],
-      [{ capability: undefined }, 422, "VALIDATION_ERROR"],
+      [{ provider_agent_id: versatile.id, capability: undefined }, 422, "VALIDATION_ERROR", "capability"],
       [{ capability: null }, 422, "VALIDATION_ERROR"],
-      [{ capability: "" }, 422, "VALIDATION_ERROR", "capability"],
+      [{ provider_agent_id: versatile.id, capability: "" }, 422, "VALIDATION_ERROR", "capability"],
       [{ capability: "  " }, 422, "VALIDATION_ERROR", "capability"],
       [{ capability: "x".repeat(65) }, 422, "VALIDATION_ERROR", "capability"],
       [{ capability: "a\nb" }, 422, "VALIDATION_ERROR", "capability"],

@@ -1,7 +1,7 @@
 //! Stores accepted messages, many per transaction.
 //!
 //! A handoff commits together with its message, task and escrow, so a crash leaves nothing to send later. It gets a
-//! transaction of its own, so one sender's insufficient balance does not fail the batch.
+//! transaction of its own, so one sender's insufficient balance or locked parent neither fails nor delays a batch.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,6 +25,7 @@ use crate::runtime::group_commit::Commit;
 use crate::runtime::reply::Reply;
 use crate::tasks::handoffs::Handoffs;
 
+#[derive(Clone)]
 pub(super) struct Accepting {
     pub context: Arc<Context>,
     pub telling: StatusNotifier,
@@ -78,7 +79,7 @@ impl Accepting {
     /// Accepts a handoff message and creates its task atomically.
     async fn hand_over(&self, new: NewMessage, task: Task, handoff: Handoff) -> Result<Receipt, Refusal> {
         let (receipt, notices) = (receipt_of(&new), self.notices(&new.message));
-        let accepted = self.context.store.create_handoff(new, task.clone(), handoff).await?;
+        let accepted = Box::pin(self.handoffs.store(new, task.clone(), handoff)).await?;
         self.tell(vec![notices], std::slice::from_ref(&accepted));
         if accepted == Accepted::New {
             self.handoffs.created(&task);
@@ -146,10 +147,11 @@ impl Commit for Accepting {
                 plain.push((new, reply));
                 continue;
             };
-            // Flush earlier messages to keep the order. The handoff commits alone, as it may fail for lack of funds.
+            // Flush earlier messages to keep the order. The sender's later ones wait in `Messages::send`.
             self.accept(std::mem::take(&mut plain)).await;
             let (task, handoff) = *handoff;
-            reply.send(self.hand_over(new, task, handoff).await);
+            let accepting = self.clone();
+            crate::runtime::spawn(async move { reply.send(accepting.hand_over(new, task, handoff).await) });
         }
         self.accept(plain).await;
     }

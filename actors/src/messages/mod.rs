@@ -176,10 +176,7 @@ impl Messages {
             Err(refusal) => return reply.send(Err(refusal)),
         };
         match new.message.kind.as_str() {
-            kinds::TASK_HANDOFF => match self.handoffs.prepare(&new.message).await {
-                Ok(handoff) => self.accept(Sending { new, handoff: Some(Box::new(handoff)), reply }).await,
-                Err(refusal) => reply.send(Err(refusal)),
-            },
+            kinds::TASK_HANDOFF => reply.send(Box::pin(self.send_handoff(new)).await),
             kinds::STATUS_UPDATE => reply.send(self.send_status(new).await),
             _ => self.accept(Sending { new, handoff: None, reply }).await,
         }
@@ -187,6 +184,13 @@ impl Messages {
 
     async fn accept(&self, sending: Sending) {
         self.accepting.submit(Weight::row(queued_bytes(&sending.new.message)), sending).await;
+    }
+
+    async fn send_handoff(&self, new: NewMessage) -> Result<Receipt, Refusal> {
+        let handoff = Some(Box::new(self.handoffs.prepare(&new).await?));
+        let (reply, answer) = Reply::channel();
+        self.accept(Sending { new, handoff, reply }).await;
+        answer.await
     }
 
     /// Sends a status update and applies it to the agent before returning.

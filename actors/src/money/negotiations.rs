@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId, TaskId};
 use muster_protocol::base::json::Json;
@@ -21,6 +22,7 @@ use muster_protocol::money::negotiation::{
     Change, Command, Negotiation, NegotiationEvent, Opening, Party, Settings, Side, View,
 };
 use muster_protocol::signing::{PublicKey, ServerKey};
+use muster_protocol::tasks::record::payment::Escrow;
 use muster_protocol::wire::topic::{DISCOVERY, agent_topic, event, negotiation_topic, part};
 use serde::Serialize;
 use serde_json::json;
@@ -28,7 +30,7 @@ use serde_json::json;
 use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::context::Context;
 use crate::ports::store::storage::RECORD_BYTES;
-use crate::ports::store::{NegotiationFilter, Page, PageRequest, StoreError, StoreResult};
+use crate::ports::store::{NegotiationFilter, Page, PageRequest, StoreError, StoreResult, if_found};
 use crate::runtime::session::{Decision, Rules, Sessions};
 use crate::runtime::supervisor::ChildSpec;
 
@@ -42,6 +44,13 @@ pub fn side_topic(id: NegotiationId, side: Side) -> String {
 #[must_use]
 pub fn discovery_topic(agent: AgentId) -> String {
     part(DISCOVERY, &agent.to_string())
+}
+
+fn price_is_fixed(price: Amount) -> Refusal {
+    let message = format!(
+        "the task's price of {price} went into escrow and cannot change. Negotiate without task_id, and create a new task with agreement_id"
+    );
+    Refusal::saying(ErrorCode::AmountMismatch, message).with("expected", &price)
 }
 
 pub struct Outcome {
@@ -219,8 +228,12 @@ impl Negotiations {
             check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
         }
         let environment = &self.context.environment;
-        let command =
-            request.clone().command(agent, AgreementId::new(environment.now(), environment.id_entropy()));
+        let held = self.price_in_escrow(id).await?;
+        if let Some(price) = held.filter(|price| request.amount.is_some_and(|amount| amount != *price)) {
+            return Err(price_is_fixed(price));
+        }
+        let command = AcceptRequest { amount: held.or(request.amount), ..request.clone() }
+            .command(agent, AgreementId::new(environment.now(), environment.id_entropy()));
         match self.ask(id, command).await {
             Ok(outcome) => Ok((outcome.negotiation, outcome.agreement.ok_or(ErrorCode::Internal)?)),
             // A negotiation is accepted only once, so the signature identifies the request and its key need not be stored.
@@ -235,8 +248,18 @@ impl Negotiations {
                     });
                 if is_repeat { Ok((negotiation, document)) } else { Err(refusal) }
             }
+            Err(refusal) if refusal.code == ErrorCode::AmountMismatch => {
+                Err(held.map_or(refusal, price_is_fixed))
+            }
             Err(refusal) => Err(refusal),
         }
+    }
+
+    /// What the ledger holds or has paid for the task that a negotiation is about. An agreement cannot change that.
+    async fn price_in_escrow(&self, id: NegotiationId) -> StoreResult<Option<Amount>> {
+        let Some(task) = self.stored(id).await?.task else { return Ok(None) };
+        let payment = if_found(self.context.store.task_without_input(task).await)?.map(|task| task.payment);
+        Ok(payment.filter(|payment| payment.escrow != Escrow::None).and_then(|payment| payment.price))
     }
 
     /// Ends expired negotiations.

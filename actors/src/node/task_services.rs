@@ -96,15 +96,17 @@ pub(super) fn build(
     let end_user_shares = service!(EndUserShares: context, queues; estimates: Default::default());
     let task_files = service!(TaskFiles: context, files, access, end_user_shares);
     let admission = service!(Admission: context, ledger, settings, task_files);
-    let factory = service!(TaskFactory: context, ledger, settings, queues, traces, admission);
+    let factory = service!(TaskFactory: context, settings, queues, traces, admission);
     let notes = service!(Notes: context, analytics, queues);
     let continuation = service!(Continuation: context, task_files, notes);
-    let children = service!(Children: context, submissions, access, traces, admission, factory, continuation);
+    let usage = Arc::new(Usage::new(context, queues));
+    let children =
+        service!(Children: context, submissions, access, traces, admission, factory, continuation, usage);
     let submitter = service!(Submitter: context, submissions, announcer, admission, factory, children);
     let checks = service!(RetryChecks: context);
     let retries =
         service!(Retries: context, submissions, admission, factory, continuation, submitter, checks);
-    let hirings = service!(Hirings: context, online, announcer, admission, factory, submitter);
+    let hirings = service!(Hirings: context, online, announcer, admission, factory, submitter, children);
     let reassignment =
         service!(Reassignment: context, streams, analytics, queues, queries, announcer, admission);
 
@@ -115,13 +117,13 @@ pub(super) fn build(
     // This rate is never used, because each app sets its own.
     let rates = Buckets::new(Rate::per_minute(1));
     TaskServices {
-        handoffs: service!(Handoffs: context, announcer, endings, task_files, admission, factory),
+        handoffs: service!(Handoffs: context, announcer, endings, task_files, admission, factory, children, queues),
         conversations: service!(Conversations: context, files, streams, queues, submissions, access,
             endings, cancellation, end_user_shares, task_files, admission, factory, submitter;
             settings: conversation_settings, rates: rates),
         schedules: service!(Schedules: context, queues, batches, access, admission, factory; cursor: Default::default()),
         rules: service!(Rules: context, queues),
-        usage: Arc::new(Usage::new(context, queues)),
+        usage,
         tasks: Arc::new(Tasks {
             queries,
             access,

@@ -88,7 +88,7 @@ pub use self::teams::TeamStore;
 pub use self::usage::{Reported, UsageStore};
 pub use self::waits::WaitStore;
 pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookScope, WebhookStore};
-pub use self::work::{DueWork, LaneCount, Orphan, WorkGroup, WorkStore};
+pub use self::work::{ChildOrigin, DueWork, LaneCount, Orphan, WorkGroup, WorkStore};
 
 /// Why a transaction failed. Nothing was changed, unless the database became unreachable during the commit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -109,6 +109,9 @@ pub enum StoreError {
     /// A debit exceeds the account's balance. Carries the available amount.
     #[error("insufficient balance")]
     InsufficientBalance(Amount),
+    /// A rule that can only be checked under the transaction's locks has refused the change.
+    #[error("{0}")]
+    Refused(Box<Refusal>),
     /// Another owner has claimed the stream: the caller's epoch or seq is stale.
     #[error("fenced off by a newer owner")]
     Fenced,
@@ -129,6 +132,7 @@ impl From<StoreError> for Refusal {
             StoreError::NotFound => ErrorCode::NotFound.into(),
             StoreError::AlreadyExists => ErrorCode::AlreadyExists.into(),
             StoreError::LimitReached => ErrorCode::LimitReached.into(),
+            StoreError::Refused(refusal) => *refusal,
             StoreError::Suspended => {
                 Self::saying(ErrorCode::Unauthenticated, "the operator has suspended this credential's user")
             }

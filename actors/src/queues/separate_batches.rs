@@ -9,7 +9,7 @@ use super::command::Command;
 use super::hints::Hints;
 use super::notifier::Notifier;
 use super::state::QueueState;
-use crate::ports::store::StoreResult;
+use crate::ports::store::{ChildOrigin, StoreResult};
 
 pub(crate) struct SeparateBatches {
     pub(super) state: Arc<QueueState>,
@@ -19,7 +19,15 @@ pub(crate) struct SeparateBatches {
 
 impl SeparateBatches {
     /// Applies a batch without workers beside the dispatcher, which learns of it as of another node's.
-    pub async fn apply(&self, mut batch: Batch) -> StoreResult<BatchResult> {
+    pub fn apply(&self, batch: Batch) -> impl Future<Output = StoreResult<BatchResult>> {
+        self.apply_with_origin(batch, None)
+    }
+
+    pub async fn apply_with_origin(
+        &self,
+        mut batch: Batch,
+        origin: Option<ChildOrigin>,
+    ) -> StoreResult<BatchResult> {
         batch.now = self.state.now();
         batch.serving = self.state.serving();
         batch.limits = self.state.context.limits.clone();
@@ -28,7 +36,11 @@ impl SeparateBatches {
             .map(|job| (job.lane, self.state.workers.lock().planner.floor(job.lane)))
             .collect();
         let named: Vec<TaskId> = batch.affected_tasks(|_| true).collect();
-        let applied = self.state.context.store.apply_batch(Arc::new(batch)).await;
+        let (store, batch) = (&self.state.context.store, Arc::new(batch));
+        let applied = match origin {
+            Some(origin) => store.apply_batch_with_origin(batch, origin).await,
+            None => store.apply_batch(batch).await,
+        };
         let result = applied.inspect_err(|_| self.hints.may_have_changed(named))?;
         let jobs: Vec<_> = result.jobs.values().cloned().collect();
         self.notifier.notify_conversations(&result);

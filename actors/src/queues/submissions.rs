@@ -15,13 +15,14 @@ use muster_protocol::tasks::position;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::payment::Escrow;
 use muster_protocol::tasks::steps::retry::Inheritance;
+use muster_protocol::usage::paid::continued_payer;
 use tokio::sync::oneshot;
 
 use super::command::{AddedTurn, BATCH_MAX, Command, added_turn};
 use super::hints::Hints;
 use super::separate_batches::SeparateBatches;
 use super::state::QueueState;
-use crate::ports::store::{StoreError, StoreResult};
+use crate::ports::store::{ChildOrigin, StoreError, StoreResult};
 use crate::runtime::reply::Reply;
 use crate::runtime::shares::Shares;
 use crate::streams::Streams;
@@ -125,7 +126,7 @@ impl Submissions {
                 self.state.send(Command::AddChild(job, parent, event, reply.holding(share)));
                 pending.push(Ok(answer));
             } else {
-                pending.push(Err(self.add_child_alone(parent, event, job).await));
+                pending.push(Err(self.add_child_alone(parent, event, job, None).await));
             }
         }
         let mut answers = Vec::new();
@@ -142,13 +143,33 @@ impl Submissions {
     /// Adds the retry of a child to that child's parent, which may have ended. A known key is refused.
     pub async fn submit_retried_child(&self, parent: TaskId, retry: &Submission) -> Result<(), Refusal> {
         let id = retry.task.id;
-        let added = self.add_child_alone(parent, Event::AddRetriedChild(id), self.job_of(retry)).await;
+        let added = self.add_child_alone(parent, Event::AddRetriedChild(id), self.job_of(retry), None).await;
         added.inspect_err(|_| self.streams.changed(id, None))
     }
 
-    async fn add_child_alone(&self, parent: TaskId, event: Event, job: Box<Job>) -> Result<(), Refusal> {
+    /// Adds the child of a hiring or a handoff. A known key is refused.
+    pub async fn submit_child_with_origin(
+        &self,
+        child: Arc<Task>,
+        origin: ChildOrigin,
+    ) -> Result<(), Refusal> {
+        let (id, parent) = (child.id, child.parent().ok_or(ErrorCode::Internal)?);
+        let event = Event::AddChild { child: id, by: child.client, delay_ms: 0 };
+        let job = self.job_of(&Submission { task: child, inheritance: None, steering: Vec::new() });
+        self.add_child_alone(parent, event, job, Some(origin))
+            .await
+            .inspect_err(|_| self.streams.changed(id, None))
+    }
+
+    async fn add_child_alone(
+        &self,
+        parent: TaskId,
+        event: Event,
+        job: Box<Job>,
+        origin: Option<ChildOrigin>,
+    ) -> Result<(), Refusal> {
         let batch = Batch { events: vec![(parent, event)], new_jobs: vec![*job], ..Batch::default() };
-        Box::pin(self.batches.apply(batch)).await?.answers.pop().transpose().map(drop)
+        Box::pin(self.batches.apply_with_origin(batch, origin)).await?.answers.pop().transpose().map(drop)
     }
 
     /// Adds a turn to its conversation.
@@ -222,8 +243,14 @@ impl Submissions {
     }
 }
 
+/// Whether a balance, an agreement or another task's budget may keep the task from being stored.
+fn may_be_refused(task: &Task) -> bool {
+    let shares_budget =
+        task.payment.is_priced() && task.parent().is_some() || continued_payer(task).is_some();
+    task.payment.escrow != Escrow::None || task.agreement().is_some() || shares_budget
+}
+
 fn may_join_batch(job: &Job) -> bool {
-    let may_be_refused = job.task().is_some_and(|task| task.payment.escrow != Escrow::None);
     let is_large = job.input_bytes > BATCHED_INPUT_BYTES_MAX || job.inheritance.is_some();
-    !may_be_refused && !is_large
+    !job.task().is_some_and(may_be_refused) && !is_large
 }

@@ -71,7 +71,10 @@ impl Schedules {
         }
         let schedule = Schedule::new(owner, name, definition, now)?;
         // An older node would neither fire it nor erase it.
-        context.upgrades.require(Feature::StepRecords).await?;
+        context
+            .upgrades
+            .require(if task.limits_prices() { Feature::PaidWork } else { Feature::StepRecords })
+            .await?;
         match self.store().schedule(schedule.id).await {
             // Programs declare their schedules at every start, also when their quota is used up.
             Ok(stored) if stored.schedule.definition == schedule.definition => return Ok(stored.schedule),

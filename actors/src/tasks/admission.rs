@@ -4,16 +4,19 @@ use std::sync::Arc;
 
 use muster_protocol::agents::agent::{Agent, require_capabilities};
 use muster_protocol::base::amount::Amount;
-use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::KEPT_MS;
-use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::ids::{AgentId, AgreementId};
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::money::ledger::Account;
+use muster_protocol::money::negotiation::agreement::Document;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::payment::Payment;
 
 use super::files::TaskFiles;
 use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::context::Context;
+use crate::ports::store::if_found;
 use crate::ports::store::storage::RECORD_BYTES;
 use crate::settings::{LedgerSettings, TaskSettings};
 
@@ -81,7 +84,44 @@ impl Admission {
                 self.context.store.balance(account).await?.is_funded
             }
         };
-        Payment::new(price, price_max, self.ledger.platform_fee_bps, is_held)
+        self.new_payment(price, price_max, is_held).await
+    }
+
+    /// Builds a payment that is held in escrow for any client, as that of a handoff or an agreement is.
+    pub(crate) async fn held_payment(
+        &self,
+        price: Option<Amount>,
+        price_max: Option<Amount>,
+    ) -> Result<Payment, Refusal> {
+        self.new_payment(price, price_max, true).await
+    }
+
+    async fn new_payment(
+        &self,
+        price: Option<Amount>,
+        price_max: Option<Amount>,
+        is_held: bool,
+    ) -> Result<Payment, Refusal> {
+        let payment = Payment::new(price, price_max, self.ledger.platform_fee_bps, is_held)?;
+        let is_unmetered = payment.is_priced() && !self.context.upgrades.allows(Feature::PaidWork).await?;
+        Ok(Payment { is_unmetered, ..payment })
+    }
+
+    /// An agreement under which this client may buy. Any agent of its buyer's owner may, because any of them may continue the
+    /// task that has negotiated it.
+    pub(crate) async fn agreement(&self, client: &Agent, id: AgreementId) -> Result<Document, Refusal> {
+        self.context.upgrades.require(Feature::PaidWork).await?;
+        let unknown =
+            || Refusal::field(ErrorCode::NotFound, "agreement_id", "you are the client of no such agreement");
+        let agreement = if_found(self.context.store.agreement(id).await)?.ok_or_else(unknown)?;
+        let buyer = self.context.store.agent(agreement.client).await?;
+        if client.id == agreement.provider || !client.shares_owner_with(buyer.id, buyer.owner) {
+            return Err(unknown());
+        }
+        agreement
+            .document
+            .parse()
+            .map_err(|_| Refusal::saying(ErrorCode::Internal, "the stored agreement is damaged"))
     }
 
     pub(crate) async fn provider_if_named(

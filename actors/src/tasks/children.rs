@@ -13,6 +13,7 @@ use muster_protocol::limit;
 use muster_protocol::step_records::record::StepStatus;
 use muster_protocol::tasks::record::links::Links;
 use muster_protocol::tasks::record::payment::RequestHash;
+use muster_protocol::tasks::record::terms::QueueRecord;
 use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
 use muster_protocol::tasks::steps::children::{ChildOutcome, ChildRequest, ChildrenRequest, CreatedChild};
 use muster_protocol::tasks::steps::retry::RetryRequest;
@@ -23,8 +24,9 @@ use super::continuation::Continuation;
 use super::factory::{Created, TaskFactory};
 use super::traces::Traces;
 use crate::context::Context;
-use crate::ports::store::{StoreError, StoreResult};
+use crate::ports::store::{ChildOrigin, StoreError, StoreResult, if_found};
 use crate::queues::{Submission, Submissions};
+use crate::usage::Usage;
 
 const FIELD: &str = "parent_task_id";
 
@@ -70,6 +72,7 @@ pub struct Children {
     pub(crate) admission: Arc<Admission>,
     pub(crate) factory: Arc<TaskFactory>,
     pub(crate) continuation: Arc<Continuation>,
+    pub(crate) usage: Arc<Usage>,
 }
 
 impl Children {
@@ -81,7 +84,7 @@ impl Children {
         key: Option<RequestHash>,
     ) -> Result<Created, Refusal> {
         let wanted = vec![Wanted { request, key, record: None, may_continue: false }];
-        self.create_all(worker, parent, wanted).await?.pop().ok_or(ErrorCode::Internal)?
+        Box::pin(self.create_all(worker, parent, wanted)).await?.pop().ok_or(ErrorCode::Internal)?
     }
 
     /// Creates children in one batch. Each is refused on its own, unless the refusal may pass.
@@ -102,7 +105,8 @@ impl Children {
             }
         };
         let created =
-            self.create_all(worker, parent, request.children.into_iter().map(wanted).collect()).await?;
+            Box::pin(self.create_all(worker, parent, request.children.into_iter().map(wanted).collect()))
+                .await?;
         let shown = |created: Result<Created, Refusal>| match created {
             Ok(Created { task, existed }) => {
                 Ok(CreatedChild { child: Some(ChildOutcome::of(&task)), refusal: None, existed })
@@ -132,22 +136,66 @@ impl Children {
         let mut answers = self.submissions.submit_children(parent.id, &new).await.into_iter();
         let mut children = Vec::new();
         for (child, key) in prepared.into_iter().zip(keys) {
-            let child = child.and_then(|child| match child {
-                Prepared::Completed(task) => Ok(Created { task: *task, existed: true }),
-                Prepared::New(new) => answers
-                    .next()
-                    .transpose()
-                    .map(|_| Created { task: Arc::unwrap_or_clone(new.task), existed: false }),
-            });
             children.push(match child {
-                // A known key gives its child, whatever else the request is refused for.
-                Err(refusal) => {
-                    self.child_of_key(key).await?.map(|task| Created { task, existed: true }).ok_or(refusal)
-                }
-                created => created,
+                Ok(Prepared::Completed(task)) => Ok(Created { task: *task, existed: true }),
+                Ok(Prepared::New(new)) => match answers.next().ok_or(ErrorCode::Internal)? {
+                    Ok(()) => Ok(Created { task: Arc::unwrap_or_clone(new.task), existed: false }),
+                    Err(refusal) => self.after_refusal(key, Some(&new.task), refusal).await,
+                },
+                Err(refusal) => self.after_refusal(key, None, refusal).await,
             });
         }
         Ok(children)
+    }
+
+    /// Makes the new task of a hiring or a handoff a child of `parent`, on which its client must be working.
+    pub(crate) async fn adopt(
+        &self,
+        worker: &Agent,
+        parent: TaskId,
+        child: &mut Task,
+    ) -> Result<(), Refusal> {
+        self.context.upgrades.require(Feature::Waits).await?;
+        let parent = self.access.held_task(worker, parent, FIELD).await?;
+        child.external_client.clone_from(&parent.external_client);
+        if worker.shares_owner_with(parent.client, parent.client_owner) {
+            child.tags = std::mem::take(&mut child.tags).inheriting(&parent.tags)?;
+        }
+        let mut record = QueueRecord::named(child.provider, child.created_at, None);
+        record.links = self.links_below(worker, &parent)?;
+        self.factory.set_terms(child, record).await
+    }
+
+    /// Stores a task from [`Self::adopt`]. Returns the earlier child instead if its key is known.
+    pub(crate) async fn submit_adopted(
+        &self,
+        child: Task,
+        origin: ChildOrigin,
+    ) -> Result<Option<Task>, Refusal> {
+        let child = Arc::new(child);
+        let Err(refusal) = self.submissions.submit_child_with_origin(child.clone(), origin).await else {
+            return Ok(None);
+        };
+        Ok(Some(self.after_refusal(child.payment.request, Some(&child), refusal).await?.task))
+    }
+
+    /// A known key gives its child, whatever else the request was refused for. Otherwise, if a budget that waits or asks has
+    /// refused the child, this stops the parent for it, and adds `wait_ms` to the refusal.
+    async fn after_refusal(
+        &self,
+        key: Option<RequestHash>,
+        child: Option<&Arc<Task>>,
+        refusal: Refusal,
+    ) -> Result<Created, Refusal> {
+        if let Some(task) = self.child_of_key(key).await? {
+            return Ok(Created { task, existed: true });
+        }
+        if let Some(child) = child.filter(|_| refusal.code == ErrorCode::BudgetSpent)
+            && let Some(wait_ms) = Box::pin(self.usage.stop_for_price(child)).await?
+        {
+            return Err(refusal.with("wait_ms", &wait_ms));
+        }
+        Err(refusal)
     }
 
     async fn prepare_child(
@@ -211,7 +259,12 @@ impl Children {
                 return Ok(Some(child));
             }
             // With `from`, the records decide which children start anew. A child that no record names was cut short.
-            let is_same = child.capability == wanted.request.capability
+            let has_same_target = match wanted.request.capability.as_str() {
+                "" => wanted.request.provider_agent_id.is_none_or(|provider| provider == child.provider),
+                capability => capability == child.capability,
+            };
+            let is_same = has_same_target
+                && child.agreement() == wanted.request.agreement_id
                 && child.input == wanted.request.input.clone().unwrap_or_else(Json::null);
             let was_cut_short = is_same
                 && !self.context.store.is_recorded_child(parent.predecessors().collect(), child.id).await?;
@@ -248,8 +301,7 @@ impl Children {
         }
     }
 
-    async fn build_child(&self, worker: &Agent, parent: &Task, wanted: Wanted) -> Result<Task, Refusal> {
-        let Wanted { mut request, key, .. } = wanted;
+    fn links_below(&self, worker: &Agent, parent: &Task) -> Result<Links, Refusal> {
         let Links { conversation, mut ancestors, .. } =
             parent.queue.as_ref().map(|record| record.links.clone()).unwrap_or_default();
         ancestors.push(parent.id);
@@ -257,22 +309,29 @@ impl Children {
         if ancestors.len() >= limit.value {
             return Err(limit.refusal(ErrorCode::LimitReached).named(FIELD));
         }
+        let budget_root =
+            parent.budget_root().filter(|_| worker.shares_owner_with(parent.client, parent.client_owner));
+        let depth = ancestors.iter().position(|task| Some(*task) == budget_root);
+        let (has_budget, budget_depth) = (depth.is_some(), depth.unwrap_or_default());
+        Ok(Links { conversation, ancestors, has_budget, budget_depth, ..Links::default() })
+    }
+
+    async fn build_child(&self, worker: &Agent, parent: &Task, wanted: Wanted) -> Result<Task, Refusal> {
+        let Wanted { mut request, key, .. } = wanted;
+        let links = self.links_below(worker, parent)?;
         request.external_client = parent.external_client.clone().or(request.external_client);
-        let is_same_owner = worker.shares_owner_with(parent.client, parent.client_owner);
-        if is_same_owner {
+        if worker.shares_owner_with(parent.client, parent.client_owner) {
             request.tags = Some(request.tags.unwrap_or_default().inheriting(&parent.tags)?);
         }
         // An agent without an owner has no audience but its own pool.
         if worker.owner.is_none()
             && request.audience.is_none()
+            && request.agreement_id.is_none()
             && has(&worker.capabilities, &request.capability)
         {
             request.provider_agent_id.get_or_insert(worker.id);
         }
-        let budget_root = parent.budget_root().filter(|_| is_same_owner);
-        let depth = ancestors.iter().position(|task| Some(*task) == budget_root);
-        let (has_budget, budget_depth) = (depth.is_some(), depth.unwrap_or_default());
-        let links = Links { conversation, ancestors, has_budget, budget_depth, ..Links::default() };
+        let budget_root = parent.budget_root().filter(|_| links.has_budget);
         let span = self.traces.for_child(parent);
         let child = span.instrument(self.factory.build(worker, request, key, Some(links))).await?;
         if let Some(((own, _), above)) = child.budget().zip(budget_root) {
@@ -285,9 +344,6 @@ impl Children {
 
     async fn child_of_key(&self, key: Option<RequestHash>) -> StoreResult<Option<Task>> {
         let Some(key) = key else { return Ok(None) };
-        match self.context.store.task_of_request(key).await {
-            Err(StoreError::NotFound) => Ok(None),
-            found => found.map(Some),
-        }
+        if_found(self.context.store.task_of_request(key).await)
     }
 }

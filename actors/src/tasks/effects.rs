@@ -117,7 +117,10 @@ impl BatchListener for EffectPublisher {
     }
 
     fn created(&self, task: &Task) {
-        self.announcer.notify_created(task);
+        // `Hirings` announces such a task together with its hiring.
+        if task.hiring.is_none() {
+            self.announcer.notify_created(task);
+        }
     }
 
     fn changed(&self, job: &Job, task: &Task, effect: &Effect) {
@@ -186,7 +189,9 @@ impl BatchListener for EffectPublisher {
             Effect::Answered { answer, by, descendant: None, at } => {
                 self.notify_answered(job, answer, *by, *at)
             }
-            Effect::Ended(_, by) if task.hiring.is_some() => {
+            Effect::Ended(_, by)
+                if task.hiring.is_some() || job.record().is_some_and(|record| record.handoff.is_some()) =>
+            {
                 let (announcer, task, by) = (self.announcer.clone(), task.clone(), *by);
                 runtime::spawn(async move { announcer.notify_ended_fully(&task, by).await });
             }

@@ -18,7 +18,7 @@ use super::admission::Admission;
 use super::traces::Traces;
 use crate::context::Context;
 use crate::queues::Queues;
-use crate::settings::{LedgerSettings, TaskSettings};
+use crate::settings::TaskSettings;
 
 /// The task that a request has made, or that an earlier one with the same key has.
 pub struct Created {
@@ -35,7 +35,6 @@ impl Created {
 
 pub struct TaskFactory {
     pub(crate) context: Arc<Context>,
-    pub(crate) ledger: LedgerSettings,
     pub(crate) settings: TaskSettings,
     pub(crate) queues: Arc<Queues>,
     pub(crate) traces: Arc<Traces>,
@@ -47,11 +46,22 @@ impl TaskFactory {
     pub(crate) async fn build(
         &self,
         client: &Agent,
-        request: TaskRequest,
+        mut request: TaskRequest,
         key: Option<RequestHash>,
         links: Option<Links>,
     ) -> Result<Task, Refusal> {
+        let agreement = request.agreement_id;
+        if agreement.is_some() && links.as_ref().is_some_and(|links| links.parent().is_none()) {
+            let message = "cannot be used for a turn, because an agreement pays for one task";
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "agreement_id", message));
+        }
+        if agreement.is_some() || request.capability.is_empty() {
+            Box::pin(self.fill_in(client, &mut request)).await?;
+        }
         request.check(&self.context.limits)?;
+        if request.limits_prices() {
+            self.context.upgrades.require(Feature::PaidWork).await?;
+        }
         if request.budget.is_some() || request.tags.as_ref().is_some_and(|tags| !tags.is_empty()) {
             // An older node would not pass them on to children and retries.
             self.context.upgrades.require(Feature::StepRecords).await?;
@@ -65,15 +75,20 @@ impl TaskFactory {
         provider
             .iter()
             .try_for_each(|provider| self.admission.require_capabilities(provider, &request.capability))?;
-        let payment = self
-            .admission
-            .payment(client, request.price.filter(|_| !is_own_child), request.max_price)
-            .await?;
+        let price = request.price.filter(|_| !is_own_child);
+        let payment = match agreement {
+            Some(_) => self.admission.held_payment(price, request.max_price).await?,
+            None => self.admission.payment(client, price, request.max_price).await?,
+        };
         let payment = Payment { request: key, ..payment };
         let now = self.context.environment.now();
         let mut terms = QueueRecord::requested(&request, client.owner, now)?;
         let mut task = Task { payment, ..self.new_task(client, request, now) };
-        provider.iter().try_for_each(|provider| self.admission.require_price(provider, &task))?;
+        if agreement.is_some() {
+            terms.get_or_insert_with(|| QueueRecord::named(task.provider, now, None)).agreement = agreement;
+        } else {
+            provider.iter().try_for_each(|provider| self.admission.require_price(provider, &task))?;
+        }
         if let Some(links) = links {
             terms.get_or_insert_with(|| QueueRecord::named(task.provider, now, None)).links = links;
         }
@@ -83,14 +98,28 @@ impl TaskFactory {
         Ok(task)
     }
 
+    /// Adds what the request's agreement says, and the capability of a provider that has only one.
+    async fn fill_in(&self, client: &Agent, request: &mut TaskRequest) -> Result<(), Refusal> {
+        if let Some(id) = request.agreement_id {
+            request.apply_agreement(&self.admission.agreement(client, id).await?)?;
+        }
+        if let Some(provider) =
+            request.provider_agent_id.filter(|id| request.capability.is_empty() && *id != client.id)
+            && let [only] = self.admission.provider(client, provider).await?.capabilities.as_slice()
+        {
+            request.capability.clone_from(only);
+        }
+        Ok(())
+    }
+
     /// Builds, without storing it, a task whose price is always held in escrow.
     ///
     /// # Errors
     /// The price exceeds the client's maximum.
-    pub(crate) fn paid_ahead(&self, client: &Agent, request: TaskRequest) -> Result<Task, Refusal> {
-        let payment = Payment::new(request.price, request.max_price, self.ledger.platform_fee_bps, true)?;
+    pub(crate) async fn paid_ahead(&self, client: &Agent, request: TaskRequest) -> Result<Task, Refusal> {
+        let payment = self.admission.held_payment(request.price, request.max_price).await?;
         request.provider_agent_id.ok_or(ErrorCode::Internal)?;
-        // The recipient accepts or declines a handoff explicitly, so no pool may claim it.
+        // The recipient accepts or declines a handoff explicitly, so no pool may claim it yet.
         Ok(Task { payment, queue: None, ..self.new_task(client, request, self.context.environment.now()) })
     }
 

@@ -14,10 +14,11 @@ use serde_json::json;
 
 use super::admission::Admission;
 use super::announcer::Announcer;
+use super::children::Children;
 use super::factory::TaskFactory;
 use super::submitter::Submitter;
 use crate::context::Context;
-use crate::ports::store::{HiringFilter, Page, PageRequest, StoreError, StoreResult};
+use crate::ports::store::{ChildOrigin, HiringFilter, Page, PageRequest, StoreError, StoreResult};
 use crate::presence::online::Online;
 
 /// Poll interval while waiting for an agent to reconnect.
@@ -30,6 +31,7 @@ pub struct Hirings {
     pub(crate) admission: Arc<Admission>,
     pub(crate) factory: Arc<TaskFactory>,
     pub(crate) submitter: Arc<Submitter>,
+    pub(crate) children: Arc<Children>,
 }
 
 impl Hirings {
@@ -45,7 +47,12 @@ impl Hirings {
         request: HireRequest,
         key: Option<RequestHash>,
     ) -> Result<(Hiring, Task), Refusal> {
-        let queue = request.queue;
+        if request.agreement_id.is_some() {
+            let message = "cannot be used for a hiring: create a task with it instead";
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "agreement_id", message));
+        }
+        let parent = request.parent_task_id;
+        let queue = request.queue || parent.is_some();
         let capability = agent.capabilities.first().map_or("task", String::as_str);
         let price = request.price.or(Some(agent.base_price));
         let request = TaskRequest { price, ..request.task(agent.id, capability) };
@@ -60,6 +67,9 @@ impl Hirings {
         let payment = self.admission.payment(client, request.price, request.max_price).await?;
         let payment = Payment { request: key, ..payment };
         let mut task = Task { hiring: Some(id), payment, ..self.factory.new_task(client, request, now) };
+        if let Some(parent) = parent {
+            Box::pin(self.children.adopt(client, parent, &mut task)).await?;
+        }
         self.admission.require_price(&agent, &task)?;
         self.admission.admit(&task).await?;
         self.fail_if_absent(&mut task, queue);
@@ -74,8 +84,13 @@ impl Hirings {
             created_at: task.created_at,
             updated_at: task.created_at,
         };
-        let stored = self.context.store.create_task(task.clone(), Some(hiring.clone())).await;
-        if let Some(made) = self.submitter.created_earlier(&task, stored).await? {
+        let earlier = if parent.is_some() {
+            Box::pin(self.children.submit_adopted(task.clone(), ChildOrigin::Hiring(hiring.clone()))).await?
+        } else {
+            let stored = self.context.store.create_task(task.clone(), Some(hiring.clone())).await;
+            self.submitter.created_earlier(&task, stored).await?
+        };
+        if let Some(made) = earlier {
             let hiring = made.hiring.ok_or(ErrorCode::Internal)?;
             return Ok((self.context.store.hiring(hiring).await?, made));
         }
@@ -95,6 +110,10 @@ impl Hirings {
     ) -> Result<(Hiring, Task), Refusal> {
         hiring.status.check_retry()?;
         let old = self.context.store.task(hiring.task).await?;
+        if old.parent().is_some() {
+            let message = "this hiring's task is a child. Retry that task instead, or hire the agent again";
+            return Err(Refusal::saying(ErrorCode::HiringNotActive, message));
+        }
         let agent = self.admission.provider(client, hiring.agent).await?;
         self.await_return(&agent, queue).await;
         let payment = self.admission.payment(client, old.payment.price, old.max_price).await?;

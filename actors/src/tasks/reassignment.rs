@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use muster_protocol::agents::agent::Agent;
-use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::reports::analytics::Event;
 use muster_protocol::tasks::channel::Side;
@@ -38,6 +38,12 @@ impl Reassignment {
     /// It is not pending, or the new provider cannot take it.
     pub async fn reassign(&self, client: &Agent, task: TaskId, provider: AgentId) -> Result<Task, Refusal> {
         let before = self.context.store.task_without_input(task).await?;
+        if before.agreement().is_some() {
+            return Err(Refusal::saying(
+                ErrorCode::TaskNotActive,
+                "a task under an agreement cannot be reassigned",
+            ));
+        }
         let provider = self.admission.provider(client, provider).await?;
         self.admission.require_capabilities(&provider, &before.capability)?;
         self.admission.require_price(&provider, &before)?;

@@ -111,10 +111,14 @@ impl Retries {
             Some(provider) if provider == client.id && parent.is_some() => Some(client.clone()),
             provider => self.admission.provider_if_named(client, provider).await?,
         };
-        let payment = Payment {
-            request: key,
-            ..self.admission.payment(client, old.payment.price, old.max_price).await?
+        let payment = match record.agreement {
+            Some(agreement) => {
+                Box::pin(self.admission.agreement(client, agreement)).await?;
+                self.admission.held_payment(old.payment.price, old.max_price).await?
+            }
+            None => self.admission.payment(client, old.payment.price, old.max_price).await?,
         };
+        let payment = Payment { request: key, ..payment };
         let now = self.context.environment.now();
         let id = self.factory.new_id(now);
         let mut task = Task {
@@ -125,7 +129,9 @@ impl Retries {
             hiring: None,
             ..old.clone().retry(id, now)
         };
-        named.iter().try_for_each(|named| self.admission.require_price(named, &task))?;
+        if record.agreement.is_none() {
+            named.iter().try_for_each(|named| self.admission.require_price(named, &task))?;
+        }
         let mut record = record.for_retry(old.id, old.created_at, now);
         if parent.is_some() {
             record.terms.budget = record.terms.budget.take().or(self.renewed_budget(&old).await?);

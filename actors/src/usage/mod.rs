@@ -8,6 +8,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::lifecycle::event::{Event, Signal};
+use muster_protocol::tasks::position::owner_of_client;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::budget::BudgetChange;
 use muster_protocol::usage::report::{UNTIL_HELD_MS, UsageAnswer, UsageReport, Verdict};
@@ -49,7 +50,8 @@ impl Usage {
         let task = self.context.store.task_without_input(id).await?;
         report.check_worker(&task, agent)?;
         let is_own = agent == task.client || owner.is_some() && owner == task.client_owner;
-        let report = UsageReport { is_foreign: !is_own, ..report };
+        let report =
+            UsageReport { foreign_owner: (!is_own).then(|| owner_of_client(agent, owner)), ..report };
         context.quotas.admit_running(task.client_owner, ROW_BYTES * report.amounts.iter().count()).await?;
         match self.counting.count(Reported { task: id, agent, report }).await? {
             Verdict::Counted { is_spent } => Ok(UsageAnswer { wait_ms: 0, is_spent }),
@@ -65,9 +67,24 @@ impl Usage {
         }
     }
 
+    /// For a child that a budget has refused: how long its parent is to sleep before it tries again. `None` if the budget fails.
+    pub(crate) async fn stop_for_price(&self, child: &Arc<Task>) -> Result<Option<i64>, Refusal> {
+        match self.context.store.exceeded_budget(child.clone()).await? {
+            // A grant or a refund has come meanwhile.
+            None => Ok(Some(1)),
+            Some(root) if root.id != child.id && root.waits_if_spent() => {
+                self.stop_for_budget(child.parent().ok_or(ErrorCode::Internal)?, &root).await.map(Some)
+            }
+            Some(_) => Ok(None),
+        }
+    }
+
     /// Returns how long the stopped task is to sleep.
     async fn stop_for_budget(&self, task: TaskId, root: &Task) -> Result<i64, Refusal> {
         let (budget, waits) = root.budget().ok_or(ErrorCode::Internal)?;
+        if waits.stopped.contains(&task) {
+            return Ok(UNTIL_WOKEN_MS);
+        }
         let grants = waits.grants;
         let signal =
             Signal::Stopped { task, grants, question: budget.question(root.id, waits).map(Box::new) };

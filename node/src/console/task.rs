@@ -45,7 +45,7 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
             ["Usage", usage.own.to_string()], ["By step", by_step.join("; ")],
             ["With its children", (usage.tree != usage.own).then(|| usage.tree.to_string())],
             ["Budget", usage.budget.as_ref().map(ToString::to_string)],
-            ["Progress", view.progress_message], ["Price", view.price],
+            ["Progress", view.progress_message], ["Price", view.price], ["Agreement", view.agreement_id],
             ["Escrow", view.price.map(|_| view.escrow)], ["Stream's node", owner.map(|node| node.name)],
         ],
         "deadline_at": view.deadline_at.filter(|_| !task.status.is_final()), "retry_of": view.retry_of, "parent": view.parent_task_id,

@@ -50,7 +50,7 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled 
     view(&found, received)
 }
 
-/// Accepts a handoff, as its recipient. Doing so again changes nothing.
+/// Accepts a handoff, as its recipient, whose pool may then claim its task. A repeat changes nothing, and has `already_answered`.
 #[utoipa::path(post, path = "/api/v1/messages/{id}/handoff/accept",
     params(("id" = MessageId, Path, description = "The message.")),
     responses((status = 200, body = Envelope<HandoffView<'static>>), Refusals))]
@@ -65,12 +65,13 @@ async fn answer(app: &App, caller: &Caller, id: MessageId, given: HandoffAnswer)
         HandoffAnswer::Accept => Verdict::Acknowledged,
         HandoffAnswer::Decline(reason) => Verdict::Rejected(reason.clone()),
     };
-    let answered = app.core.handoffs.answer(id, given, caller.principal.agent).await?;
+    let is_first = app.core.handoffs.answer(id, given, caller.principal.agent).await?;
+    let (handoff, task) = app.core.handoffs.of(id).await?;
     let (reply, settled) = Reply::channel();
-    app.core.messages.settle(answered.0.to, id, verdict, reply).await;
+    app.core.messages.settle(handoff.to, id, verdict, reply).await;
     // The message may already be settled, expired or deleted.
     let _settled = settled.await;
-    view(&answered, true)
+    Answer::ok(&HandoffView { already_answered: !is_first, ..handoff.view(&task) })
 }
 
 /// Declines a handoff, as its recipient. The task is cancelled and its escrow refunded. Idempotent.

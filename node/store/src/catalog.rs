@@ -64,6 +64,7 @@ pub const TABLES: &[Table] = &[
     table("retry_links", &[OF_TASK]),
     table("task_usage", &[OF_TASK]),
     table("budget_usage", &[OF_TASK]),
+    table("paid_budgets", &[OF_TASK]),
     table("timeline", &[OF_TASK]),
     table("notes", &[OF_TASK, WithAccount("task, id", "coalesce(from_agent, from_user) = ANY(?1)")]),
     table("streams", &[OF_TASK]),
@@ -118,6 +119,8 @@ pub const TABLES: &[Table] = &[
         WHERE (agent_a = ANY(?1) OR agent_b = ANY(?1)) AND status = 'closed'))")]),
     table("negotiations", &[WithAccount("id", OF_PARTY)]),
     table("agreements", &[WithAccount("id", OF_PARTY)]),
+    // A row goes with its agreement by a cascade. Erasing it first would let the agreement be used again in between.
+    table("used_agreements", &[Never]),
 
     table("webhooks", &[WithAccount("id", "agent = ANY(?1) OR user_id = ANY(?1)")]),
     table("deliveries", &[ByOwnCode, WithAccount("id", OF_WEBHOOK), WithAccount("id", "subject = ANY(?1)"),

@@ -93,6 +93,7 @@ error_codes! {
     RoundLimitReached = "round_limit_reached", "ROUND_LIMIT_REACHED", 409, false, "The negotiation reached its limit of offers and has ended.";
     OffersIncomplete = "offers_incomplete", "OFFERS_INCOMPLETE", 409, false, "The other side has no signed offer to accept, or your own offer is not signed.";
     CannotAcceptOwnMove = "cannot_accept_own_move", "CANNOT_ACCEPT_OWN_MOVE", 409, false, "You made the latest offer, so only the other side can accept.";
+    AgreementUsed = "agreement_used", "AGREEMENT_USED", 409, false, "The agreement has paid for another task, or another open task uses it.";
     AmountExceedsMaximum = "amount_exceeds_maximum", "INVALID_AMOUNT", 422, false, "The amount is above twice the provider's base price; `max` says how much that is.";
     AmountMismatch = "amount_mismatch", "INVALID_AMOUNT", 422, false, "The amount is wrong; `expected` gives the required one.";
     InsufficientBalance = "insufficient_balance", "INSUFFICIENT_BALANCE", 422, false, "The balance is too low; `available` gives the amount that can be spent.";

@@ -78,15 +78,16 @@ pub struct KeptAnswer {
 }
 
 impl KeptAnswer {
-    /// The state of this response's key. A request that lacked money runs again, because a step keeps its key in a retry
+    /// The state of this response's key. A request that lacked money or budget runs again, because a step keeps its key in a retry
     /// after a top-up.
     #[must_use]
     pub fn state(&self) -> KeyState {
-        let code = ErrorCode::InsufficientBalance;
-        let body = self.body.as_deref().filter(|_| self.status == code.http_status());
+        let codes = [ErrorCode::InsufficientBalance, ErrorCode::BudgetSpent];
+        let body =
+            self.body.as_deref().filter(|_| codes.iter().any(|code| self.status == code.http_status()));
         let response = body.and_then(|body| serde_json::from_slice::<Value>(body).ok()).unwrap_or_default();
         match response.pointer("/errors/0/code") {
-            Some(found) if found == code.rest_code() => KeyState::FailedRetriable,
+            Some(found) if codes.iter().any(|code| found == code.rest_code()) => KeyState::FailedRetriable,
             _ => KeyState::of_status(self.status),
         }
     }

@@ -15,4 +15,6 @@ pub enum Feature {
     CreatedStreams,
     /// The keys of transfers and votes, and closing a payment channel alone. An older node would drop them from their records.
     DealKeys,
+    /// The meter `@paid`, tasks under agreements, and children that come with a handoff. An older node would ignore their terms.
+    PaidWork,
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::ids::{AgentId, TaskId};
+use crate::base::ids::{AgentId, AgreementId, TaskId};
 use crate::base::json::{Json, LossyString, given, read_object};
 use crate::files::references::{Reference, files_in};
 use crate::limit;
@@ -113,6 +113,8 @@ turn_request! {
     user_budget_max: Amounts,
     max_price: Amount,
     price: Amount,
+    /// Always refused, because an agreement cannot pay for the turns that follow from this one.
+    agreement_id: AgreementId,
     #[schema(value_type = Option<String>)]
     audience: Json,
     #[schema(value_type = Option<Vec<AgentId>>)]

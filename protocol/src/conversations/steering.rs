@@ -89,11 +89,13 @@ impl SteeredTurn {
             sender.apply_to(&mut task);
         }
         let held = payment.price.filter(|_| payment.escrow == Escrow::Held).unwrap_or_default().micros();
-        if held <= *funds {
+        let fits_budget =
+            task.paid_limit().is_none_or(|max| payment.price.unwrap_or_default().micros() <= max);
+        if fits_budget && held <= *funds {
             *funds -= held;
         } else {
             // Failed and not refused, so that the message stays in the history.
-            let code = ErrorCode::InsufficientBalance;
+            let code = if fits_budget { ErrorCode::InsufficientBalance } else { ErrorCode::BudgetSpent };
             task.status = TaskStatus::Failed;
             task.error = Some(Json::of(&json!({ "type": code.reason(), "message": code.meaning() })));
             task.ended_at = Some(now);

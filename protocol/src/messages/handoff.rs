@@ -157,6 +157,7 @@ impl Handoff {
             created_at: self.created_at,
             accepted_at: self.accepted_at,
             declined_at: self.declined_at,
+            already_answered: false,
         }
     }
 
@@ -197,6 +198,10 @@ pub struct HandoffView<'a> {
     pub created_at: Timestamp,
     pub accepted_at: Option<Timestamp>,
     pub declined_at: Option<Timestamp>,
+    /// True in the response to an acceptance or a refusal that was not the first.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub already_answered: bool,
 }
 
 /// The payload of a message of type `task_handoff`.
@@ -210,8 +215,8 @@ pub struct HandoffRequest {
     required_capabilities: Option<Vec<String>>,
     /// What the sender pays: held until the task ends.
     pub price: Option<Amount>,
-    /// Defaults to `task_id`.
-    parent_task_id: Option<TaskId>,
+    /// The new task becomes this task's child if the sender works on it.
+    pub parent_task_id: Option<TaskId>,
 }
 
 /// The task to create for the recipient.

@@ -24,7 +24,7 @@ use crate::tasks::lifecycle::state::Phase;
 use crate::tasks::lifecycle::suspects::Load;
 use crate::tasks::position::Place;
 use crate::tasks::record::payment::RequestHash;
-use crate::tasks::record::terms::Lane;
+use crate::tasks::record::terms::{HandoffStage, Lane};
 use crate::tasks::record::{Task, TaskAction, TaskStatus};
 
 /// Bytes of input that one lane's tasks are claimed with in a batch. The embedded store rewrites each task's row.
@@ -222,7 +222,9 @@ impl<'a> Assigner<'a> {
         if job.work.phase != Phase::Queued || is_overdue || is_unclaimed || self.limit(job) {
             return None;
         }
-        if self.relations.missing_conversation(job).is_some() {
+        let is_only_offered =
+            job.record().is_some_and(|record| record.handoff == Some(HandoffStage::Offered));
+        if is_only_offered || self.relations.missing_conversation(job).is_some() {
             return None;
         }
         let position = rotation.workers.iter().position(|id| self.matches(*id, job))?;

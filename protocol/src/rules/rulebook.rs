@@ -12,6 +12,7 @@ use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Task;
 use crate::tasks::record::amounts::TASKS;
+use crate::tasks::record::tags::Tags;
 use crate::tasks::record::terms::Lane;
 
 /// One owner's rules, by name.
@@ -138,6 +139,16 @@ impl Rulebook {
             fair_tag(rules, task).and_then(|name| task.tag(name)).map(|value| id_of(&[value.as_bytes()]));
         let needs = rules.iter().flat_map(|(name, rule)| needs_of(name, rule, task, now));
         Some(needs.map(|need| Need { party, ..need }).collect())
+    }
+
+    /// The rate rules of a user whose agent works on another owner's task. They see only the task's capability, because its
+    /// client could use other tags to avoid a rule, or to use up the allowance of one of that user's customers.
+    #[must_use]
+    pub fn needs_of_seller(&self, seller: UserId, task: &Task, now: Timestamp) -> Option<Vec<Need<'_>>> {
+        let untagged = Task { tags: Tags::default(), external_client: None, queue: None, ..task.clone() };
+        let mut needs = self.needs(&Task { client_owner: Some(seller), ..untagged }, now)?;
+        needs.retain(|need| need.rule.then.is_none());
+        Some(needs)
     }
 
     /// The rules of a job's owner, with its task.

@@ -166,6 +166,12 @@ impl Definition {
             let field = if task.key.is_some() { "key" } else { "parent_task_id" };
             return Err(invalid(field, "is not for a schedule, whose runs are tasks of their own"));
         }
+        if task.agreement_id.is_some() {
+            return Err(invalid(
+                "agreement_id",
+                "is not for a schedule, because an agreement pays for one task",
+            ));
+        }
         if task.external_client.is_some() {
             return Err(invalid("external_client", "is that of the schedule: name it in the query"));
         }

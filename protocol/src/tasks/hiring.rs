@@ -9,7 +9,7 @@ use super::record::tags::Tags;
 use super::record::{TaskRequest, TaskStatus};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::ids::{AgentId, HiringId, TaskId, UserId};
+use crate::base::ids::{AgentId, AgreementId, HiringId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
@@ -134,6 +134,10 @@ pub struct HireRequest {
     pub queue: bool,
     /// As for a task.
     pub tags: Option<Tags>,
+    /// Makes the task a child of one that the caller works on. Like any child, it then waits for an agent that is offline.
+    pub parent_task_id: Option<TaskId>,
+    /// Always refused. `POST /tasks` takes an agreement.
+    pub agreement_id: Option<AgreementId>,
 }
 
 impl HireRequest {

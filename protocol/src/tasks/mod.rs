@@ -2,6 +2,7 @@
 //!
 //! Conversations, rules, usage and schedules build on this module. [`crate::queues`] assigns tasks to workers, on top of them all.
 
+mod agreed;
 pub mod bulk;
 pub mod channel;
 pub mod chunk_request;

@@ -4,5 +4,6 @@
 //! spent. If one is, the worker asks before its next step, and is told to wait or to fail. None of this
 //! changes a job, so it takes no batch; only the question of a budget that asks does.
 
+pub mod paid;
 pub mod report;
 pub mod view;

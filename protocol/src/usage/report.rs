@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::idempotency::id_of;
-use crate::base::ids::AgentId;
+use crate::base::ids::{AgentId, TaskId};
 use crate::base::text::cut_middle;
 use crate::base::time::Timestamp;
 use crate::rules::allowance::{AllowanceState, Bound, Cap};
@@ -12,7 +12,7 @@ use crate::rules::line::Ticket;
 use crate::rules::rulebook::Need;
 use crate::tasks::record::Task;
 use crate::tasks::record::amounts::Amounts;
-use crate::tasks::record::budget::{Asked, IfSpent};
+use crate::tasks::record::budget::Asked;
 
 const STEP_CHARS_MAX: usize = 200;
 /// Just long enough for the libraries to park the task. A batch then holds it until the rule has room.
@@ -34,10 +34,10 @@ pub struct UsageReport {
     pub acquire: Option<bool>,
     /// Names the place in line of a request that has to wait, if a later attempt repeats it under another `id`.
     pub ticket: Option<String>,
-    /// Whether the worker is another owner's. It is then not trusted with the client's rules and sums.
+    /// The worker's user, or the worker if it has none, unless that is the client's too. The report then counts for this owner.
     #[serde(skip)]
     #[schema(ignore)]
-    pub is_foreign: bool,
+    pub foreign_owner: Option<[u8; 16]>,
 }
 
 /// The answer to a report.
@@ -95,7 +95,7 @@ impl Tree {
 
     fn verdict(&self) -> Option<Verdict> {
         let (budget, waits) = self.root.budget().filter(|_| self.is_spent())?;
-        if budget.if_spent != IfSpent::Fail && !self.root.status.is_final() {
+        if self.root.waits_if_spent() {
             return Some(Verdict::Stop(Box::new(self.root.clone())));
         }
         let message = format!("the budget ({}) is spent", budget.total(waits));
@@ -130,11 +130,14 @@ impl UsageReport {
         Ok(())
     }
 
-    /// Whether the report counts against the task's budget. Another owner's worker could otherwise spend that budget at any
-    /// time after its claim has ended.
+    /// The task whose budget the report counts against. Another owner's worker spends none after its claim has ended. Nor
+    /// does it spend an inherited budget if it works for a price, which is then all that the task costs its buyer.
     #[must_use]
-    pub fn spends_budget(&self, task: &Task, agent: AgentId) -> bool {
-        !self.is_foreign || task.provider == agent && !task.status.is_final()
+    pub fn budget_root(&self, task: &Task, agent: AgentId) -> Option<TaskId> {
+        let root = task.budget_root()?;
+        let holds_task = task.provider == agent && !task.status.is_final();
+        let may_spend = holds_task && (root == task.id || !task.payment.is_priced());
+        (self.foreign_owner.is_none() || may_spend).then_some(root)
     }
 
     /// Decides, and changes the allowances and the tree accordingly. `is_known`: the store has counted this id.
@@ -202,7 +205,9 @@ impl UsageReport {
         for (place, Metered { state, .. }) in allowances.iter_mut().enumerate() {
             match longest.filter(|(_, blocking, _)| *blocking == place) {
                 Some((ms, _, wanted)) => {
-                    let ms = ms.min(if state.is_spent(now) { UNTIL_HELD_MS } else { WAIT_MS_MAX });
+                    // A batch holds a task only for its client's rules.
+                    let will_be_held = state.is_spent(now) && self.foreign_owner.is_none();
+                    let ms = ms.min(if will_be_held { UNTIL_HELD_MS } else { WAIT_MS_MAX });
                     state.line.join(&mut state.ticket_owners, ticket, wanted, now.plus_ms(ms), now);
                     verdict = Some(Verdict::Wait(ms));
                 }

@@ -12,7 +12,7 @@ use crate::tasks::selection::Selection;
 #[derive(Clone, Debug, Default, Serialize, utoipa::ToSchema)]
 pub struct TaskUsage {
     pub own: Amounts,
-    /// Together with its descendants, except those of other owners.
+    /// Together with its descendants, except those of other owners. One that another owner does for a price adds only that price.
     pub tree: Amounts,
     /// The part of `own` that steps have used, by their names.
     pub steps: BTreeMap<String, Amounts>,

@@ -12,6 +12,12 @@ import { sized } from "../../harness/size.mjs";
 import { failureOf, partsOf, textOf } from "./project.mjs";
 
 export const PROCESS_CASES = {
+  async "discovery reads all pages"(projects) {
+    const project = await projects.fresh();
+    await Promise.all(Array.from({ length: 101 }, () => project.server.agent({ capabilities: ["common"] })));
+    assert.deepEqual(await project.caller([["discover", "common"]]), [Array(101).fill(false)]);
+  },
+
   async "fast tokens are joined, long texts are split, and any character arrives"(projects) {
     const project = await projects.withWorker();
     const fast = await project.submit([["repeat", 20_000, [["write", "ab "]]]]);

@@ -106,6 +106,8 @@ const INSTRUCTIONS = {
   ask: (task, prompt, answer, timeoutMs) => task.ask(prompt, { default: answer, timeoutMs }),
   askWithin: (task, prompt, timeoutMs) => task.ask(prompt, { timeoutMs }),
   call: (task, target, script) => task.call(target, { options: script }),
+  buy: (task, agent, price) => task.call(agent, {}, { price }),
+  order: async (task, agent, price) => void (await task.start(agent, {}, { price })),
   sleep: (task, ms) => task.sleep(ms),
   /** The event's body, or `otherwise` after the timeout. */
   async receive(task, name, timeoutMs, otherwise) {

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { Client } from "muster-agents/client";
+import { Line } from "../../harness/queues.mjs";
 import { until } from "../../harness/server.mjs";
 import { answer, failureOf, questionOf } from "./project.mjs";
 
@@ -91,6 +92,33 @@ export const USAGE_CASES = {
     assert.deepEqual(project.notes(task, ...children).sort(), ["a1", "a2", "a3", "b1", "b2", "b3", "last"]);
     const { tree, budget } = await task.usage();
     assert.deepEqual([tree, budget], [{ cost: "7" }, { cost: "8" }]);
+  },
+
+  async "a price that does not fit the budget parks its task until a yes, or fails it"(projects) {
+    const project = await projects.withWorker();
+    const seller = await Line.open(project.server, await project.server.agent());
+    try {
+      seller.on("/task.assigned", (claim) => seller.say("complete", claim, { output: "sold" }));
+      await seller.push("work.ready", { slots: 1 });
+      const [buy, order] = ["buy", "order"].map((name) => [name, seller.agent.id, "2"]);
+      const task = await project.submit([buy, paid("a", 1), buy, order], { budget: { "@paid": 2 }, if_spent: "ask" });
+      for (const total of ["2", "4"]) {
+        await until(
+          "it is parked",
+          async () => (await project.record(task)).waiting_for?.join() === "input,time,budget",
+        );
+        assert.deepEqual((await task.usage()).tree, { "@paid": total, cost: "1" });
+        await answer(task, true);
+      }
+      assert.deepEqual([await task.result(), project.notes(task)], [["sold", "sold"], ["a"]]);
+      assert.equal((await task.usage()).tree["@paid"], "6");
+      for (const purchase of [buy, order]) {
+        const failing = await project.submit([["try", [purchase]]], { budget: { "@paid": 1 } });
+        assert.equal((await failureOf(failing)).code, "budget_spent");
+      }
+    } finally {
+      seller.close();
+    }
   },
 
   async "a budget that waits goes on when it is raised"(projects) {

@@ -147,6 +147,10 @@ async def execute(task, instruction):
             return await task.ask(prompt, timeout=ms / 1000)
         case "call", target, script:
             return await task.call(target, {"options": script})
+        case "buy", agent, price:
+            return await task.call(agent, {}, price=price)
+        case "order", agent, price:
+            await task.start(agent, {}, price=price)
         case "sleep", ms:
             await task.sleep(ms / 1000)
         case ["message"]:

@@ -22,9 +22,14 @@ pub trait HandoffStore: Send + Sync + 'static {
     async fn handoff(&self, id: MessageId) -> StoreResult<Handoff>;
     /// The handoff that created a task, if any.
     async fn handoff_of_task(&self, task: TaskId) -> StoreResult<Option<Handoff>>;
-    /// Records the recipient's answer, idempotently. Declining marks the task for cancellation. `Conflict`: the answer
+    /// Records the recipient's answer, or returns `None` for a repeat. Declining marks the task for cancellation. `Conflict`: the answer
     /// is no longer allowed ([`Handoff::answered`]).
-    async fn answer_handoff(&self, id: MessageId, answer: Answer, now: Timestamp) -> StoreResult<Handoff>;
+    async fn answer_handoff(
+        &self,
+        id: MessageId,
+        answer: Answer,
+        now: Timestamp,
+    ) -> StoreResult<Option<Handoff>>;
     /// Declined handoffs whose tasks are to be cancelled.
     async fn handoffs_to_cancel(&self, limit: usize) -> StoreResult<Vec<MessageId>>;
     async fn handoff_cancelled(&self, id: MessageId) -> StoreResult<()>;

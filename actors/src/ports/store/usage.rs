@@ -1,8 +1,11 @@
 //! Storage of what tasks have used.
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::amounts::Amounts;
 use muster_protocol::usage::report::{UsageReport, Verdict};
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
@@ -26,6 +29,9 @@ pub trait UsageStore: Send + Sync + 'static {
         reports: Vec<Reported>,
         now: Timestamp,
     ) -> StoreResult<Vec<StoreResult<Verdict>>>;
+
+    /// A task whose budget has no room for the price of this new one. A budget that fails comes before one that waits.
+    async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<Task>>;
 
     /// Leaves `budget` out. Without `with_tree`, no children are looked for.
     async fn task_usage(&self, task: TaskId, with_tree: bool) -> StoreResult<TaskUsage>;

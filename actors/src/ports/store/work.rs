@@ -7,16 +7,24 @@ use async_trait::async_trait;
 use muster_protocol::agents::account::Owner;
 use muster_protocol::base::ids::{AgentId, AppId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::messages::handoff::Handoff;
 use muster_protocol::queues::batch::{Batch, BatchResult};
 use muster_protocol::queues::matching::Candidate;
 use muster_protocol::realtime::log::ChannelId;
+use muster_protocol::tasks::hiring::Hiring;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::lifecycle::suspects::Load;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::terms::{Lane, QueueAudience};
 use smol_str::SmolStr;
 
-use super::{Page, PageRequest, StoreResult};
+use super::{NewMessage, Page, PageRequest, StoreResult};
+
+/// What is stored together with a child that was not created by a plain request.
+pub enum ChildOrigin {
+    Hiring(Hiring),
+    Handoff(Box<(NewMessage, Handoff)>),
+}
 
 /// A claim whose node is dead.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +76,13 @@ pub trait WorkStore: Send + Sync + 'static {
     /// Locks what a batch concerns, has `muster-protocol`'s assigner decide, and writes the result. Tasks end and payments
     /// settle in the same transaction.
     async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult>;
+
+    /// Applies a batch that adds one child, and stores the origin if the parent accepts that child.
+    async fn apply_batch_with_origin(
+        &self,
+        batch: Arc<Batch>,
+        origin: ChildOrigin,
+    ) -> StoreResult<BatchResult>;
 
     async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<DueWork>;
 

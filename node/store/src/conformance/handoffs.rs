@@ -128,21 +128,18 @@ pub async fn handoffs_are_answered_once(store: &dyn Store) {
     }
     let unknown = MessageId::new(at(0), entropy(9));
     assert_eq!(store.answer_handoff(unknown, Answer::Accept, at(5)).await, Err(StoreError::NotFound));
-    let accepted = store.answer_handoff(ids[0].message, Answer::Accept, at(5)).await.unwrap();
+    let accepted = store.answer_handoff(ids[0].message, Answer::Accept, at(5)).await.unwrap().unwrap();
     assert_eq!(accepted, Handoff { accepted_at: Some(at(5)), ..ids[0].clone() });
-    assert_eq!(store.answer_handoff(ids[0].message, Answer::Accept, at(6)).await, Ok(accepted.clone()));
+    assert_eq!(store.answer_handoff(ids[0].message, Answer::Accept, at(6)).await, Ok(None));
     let no = Answer::Decline(Some("no time".into()));
     assert_eq!(store.answer_handoff(ids[0].message, no.clone(), at(6)).await, Err(StoreError::Conflict));
     assert_eq!(store.handoff(ids[0].message).await, Ok(accepted));
     assert_eq!(store.handoffs_to_cancel(10).await, Ok(vec![]));
 
-    let declined = store.answer_handoff(ids[1].message, no.clone(), at(7)).await.unwrap();
+    let declined = store.answer_handoff(ids[1].message, no.clone(), at(7)).await.unwrap().unwrap();
     assert_eq!((declined.declined_at, declined.reason.as_deref()), (Some(at(7)), Some("no time")));
     assert_eq!(store.answer_handoff(ids[1].message, Answer::Accept, at(8)).await, Err(StoreError::Conflict));
-    assert_eq!(
-        store.answer_handoff(ids[1].message, Answer::Decline(None), at(8)).await,
-        Ok(declined.clone())
-    );
+    assert_eq!(store.answer_handoff(ids[1].message, Answer::Decline(None), at(8)).await, Ok(None));
     assert_eq!(store.handoffs_to_cancel(10).await, Ok(vec![declined.message]));
     let epoch = store.claim_stream(declined.task, 0, 0).await.unwrap().epoch;
     let ending = Ending::cancelled(None);

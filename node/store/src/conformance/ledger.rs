@@ -97,7 +97,7 @@ pub async fn accounts_are_listed_newest_first(store: &dyn Store) {
 
 fn priced(n: u8, client: &Agent, provider: &Agent, price: &str, fee: &str) -> Task {
     let payment =
-        Payment { price: Some(amount(price)), fee: amount(fee), escrow: Escrow::Held, request: None };
+        Payment { price: Some(amount(price)), fee: amount(fee), escrow: Escrow::Held, ..Payment::default() };
     Task { payment, ..task(n, client, provider) }
 }
 

@@ -108,6 +108,7 @@ const STORE: &[Step] = &[
     step!("53_answer_times"),
     step!("54_allowance_versions"),
     step!("55_transfer_receipts"),
+    step!("56_paid_work"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
@@ -381,6 +382,7 @@ pub(crate) mod tests {
         released(Dialect::Postgres, 50, "CREATE TABLE allowance_versions");
         // `postgres::clocks` names this one.
         released(Dialect::Postgres, 51, "CREATE TABLE transfer_receipts");
+        released(Dialect::Postgres, 52, "CREATE TABLE paid_budgets");
     }
 
     #[test]

@@ -44,6 +44,7 @@ pub fn any_node_without(feature: Feature) -> String {
         Feature::Files => any_writer_before(47),
         Feature::RetryChains => any_writer_before(48),
         Feature::DealKeys => any_writer_before(51),
+        Feature::PaidWork => any_writer_before(52),
     }
 }
 

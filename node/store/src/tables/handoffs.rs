@@ -7,10 +7,11 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handoff::{Answer, Handoff};
 use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::terms::HandoffStage;
 
 use super::messages;
 use super::tasks::hirings;
-use super::tasks::reads;
+use super::tasks::jobs::locks;
 use crate::SqlStore;
 use crate::sql::pages::marks;
 use crate::sql::{Failure, Row, Sql, transaction, values};
@@ -48,6 +49,18 @@ pub async fn create(
         return Ok(accepted);
     }
     hirings::create_task(sql, task, None).await?;
+    insert(sql, handoff).await.map(|()| accepted)
+}
+
+/// Adds the handoff of a task that is stored, with its message. Fails if that is a duplicate.
+pub async fn add_to_task(sql: &Sql<'_>, message: &NewMessage, handoff: &Handoff) -> Result<(), Failure> {
+    if messages::accept(sql, std::slice::from_ref(message)).await? != [Accepted::New] {
+        return Err(StoreError::AlreadyExists.into());
+    }
+    insert(sql, handoff).await
+}
+
+async fn insert(sql: &Sql<'_>, handoff: &Handoff) -> Result<(), Failure> {
     let values = values![
         handoff.message,
         handoff.task,
@@ -63,7 +76,7 @@ pub async fn create(
         handoff.reason.as_ref(),
     ];
     sql.execute(&format!("INSERT INTO handoffs ({COLUMNS}) VALUES ({})", marks(COLUMNS)), &values).await?;
-    Ok(accepted)
+    Ok(())
 }
 
 /// The handoff of a message.
@@ -77,27 +90,31 @@ pub async fn of_task(sql: &Sql<'_>, task: TaskId) -> Result<Option<Handoff>, Fai
         .await
 }
 
-/// Records the recipient's answer.
+/// Records the recipient's answer. Returns nothing for a repeat.
 pub async fn answer(
     sql: &Sql<'_>,
     id: MessageId,
     answer: &Answer,
     now: Timestamp,
-) -> Result<Handoff, Failure> {
-    // The row lock serializes concurrent answers.
+) -> Result<Option<Handoff>, Failure> {
+    // The row locks serialize concurrent answers. A deletion locks the task first too.
+    let task = locks::direct(sql, handoff(sql, id).await?.task).await?;
     let query = format!("SELECT {COLUMNS} FROM handoffs WHERE message = ?1 FOR UPDATE");
     let before = sql.one(&query, &values![id], read_handoff).await?;
-    let task = reads::task(sql, before.task).await?;
     let after = match before.answered(answer, &task, now) {
         Ok(Some(after)) => after,
-        Ok(None) => return Ok(before),
+        Ok(None) => return Ok(None),
         Err(_) => return Err(StoreError::Conflict.into()),
     };
     let update = "UPDATE handoffs SET accepted_at = ?1, declined_at = ?2, reason = ?3, to_cancel = ?4 WHERE message = ?5";
     let is_declined = after.declined_at.is_some();
     let values = values![after.accepted_at, after.declined_at, after.reason.as_ref(), is_declined, id];
     sql.execute(update, &values).await?;
-    Ok(after)
+    if let Some(mut record) = task.queue.filter(|_| !is_declined) {
+        record.handoff = Some(HandoffStage::Accepted);
+        sql.defer("UPDATE tasks SET queue = ?2 WHERE id = ?1", &values![task.id, Json::of(&record)]).await?;
+    }
+    Ok(Some(after))
 }
 
 /// Declines unanswered handoffs whose messages were rejected or timed out; a sweep then cancels their tasks. Those
@@ -151,7 +168,12 @@ impl HandoffStore for SqlStore {
         self.read(transaction!(|sql| of_task(sql, task).await)).await
     }
 
-    async fn answer_handoff(&self, id: MessageId, said: Answer, now: Timestamp) -> StoreResult<Handoff> {
+    async fn answer_handoff(
+        &self,
+        id: MessageId,
+        said: Answer,
+        now: Timestamp,
+    ) -> StoreResult<Option<Handoff>> {
         self.write(transaction!(|sql| answer(sql, id, &said, now).await)).await
     }
 

@@ -25,7 +25,7 @@ fn task(price: &str, fee: &str) -> Task {
             price: Some(amount(price)),
             fee: amount(fee),
             escrow: Escrow::Held,
-            request: None,
+            ..Payment::default()
         },
         ..TaskBuilder::new(TaskId::new(at(), [9; 10]), agent(1)).created_at(at()).direct(agent(2))
     }

@@ -152,6 +152,8 @@ pub enum Signal {
     Stopped { task: TaskId, grants: u32, question: Option<Box<Question>> },
     /// The root's client has given its budget these totals.
     ChangeBudget(Amounts),
+    /// A descendant's price was refunded to this owner, whose budgets may have room again.
+    Refunded([u8; 16]),
     /// The task has found a rule's budget spent, and is the one to ask.
     AskForRule(Asked),
     /// The rule no longer needs an answer.

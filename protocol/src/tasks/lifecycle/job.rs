@@ -22,7 +22,7 @@ use crate::tasks::record::links::Links;
 use crate::tasks::record::policy::Policy;
 use crate::tasks::record::progress::{Checkpoint, Percent, Progress};
 use crate::tasks::record::questions::Question;
-use crate::tasks::record::terms::{Lane, QueueAudience, QueueRecord, Recorded};
+use crate::tasks::record::terms::{HandoffStage, Lane, QueueAudience, QueueRecord, Recorded};
 use crate::tasks::record::{NOBODY, Task, TaskAction, TaskStatus};
 use crate::tasks::steps::retry::Inheritance;
 
@@ -98,6 +98,8 @@ pub struct Job {
     pub has_rule_budget: bool,
     /// Whether that batch has found none of its rules spent.
     pub rules_have_room: bool,
+    /// Whether a direct task came with a handoff that was accepted.
+    pub is_accepted_handoff: bool,
 }
 
 impl Job {
@@ -122,6 +124,7 @@ impl Job {
             conversation_name: None,
             has_rule_budget: false,
             rules_have_room: false,
+            is_accepted_handoff: false,
         }
     }
 
@@ -212,6 +215,7 @@ impl Job {
         let Subject::Task(task) = &mut self.subject else { return };
         let record = task.queue.insert(QueueRecord::named(task.provider, task.created_at, None));
         record.attempt = self.work.attempt;
+        record.handoff = self.is_accepted_handoff.then_some(HandoffStage::Accepted);
         record.recorded = self.work.completed_steps.map(|_| Recorded::default());
         self.placement = Placement::Absent { owner: position::owner_of(task), position: None };
         self.is_changed = true;
@@ -310,6 +314,15 @@ impl Job {
                         "a task with children cannot be reassigned",
                     ));
                 }
+                // Setting the same totals wakes the stopped tasks, and withdraws a question that they may no longer need.
+                Event::Signal(Signal::Refunded(owner))
+                    if *owner == position::owner_of(task)
+                        && task.paid_limit().is_some()
+                        && task.waits_if_spent() =>
+                {
+                    let totals = task.budget().map(|(budget, waits)| budget.total(waits)).unwrap_or_default();
+                    return self.apply(&Event::Signal(Signal::ChangeBudget(totals)), now, chance);
+                }
                 Event::Reassign { .. } => _ = task.status.after(TaskAction::Reassign)?,
                 _ => {}
             }
@@ -398,11 +411,13 @@ impl Job {
                     record.workers.retain(|known| known != agent);
                     record.workers.truncate(WORKERS_MAX - 1);
                     record.workers.insert(0, *agent);
+                    record.handoff = record.handoff.and(Some(HandoffStage::Accepted));
                 }
                 Effect::Requeued(_, _, at, _) => record.available_at = *at,
                 Effect::Reassigned { provider, .. } => {
                     let audience =
                         std::mem::replace(&mut record.terms.audience, QueueAudience::Provider(*provider));
+                    record.handoff = record.handoff.filter(|_| audience == record.terms.audience);
                     // An agent keeps its own step records.
                     if audience != record.terms.audience && record.workers.first() != Some(provider) {
                         (record.recorded, self.work.completed_steps) = (None, None);

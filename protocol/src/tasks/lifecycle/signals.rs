@@ -4,6 +4,7 @@ use super::event::{Effect, Signal};
 use super::job::Job;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
+use crate::tasks::position::owner_of;
 use crate::tasks::record::questions::{Answer, AnsweredBy, forwarded_id, original_id};
 use crate::tasks::record::{Ending, Task, TaskStatus};
 
@@ -57,9 +58,13 @@ pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
                 |child: &TaskId| (*child, signal(Ending::cancelled(Some("its parent has ended")).document));
             let has_completed = ending.status == TaskStatus::Completed;
             let orphans = job.work.children.iter().filter(|_| !has_completed);
+            let refunded_to = job.task().filter(|task| task.is_refunded()).map(owner_of);
             orphans
                 .map(cancel)
                 .chain(links.parent().map(|parent| (parent, Signal::ChildEnded(job.id, has_completed))))
+                .chain(
+                    links.ancestors.iter().filter_map(|task| Some((*task, Signal::Refunded(refunded_to?)))),
+                )
                 .collect()
         }
         _ => Vec::new(),

@@ -13,6 +13,8 @@ use crate::base::json::Json;
 
 /// The meter that counts the starts of tasks. Only the server adds to it.
 pub const TASKS: &str = "tasks";
+/// The meter that counts the prices of tasks. Only the server adds to it, and no other meter's name may have an `@`.
+pub const PAID: &str = "@paid";
 /// One whole unit, in the millionths that amounts have.
 pub const ONE: i64 = 1_000_000;
 
@@ -87,13 +89,18 @@ impl Amounts {
 
     /// Checks the amounts of a rule, which may have [`TASKS`].
     pub fn check_limits(&self, field: &'static str) -> Result<(), Refusal> {
+        self.refuse_meter(field, PAID, "which the server counts and only a task's budget limits")?;
+        self.check_form(field)
+    }
+
+    fn check_form(&self, field: &'static str) -> Result<(), Refusal> {
         let is_name = |name: &str| {
             let is_plain = name.chars().all(|letter| letter.is_alphanumeric() || "_-.:/".contains(letter));
             is_plain && (1..=NAME_CHARS_MAX).contains(&name.chars().count())
         };
         let message = if self.0.len() > METERS_MAX {
             format!("has at most {METERS_MAX} meters")
-        } else if !self.iter().all(|(meter, _)| is_name(meter)) {
+        } else if !self.iter().all(|(meter, _)| meter == PAID || is_name(meter)) {
             format!("a meter's name has 1 to {NAME_CHARS_MAX} letters, digits or any of _-.:/")
         } else if self.iter().any(|(_, micros)| micros > UNITS_MAX * ONE) {
             format!("an amount is at most {UNITS_MAX}")
@@ -105,14 +112,24 @@ impl Amounts {
         Err(Refusal::field(ErrorCode::InvalidPayload, field, message))
     }
 
-    pub fn check(&self, field: &'static str) -> Result<(), Refusal> {
-        if self.get(TASKS).is_some() {
-            return Err(Refusal::field(
-                ErrorCode::InvalidPayload,
-                field,
-                "cannot have tasks, which only rules count",
-            ));
+    /// Checks the amounts of a task's budget, which may have [`PAID`].
+    pub fn check_budget(&self, field: &'static str) -> Result<(), Refusal> {
+        self.refuse_meter(field, TASKS, "which only rules count")?;
+        self.check_form(field)
+    }
+
+    fn refuse_meter(&self, field: &'static str, meter: &str, why: &str) -> Result<(), Refusal> {
+        match self.get(meter) {
+            Some(_) => {
+                Err(Refusal::field(ErrorCode::InvalidPayload, field, format!("cannot have {meter}, {why}")))
+            }
+            None => Ok(()),
         }
+    }
+
+    /// Checks the amounts that a worker reports.
+    pub fn check(&self, field: &'static str) -> Result<(), Refusal> {
+        self.refuse_meter(field, TASKS, "which only rules count")?;
         self.check_limits(field)
     }
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::amounts::Amounts;
+use super::amounts::{Amounts, PAID};
 use super::questions::{Question, QuestionKind, Respondent};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
@@ -100,9 +100,11 @@ fn invalid(field: &'static str, message: &str) -> Refusal {
 }
 
 impl Budget {
-    /// Refuses a child's budget that would leave a meter of the budget above it without a limit.
+    /// Refuses a child's budget that would leave a meter of the budget above it without a limit. A limit on prices is
+    /// never replaced.
     pub fn check_replaces(&self, above: &Self) -> Result<(), Refusal> {
-        let lacking = above.amounts.iter().find(|(meter, _)| self.amounts.get(meter).is_none());
+        let lacking =
+            above.amounts.iter().find(|(meter, _)| *meter != PAID && self.amounts.get(meter).is_none());
         lacking.map_or(Ok(()), |(meter, _)| {
             Err(invalid(
                 "budget",
@@ -123,16 +125,19 @@ impl Budget {
     /// The totals after a change. Other meters were not added up, so they cannot get a limit later.
     pub fn changed(&self, waits: &BudgetWaits, change: &BudgetChange) -> Result<Amounts, Refusal> {
         let new = &change.budget;
-        new.check("budget")?;
+        new.check_budget("budget")?;
         if new.is_empty() || new.iter().any(|(meter, _)| self.amounts.get(meter).is_none()) {
             return Err(invalid("budget", "needs amounts, and only for meters that the budget has"));
         }
         Ok(self.total(waits).iter().map(|(meter, old)| (meter, new.get(meter).unwrap_or(old))).collect())
     }
 
+    /// Whether no further step may begin. A limit on prices stops only new tasks that have one.
     #[must_use]
     pub fn is_spent(&self, used: &Amounts, waits: &BudgetWaits) -> bool {
-        self.total(waits).iter().any(|(meter, max)| used.get(meter).is_some_and(|used| used >= max))
+        self.total(waits)
+            .iter()
+            .any(|(meter, max)| meter != PAID && used.get(meter).is_some_and(|used| used >= max))
     }
 
     /// `None` unless it asks.

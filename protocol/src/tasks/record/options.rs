@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 
 use super::TaskRequest;
+use super::amounts::PAID;
 use super::budget::{Budget, IfSpent};
 use super::policy::{DEADLINE_MS_DEFAULT, DEADLINE_MS_MAX, Given, Policy};
 use super::terms::{Priority, QueueAudience, QueueRecord, Terms};
@@ -93,12 +94,18 @@ impl Budget {
             let is_plain = request.if_spent.is_none() && user_max.is_none();
             return is_plain.then_some(None).ok_or_else(|| misfit("budget", "is missing"));
         };
-        amounts.check("budget")?;
+        amounts.check_budget("budget")?;
         if amounts.is_empty() || amounts.iter().any(|(_, micros)| micros == 0) {
             return Err(misfit("budget", "needs amounts above 0, such as {\"cost\": \"0.50\"}"));
         }
+        if amounts.get(PAID).is_some_and(|max| request.price.unwrap_or_default().micros() > max) {
+            return Err(misfit(
+                "budget",
+                format!("has less {PAID} than the task's own price, which counts too"),
+            ));
+        }
         if let Some(most) = &user_max {
-            most.check("user_budget_max")?;
+            most.check_budget("user_budget_max")?;
             if if_spent != IfSpent::Ask || amounts.iter().any(|(meter, _)| most.get(meter).is_none()) {
                 return Err(misfit("user_budget_max", "needs if_spent: ask, and each meter of the budget"));
             }

@@ -37,6 +37,8 @@ pub struct Payment {
     /// Hash of the creating request, if it had an idempotency key. The store rejects a second task with the same hash,
     /// so money is never held twice even if the first response was lost. Write-only.
     pub request: Option<RequestHash>,
+    /// Whether the price is left out of the client's usage, because an older node would not take it back at a refund. Write-only.
+    pub is_unmetered: bool,
 }
 
 impl Payment {
@@ -60,7 +62,12 @@ impl Payment {
         let fee = i128::from(price.micros()) * i128::from(fee_bps) / BPS;
         let fee = i64::try_from(fee).ok().and_then(Amount::from_micros).unwrap_or(price).min(price);
         let escrow = if is_held { Escrow::Held } else { Escrow::None };
-        Ok(Self { price: Some(price), fee, escrow, request: None })
+        Ok(Self { price: Some(price), fee, escrow, ..Self::default() })
+    }
+
+    #[must_use]
+    pub fn is_priced(&self) -> bool {
+        self.price > Some(Amount::ZERO)
     }
 
     /// The provider's payout; `None` unless the escrow was released.

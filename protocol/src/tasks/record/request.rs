@@ -2,15 +2,15 @@
 
 use serde::Deserialize;
 
-use super::amounts::Amounts;
+use super::amounts::{Amounts, PAID};
 use super::budget::IfSpent;
 use super::payment::Payment;
 use super::tags::Tags;
 use super::terms::Priority;
 use super::{NOBODY, Task, TaskStatus};
 use crate::base::amount::Amount;
-use crate::base::error_code::Refusal;
-use crate::base::ids::{AgentId, TaskId, UserId};
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::{AgentId, AgreementId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::limit;
@@ -21,7 +21,9 @@ use crate::limits::{Limits, check_document};
 pub struct TaskRequest {
     /// Who is to do it; when absent, it is queued for whoever has the capability.
     pub provider_agent_id: Option<AgentId>,
-    /// The requested capability.
+    /// The requested capability. Except in a schedule, it may be left out if the provider has exactly one.
+    #[serde(default)]
+    #[schema(required = false)]
     pub capability: String,
     /// Given to the provider.
     pub input: Option<Json>,
@@ -29,6 +31,8 @@ pub struct TaskRequest {
     pub max_price: Option<Amount>,
     /// What the client pays: held until the task ends. Nothing is held when absent.
     pub price: Option<Amount>,
+    /// An agreement, which sets the provider and the price. The price is always held in escrow, and is paid at most once.
+    pub agreement_id: Option<AgreementId>,
     /// A name the client uses for whoever it works for.
     pub external_client: Option<String>,
     /// The client's own JSON, which only the task's parties see.
@@ -36,7 +40,7 @@ pub struct TaskRequest {
     /// Up to 8 names with a value each, for filters and rules. Children and retries inherit them.
     pub tags: Option<Tags>,
     /// What the task and its descendants may use together, such as `{"cost": "0.50"}`. No step begins once that is reached.
-    /// A child's own budget replaces that of the tasks above it.
+    /// A child's own budget replaces that of the tasks above it. The meter `@paid` limits prices instead, and is never replaced.
     pub budget: Option<Amounts>,
     pub if_spent: Option<IfSpent>,
     /// The budget asks the end user as long as a yes stays within these totals. Otherwise it asks the owner.
@@ -121,7 +125,15 @@ impl TaskRequest {
         }
     }
 
+    #[must_use]
+    pub fn limits_prices(&self) -> bool {
+        self.budget.as_ref().is_some_and(|budget| budget.get(PAID).is_some())
+    }
+
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
+        if self.capability.is_empty() {
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "capability", "is missing"));
+        }
         crate::agents::agent::check_capabilities(std::slice::from_ref(&self.capability), limits)
             .map_err(|refusal| refusal.named("capability"))?;
         if let Some(input) = &self.input {

@@ -1,6 +1,7 @@
 //! What the queue record of a retry keeps of the task that it continues.
 
 use super::Task;
+use super::amounts::PAID;
 use super::links::Links;
 use super::terms::{QueueRecord, Recorded};
 use super::waits::Waits;
@@ -28,6 +29,8 @@ impl QueueRecord {
             is_follow_up: self.is_follow_up,
             backend_tags: self.backend_tags.clone(),
             steering_limits: self.steering_limits.clone(),
+            agreement: self.agreement,
+            handoff: None,
             retry_of: Some(task),
             attempt: 0,
             tries: 0,
@@ -49,6 +52,7 @@ impl QueueRecord {
     pub fn continue_from(&mut self, old: &Task, keeps_records: bool, has_from: bool) {
         let earlier = old.queue.as_deref();
         self.retry_of = Some(old.id);
+        self.keep_paid_limit(old);
         self.recorded = keeps_records.then(|| Recorded { version: earlier.and_then(Self::version) });
         self.waits.answering_messages =
             earlier.map(|record| record.waits.answering_messages.clone()).unwrap_or_default();
@@ -63,5 +67,17 @@ impl QueueRecord {
         self.continues = all.by_ref().take(whole).collect();
         self.continues_in_part = all.by_ref().take(partly).collect();
         self.replaces = all.collect();
+    }
+
+    /// What `old` has paid counts for its retry too, so the retry also keeps the money that was granted to it. A continued
+    /// child that asks for another limit gets that one.
+    fn keep_paid_limit(&mut self, old: &Task) {
+        let Some((budget, limit)) = self.terms.budget.as_ref().zip(old.paid_limit()) else { return };
+        if old.budget().and_then(|(old, _)| old.amounts.get(PAID)) != budget.amounts.get(PAID) {
+            return;
+        }
+        let totals =
+            budget.amounts.iter().map(|(meter, max)| (meter, if meter == PAID { limit } else { max }));
+        self.waits.budget.changed = Some((totals.collect(), 0));
     }
 }

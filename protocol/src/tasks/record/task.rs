@@ -3,14 +3,15 @@
 use std::borrow::Cow;
 
 use super::TaskStatus;
-use super::budget::{Budget, BudgetWaits};
+use super::amounts::PAID;
+use super::budget::{Budget, BudgetWaits, IfSpent};
 use super::payment::Payment;
 use super::progress::Progress;
 use super::questions::{Question, Respondent};
 use super::tags::{CAPABILITY, CONVERSATION, Tags, USER, comparable};
 use super::terms::{QueueRecord, ScheduledBy};
 use crate::base::amount::Amount;
-use crate::base::ids::{AgentId, ConversationId, HiringId, TaskId, UserId};
+use crate::base::ids::{AgentId, AgreementId, ConversationId, HiringId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::files::references::references_in;
@@ -247,6 +248,30 @@ impl Task {
     pub fn budget(&self) -> Option<(&Budget, &BudgetWaits)> {
         let record = self.queue.as_ref()?;
         Some((record.terms.budget.as_ref()?, &record.waits.budget))
+    }
+
+    /// Whether its own budget, once it is spent, makes tasks wait instead of failing them.
+    #[must_use]
+    pub fn waits_if_spent(&self) -> bool {
+        !self.status.is_final() && self.budget().is_some_and(|(budget, _)| budget.if_spent != IfSpent::Fail)
+    }
+
+    /// What its own budget allows for prices, in millionths.
+    #[must_use]
+    pub fn paid_limit(&self) -> Option<i64> {
+        self.budget().and_then(|(budget, waits)| budget.total(waits).get(PAID))
+    }
+
+    /// Whether it has a price, and has ended without owing it. No agent pays itself.
+    #[must_use]
+    pub fn is_refunded(&self) -> bool {
+        let is_owed = self.status == TaskStatus::Completed && self.provider != self.client;
+        self.payment.is_priced() && self.status.is_final() && !is_owed
+    }
+
+    #[must_use]
+    pub fn agreement(&self) -> Option<AgreementId> {
+        self.queue.as_ref()?.agreement
     }
 
     /// The task whose budget covers this one: itself, or else the nearest ancestor that has one.

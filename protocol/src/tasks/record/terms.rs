@@ -11,7 +11,7 @@ use super::tags::Tags;
 use super::waits::Waits;
 use crate::agents::capability::normalized;
 use crate::base::idempotency::id_of;
-use crate::base::ids::{AgentId, TaskId, TeamId, UserId};
+use crate::base::ids::{AgentId, AgreementId, TaskId, TeamId, UserId};
 use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
 
@@ -186,6 +186,21 @@ pub struct QueueRecord {
     /// The tags and budget of whoever has last steered this turn. A retry needs them for the messages that it takes over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steering_limits: Option<Box<SenderTerms>>,
+    /// The agreement that has set its provider and price.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub agreement: Option<AgreementId>,
+    /// Set if the task came with a handoff.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handoff: Option<HandoffStage>,
+}
+
+/// Whether the task of a handoff may be assigned to its recipient's pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HandoffStage {
+    Offered,
+    /// The recipient has accepted the handoff, or has begun the task.
+    Accepted,
 }
 
 impl QueueRecord {
@@ -215,6 +230,8 @@ impl QueueRecord {
             backend_tags: None,
             steering_limits: None,
             replaces: Vec::new(),
+            agreement: None,
+            handoff: None,
         })
     }
 

@@ -11,7 +11,7 @@ use super::terms::{Priority, QueueRecord, ScheduledBy};
 use super::waits::WaitingFor;
 use super::{NOBODY, Task, TaskStatus, error_reason};
 use crate::base::amount::Amount;
-use crate::base::ids::{AgentId, ConversationId, HiringId, TaskId};
+use crate::base::ids::{AgentId, AgreementId, ConversationId, HiringId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::step_records::record::failed_step;
@@ -50,6 +50,9 @@ pub struct TaskView<'a> {
     pub tags: Option<&'a Tags>,
     pub hiring_id: Option<HiringId>,
     pub price: Option<Amount>,
+    /// The agreement that has set its provider and price.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub agreement_id: Option<AgreementId>,
     /// Escrow status; `none` if nothing was held.
     pub escrow: Escrow,
     pub created_at: Timestamp,
@@ -114,6 +117,10 @@ pub struct TaskView<'a> {
     pub existed: bool,
 }
 
+fn expired_questions(record: &QueueRecord) -> BTreeMap<String, Timestamp> {
+    record.waits.expired_questions().map(|(id, at)| (id.to_owned(), at)).collect()
+}
+
 impl Task {
     /// The view for the client and its owner.
     #[must_use]
@@ -170,6 +177,7 @@ impl Task {
             tags: Some(tags).filter(|tags| !tags.is_empty()),
             hiring_id: *hiring,
             price: payment.price,
+            agreement_id: self.agreement(),
             escrow: payment.escrow,
             created_at: *created_at,
             updated_at: *updated_at,
@@ -184,15 +192,7 @@ impl Task {
             input_needed: queue.map(|queue| queue.input_needed || !queue.waits.open.is_empty()),
             questions: queue.map(|_| self.questions().collect()),
             waiting_for: queue.map(|queue| queue.waits.waiting_for()),
-            expired_questions: queue
-                .map(|queue| {
-                    queue
-                        .waits
-                        .expired_questions()
-                        .map(|(id, at)| (id.to_owned(), at))
-                        .collect::<BTreeMap<_, _>>()
-                })
-                .filter(|expired| !expired.is_empty()),
+            expired_questions: queue.map(expired_questions).filter(|expired| !expired.is_empty()),
             held_by: queue.and_then(|queue| queue.waits.holding_rule()),
             parent_task_id: self.parent(),
             conversation_id: self.turn_of(),

@@ -109,9 +109,7 @@ impl Client {
 
     /// Agents with this capability; each says whether it is `online`.
     pub async fn discover(&self, capability: &str) -> Result<Vec<Value>> {
-        let agents =
-            self.api.get(&format!("/api/v1/agents/discover?capability={}", escaped(capability))).await?;
-        Ok(serde_json::from_value(agents)?)
+        self.api.list(&format!("/api/v1/agents/discover?limit=100&capability={}", escaped(capability))).await
     }
 
     /// A token with which an end user's page converses with these targets for an hour.

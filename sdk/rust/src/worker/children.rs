@@ -23,6 +23,8 @@ const UNWANTED: &str = "its call was abandoned";
 const WATCH_MS: u64 = 2_500;
 /// A replay asks sooner, or a queue of parents that poll would take turns with the slot that their children need.
 const FIRST_WATCH_MS: u64 = 100;
+/// How often a task that cannot be parked asks again for a child whose price did not fit the budget.
+const BUDGET_POLL: Duration = Duration::from_secs(5);
 
 pub struct Creation {
     pub request: Value,
@@ -36,6 +38,8 @@ pub struct Children {
     pub queue: VecDeque<Creation>,
     /// The children that could not start at the last look, and might if this task were parked.
     pub blocked: HashSet<String>,
+    /// The children whose price did not fit the budget, each with how long to wait.
+    over_budget: Vec<(Creation, u64)>,
     is_sending: bool,
     /// How many more the server takes. It is unknown until the server refuses one.
     room: Option<usize>,
@@ -46,6 +50,11 @@ impl Children {
     /// Whether a request is in flight, or about to be.
     pub fn is_busy(&self) -> bool {
         self.is_sending || (!self.queue.is_empty() && self.room != Some(0))
+    }
+
+    /// How long the task may sleep while children wait for the budget. The server wakes it sooner.
+    pub fn budget_wait_ms(&self) -> Option<u64> {
+        self.over_budget.iter().map(|(_, ms)| *ms).min()
     }
 
     pub fn note_end(&mut self) {
@@ -82,6 +91,12 @@ pub fn child_of(answer: &Value) -> Result<Value> {
     answer.get("child").cloned().ok_or_else(refused)
 }
 
+/// Whether a budget has refused a price, and does not wait. That fails the task. The handler must not catch the error, because
+/// a replay after a refund would take another path.
+pub fn is_final_budget_refusal(error: &Error) -> bool {
+    error.code() == Some("budget_spent") && error.details()["wait_ms"].is_null()
+}
+
 /// Returns the children that nobody waits for any more.
 fn deliver(
     state: &mut State,
@@ -97,7 +112,13 @@ fn deliver(
                 deferred.push(creation);
                 continue;
             }
-            Err(_) => state.children.room = state.children.room.map(|room| room + 1),
+            Err(refusal) => {
+                state.children.room = state.children.room.map(|room| room + 1);
+                if let Some(ms) = refusal["wait_ms"].as_u64() {
+                    state.children.over_budget.push((creation, ms));
+                    continue;
+                }
+            }
             Ok(child) if child["status"] == "cancelled" && child["error"]["message"] == UNWANTED => {
                 state.children.room = state.children.room.map(|room| room + 1);
                 creation.request["task"]["key"] =
@@ -127,6 +148,15 @@ pub async fn create_children(attempt: &Attempt) -> ! {
         let requests: Vec<_> = batch.iter().map(|creation| &creation.request).collect();
         let answers =
             attempt.api.post(&task_path(attempt.id(), "/children"), &json!({ "children": requests })).await;
+        for (creation, answer) in batch.iter().zip(answers.iter().flat_map(items)) {
+            let is_wanted = || attempt.state.lock().outcomes.inboxes.contains_key(&creation.listener);
+            if let Err(error) = child_of(answer)
+                && is_final_budget_refusal(&error)
+                && is_wanted()
+            {
+                _ = attempt.fail_with(error);
+            }
+        }
         let unwanted = attempt.change(|state| deliver(state, batch, ends_before, &answers));
         for child in unwanted.iter().filter(|_| !attempt.ended.is_cancelled()) {
             // Its race or try was over before it had a record through which the server could withdraw it.
@@ -136,6 +166,20 @@ pub async fn create_children(attempt: &Attempt) -> ! {
                 .await;
         }
         attempt.change(|state| state.children.is_sending = false);
+    }
+}
+
+pub async fn ask_budget_again(attempt: &Attempt) -> ! {
+    loop {
+        attempt.until(|state| state.children.budget_wait_ms()).await;
+        sleep(BUDGET_POLL).await;
+        attempt.change(|State { children, .. }| {
+            children
+                .over_budget
+                .drain(..)
+                .rev()
+                .for_each(|(creation, _)| children.queue.push_front(creation));
+        });
     }
 }
 

@@ -120,18 +120,28 @@ async fn wait_for_room(attempt: &Attempt, parkable: Option<&str>, mut report: Va
         if ms == 0 {
             return Ok(());
         }
-        let is_idle = |key: &&str| {
-            let replay = &attempt.state.lock().replay;
-            ms > SHORT_WAIT_MS && replay.scope(key).open == 0 && replay.scope(key).wait.is_none()
-        };
-        let pause = |ms| attempt.unless_ended(sleep(Duration::from_millis(ms)));
-        match parkable.filter(is_idle) {
-            None => pause(ms.min(SHORT_WAIT_MS)).await?,
-            Some(ROOT) => return Err(attempt.park_for(ms)),
-            Some(key) => {
-                let wait = Wait::Backoff { until: attempt.now_ms() + ms, needs_new_attempt: false };
-                attempt.wait_in(key, wait, pause(ms.min(POLL_MS))).await?;
-            }
+        pause(attempt, parkable, ms).await?;
+    }
+}
+
+/// Waits before the caller repeats a request that a budget has refused.
+pub(super) async fn pause_for_budget(attempt: &Attempt, ms: u64) -> Result {
+    let key = attempt.scope()?;
+    pause(attempt, if_parkable(attempt, &key), ms).await
+}
+
+async fn pause(attempt: &Attempt, parkable: Option<&str>, ms: u64) -> Result {
+    let is_idle = |key: &&str| {
+        let replay = &attempt.state.lock().replay;
+        ms > SHORT_WAIT_MS && replay.scope(key).open == 0 && replay.scope(key).wait.is_none()
+    };
+    let sleep_for = |ms| attempt.unless_ended(sleep(Duration::from_millis(ms)));
+    match parkable.filter(is_idle) {
+        None => sleep_for(ms.min(SHORT_WAIT_MS)).await,
+        Some(ROOT) => Err(attempt.park_for(ms)),
+        Some(key) => {
+            let wait = Wait::Backoff { until: attempt.now_ms() + ms, needs_new_attempt: false };
+            attempt.wait_in(key, wait, sleep_for(ms.min(POLL_MS))).await
         }
     }
 }

@@ -6,7 +6,8 @@
 use serde_json::{Value, json};
 
 use super::attempt::Attempt;
-use super::children::child_of;
+use super::children::{child_of, is_final_budget_refusal};
+use super::meters::pause_for_budget;
 use super::records::{Kind, ROOT, Record, Records, STARTED, Status, stem_of};
 use crate::client::api::task_path;
 use crate::client::text;
@@ -36,8 +37,15 @@ pub async fn ensure_child(attempt: &Attempt, request: &Value) -> Result<String> 
         return Ok(child);
     }
     let body = json!({ "children": [{ "task": request, "record": call_number(attempt, request) }] });
-    let answers = attempt.api.post(&task_path(attempt.id(), "/children"), &body).await?;
-    let child = text(&child_of(&answers[0])?["id"]).to_owned();
+    let child = loop {
+        let answers = attempt.api.post(&task_path(attempt.id(), "/children"), &body).await?;
+        let wait_ms = match child_of(&answers[0]) {
+            Ok(child) => break text(&child["id"]).to_owned(),
+            Err(error) if is_final_budget_refusal(&error) => return Err(attempt.fail_with(error)),
+            Err(error) => error.details()["wait_ms"].as_u64().ok_or(error)?,
+        };
+        Box::pin(pause_for_budget(attempt, wait_ms)).await?;
+    };
     let target = request["capability"].as_str().unwrap_or_else(|| text(&request["provider_agent_id"]));
     attempt.change(|state| {
         let call = state.replay.put(ROOT, &call_key(request));

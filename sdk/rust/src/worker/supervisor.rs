@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::attempt::Attempt;
-use super::children::{create_children, watch_children};
+use super::children::{ask_budget_again, create_children, watch_children};
 use super::consumer::Consumer;
 use super::records::{Kind, ROOT};
 use super::rivals::UNPOLLED_MS_MAX;
@@ -53,6 +53,7 @@ impl Supervisor<'_> {
             outcome = self.outcome(handler) => outcome,
             Err(refusal) = self.send_chunks() => Err(refusal),
             never = create_children(attempt) => never,
+            never = ask_budget_again(attempt) => never,
             never = watch_children(attempt, self.consumer) => never,
             never = self.refresh_outcomes() => never,
         };
@@ -138,7 +139,8 @@ impl Supervisor<'_> {
         if polls {
             std::future::pending::<()>().await;
         }
-        let is_in_vain = waits.iter().all(|wait| matches!(wait, Wait::Sleep(_) | Wait::Backoff { .. }));
+        let is_in_vain = self.attempt.state.lock().children.budget_wait_ms().is_some()
+            || waits.iter().all(|wait| matches!(wait, Wait::Sleep(_) | Wait::Backoff { .. }));
         for hold in (0..HOLDS_MAX.min(records / RECORDS_PER_HOLD + 1))
             .take_while(|_| !is_in_vain && !self.consumer.needs_slot())
         {
@@ -264,7 +266,8 @@ fn release_of(state: &State, attempt: u64) -> Value {
         }
     }
     let tasks = state.awaited_children();
-    let room_poll_ms = (tasks.is_empty() && has_calls).then_some(ROOM_POLL_MS);
+    let room_poll_ms =
+        state.children.budget_wait_ms().or((tasks.is_empty() && has_calls).then_some(ROOM_POLL_MS));
     let yield_ms = if state.blocks_child() { (attempt * YIELD_MS_PER_ATTEMPT).min(YIELD_MS_MAX) } else { 0 };
     let timers = timers_ms(state).into_iter().map(|ms| if ms > HOLD_MS { ms } else { ms.max(yield_ms) });
     json!({

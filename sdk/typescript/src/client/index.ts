@@ -257,7 +257,7 @@ export class Client {
 
   /** Agents with this capability. */
   discover(capability: string): Promise<(Fields & { id: string; name: string; online: boolean })[]> {
-    return this.#api.request("GET", `/api/v1/agents/discover?capability=${encodeURIComponent(capability)}`);
+    return this.#api.list(`/api/v1/agents/discover?capability=${encodeURIComponent(capability)}`);
   }
 
   /** A token with which an end user's page converses with these targets. */

@@ -65,6 +65,8 @@ interface CommonOptions {
 export interface TaskOptions extends CommonOptions {
   /** What the handler finds in `task.files`. */
   files?: Maybe<readonly Attachment[]>;
+  /** In the marketplace: a signed agreement, which sets the provider and the price. */
+  agreement_id?: Maybe<string>;
   /** Makes it a child of a task that you work on. */
   parent_task_id?: Maybe<string>;
 }
@@ -106,7 +108,7 @@ const COMMON: Record<keyof CommonOptions, true> = {
   if_spent: true,
   user_budget_max: true,
 };
-const OF_TASK: Record<keyof TaskOptions, true> = { ...COMMON, files: true, parent_task_id: true };
+const OF_TASK: Record<keyof TaskOptions, true> = { ...COMMON, files: true, agreement_id: true, parent_task_id: true };
 const OF_TURN: Record<keyof TurnOptions, true> = {
   ...COMMON,
   context: true,

@@ -17,6 +17,8 @@ const UNWANTED = "its call was abandoned";
 const WATCH_MS = 2_500;
 /** A replay asks sooner, or a queue of parents that poll would take turns with the slot that their children need. */
 const FIRST_WATCH_MS = 100;
+/** How often a task that cannot be parked asks again for a child whose price did not fit the budget. */
+const BUDGET_POLL_MS = 5_000;
 
 export interface Creation {
   request: { task: Fields; record: number | undefined };
@@ -27,17 +29,29 @@ export interface Creation {
 
 export interface Created {
   child?: Child;
-  refusal?: Fields & { reason: string; message?: string };
+  refusal?: Fields & { reason: string; message?: string; wait_ms?: number };
 }
 
 export const refusalError = (refusal: Created["refusal"] = { reason: "internal_error" }): MusterError =>
   new MusterError(refusal.message ?? refusal.reason, refusal.reason, refusal);
+
+/**
+ * How long to wait if a budget has refused a price, or else 0. A budget that does not wait fails the task. The handler must not
+ * catch that error, because a replay after a refund would take another path.
+ */
+export function budgetWaitMs(attempt: Attempt, refusal: Created["refusal"]): number {
+  if (refusal?.reason === "budget_spent" && refusal.wait_ms === undefined) attempt.failWith(refusalError(refusal));
+  return refusal?.wait_ms ?? 0;
+}
 
 export const hasEnded = ({ status }: Child): boolean => status !== "pending" && status !== "in_progress";
 
 export class Children {
   /** Whether a request is in flight, or about to be. */
   isSending = false;
+  /** How long the task may sleep while children wait for the budget, or else 0. The server wakes it sooner. */
+  budgetWaitMs = 0;
+  readonly #overBudget: Creation[] = [];
   readonly #attempt: Attempt;
   #queue: Creation[] = [];
   /** How many more the server takes. It is unknown until the server refuses one. */
@@ -107,6 +121,20 @@ export class Children {
     if (this.areBlocked) changed.notify();
   }
 
+  #waitForBudget(creation: Creation, ms: number): void {
+    if (this.#overBudget.length === 0) void this.#askBudgetAgain();
+    this.#overBudget.push(creation);
+    this.budgetWaitMs = Math.min(ms, this.budgetWaitMs || ms);
+  }
+
+  async #askBudgetAgain(): Promise<void> {
+    await sleep(BUDGET_POLL_MS, undefined, { ref: false });
+    if (this.#attempt.hasEnded) return;
+    this.#queue = [...this.#overBudget.splice(0), ...this.#queue];
+    this.budgetWaitMs = 0;
+    this.#start();
+  }
+
   #start(): void {
     if (this.isSending || this.#queue.length === 0 || this.#room <= 0) return;
     this.isSending = true;
@@ -147,7 +175,9 @@ export class Children {
         deferred.push(creation);
       } else if (!child) {
         this.#room += 1;
-        creation.done(refusalError(refusal));
+        const ms = creation.isWanted() ? budgetWaitMs(this.#attempt, refusal) : 0;
+        if (ms > 0) this.#waitForBudget(creation, ms);
+        else creation.done(refusalError(refusal));
       } else if (child.status === "cancelled" && (child.error as Fields | null)?.message === UNWANTED) {
         this.#room += 1;
         creation.request.task.key = `${String(creation.request.task.key)}+`;

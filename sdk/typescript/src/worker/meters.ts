@@ -89,14 +89,21 @@ function reportOf(
 }
 
 async function waitForRoom(attempt: Attempt, parkable: Scope | undefined, report: Fields): Promise<void> {
-  for (let ms = await ask(attempt, report); ms > 0; ms = await ask(attempt, report)) {
-    if (!parkable || parkable.open.size > 0 || parkable.wait || ms <= SHORT_WAIT_MS)
-      await sleep(Math.min(ms, SHORT_WAIT_MS));
-    else if (parkable.parent)
-      await waitUntil(attempt, parkable, { until: attempt.replay.now() + ms, isBackoff: true }, POLL_MS);
-    else attempt.parkFor(ms);
-    attempt.throwIfEnded(parkable);
-  }
+  for (let ms = await ask(attempt, report); ms > 0; ms = await ask(attempt, report)) await pause(attempt, parkable, ms);
+}
+
+/** Waits before the caller repeats a request that a budget has refused. */
+export function pauseForBudget(attempt: Attempt, ms: number): Promise<void> {
+  return pause(attempt, ifParkable(attempt.scope()), ms);
+}
+
+async function pause(attempt: Attempt, parkable: Scope | undefined, ms: number): Promise<void> {
+  if (!parkable || parkable.open.size > 0 || parkable.wait || ms <= SHORT_WAIT_MS)
+    await sleep(Math.min(ms, SHORT_WAIT_MS));
+  else if (parkable.parent)
+    await waitUntil(attempt, parkable, { until: attempt.replay.now() + ms, isBackoff: true }, POLL_MS);
+  else attempt.parkFor(ms);
+  attempt.throwIfEnded(parkable);
 }
 
 /** Returns how long to wait. */

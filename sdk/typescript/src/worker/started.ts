@@ -5,9 +5,10 @@
 
 import { pathOf } from "../client/api.js";
 import type { Attempt } from "./attempt.js";
-import { type Created, refusalError } from "./children.js";
+import { budgetWaitMs, type Created, refusalError } from "./children.js";
 import { decodeResult } from "./encoding.js";
 import { Fatal } from "./errors.js";
+import { pauseForBudget } from "./meters.js";
 import { isFinished, type Records, STARTED, type StepRecord, stemOf } from "./records.js";
 import type { Scope } from "./scope.js";
 
@@ -34,16 +35,25 @@ export function recordedChild({ replay }: Attempt, request: ChildRequest): strin
   return record?.status === "waiting" ? record.child : undefined;
 }
 
+async function createChild(attempt: Attempt, request: ChildRequest, record: number | undefined): Promise<string> {
+  const path = `${pathOf("tasks", attempt.task.id)}/children`;
+  for (;;) {
+    const [answer] = await attempt.api.request<Created[]>("POST", path, { children: [{ task: request, record }] });
+    if (answer?.child) return answer.child.id;
+    const ms = budgetWaitMs(attempt, answer?.refusal);
+    attempt.throwIfEnded();
+    if (ms === 0) throw refusalError(answer?.refusal);
+    await pauseForBudget(attempt, ms);
+  }
+}
+
 /** Creates or continues the child, unless this task has it. The request's key makes this safe to repeat. */
 export async function ensureChild(attempt: Attempt, request: ChildRequest): Promise<string> {
   const recorded = recordedChild(attempt, request);
   if (recorded) return recorded;
-  const { replay, api, task } = attempt;
+  const { replay } = attempt;
   const key = callKey(request);
-  const children = [{ task: request, record: replay.records.get(key)?.number }];
-  const [answer] = await api.request<Created[]>("POST", `${pathOf("tasks", task.id)}/children`, { children });
-  if (!answer?.child) throw refusalError(answer?.refusal);
-  const child = answer.child.id;
+  const child = await createChild(attempt, request, replay.records.get(key)?.number);
   const name = `started ${request.capability ?? request.provider_agent_id}`;
   // A retry's `from` drops what began after its step, so this call begins before all.
   replay.put(replay.root, key, { kind: "call", name, status: "waiting", child, tries: 1, began: 0 });

@@ -150,6 +150,7 @@ async function changesWhileHeld({ replay, changed, transport, outcomes, children
   const { waits } = replay;
   if (children.areBlocked || waits.some(({ needsNewAttempt }) => needsNewAttempt)) return false;
   if (polls()) return hasChanged();
+  if (children.budgetWaitMs > 0) return false;
   if (waits.every(({ until, event }) => until !== undefined && event === undefined)) return false;
   const holds = Math.min(HOLDS_MAX, Math.ceil((replay.records.size + 1) / RECORDS_PER_HOLD));
   for (let hold = 0; hold < holds && !transport.needsSlot; hold += 1) {
@@ -169,7 +170,7 @@ function park(attempt: Attempt, { waits, listens, isBlocking }: Parking): Promis
   const yieldMs = isBlocking ? Math.min(attempt.replay.attempt * YIELD_MS_PER_ATTEMPT, YIELD_MS_MAX) : 0;
   const sleepMs = timersMs(waits, attempt.replay.now())
     .map((ms) => (ms > HOLD_MS ? ms : Math.max(ms, yieldMs)))
-    .reduce((first, ms) => Math.min(first, ms), lacksRoom ? ROOM_POLL_MS : Infinity);
+    .reduce((first, ms) => Math.min(first, ms), attempt.children.budgetWaitMs || (lacksRoom ? ROOM_POLL_MS : Infinity));
   return attempt.send("release", {
     wake_at_first: true,
     wake_at_message: listens || undefined,

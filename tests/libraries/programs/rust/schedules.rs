@@ -31,6 +31,8 @@ pub async fn execute(task: &Task, name: &str, [a, b, c]: [&Value; 3]) -> Result<
             json!([task.is_instruction(), task.text(), by.map(|by| by.name), has_time])
         }
         "start" => task.start("script", json!({ "options": a })).await?.into(),
+        "buy" => task.call(text(a), json!({})).field("price", b.clone()).await?,
+        "order" => task.start(text(a), json!({})).field("price", b.clone()).await.map(drop)?.into(),
         "post" => task.post(a).field("options", b.clone()).await?.into(),
         "setTitle" => task.set_title(text(a)).await?.into(),
         "schedule" => with_terms(task.schedule(text(a), "script", b), c).await?,

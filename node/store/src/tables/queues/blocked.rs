@@ -9,6 +9,7 @@ use muster_protocol::rules::rulebook::Rulebook;
 use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::payment::Escrow;
+use muster_protocol::usage::paid::possible_payers;
 
 use crate::sql::locks::{Lockable, SharedRows};
 use crate::sql::{Failure, Sql, Value};
@@ -26,6 +27,7 @@ const ENTRIES: Lockable = Lockable { table: "work", key: "id", strength: "UPDATE
 const AGENTS: Lockable = Lockable { table: "agents", key: "id", strength: "KEY SHARE" };
 const USERS: Lockable = Lockable { table: "users", key: "id", strength: "KEY SHARE" };
 const OUTCOMES: SharedRows = SharedRows { table: "pending_outcomes", key: "agent", condition: "true" };
+const PAID_BUDGETS: SharedRows = SharedRows { table: "paid_budgets", key: "task", condition: "true" };
 const ACCOUNTS: SharedRows = SharedRows {
     table: "ledger_accounts",
     key: "account",
@@ -87,6 +89,7 @@ impl NeededSharedRows {
     fn add_ending(&mut self, task: &Task) {
         let provider = *task.provider.as_bytes();
         self.add(OUTCOMES, [provider], task.id);
+        self.add(PAID_BUDGETS, possible_payers(task).map(|payer| *payer.as_bytes()), task.id);
         if task.payment.escrow == Escrow::Held {
             let fees = (task.payment.fee.micros() > 0).then_some([0; 16]);
             let parties = [*task.id.as_bytes(), *task.client.as_bytes(), provider];

@@ -1,5 +1,5 @@
 //! Work queues. An operation on a given task waits for its locks, in this order: conversation, stream, root, task, work
-//! row, allowances, agents, accounts. A claim for the next available work skips locked rows.
+//! row, allowances, agents, budgets for prices, accounts. A claim for the next available work skips locked rows.
 
 mod batch;
 mod blocked;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    DueWork, LaneCount, Orphan, Page, PageRequest, StoreError, StoreResult, WorkGroup, WorkStore,
+    ChildOrigin, DueWork, LaneCount, Orphan, Page, PageRequest, StoreError, StoreResult, WorkGroup, WorkStore,
 };
 use muster_protocol::agents::account::Owner;
 use muster_protocol::base::ids::{AgentId, AppId, TaskId, TeamId};
@@ -27,7 +27,8 @@ use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::terms::{Lane, QueueAudience};
 use smol_str::SmolStr;
 
-use super::tasks::writes;
+use super::handoffs;
+use super::tasks::{hirings, writes};
 use crate::sql::locks::Locks;
 use crate::sql::pages::counting;
 use crate::sql::{Execution, Output, Statements, Transaction, Typed, transaction, values};
@@ -37,30 +38,48 @@ use crate::{Database, SqlStore, postgres};
 const KEY_CONFLICTS_MAX: usize = 3;
 
 impl SqlStore {
-    async fn try_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {
+    async fn try_batch(
+        &self,
+        batch: Arc<Batch>,
+        origin: Option<Arc<ChildOrigin>>,
+    ) -> StoreResult<BatchResult> {
         // The rules cannot change once a try has read them, but a first webhook can still be added.
         for has_stale_rules in [false, true] {
-            match self.try_batch_with(batch.clone(), has_stale_rules).await {
+            match self.try_batch_with(batch.clone(), origin.clone(), has_stale_rules).await {
                 Err(StoreError::Conflict) => {}
                 result => return result,
             }
         }
-        self.try_batch_with(batch, true).await
+        self.try_batch_with(batch, origin, true).await
     }
 
-    async fn try_batch_with(&self, batch: Arc<Batch>, has_stale_rules: bool) -> StoreResult<BatchResult> {
+    async fn try_batch_with(
+        &self,
+        batch: Arc<Batch>,
+        origin: Option<Arc<ChildOrigin>>,
+        has_stale_rules: bool,
+    ) -> StoreResult<BatchResult> {
         // The journal checks appends against cached heads, so first settle the streams that may end.
         let named = batch.affected_tasks(|_| true).collect();
         let statements = |locks| {
-            let (batch, cache) = (batch.clone(), self.rules.clone());
+            let (batch, origin, cache) = (batch.clone(), origin.clone(), self.rules.clone());
             let apply: Transaction<BatchResult> = transaction!(|sql| {
                 let rules = if has_stale_rules { Box::pin(cache.refresh(sql)).await? } else { cache.get() };
                 let setting = batch::Setting { rules: &rules, cache: &cache, locks };
-                if batch.firings.is_empty() {
-                    Box::pin(batch::apply(sql, &batch, setting)).await
-                } else {
-                    Box::pin(firings::apply(sql, &batch, setting)).await
+                if !batch.firings.is_empty() {
+                    return Box::pin(firings::apply(sql, &batch, setting)).await;
                 }
+                let result = Box::pin(batch::apply(sql, &batch, setting)).await?;
+                match origin.as_deref().filter(|_| result.answers.iter().all(Result::is_ok)) {
+                    Some(ChildOrigin::Hiring(hiring)) => {
+                        Box::pin(hirings::insert_hiring(sql, hiring)).await?
+                    }
+                    Some(ChildOrigin::Handoff(sent)) => {
+                        Box::pin(handoffs::add_to_task(sql, &sent.0, &sent.1)).await?
+                    }
+                    None => {}
+                }
+                Ok(result)
             });
             apply.statements
         };
@@ -103,12 +122,20 @@ impl WorkStore for SqlStore {
         // Each time that another node was first to create a conversation or to use a key, one fewer is new.
         let keyed = batch.new_jobs.iter().filter_map(|job| job.task()?.payment.request).count();
         for _ in 0..batch.new_turns.len() + batch.firings.len() + keyed.min(KEY_CONFLICTS_MAX) {
-            match self.try_batch(batch.clone()).await {
+            match self.try_batch(batch.clone(), None).await {
                 Err(StoreError::AlreadyExists) => {}
                 result => return result,
             }
         }
-        self.try_batch(batch).await
+        self.try_batch(batch, None).await
+    }
+
+    async fn apply_batch_with_origin(
+        &self,
+        batch: Arc<Batch>,
+        origin: ChildOrigin,
+    ) -> StoreResult<BatchResult> {
+        self.try_batch(batch, Some(Arc::new(origin))).await
     }
 
     async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<DueWork> {

@@ -96,6 +96,7 @@ pub fn read_task(row: &mut Row<'_>) -> Result<Task, Failure> {
         hiring: cells.hiring.get()?,
         payment: Payment {
             request: None,
+            is_unmetered: false,
             price: cells.price.get()?,
             fee: cells.fee.get()?,
             escrow: Escrow::parse(cells.escrow.get()?).ok_or_else(broken)?,
@@ -126,7 +127,7 @@ fn values_of(task: &Task) -> Columns<Value<'_>> {
         claims,
         tags,
         hiring,
-        payment: Payment { price, fee, escrow, request: _ },
+        payment: Payment { price, fee, escrow, request: _, is_unmetered: _ },
         created_at,
         updated_at,
         ended_at,

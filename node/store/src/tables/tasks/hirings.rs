@@ -42,7 +42,7 @@ fn read_hiring(row: &mut Row<'_>) -> Result<Hiring, Failure> {
     })
 }
 
-async fn insert_hiring(sql: &Sql<'_>, hiring: &Hiring) -> Result<(), Failure> {
+pub async fn insert_hiring(sql: &Sql<'_>, hiring: &Hiring) -> Result<(), Failure> {
     let columns = "id, user_id, client, agent, agent_did, task, created_at, updated_at";
     let insert = format!("INSERT INTO hirings ({columns}) VALUES ({})", marks(columns));
     let values = values![

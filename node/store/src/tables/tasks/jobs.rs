@@ -3,7 +3,10 @@
 
 pub mod entries;
 pub mod locks;
+pub mod paid_budgets;
 pub mod positions;
+mod prices;
+mod refusals;
 mod strikes;
 
 use std::collections::HashMap;
@@ -44,7 +47,7 @@ pub struct Assumptions {
     pub has_webhooks: bool,
 }
 
-/// Writes jobs that are new or locked. Locks agents, then accounts.
+/// Writes jobs that are new or locked. Locks agents, then budgets for prices, then accounts.
 pub async fn save(
     sql: &Sql<'_>,
     jobs: &mut [Job],
@@ -58,6 +61,7 @@ pub async fn save(
     let has_webhooks = Box::pin(write_rows(sql, jobs, queue, now)).await?;
     Box::pin(write_rare_rows(sql, jobs, now)).await?;
     Box::pin(strikes::count(sql, &history::strikes(jobs), now)).await?;
+    Box::pin(prices::count(sql, jobs)).await?;
     Box::pin(move_money(sql, jobs)).await?;
     if has_webhooks {
         Box::pin(queue_webhooks(sql, jobs)).await?;

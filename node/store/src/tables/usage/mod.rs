@@ -10,12 +10,14 @@ use async_trait::async_trait;
 use muster_actors::ports::store::{Reported, StoreResult, UsageStore};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::amounts::Amounts;
 use muster_protocol::usage::report::Verdict;
 use muster_protocol::usage::view::{TaskUsage, UsageQuery, UsageSum};
 
 use crate::sql::locks::Locks;
 use crate::sql::{Execution, Transaction, Typed, transaction};
+use crate::tables::tasks::jobs::paid_budgets;
 use crate::{Database, SqlStore};
 
 #[async_trait]
@@ -39,6 +41,10 @@ impl UsageStore for SqlStore {
             }
         };
         Typed::new(execution).await
+    }
+
+    async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<Task>> {
+        self.read(transaction!(|sql| paid_budgets::exceeded_by(sql, &task).await)).await
     }
 
     async fn task_usage(&self, task: TaskId, with_tree: bool) -> StoreResult<TaskUsage> {

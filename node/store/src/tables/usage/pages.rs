@@ -42,6 +42,10 @@ impl Scope {
         }
     }
 
+    pub const fn has_one_owner(self) -> bool {
+        self.owner.is_some()
+    }
+
     fn condition(self, bind: Bind<'_>) -> String {
         let owner =
             self.owner.map(|owner| format!("u.owner = {} AND ", bind(owner.into()))).unwrap_or_default();
@@ -108,7 +112,7 @@ impl Scope {
             return Ok(tasks.chunks(PAGE_TASKS).map(|tasks| Page::Tasks(tasks.to_vec())).collect());
         }
         let mut pages = Vec::new();
-        // The lowest id is that of what the workers of other owners have reported.
+        // Under the lowest id, earlier releases stored what the workers of other owners reported.
         let mut next = Some(self.owner.unwrap_or_default());
         while let Some(owner) = next.take() {
             let mut rest = self;

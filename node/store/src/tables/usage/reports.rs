@@ -60,8 +60,7 @@ impl Tasks {
     }
 
     fn budget_root(&self, reported: &Reported) -> Option<TaskId> {
-        let task = self.found.get(&reported.task)?;
-        task.budget_root().filter(|_| reported.report.spends_budget(task, reported.agent))
+        reported.report.budget_root(self.found.get(&reported.task)?, reported.agent)
     }
 }
 
@@ -85,7 +84,11 @@ impl<'a> Charge<'a> {
             Some(Err(StoreError::NotFound)) => None,
             root => root.transpose()?,
         };
-        let mut needs = rules.needs(task, now).filter(|_| !reported.report.is_foreign).unwrap_or_default();
+        let needs = match reported.report.foreign_owner {
+            Some(seller) => rules.needs_of_seller(UserId::from_bytes(seller), task, now),
+            None => rules.needs(task, now),
+        };
+        let mut needs = needs.unwrap_or_default();
         needs.retain(|need| matches!(need.bound, Bound::Use(_)));
         Ok(Self { reported, task, root, needs })
     }
@@ -162,7 +165,7 @@ pub async fn count(
         verdicts.push(charge.map(|charge| {
             let (verdict, is_new) = counters.decide(&charge, now);
             let (Reported { report, .. }, (task, key)) = (charge.reported, key_of(charge.reported));
-            let owner = if report.is_foreign { [0; 16] } else { owner_of(charge.task) };
+            let owner = report.foreign_owner.unwrap_or_else(|| owner_of(charge.task));
             let row = |(meter, amount)| {
                 Vec::from(values![task, key, meter, amount, report.step.as_ref(), owner, now])
             };

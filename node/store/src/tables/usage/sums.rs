@@ -35,14 +35,16 @@ pub async fn of_task(sql: &Sql<'_>, task: TaskId, with_tree: bool) -> Result<Tas
     Ok(usage)
 }
 
-/// What the tasks that meet a condition on `?1` have used, with their descendants of the same owner.
+/// What the tasks that meet a condition on `?1` have used, with their descendants of the same owner. What another owner has
+/// used for a descendant with a price is left out.
 pub async fn of_trees(sql: &Sql<'_>, roots: &str, value: Value<'_>) -> Result<Amounts, Failure> {
     let query = format!(
-        "WITH RECURSIVE tree (id, owner) AS (
-            SELECT id, coalesce(client_owner, client) FROM tasks WHERE {roots}
-            UNION ALL SELECT t.id, tree.owner FROM tree JOIN tasks t ON t.parent = tree.id
+        "WITH RECURSIVE tree (id, owner, price) AS (
+            SELECT id, coalesce(client_owner, client), 0::bigint FROM tasks WHERE {roots}
+            UNION ALL SELECT t.id, tree.owner, t.price FROM tree JOIN tasks t ON t.parent = tree.id
                 WHERE coalesce(t.client_owner, t.client) = tree.owner)
-        SELECT meter, {SUM} FROM task_usage WHERE task = ANY(ARRAY(SELECT id FROM tree)) GROUP BY meter"
+        SELECT meter, {SUM} FROM task_usage WHERE task = ANY(ARRAY(SELECT id FROM tree))
+            AND (owner IN (SELECT owner FROM tree) OR task NOT IN (SELECT id FROM tree WHERE price > 0)) GROUP BY meter"
     );
     let read = |row: &mut Row<'_>| Ok((row.take::<String>()?, read_sum(row)?));
     Ok(sql.many(&query, &[value], read).await?.into_iter().collect())
@@ -82,16 +84,20 @@ async fn of_page(
     };
     let rows = scope.condition_for(page, &mut bind);
     let selection = Selection { created_after: None, created_before: None, ..query.selection.clone() };
-    let conditions: String = selection::conditions("t", &selection, &mut bind)
-        .iter()
-        .flat_map(|condition| [" AND ", condition])
-        .collect();
+    let mut conditions = selection::conditions("t", &selection, &mut bind);
+    // A buyer's tags must not add to the sums of the seller's own customers. The operator sums by the buyer's.
+    let has_tags =
+        if scope.has_one_owner() { "u.owner = coalesce(t.client_owner, t.client)" } else { "true" };
+    conditions
+        .extend(selection.tags.iter().any(|(name, _)| name != tags::CAPABILITY).then(|| has_tags.to_owned()));
+    let conditions: String = conditions.iter().flat_map(|condition| [" AND ", condition]).collect();
+    let tag = |column: &str| format!("CASE WHEN {has_tags} THEN t.{column} END");
     let columns = match query.per.as_deref() {
-        None => "NULL::text, NULL::uuid, NULL::bytea",
-        Some(tags::CAPABILITY) => "t.capability, NULL::uuid, NULL::bytea",
-        Some(tags::USER) => "t.external_client, NULL::uuid, NULL::bytea",
-        Some(tags::CONVERSATION) => "NULL::text, t.conversation, NULL::bytea",
-        Some(_) => "NULL::text, NULL::uuid, t.tags",
+        None => "NULL::text, NULL::uuid, NULL::bytea".to_owned(),
+        Some(tags::CAPABILITY) => "t.capability, NULL::uuid, NULL::bytea".to_owned(),
+        Some(tags::USER) => format!("{}, NULL::uuid, NULL::bytea", tag("external_client")),
+        Some(tags::CONVERSATION) => format!("NULL::text, {}, NULL::bytea", tag("conversation")),
+        Some(_) => format!("NULL::text, NULL::uuid, {}", tag("tags")),
     };
     // Each task is looked up by its key. A join could read all tasks for every page.
     let task = match sql.dialect() {

@@ -343,6 +343,8 @@ impl Step<'_> {
             Signal::Stopped { task, grants, question } => {
                 self.note_stopped(*task, *grants, question.as_deref())
             }
+            // `Job` passes it on as `ChangeBudget` if it matters.
+            Signal::Refunded(_) => {}
             Signal::ChangeBudget(totals) => self.change_budget(totals),
             Signal::AskForRule(asked) => self.ask_for_rule(&asked.question(), asked.until),
             Signal::ExpireRuleQuestion => {

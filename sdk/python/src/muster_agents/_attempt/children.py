@@ -26,6 +26,8 @@ _UNWANTED = "its call was abandoned"
 _WATCH_SECONDS = 2.5
 # A replay asks sooner, or a queue of parents that poll would take turns with the slot that their children need.
 _FIRST_WATCH_SECONDS = 0.1
+# How often a task that cannot be parked asks again for a child whose price did not fit the budget.
+_BUDGET_POLL_SECONDS = 5
 _STATUSES = {"not_found": 404, "forbidden": 403}
 
 
@@ -36,6 +38,16 @@ def has_ended(child: Child) -> bool:
 def refusal_error(refusal: Refusal) -> MusterError:
     code = refusal["reason"]
     return error_class(_STATUSES.get(code, 400), code)(refusal.get("message", code), code, refusal)
+
+
+def budget_wait_ms(attempt: "Attempt", refusal: Refusal) -> int:
+    """How long to wait if a budget has refused a price, or else 0. A budget that does not wait fails the task.
+
+    The handler must not catch that error, because a replay after a refund would take another path.
+    """
+    if refusal.get("reason") == "budget_spent" and "wait_ms" not in refusal:
+        attempt.fail_with(refusal_error(refusal))
+    return refusal.get("wait_ms", 0)
 
 
 async def request_children(attempt: "Attempt", requests: list[ChildRequest]) -> list[CreatedChild]:
@@ -63,6 +75,9 @@ class Children:
     def __init__(self, attempt: "Attempt") -> None:
         # Whether a request is in flight, or about to be.
         self.is_sending = False
+        # How long the task may sleep while children wait for the budget, or else 0. The server wakes it sooner.
+        self.budget_wait_ms = 0
+        self._over_budget: list[Creation] = []
         self._attempt = attempt
         self._queue: deque[Creation] = deque()
         # How many more the server takes. It is unknown until the server refuses one.
@@ -125,6 +140,18 @@ class Children:
         if self.are_blocked:
             attempt.changed.notify()
 
+    def _wait_for_budget(self, creation: Creation, ms: int) -> None:
+        if not self._over_budget:
+            self._attempt.spawn(self._ask_budget_again())
+        self._over_budget.append(creation)
+        self.budget_wait_ms = min(ms, self.budget_wait_ms or ms)
+
+    async def _ask_budget_again(self) -> None:
+        await asyncio.sleep(_BUDGET_POLL_SECONDS)
+        self._queue.extendleft(reversed(self._over_budget))
+        self._over_budget, self.budget_wait_ms = [], 0
+        self._start()
+
     def _start(self) -> None:
         if not self.is_sending and self._queue and self._room > 0:
             self.is_sending = True
@@ -163,7 +190,10 @@ class Children:
                 deferred.append(creation)
             elif not child:
                 self._room += 1
-                creation.done(refusal_error(refusal))
+                if creation.is_wanted() and (ms := budget_wait_ms(attempt, refusal)):
+                    self._wait_for_budget(creation, ms)
+                else:
+                    creation.done(refusal_error(refusal))
             elif child["status"] == "cancelled" and child["error"].get("message") == _UNWANTED:
                 self._room += 1
                 creation.request["task"]["key"] += "+"

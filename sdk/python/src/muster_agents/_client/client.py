@@ -464,7 +464,7 @@ class AsyncClient:
 
     async def discover(self, capability: str) -> list[Object]:
         """Agents with this capability; each says whether it is `online`."""
-        return list(await self._api.request("GET", "/api/v1/agents/discover", capability=capability))
+        return await self._api.items("/api/v1/agents/discover", capability=capability)
 
     async def user_token(
         self,

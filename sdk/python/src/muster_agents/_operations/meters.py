@@ -173,15 +173,22 @@ def _report(
 
 async def _wait_for_room(attempt: Attempt, parkable: Scope | None, report: UsageReport) -> None:
     while ms := await _ask(attempt, report):
-        if not parkable or parkable.open or parkable.wait or ms <= _SHORT_WAIT_MS:
-            await asyncio.sleep(min(ms, _SHORT_WAIT_MS) / 1000)
-        elif parkable.parent:
-            await wait_until(
-                attempt, parkable, Wait(until=attempt.replay.now() + ms, is_backoff=True), _POLL_MS
-            )
-        else:
-            attempt.park_for(ms)
-        attempt.raise_if_ended(parkable)
+        await _pause(attempt, parkable, ms)
+
+
+async def pause_for_budget(attempt: Attempt, ms: int) -> None:
+    """Waits before the caller repeats a request that a budget has refused."""
+    await _pause(attempt, _if_parkable(_scope_of(attempt)), ms)
+
+
+async def _pause(attempt: Attempt, parkable: Scope | None, ms: int) -> None:
+    if not parkable or parkable.open or parkable.wait or ms <= _SHORT_WAIT_MS:
+        await asyncio.sleep(min(ms, _SHORT_WAIT_MS) / 1000)
+    elif parkable.parent:
+        await wait_until(attempt, parkable, Wait(until=attempt.replay.now() + ms, is_backoff=True), _POLL_MS)
+    else:
+        attempt.park_for(ms)
+    attempt.raise_if_ended(parkable)
 
 
 async def _ask(attempt: Attempt, report: UsageReport) -> int:

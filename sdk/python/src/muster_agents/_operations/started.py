@@ -8,12 +8,13 @@ import json
 from collections.abc import Iterator
 
 from .._attempt.attempt import Attempt
-from .._attempt.children import refusal_error, request_children
+from .._attempt.children import budget_wait_ms, refusal_error, request_children
 from .._replay.records import STARTED, Record, RecordChanges, Records, is_finished, state_of, stem_of
 from .._replay.results import decode_result
 from .._replay.scope import Scope
 from .._shared.documents import TaskRequest
 from .._shared.errors import Fatal, MusterError
+from .meters import pause_for_budget
 
 ID_SUFFIX = ":$start"
 """Ends the id of a step that has started a child."""
@@ -35,8 +36,13 @@ async def ensure_child(attempt: Attempt, request: TaskRequest) -> str:
         return child
     replay, key = attempt.replay, _call_key(request)
     number = replay.records.get(key).get("number")
-    [answer] = await request_children(attempt, [{"task": request, "record": number}])
+    while True:
+        [answer] = await request_children(attempt, [{"task": request, "record": number}])
+        if not (ms := budget_wait_ms(attempt, answer.get("refusal", {}))):
+            break
+        await pause_for_budget(attempt, ms)
     if not answer.get("child"):
+        attempt.raise_if_ended()
         raise refusal_error(answer["refusal"])
     child = answer["child"]["id"]
     name = f"started {request.get('capability') or request['provider_agent_id']}"

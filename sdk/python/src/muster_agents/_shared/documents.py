@@ -103,6 +103,7 @@ class Refusal(TypedDict, total=False):
     message: str
     setting: str
     limit: int
+    wait_ms: int
 
 
 class CreatedChild(TypedDict, total=False):

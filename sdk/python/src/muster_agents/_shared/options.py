@@ -74,6 +74,8 @@ class _WithFiles(_Common, total=False):
 class TaskOptions(_WithFiles, total=False):
     """The options of a task, by the names that the REST API has for them."""
 
+    agreement_id: str | None
+    """In the marketplace: a signed agreement, which sets the provider and the price."""
     parent_task_id: str | None
     """Makes it a child of a task that you work on."""
 

@@ -170,7 +170,8 @@ async def _changes_while_held(attempt: Attempt) -> bool:
         return False
     if polls():
         return await changed.wait()
-    if all(wait.until is not None and wait.event is None for wait in waits):
+    only_sleeps = all(wait.until is not None and wait.event is None for wait in waits)
+    if only_sleeps or attempt.children.budget_wait_ms:
         return False
     for hold in range(min(_HOLDS_MAX, len(attempt.replay.records) // _RECORDS_PER_HOLD + 1)):
         if attempt.transport.needs_slot():
@@ -194,13 +195,14 @@ async def _park(attempt: Attempt, waits: list[Wait], listens: bool, is_blocking:
     tasks = [child for wait in waits for child in wait.children]
     unanswered = [wait.question for wait in waits if wait.question]
     events = {wait.event: attempt.inboxes.known_number(wait.event) for wait in waits if wait.event}
+    budget_wait_ms = attempt.children.budget_wait_ms
     await _flush(attempt)
     lacks_room = not tasks and any(not (wait.question or wait.event) and wait.until is None for wait in waits)
     timers = _timers_ms(attempt, waits)
     if is_blocking:
         yield_ms = min(attempt.number * _YIELD_MS_PER_ATTEMPT, _YIELD_MS_MAX)
         timers = [ms if ms > _HOLD_MS else max(ms, yield_ms) for ms in timers]
-    ms = min([*timers, _ROOM_POLL_MS if lacks_room else math.inf])
+    ms = min([*timers, budget_wait_ms or (_ROOM_POLL_MS if lacks_room else math.inf)])
     sleep_ms = None if ms == math.inf else _as_delay(ms)
     await attempt.send(
         "release",

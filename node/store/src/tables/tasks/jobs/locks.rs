@@ -202,8 +202,8 @@ async fn tasks_of(
     Ok(tasks.into_iter().map(|row| (row.task.id, row)).collect())
 }
 
-/// The rest of a query for the direct tasks that a provider's pool may claim, oldest first. Handoffs are excluded,
-/// because they are accepted separately.
+/// The rest of a query for the direct tasks that a provider's pool may claim, oldest first. A handoff has to be
+/// accepted first.
 pub fn claimable_direct_of(sql: &Sql<'_>, provider: &str) -> String {
     let provider = match sql.dialect() {
         Dialect::Sqlite => provider.to_owned(),
@@ -212,18 +212,23 @@ pub fn claimable_direct_of(sql: &Sql<'_>, provider: &str) -> String {
     };
     format!(
         "tasks INDEXED BY tasks_unqueued WHERE provider = {provider} AND status = 'pending' AND queue IS NULL
-        AND NOT EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id) ORDER BY provider, id"
+        AND NOT EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id AND accepted_at IS NULL) ORDER BY provider, id"
     )
 }
 
 /// The oldest direct tasks that a provider's pool may claim.
 pub async fn claimable_direct(sql: &Sql<'_>, provider: Lane, limit: usize) -> Result<Vec<Job>, Failure> {
     let lock = format!(
-        "SELECT {}, {INPUT_BYTES} FROM {} LIMIT ?2 FOR NO KEY UPDATE SKIP LOCKED",
+        "SELECT {}, {INPUT_BYTES}, (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id LIMIT 1) IS NOT NULL
+        FROM {} LIMIT ?2 FOR NO KEY UPDATE SKIP LOCKED",
         *BRIEF,
         claimable_direct_of(sql, "?1::uuid")
     );
-    sql.many(&lock, &values![provider, limit], |row| Ok(TaskRow::read(row)?.into_job(None))).await
+    let read = |row: &mut Row<'_>| {
+        let job = TaskRow::read(row)?.into_job(None);
+        Ok(Job { is_accepted_handoff: row.take()?, ..job })
+    };
+    sql.many(&lock, &values![provider, limit], read).await
 }
 
 /// A task that its stream ends or reassigns.

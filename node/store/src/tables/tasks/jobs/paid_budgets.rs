@@ -1,0 +1,78 @@
+//! Stores the sums of [`PaidBudgets`].
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::tasks::record::Task;
+use muster_protocol::usage::paid::{PaidBudgets, Payer, continued_payer, over_budget, possible_payers};
+
+use super::refusals;
+use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
+
+/// Reads the families that these tasks may count against or join.
+async fn read(sql: &Sql<'_>, tasks: &[&Task], lock: &str) -> Result<PaidBudgets, Failure> {
+    let mut budgets = PaidBudgets::default();
+    let ids: Vec<TaskId> =
+        tasks.iter().flat_map(|task| possible_payers(task).chain(continued_payer(task))).collect();
+    if ids.is_empty() {
+        return Ok(budgets);
+    }
+    let query = format!(
+        "SELECT task, family, owner, amount FROM paid_budgets
+         WHERE family = ANY(ARRAY(SELECT family FROM paid_budgets WHERE task = ANY(?1))) ORDER BY family, task {lock}"
+    );
+    let decode =
+        |row: &mut Row<'_>| Ok((row.take()?, Payer { family: row.take()?, owner: row.take()? }, row.take()?));
+    for (task, payer, amount) in sql.many(&query, &[Value::ids(ids)], decode).await? {
+        budgets.payers.insert(task, payer);
+        budgets.sums.insert(payer.family, amount);
+    }
+    Ok(budgets)
+}
+
+/// Adds a new task, and returns a task whose budget is then exceeded.
+async fn add(sql: &Sql<'_>, budgets: &mut PaidBudgets, task: &Task) -> Result<Option<Task>, Failure> {
+    budgets.add(task);
+    let (mut payers, mut ancestors) = (Vec::new(), Vec::new());
+    for (id, family) in budgets.covering(task) {
+        if id != task.id {
+            ancestors.push(id);
+        } else if family != task.id {
+            // The first task of a family was checked with its request, and must not fail a shared batch.
+            payers.push(task.without_input());
+        }
+    }
+    if !ancestors.is_empty() {
+        let query = format!("SELECT {} FROM tasks WHERE id = ANY(?1)", *WITHOUT_INPUT);
+        payers.extend(sql.many(&query, &[Value::ids(ancestors)], read_task).await?);
+    }
+    Ok(budgets.first_exceeded(payers))
+}
+
+pub async fn exceeded_by(sql: &Sql<'_>, task: &Task) -> Result<Option<Task>, Failure> {
+    let Some(payer) = add(sql, &mut read(sql, &[task], "").await?, task).await? else { return Ok(None) };
+    // The sums must be newer than the payer, or the task would go on waiting for a refund that came between the two reads.
+    let mut budgets = read(sql, &[task], "").await?;
+    budgets.add(task);
+    Ok(budgets.first_exceeded(vec![payer]))
+}
+
+/// Fails if the price of a created task does not fit a budget.
+pub async fn update(sql: &Sql<'_>, created: &[&Task], refunded: &[&Task]) -> Result<(), Failure> {
+    let mut budgets = read(sql, &[created, refunded].concat(), "FOR UPDATE").await?;
+    refunded.iter().for_each(|task| budgets.refund(task));
+    let mut new = Vec::new();
+    for task in created {
+        if let Some(payer) = add(sql, &mut budgets, task).await? {
+            return Err(refusals::of_price(sql, task, over_budget(task, &payer)).await?.into());
+        }
+        new.extend(
+            budgets.payers.get(&task.id).map(|payer| Vec::from(values![task.id, payer.family, payer.owner])),
+        );
+    }
+    sql.defer_each("INSERT INTO paid_budgets (task, family, owner, amount) VALUES (?1, ?2, ?3, 0)", &new)
+        .await?;
+    // This also reaches the row of a retry that was added while `read` waited for its locks.
+    let sums: Vec<_> =
+        budgets.sums.into_iter().map(|(family, sum)| Vec::from(values![family, sum])).collect();
+    sql.defer_each("UPDATE paid_budgets SET amount = ?2 WHERE family IN (?1) AND amount <> ?2", &sums).await
+}

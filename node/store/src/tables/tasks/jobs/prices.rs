@@ -1,0 +1,62 @@
+//! Counts a task's price against its agreement, its budgets and its owner's usage, and takes all that back at a refund.
+
+use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::position::owner_of;
+use muster_protocol::tasks::record::amounts::PAID;
+use muster_protocol::tasks::record::{Task, TaskStatus};
+
+use super::{paid_budgets, refusals};
+use crate::sql::{Failure, Sql, values};
+
+/// Stands for the price among the ids of a task's reports.
+const PRICE_REPORT: [u8; 16] = [0; 16];
+
+/// Runs no statement for tasks without a price, an agreement or a limit on prices.
+pub async fn count(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
+    let created: Vec<&Task> =
+        jobs.iter().filter(|job| job.as_created.is_some()).filter_map(Job::task).collect();
+    let ended: Vec<&Task> = jobs
+        .iter()
+        .filter(|job| job.as_created.is_none() && job.has_just_ended())
+        .filter_map(Job::task)
+        .collect();
+    use_agreements(sql, &created, &ended).await?;
+    let refunded: Vec<&Task> = ended.into_iter().filter(|task| task.is_refunded()).collect();
+    paid_budgets::update(sql, &created, &refunded).await?;
+
+    let metered = created
+        .iter()
+        .filter(|task| task.payment.is_priced() && !task.is_refunded() && !task.payment.is_unmetered);
+    let rows: Vec<_> = metered
+        .map(|task| {
+            Vec::from(values![
+                task.id,
+                PRICE_REPORT,
+                PAID,
+                task.payment.price,
+                owner_of(task),
+                task.created_at
+            ])
+        })
+        .collect();
+    let insert =
+        "INSERT INTO task_usage (task, report, meter, amount, owner, at) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
+    sql.defer_each(insert, &rows).await?;
+    let rows: Vec<_> = refunded.iter().map(|task| Vec::from(values![task.id, PRICE_REPORT])).collect();
+    sql.defer_each("DELETE FROM task_usage WHERE task IN (?1) AND report = ?2", &rows).await
+}
+
+async fn use_agreements(sql: &Sql<'_>, created: &[&Task], ended: &[&Task]) -> Result<(), Failure> {
+    let insert = "INSERT INTO used_agreements (agreement) VALUES (?1) ON CONFLICT DO NOTHING";
+    for task in created {
+        if let Some(agreement) = task.agreement()
+            && sql.execute(insert, &values![agreement]).await? == 0
+        {
+            return Err(refusals::of_price(sql, task, ErrorCode::AgreementUsed.into()).await?.into());
+        }
+    }
+    let unpaid = ended.iter().filter(|task| task.status != TaskStatus::Completed);
+    let freed: Vec<_> = unpaid.filter_map(|task| Some(Vec::from(values![task.agreement()?]))).collect();
+    sql.defer_each("DELETE FROM used_agreements WHERE agreement IN (?1)", &freed).await
+}
