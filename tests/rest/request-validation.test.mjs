@@ -83,7 +83,7 @@ onNode("requests", [], (world) => {
     const messages = {
       event_types: await rest("POST", "/webhooks", client, { url: "https://example.com", event_types: ["nope"] }),
       priority: await rest("POST", "/tasks", client, { capability: "a", priority: "soon" }),
-      capability: await rest("POST", "/tasks", client, { capability: "" }),
+      capability: await rest("POST", "/tasks", client, { capability: " " }),
       content: await rest("POST", `/tasks/${task.id}/messages`, client, { content: "" }),
       kind: said(
         (
