@@ -124,7 +124,7 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
         body: { ...world.body(), capability },
         headers: key("bad"),
       });
-    const [first, again] = [await bad(""), await bad("")];
+    const [first, again] = [await bad(" "), await bad(" ")];
     assert.deepEqual(
       [first.status, again.status, again.headers.get(REPLAYED), again.text],
       [422, 422, "true", first.text],
