@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { listen } from "../harness/events.mjs";
 import { UNKNOWN_ID, UUID } from "../harness/ids.mjs";
 import { sharedNode } from "../harness/node.mjs";
@@ -397,7 +398,8 @@ describe("tasks", () => {
     const { server, connections } = world;
     const { client, provider, clientOwner } = await world.company();
     const winners = new Set();
-    for (let round = 0; round < (winners.size > 1 ? sized(4, 20) : 20); round++) {
+    const rounds = sized(4, 20);
+    for (let round = 0; round < rounds || (winners.size < 2 && round < rounds + 20); round++) {
       const task = await world.newTask(client, provider);
       const reader = await connections.reader(server, clientOwner, task);
       const endings = [
@@ -408,8 +410,13 @@ describe("tasks", () => {
       ];
       // Who asks first differs from round to round.
       const turned = range(0, 3).map((n) => endings[(n + round) % 4]);
+      // One kind of ending may need fewer statements and win every even race. The first then gets a growing head start.
+      const headStartMs = round < rounds ? 0 : 2 ** Math.min(round - rounds, 11);
       const answers = await Promise.all(
-        turned.map(([method, verb, who]) => world.ask(method, `/tasks/${task.id}/${verb}`, who, {})),
+        turned.map(async ([method, verb, who], place) => {
+          if (place > 0 && headStartMs > 0) await sleep(headStartMs);
+          return world.ask(method, `/tasks/${task.id}/${verb}`, who, {});
+        }),
       );
       const won = answers.filter((answer) => answer.status === 200);
       assert.equal(won.length, 1, answers.map((answer) => answer.status).join());
@@ -429,7 +436,7 @@ describe("tasks", () => {
         [status === "completed" ? "stream.done" : "stream.error"],
       );
     }
-    assert.ok(winners.size > 1, "the race was one");
+    assert.ok(winners.size > 1, "different endings have won");
   });
 
   test("the timeline tells what happened, when, and by whom", async () => {
