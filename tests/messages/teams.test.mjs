@@ -109,6 +109,28 @@ describe("a team", () => {
     assert.equal((await push(one.channel, "nonsense", {})).response.reason, "unknown_event");
   });
 
+  test("a member escalates once for each key, and the owner is told once", async () => {
+    const team = await make();
+    const own = (await open("/socket/agent", { api_key: owner.key })).channel(`agent:${owner.id}`, {});
+    const told = collect(own, "team.escalated");
+    await join(own);
+    const [one, other] = [await enter(team, owner), await enter(team, member)];
+    const escalate = async ({ channel }, change) =>
+      (await push(channel, "escalate", { reason: "stuck", key: "step", ...change })).response;
+    const first = await escalate(other);
+    assert.deepEqual(await escalate(other), { ...first, duplicate: true });
+    assert.equal((await escalate(other, { severity: "info" })).reason, "idempotency_mismatch");
+    assert.equal((await escalate(other, { key: "" })).field, "key");
+    const ids = [first, await escalate(one), await escalate(other, { key: "next" })].map(({ id }) => id);
+    await until("the last escalation", () => told.at(-1)?.id === ids.at(-1));
+    const stored = await server.ok("GET", `/api/v1/teams/${team.id}/entries?kind=escalation`, { key: owner.key });
+    for (const list of [told, stored.reverse()])
+      assert.deepEqual(
+        list.map(({ id }) => id),
+        ids,
+      );
+  });
+
   test("knowledge is added and found, escalations reach the owner and whose agent that is", async () => {
     const team = await make();
     const own = (await open("/socket/agent", { api_key: owner.key })).channel(`agent:${owner.id}`, {});
