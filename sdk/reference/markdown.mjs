@@ -201,7 +201,7 @@ export function marketplacePage(libraries) {
     return [`## ${language}`, [...new Set(lines)].join("\n")];
   });
   const introduction =
-    "Tasks, turns and schedules also take these options, for work between different owners. " +
+    "Tasks also take these options, for work between different owners. Turns and schedules take most of them. " +
     "[Work queues](../tasks.md#submitting-work) and [Money](../money.md) explain them.";
   return `${joined(["# Reference: the marketplace's options", `${NOTICE} ${introduction}`, ...sections])}\n`;
 }

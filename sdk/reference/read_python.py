@@ -156,7 +156,11 @@ class Reader:
         return parameters[field.name].annotation if is_parameter else None
 
     def wrapped_members(self, class_: griffe.Class) -> dict[str, Any]:
-        return dict(self.find(f"{PACKAGE}.{WRAPPED[class_.name]}").members) if class_.name in WRAPPED else {}
+        if class_.name not in WRAPPED:
+            return {}
+        wrapped = self.find(f"{PACKAGE}.{WRAPPED[class_.name]}")
+        assert isinstance(wrapped, griffe.Class)
+        return {name: item for own in (*wrapped.mro(), wrapped) for name, item in own.members.items()}
 
     def describe_class(self, class_: griffe.Class) -> Fields:
         bases = self.shown_bases(class_)

@@ -23,6 +23,7 @@ TYPE_ONLY_EXCEPTION = ROOT / "_typed" / "task_type.py"
 # Released libraries read and write these paths. Exceptions are all in `_errors`.
 STORED_MODULES = {
     "BulkResult": "_selection",
+    "Deal": "_marketplace",
     "Event": "_events",
     "History": "_history",
     "MapResult": "_calls",

@@ -15,6 +15,7 @@ from ._shared.errors import (
     Fatal,
     InvalidRequest,
     MusterError,
+    NoDeal,
     NotFound,
     Restarted,
     Retry,
@@ -25,6 +26,16 @@ from ._shared.errors import (
     Unavailable,
 )
 from ._shared.file_values import StoredFile, TaskFile
+from ._shared.marketplace import (
+    AgentChange,
+    AgentFilter,
+    AgentSummary,
+    Analytics,
+    Balance,
+    Deal,
+    DiscoveredAgent,
+    Team,
+)
 from ._shared.options import ScheduleOptions, SubmitOptions, TaskOptions, TurnOptions
 from ._shared.parts import (
     AnswerPart,
@@ -49,15 +60,22 @@ from ._worker.task import Task
 from ._worker.worker import Worker
 
 __all__ = [
+    "AgentChange",
+    "AgentFilter",
+    "AgentSummary",
+    "Analytics",
     "AnswerPart",
     "AsyncClient",
     "AsyncConversation",
     "AsyncTaskHandle",
+    "Balance",
     "BulkResult",
     "Client",
     "Conflict",
     "Conversation",
     "DataPart",
+    "Deal",
+    "DiscoveredAgent",
     "Event",
     "Fatal",
     "FilePart",
@@ -66,6 +84,7 @@ __all__ = [
     "MapResult",
     "MessagePart",
     "MusterError",
+    "NoDeal",
     "NotFound",
     "OpenQuestion",
     "Part",
@@ -92,6 +111,7 @@ __all__ = [
     "TaskOptions",
     "TaskPart",
     "TaskType",
+    "Team",
     "TextPart",
     "TimedOut",
     "ToolCallPart",

@@ -17,6 +17,8 @@ from .._replay.records import Record, RecordChanges, state_of
 from .._replay.replay import Replay
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import Api, path_of
+from .._rest.negotiator import Negotiator
+from .._shared.amounts import micros_of
 from .._shared.documents import TaskRequest, TaskView, UsageAnswer, UsageReport
 from .._shared.encoding import checked_name
 from .._shared.errors import Fatal, MusterError, ReplayDiverged
@@ -49,6 +51,7 @@ _SKEW_MS_MIN = 20
 
 class Transport(Protocol):
     api: Api
+    negotiator: Negotiator
 
     async def send(self, action: Action, payload: Frame) -> None: ...
 
@@ -84,6 +87,7 @@ class Attempt:
     def __init__(self, transport: Transport, claim: Assignment) -> None:
         self.transport = transport
         self.api = transport.api
+        self.negotiator = transport.negotiator
         self.loop = asyncio.get_running_loop()
         self.task: TaskView = claim["task"]
         self.number: int = claim["attempt"]
@@ -102,6 +106,10 @@ class Attempt:
         self.states: dict[str, Any] = {}
         # What the server has last answered to a report of usage.
         self.is_spent = False
+        # What the task has charged so far, including frames that are still unsent.
+        self.charged_micros = micros_of(self.task["charged"]) if "charged" in self.task else 0
+        # The calls that relay their children's streams.
+        self.relaying: set[Scope] = set()
         # The order of the last operation that a retry has taken over.
         self.last_inherited_order = 0
         # Set if the handler was ended in order to sleep for so long.
@@ -139,6 +147,10 @@ class Attempt:
         """Whether a step has to ask before it begins."""
         has_room = self.replay.records.last_order == 0 and time.monotonic() < self._has_room_until
         return (self._has_budget and not has_room) or self.is_spent
+
+    @property
+    def is_for_own_agent(self) -> bool:
+        return self.task["client_agent_id"] == self.task["provider_agent_id"]
 
     async def load(self) -> None:
         """Reads the records that did not fit into the claim."""
@@ -330,10 +342,10 @@ class Attempt:
             await self.commit(scope, lambda: [scope.key])
         self.send_outbox()
 
-    async def save(self, scope: Scope) -> None:
+    async def save(self, scope: Scope, charged: str | None = None) -> None:
         """Stores the pending records, and makes no output final."""
         self._wake_blocked()
-        await self._stored(scope, self.replay.save())
+        await self._stored(scope, self.replay.save(charged))
 
     def report_left_behind(self, scope: Scope) -> None:
         if names := [repr(record["name"] or record["key"]) for record in self.replay.leave_behind(scope)]:
@@ -456,6 +468,9 @@ class Attempt:
         """After an operation has ended or given up its order. The next to leave is woken once anchoring ends."""
         self._anchoring.anchor()
         self._wake_blocked()
+        # A relay may write once its call is the only open operation.
+        if len(self.relaying) == 1:
+            self.wake(*self.relaying)
         self.changed.notify()
 
     def _wake_next_to_leave(self) -> None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from .._rest.api import path_of
+from .._rest.targets import agent_id
 from .._shared.documents import Child, ChildRequest, CreatedChild, Refusal
 from .._shared.encoding import checked_depth
 from .._shared.errors import Fatal, MusterError, NotFound, error_class
@@ -51,8 +52,23 @@ def budget_wait_ms(attempt: "Attempt", refusal: Refusal) -> int:
 
 
 async def request_children(attempt: "Attempt", requests: list[ChildRequest]) -> list[CreatedChild]:
+    """An unknown DID refuses only the children that name it."""
+    ids: dict[str, str] = {}
+    refusals: dict[int, CreatedChild] = {}
+    sent: list[ChildRequest] = []
+    for index, request in enumerate(requests):
+        task = request["task"].copy()
+        try:
+            if isinstance(name := task.get("provider_agent_id"), str):
+                task["provider_agent_id"] = ids[name] = ids.get(name) or await agent_id(attempt.api, name)
+            sent.append({**request, "task": task})
+        except NotFound as error:
+            refusals[index] = {"refusal": {"reason": error.code, "message": str(error)}}
     path = f"{path_of('tasks', attempt.task['id'])}/children"
-    return list(await attempt.api.request("POST", path, {"children": requests}))
+    answers = list(await attempt.api.request("POST", path, {"children": sent})) if sent else []
+    for index, refusal in refusals.items():
+        answers.insert(index, refusal)
+    return answers
 
 
 @dataclass
@@ -93,6 +109,11 @@ class Children:
         return bool(self._blocked) and any(
             not self._blocked.isdisjoint(wait.children) for wait in self._attempt.replay.waits
         )
+
+    @property
+    def lacks_room(self) -> bool:
+        """Whether a child waits to be created because the task has too many that are open."""
+        return any(creation.is_wanted() for creation in self._queue)
 
     def watch(self) -> None:
         """From now on, keeps `are_blocked` up to date."""

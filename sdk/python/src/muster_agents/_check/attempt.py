@@ -12,6 +12,7 @@ from .._replay.frames import Action, Assignment, Frame
 from .._replay.records import ROOT, STARTED, Record, is_finished, is_open, state_of
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import Api
+from .._rest.negotiator import Negotiator
 from .._shared.documents import UsageAnswer, UsageReport
 from .._shared.errors import MusterError
 from .._shared.parts import Part, WorkerPart
@@ -38,6 +39,7 @@ class ReadOnlyApi(Api):
 @dataclass
 class _NoTransport:
     api: Api
+    negotiator: Negotiator
 
     async def send(self, action: Action, payload: Frame) -> None:
         pass
@@ -67,7 +69,7 @@ class CheckAttempt(Attempt):
 
     def __init__(self, api: ReadOnlyApi, claim: Assignment, added: Mapping[str, Any]) -> None:
         """`added` has a result for each step that the new code has added, by its name."""
-        super().__init__(_NoTransport(api), claim)
+        super().__init__(_NoTransport(api, Negotiator(api)), claim)
         # The records as the server has them, by their keys.
         self.stored: dict[str, Record] = {}
         # What the handler has written that a replay takes to be in the stream already.

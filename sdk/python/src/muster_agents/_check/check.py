@@ -18,11 +18,6 @@ from .findings import OK, RESUMED, Finding, judge, unreadable, unserved
 _REPLAYS_AT_ONCE = 16
 
 
-def _is_same(capability: str, other: str) -> bool:
-    """As the server compares them when it gives a task to a worker."""
-    return capability.strip().lower() == other.strip().lower()
-
-
 class Check:
     def __init__(
         self, registrations: Sequence[Registration], added: Mapping[str, Any], timeout_seconds: float
@@ -46,7 +41,7 @@ class Check:
 
     async def _check(self, api: ReadOnlyApi, task: ParkedTask) -> Finding:
         capability, version = task["capability"], task["version"]
-        alike = [served for served in self._registrations if _is_same(served.capability, capability)]
+        alike = [served for served in self._registrations if served.serves(capability)]
         serving = [served for served in alike if version in (None, served.version, *served.continues)]
         if not serving:
             return unserved(capability, version, bool(alike))

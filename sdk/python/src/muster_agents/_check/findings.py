@@ -150,9 +150,11 @@ def _has_same_text(attempt: CheckAttempt, streamed: str) -> bool:
 
 
 def _have_all_output(records: Iterable[Record]) -> bool:
-    """No record has what an open step, an earlier try or a race's loser has streamed. Nor has a checkpoint's step."""
+    """No record has what an open step or call, an earlier try, a race's loser or a checkpoint's step streamed."""
 
     def has_all(record: Record) -> bool:
+        if record["kind"] == "call":
+            return not (state_of(record).get("relayed") or state_of(record).get("output_omitted"))
         if record["kind"] != "step":
             return record["kind"] not in ("handler", "race")
         is_whole = "digest" in record and not state_of(record).get("output_omitted")

@@ -15,17 +15,20 @@ from .._rest.attachments import Attachments, HistoryFiles
 from .._rest.schedules import delete_schedule, list_schedules, schedule_request
 from .._rest.settings import KeyFunction
 from .._rest.submissions import task_request, turn_request
+from .._rest.targets import callee_of, with_provider_id
 from .._rest.transfers import Destination, Transfers
 from .._rest.uploads import FileData
-from .._shared.documents import StreamEvent, TaskView, Turn
+from .._shared.documents import TaskView, Turn, part_of_chunk
 from .._shared.encoding import to_json
 from .._shared.errors import NotFound, Restarted, TaskFailed, Unauthorized
 from .._shared.file_values import FileLike, StoredFile
+from .._shared.marketplace import Target
 from .._shared.options import Amounts, ScheduleOptions, SubmitOptions, Tags, TurnOptions
 from .._shared.parts import Part
 from .._shared.values import Duration, Object, milliseconds, without_none
 from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, encode_input, resolve
 from . import selection
+from .marketplace import MarketplaceClient
 from .rules import Rule, UsageQuery
 from .selection import BulkAction, BulkResult, OpenQuestion, QuestionFilter, TaskFilter
 
@@ -75,7 +78,7 @@ class AsyncTaskHandle(Generic[Output]):
                         yielded_seq = keep_seq
                         yield {"type": "restart", "keep_seq": keep_seq}
                 elif name == "stream.chunk":
-                    held.append(_part_of(data))
+                    held.append(part_of_chunk(data))
                     if _is_answer_text(held[-1]):
                         first_text_seq = min(first_text_seq, data["seq"])
                     if data["seq"] >= stored_seq:
@@ -169,12 +172,6 @@ def _handle_of(
     return AsyncTaskHandle(api, task["id"], bool(options.get("key") and task.get("existed")), task_type)
 
 
-def _part_of(chunk: StreamEvent) -> Part:
-    fields: Mapping[str, object] = chunk.get("part", {})
-    part = {"type": "text", **fields, "seq": chunk["seq"]}
-    return cast(Part, {**part, "text": chunk["content"]} if part["type"] == "text" else part)
-
-
 def _is_answer_text(part: Part) -> bool:
     return part["type"] == "text" and part["text"] != "" and "parent" not in part
 
@@ -224,7 +221,7 @@ class AsyncConversation:
     async def _add_turn(
         self, field: str, message: Any, target: str | Typed | None, options: Mapping[str, Any]
     ) -> AsyncTaskHandle:
-        body = turn_request(field, message, target, options)
+        body = await with_provider_id(self._api, turn_request(field, message, target, options))
         turn = await self._api.request("POST", f"{self._path}/turns", body, external_client=self._user)
         return _handle_of(self._api, turn, options, None if target is None else resolve(target)[1])
 
@@ -263,7 +260,7 @@ class AsyncConversation:
         await self._api.request("DELETE", self._path, external_client=self._user)
 
 
-class AsyncClient:
+class AsyncClient(MarketplaceClient):
     """`Client` for asyncio: submits tasks and reads their answers.
 
     By default it uses MUSTER_URL, and MUSTER_CLIENT_KEY or else MUSTER_KEY, from the environment or ./.env. `key` may
@@ -289,7 +286,7 @@ class AsyncClient:
     @overload
     async def submit(
         self,
-        target: str,
+        target: Target,
         input: Any = None,
         *,
         conversation: str | None = None,
@@ -299,24 +296,21 @@ class AsyncClient:
 
     async def submit(
         self,
-        target: str | Typed,
+        target: Target | Typed,
         input: Any = None,
         *,
         conversation: str | None = None,
         user: str | None = None,
         **options: Unpack[SubmitOptions],
     ) -> AsyncTaskHandle:
-        """Submits a task to a capability, an agent's id, a `TaskType` or a typed handler."""
+        """Submits a task to a capability, an agent, a deal, a `TaskType` or a typed handler."""
+        name, task_type, given, *_ = callee_of(target, options)
         if conversation is not None:
-            return await self.conversation(conversation, user).send(
-                input, target, **cast(TurnOptions, options)
-            )
-        name, task_type = resolve(target)
+            return await self.conversation(conversation, user).send(input, task_type or name, **given)
         form = encode_input(task_type, input) if task_type else to_json(input)
-        body = task_request(name, form, {"external_client": user, **options}, is_typed=bool(task_type))
-        return _handle_of(
-            self._api, await self._api.request("POST", "/api/v1/tasks", body), options, task_type
-        )
+        body = task_request(name, form, {"external_client": user, **given}, is_typed=bool(task_type))
+        task = await self._api.request("POST", "/api/v1/tasks", await with_provider_id(self._api, body))
+        return _handle_of(self._api, task, options, task_type)
 
     def task(self, id: str, target: Typed[Input, Output] | None = None) -> AsyncTaskHandle[Output]:
         """An earlier task. With its typed `target`, its result has that type."""
@@ -461,10 +455,6 @@ class AsyncClient:
         """Sums of what the owner's tasks have used, each as `{at, value, amounts}`."""
         fields = selection.fields_of(query, UsageQuery.__optional_keys__)
         return list(await self._api.request("GET", "/api/v1/usage", **fields))
-
-    async def discover(self, capability: str) -> list[Object]:
-        """Agents with this capability; each says whether it is `online`."""
-        return await self._api.items("/api/v1/agents/discover", capability=capability)
 
     async def user_token(
         self,

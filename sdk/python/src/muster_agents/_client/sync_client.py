@@ -15,6 +15,16 @@ from .._rest.settings import KeyFunction
 from .._rest.transfers import Destination
 from .._rest.uploads import FileData
 from .._shared.file_values import FileLike, StoredFile
+from .._shared.marketplace import (
+    AgentChange,
+    AgentFilter,
+    AgentTarget,
+    Analytics,
+    Balance,
+    DiscoveredAgent,
+    Target,
+    Team,
+)
 from .._shared.options import Amounts, ScheduleOptions, SubmitOptions, Tags, TurnOptions
 from .._shared.parts import Part
 from .._shared.threads import block_on, iterate_on
@@ -168,7 +178,7 @@ class Client:
     @overload
     def submit(
         self,
-        target: str,
+        target: Target,
         input: Any = None,
         *,
         conversation: str | None = None,
@@ -178,7 +188,7 @@ class Client:
 
     def submit(
         self,
-        target: str | Typed,
+        target: Target | Typed,
         input: Any = None,
         *,
         conversation: str | None = None,
@@ -286,8 +296,23 @@ class Client:
     def usage(self, **query: Unpack[UsageQuery]) -> list[Object]:
         return block_on(_loop(), self._client.usage(**query))
 
-    def discover(self, capability: str) -> list[Object]:
-        return block_on(_loop(), self._client.discover(capability))
+    def discover(self, capability: str, **filter: Unpack[AgentFilter]) -> list[DiscoveredAgent]:
+        return block_on(_loop(), self._client.discover(capability, **filter))
+
+    def watch_agents(self, capability: str | None = None) -> Iterator[AgentChange]:
+        return iterate_on(_loop(), self._client.watch_agents(capability))
+
+    def send(self, agent: AgentTarget, type: str, payload: Any = None, *, key: str | None = None) -> str:
+        return block_on(_loop(), self._client.send(agent, type, payload, key=key))
+
+    def balance(self) -> Balance:
+        return block_on(_loop(), self._client.balance())
+
+    def analytics(self, period: str | None = None, *, agent: AgentTarget | None = None) -> Analytics:
+        return block_on(_loop(), self._client.analytics(period, agent=agent))
+
+    def create_team(self, name: str, members: Sequence[AgentTarget] = ()) -> Team:
+        return block_on(_loop(), self._client.create_team(name, members))
 
     def user_token(
         self,

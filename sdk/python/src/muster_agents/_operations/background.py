@@ -1,5 +1,6 @@
 """The steps with which a handler leaves work for later: children that it does not await, instructions and schedules."""
 
+import dataclasses
 import functools
 from collections.abc import Awaitable, Callable, Mapping
 from types import EllipsisType
@@ -11,12 +12,14 @@ from .._replay.results import UNDECLARED
 from .._rest import schedules as rest_schedules
 from .._rest.api import path_of
 from .._rest.submissions import task_request, turn_request
+from .._rest.targets import callee_of
 from .._shared.documents import TaskRequest
 from .._shared.encoding import checked_json
 from .._shared.errors import Fatal, MusterError
 from .._shared.file_values import identity_of
+from .._shared.marketplace import Target
 from .._shared.values import Object, digest
-from .._typed.task_type import Typed, encode_input, resolve
+from .._typed.task_type import Typed, encode_input
 from .meters import exempt_from_budget
 from .started import ID_SUFFIX, ensure_child, recorded_child
 from .steps import Step, StepRun, idempotency_key
@@ -24,16 +27,22 @@ from .steps import Step, StepRun, idempotency_key
 _TITLE_CHARS_MAX = 200
 
 
-async def run_once(attempt: Attempt, step: Step, work: Callable[[], Awaitable[Any]], *arguments: Any) -> Any:
+async def run_once(
+    attempt: Attempt,
+    step: Step,
+    work: Callable[[], Awaitable[Any]],
+    *arguments: Any,
+    variant: str | None = None,
+) -> Any:
     # A graph's node can have no steps, but a finished one never runs again.
     if node_output.get():
         attempt.raise_if_ended()
         return await work()
-    operation = step.operation(digest_of_arguments(arguments, {}))
+    operation = dataclasses.replace(step.operation(digest_of_arguments(arguments, {})), variant=variant)
     return await StepRun(attempt, step, work, UNDECLARED).run(operation)
 
 
-async def _key(attempt: Attempt, *arguments: Any) -> str:
+async def request_key(attempt: Attempt, *arguments: Any) -> str:
     """All calls in a graph's node have one idempotency key, so their arguments tell them apart."""
     key = await idempotency_key(attempt)
     return digest([key, arguments]) if node_output.get() else key
@@ -53,22 +62,24 @@ def _lacks_conversation(error: MusterError) -> bool:
 
 
 async def start(
-    attempt: Attempt, callee: "str | Typed", given: Any, id: str | None, options: Mapping[str, Any]
+    attempt: Attempt, target: "Target | Typed", given: Any, id: str | None, options: Mapping[str, Any]
 ) -> str:
-    target, task_type = resolve(callee)
+    callee = callee_of(target, options)
+    task_type = callee.task_type
     input = encode_input(task_type, given) if task_type else checked_json("a child's input", given)
-    task = task_request(target, input, options, is_typed=bool(task_type))
+    task = task_request(callee.name, input, callee.options, is_typed=bool(task_type))
     identity = identity_of(input, options.get("files"))
 
     async def create() -> Object:
-        request: TaskRequest = {**task, "key": await _key(attempt, target, id or identity)}
+        request: TaskRequest = {**task, "key": await request_key(attempt, callee.key, id or identity)}
         child = await ensure_child(attempt, request)
         if note := node_started.get():
             note(request)
         return {"child": child, "request": request}
 
+    step_id = f"{id or digest(identity)}{callee.key.removeprefix(callee.name)}{ID_SUFFIX}"
     started = await run_once(
-        attempt, Step(f"start {target}", id=f"{id or digest(identity)}{ID_SUFFIX}"), create
+        attempt, Step(f"start {callee.name}", id=step_id), create, variant=None if id else callee.variant
     )
     # In a retry, the step's result names the child of an earlier task.
     return recorded_child(attempt, started["request"]) or str(started["child"])
@@ -87,7 +98,7 @@ async def post(
     arguments = [turn["instruction"], turn.get("capability"), turn.get("provider_agent_id"), conversation]
 
     async def send() -> None:
-        body = {**turn, "key": options.get("key") or await _key(attempt, *arguments)}
+        body = {**turn, "key": options.get("key") or await request_key(attempt, *arguments)}
         try:
             await attempt.api.request("POST", f"{_task_path(attempt)}/turns", body, conversation=conversation)
         except MusterError as error:

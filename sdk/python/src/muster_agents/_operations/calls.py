@@ -14,14 +14,17 @@ from .._replay.results import decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import path_of
 from .._rest.submissions import task_request
+from .._rest.targets import Callee, callee_of
 from .._shared.class_paths import pin_class_paths
 from .._shared.documents import Child, ChildRequest, TaskRequest
 from .._shared.encoding import checked_json
 from .._shared.errors import ChildFailed, Fatal, ReplayDiverged, TaskFailed, TypeMismatch
 from .._shared.file_values import Files, identity_of
+from .._shared.marketplace import Target
 from .._shared.parts import Part
 from .._shared.values import digest, encode
-from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, encode_input, resolve
+from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, encode_input
+from .relay import Relay
 from .rivals import order_outcome
 
 # A pull ends with the result that passes this size, so that its commit fits a request.
@@ -62,6 +65,18 @@ def _check_input(record: Record, asked: str, name: object) -> None:
         )
 
 
+def _check_child(child: Child, task: TaskRequest) -> None:
+    """A lost attempt may have created a child under this key for a call that began in another order."""
+    has_capability = (
+        child["capability"].strip().lower() == task.get("capability", child["capability"]).strip().lower()
+    )
+    agreements = {str(id).lower() for id in (child.get("agreement_id"), task.get("agreement_id")) if id}
+    if not has_capability or len(agreements) > 1:
+        raise ReplayDiverged(
+            f"the calls to {task['provider_agent_id']} began in another order in an earlier attempt: give each an id"
+        )
+
+
 def _request_of(task: TaskRequest, key: str, record: Record) -> ChildRequest:
     """The key makes a lost answer harmless. A call that was withdrawn needs another."""
     suffix = f"-{record['tries']}" if record.get("status") == "withdrawn" else ""
@@ -98,12 +113,18 @@ async def _create(attempt: Attempt, scope: Scope, request: ChildRequest) -> Chil
     return created[0]
 
 
-async def _run(attempt: Attempt, scope: Scope, task: TaskRequest, record: Record) -> None:
+async def _run(attempt: Attempt, scope: Scope, task: TaskRequest, record: Record, streams: bool) -> None:
     outcomes = attempt.outcomes
     if record.get("status") == "waiting":
         id = record["child"]
+        if streams:
+            # The relayed parts in the record's output refer to this one.
+            view = await attempt.api.request("GET", path_of("tasks", id))
+            scope.final.append(_task_part(view | {"status": "pending"}))
     else:
         child = await _create(attempt, scope, _request_of(task, scope.key, record))
+        if scope.operation.variant:
+            _check_child(child, task)
         id = child["id"]
         await attempt.begin(scope, {"child": id}, _task_part(child))
     # A call from a checkpoint has no digest, and no claim brings its child's end. With a text it has its order already.
@@ -114,9 +135,14 @@ async def _run(attempt: Attempt, scope: Scope, task: TaskRequest, record: Record
             outcomes.child_ended(child)
     outcomes.listen(f"child:{id}", lambda: attempt.wake(scope))
     attempt.children.watch()
-    await attempt.wait(scope, Wait(children=[id]), lambda: outcomes.child(id))
-    await order_outcome(attempt, scope, outcomes.time_of(f"child:{id}"))
-    end = await _end_of(attempt, outcomes.child(id), text)
+    if streams:
+        async with Relay(attempt, scope, id).until_child_ends():
+            await order_outcome(attempt, scope, outcomes.time_of(f"child:{id}"))
+            end = await _end_of(attempt, outcomes.child(id), text)
+    else:
+        await attempt.wait(scope, Wait(children=[id]), lambda: outcomes.child(id))
+        await order_outcome(attempt, scope, outcomes.time_of(f"child:{id}"))
+        end = await _end_of(attempt, outcomes.child(id), text)
     if text is None:
         await attempt.finish(scope, end, _task_part(outcomes.child(id)))
     else:
@@ -128,23 +154,23 @@ def _form_of(task_type: TaskType | None, input: Any) -> Any:
 
 
 async def call(
-    attempt: Attempt, callee: "str | Typed", given: Any, id: str | None, options: Mapping[str, Any]
+    attempt: Attempt, target: "Target | Typed", given: Any, id: str | None, options: Mapping[str, Any]
 ) -> Any:
-    target, task_type = resolve(callee)
+    callee = callee_of(target, options, may_stream=True)
+    task_type = callee.task_type
     input = _form_of(task_type, given)
     identity = identity_of(input, options.get("files"))
-    name, asked = id or f"{target}:{digest(identity)}", digest([target, identity])
-    async with attempt.operation(Operation(f"call:{name}", "call", str(id or target), asked)) as (
-        scope,
-        earlier,
-    ):
+    name, asked = id or f"{callee.key}:{digest(identity)}", digest([callee.key, identity])
+    operation = Operation(
+        f"call:{name}", "call", str(id or callee.name), asked, variant=None if id else callee.variant
+    )
+    async with attempt.operation(operation) as (scope, earlier):
         _check_input(earlier, asked, name)
         if _is_over(earlier):
             await attempt.replay_output(scope, earlier)
         else:
-            await _run(
-                attempt, scope, task_request(target, input, options, is_typed=bool(task_type)), earlier
-            )
+            task = task_request(callee.name, input, callee.options, is_typed=bool(task_type))
+            await _run(attempt, scope, task, earlier, bool(options.get("stream")) and not attempt.is_check)
         record = attempt.replay.records.get(scope.key)
         if record["status"] != "completed":
             error = ChildFailed.of(record.get("error"))
@@ -164,7 +190,7 @@ class _Mapping:
     def __init__(
         self,
         attempt: Attempt,
-        target: str,
+        callee: Callee,
         inputs: list[Any],
         limit: int,
         id: str | None,
@@ -174,10 +200,12 @@ class _Mapping:
         self.is_closed = False
         self._attempt = attempt
         self._inputs, self._limit, self._task_of = inputs, limit, task_of
-        self._label = id or target
+        self._label = id or callee.name
         self._parent = attempt.scope()
-        self._digests = [digest([target, identity_of(input, files)]) for input in inputs]
-        self._key = attempt.replay.next_key(self._parent, f"map:{id or f'{target}:{digest(self._digests)}'}")
+        self._digests = [digest([callee.key, identity_of(input, files)]) for input in inputs]
+        self._key = attempt.replay.next_key(
+            self._parent, f"map:{id or f'{callee.key}:{digest(self._digests)}'}"
+        )
         # The inputs that have no child yet, and those of the open children by their ids.
         self._unbegun: deque[int] = deque()
         self._open: dict[str, int] = {}
@@ -339,7 +367,7 @@ def _result_of(index: int, input: Any, record: Record, task_type: TaskType | Non
 
 async def map_calls(
     attempt: Attempt,
-    callee: "str | Typed",
+    target: "Target | Typed",
     given: Iterable[Any],
     limit: int,
     id: str | None,
@@ -348,10 +376,11 @@ async def map_calls(
     if not isinstance(limit, int) or limit < 1:
         raise Fatal("the limit of a map is an integer from 1")
     inputs = list(given)
-    target, task_type = resolve(callee)
-    task_of = functools.partial(task_request, target, given=options, is_typed=bool(task_type))
+    callee = callee_of(target, options)
+    task_type = callee.task_type
+    task_of = functools.partial(task_request, callee.name, given=callee.options, is_typed=bool(task_type))
     forms = [_form_of(task_type, input) for input in inputs]
-    mapping = _Mapping(attempt, target, forms, limit, id, task_of, options.get("files"))
+    mapping = _Mapping(attempt, callee, forms, limit, id, task_of, options.get("files"))
     pull, left = 0, len(inputs)
     try:
         while left:

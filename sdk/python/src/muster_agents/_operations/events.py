@@ -22,6 +22,9 @@ from .rivals import order_outcome, order_timer, timer_start
 from .steps import Step, StepRun, await_same_cancellation
 from .waits import make_time, make_time_again
 
+# Only the server sends events with this prefix, which is followed by the id of a negotiation or a vote.
+DEAL_PREFIX = "muster:deal:"
+
 
 @dataclass(frozen=True)
 class Event:

@@ -85,8 +85,11 @@ class StepRun:
             attempt.raise_if_ended(scope)
             await self._settle(scope)
             attempt.report_left_behind(scope)
-            await attempt.finish(scope, {"status": "completed", **encoded})
+            await self._finish(scope, {"status": "completed", **encoded})
             return decode_result(encoded, self.declared)
+
+    async def _finish(self, scope: Scope, changes: RecordChanges) -> None:
+        await self.attempt.finish(scope, changes)
 
     async def _settle(self, scope: Scope) -> None:
         if scope.operation.kind == "branch":

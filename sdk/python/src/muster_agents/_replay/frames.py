@@ -60,6 +60,7 @@ class FrameFields(TypedDict, total=False):
     questions: list[Question]
     expires_ms: int | None
     needs_ms: int
+    charged: str
     # For `release`.
     wake_at_first: bool
     wake_at_message: bool | None

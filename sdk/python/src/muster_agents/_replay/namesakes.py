@@ -75,6 +75,16 @@ class Namesakes:
         match: Record = {} if is_by_place else self._match(digest)
         return self._take(match["key"]) if match else self.key_by_place(place)
 
+    def key_of_variant(self, place: int, variant: str) -> str:
+        """For calls that may differ in what their name lacks. An older library's records go by their place."""
+        own = self._at_place(place)
+        if own and state_of(own).get("variant", variant) == variant:
+            return self._take(own["key"])
+        for key, record in self._recorded.items():
+            if key not in self._taken and state_of(record).get("variant") == variant:
+                return self._take(key)
+        return self._new_key(place)
+
     def key_of_step(self, place: int, digest: str, name: str, has_waited: bool) -> str:
         """Empty if that depends on whether others begin meanwhile. Once the caller has waited, it says so."""
         own = self._at_place(place)

@@ -48,6 +48,8 @@ class _Commit:
     is_step: bool
     records: list[Record] = field(default_factory=list)
     logs: list[LogLine] = field(default_factory=list)
+    # The total that the task has charged, if one of the records is a new charge.
+    charged: str | None = None
     size: int = 0
     number: int = 0
     # A commit that has joined a later one stands in the queue twice, and is sent at its last place.
@@ -88,13 +90,16 @@ class Outbox:
         else:
             append(self._unsent, part)
 
-    def add_commit(self, is_step: bool, records: list[Record], logs: Sequence[LogLine] = ()) -> int:
+    def add_commit(
+        self, is_step: bool, records: list[Record], logs: Sequence[LogLine] = (), charged: str | None = None
+    ) -> int:
         """Returns its number. It takes over an unsent one of its kind, so that parallel branches share a request."""
         commit = self._last_commit
         if not (commit and commit.places and commit.is_step == is_step and commit.size < _JOINED_SIZE_MAX):
             commit = self._last_commit = _Commit(is_step)
         commit.records += records
         commit.logs += logs
+        commit.charged = charged or commit.charged
         commit.size += len(encode([records, logs]))
         commit.number = self.added_commits = self.added_commits + 1
         commit.places += 1
@@ -112,6 +117,8 @@ class Outbox:
             fields: FrameFields = {"records": item.records}
             if item.logs:
                 fields["logs"] = item.logs
+            if item.charged:
+                fields["charged"] = item.charged
             return self._chunk({"part": {"type": "step"}, **fields}) if item.is_step else ("renew", fields)
         self._size -= _size(item)
         return self._chunk(_chunk_of(item))

@@ -41,6 +41,9 @@ class RecordState(TypedDict, total=False):
     cancelled_after: float  # The seconds after which the operation was cancelled from outside.
     former_ids: list[str]  # The ids under which a question was withdrawn, which the server knows as answered.
     message: str  # The id of a steering message.
+    relayed: int  # The last chunk of a streamed child that is final in this task's stream.
+    restart: int  # The chunk at which that child took back parts that this task had already sent.
+    variant: str  # The digest of a call's capability and agreement, if its key lacks them.
     pull: int  # The pull of a `map` that yielded the child.
     started: str  # The requests of the children that a graph's nodes started, as JSON text.
     text: str | None  # From a checkpoint: the child's end is in the stream, and this is its text.

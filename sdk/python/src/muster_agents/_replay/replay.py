@@ -107,6 +107,9 @@ class Replay:
             scope.key = among.key_of_step(scope.place, operation.digest or "", operation.label, has_waited)
         elif operation.recognition == "sleep":
             scope.key = among.key_by_digest_or_place(scope.place, operation.digest or "")
+        elif operation.variant:
+            scope.key = among.key_of_variant(scope.place, operation.variant)
+            scope.state["variant"] = operation.variant
         else:
             scope.key = among.key_by_place(scope.place)
         if not scope.key:
@@ -228,6 +231,10 @@ class Replay:
 
     # Output
 
+    def may_send(self, scope: Scope) -> bool:
+        """Whether a scope's output goes to the stream at once, instead of being held until the scope ends."""
+        return self._writer is scope or all(len(outer.open) <= 1 and not outer.held for outer in scope.path)
+
     def write(self, scope: Scope, part: Part) -> None:
         self.failures.note_write(scope)
         if scope.is_replaying:
@@ -238,7 +245,7 @@ class Replay:
             raise Fatal(
                 "a write outside a step cannot be ordered while parallel branches run: move it into a step"
             )
-        elif self._writer is scope or all(len(outer.open) <= 1 and not outer.held for outer in scope.path):
+        elif self.may_send(scope):
             self._writer = scope
             self.outbox.add(part)
             if scope.parent:
@@ -390,9 +397,9 @@ class Replay:
         self._writer = self.root
         return self._send(is_step=True)
 
-    def save(self) -> int:
-        """Sends the pending records, and makes no output final."""
-        return self._send(is_step=False)
+    def save(self, charged: str | None = None) -> int:
+        """Sends the pending records, and makes no output final. `charged` goes in the same frame."""
+        return self._send(is_step=False, charged=charged)
 
     def withdraw_inside(self, key: str) -> None:
         """Withdraws all that is open inside a record. The server then ends those questions and children."""
@@ -463,8 +470,8 @@ class Replay:
         if self._writer is scope:
             self._writer = self.nearest_open(scope.parent)
 
-    def _send(self, is_step: bool) -> int:
+    def _send(self, is_step: bool, charged: str | None = None) -> int:
         for record in self._imported:
             self.outbox.add_commit(False, [record])
         self._imported = []
-        return self.outbox.add_commit(is_step, self.records.take_pending(), self.logs.take())
+        return self.outbox.add_commit(is_step, self.records.take_pending(), self.logs.take(), charged)

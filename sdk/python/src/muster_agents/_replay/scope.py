@@ -37,6 +37,8 @@ class Operation:
     recognition: Literal["step", "sleep"] | None = None
     # What `name` was in an earlier version of the handler.
     former_name: str | None = None
+    # For a call to an agent's id: the digest of the capability and the agreement, which `name` lacks.
+    variant: str | None = None
 
 
 @dataclass

@@ -30,6 +30,8 @@ OUTAGE_SECONDS = 300
 _TIMEOUT = httpx.Timeout(40, connect=5)
 _CONCURRENT_REQUESTS = 32
 _PAGE_ITEMS = 100
+# An answer without any of these is not from Muster. The routes at /v1 have no envelope.
+_ANSWER_FIELDS = ("data", "token", "delivered")
 
 tls_context = functools.cache(httpx.create_ssl_context)
 
@@ -206,7 +208,7 @@ class Api:
                         headers=headers | bearer(tries.key),
                     )
                 envelope = _json_object(response)
-                if not response.is_success or not ("data" in envelope or "token" in envelope):
+                if not response.is_success or envelope.keys().isdisjoint(_ANSWER_FIELDS):
                     raise self._refusal(response)
                 self._patience = OUTAGE_SECONDS
                 return envelope

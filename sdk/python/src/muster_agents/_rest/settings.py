@@ -10,7 +10,7 @@ from pathlib import Path
 
 import httpx
 
-from .._shared.errors import InvalidRequest, Unauthorized
+from .._shared.errors import InvalidRequest, MusterError, Unauthorized
 
 KeyFunction = Callable[[], str | Awaitable[str | None] | None]
 """Gives a key that may change. It is called for each request, stream and socket."""
@@ -47,6 +47,13 @@ def find_url(given: str | None) -> str:
     if parsed.scheme not in ("http", "https") or not parsed.host or (parsed.port or 0) > 65535:
         raise InvalidRequest("Set MUSTER_URL to an address like http://127.0.0.1:4000.", "invalid_url")
     return str(parsed).rstrip("/").removesuffix("/api/v1")
+
+
+def find_signing_key(given: str | None) -> str:
+    if seed := given or _setting("MUSTER_SIGNING_KEY"):
+        return seed.strip(_BLANKS_AND_QUOTES)
+    advice = "set MUSTER_SIGNING_KEY to this agent's signing key, which `muster init` and `muster dev` create"
+    raise MusterError(f"Negotiations are signed: {advice}.", "no_signing_key")
 
 
 def _as_key(given: object, otherwise: str) -> str:

@@ -1,6 +1,5 @@
 """The requests that create a task or a turn."""
 
-import re
 import uuid
 from collections.abc import Mapping
 from typing import Any, cast
@@ -14,16 +13,16 @@ from .._shared.tracing import with_trace
 from .._shared.values import Object
 from .._typed.inputs import as_message, as_task_input
 from .._typed.task_type import Typed, encode_input, resolve
-
-_AGENT_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+from .targets import is_agent
 
 
 def _submission(target: str | None, fields: Object) -> TaskRequest:
-    body = {"provider_agent_id" if _AGENT_ID.fullmatch(target or "") else "capability": target, **fields}
+    body = {"provider_agent_id" if is_agent(target or "") else "capability": target, **fields}
     body["key"] = body.get("key") or uuid.uuid4().hex
     body["metadata"] = with_trace(body.get("metadata"))
     body |= {
-        name: to_json(body.get(name)) for name in ("budget", "user_budget_max", "price", "max_price", "tags")
+        name: to_json(body.get(name))
+        for name in ("budget", "user_budget_max", "price", "max_price", "up_to", "tags")
     }
     # Only there does null differ from a missing field: it starts a conversation over.
     body = {name: value for name, value in body.items() if value is not None or name == "previous_task_id"}

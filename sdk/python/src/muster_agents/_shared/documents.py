@@ -5,7 +5,8 @@ Public methods return `Object` instead, because type checkers reject a TypedDict
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal, TypedDict
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, cast
 
 from .parts import Part
 from .values import Object
@@ -47,7 +48,20 @@ class _Schedule(TypedDict):
     due_at: str
 
 
+class _Trigger(TypedDict, total=False):
+    from_agent_id: str
+    message_id: str
+
+
 class TaskView(TaskSummary, total=False):
+    client_agent_id: str
+    provider_agent_id: str | None
+    price: str | None
+    up_to: str
+    charged: str
+    escrow: str
+    agreement_id: str
+    trigger: _Trigger
     input: Any
     metadata: Any
     claims: Object | None
@@ -147,6 +161,12 @@ class StreamEvent(TypedDict, total=False):
     error: Any
 
 
+def part_of_chunk(chunk: StreamEvent) -> Part:
+    fields: Mapping[str, object] = chunk.get("part", {})
+    part = {"type": "text", **fields, "seq": chunk["seq"]}
+    return cast(Part, {**part, "text": chunk["content"]} if part["type"] == "text" else part)
+
+
 class FileMetadata(TypedDict):
     id: str
     url: str
@@ -166,3 +186,23 @@ class UsageReport(TypedDict, total=False):
 class UsageAnswer(TypedDict):
     wait_ms: int
     is_spent: bool
+
+
+class Offer(TypedDict):
+    agent_id: str
+    amount: str
+    signature: str | None
+
+
+class Negotiation(TypedDict):
+    id: str
+    status: Literal["open", "accepted", "rejected", "expired"]
+    round: int
+    client_agent_id: str
+    provider_agent_id: str
+    max_amount: str | None
+    terms: Object
+    offers: list[Offer]
+    ended_by: str | None
+    reason: str | None
+    agreement_id: str | None

@@ -1,6 +1,8 @@
 """The errors that the library raises, and those that a handler raises to end its task."""
 
 import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from .class_paths import pin_class_paths
@@ -88,6 +90,10 @@ class ReplayDiverged(Fatal):
     """The replay cannot be sure which record an operation has. The task fails, even if the handler catches this."""
 
 
+class NoDeal(Fatal):
+    """A negotiation has ended without an agreement. Unless it is caught, the task fails without another try."""
+
+
 class ChildFailed(TaskFailed, Fatal):
     """Fatal unless it is caught, since another try would find the same child."""
 
@@ -101,6 +107,17 @@ def make_fatal(error: Exception) -> None:
     own = type(error)
     if not isinstance(error, Fatal):
         error.__class__ = type(own.__name__, (own, Fatal), {"__module__": own.__module__})
+
+
+@contextmanager
+def refusals_as_fatal() -> Iterator[None]:
+    """Around a request that Muster would refuse in every try. It goes outside the step, to cover a replay too."""
+    try:
+        yield
+    except MusterError as error:
+        if not isinstance(error, Unavailable):
+            make_fatal(error)
+        raise
 
 
 def printable(value: object) -> str:

@@ -27,7 +27,7 @@ class _Common(TypedDict, total=False):
     budget: Amounts | None
     """What the task and its descendants may use together, by meter."""
     capability: str | None
-    """The capability that is asked for, if the target is an agent's id."""
+    """The capability that is asked for, if the target is an agent."""
     deadline_ms: int | None
     """The task fails if it is still open this long after its creation. Default: the delay plus 7 days."""
     delay_ms: int | None
@@ -78,6 +78,10 @@ class TaskOptions(_WithFiles, total=False):
     """In the marketplace: a signed agreement, which sets the provider and the price."""
     parent_task_id: str | None
     """Makes it a child of a task that you work on."""
+    stream: bool | None
+    """Only for `task.call`: the child's output also appears in this task's stream, as it is written."""
+    up_to: Amount | None
+    """In the marketplace: the most that the worker may `charge`. It is held in escrow, and the rest is refunded."""
 
 
 class TurnOptions(_WithFiles, total=False):

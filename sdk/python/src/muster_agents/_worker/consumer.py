@@ -9,10 +9,11 @@ from typing import cast
 from .._attempt.attempt import Attempt, log
 from .._replay.frames import Action, Assignment, Frame
 from .._rest.api import Api, path_of
+from .._rest.channel import Channel
+from .._rest.negotiator import Negotiator
 from .._shared.documents import Child
 from .._shared.errors import MusterError, Unavailable
 from .._shared.values import Object, encode
-from .channel import Channel
 from .handler import Registration, call_handler
 from .supervisor import supervise
 
@@ -31,14 +32,16 @@ class Consumer:
     def __init__(
         self,
         api: Api,
+        negotiator: Negotiator,
         agent_id: str,
         registration: Registration,
         slots: int,
         chunk_interval: Callable[[], float],
     ) -> None:
         self.api = api
+        self.negotiator = negotiator
         self.chunk_interval = chunk_interval
-        self.channel = Channel(api, agent_id)
+        self.channel = Channel(api, "/socket/agent", f"agent:{agent_id}", {})
         self.attempts: dict[Attempt, asyncio.Task[None]] = {}
         # The newest attempt at each task.
         self._by_task: dict[str, Attempt] = {}

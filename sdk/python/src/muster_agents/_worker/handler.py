@@ -17,6 +17,8 @@ from .task import Task
 Handler = Callable[..., Any]
 """A function that takes a task. What it returns completes the task, and what it yields is written."""
 
+ON_OFFER = "on:offer"
+
 
 @dataclass(frozen=True)
 class Registration:
@@ -27,6 +29,20 @@ class Registration:
     continues: list[int]
     timeout_ms: int | None
     input_schema: Object | None = None
+    # What the agent declares under `handlers` for it.
+    terms: Object | None = None
+    # Whether it handles messages, votes or offers. Its `capability` then begins with "on:".
+    is_trigger: bool = False
+
+    @property
+    def answers_offers(self) -> bool:
+        return self.is_trigger and f"{self.capability}:".startswith(f"{ON_OFFER}:")
+
+    def serves(self, name: str) -> bool:
+        """Compares names as the server does: capabilities ignore case, but message types do not."""
+        if self.is_trigger and not self.answers_offers:
+            return name == self.capability
+        return name.strip().lower() == self.capability.strip().lower()
 
 
 def with_type(handler: Handler, task_type: TaskType) -> Handler:
@@ -45,10 +61,15 @@ def with_type(handler: Handler, task_type: TaskType) -> Handler:
 
 async def call_handler(handler: Handler, attempt: Attempt) -> Any:
     with handler_span(attempt.task):
-        if _is_async(handler):
-            return await _finish(handler(Task(attempt)), Task(attempt))
-        task = SyncTask(attempt)
-        return await in_thread(lambda: _finish_in_thread(handler(task), task))
+        return await run_handler(handler, attempt)
+
+
+async def run_handler(handler: Handler, attempt: Attempt) -> Any:
+    """Opens no span, so a handler that wraps another can use it."""
+    if _is_async(handler):
+        return await _finish(handler(Task(attempt)), Task(attempt))
+    task = SyncTask(attempt)
+    return await in_thread(lambda: _finish_in_thread(handler(task), task))
 
 
 def _is_async(handler: Handler) -> bool:

@@ -196,13 +196,16 @@ async def _park(attempt: Attempt, waits: list[Wait], listens: bool, is_blocking:
     unanswered = [wait.question for wait in waits if wait.question]
     events = {wait.event: attempt.inboxes.known_number(wait.event) for wait in waits if wait.event}
     budget_wait_ms = attempt.children.budget_wait_ms
+    awaits_only_budget = budget_wait_ms and not attempt.children.lacks_room
     await _flush(attempt)
     lacks_room = not tasks and any(not (wait.question or wait.event) and wait.until is None for wait in waits)
     timers = _timers_ms(attempt, waits)
     if is_blocking:
         yield_ms = min(attempt.number * _YIELD_MS_PER_ATTEMPT, _YIELD_MS_MAX)
         timers = [ms if ms > _HOLD_MS else max(ms, yield_ms) for ms in timers]
-    ms = min([*timers, budget_wait_ms or (_ROOM_POLL_MS if lacks_room else math.inf)])
+    if lacks_room and not awaits_only_budget:
+        timers.append(_ROOM_POLL_MS)
+    ms = min([*timers, budget_wait_ms or math.inf])
     sleep_ms = None if ms == math.inf else _as_delay(ms)
     await attempt.send(
         "release",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from queue import SimpleQueue
 from types import EllipsisType
@@ -21,6 +21,7 @@ from .._rest.attachments import HistoryFiles
 from .._rest.transfers import Destination
 from .._rest.uploads import FileData
 from .._shared.file_values import FileLike, StoredFile, TaskFile
+from .._shared.marketplace import AgentFilter, AgentTarget, Deal, DiscoveredAgent, Target
 from .._shared.options import Amount, ScheduleOptions, TaskOptions, TurnOptions
 from .._shared.parts import UntypedPart, WorkerPart
 from .._shared.threads import block_on, iterate_on, result_of, run_into
@@ -147,11 +148,16 @@ class SyncTask(TaskFields):
 
     @overload
     def call(
-        self, target: str, input: Any = None, *, id: str | None = None, **options: Unpack[TaskOptions]
+        self, target: Target, input: Any = None, *, id: str | None = None, **options: Unpack[TaskOptions]
     ) -> Any: ...
 
     def call(
-        self, target: str | Typed, input: Any = None, *, id: str | None = None, **options: Unpack[TaskOptions]
+        self,
+        target: Target | Typed,
+        input: Any = None,
+        *,
+        id: str | None = None,
+        **options: Unpack[TaskOptions],
     ) -> Any:
         return block_on(self._loop, self._task.call(target, input, id=id, **options))
 
@@ -169,7 +175,7 @@ class SyncTask(TaskFields):
     @overload
     def map(
         self,
-        target: str,
+        target: Target,
         inputs: Iterable[Any],
         *,
         limit: int = MAP_LIMIT,
@@ -179,7 +185,7 @@ class SyncTask(TaskFields):
 
     def map(
         self,
-        target: str | Typed,
+        target: Target | Typed,
         inputs: Iterable[Any],
         *,
         limit: int = MAP_LIMIT,
@@ -189,7 +195,12 @@ class SyncTask(TaskFields):
         return iterate_on(self._loop, self._task.map(target, list(inputs), limit=limit, id=id, **options))
 
     def start(
-        self, target: str | Typed, input: Any = None, *, id: str | None = None, **options: Unpack[TaskOptions]
+        self,
+        target: Target | Typed,
+        input: Any = None,
+        *,
+        id: str | None = None,
+        **options: Unpack[TaskOptions],
     ) -> str:
         return block_on(self._loop, self._task.start(target, input, id=id, **options))
 
@@ -248,3 +259,27 @@ class SyncTask(TaskFields):
 
     def messages(self, *, wait: bool = True) -> Iterator[str]:
         return iterate_on(self._loop, self._task.messages(wait=wait))
+
+    def discover(self, capability: str, **filter: Unpack[AgentFilter]) -> list[DiscoveredAgent]:
+        return block_on(self._loop, self._task.discover(capability, **filter))
+
+    def send(self, agent: AgentTarget, type: str, payload: Any = None) -> str:
+        return block_on(self._loop, self._task.send(agent, type, payload))
+
+    def publish(self, channel: str, data: Any) -> None:
+        block_on(self._loop, self._task.publish(channel, data))
+
+    def negotiate(
+        self, agent: AgentTarget, *, offer: Amount, limit: Amount | None = None, capability: str | None = None
+    ) -> Deal:
+        return block_on(
+            self._loop, self._task.negotiate(agent, offer=offer, limit=limit, capability=capability)
+        )
+
+    def vote(
+        self, team: str, question: str, options: Sequence[str], *, timeout: Duration | None = None
+    ) -> str | None:
+        return block_on(self._loop, self._task.vote(team, question, options, timeout=timeout))
+
+    def charge(self, amount: Amount) -> None:
+        block_on(self._loop, self._task.charge(amount))

@@ -4,13 +4,26 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, cast, overload
 
 from .._attempt.attempt import Attempt
 from .._messages.history import History
-from .._operations import background, calls, events, meters, questions, races, states, waits
+from .._operations import (
+    background,
+    calls,
+    charges,
+    events,
+    messaging,
+    meters,
+    negotiations,
+    questions,
+    races,
+    states,
+    votes,
+    waits,
+)
 from .._operations.annotations import declared_by
 from .._operations.calls import MapResult
 from .._operations.events import Event
@@ -27,6 +40,7 @@ from .._shared.documents import Question
 from .._shared.encoding import checked_depth, checked_json, checked_str
 from .._shared.errors import Fatal
 from .._shared.file_values import FileLike, StoredFile, TaskFile, files_of
+from .._shared.marketplace import AgentFilter, AgentTarget, Deal, DiscoveredAgent, Target
 from .._shared.options import Amount, ScheduleOptions, TaskOptions, TurnOptions
 from .._shared.parts import UntypedPart, WorkerPart
 from .._shared.threads import in_thread
@@ -76,6 +90,17 @@ class TaskFields:
         by = attempt.task.get("schedule")
         self.scheduled_by: ScheduledBy | None = ScheduledBy(by["name"], time_of(by["due_at"])) if by else None
         """The schedule that has started it."""
+        self.client: str = attempt.task["client_agent_id"]
+        """The id of the agent that has submitted the task."""
+        self.price: str | None = attempt.task.get("price")
+        """The price that the client has set or agreed to, as a decimal string."""
+        self.up_to: str | None = attempt.task.get("up_to")
+        """The most that the task may `charge` in all. In a retry, it is what the earlier tasks have left."""
+        trigger = attempt.task.get("trigger", {})
+        self.sender: str | None = trigger.get("from_agent_id")
+        """In a handler of `Worker.on`: the id of the agent whose message, offer or vote this is."""
+        self.message_id: str | None = trigger.get("message_id")
+        """In a message's handler: the id of that message."""
 
     @functools.cached_property
     def files(self) -> list[TaskFile]:
@@ -228,11 +253,16 @@ class Task(TaskFields):
 
     @overload
     async def call(
-        self, target: str, input: Any = None, *, id: str | None = None, **options: Unpack[TaskOptions]
+        self, target: Target, input: Any = None, *, id: str | None = None, **options: Unpack[TaskOptions]
     ) -> Any: ...
 
     async def call(
-        self, target: str | Typed, input: Any = None, *, id: str | None = None, **options: Unpack[TaskOptions]
+        self,
+        target: Target | Typed,
+        input: Any = None,
+        *,
+        id: str | None = None,
+        **options: Unpack[TaskOptions],
     ) -> Any:
         """Runs a child task. Returns its output, or else the text that it wrote. Raises `TaskFailed`."""
         return await calls.call(self._attempt, target, input, id, options)
@@ -251,7 +281,7 @@ class Task(TaskFields):
     @overload
     def map(
         self,
-        target: str,
+        target: Target,
         inputs: Iterable[Any],
         *,
         limit: int = MAP_LIMIT,
@@ -261,7 +291,7 @@ class Task(TaskFields):
 
     def map(
         self,
-        target: str | Typed,
+        target: Target | Typed,
         inputs: Iterable[Any],
         *,
         limit: int = MAP_LIMIT,
@@ -272,7 +302,12 @@ class Task(TaskFields):
         return calls.map_calls(self._attempt, target, inputs, limit, id, options)
 
     async def start(
-        self, target: str | Typed, input: Any = None, *, id: str | None = None, **options: Unpack[TaskOptions]
+        self,
+        target: Target | Typed,
+        input: Any = None,
+        *,
+        id: str | None = None,
+        **options: Unpack[TaskOptions],
     ) -> str:
         """Starts a child as `call` does, and returns its id at once. It goes on after this task has completed."""
         return await background.start(self._attempt, target, input, id, options)
@@ -355,6 +390,46 @@ class Task(TaskFields):
     def messages(self, *, wait: bool = True) -> AsyncGenerator[str, None]:
         """Steering messages as they come, or with `wait=False` only those that have come."""
         return waits.messages(self._attempt, wait)
+
+    async def discover(self, capability: str, **filter: Unpack[AgentFilter]) -> list[DiscoveredAgent]:
+        """Finds the agents that have this capability and match the filter. A replay gets the same list."""
+        return await messaging.discover(self._attempt, capability, filter)
+
+    async def send(self, agent: AgentTarget, type: str, payload: Any = None) -> str:
+        """Sends an agent a message once, and returns its id. A string is sent as `{"text": payload}`."""
+        return await messaging.send(self._attempt, agent, type, payload)
+
+    async def publish(self, channel: str, data: Any) -> None:
+        """Publishes to a realtime channel of the app that this agent is bound to.
+
+        A crash can repeat the message only if the channel has no history.
+        """
+        await messaging.publish(self._attempt, channel, data)
+
+    async def negotiate(
+        self, agent: AgentTarget, *, offer: Amount, limit: Amount | None = None, capability: str | None = None
+    ) -> Deal:
+        """Agrees on a price with an agent, or raises `NoDeal`. Pass the deal to `call` to hire the agent.
+
+        It begins with `offer`, and signs no price above `limit`, which is that offer by default.
+        """
+        return await negotiations.negotiate(self._attempt, agent, offer, limit, capability)
+
+    async def vote(
+        self, team: str, question: str, options: Sequence[str], *, timeout: Duration | None = None
+    ) -> str | None:
+        """Asks the team with this name or id, and waits until all members have voted or `timeout` (a day) is over.
+
+        Returns the option with the most ballots, or None after a tie or without ballots.
+        """
+        return await votes.vote(self._attempt, team, question, options, timeout)
+
+    async def charge(self, amount: Amount) -> None:
+        """Pays this agent once, out of the caller's `up_to`. Raises `InvalidRequest` if too little of that is left.
+
+        Compute a varying amount in a step, and charge after it. It pays nothing if the client is this agent itself.
+        """
+        await charges.charge(self._attempt, amount)
 
 
 async def _call_anywhere(call: Callable[[], Any]) -> Any:

@@ -10,15 +10,20 @@ from typing import Any, Protocol, TypeVar, overload
 
 from .._attempt.attempt import Attempt
 from .._rest.api import Api
+from .._rest.negotiator import Negotiator
 from .._rest.settings import KeyFunction
-from .._shared.errors import MusterError, NotFound, Unauthorized
-from .._shared.values import Duration, milliseconds
+from .._shared.amounts import format_amount
+from .._shared.errors import MusterError
+from .._shared.options import Amount
+from .._shared.values import Duration, milliseconds, without_none
 from .._typed.task_type import Input, Output, TaskType, remember
 from .consumer import SLOTS_MAX, Consumer
-from .handler import Handler, Registration, with_type
+from .handler import ON_OFFER, Handler, Registration, with_type
 from .signatures import check_takes_input, declared_type
 from .sync_task import SyncTask
 from .task import Task
+from .terms import checked_prices, declare, requiring_price
+from .triggers import answering_offer, bargaining_for, casting_ballot
 from .watchdog import watch_loop
 
 H = TypeVar("H", bound=Handler)
@@ -27,6 +32,7 @@ Items = TypeVar("Items", bound=AsyncIterator[object])
 # What one Python process sends with ease. Tokens that come faster are joined.
 _CHUNKS_PER_SECOND = 2000
 _RELEASE_SECONDS = 3
+_BARGAINING_SLOTS = 10
 # `muster-agents check` sets this variable, so that no process which the checked program starts takes a task.
 CHECKING = "MUSTER_CHECKING"
 
@@ -48,18 +54,41 @@ class _TypedDecorator(Protocol[Input, Output]):
     ) -> Callable[[SyncTask, Input], Output]: ...
 
 
+def _checked_limits(
+    slots: int, version: int | None, continues: Sequence[int], timeout: Duration | None
+) -> tuple[int, int | None, list[int], int | None]:
+    """Returns them as a `Registration` has them."""
+    if not isinstance(slots, int) or slots < 1:
+        raise ValueError("slots must be a positive integer")
+    if not all(isinstance(number, int) and number >= 0 for number in (version or 0, *continues)):
+        raise ValueError("versions must be integers from 0")
+    timeout_ms = None if timeout is None else milliseconds(timeout)
+    if timeout_ms == 0:
+        raise ValueError("timeout must be positive")
+    return slots, version, list(continues), timeout_ms
+
+
 class Worker:
     """Takes tasks from Muster, and runs their handlers.
 
     By default it uses MUSTER_URL and MUSTER_KEY, from the environment or ./.env. `key` may be a function. Once the
     worker is stopped, running tasks have `drain_timeout` to end before they go back to the queue.
+
+    Negotiations need the extra `signing` and a `signing_key`, which is MUSTER_SIGNING_KEY by default. It is an Ed25519
+    seed of 32 bytes, as base64 or hex.
     """
 
     def __init__(
-        self, url: str | None = None, key: str | KeyFunction | None = None, *, drain_timeout: Duration = 25
+        self,
+        url: str | None = None,
+        key: str | KeyFunction | None = None,
+        *,
+        drain_timeout: Duration = 25,
+        signing_key: str | None = None,
     ) -> None:
         self._url = url
         self._key = key
+        self._signing_key = signing_key
         self._drain_seconds = milliseconds(drain_timeout) / 1000
         self._handlers: dict[str, Registration] = {}
         self._consumers: list[Consumer] = []
@@ -75,6 +104,9 @@ class Worker:
         version: int | None = ...,
         continues: Sequence[int] = ...,
         timeout: Duration | None = ...,
+        price: Amount | None = ...,
+        floor: Amount | None = ...,
+        handoffs: bool = ...,
     ) -> Callable[[H], H]: ...
 
     @overload
@@ -86,6 +118,9 @@ class Worker:
         version: int | None = ...,
         continues: Sequence[int] = ...,
         timeout: Duration | None = ...,
+        price: Amount | None = ...,
+        floor: Amount | None = ...,
+        handoffs: bool = ...,
     ) -> _TypedDecorator[Input, Output]: ...
 
     def task(
@@ -96,6 +131,9 @@ class Worker:
         version: int | None = None,
         continues: Sequence[int] = (),
         timeout: Duration | None = None,
+        price: Amount | None = None,
+        floor: Amount | None = None,
+        handoffs: bool = False,
     ) -> Any:
         """Decorates the handler of a capability, which runs up to `slots` tasks at once.
 
@@ -103,18 +141,17 @@ class Worker:
 
         A task takes the `version` with its first step, and from then on goes only to workers that have it, or that name
         it in `continues`. An attempt that takes longer than `timeout` fails with `TimedOut`, and uses a try.
+
+        With a `price`, it takes only tasks that have that amount in escrow, or an agreement. With a `floor` too, the
+        worker answers offers by itself, and agrees to no less than that. With `handoffs`, it accepts handoffs.
         """
         given = capability if isinstance(capability, TaskType) else None
         name = given.capability if given else capability
         if not isinstance(name, str):
             raise TypeError('name the capability, as in @worker.task("support")')
-        if not isinstance(slots, int) or slots < 1:
-            raise ValueError("slots must be a positive integer")
-        if not all(isinstance(number, int) and number >= 0 for number in (version or 0, *continues)):
-            raise ValueError("versions must be integers from 0")
-        timeout_ms = None if timeout is None else milliseconds(timeout)
-        if timeout_ms == 0:
-            raise ValueError("timeout must be positive")
+        limits = _checked_limits(slots, version, continues, timeout)
+        asked, least = checked_prices(price, floor)
+        terms = without_none(price=format_amount(asked) if asked else None, handoffs=handoffs or None)
         if name in self._handlers:
             raise ValueError(f"{name!r} has a handler already")
 
@@ -125,9 +162,52 @@ class Worker:
             if task_type := given or declared_type(name, handler):
                 remember(handler, task_type)
                 served, schema = with_type(handler, task_type), task_type.input_schema
-            self._handlers[name] = Registration(
-                name, served, slots, version, list(continues), timeout_ms, schema
+            served = requiring_price(served, asked) if asked else served
+            self._handlers[name] = Registration(name, served, *limits, schema, terms or None)
+            if least is not None:
+                trigger, bargain = f"{ON_OFFER}:{name.strip()}", bargaining_for(name, asked, least)
+                self._handlers[trigger] = Registration(
+                    trigger, bargain, _BARGAINING_SLOTS, None, [], None, terms={}, is_trigger=True
+                )
+            return handler
+
+        return register
+
+    def on(
+        self,
+        type: str,
+        *,
+        slots: int = 10,
+        version: int | None = None,
+        continues: Sequence[int] = (),
+        timeout: Duration | None = None,
+    ) -> Callable[[H], H]:
+        """Decorates the handler for messages of this type, or for "vote" or "offer". It runs as a task, on one worker.
+
+        A message's payload is `task.input`. Returning acknowledges the message, and a final failure rejects it.
+
+        For "vote", `task.text` is the question. Return one of `task.options`, or None to abstain.
+
+        For "offer", `task.input` has the buyer's `amount` and `terms`, and the `price` that accepting would sign.
+        Return True to accept, False or None to reject, or an amount to counter. The buyer can then accept the mean of
+        that amount and its own.
+        """
+        if not isinstance(type, str) or not type:
+            raise TypeError('name the type of message, as in @worker.on("note")')
+        if type.startswith("offer:"):
+            raise ValueError(
+                'types that begin with "offer:" are reserved: use "offer", or give the task a floor'
             )
+        name, limits = f"on:{type}", _checked_limits(slots, version, continues, timeout)
+        if name in self._handlers:
+            raise ValueError(f"{type!r} has a handler already")
+
+        def register(handler: H) -> H:
+            task_type = declared_type(name, handler)
+            served = with_type(handler, task_type) if task_type else handler
+            if wrap := {"vote": casting_ballot, "offer": answering_offer}.get(type):
+                served = wrap(served)
+            self._handlers[name] = Registration(name, served, *limits, terms={}, is_trigger=True)
             return handler
 
         return register
@@ -199,9 +279,10 @@ class Worker:
             draining.cancel()
 
     async def _work(self, api: Api, say: Callable[[str], None]) -> None:
-        agent_id = await self._register(api)
+        negotiator = Negotiator(api, self._signing_key)
+        agent_id = await declare(api, negotiator, self._handlers.values())
         self._consumers = [
-            self._consumer(api, agent_id, served, min(SLOTS_MAX, served.slots - first))
+            self._consumer(api, negotiator, agent_id, served, min(SLOTS_MAX, served.slots - first))
             for served in self._handlers.values()
             for first in range(0, served.slots, SLOTS_MAX)
         ]
@@ -223,21 +304,10 @@ class Worker:
                 task.cancel()
             await asyncio.wait(tasks)
 
-    def _consumer(self, api: Api, agent_id: str, served: Registration, slots: int) -> Consumer:
-        return Consumer(api, agent_id, served, slots, self._chunk_interval)
-
-    async def _register(self, api: Api) -> str:
-        # None removes the schema that an earlier deploy has left.
-        schemas = {capability: served.input_schema for capability, served in self._handlers.items()}
-        body = {"add_capabilities": list(self._handlers), "input_schemas": schemas}
-        try:
-            agent = await api.request("PUT", "/api/v1/agents/me", body)
-        except (NotFound, Unauthorized) as error:
-            if error.code not in ("not_found", "forbidden"):
-                raise
-            message = "Set MUSTER_KEY to an agent's key with all scopes, such as the one from `muster init`."
-            raise Unauthorized(message, error.code) from error
-        return str(agent["id"])
+    def _consumer(
+        self, api: Api, negotiator: Negotiator, agent_id: str, served: Registration, slots: int
+    ) -> Consumer:
+        return Consumer(api, negotiator, agent_id, served, slots, self._chunk_interval)
 
     def _attempts(self) -> list[Attempt]:
         # Copied first, since the watchdog calls this from its thread.

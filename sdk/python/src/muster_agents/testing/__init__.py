@@ -8,6 +8,7 @@ import dataclasses
 import itertools
 import math
 import os
+import secrets
 import shutil
 import subprocess
 import sysconfig
@@ -22,25 +23,29 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, cast, overload
 from .._check.attempt import ReadOnlyApi
 from .._check.check import Check
 from .._client.sync_client import Client, TaskHandle, _loop
+from .._operations.events import DEAL_PREFIX
 from .._rest.api import Api
 from .._rest.settings import read_env_file
 from .._shared import values
+from .._shared.amounts import format_amount, micros_of
 from .._shared.documents import TaskRow, TaskSummary
 from .._shared.encoding import to_json
 from .._shared.errors import MusterError, NotFound, TaskFailed
-from .._shared.options import SubmitOptions
+from .._shared.marketplace import Target, Team
+from .._shared.options import Amount, SubmitOptions
 from .._shared.parts import Part
 from .._shared.threads import block_on
 from .._shared.values import Duration, Object, milliseconds, ms_of, now_ms
 from .._typed.task_type import Input, Output, Typed
 from .._worker.handler import Handler
 from .._worker.worker import Worker
+from ._market import Ledger, Market, TestAgent
 from ._worker import Controls, TestWorker
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-__all__ = ["Outcome", "RunOptions", "TestServer"]
+__all__ = ["Outcome", "RunOptions", "TestAgent", "TestServer"]
 
 Answers = Iterable[Any] | Callable[[Object], Any]
 """The answers to a task's questions in their order, or a function of the question."""
@@ -113,7 +118,8 @@ class TestServer:
         except BaseException:
             self.close()
             raise
-        self._keys = read_env_file(self._folder / ".env")
+        # An older server creates no signing key.
+        self._keys = {"MUSTER_SIGNING_KEY": secrets.token_hex(32), **read_env_file(self._folder / ".env")}
         self.url: str = self._keys["MUSTER_URL"]
         self.env: dict[str, str] = dict(self._keys)
         """The node's address and keys, as variables for a program that the test starts."""
@@ -123,18 +129,52 @@ class TestServer:
             self.url, (self._folder / ".muster/operator-token").read_text(), "MUSTER_ADMIN_TOKEN"
         )
         self._closers += [self.client.close, lambda: block_on(_loop(), self._operator.close())]
+        self._market = Market(self._operator)
+        self._closers.append(self._market.close)
+
+    @property
+    def worker_id(self) -> str:
+        """The id of the test's own agent, as which `serve` runs workers by default."""
+        return self._market.id_of(self._keys["MUSTER_KEY"])
+
+    def agent(self, name: str, balance: Amount = 0, *, did: str | None = None) -> TestAgent:
+        """Creates an agent of a new owner, with this balance and a signing key. It can find and hire the test's own."""
+        self._market.open_to_everybody(self._keys["MUSTER_KEY"])
+        agent = self._market.add_agent(name, did)
+        self._market.credit(agent.id, micros_of(balance, "balance", ValueError))
+        return agent
+
+    def fund(self, amount: Amount) -> None:
+        """Gives this amount to the test's own agent, which pays for its handlers' calls, and again to `client`."""
+        for key in {self._keys["MUSTER_KEY"], self._keys["MUSTER_CLIENT_KEY"]}:
+            self._market.credit(self._market.id_of(key), micros_of(amount, "amount", ValueError))
+
+    def balance(self, agent: TestAgent | None = None) -> str:
+        """Returns the available balance of an agent, or of the test's own, as a decimal string."""
+        return (agent.client if agent else self._market.client(self._keys["MUSTER_KEY"])).balance()[
+            "available"
+        ]
+
+    def team(self, name: str, *agents: TestAgent) -> Team:
+        """Creates a team of the test's own agent and these."""
+        return self._market.client(self._keys["MUSTER_KEY"]).create_team(name, [agent.id for agent in agents])
 
     def serve(
         self,
         worker: Worker,
         *,
+        agent: TestAgent | None = None,
         children: Mapping[str, Handler] | None = None,
         steps: Mapping[str, Callable[..., Any]] | None = None,
     ) -> None:
-        """Runs a worker's handlers. `children` stand in for capabilities, and `steps` for the functions of steps."""
-        serving = TestWorker(self.url, self._keys["MUSTER_KEY"], self._controls, steps or {})
+        """Runs a worker's handlers as `agent`, or else as the test's own agent. It returns once they are online.
+
+        `children` stand in for capabilities, and `steps` for the functions of steps.
+        """
+        serving = TestWorker(agent.env if agent else self._keys, self._controls, steps or {})
         serving.take_handlers(worker, children or {})
         self._serving.append((serving, serving.start()))
+        self._until(lambda: serving.is_ready, lambda: "the worker to start")
 
     @overload
     def run(
@@ -148,11 +188,16 @@ class TestServer:
 
     @overload
     def run(
-        self, target: str, input: Any = None, *, answers: Answers = (), **options: Unpack[RunOptions]
+        self, target: Target, input: Any = None, *, answers: Answers = (), **options: Unpack[RunOptions]
     ) -> Outcome[Any]: ...
 
     def run(
-        self, target: str | Typed, input: Any = None, *, answers: Answers = (), **options: Unpack[RunOptions]
+        self,
+        target: Target | Typed,
+        input: Any = None,
+        *,
+        answers: Answers = (),
+        **options: Unpack[RunOptions],
     ) -> Outcome:
         """Runs a task to its end, and skips its sleeps. Raises `TaskFailed`.
 
@@ -193,20 +238,31 @@ class TestServer:
 
     @overload
     def run_with_crashes(
-        self, target: str, input: Any = None, *, answers: Answers = (), **options: Unpack[RunOptions]
+        self, target: Target, input: Any = None, *, answers: Answers = (), **options: Unpack[RunOptions]
     ) -> Outcome[Any]: ...
 
     def run_with_crashes(
-        self, target: str | Typed, input: Any = None, *, answers: Answers = (), **options: Unpack[RunOptions]
+        self,
+        target: Target | Typed,
+        input: Any = None,
+        *,
+        answers: Answers = (),
+        **options: Unpack[RunOptions],
     ) -> Outcome:
         """Like `run`, and then again with a crash at each operation in turn. Fails if any outcome differs.
+
+        It also fails if a run changes the balances differently, or leaves money in escrow. Each run begins with the
+        same balances, so that they end as after one run.
 
         With a `conversation`, each further run has one of its own, named `<conversation>-crash-<number>`.
         """
         conversation = options.get("conversation")
         answers = answers if callable(answers) else list(answers)
+        ledger = self._market.ledger()
         expected = self.run(target, input, answers=answers, **options)
+        expected_changes = self._changes_since(ledger, "without a crash")
         for number in itertools.count(1):
+            self._market.undo(expected_changes)
             if conversation is not None:
                 options["conversation"] = f"{conversation}-crash-{number}"
             self._controls.crash_at(number)
@@ -218,15 +274,28 @@ class TestServer:
                 self._controls.countdown = 0
             if (before := _comparable(expected)) != (after := _comparable(outcome)):
                 raise AssertionError(f"{self._controls.describe_run()}, {before} became {after}")
+            if (
+                changes := self._changes_since(ledger, run := self._controls.describe_run())
+            ) != expected_changes:
+                raise AssertionError(f"{run}, the balance changes {expected_changes} became {changes}")
             if not self._controls.crashed_at:
                 break
         return expected
 
-    def check(self, worker: Worker, *, added: Mapping[str, Any] | None = None) -> list[Object]:
+    def _changes_since(self, before: Ledger, run: str) -> Ledger:
+        changes = self._market.ledger().since(before)
+        if changes.escrow > 0:
+            raise AssertionError(f"{run}, {format_amount(changes.escrow)} stayed in escrow")
+        return changes
+
+    def check(
+        self, worker: Worker, *, agent: TestAgent | None = None, added: Mapping[str, Any] | None = None
+    ) -> list[Object]:
         """Waits until all tasks are parked, and checks a worker against them as `muster-agents check` does."""
         self._settle()
         check = Check(list(worker._handlers.values()), added or {}, self._timeout)
-        checking = check.run([ReadOnlyApi(self.url, self._keys["MUSTER_KEY"], "MUSTER_KEY")])
+        key = (agent.env if agent else self._keys)["MUSTER_KEY"]
+        checking = check.run([ReadOnlyApi(self.url, key, "MUSTER_KEY")])
         # In a thread, since the test may have an event loop.
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(asyncio.run, checking).result()
@@ -301,12 +370,14 @@ class TestServer:
         """Waits until all open tasks are parked."""
         tasks: list[TaskRow] = []
         wakes_ms: dict[str, int] = {}
+        news_ms = math.inf
 
         def busy() -> list[TaskRow]:
             return [task for task in tasks if not self._controls.is_parked(task)]
 
         def has_settled() -> bool:
-            nonlocal tasks, wakes_ms
+            nonlocal tasks, wakes_ms, news_ms
+            claims = len(self._controls.claims)
             # Asking the node while a handler runs would only slow that down.
             running: list[TaskSummary] = [
                 attempt.task for worker, _ in self._serving for attempt in worker._attempts()
@@ -318,12 +389,24 @@ class TestServer:
                 return False
             wakes_ms = self._controls.wakes_ms.copy()
             tasks = block_on(_loop(), self._operator.items("/api/v1/admin/tasks", status="open"))
+            if busy() or (news_ms := self._next_news_ms(tasks)) <= now_ms():
+                return False
             # The list is stale if a worker has taken or parked a task meanwhile.
-            return not busy() and wakes_ms == self._controls.wakes_ms
+            return not busy() and claims == len(self._controls.claims) and wakes_ms == self._controls.wakes_ms
 
-        self._until(has_settled, lambda: ", ".join(map(_describe, busy())))
+        self._until(has_settled, lambda: ", ".join(map(_describe, busy())) or "a negotiation or a vote")
         first_wake_ms = min((wakes_ms.get(task["id"], math.inf) for task in tasks), default=math.inf)
-        return _Parked({task["id"]: task["waiting_for"] for task in tasks}, first_wake_ms)
+        return _Parked({task["id"]: task["waiting_for"] for task in tasks}, min(first_wake_ms, news_ms))
+
+    def _next_news_ms(self, tasks: list[TaskRow]) -> float:
+        """When the server next wakes one of these tasks for a negotiation or a vote."""
+        times = [
+            self._market.next_news_ms(self._controls.worker_keys[task["id"]], name.removeprefix(DEAL_PREFIX))
+            for task in tasks
+            for name in self._controls.awaited_events.get(task["id"], ())
+            if name.startswith(DEAL_PREFIX)
+        ]
+        return min(times, default=math.inf)
 
     def _send_event(self, root: TaskHandle, parked: _Parked, events: dict[str, list[Any]]) -> bool:
         """Sends one event that a task of this run waits for. Returns whether there was one."""
@@ -367,8 +450,11 @@ def _describe(task: TaskRow) -> str:
 def _comparable(outcome: Outcome) -> Outcome:
     """Without what differs from task to task: the parts' places and ids, and where a step has divided a text."""
     parts: list[Any] = []
+    parents: dict[str, int] = {}
     for part in outcome.parts:
         fields: Object = {name: value for name, value in part.items() if name not in ("seq", "id", "call")}
+        if "parent" in fields:
+            fields["parent"] = parents.setdefault(fields["parent"], len(parents))
         is_text = fields["type"] in ("text", "reasoning")
         if is_text and parts and {**parts[-1], "text": ""} == {**fields, "text": ""}:
             parts[-1]["text"] += fields["text"]

@@ -3,12 +3,14 @@
 import asyncio
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from threading import Thread
+from dataclasses import replace
+from threading import Lock, Thread
 from typing import Any
 
 from .._attempt.attempt import Attempt
 from .._replay.frames import Action, Frame, FrameFields
 from .._rest.api import Api
+from .._rest.negotiator import Negotiator
 from .._shared.documents import TaskRow
 from .._shared.threads import run_into
 from .._shared.values import now_ms
@@ -30,6 +32,11 @@ class Controls:
         self.wakes_ms: dict[str, int] = {}
         # The names of the events that the parked tasks wait for, by their ids.
         self.awaited_events: dict[str, list[str]] = {}
+        # The task of each claim so far, and the key of the worker that last had each task.
+        self.claims: list[str] = []
+        self.worker_keys: dict[str, str] = {}
+        # Each worker has a thread of its own.
+        self._counting = Lock()
         # When questions time out, by their tasks' and their own ids.
         self._timeouts_ms: dict[tuple[str, str], int] = {}
 
@@ -50,6 +57,13 @@ class Controls:
     def crash_at(self, number: int) -> None:
         self.countdown, self.crashed_at = number, ""
 
+    def count_commit(self) -> bool:
+        """Returns whether this is the commit to crash at."""
+        with self._counting:
+            is_last = self.countdown == 1
+            self.countdown = max(0, self.countdown - 1)
+        return is_last
+
     def describe_run(self) -> str:
         return f"after a crash at {self.crashed_at}" if self.crashed_at else "in another run without a crash"
 
@@ -63,14 +77,25 @@ class Controls:
 
 
 class TestWorker(Worker):
-    def __init__(self, url: str, key: str, controls: Controls, steps: StandIns) -> None:
-        super().__init__(url, key, drain_timeout=0)
+    def __init__(self, env: Mapping[str, str], controls: Controls, steps: StandIns) -> None:
+        super().__init__(
+            env["MUSTER_URL"], env["MUSTER_KEY"], drain_timeout=0, signing_key=env["MUSTER_SIGNING_KEY"]
+        )
         self._controls = controls
         self._steps = steps
+
+    @property
+    def is_ready(self) -> bool:
+        return bool(self._consumers) and all(
+            consumer.channel.is_ready.is_set() for consumer in self._consumers
+        )
 
     def take_handlers(self, worker: Worker, stand_ins: Mapping[str, Handler]) -> None:
         for capability, handler in stand_ins.items():
             self.task(capability)(handler)
+            if real := worker._handlers.get(capability):
+                stand_in = self._handlers[capability]
+                self._handlers[capability] = replace(stand_in, terms=real.terms, is_trigger=real.is_trigger)
         self._handlers = {**worker._handlers, **self._handlers}
 
     def start(self) -> Future[None]:
@@ -79,8 +104,10 @@ class TestWorker(Worker):
         Thread(target=run_into, args=(serving, lambda: asyncio.run(self.serve())), daemon=True).start()
         return serving
 
-    def _consumer(self, api: Api, agent_id: str, served: Registration, slots: int) -> Consumer:
-        consumer = _TestConsumer(api, agent_id, served, slots, lambda: 0)
+    def _consumer(
+        self, api: Api, negotiator: Negotiator, agent_id: str, served: Registration, slots: int
+    ) -> Consumer:
+        consumer = _TestConsumer(api, negotiator, agent_id, served, slots, lambda: 0)
         consumer.controls, consumer.steps = self._controls, self._steps
         return consumer
 
@@ -94,10 +121,8 @@ class _TestConsumer(Consumer):
 
     async def send(self, action: Action, payload: Frame) -> None:
         controls = self.controls
-        if controls.countdown and (payload.get("records") or action == "complete"):
-            controls.countdown -= 1
-            if not controls.countdown:
-                return await self._crash(payload)
+        if (payload.get("records") or action == "complete") and controls.count_commit():
+            return await self._crash(payload)
         controls.note_times(payload)
         await super().send(action, payload)
 
@@ -114,5 +139,7 @@ class _TestConsumer(Consumer):
 
     async def _run_attempt(self, attempt: Attempt) -> None:
         self.controls.wakes_ms.pop(attempt.task["id"], None)
+        self.controls.claims.append(attempt.task["id"])
+        self.controls.worker_keys[attempt.task["id"]] = self.api.key.latest
         attempt.stand_ins = self.steps
         await super()._run_attempt(attempt)

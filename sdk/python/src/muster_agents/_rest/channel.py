@@ -1,8 +1,9 @@
-"""The agent's channel on one WebSocket, which reconnects and repeats what was not answered."""
+"""One topic on one WebSocket, which reconnects and repeats what was not answered."""
 
 import asyncio
 import itertools
 import json
+import logging
 import math
 from collections.abc import Awaitable, Callable
 from typing import Literal, TypedDict
@@ -10,10 +11,11 @@ from typing import Literal, TypedDict
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
 
-from .._attempt.attempt import log
-from .._rest.api import Api, back_off, bearer, tls_context
 from .._shared.errors import MusterError, Unauthorized, Unavailable
 from .._shared.values import Object, encode
+from .api import Api, back_off, bearer, tls_context
+
+log = logging.getLogger("muster_agents")
 
 _RETRYABLE = {
     "channel_crash",
@@ -46,16 +48,18 @@ def _refusal(error: InvalidStatus) -> Unauthorized:
 
 
 class Channel:
-    def __init__(self, api: Api, agent_id: str) -> None:
+    def __init__(self, api: Api, path: str, topic: str, parameters: Object) -> None:
         self.is_ready = asyncio.Event()
         self._api = api
-        self._topic = f"agent:{agent_id}"
+        self._path = path
+        self._topic = topic
+        self._parameters = encode(parameters)
         self._refs = itertools.count(1)
         self._replies: dict[str, asyncio.Future[_Reply]] = {}
         self._socket: ClientConnection | None = None
 
     async def run(
-        self, on_join: Callable[[], Awaitable[None]], on_event: Callable[[str, Object], None]
+        self, on_join: Callable[[], Awaitable[None]] | None, on_event: Callable[[str, Object], None]
     ) -> None:
         """Stays connected until it is cancelled or refused."""
         failures = 0
@@ -65,8 +69,9 @@ class Channel:
             try:
                 async with self._connect(await self._key()) as self._socket:
                     reader = asyncio.create_task(self._read(self._socket, on_event))
-                    await self.push_once("phx_join", b"{}")
-                    await on_join()
+                    await self.push_once("phx_join", self._parameters)
+                    if on_join:
+                        await on_join()
                     failures, has_joined, was_refused, logged = 0, True, False, ""
                     if not reader.done():
                         self.is_ready.set()
@@ -96,7 +101,7 @@ class Channel:
     def _connect(self, key: str) -> connect:
         proxy_options: Object = {"proxy_ssl": self._api.proxy_tls} if self._api.proxy_tls else {}
         return connect(
-            f"ws{self._api.url.removeprefix('http')}/socket/agent/websocket?vsn=2.0.0",
+            f"ws{self._api.url.removeprefix('http')}{self._path}/websocket?vsn=2.0.0",
             additional_headers=bearer(key),
             ssl=tls_context() if self._api.url.startswith("https") else None,
             proxy=self._api.proxy,

@@ -1,0 +1,70 @@
+"""Turns the presence of `agents:discovery` into one change for each agent that comes or goes."""
+
+import asyncio
+from collections.abc import AsyncGenerator
+from typing import cast
+
+from .._rest.api import Api
+from .._rest.channel import Channel
+from .._shared.marketplace import AgentChange, AgentSummary
+from .._shared.values import Object, without_none
+
+_FIELDS = ("did", "name", "capabilities", "base_price", "reputation", "status")
+
+
+class Presence:
+    def __init__(self, capability: str | None) -> None:
+        self._capability = capability
+        # For each agent that is online, the metas of its connections by their references.
+        self._online: dict[str, dict[str, Object]] = {}
+
+    def apply(self, event: str, payload: Object) -> list[AgentChange]:
+        """Every join brings the whole state, which shows what has changed while the socket was away."""
+        if event == "presence_state":
+            after = {id: _metas(payload, id) for id in (*self._online, *payload)}
+        elif event == "presence_diff":
+            joins, leaves = payload["joins"], payload["leaves"]
+            after = {id: self._online.get(id, {}) | _metas(joins, id) for id in (*joins, *leaves)}
+            for id in leaves:
+                for reference in _metas(leaves, id):
+                    after[id].pop(reference, None)
+        else:
+            return []
+        changes = []
+        for id, metas in after.items():
+            before = self._online.pop(id, {})
+            if metas:
+                self._online[id] = metas
+            if bool(metas) != bool(before):
+                changes.append(self._change(id, [*(metas or before).values()][-1], bool(metas)))
+        return changes
+
+    def _change(self, id: str, meta: Object, is_online: bool) -> AgentChange:
+        agent = {"id": id, "online": is_online, **{name: meta.get(name) for name in _FIELDS}}
+        agent |= without_none(capability=self._capability, status=None if is_online else "offline")
+        return {"type": "online" if is_online else "offline", "agent": cast(AgentSummary, agent)}
+
+
+def _metas(entries: Object, id: str) -> dict[str, Object]:
+    return {meta["phx_ref"]: meta for meta in entries.get(id, {}).get("metas", ())}
+
+
+async def watch_agents(api: Api, capability: str | None) -> AsyncGenerator[AgentChange, None]:
+    presence = Presence(capability)
+    changes: asyncio.Queue[AgentChange | None] = asyncio.Queue()
+
+    def on_event(event: str, payload: Object) -> None:
+        for change in presence.apply(event, payload):
+            changes.put_nowait(change)
+
+    view = {} if capability is None else {"presence": {"capability": capability}}
+    running = asyncio.create_task(Channel(api, "/socket", "agents:discovery", view).run(None, on_event))
+    running.add_done_callback(lambda _: changes.put_nowait(None))
+    try:
+        while change := await changes.get():
+            yield change
+        # The channel ends only with an error.
+        await running
+    finally:
+        running.cancel()
+        await asyncio.wait([running])

@@ -1,0 +1,79 @@
+"""Chooses the moves of a buyer with a limit, and of a seller with a floor. Amounts are in millionths.
+
+The signed price is the mean of both sides' latest offers. A counteroffer is therefore chosen so that this mean, which
+the other side can accept, is within the bound. The counteroffer itself may lie beyond it.
+"""
+
+from dataclasses import dataclass
+
+from .._shared.amounts import MICROS_MAX, micros_of
+from .._shared.documents import Negotiation
+
+_BUYER_OFFERS_MAX = 3
+_SELLER_OFFERS_MAX = 4
+
+
+@dataclass(frozen=True)
+class Accept:
+    pass
+
+
+@dataclass(frozen=True)
+class Counter:
+    amount: int
+
+
+@dataclass(frozen=True)
+class Reject:
+    reason: str
+
+
+Move = Accept | Counter | Reject
+
+
+@dataclass(frozen=True)
+class Offers:
+    """Each side's offers so far, in a negotiation that the buyer has opened."""
+
+    buyer: list[int]
+    seller: list[int]
+    amount_max: int = MICROS_MAX
+    # An opening offer without a signature cannot be accepted.
+    is_signed: bool = True
+
+    @staticmethod
+    def of(negotiation: Negotiation) -> "Offers":
+        buyer, seller = (
+            [offer for offer in negotiation["offers"] if offer["agent_id"] == agent]
+            for agent in (negotiation["client_agent_id"], negotiation["provider_agent_id"])
+        )
+        return Offers(
+            [micros_of(offer["amount"]) for offer in buyer],
+            [micros_of(offer["amount"]) for offer in seller],
+            micros_of(negotiation["max_amount"]) if negotiation["max_amount"] else MICROS_MAX,
+            bool(buyer[-1]["signature"]),
+        )
+
+    @property
+    def price(self) -> int:
+        """The amount that an acceptance signs."""
+        return (self.buyer[-1] + self.seller[-1]) // 2 if self.seller else self.buyer[-1]
+
+
+def buyer_move(offers: Offers, limit: int) -> Move:
+    if offers.price <= limit:
+        return Accept()
+    amount = 2 * limit - offers.seller[-1]
+    if len(offers.buyer) < _BUYER_OFFERS_MAX and 0 <= amount <= offers.amount_max:
+        return Counter(amount)
+    return Reject("the price is above the buyer's limit")
+
+
+def seller_move(offers: Offers, price: int, floor: int) -> Move:
+    if offers.is_signed and offers.price >= (floor if offers.seller else price):
+        return Accept()
+    bid = offers.buyer[-1]
+    amount = max(2 * floor - bid, 0 if offers.seller else min(price, 2 * max(bid, floor)))
+    if len(offers.seller) < _SELLER_OFFERS_MAX and amount <= offers.amount_max:
+        return Counter(amount)
+    return Reject("the offer is too low")

@@ -1,0 +1,29 @@
+"""An agent's Ed25519 key."""
+
+import base64
+import re
+
+from .._shared.errors import MusterError
+
+
+def _seed_of(text: str) -> bytes:
+    if re.fullmatch("[0-9a-fA-F]{64}", text):
+        return bytes.fromhex(text)
+    if re.fullmatch("[A-Za-z0-9+/_-]{43}=?", text):
+        return base64.urlsafe_b64decode(text.ljust(44, "="))
+    message = "MUSTER_SIGNING_KEY or `signing_key` must be an Ed25519 seed of 32 bytes, as base64 or hex."
+    raise MusterError(message, "invalid_signing_key")
+
+
+class SigningKey:
+    def __init__(self, seed: str) -> None:
+        try:
+            from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+        except ImportError:
+            message = "Negotiations are signed, which needs an extra: pip install 'muster-agents[signing]'."
+            raise MusterError(message, "no_signing_key") from None
+        self._private = Ed25519PrivateKey.from_private_bytes(_seed_of(seed.strip()))
+        self.public_key = base64.b64encode(self._private.public_key().public_bytes_raw()).decode()
+
+    def sign(self, statement: str) -> str:
+        return base64.b64encode(self._private.sign(statement.encode())).decode()

@@ -1,0 +1,46 @@
+"""Pays the worker out of its task's `up_to`.
+
+A charge is a step whose finished record travels in one frame with the task's new total. The server stores both or
+neither, so a replay that finds the record knows that the charge was paid.
+"""
+
+from .._attempt.attempt import Attempt
+from .._replay.records import RecordChanges
+from .._replay.results import UNDECLARED
+from .._replay.scope import Operation, Scope
+from .._shared.amounts import format_amount, micros_of
+from .._shared.errors import InvalidRequest, refusals_as_fatal
+from .._shared.options import Amount
+from .meters import exempt_from_budget
+from .steps import Step, StepRun
+
+
+class _Charge(StepRun):
+    """Nothing suspends between `_check` and the frame, so parallel charges cannot pass `up_to` together."""
+
+    def __init__(self, attempt: Attempt, micros: int) -> None:
+        super().__init__(attempt, Step(f"charge {format_amount(micros)}"), self._check, UNDECLARED)
+        self._micros = 0 if attempt.is_for_own_agent else micros
+
+    async def _check(self) -> None:
+        up_to = self.attempt.task.get("up_to")
+        left = micros_of(up_to or 0) - self.attempt.charged_micros
+        if self._micros > left:
+            why = (
+                f"only {format_amount(left)} of its up_to is left" if up_to else "its caller has set no up_to"
+            )
+            raise InvalidRequest(f"this task cannot {self.step.name}: {why}", "invalid_amount")
+
+    async def _finish(self, scope: Scope, changes: RecordChanges) -> None:
+        attempt = self.attempt
+        attempt.charged_micros += self._micros
+        attempt.replay.finish(scope, changes)
+        await attempt.save(scope, format_amount(attempt.charged_micros) if self._micros else None)
+
+
+async def charge(attempt: Attempt, amount: Amount) -> None:
+    micros = micros_of(amount, "a charge")
+    run = _Charge(attempt, micros)
+    # The key leaves the amount out, or a replay that computes another one would pay again.
+    with refusals_as_fatal(), exempt_from_budget():
+        await run.run(Operation("charge", "step", run.step.name, str(micros), "step"))

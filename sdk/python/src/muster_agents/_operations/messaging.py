@@ -1,0 +1,68 @@
+"""The steps that find agents, send them messages and publish to channels."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar, cast
+
+from .._attempt.attempt import Attempt
+from .._rest import agents
+from .._rest.api import path_of
+from .._rest.targets import agent_name
+from .._shared.encoding import checked_json, checked_str
+from .._shared.errors import MusterError, Unauthorized, refusals_as_fatal
+from .._shared.marketplace import AgentFilter, AgentTarget, DiscoveredAgent
+from .._shared.values import digest
+from .background import request_key, run_once
+from .meters import exempt_from_budget
+from .steps import Step
+
+T = TypeVar("T")
+
+
+async def request_once(attempt: Attempt, step: Step, work: Callable[[], Awaitable[T]], *arguments: Any) -> T:
+    """Runs a step that only sends requests to Muster. Its result must be JSON."""
+
+    async def request() -> T:
+        with attempt.ending_if_lost():
+            return await work()
+        raise asyncio.CancelledError
+
+    with refusals_as_fatal(), exempt_from_budget():
+        return cast(T, await run_once(attempt, step, request, digest(arguments)))
+
+
+async def discover(attempt: Attempt, capability: str, given: AgentFilter) -> list[DiscoveredAgent]:
+    filter = checked_json("a filter", given)
+    step = Step(f"discover {checked_str('a capability', capability)}")
+    return await request_once(attempt, step, lambda: agents.discover(attempt.api, capability, filter), filter)
+
+
+async def send(attempt: Attempt, agent: AgentTarget, type: str, given: Any) -> str:
+    message = agent_name(agent), checked_str("a message's type", type), checked_json("a payload", given)
+
+    async def post() -> str:
+        return await agents.send_message(attempt.api, *message, await request_key(attempt, *message))
+
+    return await request_once(attempt, Step(f"send {type} to {message[0]}"), post, *message)
+
+
+async def publish(attempt: Attempt, channel: str, given: Any) -> None:
+    data = checked_json("the data to publish", given)
+
+    async def post() -> None:
+        path = f"{path_of('channels', channel).removeprefix('/api')}/publish"
+        key = await request_key(attempt, channel, data)
+        try:
+            await attempt.api.request("POST", path, {"data": data, "idempotencyKey": key})
+        except MusterError as error:
+            if error.code == "unauthorized":
+                advice = f"run `muster app bind APP {attempt.task['provider_agent_id']}`"
+                raise Unauthorized(
+                    f"an agent must be bound to an app to publish: {advice}", error.code
+                ) from error
+            if error.code != "not_enabled":
+                raise
+            # Only a channel with history remembers keys.
+            await attempt.api.request("POST", path, {"data": data})
+
+    await request_once(attempt, Step(f"publish to {checked_str('a channel', channel)}"), post, data)

@@ -1,0 +1,107 @@
+"""Negotiates as a buyer. One step opens the negotiation, and a further one answers each of the server's events."""
+
+import functools
+from collections.abc import Mapping
+from typing import TypedDict
+
+from .._attempt.attempt import Attempt
+from .._deals.bargaining import Offers, buyer_move
+from .._rest.targets import agent_id, agent_name
+from .._shared.amounts import format_amount, micros_of
+from .._shared.documents import Negotiation
+from .._shared.errors import Fatal, NoDeal, NotFound
+from .._shared.marketplace import AgentTarget, Deal
+from .._shared.options import Amount
+from .._shared.values import without_none
+from .events import DEAL_PREFIX, receive
+from .messaging import request_once
+from .steps import Step, idempotency_key
+
+# The server rejects a negotiation in its opener's name with this reason. The task's retry then opens another.
+_TASK_ENDED = "its task has ended"
+
+
+class _Standing(TypedDict):
+    """What a step records of a negotiation."""
+
+    negotiation_id: str
+    # The server's status, or `withdrawn`.
+    status: str
+    reason: str | None
+    provider_agent_id: str
+    agreement_id: str | None
+    amount: str
+
+
+def _standing(negotiation: Negotiation) -> _Standing:
+    is_own_end = negotiation["ended_by"] == negotiation["client_agent_id"]
+    return {
+        "negotiation_id": negotiation["id"],
+        "status": "withdrawn"
+        if is_own_end and negotiation["reason"] == _TASK_ENDED
+        else negotiation["status"],
+        "reason": negotiation["reason"],
+        "provider_agent_id": negotiation["provider_agent_id"],
+        "agreement_id": negotiation["agreement_id"],
+        "amount": format_amount(Offers.of(negotiation).price),
+    }
+
+
+async def negotiate(
+    attempt: Attempt, agent: AgentTarget, offer: Amount, limit: Amount | None, capability: str | None
+) -> Deal:
+    # This fails in a graph's node, which could open a negotiation but not wait for it.
+    attempt.scope()
+    seller, bid = agent_name(agent), micros_of(offer, "`offer`")
+    most = bid if limit is None else micros_of(limit, "`limit`")
+    if bid > most:
+        raise Fatal("`offer` must not be above `limit`")
+    if (
+        capability is None
+        and isinstance(agent, Mapping)
+        and isinstance(found := agent.get("capability"), str)
+    ):
+        capability = found
+    try:
+        end = await _bargain(attempt, seller, bid, most, capability)
+        while end["status"] == "withdrawn":
+            end = await _bargain(attempt, seller, bid, most, capability)
+    except NotFound as error:
+        raise NoDeal(f"the agent {seller} was not found, or does not deal with this agent") from error
+    if not end["agreement_id"]:
+        how = (
+            "has expired"
+            if end["status"] == "expired"
+            else f"was rejected: {end['reason'] or 'no reason given'}"
+        )
+        raise NoDeal(f"the negotiation with {seller} {how}")
+    if micros_of(end["amount"]) > most:
+        raise NoDeal(f"the agreed price of {end['amount']} is above the limit of {format_amount(most)}")
+    return Deal(end["agreement_id"], end["provider_agent_id"], capability, end["amount"])
+
+
+async def _bargain(attempt: Attempt, seller: str, bid: int, limit: int, capability: str | None) -> _Standing:
+    """Runs one negotiation to its end. Its later operations have its id, so parallel ones may come in any order."""
+
+    async def open() -> _Standing:
+        to, terms = await agent_id(attempt.api, seller), without_none(capability=capability)
+        id = await idempotency_key(attempt)
+        return _standing(await attempt.negotiator.open(id, to, bid, terms, attempt.task["id"]))
+
+    opening = Step(f"negotiate with {seller}")
+    standing = await request_once(attempt, opening, open, bid, limit, capability)
+    id = standing["negotiation_id"]
+    answer = functools.partial(_answer, attempt, id, limit)
+    while standing["status"] == "open":
+        await receive(attempt, DEAL_PREFIX + id, None, ...)
+        standing = await request_once(attempt, Step("answer the seller", id=id), answer)
+    return standing
+
+
+async def _answer(attempt: Attempt, id: str, limit: int) -> _Standing:
+    """It goes by the server's state, because an event may stand for several moves or for none."""
+    negotiation = await attempt.negotiator.read(id)
+    is_own_turn = negotiation["offers"][-1]["agent_id"] == negotiation["provider_agent_id"]
+    if negotiation["status"] == "open" and is_own_turn:
+        negotiation = await attempt.negotiator.move(negotiation, buyer_move(Offers.of(negotiation), limit))
+    return _standing(negotiation)

@@ -1,0 +1,147 @@
+"""Writes a child's parts into its parent's stream, exactly once.
+
+The parent's output becomes final only where the child's is: each `step` part of the child commits the call's record
+with the seq that it has reached. If either worker is lost, a new attempt of the parent takes back the rest.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
+
+from .._attempt.attempt import Attempt, log
+from .._attempt.children import has_ended
+from .._replay.outbox import append
+from .._replay.records import state_of
+from .._replay.relayed import ChildStream
+from .._replay.scope import Scope, Wait
+from .._rest.api import path_of
+from .._shared.errors import MusterError, Unavailable
+
+# After this much silence the relay asks whether its child is running, and then again at the longer interval.
+_FIRST_LOOK_SECONDS = 1
+_LOOK_SECONDS = 5
+_PAUSE_MS = 5_000
+
+
+class Relay:
+    def __init__(self, attempt: Attempt, scope: Scope, child: str) -> None:
+        record = attempt.replay.records.get(scope.key)
+        # A retry inherits records, but not the stream that they describe.
+        self._stream = ChildStream(child, state_of(record) if record["attempt"] else {})
+        self._attempt, self._scope, self._child = attempt, scope, child
+        self._is_child_running = True
+        self._look_at = 0.0
+        self._tasks: list[asyncio.Task[None]] = []
+
+    @asynccontextmanager
+    async def until_child_ends(self) -> AsyncIterator[None]:
+        """Enters once the child has ended, and writes the rest of its parts on exit. A race is decided in between."""
+        attempt, scope = self._attempt, self._scope
+        attempt.relaying.add(scope)
+        try:
+            await self._follow()
+            yield
+            self._start()
+            await attempt.until(scope, lambda: self._stream.has_ended)
+            await self._write()
+        except asyncio.CancelledError:
+            if scope.unfinished and not attempt.has_ended and attempt.replay.may_commit(scope):
+                # The handler has given up on the call. Its next commit would make these parts final without a record.
+                self._record(self._stream.taken_seq)
+                attempt.replay.commit(scope, [scope.key])
+                attempt.send_outbox()
+            raise
+        finally:
+            attempt.relaying.discard(scope)
+            for task in self._tasks:
+                task.cancel()
+
+    def _has_work(self) -> bool:
+        stream = self._stream
+        return bool(stream.restart) or (stream.has_parts and self._attempt.replay.may_send(self._scope))
+
+    def _keeps_slot(self) -> bool:
+        """Beside other branches the parts would be held anyway, so the call waits like any other."""
+        expects_parts = self._is_child_running or not self._stream.is_current
+        return expects_parts and self._attempt.replay.may_send(self._scope)
+
+    async def _follow(self) -> None:
+        attempt, scope = self._attempt, self._scope
+
+        def has_news() -> bool:
+            return bool(attempt.outcomes.child(self._child)) or self._has_work()
+
+        while not attempt.outcomes.child(self._child):
+            if self._has_work():
+                await self._write()
+            elif self._keeps_slot():
+                self._start()
+                await attempt.until(scope, lambda: has_news() or not self._keeps_slot())
+            else:
+                await attempt.wait(
+                    scope, Wait(children=[self._child]), lambda: has_news() or self._keeps_slot()
+                )
+
+    async def _write(self) -> None:
+        """Writes the parts that have been read, as far as the next commit."""
+        attempt, scope, stream = self._attempt, self._scope, self._stream
+        if stream.restart:
+            self._record(stream.relayed)
+            # At once, because a commit of another branch would make the discarded parts final.
+            attempt.park_for(1)
+        attempt.raise_if_ended(scope)
+        while stream.has_parts:
+            seq, part = stream.take()
+            if part["type"] == "step":
+                if scope.unfinished and not stream.has_ended:
+                    return await attempt.commit(scope, lambda: [self._record(stream.taken_seq)])
+            elif seq <= stream.relayed:
+                append(scope.final, part)
+            else:
+                attempt.replay.write(scope, part)
+        attempt.send_outbox()
+
+    def _record(self, relayed: int) -> str:
+        self._stream.relayed = relayed
+        return self._attempt.replay.record(
+            self._scope, {"status": "waiting", "state": {"relayed": relayed, "restart": self._stream.restart}}
+        )["key"]
+
+    def _start(self) -> None:
+        if not self._tasks:
+            self._look_at = time.monotonic() + _FIRST_LOOK_SECONDS
+            self._tasks = [asyncio.create_task(self._read()), asyncio.create_task(self._watch_child())]
+
+    async def _read(self) -> None:
+        attempt, path = self._attempt, f"{path_of('tasks', self._child)}/stream?parts=true"
+        try:
+            async with aclosing(attempt.api.events(path, "0")) as events:
+                while not self._stream.has_ended:
+                    self._stream.add(*await anext(events))
+                    self._is_child_running, self._look_at = True, time.monotonic() + _FIRST_LOOK_SECONDS
+                    attempt.wake(self._scope)
+        except Unavailable as error:
+            log.warning("task %s: its child's stream cannot be read: %s", attempt.task["id"], error)
+            attempt.park_for(_PAUSE_MS)
+        except Exception as error:
+            # A handler that caught this would go on with a gap in its output.
+            attempt.fail_with(error)
+
+    async def _watch_child(self) -> None:
+        """A child that is not running may need this task's slot. Its next claim wakes the task."""
+        while True:
+            if (seconds := self._look_at - time.monotonic()) > 0:
+                await asyncio.sleep(min(seconds, _FIRST_LOOK_SECONDS))
+                continue
+            self._look_at, seq = time.monotonic() + _LOOK_SECONDS, self._stream.read_seq
+            with suppress(MusterError):
+                child = await self._attempt.api.request("GET", path_of("tasks", self._child))
+                self._is_child_running = child["status"] != "pending" or self._stream.read_seq > seq
+                # Only the agent that has created a child is told of its end.
+                if has_ended(child):
+                    self._attempt.outcomes.child_ended(child)
+            if self._scope.unfinished and self._attempt.children.are_blocked:
+                # Another branch cannot commit behind these parts, and would keep the slot that the child needs.
+                self._attempt.park_for(_PAUSE_MS)
+            self._attempt.wake(self._scope)

@@ -1,0 +1,61 @@
+"""Opens a team's vote in a step, and waits for the event that has its result."""
+
+import math
+from collections.abc import Sequence
+from typing import cast
+
+from .._attempt.attempt import Attempt
+from .._rest.api import Api, path_of
+from .._rest.targets import ID
+from .._shared.encoding import checked_str
+from .._shared.errors import Conflict, Fatal, NotFound
+from .._shared.values import Duration, milliseconds
+from .events import DEAL_PREFIX, receive
+from .messaging import request_once
+from .steps import Step, idempotency_key
+
+_DAY_SECONDS = 86_400
+
+
+async def _team_id(api: Api, team: str) -> str:
+    if ID.fullmatch(team):
+        return team
+    ids: list[str] = [own["id"] for own in await api.items("/api/v1/teams") if own["name"] == team]
+    if not ids:
+        raise NotFound(f"this agent is not in a team named {team!r}", "not_found")
+    if len(ids) > 1:
+        raise Conflict(
+            f"this agent is in {len(ids)} teams named {team!r}: pass the team's id", "ambiguous_team"
+        )
+    return ids[0]
+
+
+async def vote(
+    attempt: Attempt, team: str, question: str, options: Sequence[str], timeout: Duration | None
+) -> str | None:
+    # This fails in a graph's node, which could open a vote but not wait for it.
+    attempt.scope()
+    if isinstance(options, str):
+        raise Fatal("a vote's options must be a list of strings")
+    asked = {
+        "question": checked_str("a vote's question", question),
+        "options": [checked_str("a vote's option", option) for option in options],
+    }
+    seconds = _DAY_SECONDS if timeout is None else math.ceil(milliseconds(timeout) / 1000)
+
+    async def open() -> str:
+        path = f"{path_of('teams', await _team_id(attempt.api, team))}/votes"
+        key = await idempotency_key(attempt)
+        body = {**asked, "period_s": seconds, "key": key, "waiting_task_id": attempt.task["id"]}
+        return str((await attempt.api.request("POST", path, body))["vote_id"])
+
+    opening = Step(f"vote in {checked_str('a team', team)}")
+    while True:
+        id = await request_once(attempt, opening, open, asked)
+        # The server closes the vote. This timeout only moves the task's deadline beyond that.
+        result = (await receive(attempt, DEAL_PREFIX + id, seconds + _DAY_SECONDS, ...)).body
+        if not isinstance(result, dict) or "winner" not in result:
+            raise Fatal(f"the vote {id} has no result, because its team was erased or its record is damaged")
+        # A vote is withdrawn when its task ends, so this is a retry.
+        if not result.get("withdrawn"):
+            return cast(str | None, result["winner"])

@@ -1,0 +1,97 @@
+"""What a call with `stream` has read of its child's stream, as parts of the parent. It does no I/O."""
+
+from collections import deque
+from typing import cast
+
+from .._shared.documents import StreamEvent, part_of_chunk
+from .._shared.errors import MusterError
+from .._shared.parts import Part
+from .._shared.values import Object
+from .records import RecordState
+
+_RELAYED_TYPES = ("text", "reasoning", "tool_call", "tool_result", "file", "data", "task")
+
+
+def _as_parents(child: str, part: Part) -> Part | None:
+    if part["type"] == "text" and "parent" not in part:
+        return {"type": "text", "text": part["text"]} if part["text"] else None
+    if part["type"] not in _RELAYED_TYPES:
+        return None
+    fields: Object = {name: value for name, value in part.items() if name != "seq"}
+    ids = {name: f"{child}:{fields[name]}" for name in ("id", "call", "parent") if name in fields}
+    return cast(Part, {"parent": child, **fields, **ids})
+
+
+class ChildStream:
+    def __init__(self, child: str, state: RecordState) -> None:
+        # The parent's stream has the child's chunks up to this one for good.
+        self.relayed = state.get("relayed", 0)
+        # The last chunk that was read, and the last whose part was taken.
+        self.read_seq = 0
+        self.taken_seq = 0
+        # The chunk at which the child took back parts that were already taken, or 0.
+        self.restart = 0
+        self.has_ended = False
+        self._child = child
+        self._has_joined = False
+        # Chunks up to this one are only buffered, since a restart among them may take some back.
+        self._stored_seq = max(self.relayed, state.get("restart", 0))
+        self._step_seq = 0
+        self._buffer: deque[tuple[int, Part]] = deque()
+
+    @property
+    def is_current(self) -> bool:
+        """Whether all chunks have been read that are known to be stored."""
+        return self.has_ended or (self._has_joined and self.read_seq >= self._stored_seq)
+
+    @property
+    def has_parts(self) -> bool:
+        return bool(self._buffer) and self.is_current and not self.restart
+
+    def take(self) -> tuple[int, Part]:
+        """Returns the next part with its seq. A `step` part says that the child cannot take back those before it."""
+        seq, part = self._buffer.popleft()
+        # A backlog needs only one commit.
+        while part["type"] == "step" and seq < self._step_seq:
+            seq, part = self._buffer.popleft()
+        self.taken_seq = seq
+        return seq, part
+
+    def add(self, name: str, event: StreamEvent) -> None:
+        """Takes a server-sent event. Raises an error rather than leave a gap."""
+        if name == "stream.joined":
+            if event["truncated"]:
+                raise self._error("has expired", "stream_expired")
+            self._has_joined, self._stored_seq = True, max(self._stored_seq, event["seq"])
+        elif name == "stream.chunk":
+            self._add_chunk(event)
+        elif name == "stream.restart":
+            self._take_back(event["keep_seq"])
+        elif name in ("stream.done", "stream.error"):
+            error = event.get("error")
+            if self.read_seq < self.relayed or (
+                isinstance(error, dict) and error.get("type") == "chunks_lost"
+            ):
+                raise self._error("has lost chunks", "chunks_lost")
+            self.has_ended = True
+
+    def _add_chunk(self, chunk: StreamEvent) -> None:
+        if chunk["seq"] != self.read_seq + 1:
+            raise self._error("has lost chunks", "chunks_lost")
+        self.read_seq, part = chunk["seq"], part_of_chunk(chunk)
+        if part["type"] == "step":
+            self._step_seq = self.read_seq
+            self._buffer.append((self.read_seq, part))
+        elif own := _as_parents(self._child, part):
+            self._buffer.append((self.read_seq, own))
+
+    def _take_back(self, keep_seq: int) -> None:
+        if keep_seq < self.relayed <= self.read_seq:
+            raise self._error("has taken back output that is final in this task", "restarted")
+        while self._buffer and self._buffer[-1][0] > keep_seq:
+            self._buffer.pop()
+        if self.taken_seq > keep_seq:
+            self.restart = self.read_seq + 1
+
+    def _error(self, what: str, code: str) -> MusterError:
+        return MusterError(f"the stream of the child {self._child} {what}, so it cannot be relayed", code)

@@ -1,0 +1,95 @@
+"""Signs and sends an agent's moves in negotiations."""
+
+from typing import cast
+
+from .._deals.bargaining import Accept, Counter, Move, Offers, Reject
+from .._deals.signing import SigningKey
+from .._deals.statements import accept_statement, offer_statement
+from .._shared.amounts import format_amount
+from .._shared.documents import Negotiation
+from .._shared.errors import MusterError, Unavailable
+from .._shared.values import Object
+from .api import Api, path_of
+from .settings import find_signing_key
+
+
+class Negotiator:
+    def __init__(self, api: Api, signing_key: str | None = None) -> None:
+        self._api = api
+        self._seed = signing_key
+        self._signer: tuple[str, SigningKey] | None = None
+
+    async def signer(self) -> tuple[str, SigningKey]:
+        """Returns the agent's id and key. The first call gives Muster the public key, if it has none."""
+        if not self._signer:
+            key = SigningKey(find_signing_key(self._seed))
+            self._signer = await self._register(key), key
+        return self._signer
+
+    async def open(self, id: str, seller: str, amount: int, terms: Object, task_id: str) -> Negotiation:
+        agent, key = await self.signer()
+        body = {
+            "session_id": id,
+            "to_agent_id": seller,
+            "amount": format_amount(amount),
+            "terms": terms,
+            "signature": key.sign(offer_statement(id, agent, 1, amount, terms)),
+            "waiting_task_id": task_id,
+        }
+        return cast(Negotiation, await self._api.request("POST", "/api/v1/negotiations", body))
+
+    async def read(self, id: str) -> Negotiation:
+        return cast(Negotiation, await self._api.request("GET", path_of("negotiations", id)))
+
+    async def move(self, before: Negotiation, move: Move) -> Negotiation:
+        """Answers the latest offer, unless another move comes first. Returns the negotiation after either."""
+        action, body = await self._request_for(before, move)
+        try:
+            answer = await self._api.request(
+                "POST", f"{path_of('negotiations', before['id'])}/{action}", body
+            )
+        except Unavailable:
+            raise
+        except MusterError:
+            after = await self.read(before["id"])
+            if after["status"] == "open" and after["round"] == before["round"]:
+                raise
+            return after
+        return await self.read(before["id"]) if isinstance(move, Accept) else cast(Negotiation, answer)
+
+    async def _request_for(self, negotiation: Negotiation, move: Move) -> tuple[str, Object]:
+        if isinstance(move, Reject):
+            return "reject", {"reason": move.reason}
+        agent, key = await self.signer()
+        id, terms, offers = negotiation["id"], negotiation["terms"], Offers.of(negotiation)
+        if isinstance(move, Counter):
+            number = 1 + sum(offer["agent_id"] == agent for offer in negotiation["offers"])
+            return "counter", {
+                "amount": format_amount(move.amount),
+                "after_round": negotiation["round"],
+                "signature": key.sign(offer_statement(id, agent, number, move.amount, terms)),
+            }
+        asked = offers.seller[-1] if offers.seller else None
+        return "accept", {
+            "amount": format_amount(offers.price),
+            "key": f"{id}:{negotiation['round']}",
+            "signature": key.sign(accept_statement(id, agent, offers.price, offers.buyer[-1], asked, terms)),
+        }
+
+    async def _register(self, key: SigningKey) -> str:
+        path = path_of("agents", "me")
+        agent = await self._api.request("GET", path)
+        if not agent["public_key"]:
+            try:
+                agent = await self._api.request("PUT", f"{path}/public_key", {"public_key": key.public_key})
+            except MusterError:
+                # Another process of the agent may have been first.
+                if not (agent := await self._api.request("GET", path))["public_key"]:
+                    raise
+        if agent["public_key"] != key.public_key:
+            raise MusterError(
+                "The signing key does not match this agent's public key. Set MUSTER_SIGNING_KEY to the agent's own "
+                f"key, or replace its public key with PUT /api/v1/agents/{agent['id']}/public_key.",
+                "invalid_signing_key",
+            )
+        return str(agent["id"])

@@ -1,0 +1,79 @@
+"""Reads the target of a task, a message or a negotiation."""
+
+import re
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any, NamedTuple
+
+from .._shared.documents import TaskRequest
+from .._shared.errors import InvalidRequest, NotFound, make_fatal
+from .._shared.marketplace import AgentTarget, Deal, Target
+from .._shared.values import digest, without_none
+from .._typed.task_type import TaskType, Typed, resolve
+from .api import Api, path_of
+
+ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+_DID = re.compile(r"did:[^:]+:.+")
+
+
+class Callee(NamedTuple):
+    # A capability, or an agent's id or DID.
+    name: str
+    task_type: TaskType | None
+    # The caller's options, with those that the target implies.
+    options: Mapping[str, Any]
+    # Stands for the target in the keys and digests of records.
+    key: str
+    # The digest of a capability and an agreement that `key` leaves out.
+    variant: str | None = None
+
+
+def is_agent(name: str) -> bool:
+    return bool(ID.fullmatch(name) or _DID.fullmatch(name))
+
+
+def _invalid(message: str, field: str) -> InvalidRequest:
+    make_fatal(error := InvalidRequest(message, "invalid_payload", {"field": field}))
+    return error
+
+
+def callee_of(target: "Target | Typed", options: Mapping[str, Any], *, may_stream: bool = False) -> Callee:
+    if options.get("stream") and not may_stream:
+        raise _invalid("only task.call takes `stream`", "stream")
+    asked = without_none(capability=options.get("capability"), agreement_id=options.get("agreement_id"))
+    if isinstance(target, Deal | Mapping):
+        # A deal is a dict once it has been another task's input or output.
+        fields: Mapping[str, Any] = asdict(target) if isinstance(target, Deal) else target
+        name, task_type = agent_name(fields.get("provider_agent_id") or fields), None
+        asked = (
+            without_none(capability=fields.get("capability"), agreement_id=fields.get("agreement_id")) | asked
+        )
+    else:
+        name, task_type = resolve(target)
+        if not _DID.fullmatch(str(name)):
+            # Released libraries know these targets by their names alone, and must find the same records.
+            return Callee(name, task_type, options, name, digest(asked) if is_agent(str(name)) else None)
+    return Callee(name, task_type, {**options, **asked}, f"{name}:{digest(asked)}")
+
+
+def agent_name(agent: AgentTarget | Mapping[str, Any]) -> str:
+    """Returns an agent's id or DID."""
+    name = agent.get("id") if isinstance(agent, Mapping) else agent
+    if not isinstance(name, str) or not is_agent(name):
+        raise _invalid(f"{agent!r} is not an agent's id, a DID or a discovered agent", "agent")
+    return name
+
+
+async def agent_id(api: Api, name: str) -> str:
+    """Looks a DID up. Callers do so only as they send a request, so that a replay does not depend on it."""
+    if not _DID.fullmatch(name):
+        return name
+    try:
+        return str((await api.request("GET", path_of("agents", name)))["id"])
+    except NotFound as error:
+        raise NotFound(f"the agent {name} was not found", error.code, error.details) from error
+
+
+async def with_provider_id(api: Api, request: TaskRequest) -> TaskRequest:
+    name = request.get("provider_agent_id")
+    return {**request, "provider_agent_id": await agent_id(api, name)} if isinstance(name, str) else request

@@ -1,0 +1,26 @@
+"""Amounts of money. The library computes with integer millionths, and shows decimal strings."""
+
+import re
+from decimal import Decimal
+
+from .errors import Fatal
+
+_MICROS_PER_UNIT = 1_000_000
+MICROS_MAX = 2**63 - 1
+_AMOUNT = re.compile(r"([0-9]{1,13})(?:\.([0-9]{1,6})0*)?")
+
+
+def micros_of(amount: object, what: str = "an amount", error: type[Exception] = Fatal) -> int:
+    """Raises `error` instead of rounding."""
+    text = format(Decimal(str(amount)), "f") if isinstance(amount, float | Decimal) else str(amount)
+    if match := _AMOUNT.fullmatch(text):
+        micros = int(match[1] + (match[2] or "").ljust(6, "0"))
+        if micros <= MICROS_MAX:
+            return micros
+    raise error(f"{what} must be a decimal number from 0 with at most six fraction digits, not {amount!r}")
+
+
+def format_amount(micros: int) -> str:
+    """Writes an amount as the server does."""
+    whole, fraction = divmod(micros, _MICROS_PER_UNIT)
+    return f"{whole}.{fraction:06}".rstrip("0") if fraction else str(whole)

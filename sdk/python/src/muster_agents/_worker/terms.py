@@ -1,0 +1,66 @@
+"""Tells Muster which handlers a worker has and what they cost, and refuses work that does not pay that."""
+
+from collections.abc import Collection
+from typing import Any
+
+from .._rest.api import Api
+from .._rest.negotiator import Negotiator
+from .._shared.amounts import format_amount, micros_of
+from .._shared.errors import Fatal, MusterError, NotFound, Unauthorized
+from .._shared.options import Amount
+from .._shared.values import Object
+from .handler import ON_OFFER, Handler, Registration, run_handler
+from .task import Task
+
+
+def checked_prices(price: Amount | None, floor: Amount | None) -> tuple[int, int | None]:
+    """Returns both in millionths."""
+    asked = 0 if price is None else micros_of(price, "price", ValueError)
+    least = None if floor is None else micros_of(floor, "floor", ValueError)
+    if least is not None and (not asked or least > asked):
+        raise ValueError("floor needs a positive price, and must not be above it")
+    return asked, least
+
+
+def requiring_price(handler: Handler, price: int) -> Handler:
+    """The server refuses unpaid tasks, but not those that were submitted before the price was declared."""
+
+    async def run(task: Task) -> Any:
+        attempt = task._attempt
+        held = micros_of(task.price or 0) if attempt.task.get("escrow") == "held" else 0
+        is_paid = held >= price or attempt.task.get("agreement_id") or attempt.is_for_own_agent
+        # A raised price does not apply to work that has begun.
+        if not is_paid and attempt.number == 1 and not attempt.is_check:
+            raise Fatal(
+                f"the price of {attempt.task['capability']!r} is {format_amount(price)}, "
+                f"but this task has {format_amount(held)} in escrow for it"
+            )
+        return await run_handler(handler, attempt)
+
+    return run
+
+
+async def declare(api: Api, negotiator: Negotiator, registrations: Collection[Registration]) -> str:
+    """Returns the agent's id."""
+    # None removes the schema or the terms that an earlier deploy has left.
+    schemas = {served.capability: served.input_schema for served in registrations if not served.is_trigger}
+    handlers: dict[str, Object | None] = {f"{ON_OFFER}:{name.strip()}": None for name in schemas}
+    handlers |= {served.capability: served.terms for served in registrations}
+    body = {"add_capabilities": list(schemas), "input_schemas": schemas, "handlers": handlers}
+    try:
+        if any(served.answers_offers for served in registrations):
+            await negotiator.signer()
+        agent = await api.request("PUT", "/api/v1/agents/me", body)
+    except (NotFound, Unauthorized) as error:
+        if error.code not in ("not_found", "forbidden"):
+            raise
+        message = "Set MUSTER_KEY to an agent's key with all scopes, such as the one from `muster init`."
+        raise Unauthorized(message, error.code) from error
+    for served in registrations:
+        if served.terms is not None and not any(map(served.serves, agent.get("handlers", ()))):
+            raise MusterError(
+                f"{api.url} has ignored the handler {served.capability!r}: upgrade the server to use "
+                "`price`, `floor`, `handoffs` or `worker.on`.",
+                "server_too_old",
+            )
+    return str(agent["id"])

@@ -1,0 +1,110 @@
+"""The library's part of the handlers for votes and offers: it turns their results into ballots and signed moves."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from .._attempt.attempt import Attempt
+from .._deals.bargaining import Accept, Counter, Move, Offers, Reject, seller_move
+from .._operations.messaging import request_once
+from .._operations.steps import Step
+from .._rest.api import path_of
+from .._shared.amounts import format_amount, micros_of
+from .._shared.documents import Negotiation
+from .._shared.errors import Fatal, NotFound
+from .._shared.values import copy_json, encode
+from .handler import Handler, run_handler
+from .task import Task
+
+
+def casting_ballot(handler: Handler) -> Handler:
+    async def run(task: Task) -> Any:
+        attempt, vote = task._attempt, copy_json(task.input)
+        option = await run_handler(handler, attempt)
+        if option is None:
+            return None
+        if option not in vote["options"]:
+            raise Fatal(
+                f"a vote's handler must return None or one of the options {vote['options']}, not {option!r}"
+            )
+
+        async def cast() -> None:
+            path = f"{path_of('teams', vote['team_id'])}/votes/{vote['vote_id']}/ballot"
+            # The vote may have closed meanwhile.
+            with suppress(NotFound):
+                await attempt.api.request("POST", path, {"option": option})
+
+        await request_once(attempt, Step("cast the ballot", id="ballot"), cast)
+        return option
+
+    return run
+
+
+class _Offer:
+    """The buyer's offer that a task is about."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self._id: str = attempt.task["input"]["negotiation_id"]
+        self._round: int = attempt.task["input"]["round"]
+
+    async def price(self) -> str | None:
+        """What an acceptance would sign, or None if the offer can no longer be answered."""
+
+        async def read() -> str | None:
+            negotiation = await self._if_latest()
+            return format_amount(Offers.of(negotiation).price) if negotiation else None
+
+        return await request_once(self._attempt, Step("read the offer", id="offer"), read)
+
+    async def answer(self, choose: Callable[[Offers], Move]) -> None:
+        async def move() -> None:
+            if negotiation := await self._if_latest():
+                await self._attempt.negotiator.move(negotiation, choose(Offers.of(negotiation)))
+
+        await request_once(self._attempt, Step("answer the offer", id="offer"), move)
+
+    async def _if_latest(self) -> Negotiation | None:
+        """A later offer has a task of its own."""
+        with suppress(NotFound):
+            negotiation = await self._attempt.negotiator.read(self._id)
+            if negotiation["status"] == "open" and negotiation["round"] == self._round:
+                return negotiation
+        return None
+
+
+def _move_for(answer: object, offers: Offers) -> Move:
+    if answer is True:
+        # The buyer has to sign its offer first, and this asks it to.
+        return Accept() if offers.is_signed else Counter(offers.price)
+    if answer is False or answer is None:
+        return Reject("the seller has declined the offer")
+    return Counter(micros_of(answer, "a counteroffer"))
+
+
+def answering_offer(handler: Handler) -> Handler:
+    async def run(task: Task) -> Any:
+        attempt, offer = task._attempt, _Offer(task._attempt)
+        if (price := await offer.price()) is None:
+            return None
+        attempt.task["input"] = {**task.input, "price": price}
+        answer = await run_handler(handler, attempt)
+        await offer.answer(lambda offers: _move_for(answer, offers))
+        return answer
+
+    return run
+
+
+def bargaining_for(capability: str, price: int, floor: int) -> Handler:
+    async def run(task: Task) -> None:
+        # Further terms would bind the seller to something that nobody has read.
+        fits = task.input["is_for_capability"] and task.input["terms"].keys() <= {"capability"}
+        terms = encode({"capability": capability}).decode()
+        misfit = Reject(
+            f"this agent negotiates only for a new task, on terms that name just a capability: {terms}"
+        )
+        await _Offer(task._attempt).answer(
+            lambda offers: seller_move(offers, price, floor) if fits else misfit
+        )
+
+    return run
