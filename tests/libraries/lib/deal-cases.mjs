@@ -1,0 +1,131 @@
+// How every library negotiates and votes. fleet-cases.mjs describes the instructions.
+
+import assert from "node:assert/strict";
+import { UNKNOWN_ID } from "../../harness/ids.mjs";
+import { doing, parked, PLAN, resultOf, trying } from "./market.mjs";
+
+const WRITE = { task: "write", price: "4", floor: "2.50" };
+const HOUR_S = 3_600;
+
+const negotiate = ({ id }, offer, limit, capability = "write") => ["negotiate", id, { offer, limit, capability }];
+const vote = (team, question, seconds = HOUR_S) => ["vote", team, question, ["yes", "no"], seconds];
+
+/** The status of a member's newest negotiation, followed by its offers. */
+async function latestNegotiation(member) {
+  const all = await member.get("/negotiations");
+  const [{ status, offers }] = all.sort((a, b) => b.created_at.localeCompare(a.created_at));
+  return [status, ...offers.map(({ amount }) => amount)];
+}
+
+export const DEAL_CASES = {
+  async "a deal lies between floor and limit and is the price paid, or there is no deal"(market) {
+    const [buyer, seller] = await Promise.all([
+      market.serving(PLAN),
+      market.serving(WRITE, { task: "film", price: "3" }),
+    ]);
+    for (const [offer, limit, amount, offers] of [
+      ["4", undefined, "4", ["4"]],
+      ["2", "2.5", "2.5", ["2", "4", "1"]],
+    ]) {
+      const [deal] = await buyer.run(negotiate(seller, offer, limit));
+      assert.deepEqual([deal.provider_agent_id, deal.capability, deal.amount], [seller.id, "write", amount]);
+      assert.equal((await buyer.get(`/agreements/${deal.agreement_id}`)).amount, amount);
+      assert.deepEqual(await latestNegotiation(buyer), ["accepted", ...offers]);
+    }
+
+    const refusals = await buyer.run(
+      trying(negotiate({ id: UNKNOWN_ID }, "1")),
+      trying(negotiate(seller, "2.5", "2.9", "film")),
+      trying(negotiate(seller, "2", "2.499999")),
+    );
+    for (const refusal of refusals) assert.equal(refusal.no_deal, true, JSON.stringify(refusal));
+    const offers = ["2", "4", "0.999998", "4.000002", "0.999996", "4.000004"];
+    assert.deepEqual(await latestNegotiation(buyer), ["rejected", ...offers]);
+
+    const hire = (limit) => [["call", negotiate(seller, "2", limit), doing(["facts"])]];
+    const [hired] = await buyer.run(["all", hire("2.750001"), hire("3.5")]);
+    const seen = hired.flatMap(({ client, price }) => [client, price]);
+    assert.deepEqual(seen, [buyer.id, "2.750001", buyer.id, "3"]);
+    assert.deepEqual([...(await buyer.money()), ...(await seller.money())], ["14.249999", "0", "25.750001", "0"]);
+  },
+
+  async "an offer handler accepts, counters or rejects, and no deal is not retried"(market) {
+    const answers = { 5: [["value", true]], 2: [["value", "6"]], 1: [["value", false]], 3.5: [["value", true]] };
+    const [buyer, seller] = await Promise.all([
+      market.serving(PLAN),
+      market.serving({ task: "paint" }, { on: "offer", script: [["pick", "price", answers]] }),
+    ]);
+    const withPainter = (offer, limit) => ["negotiate", ["discover", "paint", {}], { offer, limit }];
+    const [atOnce, haggled] = await buyer.run(withPainter("5"), withPainter("2", "3.5"));
+    assert.deepEqual([atOnce.amount, haggled.amount, haggled.capability], ["5", "3.5", "paint"]);
+    assert.deepEqual(await latestNegotiation(seller), ["accepted", "2", "6", "1"]);
+    const refused = await buyer.submit(withPainter("1", "9"));
+    await assert.rejects(resultOf(refused), { name: "TaskFailed" });
+    assert.deepEqual(await latestNegotiation(seller), ["rejected", "1"]);
+    assert.ok((await refused.get()).tries <= 1);
+  },
+
+  async "a negotiation waits for an offline seller, outlasts a crash, ends with its task and reopens in a retry"(
+    market,
+  ) {
+    const [buyer, seller] = await Promise.all([market.serving(PLAN), market.serving(WRITE)]);
+    await seller.process.kill();
+    const submit = async () => {
+      const task = await buyer.submit(negotiate(seller, "2", "3"));
+      await parked(task);
+      return task;
+    };
+    const cancelled = await submit();
+    await cancelled.cancel();
+    await buyer.sees("/negotiations", ([{ status }]) => status === "rejected");
+    const tasks = [await submit(), await cancelled.retry()];
+    await buyer.process.kill();
+    await Promise.all([buyer.worker(PLAN), seller.worker(WRITE)]);
+    for (const task of tasks) assert.equal((await resultOf(task)).amount, "3");
+    for (const [status, count] of Object.entries({ accepted: 2, rejected: 1, open: 0 }))
+      assert.equal((await buyer.get(`/negotiations?status=${status}`)).length, count, status);
+  },
+
+  async "a seller does not start with a signing key that is not its agent's"(market) {
+    const seller = await market.member();
+    await seller.registerKey();
+    const program = seller.start({ handlers: [WRITE] }, { MUSTER_SIGNING_KEY: "01".repeat(32) });
+    await program.says(/public key/i);
+    assert.notEqual(await program.ended, 0);
+  },
+
+  async "a vote closes once all have voted, has no winner on a tie, ends with its task and reopens in a retry"(market) {
+    const ballots = { "Ship?": [["facts"], ["value", "yes"]], "Lunch?": [] };
+    const [chair, voter, manual] = await Promise.all([
+      market.serving(PLAN),
+      market.serving({ on: "vote", script: [["pick", "text", ballots]] }),
+      market.member(),
+    ]);
+    const [team] = await chair.commands(
+      ["team", "desk", [voter.id, manual.id]],
+      ...["twin", "twin"].map((name) => ["team", name, [manual.id]]),
+    );
+    const openVote = async () =>
+      (await chair.sees(`/teams/${team}`, ({ votes }) => votes.length === 1 && votes[0].ballots === 1)).votes[0];
+    const cast = async (option) =>
+      manual.ok("POST", `/teams/${team}/votes/${(await openVote()).vote_id}/ballot`, { option });
+
+    const cancelled = await chair.submit(vote("desk", "Ship?"));
+    await Promise.all([parked(cancelled), openVote()]);
+    await cancelled.cancel();
+    await chair.sees(`/teams/${team}`, ({ votes }) => votes.length === 0);
+    const retry = await cancelled.retry();
+    await cast("yes");
+    assert.equal(await resultOf(retry), "yes");
+    const { text, options, sender } = voter.process.lines[0].note;
+    assert.deepEqual([text, options, sender], ["Ship?", ["yes", "no"], chair.id]);
+
+    const [[tie, abstained, ambiguous, unknown]] = await Promise.all([
+      chair.run(vote(team, "Ship?"), vote(team, "Lunch?", 1), trying(vote("twin", "?")), trying(vote("nobody", "?"))),
+      cast("no"),
+    ]);
+    assert.deepEqual([tie, abstained], [null, null]);
+    assert.match(ambiguous.error, /twin/);
+    assert.match(unknown.error, /nobody/);
+  },
+};

@@ -1,0 +1,79 @@
+// How agents of every library find, message, hire and pay each other.
+//
+// Each library has one program for these cases: `fleet.py JSON`, `fleet.mjs JSON` and `test_library fleet JSON`. The
+// library reads MUSTER_URL, MUSTER_KEY, MUSTER_CLIENT_KEY and MUSTER_SIGNING_KEY from the environment. The program prints
+// only lines of JSON on stdout, unbuffered. Keys are in snake case in every language, and amounts are decimal strings.
+// A trailing argument with `?` may be missing. A FAILURE is `{error: message, no_deal: whether the error is NoDeal}`.
+//
+// With `{handlers: [HANDLER]}` it is a worker with a drain timeout of 1 s, whose library logs "Serving". If it cannot
+// start, it prints the error on stderr and exits with a code other than 0. A HANDLER is
+// `{task: name, price?, floor?, handoffs?, slots?, script?}` or `{on: type, slots?, script?}`, with 10 slots by default.
+// It runs its own `script`, or else the task's `input.script`, or else an empty one, and returns the script's result.
+//
+// A script is a list of instructions, and its result is that of its LAST instruction (null if that has none):
+//
+//   ["value", json]                 The value.
+//   ["list", ...instructions]       Runs them in order, and gives the list of their results, nulls included.
+//   ["all", ...scripts]             Runs them as parallel branches, and gives the list of their results.
+//   ["try", script]                 The script's result, or its FAILURE. It must not catch parking or cancellation.
+//   ["step", name, script]          task.step, with the name as its key.
+//   ["note", json]                  Prints `{task: task.id, note: json}`, also in a replay.
+//   ["facts"]                       Gives and notes `{input, text, options, client, price, up_to, sender, message_id}` of
+//                                   the task, each null if it has none.
+//   ["pick", field, {value: script}]  Runs the script under the text of `task.input[field]`, a string or an integer.
+//   ["gate", name]                  Looks every 20 ms until the file `name` exists in the working directory. It is work
+//                                   that the library knows nothing of, so the task keeps its slot. An abort ends it.
+//   ["fatal", text]                 Raises Fatal.
+//   ["write", text]  ["part", part] task.write and task.part.
+//   ["receive", name]               The body of task.receive.
+//   ["discover", capability, FILTERS]     task.discover, as a list of `{id, capability}`.
+//   ["negotiate", TARGET, {offer, limit?, capability?}]   `{agreement_id, provider_agent_id, capability, amount}`.
+//   ["call", TARGET, input, {capability?, price?, up_to?, stream?}?]   The result of task.call.
+//   ["send", TARGET, type, payload] The message's id.
+//   ["publish", channel, data]      task.publish.
+//   ["vote", team, question, options, seconds]   The winner, or null.
+//   ["charge", amount]              task.charge.
+//
+// FILTERS are `{online?, status?, min_price?, max_price?, min_reputation?, sort_by?, limit?}`. A TARGET is a string,
+// which is passed as it is (a capability, an id or a DID), or a "discover" instruction, which stands for the library's own
+// record of its first result, or a "negotiate" instruction, which stands for the library's Deal.
+//
+// With a list of commands it is a client. For each it prints `{result}`, which is a FAILURE if it fails, and then it exits:
+//
+//   ["discover", capability, FILTERS]     client.discover, as a list of `{id, capability}`.
+//   ["run", TARGET, input, {capability?, price?, up_to?}?]   The task's result. The TARGET is a string or a "discover".
+//   ["send", TARGET, type, payload, key?] The message's id.
+//   ["balance"]  ["analytics"]      What the library gives without arguments, under the server's field names.
+//   ["team", name, member ids]      The id of the team that create_team makes.
+//   ["watch", capability]           Prints `{watched: type, id: the agent's id}` for each change, and never ends. Agents
+//                                   that are online when it begins come first, as "online".
+
+import { after, before, describe, test } from "node:test";
+import { Server } from "../../harness/server.mjs";
+import { CHILD_STREAM_CASES } from "./child-stream-cases.mjs";
+import { DEAL_CASES } from "./deal-cases.mjs";
+import { DISCOVERY_CASES } from "./discovery-cases.mjs";
+import { Market } from "./market.mjs";
+import { MESSAGE_CASES } from "./message-cases.mjs";
+import { PAYMENT_CASES } from "./payment-cases.mjs";
+import { PHOENIX_CASES } from "./phoenix-cases.mjs";
+import { SHORT_GRACE } from "./project.mjs";
+
+const CASES = {
+  ...CHILD_STREAM_CASES,
+  ...DEAL_CASES,
+  ...DISCOVERY_CASES,
+  ...MESSAGE_CASES,
+  ...PAYMENT_CASES,
+  ...PHOENIX_CASES,
+};
+
+export function runFleetTable(language) {
+  describe(`a fleet: ${language}`, { concurrency: 3 }, () => {
+    let server;
+    before(async () => (server = await Server.start(SHORT_GRACE)));
+    after(() => server.end());
+    for (const [name, check] of Object.entries(CASES))
+      test(name, { timeout: 300_000 }, async (t) => check(await Market.open(t, server, language)));
+  });
+}

@@ -1,0 +1,66 @@
+// How handlers of every library demand a price and charge for what was used. fleet-cases.mjs describes the instructions.
+
+import assert from "node:assert/strict";
+import { assertSound } from "../../harness/money.mjs";
+import { doing, PLAN, resultOf, trying } from "./market.mjs";
+
+const DRAW = { task: "draw" };
+const charge = (amount) => ["charge", amount];
+
+export const PAYMENT_CASES = {
+  async "a charge is paid once across a killed worker and a retry, and never above up_to"(market) {
+    const [buyer, seller] = await Promise.all([market.serving(PLAN), market.serving(DRAW)]);
+    const draw = (...script) => ["call", seller.id, doing(...script), { up_to: "1" }];
+    const balances = async () => [...(await buyer.money()), (await seller.money())[0]];
+    const parallel = ["all", [charge("0.1")], [charge("0.000001")]];
+    const task = await buyer.submit(
+      draw(charge("0.1"), charge("0.1"), parallel, ["note", "paid"], ["gate", "a"], charge("0.2"), ["facts"]),
+    );
+    const child = await buyer.childOf(task);
+    await market.noted(child, "paid");
+    assert.deepEqual(await balances(), ["19", "0.699999", "20.300001"]);
+    await seller.process.kill();
+    await market.openGate("a");
+    await seller.worker(DRAW);
+    assert.equal((await resultOf(task)).up_to, "1");
+    assert.deepEqual(await balances(), ["19.499999", "0", "20.500001"]);
+
+    // The retry also replays the charge that was refused.
+    const greedy = ["list", charge("0.6"), trying(charge("0.400001")), ["note", "waits"], ["gate", "b"], charge("0.4")];
+    const order = { provider_agent_id: seller.id, capability: "draw", input: doing(greedy), up_to: "1" };
+    const cancelled = buyer.client.task((await buyer.ok("POST", "/tasks", order)).id);
+    await market.noted(cancelled, "waits");
+    await cancelled.cancel();
+    assert.deepEqual(await balances(), ["18.899999", "0", "21.100001"]);
+    await market.openGate("b");
+    assert.match((await resultOf(await cancelled.retry()))[1].error, /up_?to/i);
+    assert.deepEqual(await balances(), ["18.499999", "0", "21.500001"]);
+
+    const over = await buyer.submit(draw(charge("0.499999"), charge("0.6")));
+    const failing = await buyer.childOf(over);
+    await assert.rejects(resultOf(failing), /up_?to/i);
+    assert.equal((await failing.get()).attempt, 1);
+    await assert.rejects(resultOf(over), { name: "TaskFailed" });
+    const [unheld] = await buyer.run(["call", seller.id, doing(trying(charge("0.1")))]);
+    assert.match(unheld.error, /up_?to/i);
+    assert.deepEqual(
+      await buyer.run(["call", "plan", doing(charge("5"), ["value", 1])]),
+      [1],
+      "an agent's own task is free",
+    );
+    assert.deepEqual(await balances(), ["18", "0", "22"]);
+    await assertSound(market.server);
+  },
+
+  async "a priced handler takes no unpaid work, even if that was submitted before its price"(market) {
+    const [buyer, seller] = [await market.member({ funds: "5" }), await market.member({ capabilities: ["draw"] })];
+    const submit = (price) => buyer.client.submit(seller.id, doing(["note", "ran"]), { price });
+    const early = await submit("1");
+    await seller.worker({ ...DRAW, price: "2" });
+    await assert.rejects(resultOf(early), { name: "TaskFailed" });
+    await assert.rejects(submit("1.999999"), { code: /invalid_amount/i });
+    const paid = await submit("2");
+    await Promise.all([resultOf(paid), market.noted(paid, "ran")]);
+    assert.deepEqual([market.notes(early), await buyer.money()], [[], ["3", "0"]]);
+  },
+};
