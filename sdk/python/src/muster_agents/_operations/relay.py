@@ -137,7 +137,9 @@ class Relay:
             self._look_at, seq = time.monotonic() + _LOOK_SECONDS, self._stream.read_seq
             with suppress(MusterError):
                 child = await self._attempt.api.request("GET", path_of("tasks", self._child))
-                self._is_child_running = child["status"] != "pending" or self._stream.read_seq > seq
+                # A child that names its provider stays in progress when its worker is lost.
+                is_waiting = child["status"] == "pending" or child.get("waiting_for")
+                self._is_child_running = not is_waiting or self._stream.read_seq > seq
                 # Only the agent that has created a child is told of its end.
                 if has_ended(child):
                     self._attempt.outcomes.child_ended(child)
