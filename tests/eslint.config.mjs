@@ -11,6 +11,7 @@ export default [
       "**/node_modules/**",
       "target/**",
       "examples/assistant/{.venv,public}/**",
+      "examples/fleet/.venv/**",
       "tests/fuzz/**",
       "sdk/typescript/dist/**",
       "tests/projects/chat/dist/**",

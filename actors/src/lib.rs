@@ -17,10 +17,12 @@
 //! * [`files`]: the bytes of files, and their deletion
 //! * [`streams`]: the ordered, resumable output of tasks; [`cluster_usage`]: cluster-wide limits
 //! * [`agents`]: accounts, agent records and blocks
+//! * `invitations`: what waits for an agent's answer when it joins
 //! * [`queues`]: batches, workers and claims; [`tasks`]: the services that create, change and read tasks
 //! * [`conversations`], [`schedules`], [`rules`], [`usage`]: the subjects that build on tasks
 //! * [`money`]: ledger, negotiations and payment channels
 //! * [`messages`]: durable messages between agents; [`teams`]
+//! * [`deal_effects`], [`deal_waits`]: the tasks that negotiations and votes start and wake
 //! * [`services`]: all of the above as one value, for handlers; [`requests`]: the calls that sockets and MCP share
 //! * [`phoenix`]: Phoenix sockets and channels
 //! * [`realtime`]: the channels at `/v1`; [`hosted`]: stateful agents whose code runs in hosts
@@ -34,12 +36,15 @@ pub mod connections;
 pub mod context;
 pub mod conversations;
 pub mod deadlines;
+pub mod deal_effects;
+pub mod deal_waits;
 pub mod egress;
 pub mod erasure;
 pub mod expiry;
 pub mod files;
 pub mod hosted;
 pub mod idempotency;
+mod invitations;
 mod journal_clearing;
 pub mod maintenance;
 pub mod messages;

@@ -17,6 +17,7 @@ use crate::connections::rejoins::RejoinCache;
 use crate::context::Context;
 use crate::conversations::Conversations;
 use crate::deadlines::Deadlines;
+use crate::deal_waits::DealWaits;
 use crate::files::Files;
 use crate::idempotency::Idempotency;
 use crate::maintenance::Maintenance;
@@ -121,8 +122,9 @@ pub struct Core {
     pub webhooks: Arc<Webhooks>,
     pub ledger: Ledger,
     pub payments: Payments,
-    pub negotiations: Negotiations,
-    pub teams: Teams,
+    pub negotiations: Arc<Negotiations>,
+    pub teams: Arc<Teams>,
+    pub deal_waits: DealWaits,
     pub idempotency: Idempotency,
     pub maintenance: Maintenance,
     pub deadlines: Deadlines,

@@ -10,21 +10,26 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use muster_protocol::agents::handlers::ON_VOTE;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
+use muster_protocol::base::idempotency::{Hash, KEPT_MS, short_hash};
+use muster_protocol::base::ids::{AgentId, EntryId, TeamId, VoteId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::messages::message::check_key;
 use muster_protocol::reports::analytics::Event;
-use muster_protocol::teams::{Action, Change, Command, Entry, EntryKind, Team, TeamEvent, VoteRequest};
+use muster_protocol::teams::{
+    Action, Change, Command, Entry, EntryKind, EscalationRequest, Team, TeamEvent, VoteRequest,
+};
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic, team_member_topic, team_topic};
 use serde::Deserialize;
 
 use crate::agents::counterpart::{takes_no_work, unknown};
 use crate::context::Context;
+use crate::deal_effects::DealEffects;
 use crate::money::ledger::{Ledger, Order};
 use crate::money::payments::CAPABILITY;
 use crate::ports::environment::Environment;
@@ -43,6 +48,7 @@ pub struct Teams {
 }
 
 struct TeamRules {
+    effects: Arc<DealEffects>,
     context: Arc<Context>,
 }
 
@@ -65,13 +71,15 @@ impl Rules for TeamRules {
         Decision { change, answer }
     }
 
-    async fn save(&self, _before: &Team, change: &Change) -> StoreResult<Team> {
+    async fn save(&self, before: &Team, change: &Change) -> StoreResult<Team> {
         let (team, entries) = (change.team.clone(), change.entries.clone());
         let limits = &self.context.limits;
+        let writes = self.effects.of_team(before, change).await?;
         self.context
             .store
-            .save_team(team, entries, limits.team_entries_max, limits.team_entries_bytes_max)
+            .save_team(team, entries, limits.team_entries_max, limits.team_entries_bytes_max, writes.clone())
             .await?;
+        self.effects.announce(&writes);
         Ok(change.team.clone())
     }
 
@@ -122,13 +130,15 @@ pub struct RewardRequest {
 #[derive(Deserialize)]
 struct EntryReply {
     id: EntryId,
+    #[serde(default)]
+    duplicate: bool,
 }
 
 impl Teams {
-    pub fn new(context: &Arc<Context>) -> Self {
+    pub fn new(context: &Arc<Context>, effects: Arc<DealEffects>) -> Self {
         let (live_max, buckets) =
             (limit!(context.limits, sessions_live_max), Buckets::new(context.limits.team_actions_per_agent));
-        let rules = TeamRules { context: context.clone() };
+        let rules = TeamRules { context: context.clone(), effects };
         Self {
             sessions: Sessions::new(rules, live_max, context.environment.clone(), context.metrics.clone()),
             context: context.clone(),
@@ -152,6 +162,11 @@ impl Teams {
         self.sessions.sweep().await
     }
 
+    /// Closes a vote that is past its deadline, and withdraws any other.
+    pub(crate) async fn end_vote(&self, team: TeamId, vote: VoteId) -> Result<(), Refusal> {
+        self.sessions.ask(team, Command::Withdraw(vote)).await.map(drop)
+    }
+
     fn within_rate(&self, agent: AgentId) -> Result<(), Refusal> {
         let taken = self.buckets.take(agent, self.context.environment.monotonic_ms());
         taken.map_err(|wait_ms| limit!(self.context.limits, team_actions_per_agent).exceeded(wait_ms))
@@ -160,12 +175,27 @@ impl Teams {
     /// # Errors
     /// Rate limited; rejected by [`Team::new`]; a member is unknown, or blocks or is blocked by the owner; too many
     /// teams.
-    pub async fn create(&self, owner: AgentId, name: String, others: &[AgentId]) -> Result<Team, Refusal> {
+    pub async fn create(
+        &self,
+        owner: AgentId,
+        name: String,
+        others: &[AgentId],
+        key: Option<Hash>,
+    ) -> Result<Team, Refusal> {
         self.within_rate(owner)?;
         let rules = self.sessions.rules();
         let now = self.context.environment.now();
+        // The id is not derived from the key, because lists of teams are ordered by id.
+        let request = Json::of(&(&name, others));
+        let created_with = key.map(|key| short_hash(&[&key, request.as_bytes()]));
+        if let Some(key) = created_with
+            && let Some(first) =
+                self.context.store.team_created_with(owner, key, now.plus_ms(-KEPT_MS)).await?
+        {
+            return Ok(first);
+        }
         let id = TeamId::new(now, self.context.environment.id_entropy());
-        let team = Team::new(id, name, owner, others, now, &rules.context.limits)?;
+        let team = Team { created_with, ..Team::new(id, name, owner, others, now, &rules.context.limits)? };
         for member in &team.members {
             self.check_member(owner, *member).await?;
         }
@@ -259,7 +289,7 @@ impl Teams {
     ///
     /// # Errors
     /// Rate limited; not a member; rejected by the team rules.
-    pub async fn act(&self, id: TeamId, by: AgentId, action: Action) -> Result<Json, Refusal> {
+    pub async fn act(&self, id: TeamId, by: AgentId, mut action: Action) -> Result<Json, Refusal> {
         self.within_rate(by)?;
         let now = self.context.environment.now();
         let entry = EntryId::new(now, self.context.environment.id_entropy());
@@ -274,6 +304,14 @@ impl Teams {
             check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
             self.context.upgrades.require(Feature::DealKeys).await?;
         }
+        if let Action::OpenVote(_, request @ VoteRequest { waiting_task_id: Some(_), .. }) = &mut action {
+            self.context.upgrades.require(Feature::Handlers).await?;
+            request.opener_abstains = !self.context.store.agent(by).await?.handlers.has_trigger(ON_VOTE);
+        }
+        if let Action::Escalate(EscalationRequest { key: Some(key), .. }) = &action {
+            check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
+            self.context.upgrades.require(Feature::Handlers).await?;
+        }
         let content_bytes = match &action {
             Action::Say(content) => Some(content.as_bytes().len()),
             Action::AddKnowledge(request) => Some(request.content.as_bytes().len()),
@@ -281,7 +319,10 @@ impl Teams {
             Action::Cast(..) | Action::Resolve(_) => None,
         };
         if let Some(bytes) = content_bytes {
-            self.admit(self.of_member(id, by).await?.owner, bytes).await?;
+            let team = self.of_member(id, by).await?;
+            if !team.knows_key(by, &action, now) {
+                self.admit(team.owner, bytes).await?;
+            }
         }
         let escalated = match &action {
             Action::Escalate(request) => Some((request.reason.clone(), request.severity)),
@@ -290,6 +331,9 @@ impl Teams {
         let answer = self.sessions.ask(id, Command::Act { by, entry, action }).await?;
         if let Some((reason, severity)) = escalated {
             let kept: EntryReply = answer.parse().map_err(|_| ErrorCode::Internal)?;
+            if kept.duplicate {
+                return Ok(answer);
+            }
             let payload = serde_json::json!({
                 "team_id": id,
                 "id": kept.id,

@@ -17,7 +17,7 @@ files_of() {
       ;;
     access) lines tests/access/{access,tenants,shared-address,end-user-defaults,end-user-shares}.test.mjs ;;
     hosted)
-      lines tests/hosted/{durable,hooks,instances,marketplace,owners,rust}.test.mjs tests/libraries/{hosted,steps-hosted}.test.mjs
+      lines tests/hosted/{durable,hooks,instances,marketplace,owners,rust}.test.mjs tests/libraries/{hosted,steps-hosted,fleet-hosted}.test.mjs
       lines tests/projects/{differential,library-agent}.test.mjs
       ;;
     postgres)
@@ -27,7 +27,7 @@ files_of() {
       lines postgres:tests/store/{damage,damage-outside-tasks,erasure,retention,quotas}.test.mjs
       lines postgres:tests/{files/{transfers,holders},conversations/{lists,states}}.test.mjs
       lines postgres:tests/compat/{releases,copy}.test.mjs
-      lines postgres:tests/{console/admin-api,rest/null-characters,hosted/durable,money/recovery}.test.mjs
+      lines postgres:tests/{console/admin-api,rest/null-characters,hosted/durable,money/{recovery,invitations}}.test.mjs
       lines tests/{store/{postgres-providers,round-trips},queues/query-plans,tasks/statement-count}.test.mjs
       ;;
     cluster)
@@ -40,6 +40,7 @@ files_of() {
       ;;
     examples)
       lines tests/manual/*.test.mjs | not_in packages
+      lines tests/examples/fleet.test.mjs
       lines tests/frameworks/*.test.mjs tests/compat/frameworks.test.mjs tests/libraries/{parked-check,typed-checks}.test.mjs
       lines tests/{libraries/examples,libraries/example-workers,libraries/test-kit,projects/site,commands/demo}.test.mjs
       ;;

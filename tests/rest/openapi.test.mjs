@@ -312,6 +312,9 @@ describe("the OpenAPI document", () => {
     }
     const shown = await v1("GET /teams/{id}", { ...as(to), id: team.id });
     assert.equal(shown.votes.length, 1);
+    const question = { question: "Now?", options: ["yes", "no"] };
+    const { vote_id: vote } = await v1("POST /teams/{id}/votes", { ...as(to), id: team.id, body: question });
+    await v1("POST /teams/{id}/votes/{vote}/ballot", { ...as(to), id: team.id, vote, body: { option: "yes" } });
     await v1("GET /teams", as(to));
     const entries = await v1("GET /teams/{id}/entries", { ...as(to), id: team.id });
     assert.ok(entries.length >= 2);

@@ -127,6 +127,7 @@ impl Admin {
                 user_id: subject.user(),
                 capability: queue.map(|queue| queue.capability.clone()),
                 version: queue.and_then(|queue| queue.version),
+                channel_ids: self.core.alerts.channels_of(&subject, kind),
                 node: (subject == Subject::Node).then(|| self.core.cluster.me().name.to_string()),
             };
             if visible.includes_either(agent, row.user_id)

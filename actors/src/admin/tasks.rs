@@ -1,8 +1,9 @@
 //! Explains one task.
 
-use muster_protocol::admin::report::{PeriodRow, TaskReport};
+use muster_protocol::admin::report::{PeriodRow, TaskReport, TriggerRow};
 use muster_protocol::admin::stored::{StoredRow, TaskRow};
 use muster_protocol::admin::{AgentRef, Filter, StoredList};
+use muster_protocol::agents::handlers::ON_VOTE;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::tasks::lifecycle::periods::{Period, periods};
@@ -29,6 +30,11 @@ impl Admin {
         own.retain(|row| row.id == task.id);
         let (children, child_count) =
             self.task_rows(Filter { parent: Some(task.id), ..Filter::all(user) }).await?;
+        let (priced_children, priced_child_count) = if child_count == 0 {
+            (Vec::new(), 0)
+        } else {
+            self.task_rows(Filter { parent: Some(task.id), only_priced: true, ..Filter::all(user) }).await?
+        };
         let mut periods = periods(&self.core.tasks.queries.timeline_for(task.id, roles).await?);
         periods.drain(..periods.len().saturating_sub(PERIODS_MAX));
         let names = self.names(periods.iter().filter_map(|period| period.agent_id).collect(), user).await?;
@@ -61,6 +67,9 @@ impl Admin {
             periods: periods.into_iter().map(explain).collect(),
             children,
             child_count,
+            priced_children,
+            priced_child_count,
+            trigger: self.trigger_row(task, user).await?,
             last_seq: answer.as_ref().map_or(0, |answer| answer.last_seq),
             parts: answer.and_then(|answer| answer.parts),
             questions: task.questions().cloned().collect(),
@@ -68,6 +77,19 @@ impl Admin {
             events,
             error_reason: task.view().error_reason,
         })
+    }
+
+    async fn trigger_row(&self, task: &Task, user: Option<UserId>) -> StoreResult<Option<TriggerRow>> {
+        let Some(trigger) = task.trigger() else { return Ok(None) };
+        let kind = match trigger.message_id {
+            Some(_) => "message",
+            None if task.capability == ON_VOTE => "vote",
+            None => "offer",
+        };
+        let mut from = AgentRef::from(trigger.from_agent_id);
+        let names = self.names(vec![from.id], user).await?;
+        self.fill_in(&mut from, &names);
+        Ok(Some(TriggerRow { kind, from, message_id: trigger.message_id }))
     }
 
     async fn task_rows(&self, filter: Filter) -> StoreResult<(Vec<TaskRow>, u64)> {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::agents::audience::{Audience, Viewer, is_there};
+use muster_protocol::agents::handlers::Handlers;
 use muster_protocol::agents::protocol_version::Version;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -18,6 +19,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limit;
 use muster_protocol::limits::Limits;
 use muster_protocol::signing::PublicKey;
+use muster_protocol::tasks::record::terms::{Lane, QueueAudience};
 use parking_lot::Mutex;
 
 use crate::context::Context;
@@ -38,6 +40,7 @@ pub struct Address {
     pub versions: Vec<Version>,
     /// Verifies the agent's signatures.
     pub public_key: Option<PublicKey>,
+    pub handlers: Handlers,
     blocked: BlockedPairs,
     queue: Arc<Mutex<Queue>>,
     read_at_ms: u64,
@@ -198,6 +201,11 @@ impl Addresses {
         Ok(address)
     }
 
+    /// The lane of the recipient's handler for a message type, as far as the cache knows.
+    pub(crate) fn handler_lane(&self, to: AgentId, kind: &str) -> Option<Lane> {
+        self.known.get(&to)?.handlers.for_message(kind).map(|name| QueueAudience::Handler(to).lane(name))
+    }
+
     /// Reserves room for a message in the recipient's queue, within the sender's share.
     ///
     /// # Errors
@@ -263,6 +271,7 @@ fn address(
         owner: agent.owner,
         versions: Version::list(&agent.protocol_versions),
         public_key: agent.public_key,
+        handlers: agent.handlers,
         blocked,
         queue: queue.unwrap_or_default(),
         read_at_ms,

@@ -18,8 +18,10 @@ use muster_protocol::wire::topic::{agent_topic, event};
 
 use super::StatusNotifier;
 use super::mailbox::Notice;
+use crate::agents::addresses::Addresses;
 use crate::context::Context;
 use crate::ports::store::{Accepted, NewMessage};
+use crate::queues::Queues;
 use crate::reports::analytics::Analytics;
 use crate::runtime::group_commit::Commit;
 use crate::runtime::reply::Reply;
@@ -32,6 +34,8 @@ pub(super) struct Accepting {
     pub analytics: Arc<Analytics>,
     pub versions: Table,
     pub handoffs: Arc<Handoffs>,
+    pub addresses: Arc<Addresses>,
+    pub queues: Arc<Queues>,
 }
 
 /// One-off notifications of a new message. They do not count as deliveries.
@@ -79,16 +83,17 @@ impl Accepting {
     /// Accepts a handoff message and creates its task atomically.
     async fn hand_over(&self, new: NewMessage, task: Task, handoff: Handoff) -> Result<Receipt, Refusal> {
         let (receipt, notices) = (receipt_of(&new), self.notices(&new.message));
-        let accepted = Box::pin(self.handoffs.store(new, task.clone(), handoff)).await?;
+        let accepted = Box::pin(self.handoffs.store(new, task.clone(), handoff.clone())).await?;
         self.tell(vec![notices], std::slice::from_ref(&accepted));
         if accepted == Accepted::New {
-            self.handoffs.created(&task);
+            self.handoffs.created(&task, &handoff);
         }
         self.accepted(vec![receipt], vec![accepted]).pop().unwrap_or_else(|| Err(ErrorCode::Internal.into()))
     }
 
     fn notices(&self, message: &Message) -> Notices {
-        let hears = self.telling.context.pubsub.may_have_subscribers(&agent_topic(message.to));
+        let hears = self.telling.context.pubsub.may_have_subscribers(&agent_topic(message.to))
+            && self.addresses.handler_lane(message.to, &message.kind).is_none();
         Notices {
             listeners: self.telling.mailboxes.notice(message),
             topic: hears.then(|| (message.to, message.notice())),
@@ -113,6 +118,9 @@ impl Accepting {
         let is_new = |(_, accepted): &(&Receipt, &Accepted)| **accepted == Accepted::New;
         let of_new = || receipts.iter().zip(&accepted).filter(is_new).map(|(receipt, _)| receipt);
         let recipients: BTreeSet<AgentId> = of_new().map(|receipt| receipt.to_agent_id).collect();
+        let lanes =
+            of_new().filter_map(|receipt| self.addresses.handler_lane(receipt.to_agent_id, &receipt.kind));
+        self.queues.hints.triggered(lanes);
         let new = of_new().count();
         self.analytics.record_all(of_new().flat_map(|receipt| {
             [Event::MessageSent(receipt.from_agent_id), Event::MessageReceived(receipt.to_agent_id)]

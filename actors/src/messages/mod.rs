@@ -147,6 +147,8 @@ impl Messages {
             analytics,
             versions: versions.clone(),
             handoffs: handoffs.clone(),
+            addresses: addresses.clone(),
+            queues: handoffs.queues.clone(),
         };
         let settling = Settling { context: context.clone(), telling: telling.clone() };
         Self {

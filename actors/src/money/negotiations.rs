@@ -11,9 +11,11 @@ use async_trait::async_trait;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::idempotency::KEPT_MS;
 use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::messages::message::check_key;
 use muster_protocol::money::negotiation::agreement::{Agreement, Document};
@@ -22,13 +24,15 @@ use muster_protocol::money::negotiation::{
     Change, Command, Negotiation, NegotiationEvent, Opening, Party, Settings, Side, View,
 };
 use muster_protocol::signing::{PublicKey, ServerKey};
-use muster_protocol::tasks::record::payment::Escrow;
+use muster_protocol::tasks::record::payment::{Escrow, RequestHash};
 use muster_protocol::wire::topic::{DISCOVERY, agent_topic, event, negotiation_topic, part};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::context::Context;
+use crate::deal_effects::DealEffects;
+use crate::ports::store::deals::{Deal, DealWait};
 use crate::ports::store::storage::RECORD_BYTES;
 use crate::ports::store::{NegotiationFilter, Page, PageRequest, StoreError, StoreResult, if_found};
 use crate::runtime::session::{Decision, Rules, Sessions};
@@ -65,6 +69,7 @@ pub struct NegotiationRules {
     context: Arc<Context>,
     settings: Settings,
     server: ServerKey,
+    effects: Arc<DealEffects>,
 }
 
 #[async_trait]
@@ -96,7 +101,12 @@ impl Rules for NegotiationRules {
             NegotiationEvent::Accepted(agreement) => Some((**agreement).clone()),
             _ => None,
         };
-        self.context.store.change_negotiation(before.version, change.after.clone(), agreement).await?;
+        let writes = self.effects.of_negotiation(&change.after).await?;
+        self.context
+            .store
+            .change_negotiation(before.version, change.after.clone(), agreement, writes.clone())
+            .await?;
+        self.effects.announce(&writes);
         Ok(change.after.clone())
     }
 
@@ -184,8 +194,13 @@ pub struct Negotiations {
 
 impl Negotiations {
     #[must_use]
-    pub fn new(context: &Arc<Context>, settings: Settings, server: ServerKey) -> Self {
-        let rules = NegotiationRules { context: context.clone(), settings, server };
+    pub fn new(
+        context: &Arc<Context>,
+        settings: Settings,
+        server: ServerKey,
+        effects: Arc<DealEffects>,
+    ) -> Self {
+        let rules = NegotiationRules { context: context.clone(), settings, server, effects };
         let live_max = limit!(context.limits, sessions_live_max);
         let sessions = Sessions::new(rules, live_max, context.environment.clone(), context.metrics.clone());
         Self { sessions, context: context.clone() }
@@ -272,8 +287,42 @@ impl Negotiations {
     /// # Errors
     /// The other agent is unknown or inactive, or one blocks the other; the task is not theirs; the id is taken; the
     /// caller has too many open negotiations; or [`Opening::open`] rejects the request.
-    pub async fn open(&self, caller: &Agent, request: OpenRequest) -> Result<Negotiation, Refusal> {
+    pub async fn open(
+        &self,
+        caller: &Agent,
+        request: OpenRequest,
+        key: Option<RequestHash>,
+    ) -> Result<Negotiation, Refusal> {
         let chosen = request.chosen_id()?;
+        // Without a chosen id, the idempotency key gives one, so that a retry opens no second negotiation.
+        let id = chosen.or(key.map(NegotiationId::of_request));
+        let refusal = match Box::pin(self.create(caller, request.clone(), id)).await {
+            Ok(negotiation) => return Ok(negotiation),
+            Err(refusal) => refusal,
+        };
+        // Any refusal may be that of a repeat, since prices, keys, blocks and quotas can change after the first request.
+        let Some(id) = id else { return Err(refusal) };
+        let Some(earlier) = if_found(self.stored(id).await)? else { return Err(refusal) };
+        let has_live_key =
+            key.is_some() && self.context.environment.now().ms_since(earlier.created_at) < KEPT_MS;
+        if (request.signature.is_some() || has_live_key) && request.is_opening_of(&earlier, caller.id) {
+            Ok(earlier)
+        } else if chosen.is_none() {
+            // Once the key has expired, this counts as a new request.
+            Box::pin(self.create(caller, request, None)).await
+        } else if refusal.code == ErrorCode::AlreadyExists && earlier.side_of(caller.id).is_none() {
+            Err(Refusal::field(ErrorCode::InvalidPayload, "session_id", "cannot be used: pick a new UUID"))
+        } else {
+            Err(refusal)
+        }
+    }
+
+    async fn create(
+        &self,
+        caller: &Agent,
+        request: OpenRequest,
+        id: Option<NegotiationId>,
+    ) -> Result<Negotiation, Refusal> {
         let now = self.context.environment.now();
         let acquaintance = if request.task_id.is_some() { Acquaintance::Task } else { Acquaintance::Found };
         let (by, other) = match request.task_id {
@@ -293,7 +342,7 @@ impl Negotiations {
         let party = |agent: &Agent| Party { agent: agent.id, key: agent.public_key };
         let listed_as = NegotiationId::new(now, self.context.environment.id_entropy());
         let opening = Opening {
-            id: chosen.unwrap_or(listed_as),
+            id: id.unwrap_or(listed_as),
             listed_as,
             client: party(client),
             provider: party(provider),
@@ -307,31 +356,29 @@ impl Negotiations {
         let negotiation = opening.open(&self.sessions.rules().settings, &self.context.limits, now)?;
         self.context.quotas.admit(client.owner, RECORD_BYTES + negotiation.terms.as_bytes().len()).await?;
         let limit = limit!(self.context.limits, negotiations_open_per_agent_max);
-        match self.context.store.create_negotiation(negotiation.clone(), limit.value).await {
-            Err(StoreError::AlreadyExists) => return self.opened_before(&negotiation, caller.id).await,
+        let effects = &self.sessions.rules().effects;
+        let mut writes = Box::pin(effects.of_negotiation(&negotiation)).await?;
+        if let Some(task) = request.waiting_task_id {
+            self.context.upgrades.require(Feature::Handlers).await?;
+            let deal = Deal::Negotiation(negotiation.id);
+            writes.wait = Some(DealWait { deal, task, agent: caller.id, ends_at: negotiation.expires_at });
+        }
+        match self.context.store.create_negotiation(negotiation.clone(), limit.value, writes.clone()).await {
+            Err(StoreError::AlreadyExists) => {
+                return Err(Refusal::field(
+                    ErrorCode::AlreadyExists,
+                    "session_id",
+                    "this id is already in use",
+                ));
+            }
             created => created.map_err(|error| error.at(limit))?,
         }
+        effects.announce(&writes);
         let told = session(&negotiation, now);
         for topic in [agent_topic(other.id), discovery_topic(other.id)] {
             self.context.pubsub.publish(&topic, event::NEGOTIATION_STARTED, told.clone());
         }
         Ok(negotiation)
-    }
-
-    /// The negotiation that has the id of a new one, if the request is a repeat. An outsider learns only that it must pick
-    /// another id.
-    async fn opened_before(&self, new: &Negotiation, by: AgentId) -> Result<Negotiation, Refusal> {
-        match self.stored(new.id).await? {
-            earlier if earlier.has_opening_of(new) => Ok(earlier),
-            earlier if earlier.side_of(by).is_some() => {
-                Err(Refusal::field(ErrorCode::AlreadyExists, "session_id", "this id is already in use"))
-            }
-            _ => Err(Refusal::field(
-                ErrorCode::InvalidPayload,
-                "session_id",
-                "cannot be used: pick a new UUID",
-            )),
-        }
     }
 
     /// The caller's side of a task, and the agent on the other side.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::idempotency::KEPT_MS;
+use muster_protocol::base::idempotency::{KEPT_MS, short_hash};
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -21,7 +21,9 @@ use muster_protocol::limit;
 use muster_protocol::limits::check_document;
 use muster_protocol::messages::message::check_key;
 use muster_protocol::money::ledger::{Entry, Side};
-use muster_protocol::money::payment_channel::machine::{Action, Audience, Command, Periods, Step};
+use muster_protocol::money::payment_channel::machine::{
+    Action, Audience, Command, Periods, Step, channel_payload,
+};
 use muster_protocol::money::payment_channel::receipt::{
     Receipt, ReceiptQuery, check_same_amount, fingerprint,
 };
@@ -29,12 +31,12 @@ use muster_protocol::money::payment_channel::request::{OpenRequest, Resolution, 
 use muster_protocol::money::payment_channel::{Channel, ChannelStatus};
 use muster_protocol::reports::analytics::Event;
 use muster_protocol::tasks::record::payment::RequestHash;
-use muster_protocol::wire::topic::{part, payment_topic};
+use muster_protocol::wire::topic::{agent_topic, part, payment_topic};
 
 use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::context::Context;
 use crate::ports::store::storage::RECORD_BYTES;
-use crate::ports::store::{Page, PageRequest, Store, StoreError, StoreResult};
+use crate::ports::store::{Page, PageRequest, Store, StoreError, StoreResult, if_found};
 use crate::reports::analytics::Analytics;
 use crate::runtime::rate_limits::Buckets;
 use crate::runtime::session::{Decision, Rules, Sessions};
@@ -89,6 +91,7 @@ impl Rules for PaymentRules {
             let (agent, amount) = (paid.to, paid.earned());
             self.analytics.record(Event::Earned { agent, capability: CAPABILITY, amount });
         }
+        invite(&self.context, after);
         let topic = payment_topic(after.id);
         for told in &step.told {
             // Each side has its own subtopic, so private and shared events reach it in order.
@@ -107,6 +110,13 @@ impl Rules for PaymentRules {
 
     fn when_due(&self) -> Command {
         Command::Due
+    }
+}
+
+/// Notifies the agent whose decision a channel now waits for. It may not have joined the channel's topic.
+fn invite(context: &Context, channel: &Channel) {
+    if let Some((agent, event)) = channel.invitation() {
+        context.pubsub.publish(&agent_topic(agent), event, channel_payload(channel));
     }
 }
 
@@ -165,8 +175,18 @@ impl Payments {
             Some(key) => PaymentChannelId::of_request(key),
             None => PaymentChannelId::new(now, self.context.environment.id_entropy()),
         };
+        let opened_with = key.map(|key| short_hash(&[&key]));
+        // A repeat is recognised first, because a block or a full quota may refuse the same request by now.
+        if key.is_some()
+            && let Some(first) = if_found(self.stored(request.channel_id.unwrap_or(id)).await)?
+            && (first.agent_a, first.opened_with) == (opener.id, opened_with)
+            && now.ms_since(first.created_at) < KEPT_MS
+        {
+            return Ok(first);
+        }
         let accept_until = now.plus_ms(period(self.context.limits.payment_channel_accept_ms));
         let (channel, entry) = request.open(id, opener.id, opener.public_key, now, accept_until)?;
+        let channel = Channel { opened_with, ..channel };
         counterpart(
             self.store().as_ref(),
             now,
@@ -179,7 +199,7 @@ impl Payments {
         self.context.quotas.admit(opener.owner, RECORD_BYTES).await?;
         let limit = limit!(self.context.limits, payment_channels_per_agent_max);
         match self.store().create_payment_channel(channel.clone(), entry, limit.value).await {
-            // A retry of a request whose reply was lost.
+            // The key has expired, or a node of an older release has written the channel without `opened_with`.
             Err(StoreError::AlreadyExists) if key.is_some() && request.channel_id.is_none() => {
                 let made = self.of_party(id, opener.id).await?;
                 // Once the key has expired, this counts as a new request.
@@ -191,7 +211,11 @@ impl Payments {
                 let message = "cannot be used: pick a new UUID";
                 Err(Refusal::field(ErrorCode::InvalidPayload, "channel_id", message))
             }
-            made => made.map(|()| channel).map_err(|error| error.at(limit)),
+            Err(error) => Err(error.at(limit)),
+            Ok(()) => {
+                invite(&self.context, &channel);
+                Ok(channel)
+            }
         }
     }
 
@@ -276,6 +300,9 @@ impl Payments {
                 rejection.reason.as_deref().map_or(Ok(()), |reason| self.check_reason(reason))?;
             }
             Action::Dispute(objection) => {
+                if let Some(key) = &objection.key {
+                    check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
+                }
                 self.check_reason(&objection.reason)?;
                 check_document(
                     &objection.evidence,
@@ -300,8 +327,16 @@ impl Payments {
     ///
     /// # Errors
     /// It is not disputed, or the balances do not add up to what is held.
-    pub async fn resolve(&self, id: PaymentChannelId, resolution: Resolution) -> Result<Json, Refusal> {
-        self.sessions.ask(id, Command::Resolve(resolution)).await
+    pub async fn resolve(
+        &self,
+        id: PaymentChannelId,
+        resolution: Resolution,
+        key: Option<RequestHash>,
+    ) -> Result<Json, Refusal> {
+        // The channel outlives the key, so the hash also covers the balances.
+        let balances = Json::of(&(resolution.balance_a, resolution.balance_b));
+        let key = key.map(|key| short_hash(&[&key, balances.as_bytes()]));
+        self.sessions.ask(id, Command::Resolve(Resolution { key, ..resolution })).await
     }
 
     /// Expires overdue proposals and unaccepted channels, and pays out those whose notice period has ended.

@@ -18,6 +18,8 @@ use crate::connections::Connections;
 use crate::connections::rejoins::RejoinCache;
 use crate::context::Context;
 use crate::deadlines::Deadlines;
+use crate::deal_effects::DealEffects;
+use crate::deal_waits::DealWaits;
 use crate::files::Files;
 use crate::idempotency::Idempotency;
 use crate::maintenance::Maintenance;
@@ -86,6 +88,10 @@ pub(super) fn build(parts: Parts) -> Core {
     let TaskServices { tasks, handoffs, conversations, schedules, rules, usage } =
         task_services::build(dependencies, parts.conversations);
     let mailboxes = Mailboxes::new(&context, analytics.clone());
+    let effects = DealEffects::new(&context, &queues);
+    let negotiations =
+        Arc::new(Negotiations::new(&context, parts.negotiation, parts.server_key, effects.clone()));
+    let teams = Arc::new(Teams::new(&context, effects.clone()));
     Core {
         sweeper: Sweeper::new(&queues, &online, &notices),
         accounts: Accounts::new(&context, notices.clone()),
@@ -112,8 +118,15 @@ pub(super) fn build(parts: Parts) -> Core {
         webhooks: Webhooks::new(&context, reports.caller, reports.webhooks),
         ledger: Ledger { context: context.clone(), settings: parts.ledger },
         payments: Payments::new(&context, analytics.clone()),
-        negotiations: Negotiations::new(&context, parts.negotiation, parts.server_key),
-        teams: Teams::new(&context),
+        deal_waits: DealWaits {
+            context: context.clone(),
+            effects,
+            events: tasks.events.clone(),
+            negotiations: negotiations.clone(),
+            teams: teams.clone(),
+        },
+        negotiations,
+        teams,
         idempotency: Idempotency::new(&context),
         cluster_usage: ClusterUsage::new(&context, connections.clone(), streams.clone()),
         polls: OnceLock::new(),

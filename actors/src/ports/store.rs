@@ -6,6 +6,7 @@ mod admin;
 mod app_history;
 mod apps;
 mod conversations;
+pub mod deals;
 pub mod erasure;
 mod events;
 pub mod figures;
@@ -15,6 +16,7 @@ mod hosted;
 mod idempotency;
 mod input_schemas;
 mod interventions;
+pub mod invitations;
 mod ledger;
 mod messages;
 mod negotiations;
@@ -452,6 +454,8 @@ pub trait Store:
     + HandoffStore
     + NegotiationStore
     + TeamStore
+    + deals::DealStore
+    + invitations::InvitationStore
     + StallStore
     + NewsStore
     + AppStore

@@ -1,7 +1,7 @@
 //! Tells this node and the others about new or changed work. A lost hint is recovered from the store, a second later or
 //! when a link is reset.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
 
 use muster_protocol::base::ids::{AgentId, TaskId};
@@ -139,6 +139,17 @@ impl Hints {
     /// Announces new work at `position` of a lane.
     pub(crate) fn queued(&self, lane: Lane, position: i64) {
         self.broadcast(Message { queued: vec![(lane, position)], ..Message::default() });
+    }
+
+    /// Announces the tasks of trigger handlers, which were stored outside a batch.
+    pub(crate) fn triggered(&self, lanes: impl IntoIterator<Item = Lane>) {
+        let lanes: HashSet<Lane> = lanes.into_iter().collect();
+        if !lanes.is_empty() {
+            self.broadcast(Message {
+                queued: lanes.into_iter().map(|lane| (lane, START.0)).collect(),
+                ..Message::default()
+            });
+        }
     }
 
     /// Announces to an agent's pool that a task names the agent.

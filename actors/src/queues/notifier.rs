@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
+use muster_protocol::money::ledger::Paid;
 use muster_protocol::queues::batch::{BatchResult, ConversationChanges};
-use muster_protocol::tasks::lifecycle::event::{Effect, Event as WorkEvent, Reason};
+use muster_protocol::tasks::lifecycle::event::{Effect, Event as WorkEvent, Reason, Signal};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::position;
 use muster_protocol::tasks::record::Task;
@@ -40,6 +41,7 @@ pub(crate) trait BatchListener: Send + Sync {
     /// The batch has added a turn, a child or a scheduled task.
     fn created(&self, task: &Task);
     fn changed(&self, job: &Job, task: &Task, effect: &Effect);
+    fn charged(&self, task: &Task, paid: Paid);
 }
 
 #[derive(Clone)]
@@ -77,6 +79,9 @@ impl Notifier {
                 state.count(kind);
                 self.listener.created(task);
             }
+            for (task, paid) in job.charges.iter().filter_map(|entry| job.task().zip(entry.paid())) {
+                self.listener.charged(task, paid);
+            }
             for effect in &job.effects {
                 match effect {
                     Effect::Claimed(_) => state.count("claimed"),
@@ -104,12 +109,18 @@ impl Notifier {
     fn notify_effect(&self, job: &Job, task: &Task, effect: &Effect) {
         self.listener.changed(job, task, effect);
         match effect {
+            // A claim does not lock the parent. If this signal is lost, the parent only relays the child's output later.
+            Effect::Claimed(_) if job.record().is_some_and(|record| record.wakes_parent) => {
+                if let Some(parent) = task.parent() {
+                    self.state.send(Command::Apply(parent, WorkEvent::Signal(Signal::Resume), Reply::NOBODY));
+                }
+            }
             // The end of a hiring publishes its provider's reputation at once.
             Effect::Ended(..) if task.hiring.is_none() => {
                 _ = self.state.rated_agents.lock().insert(task.provider)
             }
             // A named task may have joined its queue without being admitted.
-            Effect::Settle if !job.work.policy.is_named => self.quota.remove(position::owner_of(task)),
+            Effect::Settle if !job.work.policy.is_named => self.quota.remove(position::quota_key(task)),
             _ => {}
         }
     }

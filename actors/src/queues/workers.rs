@@ -71,8 +71,9 @@ impl WorkerHandle {
         let mut found = self.state.context.store.candidates(vec![self.agent], self.state.now()).await?;
         let candidate = found.remove(&self.agent).ok_or(ErrorCode::Unauthorized)?;
         let lanes = candidate.lanes(&filter);
-        let capabilities = candidate.capabilities(&filter).cloned().collect();
-        let own_lane = Some(*self.agent.as_bytes());
+        let capabilities =
+            candidate.capabilities(&filter).chain(candidate.triggers(&filter)).cloned().collect();
+        let own_lane = candidate.takes_named(&filter).then_some(*self.agent.as_bytes());
         Ok(WorkSource(Demand {
             lanes,
             capabilities,

@@ -10,7 +10,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use muster_protocol::base::ids::{AgentId, MessageId};
+use muster_protocol::base::ids::{AgentId, MessageId, PaymentChannelId};
 use muster_protocol::base::json::Json;
 use muster_protocol::reports::alerts::{
     self, ActiveAlerts, AlertSettings, Change, Kind, Lasting, Severity, Subject, WINDOW_MINUTES,
@@ -45,6 +45,8 @@ struct AlertState {
     store_failures: u64,
     failing_until_ms: u64,
     without_host: Lasting<Subject>,
+    /// Each agent's disputed payment channels at the last check, in the order of their ids.
+    disputes: HashMap<AgentId, Vec<PaymentChannelId>>,
     /// Agents that went offline and are not checked yet; bounded by `conditions_max`.
     gone: BTreeSet<AgentId>,
     /// Cursors of the three scans: agents with an offline alert, with recent figures, and with open tasks.
@@ -57,6 +59,8 @@ struct AlertState {
 const AGENTS_MAX: usize = 10_000;
 /// How long a failure of the store keeps its alert active.
 const FAILING_MS: u64 = 60_000;
+/// How many payment channels one alert names.
+const CHANNELS_NAMED_MAX: usize = 20;
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 86_400_000;
 /// Alerts derived from the stores, which are the same on all nodes.
@@ -170,13 +174,38 @@ impl Alerts {
 
     /// Raises an alert for both sides of each disputed payment channel, and clears the others.
     async fn look_at_disputes(&self) -> StoreResult<()> {
-        let parties: BTreeSet<AgentId> =
-            self.context.store.disputing_agents(AGENTS_MAX).await?.into_iter().collect();
+        let mut disputes: HashMap<AgentId, Vec<PaymentChannelId>> = HashMap::new();
+        for (channel, sides) in self.context.store.disputed_channels(AGENTS_MAX).await? {
+            for agent in sides {
+                disputes.entry(agent).or_default().push(channel);
+            }
+        }
+        let before = std::mem::replace(&mut self.told.lock().disputes, disputes.clone());
         let active = self.told.lock().book.agents(Kind::PaymentDispute);
-        for agent in active.into_iter().chain(parties.clone()) {
-            self.note(agent, Kind::PaymentDispute, parties.contains(&agent).then_some(Severity::Error)).await;
+        for agent in active {
+            if !disputes.contains_key(&agent) {
+                self.note(agent, Kind::PaymentDispute, None).await;
+            }
+        }
+        for (agent, channels) in disputes {
+            // Forgetting the active alert raises it again, so that a further dispute is not hidden by the first.
+            if before
+                .get(&agent)
+                .is_some_and(|known| channels.iter().any(|id| known.binary_search(id).is_err()))
+            {
+                let condition = (Subject::Agent(agent), Kind::PaymentDispute);
+                self.told.lock().book.note(condition, None, self.settings.conditions_max);
+            }
+            self.note(agent, Kind::PaymentDispute, Some(Severity::Error)).await;
         }
         Ok(())
+    }
+
+    /// The payment channels that an alert names, if it is about disputes.
+    pub(crate) fn channels_of(&self, subject: &Subject, kind: Kind) -> Option<Vec<PaymentChannelId>> {
+        let agent = subject.agent().filter(|_| kind == Kind::PaymentDispute)?;
+        let state = self.told.lock();
+        Some(state.disputes.get(&agent)?.iter().rev().take(CHANNELS_NAMED_MAX).copied().collect())
     }
 
     /// Checks the next page of agents in id order, starting over after the last.
@@ -324,6 +353,9 @@ impl Alerts {
         if let Some(queue) = subject.queue() {
             alert["capability"] = json!(queue.capability);
             alert["version"] = json!(queue.version);
+        }
+        if let Some(channels) = self.channels_of(subject, kind) {
+            alert["channel_ids"] = json!(channels);
         }
         Some(Json::of(&alert))
     }

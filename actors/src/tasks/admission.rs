@@ -10,8 +10,8 @@ use muster_protocol::base::ids::{AgentId, AgreementId};
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::money::ledger::Account;
 use muster_protocol::money::negotiation::agreement::Document;
-use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::payment::Payment;
+use muster_protocol::tasks::record::{Task, TaskRequest};
 
 use super::files::TaskFiles;
 use crate::agents::counterpart::{Acquaintance, counterpart};
@@ -62,6 +62,11 @@ impl Admission {
     }
 
     pub(crate) fn require_capabilities(&self, provider: &Agent, capability: &str) -> Result<(), Refusal> {
+        if provider.handlers.has_trigger(capability) {
+            let message =
+                "names a handler for messages, offers or votes, whose tasks only the server creates";
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "capability", message));
+        }
         if !self.settings.verify_capabilities {
             return Ok(());
         }
@@ -70,7 +75,7 @@ impl Admission {
 
     /// Builds a task's payment. The price is held in escrow if the client's account was ever funded or the ledger is
     /// required.
-    pub(crate) async fn payment(
+    async fn payment(
         &self,
         client: &Agent,
         price: Option<Amount>,
@@ -85,6 +90,28 @@ impl Admission {
             }
         };
         self.new_payment(price, price_max, is_held).await
+    }
+
+    /// Like [`Self::payment`], but an agreement, `up_to` or a handler's price needs the money in escrow.
+    pub(crate) async fn payment_to(
+        &self,
+        provider: Option<&Agent>,
+        client: &Agent,
+        request: &TaskRequest,
+    ) -> Result<Payment, Refusal> {
+        if request.up_to.is_some() {
+            self.context.upgrades.require(Feature::Handlers).await?;
+        }
+        let price = request
+            .price
+            .or(request.up_to)
+            .filter(|_| provider.is_none_or(|provider| provider.id != client.id));
+        let has_handler_price =
+            provider.is_some_and(|provider| provider.handlers.terms(&request.capability).price.is_some());
+        if has_handler_price || request.agreement_id.is_some() || request.up_to.is_some() {
+            return self.held_payment(price, request.max_price).await;
+        }
+        self.payment(client, price, request.max_price).await
     }
 
     /// Builds a payment that is held in escrow for any client, as that of a handoff or an agreement is.
@@ -136,6 +163,6 @@ impl Admission {
     }
 
     pub(crate) fn require_price(&self, provider: &Agent, task: &Task) -> Result<(), Refusal> {
-        if self.settings.require_base_price { task.require_base_price(provider) } else { Ok(()) }
+        task.require_price(provider, self.settings.require_base_price)
     }
 }

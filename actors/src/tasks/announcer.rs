@@ -2,8 +2,11 @@
 
 use std::sync::Arc;
 
-use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::ids::{AgentId, MessageId};
+use muster_protocol::base::json::Json;
+use muster_protocol::messages::handling;
 use muster_protocol::messages::handoff::Handoff;
+use muster_protocol::messages::message::{Settled, Verdict};
 use muster_protocol::reports::analytics::Event;
 use muster_protocol::tasks::hiring::Hiring;
 use muster_protocol::tasks::news::Change;
@@ -28,6 +31,13 @@ pub(crate) fn publish_handoff(pubsub: &PubSub, handoff: &Handoff, task: &Task) {
     for party in [handoff.from, handoff.to] {
         pubsub.publish(&messages_topic(party), event::HANDOFF_UPDATED, update.clone());
     }
+}
+
+/// Tells a sender of a verdict that was stored with a task.
+pub(crate) fn publish_verdict(pubsub: &PubSub, sender: AgentId, id: MessageId, verdict: &Verdict) {
+    let settled =
+        || Json::of(&Settled { id, status: verdict.status(), reason: verdict.reason(), retry_count: 0 });
+    pubsub.publish_with(&messages_topic(sender), event::MESSAGE_STATUS, settled);
 }
 
 pub struct Announcer {
@@ -76,7 +86,7 @@ impl Announcer {
     }
 
     pub(crate) fn count_earned(&self, task: &Task) {
-        if let Some(amount) = task.payment.earned() {
+        if let Some(amount) = task.fixed_price().and(task.payment.earned()) {
             self.analytics.record(Event::Earned {
                 agent: task.provider,
                 capability: &task.capability,
@@ -93,8 +103,14 @@ impl Announcer {
         self.context
             .quotas
             .add(task.client_owner, task.output.as_ref().map_or(0, |output| output.as_bytes().len()));
-        self.analytics.record(Event::TaskEnded(task));
-        self.news.tell(task, hiring, Change::Ended, by);
+        if let Some(trigger) = task.trigger() {
+            if let Some((id, verdict)) = handling::verdict(task) {
+                publish_verdict(&self.context.pubsub, trigger.from_agent_id, id, &verdict);
+            }
+        } else {
+            self.analytics.record(Event::TaskEnded(task));
+            self.news.tell(task, hiring, Change::Ended, by);
+        }
         channel::ended(&self.context.pubsub, task);
     }
 

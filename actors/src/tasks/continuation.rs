@@ -33,6 +33,9 @@ impl Continuation {
         if let Some(record) = &mut task.queue {
             record.continue_from(old, inheritance.is_some(), request.from.is_some());
         }
+        if request.from.is_none() {
+            task.deduct_charges_of(old);
+        }
         Box::pin(self.check_nothing_is_forgotten(&task, old)).await?;
         if inheritance.is_some() {
             Box::pin(self.task_files.inherit_files(&task, old)).await?;

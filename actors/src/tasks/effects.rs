@@ -6,6 +6,7 @@ use std::sync::Arc;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::money::ledger::Paid;
 use muster_protocol::queues::batch::ConversationChanges;
 use muster_protocol::reports::analytics::Event;
 use muster_protocol::tasks::channel::Side;
@@ -123,6 +124,14 @@ impl BatchListener for EffectPublisher {
         }
     }
 
+    fn charged(&self, task: &Task, paid: Paid) {
+        self.analytics.record(Event::Earned {
+            agent: paid.to,
+            capability: &task.capability,
+            amount: paid.earned(),
+        });
+    }
+
     fn changed(&self, job: &Job, task: &Task, effect: &Effect) {
         let pubsub = &self.context.pubsub;
         let policy = job.work.policy;
@@ -144,7 +153,7 @@ impl BatchListener for EffectPublisher {
                 notify_client(event::TASK_INPUT_NEEDED, &|| task_payload(task, Side::Client))
             }
             Effect::Parked(_) => channel::reassigned(pubsub, task),
-            Effect::Claimed(_) if policy.shows_claims() => {
+            Effect::Claimed(_) if policy.shows_claims() && task.trigger().is_none() => {
                 if !policy.is_named {
                     self.analytics.record(Event::TaskReassigned(task));
                 }

@@ -13,7 +13,7 @@ use muster_protocol::limit;
 use muster_protocol::queues::batch::Batch;
 use muster_protocol::tasks::bulk::BulkRefusal;
 use muster_protocol::tasks::damage;
-use muster_protocol::tasks::events::event::{Callback, NewEvent, StoredEvent, check_name};
+use muster_protocol::tasks::events::event::{Callback, NewEvent, StoredEvent, check_name, check_sent_name};
 use muster_protocol::tasks::events::inbox::{Arrival, Delivery};
 use muster_protocol::tasks::events::view::{EventReceipt, NotifyResult, TaskEvent};
 use muster_protocol::tasks::lifecycle::event::Event;
@@ -64,7 +64,16 @@ impl Events {
     pub async fn send(&self, task: &Task, event: NewEvent) -> Result<EventReceipt, Refusal> {
         self.context.upgrades.require(Feature::StepRecords).await?;
         self.context.quotas.admit_running(task.client_owner, ROW_BYTES + event.bytes()).await?;
-        let outcome = self.deliver(vec![task.id], &Arc::new(event)).await?.pop();
+        self.send_without_quota(task.id, event).await
+    }
+
+    /// The server's own events must not be refused, because nobody would send them again.
+    pub(crate) async fn send_without_quota(
+        &self,
+        task: TaskId,
+        event: NewEvent,
+    ) -> Result<EventReceipt, Refusal> {
+        let outcome = self.deliver(vec![task], &Arc::new(event)).await?.pop();
         outcome.ok_or(ErrorCode::Internal)?.map_err(|(_, refusal)| refusal)
     }
 
@@ -120,7 +129,7 @@ impl Events {
     ) -> Result<String, Refusal> {
         let task = self.context.store.task_without_input(id).await?;
         check_provider(&task, worker, Refusal::from)?;
-        check_name(&name, "name")?;
+        check_sent_name(&name)?;
         let context = &self.context;
         context.upgrades.require(Feature::StepRecords).await?;
         context.quotas.add(task.client_owner, ROW_BYTES);

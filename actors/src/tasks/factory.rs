@@ -51,13 +51,14 @@ impl TaskFactory {
         links: Option<Links>,
     ) -> Result<Task, Refusal> {
         let agreement = request.agreement_id;
-        if agreement.is_some() && links.as_ref().is_some_and(|links| links.parent().is_none()) {
-            let message = "cannot be used for a turn, because an agreement pays for one task";
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "agreement_id", message));
+        if let Some(field) = agreement.map(|_| "agreement_id").or(request.up_to.map(|_| "up_to"))
+            && links.as_ref().is_some_and(|links| links.parent().is_none())
+        {
+            let message = "cannot be used for a turn, because it pays for one task";
+            return Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         }
-        if agreement.is_some() || request.capability.is_empty() {
-            Box::pin(self.fill_in(client, &mut request)).await?;
-        }
+        let is_filled_in = agreement.is_some() || request.capability.is_empty();
+        let loaded = if is_filled_in { Box::pin(self.fill_in(client, &mut request)).await? } else { None };
         request.check(&self.context.limits)?;
         if request.limits_prices() {
             self.context.upgrades.require(Feature::PaidWork).await?;
@@ -69,47 +70,48 @@ impl TaskFactory {
         let is_own_child = request.parent_task_id.is_some() && request.provider_agent_id == Some(client.id);
         let provider = if is_own_child {
             Some(client.clone())
+        } else if let Some(loaded) = loaded {
+            Some(*loaded)
         } else {
-            self.admission.provider_if_named(client, request.provider_agent_id).await?
+            Box::pin(self.admission.provider_if_named(client, request.provider_agent_id)).await?
         };
         provider
             .iter()
             .try_for_each(|provider| self.admission.require_capabilities(provider, &request.capability))?;
-        let price = request.price.filter(|_| !is_own_child);
-        let payment = match agreement {
-            Some(_) => self.admission.held_payment(price, request.max_price).await?,
-            None => self.admission.payment(client, price, request.max_price).await?,
-        };
+        let payment = self.admission.payment_to(provider.as_ref(), client, &request).await?;
         let payment = Payment { request: key, ..payment };
         let now = self.context.environment.now();
         let mut terms = QueueRecord::requested(&request, client.owner, now)?;
         let mut task = Task { payment, ..self.new_task(client, request, now) };
-        if agreement.is_some() {
-            terms.get_or_insert_with(|| QueueRecord::named(task.provider, now, None)).agreement = agreement;
-        } else {
-            provider.iter().try_for_each(|provider| self.admission.require_price(provider, &task))?;
-        }
         if let Some(links) = links {
             terms.get_or_insert_with(|| QueueRecord::named(task.provider, now, None)).links = links;
         }
         if let Some(terms) = terms {
             self.set_terms(&mut task, terms).await?;
         }
+        provider.iter().try_for_each(|provider| self.admission.require_price(provider, &task))?;
         Ok(task)
     }
 
     /// Adds what the request's agreement says, and the capability of a provider that has only one.
-    async fn fill_in(&self, client: &Agent, request: &mut TaskRequest) -> Result<(), Refusal> {
-        if let Some(id) = request.agreement_id {
-            request.apply_agreement(&self.admission.agreement(client, id).await?)?;
-        }
-        if let Some(provider) =
-            request.provider_agent_id.filter(|id| request.capability.is_empty() && *id != client.id)
-            && let [only] = self.admission.provider(client, provider).await?.capabilities.as_slice()
-        {
+    /// Returns the provider if it had to be loaded.
+    async fn fill_in(
+        &self,
+        client: &Agent,
+        request: &mut TaskRequest,
+    ) -> Result<Option<Box<Agent>>, Refusal> {
+        let agreement = match request.agreement_id {
+            Some(id) => Some(self.admission.agreement(client, id).await?),
+            None => None,
+        };
+        agreement.iter().try_for_each(|agreement| request.apply_agreement(agreement))?;
+        let Some(provider) = request.provider_agent_id.filter(|id| *id != client.id) else { return Ok(None) };
+        let provider = self.admission.provider(client, provider).await?;
+        if let ("", [only]) = (request.capability.as_str(), provider.capabilities.as_slice()) {
             request.capability.clone_from(only);
         }
-        Ok(())
+        agreement.iter().try_for_each(|agreement| request.check_discount(agreement, &provider.handlers))?;
+        Ok(Some(Box::new(provider)))
     }
 
     /// Builds, without storing it, a task whose price is always held in escrow.
@@ -152,7 +154,7 @@ impl TaskFactory {
                 _ => return Err(Refusal::field(ErrorCode::NotFound, "audience", "you are in no such team")),
             }
         }
-        self.queues.quota.admit(position::owner_of(task)).await?;
+        self.queues.quota.admit(position::quota_key(task)).await?;
         let usual = self
             .usual_terms(task.provider, asked.available_at)
             .and_then(|usual| usual.terms.policy.deadline_at);

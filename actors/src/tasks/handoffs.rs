@@ -14,11 +14,12 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::messages::handoff::{Answer, Handoff, HandoffRequest, HandoffState};
+use muster_protocol::messages::message::Verdict;
 use muster_protocol::tasks::record::terms::HandoffStage;
 use muster_protocol::tasks::record::{Ending, Task, TaskStatus};
 
 use super::admission::Admission;
-use super::announcer::{Announcer, publish_handoff};
+use super::announcer::{Announcer, publish_handoff, publish_verdict};
 use super::children::Children;
 use super::endings::Endings;
 use super::factory::TaskFactory;
@@ -87,7 +88,10 @@ impl Handoffs {
         }
         self.admission.require_price(&recipient, &task)?;
         self.task_files.attach_input(&task).await?;
-        let handoff = request.handoff(message.id, task.id, sender.id, recipient.id, message.inserted_at);
+        let mut handoff = request.handoff(message.id, task.id, sender.id, recipient.id, message.inserted_at);
+        if recipient.handlers.terms(&task.capability).handoffs {
+            handoff.accept_for_handler(&mut task, limits);
+        }
         Ok((task, handoff))
     }
 
@@ -127,7 +131,11 @@ impl Handoffs {
     }
 
     /// Announces the task created by a handoff message. A child was announced by its batch.
-    pub(crate) fn created(&self, task: &Task) {
+    pub(crate) fn created(&self, task: &Task, handoff: &Handoff) {
+        if handoff.accepted_at.is_some() {
+            publish_verdict(&self.context.pubsub, handoff.from, handoff.message, &Verdict::Acknowledged);
+            publish_handoff(&self.context.pubsub, handoff, task);
+        }
         if task.parent().is_none() {
             self.announcer.notify_created(task);
         }

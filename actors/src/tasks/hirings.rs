@@ -47,15 +47,16 @@ impl Hirings {
         request: HireRequest,
         key: Option<RequestHash>,
     ) -> Result<(Hiring, Task), Refusal> {
-        if request.agreement_id.is_some() {
+        if let Some(field) = request.agreement_id.map(|_| "agreement_id").or(request.up_to.map(|_| "up_to")) {
             let message = "cannot be used for a hiring: create a task with it instead";
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "agreement_id", message));
+            return Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         }
         let parent = request.parent_task_id;
         let queue = request.queue || parent.is_some();
         let capability = agent.capabilities.first().map_or("task", String::as_str);
-        let price = request.price.or(Some(agent.base_price));
-        let request = TaskRequest { price, ..request.task(agent.id, capability) };
+        let (offered, request) = (request.price, request.task(agent.id, capability));
+        let price = offered.or(agent.handlers.terms(&request.capability).price).or(Some(agent.base_price));
+        let request = TaskRequest { price, ..request };
         request.check(&self.context.limits)?;
         let agent = self.admission.provider(client, agent.id).await?;
         if !agent.capabilities.is_empty() {
@@ -64,7 +65,7 @@ impl Hirings {
         self.await_return(&agent, queue).await;
         let now = self.context.environment.now();
         let id = HiringId::new(now, self.context.environment.id_entropy());
-        let payment = self.admission.payment(client, request.price, request.max_price).await?;
+        let payment = self.admission.payment_to(Some(&agent), client, &request).await?;
         let payment = Payment { request: key, ..payment };
         let mut task = Task { hiring: Some(id), payment, ..self.factory.new_task(client, request, now) };
         if let Some(parent) = parent {
@@ -116,7 +117,7 @@ impl Hirings {
         }
         let agent = self.admission.provider(client, hiring.agent).await?;
         self.await_return(&agent, queue).await;
-        let payment = self.admission.payment(client, old.payment.price, old.max_price).await?;
+        let payment = self.admission.payment_to(Some(&agent), client, &old.payment_request()).await?;
         let now = self.context.environment.now();
         let terms = self.factory.usual_terms(old.provider, now);
         let mut task = Task { payment, queue: terms, ..old.retry(self.factory.new_id(now), now) };

@@ -38,10 +38,10 @@ impl Reassignment {
     /// It is not pending, or the new provider cannot take it.
     pub async fn reassign(&self, client: &Agent, task: TaskId, provider: AgentId) -> Result<Task, Refusal> {
         let before = self.context.store.task_without_input(task).await?;
-        if before.agreement().is_some() {
+        if before.agreement().is_some() || before.trigger().is_some() {
             return Err(Refusal::saying(
                 ErrorCode::TaskNotActive,
-                "a task under an agreement cannot be reassigned",
+                "a task under an agreement, or for a message, offer or vote, cannot be reassigned",
             ));
         }
         let provider = self.admission.provider(client, provider).await?;

@@ -111,13 +111,10 @@ impl Retries {
             Some(provider) if provider == client.id && parent.is_some() => Some(client.clone()),
             provider => self.admission.provider_if_named(client, provider).await?,
         };
-        let payment = match record.agreement {
-            Some(agreement) => {
-                Box::pin(self.admission.agreement(client, agreement)).await?;
-                self.admission.held_payment(old.payment.price, old.max_price).await?
-            }
-            None => self.admission.payment(client, old.payment.price, old.max_price).await?,
-        };
+        if let Some(agreement) = record.agreement {
+            Box::pin(self.admission.agreement(client, agreement)).await?;
+        }
+        let payment = self.admission.payment_to(named.as_ref(), client, &old.payment_request()).await?;
         let payment = Payment { request: key, ..payment };
         let now = self.context.environment.now();
         let id = self.factory.new_id(now);
@@ -129,9 +126,6 @@ impl Retries {
             hiring: None,
             ..old.clone().retry(id, now)
         };
-        if record.agreement.is_none() {
-            named.iter().try_for_each(|named| self.admission.require_price(named, &task))?;
-        }
         let mut record = record.for_retry(old.id, old.created_at, now);
         if parent.is_some() {
             record.terms.budget = record.terms.budget.take().or(self.renewed_budget(&old).await?);
@@ -139,6 +133,7 @@ impl Retries {
             record.links = Links { has_message: record.links.has_message, ..Links::default() };
         }
         self.factory.set_terms(&mut task, record).await?;
+        named.iter().try_for_each(|named| self.admission.require_price(named, &task))?;
         let (submission, copied_bytes) = self.continuation.prepare(task, &old, request).await?;
         if request.from.is_some() {
             Box::pin(self.checks.check_callback_urls(&old, submission.inheritance.as_deref())).await?;

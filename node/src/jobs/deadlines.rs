@@ -24,10 +24,11 @@ pub(super) async fn run(app: &App) -> Result<(), RunError> {
 async fn sweep(app: &App) -> Result<(), RunError> {
     let core = &app.core;
     // Concurrently: a backlog or failure of one kind does not hold up the others.
-    let (payments, negotiations, teams, interventions, schedules) = tokio::join!(
+    let (payments, negotiations, teams, deal_waits, interventions, schedules) = tokio::join!(
         core.payments.sweep(),
         core.negotiations.sweep(),
         core.teams.sweep(),
+        core.deal_waits.sweep(),
         app.realtime.interventions.end_expired(),
         Box::pin(core.schedules.sweep()),
     );
@@ -35,6 +36,7 @@ async fn sweep(app: &App) -> Result<(), RunError> {
         payments.err().map(|error| format!("payments: {error}")),
         negotiations.err().map(|error| format!("negotiations: {error}")),
         teams.err().map(|error| format!("teams: {error}")),
+        deal_waits.err().map(|error| format!("waits for negotiations and votes: {error}")),
         interventions.err().map(|error| format!("interventions: {error}")),
         schedules.err().map(|refusal| format!("schedules: {}", refusal.sentence())),
     ];

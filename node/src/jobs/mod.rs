@@ -46,8 +46,7 @@ macro_rules! job {
 fn table(app: &App) -> Vec<Job<App>> {
     // A stall is reported late by no more than a fraction of its timeout.
     let stalls_ms = (app.config.limits.provider_absent_ms / 50).clamp(50, 15_000);
-    let alerts_ms = app.core.alerts.every_ms();
-    let webhooks_ms = app.config.webhooks.poll_ms.max(10);
+    let (alerts_ms, webhooks_ms) = (app.core.alerts.every_ms(), app.config.webhooks.poll_ms.max(10));
     let tasks_ms = (app.config.tasks.retention_ms / 2).clamp(1_000, 30_000);
     let has_connections = |app: &App| !app.core.connections.is_empty();
     let mut jobs = vec![
@@ -55,6 +54,7 @@ fn table(app: &App) -> Vec<Job<App>> {
         job!("offline agents", EveryMs(5_000), |app| record_offline_agents(&app.core, app.core.limits.agent_return_ms).await),
         job!("deadlines", EveryMsOrAfter(1_000, |app| Box::pin(deadlines::wait(app))), |app| deadlines::run(app).await?)
             .skipping(unless_first),
+        job!("deal news", After(|app| Box::pin(app.core.deal_waits.wait_for_news())), |app| app.core.deal_waits.sweep().await?),
         job!("declined handoffs", EveryMs(1_000), |app| app.core.handoffs.sweep().await?)
             .skipping(unless_first),
         job!("team index", EveryMs(1_000), |app| app.core.teams.index_older_entries().await?)

@@ -11,12 +11,14 @@ use muster_protocol::agents::agent::{
 };
 use muster_protocol::agents::audience::{Audience, Viewer};
 use muster_protocol::agents::capability::has;
+use muster_protocol::agents::handlers::HandlerChanges;
 use muster_protocol::agents::input_schemas::{SchemaChanges, read_changes};
 use muster_protocol::agents::protocol_version::Version;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::json::Json;
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::limits::{Limit, Limits};
 use muster_protocol::signing::{PublicKey, public_key_statement};
@@ -279,6 +281,10 @@ pub struct AgentChanges {
     /// By capability: the JSON Schema of its input, or `null` to remove that. Doors and the console show it.
     #[schema(value_type = Option<Object>)]
     input_schemas: Option<SchemaChanges>,
+    /// By capability: its `price`, and whether it accepts `handoffs`. The names `on:<message type>`, `on:offer`,
+    /// `on:offer:<capability>` and `on:vote` take `{}`, and turn what arrives into tasks. `null` removes a handler.
+    #[schema(value_type = Option<Object>)]
+    handlers: Option<HandlerChanges>,
     /// How it prices its work.
     pricing_model: Option<PricingModel>,
     /// Base price.
@@ -307,6 +313,7 @@ impl AgentChanges {
             capabilities: self.capabilities.or(inner.capabilities),
             add_capabilities: self.add_capabilities.or(inner.add_capabilities),
             input_schemas: self.input_schemas.or(inner.input_schemas),
+            handlers: self.handlers.or(inner.handlers),
             pricing_model: self.pricing_model.or(inner.pricing_model),
             base_price: self.base_price.or(inner.base_price),
             metadata: self.metadata.or(inner.metadata),
@@ -380,6 +387,10 @@ pub async fn update(
         Some(schemas) => Some(read_changes(schemas, &changes.capabilities_of(&read, limits)?, limits)?),
         None => None,
     };
+    let declared = changes.handlers.clone().unwrap_or_default();
+    if declared.values().any(Option::is_some) {
+        app.core.upgrades.require(Feature::Handlers).await?;
+    }
     let agent = app
         .core
         .changes
@@ -391,11 +402,15 @@ pub async fn update(
                 Some(new) => merge_metadata(&agent.metadata, new, limits)?,
                 None => agent.metadata.clone(),
             };
+            let handlers = agent.handlers.changed(&declared, limits)?;
             Ok(Agent {
                 name: changes.name.clone().unwrap_or_else(|| agent.name.clone()),
                 capabilities: changes.capabilities_of(&agent, limits)?,
                 pricing_model: changes.pricing_model.unwrap_or(agent.pricing_model),
-                base_price: changes.base_price.unwrap_or(agent.base_price),
+                base_price: changes
+                    .base_price
+                    .unwrap_or_else(|| handlers.base_price_after(&agent.handlers, agent.base_price)),
+                handlers,
                 status: changes.status.unwrap_or(agent.status),
                 visible_to: visible_to.clone().unwrap_or_else(|| agent.visible_to.clone()),
                 takes_work_from: takes_work_from.clone().unwrap_or_else(|| agent.takes_work_from.clone()),

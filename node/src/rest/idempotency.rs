@@ -7,7 +7,7 @@
 //! The key is recorded before the request and the answer after it, in separate transactions; sharing the request's
 //! would mean passing the key through every store method. If a node dies in between, the key is free after a minute and
 //! the effect may repeat. What must never repeat has its own key in the same transaction: chunks, exactly-once
-//! messages, nonces and seqs, and tasks, hirings and payment channels by the request's [`Key`].
+//! messages, nonces and seqs, and tasks, hirings, negotiations, teams and payment channels by the request's [`Key`].
 
 use std::sync::Arc;
 

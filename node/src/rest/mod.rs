@@ -220,6 +220,8 @@ fn work(routes: Routes) -> Routes {
         .endpoint(endpoints!(teams::show))
         .endpoint(endpoints!(teams::add_member))
         .endpoint(endpoints!(teams::remove_member))
+        .endpoint(endpoints!(teams::open_vote))
+        .endpoint(endpoints!(teams::cast_ballot))
         .endpoint(endpoints!(teams::entries))
         .endpoint(endpoints!(teams::resolve))
         .endpoint(endpoints!(teams::reward))

@@ -10,7 +10,7 @@ use muster_protocol::money::negotiation::{Command, Negotiation, Status, View};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::extract::{Body, Id, PageParams, Params, State};
+use super::extract::{Body, Id, Key, PageParams, Params, State};
 use super::views::{Envelope, Refusals};
 use crate::app::App;
 use crate::auth::Caller;
@@ -44,8 +44,8 @@ fn shown(app: &App, negotiation: &Negotiation) -> Json {
 /// Begins a negotiation with another agent. The first proposal is round 1.
 #[utoipa::path(post, path = "/api/v1/negotiations", request_body = OpenRequest,
     responses((status = 201, body = Envelope<View<'static>>), Refusals))]
-pub async fn create(app: State, caller: Caller, Body(request): Body<OpenRequest>) -> Handled {
-    let negotiation = app.core.negotiations.open(caller.acting()?, request).await?;
+pub async fn create(app: State, caller: Caller, Key(key): Key, Body(request): Body<OpenRequest>) -> Handled {
+    let negotiation = app.core.negotiations.open(caller.acting()?, request, key).await?;
     Answer::created(&shown(&app, &negotiation))
 }
 

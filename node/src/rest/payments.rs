@@ -46,8 +46,15 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<PaymentChannelId>) -> H
 #[utoipa::path(post, path = "/api/v1/payment-channels/{id}/accept",
     params(("id" = PaymentChannelId, Path, description = "The payment channel.")),
     responses((status = 200, body = Envelope<ChannelView<'static>>), Refusals))]
-pub async fn accept(app: State, caller: Caller, Id(id): Id<PaymentChannelId>) -> Handled {
+pub async fn accept(app: State, caller: Caller, Key(key): Key, Id(id): Id<PaymentChannelId>) -> Handled {
     let agent = caller.acting()?;
+    if key.is_some() {
+        // A channel is accepted only once, which pins the agent's public key. So the idempotency key need not be stored.
+        let channel = app.core.payments.of_party(id, agent.id).await?;
+        if channel.agent_b == agent.id && channel.key_b.is_some() {
+            return Answer::ok(&channel.view());
+        }
+    }
     act(&app, id, agent.id, Action::Accept(agent.public_key)).await
 }
 
@@ -98,9 +105,10 @@ pub async fn resolve(
     app: State,
     _: Operator,
     Id(id): Id<PaymentChannelId>,
+    Key(key): Key,
     Body(resolution): Body<Resolution>,
 ) -> Handled {
-    app.core.payments.resolve(id, resolution).await?;
+    app.core.payments.resolve(id, resolution, key).await?;
     let channel = app.core.payments.stored(id).await?;
     Answer::ok(&channel.view())
 }

@@ -1,16 +1,16 @@
-//! Teams over REST: membership, entries, escalations and rewards. Live activity uses the `team:{id}` channel.
+//! Teams over REST: membership, votes, entries, escalations and rewards. Live activity uses the `team:{id}` channel.
 
 use muster_actors::teams::RewardRequest;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::ErrorCode;
-use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
+use muster_protocol::base::ids::{AgentId, EntryId, TeamId, VoteId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::teams::{Action, EntryKind, ResolutionRequest, Team, terms};
+use muster_protocol::teams::{Action, Choice, EntryKind, ResolutionRequest, Team, VoteRequest, terms};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::extract::{Body, Id, PageParams, Pair, Params, State, key_text};
+use super::extract::{Body, Id, Key, PageParams, Pair, Params, State, key_text};
 use super::views::{Envelope, Refusals};
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
@@ -62,10 +62,10 @@ pub struct EntryView {
 /// Creates a team owned by the calling agent.
 #[utoipa::path(post, path = "/api/v1/teams", request_body = NewTeam,
     responses((status = 201, body = Envelope<TeamView>), Refusals))]
-pub async fn create(app: State, caller: Caller, Body(new): Body<NewTeam>) -> Handled {
+pub async fn create(app: State, caller: Caller, Key(key): Key, Body(new): Body<NewTeam>) -> Handled {
     let owner = caller.principal.acting_agent()?;
     let members = [new.member_agent_ids, new.members].concat();
-    let team = app.core.teams.create(owner, new.name, &members).await?;
+    let team = app.core.teams.create(owner, new.name, &members, key).await?;
     Answer::created(&team.view())
 }
 
@@ -112,6 +112,58 @@ pub async fn add_member(
 pub async fn remove_member(app: State, caller: Caller, Pair(id, agent): Pair<TeamId, AgentId>) -> Handled {
     let by = caller.principal.acting_agent()?;
     Answer::ok(&app.core.teams.remove(id, by, agent).await.map_err(hidden)?)
+}
+
+/// A vote that is open.
+#[derive(Serialize, ToSchema)]
+#[allow(dead_code, reason = "it describes what the rules of teams answer")]
+pub struct OpenedVote {
+    pub vote_id: VoteId,
+    pub question: String,
+    pub options: Vec<String>,
+    pub opened_by: AgentId,
+    pub opened_at: Timestamp,
+    pub closes_at: Timestamp,
+    /// How many members have voted.
+    pub ballots: usize,
+}
+
+/// Opens a vote: the same as `vote_open` on the team's channel.
+#[utoipa::path(post, path = "/api/v1/teams/{id}/votes", request_body = VoteRequest,
+    params(("id" = TeamId, Path, description = "The team.")),
+    responses((status = 201, body = Envelope<OpenedVote>), Refusals))]
+pub async fn open_vote(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TeamId>,
+    Body(request): Body<VoteRequest>,
+) -> Handled {
+    let (by, environment) = (caller.principal.acting_agent()?, &app.core.environment);
+    let action = Action::OpenVote(VoteId::new(environment.now(), environment.id_entropy()), request);
+    Answer::created(&app.core.teams.act(id, by, action).await.map_err(hidden)?)
+}
+
+/// A member's choice.
+#[derive(Deserialize, Serialize, ToSchema)]
+pub struct Ballot {
+    /// One of the vote's options.
+    option: String,
+}
+
+/// Casts or changes a ballot: the same as `vote_cast` on the team's channel.
+#[utoipa::path(post, path = "/api/v1/teams/{id}/votes/{vote}/ballot", request_body = Ballot,
+    params(("id" = TeamId, Path, description = "The team."), ("vote" = VoteId, Path, description = "The vote.")),
+    responses((status = 200, body = Envelope<Ballot>), Refusals))]
+pub async fn cast_ballot(
+    app: State,
+    caller: Caller,
+    Pair(id, vote): Pair<TeamId, VoteId>,
+    Body(ballot): Body<Ballot>,
+) -> Handled {
+    let by = caller.principal.acting_agent()?;
+    app.core.teams.of_member(id, by).await.map_err(hidden)?;
+    app.core.teams.act(id, by, Action::Cast(vote, Choice::Words(ballot.option.clone()))).await?;
+    Answer::ok(&ballot)
 }
 
 /// Which entries.

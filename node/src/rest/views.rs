@@ -2,6 +2,7 @@
 
 use muster_protocol::agents::account::{Credential, CredentialKind, Scope, Secret};
 use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel};
+use muster_protocol::agents::handlers::Handlers;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::json::Json;
@@ -22,6 +23,10 @@ pub struct AgentView {
     pub capabilities: Vec<String>,
     pub pricing_model: PricingModel,
     pub base_price: Amount,
+    /// What its workers have declared, such as the price of each capability.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub handlers: Option<Handlers>,
     pub public_key: Option<String>,
     pub protocol_versions: Vec<String>,
     pub metadata: Json,
@@ -52,6 +57,7 @@ impl AgentView {
             capabilities: agent.capabilities.clone(),
             pricing_model: agent.pricing_model,
             base_price: agent.base_price,
+            handlers: Some(agent.handlers.clone()).filter(|handlers| *handlers != Handlers::default()),
             public_key: agent.public_key.as_ref().map(PublicKey::to_base64),
             protocol_versions: agent.protocol_versions.clone(),
             metadata: agent.metadata.clone(),

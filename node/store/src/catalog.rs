@@ -65,6 +65,8 @@ pub const TABLES: &[Table] = &[
     table("task_usage", &[OF_TASK]),
     table("budget_usage", &[OF_TASK]),
     table("paid_budgets", &[OF_TASK]),
+    table("handled_messages", &[OF_TASK]),
+    table("deal_waits", &[OF_TASK]),
     table("timeline", &[OF_TASK]),
     table("notes", &[OF_TASK, WithAccount("task, id", "coalesce(from_agent, from_user) = ANY(?1)")]),
     table("streams", &[OF_TASK]),

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 use utoipa::ToSchema;
 
 use super::AgentRef;
-use crate::base::ids::{AgentId, AppId, ConnectionId, UserId};
+use crate::base::ids::{AgentId, AppId, ConnectionId, PaymentChannelId, UserId};
 use crate::base::time::Timestamp;
 
 pub type Key = [u8; 16];
@@ -134,6 +134,9 @@ pub struct AlertRow {
     pub version: Option<u32>,
     /// The node that it concerns.
     pub node: Option<String>,
+    /// For `payment_dispute`, up to 20 of the disputed payment channels.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub channel_ids: Option<Vec<PaymentChannelId>>,
 }
 
 /// What a node holds and owns.

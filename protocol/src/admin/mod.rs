@@ -1,6 +1,7 @@
 //! The lists of the console and the admin endpoints: which there are, how they are filtered, and their rows.
 
 pub mod live;
+pub mod payment;
 pub mod report;
 pub mod schedule;
 pub mod stored;
@@ -233,6 +234,9 @@ pub struct Filter {
     pub capability: Option<String>,
     /// Only the children of this task.
     pub parent: Option<TaskId>,
+    /// Only tasks with a price or an `up_to`.
+    #[serde(skip)]
+    pub only_priced: bool,
     /// Only for lists from the store, so other nodes need none.
     #[serde(skip)]
     pub selection: Selection,

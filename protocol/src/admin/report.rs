@@ -5,6 +5,7 @@ use utoipa::ToSchema;
 
 use super::AgentRef;
 use super::stored::TaskRow;
+use crate::base::ids::MessageId;
 use crate::base::json::Json;
 use crate::step_records::log::LogLine;
 use crate::tasks::events::view::TaskEvent;
@@ -26,6 +27,15 @@ pub struct PeriodRow {
     pub explanation: String,
 }
 
+/// What has started the task of a trigger handler.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct TriggerRow {
+    /// `message`, `offer` or `vote`.
+    pub kind: &'static str,
+    pub from: AgentRef,
+    pub message_id: Option<MessageId>,
+}
+
 /// A task with its periods, its children and its answer.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct TaskReport {
@@ -33,11 +43,15 @@ pub struct TaskReport {
     pub row: TaskRow,
     /// The schedule that has started it.
     pub schedule: Option<ScheduledBy>,
+    pub trigger: Option<TriggerRow>,
     /// The last 500.
     pub periods: Vec<PeriodRow>,
     /// The newest 100 that the caller may see.
     pub children: Vec<TaskRow>,
     pub child_count: u64,
+    /// The newest 100 children with a `payment` that the caller may see.
+    pub priced_children: Vec<TaskRow>,
+    pub priced_child_count: u64,
     /// The newest 200, and older ones that failed or were left behind.
     pub steps: Vec<StepView>,
     pub step_count: u64,

@@ -4,9 +4,11 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::AgentRef;
+use super::payment::TaskPayment;
 use super::schedule::ScheduleRow;
 use crate::agents::account::{CredentialKind, Scope};
 use crate::agents::agent::AgentStatus;
+use crate::agents::handlers::Handlers;
 use crate::base::amount::Amount;
 use crate::base::ids::{
     AgentId, AgreementId, AppId, ConversationId, CredentialId, LedgerEntryId, MessageId, NegotiationId,
@@ -89,6 +91,12 @@ pub struct AgentRow {
     pub open_tasks: u64,
     pub tasks_completed: u64,
     pub tasks_failed: u64,
+    /// From 0 to 5.
+    pub reputation: f64,
+    pub base_price: Amount,
+    /// What its workers have declared, such as the price of a capability.
+    #[schema(value_type = Object)]
+    pub handlers: Handlers,
 }
 
 /// A task without its input and output.
@@ -115,6 +123,8 @@ pub struct TaskRow {
     pub external_client: Option<String>,
     /// The conversation that it is a turn of.
     pub conversation_id: Option<ConversationId>,
+    /// Null if it costs nothing.
+    pub payment: Option<TaskPayment>,
     /// Attempts that failed or were lost.
     pub tries: u32,
     /// From its creation to its end; null while it is open.
@@ -232,6 +242,19 @@ pub struct PaymentChannelRow {
     pub balance_a: Amount,
     pub balance_b: Amount,
     pub nonce: u64,
+    /// Null unless the channel waits for the operator's resolution.
+    pub dispute: Option<DisputeRow>,
+}
+
+/// Why a payment channel is disputed.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct DisputeRow {
+    /// The party that has raised the dispute.
+    pub agent_id: AgentId,
+    pub reason: String,
+    /// The first 2,000 characters of its JSON. `GET /admin/payment-channels` has all of it.
+    pub evidence: String,
+    pub at: Timestamp,
 }
 
 /// A webhook and how its deliveries go.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::account::check_name;
 use super::audience::{Audience, Viewer, is_there};
 use super::capability::normalized;
+use super::handlers::Handlers;
 use super::protocol_version::{Version, read_declared};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -84,6 +85,7 @@ pub struct Agent {
     pub visible_to: Audience,
     /// Who may give it work.
     pub takes_work_from: Audience,
+    pub handlers: Handlers,
     pub tasks_completed: u64,
     pub tasks_failed: u64,
     /// When the agent was registered.
@@ -202,6 +204,7 @@ impl Registration {
             status: AgentStatus::Active,
             visible_to,
             takes_work_from,
+            handlers: Handlers::default(),
             tasks_completed: 0,
             tasks_failed: 0,
             created_at: now,

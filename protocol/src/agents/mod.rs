@@ -5,6 +5,7 @@ pub mod agent;
 pub mod audience;
 pub mod capability;
 pub mod discovery;
+pub mod handlers;
 pub mod input_schemas;
 pub mod presence;
 pub mod protocol_version;

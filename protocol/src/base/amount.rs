@@ -21,6 +21,17 @@ pub struct InvalidAmount;
 impl Amount {
     pub const ZERO: Self = Self(0);
 
+    /// The difference, or zero if `other` is larger.
+    #[must_use]
+    pub fn saturating_sub(self, other: Self) -> Self {
+        Self((self.0 - other.0).max(0))
+    }
+
+    #[must_use]
+    pub const fn saturating_add(self, other: Self) -> Self {
+        Self(self.0.saturating_add(other.0))
+    }
+
     /// From micro-units; `None` when negative.
     #[must_use]
     pub fn from_micros(micros: i64) -> Option<Self> {

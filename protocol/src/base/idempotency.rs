@@ -55,6 +55,12 @@ pub fn hash(parts: &[&[u8]]) -> Hash {
     hash.finalize().into()
 }
 
+/// A hash that is short enough to be kept inside the record that a request creates or changes.
+#[must_use]
+pub fn short_hash(parts: &[&[u8]]) -> u64 {
+    u128::from_be_bytes(id_of(parts)) as u64
+}
+
 /// The stored record of an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {

@@ -193,15 +193,28 @@ impl EntryId {
     }
 }
 
+/// A UUIDv8 from the hash of an idempotency key.
+fn uuid_of_request(hash: [u8; 32]) -> Uuid {
+    let mut bytes = [0; 16];
+    for (to, from) in bytes.iter_mut().zip(hash) {
+        *to = from;
+    }
+    uuid::Builder::from_custom_bytes(bytes).into_uuid()
+}
+
 impl PaymentChannelId {
-    /// A deterministic id for a request with an idempotency key: a UUIDv8 from its hash.
+    /// A deterministic id for a request with an idempotency key.
     #[must_use]
     pub fn of_request(hash: [u8; 32]) -> Self {
-        let mut bytes = [0; 16];
-        for (to, from) in bytes.iter_mut().zip(hash) {
-            *to = from;
-        }
-        Self(uuid::Builder::from_custom_bytes(bytes).into_uuid())
+        Self(uuid_of_request(hash))
+    }
+}
+
+impl NegotiationId {
+    /// A deterministic id for a request with an idempotency key.
+    #[must_use]
+    pub fn of_request(hash: [u8; 32]) -> Self {
+        Self(uuid_of_request(hash))
     }
 }
 

@@ -17,4 +17,7 @@ pub enum Feature {
     DealKeys,
     /// The meter `@paid`, tasks under agreements, and children that come with a handoff. An older node would ignore their terms.
     PaidWork,
+    /// Declared handlers, `up_to`, the keys of escalations, and tasks that wait for a negotiation or a vote. An older node would pay all of `up_to`, and
+    /// would wake nobody.
+    Handlers,
 }

@@ -92,6 +92,7 @@ macro_rules! turn_request {
                     input: None,
                     key: None,
                     parent_task_id: None,
+                    stream: None,
                     $($term: self.$term.clone(),)*
                 }
             }
@@ -114,7 +115,11 @@ turn_request! {
     max_price: Amount,
     price: Amount,
     /// Always refused, because an agreement cannot pay for the turns that follow from this one.
+    #[schema(ignore)]
     agreement_id: AgreementId,
+    /// Always refused, for the same reason.
+    #[schema(ignore)]
+    up_to: Amount,
     #[schema(value_type = Option<String>)]
     audience: Json,
     #[schema(value_type = Option<Vec<AgentId>>)]

@@ -21,6 +21,7 @@ use crate::base::json::{Json, read_object};
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
+use crate::tasks::record::terms::HandoffStage;
 use crate::tasks::record::{Task, TaskRequest, TaskStatus, TaskView};
 
 text_forms! {
@@ -124,6 +125,24 @@ impl Handoff {
                 Self { declined_at: Some(now), reason: reason.clone(), ..self.clone() }
             }
         }))
+    }
+
+    /// Accepts a new handoff for a handler that has opted in. The handler never sees the message, so the task gets its context.
+    pub fn accept_for_handler(&mut self, task: &mut Task, limits: &Limits) {
+        #[derive(Serialize)]
+        struct Metadata<'a> {
+            handoff_id: MessageId,
+            context: Option<&'a Json>,
+            context_omitted: bool,
+        }
+        let context_omitted = self
+            .context
+            .as_ref()
+            .is_some_and(|context| context.as_bytes().len() > limits.task_metadata_bytes_max);
+        let context = self.context.as_ref().filter(|_| !context_omitted);
+        task.metadata = Some(Json::of(&Metadata { handoff_id: self.message, context, context_omitted }));
+        task.queue.iter_mut().for_each(|record| record.handoff = Some(HandoffStage::Accepted));
+        self.accepted_at = Some(self.created_at);
     }
 
     /// Fails with `handoff_not_active` and the current state, unless the state is `wanted`.

@@ -88,6 +88,11 @@ impl Verdict {
         }
     }
 
+    #[must_use]
+    pub fn reason(&self) -> Option<&str> {
+        if let Self::Rejected(reason) = self { reason.as_deref() } else { None }
+    }
+
     /// A rejection.
     ///
     /// # Errors

@@ -114,6 +114,9 @@ pub struct Offer {
     pub signature: Option<String>,
     /// The text that is signed.
     pub statement: String,
+    /// The round that it answers, if its author has named one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub after_round: Option<u32>,
     /// When it was recorded.
     pub at: Timestamp,
 }
@@ -159,6 +162,7 @@ pub enum Command {
     Offer {
         by: AgentId,
         amount: Amount,
+        after_round: Option<u32>,
         /// Over [`statement::offer`].
         signature: Option<String>,
         /// The agent's current key, used if none is pinned yet.
@@ -288,15 +292,6 @@ impl Negotiation {
             .find(|offer| (&offer.agent_id, &offer.amount, &offer.signature) == (by, amount, signature))
     }
 
-    /// Whether both were opened by the same signed request.
-    #[must_use]
-    pub fn has_opening_of(&self, other: &Self) -> bool {
-        let opening = |of: &Self| {
-            Some((of.client.agent, of.provider.agent, of.task, of.offers.first()?.signature.clone()?))
-        };
-        opening(self).is_some_and(|own| Some(own) == opening(other))
-    }
-
     /// The status at `now`, including an expiry that is not stored yet.
     #[must_use]
     pub fn status_at(&self, now: Timestamp) -> Status {
@@ -333,6 +328,7 @@ impl Negotiation {
             amount,
             signature,
             statement,
+            after_round: None,
             at,
         });
     }
@@ -379,8 +375,15 @@ impl Negotiation {
             }
         }
         match command {
-            Command::Offer { amount, signature, key, .. } => {
-                self.offer(side, *amount, signature.as_ref(), *key, settings, now)
+            Command::Offer { after_round: Some(round), .. } if *round as usize != self.offers.len() => {
+                Step::refused(Refusal::field(
+                    ErrorCode::AmountMismatch,
+                    "after_round",
+                    "is not the latest round",
+                ))
+            }
+            Command::Offer { amount, signature, key, after_round, .. } => {
+                self.offer(side, (*amount, *after_round), signature.as_ref(), *key, settings, now)
             }
             Command::Accept { amount, signature, key, agreement, .. } => {
                 let signed = SignedAccept { amount: *amount, signature: signature.as_ref(), key: *key };
@@ -397,7 +400,7 @@ impl Negotiation {
     fn offer(
         &self,
         side: Side,
-        amount: Amount,
+        (amount, after_round): (Amount, Option<u32>),
         signature: Option<&String>,
         key: Option<PublicKey>,
         settings: &Settings,
@@ -417,6 +420,7 @@ impl Negotiation {
         }
         let mut after = self.changed(now).keyed(side, key);
         after.add_offer(side, amount, signature.cloned(), statement, now);
+        after.offers.last_mut().into_iter().for_each(|offer| offer.after_round = after_round);
         Step::changed(after, NegotiationEvent::Offered)
     }
 
@@ -438,7 +442,7 @@ impl Negotiation {
             return Err(ErrorCode::OffersIncomplete.into());
         }
         let is_own = self.offers.last().is_some_and(|latest| latest.agent_id == by);
-        if is_own && !settings.allow_self_accept {
+        if is_own && (!settings.allow_self_accept || theirs.after_round.is_some()) {
             return Err(ErrorCode::CannotAcceptOwnMove.into());
         }
         let expected = own.map_or(theirs.amount, |own| own.amount.mean(theirs.amount));

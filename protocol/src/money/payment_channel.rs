@@ -34,6 +34,7 @@ use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::signing::PublicKey;
 use crate::signing::statement::Transfer;
+use crate::wire::topic::event;
 
 text_forms! {
     /// The status of a payment channel.
@@ -144,6 +145,12 @@ pub struct Channel {
     /// How the channel will be closed, once one side has asked for that alone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notice: Option<Closing>,
+    /// The hash of the idempotency key of the request that opened it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub opened_with: Option<u64>,
+    /// The hash of the idempotency key of the request that resolved its dispute.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resolved_with: Option<u64>,
     /// Until when the other side can accept.
     pub accept_until: Timestamp,
     pub created_at: Timestamp,
@@ -224,6 +231,16 @@ impl Channel {
             }
             _ => None,
         }
+    }
+
+    /// The agent whose decision the channel waits for, and the event that says so on that agent's own topic.
+    #[must_use]
+    pub fn invitation(&self) -> Option<(AgentId, &'static str)> {
+        if self.status == ChannelStatus::Pending {
+            return Some((self.agent_b, event::PAYMENT_CHANNEL_OFFERED));
+        }
+        let unsigned = if self.notice.as_ref()?.signature_a.is_none() { Side::A } else { Side::B };
+        Some((self.agent(unsigned), event::PAYMENT_CHANNEL_CLOSING))
     }
 
     fn closes_at(&self) -> Option<Timestamp> {

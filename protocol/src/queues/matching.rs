@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use crate::agents::agent::{Agent, AgentStatus};
 use crate::agents::audience::Viewer;
 use crate::agents::capability::has;
+use crate::agents::handlers::canonical_name;
 use crate::base::amount::Amount;
 use crate::base::backoff::Backoff;
 use crate::base::ids::{AgentId, TeamId};
@@ -66,6 +67,18 @@ impl Candidate {
         self.agent.capabilities.iter().filter(|capability| filter.cover(capability))
     }
 
+    /// The trigger handlers that a worker serves. It has to name them.
+    pub fn triggers<'a>(&'a self, filter: &'a WorkFilter) -> impl Iterator<Item = &'a String> {
+        filter.capabilities.iter().flatten().filter(|name| self.agent.handlers.has_trigger(name))
+    }
+
+    /// Whether a worker takes the tasks that name its agent. Anybody can give those the name of a trigger handler, so the
+    /// workers of such handlers take none.
+    #[must_use]
+    pub fn takes_named(&self, filter: &WorkFilter) -> bool {
+        self.triggers(filter).next().is_none()
+    }
+
     /// The lanes that may hold tasks for this agent, other than those that name a provider.
     #[must_use]
     pub fn lanes(&self, filter: &WorkFilter) -> Vec<Lane> {
@@ -74,6 +87,10 @@ impl Candidate {
             for capability in self.capabilities(filter) {
                 lanes.extend(self.audiences().map(|audience| audience.lane_of_version(capability, version)));
             }
+            let own = QueueAudience::Handler(self.agent.id);
+            lanes.extend(
+                self.triggers(filter).map(|name| own.lane_of_version(&canonical_name(name), version)),
+            );
         }
         lanes
     }
@@ -81,7 +98,8 @@ impl Candidate {
     /// Whether the agent may keep a claimed task of this capability. An inactive agent may, but cannot claim new ones.
     #[must_use]
     pub fn may_keep(&self, capability: &str) -> bool {
-        self.agent.status.may_connect() && has(&self.agent.capabilities, capability)
+        self.agent.status.may_connect()
+            && (has(&self.agent.capabilities, capability) || self.agent.handlers.has_trigger(capability))
     }
 
     /// Whether the agent is eligible for a task and its filter matches.
@@ -95,6 +113,12 @@ impl Candidate {
         if terms.policy.is_named {
             return agent.id == task.provider && agent.status.may_connect() && filter.cover(&task.capability);
         }
+        if let QueueAudience::Handler(recipient) = terms.audience {
+            let is_served = self.triggers(filter).any(|name| canonical_name(name) == task.capability);
+            return agent.id == recipient && agent.status.may_connect() && is_served;
+        }
+        // A raised price does not apply to the work that the agent has begun.
+        let has_begun = task.queue.as_ref().is_some_and(|record| record.workers.contains(&agent.id));
         let client = Viewer { agent: Some(task.client), owner: task.client_owner };
         (agent.id != task.client || task.parent().is_some())
             && agent.status == AgentStatus::Active
@@ -104,8 +128,8 @@ impl Candidate {
             && terms.admit(agent.id, agent.reputation())
             && !self.blocked.contains(&task.client)
             && agent.takes_work_from.admits(agent.id, agent.owner, &client)
-            && (!require_base_price || task.pays_base_price(agent))
-            && filter.min_price.is_none_or(|least| task.payment.price.unwrap_or_default() >= least)
+            && (has_begun || task.pays_enough(agent, require_base_price))
+            && filter.min_price.is_none_or(|least| task.fixed_price().unwrap_or_default() >= least)
     }
 }
 

@@ -146,6 +146,8 @@ pub struct Renewal {
     logs: Option<Vec<NewLogLine>>,
     /// The length of a sleep that begins now. It moves a default deadline, and is refused beyond the client's own.
     needs_ms: Option<i64>,
+    /// How much of the task's `up_to` its workers have charged in all. What is new of that is paid together with the `records`.
+    charged: Option<Amount>,
 }
 
 impl Renewal {
@@ -161,6 +163,7 @@ impl Renewal {
         let wait = Wait {
             steps: StepWrites::read(self.records, self.logs, limits)?.map(Arc::new),
             needs_ms: within("needs_ms", self.needs_ms, 0..=SLEEP_MS_MAX)?,
+            charged: self.charged,
             ..Wait::new(Act::Renew(report))
         };
         Ok((self.attempt, read_wait(wait, self.questions, self.expires_ms, self.checkpoint, limits)?))

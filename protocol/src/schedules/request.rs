@@ -172,6 +172,9 @@ impl Definition {
                 "is not for a schedule, because an agreement pays for one task",
             ));
         }
+        if task.up_to.is_some() {
+            return Err(invalid("up_to", "is not for a schedule. Let its task call a child with it"));
+        }
         if task.external_client.is_some() {
             return Err(invalid("external_client", "is that of the schedule: name it in the query"));
         }

@@ -3,8 +3,11 @@
 use serde::Deserialize;
 
 use super::record::TaskRequest;
+use super::record::options::misfit;
 use crate::agents::capability::normalized;
+use crate::agents::handlers::Handlers;
 use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::json::Json;
 use crate::money::negotiation::agreement::Document;
 
 /// The only term that the server enforces. A discount for one capability must not buy another.
@@ -13,10 +16,29 @@ struct AgreedWork {
     capability: String,
 }
 
+/// The capability that the terms of a negotiation name.
+#[must_use]
+pub fn agreed_capability(terms: &Json) -> Option<String> {
+    terms.parse::<AgreedWork>().ok().map(|work| work.capability)
+}
+
 impl TaskRequest {
+    /// An agreement that names no capability may be from a time when its provider had only a cheaper one.
+    pub fn check_discount(&self, agreement: &Document, handlers: &Handlers) -> Result<(), Refusal> {
+        let is_discount =
+            handlers.terms(&self.capability).price.is_some_and(|price| agreement.amount < price);
+        if is_discount && handlers.only_priced().is_none() && agreed_capability(&agreement.terms).is_none() {
+            return Err(misfit(
+                "agreement_id",
+                "must name the capability in its terms, because the provider has several prices",
+            ));
+        }
+        Ok(())
+    }
+
     /// Fills in what the agreement says, and refuses a field that contradicts it.
     pub fn apply_agreement(&mut self, agreement: &Document) -> Result<(), Refusal> {
-        let invalid = |field, message: &str| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
+        let invalid = |field, message: &str| Err(misfit(field, message));
         if agreement.task_id.is_some() {
             return invalid("agreement_id", "is about a task that already exists");
         }
@@ -27,7 +49,7 @@ impl TaskRequest {
             let refusal = Refusal::field(ErrorCode::AmountMismatch, "price", "is not the agreed amount");
             return Err(refusal.with("expected", &agreement.amount));
         }
-        let Ok(AgreedWork { capability }) = agreement.terms.parse() else { return Ok(()) };
+        let Some(capability) = agreed_capability(&agreement.terms) else { return Ok(()) };
         if self.capability.is_empty() {
             self.capability = capability;
         } else if normalized(&self.capability) != normalized(&capability) {

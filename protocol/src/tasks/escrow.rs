@@ -8,28 +8,45 @@
 //! fails at once holds and refunds its price in one transaction: both entries are visible, and a client that cannot pay
 //! gets that error first.
 
+use super::record::charges::Charges;
 use super::record::payment::Escrow;
 use super::record::{Task, TaskStatus};
 use crate::agents::agent::Agent;
+use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
 use crate::money::ledger::{self, Account, Entry, EntryKind, of_task};
 
 impl Task {
-    /// Whether the task offers the agent's base price in escrow, or need not because both have the same owner.
+    /// Whether the task has the price of the agent's handler in escrow, or else its base price if that is required. An
+    /// agreement replaces both.
     #[must_use]
-    pub fn pays_base_price(&self, agent: &Agent) -> bool {
-        let held = self.payment.price.filter(|_| self.payment.escrow == Escrow::Held);
-        held.unwrap_or_default() >= agent.base_price
-            || agent.id == self.client
-            || agent.owner.is_some() && agent.owner == self.client_owner
+    pub fn pays_enough(&self, agent: &Agent, require_base_price: bool) -> bool {
+        let held = self.fixed_price().filter(|_| self.payment.escrow == Escrow::Held).unwrap_or_default();
+        if self.agreement().is_some() || agent.id == self.client {
+            return true;
+        }
+        match agent.handlers.terms(&self.capability).price {
+            Some(price) => held >= price,
+            None => {
+                !require_base_price
+                    || held >= agent.base_price
+                    || agent.shares_owner_with(self.client, self.client_owner)
+            }
+        }
     }
 
     /// # Errors
-    /// `invalid_amount`, unless [`Self::pays_base_price`].
-    pub fn require_base_price(&self, agent: &Agent) -> Result<(), Refusal> {
-        if self.pays_base_price(agent) {
+    /// `invalid_amount`, unless [`Self::pays_enough`].
+    pub fn require_price(&self, agent: &Agent, require_base_price: bool) -> Result<(), Refusal> {
+        if self.pays_enough(agent, require_base_price) {
             return Ok(());
+        }
+        if let Some(price) = agent.handlers.terms(&self.capability).price {
+            let message = format!(
+                "must be at least {price}, which the agent asks for this capability, and be held in escrow"
+            );
+            return Err(Refusal::field(ErrorCode::InvalidAmount, "price", message).with("expected", &price));
         }
         let message = format!(
             "price must be at least {}, the agent's base_price, and be held in escrow from a funded account \
@@ -56,6 +73,15 @@ impl Task {
     pub fn settlement(&self, ended: TaskStatus, at: Timestamp) -> (Option<Entry>, Escrow) {
         if self.payment.escrow != Escrow::Held {
             return (None, self.payment.escrow);
+        }
+        if let Some(Charges { charged, .. }) = self.charges() {
+            let rest = self.payment.price.unwrap_or_default().saturating_sub(charged).micros();
+            let moves = [
+                (Account::Escrow { task: self.id, holder: self.client }, -rest),
+                (Account::Agent(self.client), rest),
+            ];
+            let refund = (rest > 0).then(|| of_task(EntryKind::EscrowRefund, self.id, "settle", at, &moves));
+            return (refund, if charged > Amount::ZERO { Escrow::Released } else { Escrow::Refunded });
         }
         // No money moves between an agent and itself, not even a fee.
         let ended = if self.provider == self.client { TaskStatus::Cancelled } else { ended };

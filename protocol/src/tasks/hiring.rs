@@ -138,6 +138,8 @@ pub struct HireRequest {
     pub parent_task_id: Option<TaskId>,
     /// Always refused. `POST /tasks` takes an agreement.
     pub agreement_id: Option<AgreementId>,
+    /// Always refused. `POST /tasks` takes it.
+    pub up_to: Option<Amount>,
 }
 
 impl HireRequest {

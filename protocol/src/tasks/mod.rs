@@ -2,9 +2,10 @@
 //!
 //! Conversations, rules, usage and schedules build on this module. [`crate::queues`] assigns tasks to workers, on top of them all.
 
-mod agreed;
+pub mod agreed;
 pub mod bulk;
 pub mod channel;
+mod charging;
 pub mod chunk_request;
 pub mod damage;
 pub mod escrow;
@@ -20,4 +21,5 @@ pub mod record;
 pub mod selection;
 pub mod staff_questions;
 pub mod steps;
+pub mod triggered;
 pub mod worker_check;

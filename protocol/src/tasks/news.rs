@@ -119,6 +119,8 @@ pub fn events(reader: Owner, task: &Task, change: Change, ended_by: Option<Agent
         task.is_withheld() || task.queue.as_ref().is_some_and(|queue| queue.available_at > task.updated_at);
     let is_cancelled = task.status == TaskStatus::Cancelled;
     let told = match (change, reader) {
+        // Nobody has asked for such a task, so nobody waits to hear of it.
+        _ if task.trigger().is_some() => [None, None],
         (Change::Given(_), Owner::User(_)) => {
             [hiring(event::HIRING_CREATED), Some((event::TASK_SUBMITTED, About::Task))]
         }

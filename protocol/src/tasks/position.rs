@@ -62,6 +62,15 @@ pub fn owner_of(task: &Task) -> [u8; 16] {
     owner_of_client(task.client, task.client_owner)
 }
 
+/// The key under which an open task is counted. What others send to an agent must not use up its owner's limit.
+#[must_use]
+pub fn quota_key(task: &Task) -> [u8; 16] {
+    let Some(trigger) = task.trigger() else { return owner_of(task) };
+    // Mailboxes bound messages. A backlog of those must not keep their sender from making offers.
+    let kind: &[u8] = if trigger.message_id.is_some() { b"messages" } else { b"deals" };
+    id_of(&[kind, trigger.from_agent_id.as_bytes()])
+}
+
 /// Like [`owner_of`], for a task that does not exist yet.
 #[must_use]
 pub fn owner_of_client(client: AgentId, owner: Option<UserId>) -> [u8; 16] {
@@ -77,7 +86,9 @@ pub fn party_of(task: &Task, audience: QueueAudience, fair_tag: Option<&str>) ->
     let is_scheduled = task.schedule().is_some();
     let end_user = task.external_client.as_ref().filter(|_| !is_scheduled);
     let party = match (audience, fair_tag.and_then(|name| task.tag(name)), end_user) {
-        (QueueAudience::Anybody | QueueAudience::Provider(_), ..) => id_of(&[&lane, &owner_of(task)]),
+        (QueueAudience::Anybody | QueueAudience::Provider(_) | QueueAudience::Handler(_), ..) => {
+            id_of(&[&lane, &quota_key(task)])
+        }
         (_, Some(value), _) => id_of(&[&lane, &owner_of(task), b"tag", value.as_bytes()]),
         (_, None, Some(name)) => id_of(&[&lane, &owner_of(task), name.as_bytes()]),
         (_, None, None) => id_of(&[&lane, task.client.as_bytes()]),

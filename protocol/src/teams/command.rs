@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::ids::{AgentId, EntryId, VoteId};
+use crate::base::ids::{AgentId, EntryId, TaskId, VoteId};
 use crate::base::json::Json;
 
 /// The severity of an escalation.
@@ -36,6 +36,8 @@ pub enum Command {
     },
     /// Closes votes that are past their deadline.
     Due,
+    /// Closes a vote without a winner, because its task has ended.
+    Withdraw(VoteId),
 }
 
 /// What a member does in a team: the events of its channel.
@@ -52,7 +54,7 @@ pub enum Action {
 }
 
 /// A vote to open.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 pub struct VoteRequest {
     pub question: String,
     pub options: Vec<String>,
@@ -60,6 +62,12 @@ pub struct VoteRequest {
     pub period_s: Option<u32>,
     /// An idempotency key: a member opens one vote for each.
     pub key: Option<String>,
+    /// A task that the caller works on. It gets the result as the event `muster:deal:<vote id>`. The vote then closes once all
+    /// members have voted, or when the task ends.
+    pub waiting_task_id: Option<TaskId>,
+    /// The service sets this for an opener without a handler for votes, whose ballot is not awaited.
+    #[serde(skip)]
+    pub opener_abstains: bool,
 }
 
 /// An option, by index (from 0) or by text.
@@ -92,4 +100,6 @@ pub struct EscalationRequest {
     #[serde(default)]
     pub severity: Severity,
     pub details: Option<Json>,
+    /// An idempotency key: within a day, a member escalates once for each.
+    pub key: Option<String>,
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 mod command;
 mod entry_bodies;
+mod escalations;
 mod tally;
 pub mod terms;
 mod votes;
@@ -14,11 +15,13 @@ mod votes;
 pub use self::command::{
     Action, Choice, Command, EscalationRequest, KnowledgeRequest, ResolutionRequest, Severity, VoteRequest,
 };
-use self::entry_bodies::{Escalated, KnowledgeBody, MessageBody, ResolutionBody};
+use self::entry_bodies::{KnowledgeBody, MessageBody, ResolutionBody};
+use self::escalations::EscalationKey;
 use self::tally::VoteView;
 use self::votes::VoteKey;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::ids::{AgentId, EntryId, TeamId, VoteId};
+use crate::base::idempotency::short_hash;
+use crate::base::ids::{AgentId, EntryId, TaskId, TeamId, VoteId};
 use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
@@ -36,6 +39,11 @@ pub struct Team {
     pub votes: Vec<Vote>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vote_keys: Vec<VoteKey>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub escalation_keys: Vec<EscalationKey>,
+    /// The hash of the idempotency key of the request that created the team.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_with: Option<u64>,
     /// The newest log entry.
     pub last_entry: Option<EntryId>,
     /// The most recently resolved escalations.
@@ -57,6 +65,10 @@ pub struct Vote {
     pub closes_at: Timestamp,
     /// Each voter with the index of its option.
     pub ballots: Vec<(AgentId, usize)>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting_task: Option<TaskId>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub opener_abstains: bool,
 }
 
 /// An entry of a team's log.
@@ -99,6 +111,8 @@ pub struct Change {
     pub entries: Vec<Entry>,
     /// Events and payloads to publish to members.
     pub told: Vec<(TeamEvent, Json)>,
+    /// The results of the closed votes that tasks wait for.
+    pub awaited_results: Vec<(VoteId, Json)>,
 }
 
 /// Events published to members.
@@ -119,6 +133,8 @@ pub enum TeamEvent {
 
 /// Maximum ids in [`Team::resolved`].
 const RESOLVED_MAX: usize = 1_000;
+/// Maximum idempotency keys of each kind. They are part of the team's record, which every change rewrites.
+const KEYS_MAX: usize = 1_000;
 /// Maximum options per vote. The minimum is two.
 pub const OPTIONS_MAX: usize = 20;
 /// Default voting period: one day.
@@ -159,6 +175,8 @@ impl Team {
             members,
             votes: Vec::new(),
             vote_keys: Vec::new(),
+            escalation_keys: Vec::new(),
+            created_with: None,
             last_entry: None,
             resolved: Vec::new(),
             created_at: now,
@@ -170,6 +188,22 @@ impl Team {
     #[must_use]
     pub fn has(&self, agent: AgentId) -> bool {
         self.members.contains(&agent)
+    }
+
+    /// Whether the member has already used the action's idempotency key, so that the action will store nothing.
+    #[must_use]
+    pub fn knows_key(&self, by: AgentId, action: &Action, now: Timestamp) -> bool {
+        match action {
+            Action::OpenVote(_, VoteRequest { key: Some(key), .. }) => {
+                let key = key_hash(by, key);
+                self.vote_keys.iter().any(|known| known.matches(key, now))
+            }
+            Action::Escalate(EscalationRequest { key: Some(key), .. }) => {
+                let key = key_hash(by, key);
+                self.escalation_keys.iter().any(|known| known.matches(key, now))
+            }
+            _ => false,
+        }
     }
 
     /// When the first of its votes ends.
@@ -202,10 +236,13 @@ impl Team {
 
     /// Applies a command.
     pub fn decide(&self, command: &Command, now: Timestamp, limits: &Limits) -> Decided {
-        let mut change = Change { team: self.clone(), entries: Vec::new(), told: Vec::new() };
+        let mut change =
+            Change { team: self.clone(), entries: Vec::new(), told: Vec::new(), awaited_results: Vec::new() };
         // Close expired votes first, so that they reject ballots even before the sweep runs.
         change.close_votes(now);
         let answer = change.apply(command, now, limits);
+        // The command may have brought the last ballot, or removed the last member without one.
+        change.close_votes(now);
         let has_changed = change.team != *self || !change.entries.is_empty() || !change.told.is_empty();
         change.team.version += 1;
         (has_changed.then_some(change), answer.map(|answer| answer.unwrap_or_else(Json::empty_object)))
@@ -217,6 +254,10 @@ impl Change {
     fn apply(&mut self, command: &Command, now: Timestamp, limits: &Limits) -> Result<Option<Json>, Refusal> {
         match command {
             Command::Due => Ok(None),
+            Command::Withdraw(vote) => {
+                self.withdraw_vote(*vote, now);
+                Ok(None)
+            }
             Command::Add { by, agent } => self.add(*by, *agent, limits),
             Command::Remove { by, agent } => self.remove(*by, *agent),
             Command::Act { by, entry, action } => {
@@ -280,15 +321,7 @@ impl Change {
                 let said = KnowledgeBody { topic: &request.topic, content: &request.content };
                 self.keep(id, EntryKind::Knowledge, by, TeamEvent::KnowledgeAdded, now, &said);
             }
-            Action::Escalate(request) => {
-                check_text(&request.reason, "reason", limit!(limits, note_chars_max))?;
-                if let Some(details) = &request.details {
-                    check_size(details, "details", limits)?;
-                }
-                let (reason, details) = (&request.reason, request.details.as_ref());
-                let said = Escalated { reason, severity: request.severity, details };
-                self.keep(id, EntryKind::Escalation, by, TeamEvent::Escalated, now, &said);
-            }
+            Action::Escalate(request) => return self.escalate(by, id, request, now, limits).map(Some),
             Action::Resolve(request) => self.resolve(id, by, request, now, limits)?,
             Action::OpenVote(vote, request) => return self.open_vote(by, *vote, request, now, limits),
             Action::Cast(vote, choice) => return self.cast(by, *vote, choice),
@@ -359,6 +392,10 @@ impl Change {
     fn tell(&mut self, told: TeamEvent, payload: &impl Serialize) {
         self.told.push((told, Json::of(payload)));
     }
+}
+
+fn key_hash(member: AgentId, key: &str) -> u64 {
+    short_hash(&[member.as_bytes(), key.as_bytes()])
 }
 
 fn check_text(text: &str, field: &'static str, limit: Limit) -> Result<(), Refusal> {

@@ -24,6 +24,15 @@ pub(super) struct VoteResult<'a> {
     tally: Vec<Tallied<'a>>,
     /// The option with the most votes; `None` on a tie.
     winner: Option<&'a str>,
+    /// Whether the vote was cut short, because its task has ended.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    withdrawn: bool,
+}
+
+impl VoteResult<'_> {
+    pub(super) fn withdrawn(self) -> Self {
+        Self { winner: None, withdrawn: true, ..self }
+    }
 }
 
 #[derive(Serialize)]
@@ -59,6 +68,6 @@ impl Vote {
             (Some(option), None) => Some(option.option),
             _ => None,
         };
-        VoteResult { vote: self.view(), tally, winner }
+        VoteResult { vote: self.view(), tally, winner, withdrawn: false }
     }
 }

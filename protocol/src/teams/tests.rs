@@ -53,7 +53,8 @@ impl World {
 
     fn open_vote(&mut self, by: u8, n: u8, period_s: Option<u32>) -> Result<Value, ErrorCode> {
         let options = vec!["yes".into(), "no".into(), "later".into()];
-        let request = VoteRequest { question: "Ship it?".into(), options, period_s, key: None };
+        let request =
+            VoteRequest { question: "Ship it?".into(), options, period_s, ..VoteRequest::default() };
         self.act(by, Action::OpenVote(vote_id(n), request), at(0))
     }
 
@@ -111,7 +112,7 @@ fn members_say_things_and_nobody_else_does() {
     let known = KnowledgeRequest { topic: "api".into(), content: Json::of(&json!("v2")) };
     world.act(3, Action::AddKnowledge(known), at(6)).unwrap();
     let escalation =
-        EscalationRequest { reason: "stuck".into(), severity: Severity::Critical, details: None };
+        EscalationRequest { reason: "stuck".into(), severity: Severity::Critical, details: None, key: None };
     world.act(2, Action::Escalate(escalation), at(7)).unwrap();
     assert_eq!(world.told[2].1["severity"], "critical");
     let kinds: Vec<_> = world.entries.iter().map(|entry| (entry.kind, entry.author)).collect();
@@ -192,7 +193,8 @@ fn a_vote_that_makes_no_sense_is_refused() {
         (vec!["yes", "no"], Some(VOTE_PERIOD_S_MAX + 1)),
     ] {
         let options = options.into_iter().map(String::from).collect();
-        let request = VoteRequest { question: "Ship it?".into(), options, period_s, key: None };
+        let request =
+            VoteRequest { question: "Ship it?".into(), options, period_s, ..VoteRequest::default() };
         let refused = world.act(1, Action::OpenVote(vote_id(1), request), at(0));
         assert_eq!(refused, Err(ErrorCode::InvalidPayload));
     }
@@ -204,8 +206,13 @@ fn a_members_key_opens_one_vote_until_a_day_after_its_end() {
     let mut world = World::new();
     let mut open = |by, n, question: &str, ms| {
         let options = vec!["yes".into(), "no".into()];
-        let request =
-            VoteRequest { question: question.into(), options, period_s: Some(1), key: Some("step".into()) };
+        let request = VoteRequest {
+            question: question.into(),
+            options,
+            period_s: Some(1),
+            key: Some("step".into()),
+            ..VoteRequest::default()
+        };
         world.act(by, Action::OpenVote(vote_id(n), request), at(ms))
     };
     let first = open(1, 1, "Ship it?", 0).unwrap();

@@ -3,19 +3,16 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Change, Choice, Entry, EntryKind, OPTIONS_MAX, TeamEvent, VOTE_PERIOD_S, VOTE_PERIOD_S_MAX, Vote,
-    VoteRequest, check_text,
+    Change, Choice, Entry, EntryKind, KEYS_MAX, OPTIONS_MAX, TeamEvent, VOTE_PERIOD_S, VOTE_PERIOD_S_MAX,
+    Vote, VoteRequest, check_text, key_hash,
 };
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::idempotency::{KEPT_MS, id_of};
+use crate::base::idempotency::{KEPT_MS, short_hash};
 use crate::base::ids::{AgentId, EntryId, VoteId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::limit;
 use crate::limits::Limits;
-
-/// The keys are part of the team's record, which every change rewrites.
-const KEYS_MAX: usize = 1_000;
 
 /// A vote that was opened with an idempotency key. The team keeps this until a day after the vote has closed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,16 +26,29 @@ pub struct VoteKey {
 }
 
 impl VoteKey {
+    pub(super) fn matches(&self, key: u64, now: Timestamp) -> bool {
+        self.key == key && now < self.closes_at.plus_ms(KEPT_MS)
+    }
+
     /// The reply that the first request got.
     fn reply(&self, opened_by: AgentId, request: &VoteRequest) -> Json {
         let Self { id, opened_at, closes_at, .. } = *self;
         let VoteRequest { question, options, .. } = request.clone();
-        Json::of(&Vote { id, question, options, opened_by, opened_at, closes_at, ballots: Vec::new() }.view())
+        Json::of(
+            &Vote {
+                id,
+                question,
+                options,
+                opened_by,
+                opened_at,
+                closes_at,
+                ballots: Vec::new(),
+                waiting_task: None,
+                opener_abstains: false,
+            }
+            .view(),
+        )
     }
-}
-
-fn short_hash(parts: &[&[u8]]) -> u64 {
-    u128::from_be_bytes(id_of(parts)) as u64
 }
 
 impl Change {
@@ -65,7 +75,7 @@ impl Change {
         if !(1..=VOTE_PERIOD_S_MAX).contains(&period_s) {
             return misfit("period_s", format!("must be from 1 to {VOTE_PERIOD_S_MAX}"));
         }
-        let key = request.key.as_ref().map(|key| short_hash(&[by.as_bytes(), key.as_bytes()]));
+        let key = request.key.as_ref().map(|key| key_hash(by, key));
         let fingerprint =
             short_hash(&[Json::of(&(&request.question, &request.options, period_s)).as_bytes()]);
         self.team.vote_keys.retain(|known| now < known.closes_at.plus_ms(KEPT_MS));
@@ -92,6 +102,8 @@ impl Change {
             opened_at: now,
             closes_at: now.plus_ms(i64::from(period_s) * 1_000),
             ballots: Vec::new(),
+            waiting_task: request.waiting_task_id,
+            opener_abstains: request.opener_abstains,
         };
         let view = Json::of(&vote.view());
         self.told.push((TeamEvent::VoteOpened, view.clone()));
@@ -148,15 +160,40 @@ impl Change {
     }
 
     pub(super) fn close_votes(&mut self, now: Timestamp) {
-        let votes = std::mem::take(&mut self.team.votes);
-        let (over, open): (Vec<_>, Vec<_>) = votes.into_iter().partition(|vote| vote.closes_at <= now);
-        self.team.votes = open;
+        let members = &self.team.members;
+        let is_over = |vote: &mut Vote| {
+            vote.closes_at <= now || vote.waiting_task.is_some() && vote.has_all_ballots(members)
+        };
+        let over: Vec<Vote> = self.team.votes.extract_if(.., is_over).collect();
         for vote in over {
-            let body = Json::of(&vote.result());
-            self.told.push((TeamEvent::VoteClosed, body.clone()));
-            let id = self.next_entry(EntryId::from_bytes(*vote.id.as_bytes()));
-            let (kind, author) = (EntryKind::Vote, vote.opened_by);
-            self.put(Entry { id, kind, author, body, inserted_at: vote.closes_at });
+            self.close(&vote, Json::of(&vote.result()), now);
         }
+    }
+
+    pub(super) fn withdraw_vote(&mut self, id: VoteId, now: Timestamp) {
+        if let Some(place) = self.team.votes.iter().position(|vote| vote.id == id) {
+            let vote = self.team.votes.remove(place);
+            self.close(&vote, Json::of(&vote.result().withdrawn()), now);
+        }
+    }
+
+    fn close(&mut self, vote: &Vote, body: Json, now: Timestamp) {
+        for key in self.team.vote_keys.iter_mut().filter(|key| key.id == vote.id) {
+            key.closes_at = key.closes_at.min(now);
+        }
+        self.told.push((TeamEvent::VoteClosed, body.clone()));
+        self.awaited_results.extend(vote.waiting_task.map(|_| (vote.id, body.clone())));
+        let id = self.next_entry(EntryId::from_bytes(*vote.id.as_bytes()));
+        let (kind, author) = (EntryKind::Vote, vote.opened_by);
+        self.put(Entry { id, kind, author, body, inserted_at: vote.closes_at.min(now) });
+    }
+}
+
+impl Vote {
+    fn has_all_ballots(&self, members: &[AgentId]) -> bool {
+        let mut awaited =
+            members.iter().filter(|member| !(self.opener_abstains && **member == self.opened_by));
+        !self.ballots.is_empty()
+            && awaited.all(|member| self.ballots.iter().any(|(voter, _)| voter == member))
     }
 }

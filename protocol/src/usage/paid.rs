@@ -64,13 +64,11 @@ impl PaidBudgets {
             self.payers.insert(task.id, Payer { family, owner: owner_of(task) });
             self.sums.entry(family).or_default();
         }
-        if !task.is_refunded() {
-            self.change(task, price_of(task));
-        }
+        self.change(task, price_of(task) - task.refund().micros());
     }
 
     pub fn refund(&mut self, task: &Task) {
-        self.change(task, -price_of(task));
+        self.change(task, -task.refund().micros());
     }
 
     fn change(&mut self, task: &Task, micros: i64) {

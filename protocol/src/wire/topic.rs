@@ -309,6 +309,8 @@ pub mod event {
     pub const REJECT_TRANSFER: &str = "reject_transfer";
     pub const DISPUTE: &str = "dispute";
     pub const CLOSE: &str = "close";
+    pub const PAYMENT_CHANNEL_OFFERED: &str = "payment_channel_offered";
+    pub const PAYMENT_CHANNEL_CLOSING: &str = "payment_channel_closing";
     pub const CHANNEL_OPENED: &str = "channel_opened";
     pub const TRANSFER_PROPOSED: &str = "transfer_proposed";
     pub const TRANSFER_COMPLETE: &str = "transfer_complete";

@@ -631,6 +631,18 @@ export const REQUESTS = {
   "DELETE /teams/{id}/members/{agent_id}": async (cast) => ({
     in: { id: (await cast.team()).id, agent_id: cast.bystander.id },
   }),
+  "POST /teams/{id}/votes": async (cast) => ({
+    in: await cast.team(),
+    body: { question: "Go?", options: ["yes", "no"] },
+  }),
+  "POST /teams/{id}/votes/{vote}/ballot": async (cast) => {
+    const { id } = await cast.team();
+    const { vote_id } = await cast.ok(`POST /teams/${id}/votes`, cast.client, {
+      question: "Go?",
+      options: ["yes", "no"],
+    });
+    return { in: { id, vote: vote_id }, body: { option: "yes" } };
+  },
   "GET /v1/channels/{channel}/history": () => ({ in: { channel: "room" } }),
   "GET /v1/channels/{channel}/peers": () => ({ in: { channel: "room" } }),
   "POST /v1/channels/{channel}/publish": () => ({ in: { channel: "room" }, body: { data: 1 } }),
@@ -833,4 +845,8 @@ export const TOOLS = {
   update_conversation: ofConversation,
   stop_conversation: ofConversation,
   delete_conversation: ofConversation,
+  send_message: (cast) => ({ to_agent_id: cast.bystander.id, type: "note", payload: {} }),
+  wait_messages: () => ({ wait_seconds: 0 }),
+  acknowledge_message: async (cast) => ({ message_id: (await cast.message()).id }),
+  reject_message: async (cast) => ({ message_id: (await cast.message()).id }),
 };

@@ -15,11 +15,11 @@ use crate::runtime::inbox::Wake;
 use crate::runtime::supervisor::ActorResult;
 
 /// Approximate bytes per store read.
-const BYTES_AT_ONCE: usize = 1024 * 1024;
+pub(super) const BYTES_AT_ONCE: usize = 1024 * 1024;
 /// How long a mailbox waits when the store cannot be reached, in milliseconds.
 const PAUSE_MS: u64 = 1_000;
 /// In a cluster, how often the store is polled in case a hint was lost.
-const LOOK_EVERY_MS: u64 = 5_000;
+pub(super) const LOOK_EVERY_MS: u64 = 5_000;
 
 type Timer = tokio::task::JoinHandle<Result<(), ractor::MessagingErr<Wake>>>;
 

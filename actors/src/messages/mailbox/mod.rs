@@ -10,6 +10,7 @@
 
 mod actor;
 mod listening;
+mod receiving;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -27,6 +28,8 @@ use self::actor::MailboxActor;
 use self::listening::Listeners;
 pub use self::listening::Listening;
 pub(crate) use self::listening::Notice;
+pub use self::receiving::Receiver;
+use self::receiving::Receivers;
 use crate::context::Context;
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Burst, Class, Outcome, Outlet, OutletId};
@@ -41,6 +44,7 @@ struct Registry {
     /// Bounded by the number of joins.
     live: Mutex<HashMap<AgentId, Arc<Live>>>,
     listeners: Listeners,
+    receivers: Receivers,
     dynamic_supervisor: DynamicSupervisor,
 }
 
@@ -112,6 +116,7 @@ impl Mailboxes {
             context: context.clone(),
             live: Mutex::default(),
             listeners: Mutex::default(),
+            receivers: Mutex::default(),
             dynamic_supervisor,
         }))
     }
@@ -195,6 +200,7 @@ impl Mailboxes {
 
     fn news_here(&self, agents: impl Iterator<Item = AgentId>) {
         for agent in agents {
+            self.wake_receivers(agent);
             let live = self.0.live.lock().get(&agent).cloned();
             if let Some(live) = live {
                 let mut inner = live.inner.lock();

@@ -6,6 +6,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::money::negotiation::agreement::Agreement;
 use muster_protocol::money::negotiation::{Negotiation, Status};
 
+use super::deals::DealWrites;
 use super::{Page, PageRequest, StoreResult};
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -23,7 +24,12 @@ pub trait NegotiationStore: Send + Sync + 'static {
     /// Stores the seed of the server's signing key unless one exists. Returns the stored seed.
     async fn server_seed(&self, first: [u8; 32]) -> StoreResult<[u8; 32]>;
     /// `AlreadyExists`: the id is taken. `LimitReached`: the initiator has `open_max` open negotiations.
-    async fn create_negotiation(&self, negotiation: Negotiation, open_max: usize) -> StoreResult<()>;
+    async fn create_negotiation(
+        &self,
+        negotiation: Negotiation,
+        open_max: usize,
+        writes: DealWrites,
+    ) -> StoreResult<()>;
     async fn negotiation(&self, id: NegotiationId) -> StoreResult<Negotiation>;
     /// Ordered by start time.
     async fn negotiations(
@@ -37,6 +43,7 @@ pub trait NegotiationStore: Send + Sync + 'static {
         version: u64,
         after: Negotiation,
         agreement: Option<Agreement>,
+        writes: DealWrites,
     ) -> StoreResult<()>;
     /// Negotiations still stored as open after their deadline, most overdue first.
     async fn negotiations_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<NegotiationId>>;

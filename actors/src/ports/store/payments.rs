@@ -41,8 +41,8 @@ pub trait PaymentStore: Send + Sync + 'static {
         id: PaymentChannelId,
         query: ReceiptQuery,
     ) -> StoreResult<Option<Receipt>>;
-    /// Both sides of the oldest `limit` disputed channels.
-    async fn disputing_agents(&self, limit: usize) -> StoreResult<Vec<AgentId>>;
+    /// The oldest `limit` disputed channels, each with its two agents.
+    async fn disputed_channels(&self, limit: usize) -> StoreResult<Vec<(PaymentChannelId, [AgentId; 2])>>;
     /// Channels with a deadline that has passed, oldest first.
     async fn payment_channels_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<PaymentChannelId>>;
 }

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use super::{Missed, News, payload};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Outcome, Outlet};
+use crate::invitations::{INVITATIONS_MAX, Invitations};
 use crate::ports::store::{StoreError, StoreResult};
 use crate::pubsub::{Listener, Subscription};
 use crate::runtime::span;
@@ -33,6 +34,7 @@ pub(super) struct Feed {
     news: Arc<News>,
     /// Whether the socket is in a worker pool, and so receives tasks by assignment.
     is_in_pool: AtomicBool,
+    invitations: Invitations,
     inner: Mutex<Inner>,
     myself: Weak<Self>,
 }
@@ -90,6 +92,7 @@ impl Joined {
             life: life.clone(),
             news: news.clone(),
             is_in_pool: AtomicBool::new(false),
+            invitations: Invitations::default(),
             inner: Mutex::new(Inner {
                 progress: Progress::Reading,
                 newest: HashMap::new(),
@@ -114,7 +117,10 @@ impl Joined {
     /// Starts the replay; call after the join's reply. `until` comes from [`News::heard_until`].
     pub fn begin(&self, until: Timestamp) {
         let feed = self.feed.clone();
-        span::spawn(async move { feed.catch_up(until).await });
+        span::spawn(async move {
+            feed.catch_up(until).await;
+            feed.replay_invitations().await;
+        });
     }
 }
 
@@ -166,6 +172,14 @@ impl Feed {
         inner.newest = HashMap::new();
         inner.is_new |= inner.told != NoticeCursor::until(Timestamp::default());
         self.ask(&mut inner);
+    }
+
+    async fn replay_invitations(&self) {
+        let Owner::Agent(agent) = self.reader else { return };
+        let context = &self.news.context;
+        let found =
+            self.read(|| context.store.invitations(agent, context.environment.now(), INVITATIONS_MAX)).await;
+        self.invitations.replay(context, &self.outlet, agent, found.unwrap_or_default()).await;
     }
 
     /// Replays one notice if it still applies. Returns whether the join is still open. A notice that `is_recent` is
@@ -286,7 +300,9 @@ impl Listener for Feed {
             return self.outlet.close();
         }
         let Some(notice) = notice_of(name, payload) else {
-            self.push(name, payload);
+            if self.invitations.admit(name, payload) {
+                self.push(name, payload);
+            }
             return;
         };
         let mut inner = self.inner.lock();

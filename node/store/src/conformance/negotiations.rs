@@ -61,36 +61,39 @@ pub async fn negotiations_change_by_compare_and_set(store: &dyn Store) {
     store.create_task(about.clone(), None).await.unwrap();
     let first = open_as(Opening { task: Some(about.id), ..opening(1, &client, &provider) }, 1);
     assert_eq!(store.negotiation(first.id).await, Err(StoreError::NotFound));
-    assert_eq!(store.change_negotiation(1, first.clone(), None).await, Err(StoreError::NotFound));
-    store.create_negotiation(first.clone(), 10).await.unwrap();
+    assert_eq!(
+        store.change_negotiation(1, first.clone(), None, Default::default()).await,
+        Err(StoreError::NotFound)
+    );
+    store.create_negotiation(first.clone(), 10, Default::default()).await.unwrap();
     assert_eq!(store.negotiation(first.id).await, Ok(first.clone()), "field by field");
     let again = Negotiation { listed_as: open(2, &client, &provider).listed_as, ..first.clone() };
-    assert_eq!(store.create_negotiation(again, 10).await, Err(StoreError::AlreadyExists));
+    assert_eq!(store.create_negotiation(again, 10, Default::default()).await, Err(StoreError::AlreadyExists));
     let mut second = Negotiation { version: 2, updated_at: at(9), ..first.clone() };
     second.provider.key = Some(ServerKey::from_seed([9; 32]).public());
     second.offers.push(first.offers[0].clone());
-    store.change_negotiation(1, second.clone(), None).await.unwrap();
+    store.change_negotiation(1, second.clone(), None, Default::default()).await.unwrap();
     assert_eq!(store.negotiation(first.id).await, Ok(second.clone()));
     let stale = Negotiation { version: 2, status: Status::Rejected, ..first.clone() };
-    assert_eq!(store.change_negotiation(1, stale, None).await, Err(StoreError::Conflict));
+    assert_eq!(store.change_negotiation(1, stale, None, Default::default()).await, Err(StoreError::Conflict));
     let reason = Some("é".repeat(10));
     let rejected =
         Negotiation { version: 3, status: Status::Rejected, reason, ended_by: Some(client.id), ..second };
-    store.change_negotiation(2, rejected.clone(), None).await.unwrap();
+    store.change_negotiation(2, rejected.clone(), None, Default::default()).await.unwrap();
     assert_eq!(store.negotiation(first.id).await, Ok(rejected));
 }
 
 pub async fn a_negotiation_has_one_agreement(store: &dyn Store) {
     let (client, provider) = (add_agent(store, 1, None).await, add_agent(store, 2, None).await);
     let first = open(1, &client, &provider);
-    store.create_negotiation(first.clone(), 10).await.unwrap();
+    store.create_negotiation(first.clone(), 10, Default::default()).await.unwrap();
     let made = agreement(1, &first);
     let after = accepted(&first, &made);
     // When two nodes accept at once, the later one fails and stores nothing.
     let late = agreement(2, &first);
     let (one, other) = tokio::join!(
-        store.change_negotiation(1, after.clone(), Some(made.clone())),
-        store.change_negotiation(1, accepted(&first, &late), Some(late.clone())),
+        store.change_negotiation(1, after.clone(), Some(made.clone()), Default::default()),
+        store.change_negotiation(1, accepted(&first, &late), Some(late.clone()), Default::default()),
     );
     assert_eq!([&one, &other].into_iter().filter(|outcome| outcome.is_ok()).count(), 1);
     assert!([&one, &other].contains(&&Err(StoreError::Conflict)));
@@ -99,7 +102,7 @@ pub async fn a_negotiation_has_one_agreement(store: &dyn Store) {
     assert_eq!(store.agreement(late.id).await, Err(StoreError::NotFound));
     // Whatever a version says: a second agreement of one negotiation is not stored, nor is what came with it.
     let second = Negotiation { version: 3, ..accepted(&after, &late) };
-    assert!(store.change_negotiation(2, second, Some(late.clone())).await.is_err());
+    assert!(store.change_negotiation(2, second, Some(late.clone()), Default::default()).await.is_err());
     assert_eq!(store.negotiation(first.id).await.unwrap().agreement, Some(made.id));
     assert_eq!(store.agreement(late.id).await, Err(StoreError::NotFound));
 }
@@ -109,16 +112,19 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
     let owned = add_agent(store, 1, Some(user(1).id)).await;
     let (other, stranger) = (add_agent(store, 2, None).await, add_agent(store, 3, None).await);
     for n in 1..=3 {
-        store.create_negotiation(open(n, &owned, &other), 3).await.unwrap();
+        store.create_negotiation(open(n, &owned, &other), 3, Default::default()).await.unwrap();
     }
-    assert_eq!(store.create_negotiation(open(4, &owned, &other), 3).await, Err(StoreError::LimitReached));
+    assert_eq!(
+        store.create_negotiation(open(4, &owned, &other), 3, Default::default()).await,
+        Err(StoreError::LimitReached)
+    );
     // Negotiations that others opened with the agent do not count, nor do those that are over.
-    store.create_negotiation(open(5, &other, &owned), 3).await.unwrap();
+    store.create_negotiation(open(5, &other, &owned), 3, Default::default()).await.unwrap();
     let by_provider = open_as(Opening { by: Side::Provider, ..opening(6, &other, &stranger) }, 6);
-    store.create_negotiation(by_provider, 1).await.unwrap();
+    store.create_negotiation(by_provider, 1, Default::default()).await.unwrap();
     let later =
         opening(7, &owned, &other).open(&Settings::default(), &Limits::default(), at(1_800_003)).unwrap();
-    store.create_negotiation(later, 1).await.unwrap();
+    store.create_negotiation(later, 1, Default::default()).await.unwrap();
     let list = |filter: NegotiationFilter| async move {
         let page = store.negotiations(filter, PAGE).await.unwrap();
         assert_eq!(page.items.len() as u64, page.total);
@@ -141,10 +147,10 @@ pub async fn negotiations_that_are_over_are_due(store: &dyn Store) {
     let (client, provider) = (add_agent(store, 1, None).await, add_agent(store, 2, None).await);
     let all: Vec<Negotiation> = (1..=3).map(|n| open(n, &client, &provider)).collect();
     for one in &all {
-        store.create_negotiation(one.clone(), 10).await.unwrap();
+        store.create_negotiation(one.clone(), 10, Default::default()).await.unwrap();
     }
     let rejected = Negotiation { version: 2, status: Status::Rejected, ..all[0].clone() };
-    store.change_negotiation(1, rejected, None).await.unwrap();
+    store.change_negotiation(1, rejected, None, Default::default()).await.unwrap();
     assert_eq!(store.next_deadline().await, Ok(Some(at(1_800_002))));
     let due = |ms| store.negotiations_due(at(ms), 10);
     assert_eq!(due(1_800_001).await.unwrap(), [], "an ended one is never due");

@@ -44,9 +44,11 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
     crew.version += 1;
     let kinds = [EntryKind::Message, EntryKind::Knowledge, EntryKind::Message, EntryKind::Vote];
     let entries: Vec<_> = (1..).zip(kinds).map(|(n, kind)| entry(n, kind)).collect();
-    store.save_team(crew.clone(), entries.clone(), 3, 1_000_000).await.unwrap();
+    store.save_team(crew.clone(), entries.clone(), 3, 1_000_000, Default::default()).await.unwrap();
     assert_eq!(
-        store.save_team(crew.clone(), vec![entry(9, EntryKind::Message)], 3, 1_000_000).await,
+        store
+            .save_team(crew.clone(), vec![entry(9, EntryKind::Message)], 3, 1_000_000, Default::default())
+            .await,
         Err(StoreError::Conflict)
     );
     assert_eq!(store.team(crew.id).await, Ok(crew.clone()));
@@ -70,7 +72,7 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
     let bytes = entries[0].body.as_bytes().len();
     let kept = async |crew: &mut Team, new: Vec<Entry>, bytes_max| {
         crew.version += 1;
-        store.save_team(crew.clone(), new, 3, bytes_max).await.unwrap();
+        store.save_team(crew.clone(), new, 3, bytes_max, Default::default()).await.unwrap();
         let all =
             store.team_entries(crew.id, None, vec![], PageRequest { limit: 10, after: None }).await.unwrap();
         all.items.iter().map(|entry| entry.inserted_at.ms_since(at(0))).collect::<Vec<_>>()
@@ -98,7 +100,7 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
         known(3, "Food", "migrate"),
     ];
     crew.version += 1;
-    store.save_team(crew.clone(), all.to_vec(), 3, 1_000_000).await.unwrap();
+    store.save_team(crew.clone(), all.to_vec(), 3, 1_000_000, Default::default()).await.unwrap();
     let found = async |topic: Option<&str>, words: Option<&str>| {
         let page = PageRequest { limit: 10, after: None };
         let found = store.team_entries(crew.id, None, terms::asked(topic, words), page).await.unwrap();
@@ -113,7 +115,10 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
     // The first is forgotten, with its words.
     let mut later = crew.clone();
     later.version += 1;
-    store.save_team(later, vec![entry(4, EntryKind::Message)], 3, 1_000_000).await.unwrap();
+    store
+        .save_team(later, vec![entry(4, EntryKind::Message)], 3, 1_000_000, Default::default())
+        .await
+        .unwrap();
     assert_eq!(found(None, Some("migrate")).await, [3]);
 }
 
@@ -128,12 +133,17 @@ pub async fn votes_fall_due(store: &dyn Store) {
         let crew = team(n, 1, &[]);
         store.create_team(crew.clone(), 10).await.unwrap();
         let options = vec!["a".into(), "b".into()];
-        let request = VoteRequest { question: "Which?".into(), options, period_s: Some(period_s), key: None };
+        let request = VoteRequest {
+            question: "Which?".into(),
+            options,
+            period_s: Some(period_s),
+            ..VoteRequest::default()
+        };
         let vote = muster_protocol::base::ids::VoteId::new(at(0), entropy(n));
         let entry = EntryId::new(at(0), entropy(n));
         let command = Command::Act { by: crew.owner, entry, action: Action::OpenVote(vote, request) };
         let (change, _) = crew.decide(&command, at(0), &limits);
-        store.save_team(change.unwrap().team, vec![], 10, 1_000_000).await.unwrap();
+        store.save_team(change.unwrap().team, vec![], 10, 1_000_000, Default::default()).await.unwrap();
         due.push(crew.id);
     }
     assert_eq!(store.next_deadline().await, Ok(Some(at(10_000))));
@@ -142,6 +152,6 @@ pub async fn votes_fall_due(store: &dyn Store) {
     assert_eq!(store.teams_due(at(30_000), 1).await, Ok(vec![due[1]]));
     let (change, _) = store.team(due[1]).await.unwrap().decide(&Command::Due, at(30_000), &limits);
     let change = change.unwrap();
-    store.save_team(change.team, change.entries, 10, 1_000_000).await.unwrap();
+    store.save_team(change.team, change.entries, 10, 1_000_000, Default::default()).await.unwrap();
     assert_eq!(store.teams_due(at(30_000), 10).await, Ok(vec![due[0]]));
 }

@@ -224,7 +224,7 @@ pub async fn money_disputes_and_dead_letters_are_queued(store: &dyn Store) {
     assert_eq!(drain(store).await, heard(&[]));
     store.save_payment_channel(channel.version, after.clone(), Some(entry), None).await.unwrap();
     assert_eq!(drain(store).await, heard(&[(1, "payment.confirmed"), (2, "payment.confirmed")]));
-    let objection = Objection { reason: "why".into(), evidence: Json::null() };
+    let objection = Objection { reason: "why".into(), evidence: Json::null(), key: None };
     let change = step(&after, &Command::Party(b, Action::Dispute(objection)));
     save(store, &after, &change).await.unwrap();
     assert!(save(store, &after, &change).await.is_err());

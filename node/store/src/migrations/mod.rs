@@ -109,6 +109,7 @@ const STORE: &[Step] = &[
     step!("54_allowance_versions"),
     step!("55_transfer_receipts"),
     step!("56_paid_work"),
+    step!("57_handlers"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

@@ -45,6 +45,7 @@ pub fn any_node_without(feature: Feature) -> String {
         Feature::RetryChains => any_writer_before(48),
         Feature::DealKeys => any_writer_before(51),
         Feature::PaidWork => any_writer_before(52),
+        Feature::Handlers => any_writer_before(53),
     }
 }
 

@@ -411,8 +411,7 @@ impl AccountStore for SqlStore {
     }
 
     async fn update_agent(&self, read: &Agent, new: Agent) -> StoreResult<()> {
-        let read = read.clone();
-        self.write(transaction!(|sql| agents::update_agent(sql, &read, &new).await)).await
+        super::messages::handled::update_agent(self, read.clone(), new).await
     }
 
     async fn was_key_of(&self, id: AgentId, key: PublicKey) -> StoreResult<bool> {

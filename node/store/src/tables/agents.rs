@@ -9,6 +9,7 @@ use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel};
 use muster_protocol::agents::audience::{Audience, Viewer};
 use muster_protocol::agents::capability::normalized;
 use muster_protocol::agents::discovery::{Query, SortBy};
+use muster_protocol::agents::handlers::Handlers;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -29,7 +30,7 @@ use crate::sql::{Failure, Row, Sql, Value, values};
 fn columns(counts: &str) -> String {
     format!(
         "id, owner, name, did, capabilities, pricing_model, base_price, public_key, protocol_versions, metadata, status,
-        {counts}, created_at, updated_at, last_seen_at, visible_to, takes_work_from"
+        {counts}, created_at, updated_at, last_seen_at, visible_to, takes_work_from, handlers"
     )
 }
 
@@ -40,6 +41,10 @@ const DAMAGE: Damage = Damage::somewhere_in("agents");
 /// None if they are damaged, since lists and discovery show the agents of many owners.
 pub fn read_capabilities(row: &mut Row<'_>) -> Result<Vec<String>, Failure> {
     Ok(row.cell()?.document_unless(DAMAGE)?.unwrap_or_default())
+}
+
+pub fn read_handlers(row: &mut Row<'_>) -> Result<Handlers, Failure> {
+    Ok(row.cell()?.json_or("{}", DAMAGE).and_then(|stored| stored.parse().ok()).unwrap_or_default())
 }
 
 /// Reads [`COLUMNS`].
@@ -63,6 +68,7 @@ pub fn read_agent(row: &mut Row<'_>) -> Result<Agent, Failure> {
         last_seen_at: row.take()?,
         visible_to: row.named(Audience::parse)?,
         takes_work_from: row.named(Audience::parse)?,
+        handlers: read_handlers(row)?,
     })
 }
 
@@ -102,6 +108,7 @@ pub async fn create_agent(
         agent.last_seen_at,
         agent.visible_to.text(),
         agent.takes_work_from.text(),
+        Json::of(&agent.handlers),
         agent.reputation(),
     ];
     sql.execute(&insert, &values).await?;
@@ -187,7 +194,8 @@ pub async fn claim_agent(sql: &Sql<'_>, id: AgentId, user: UserId, now: Timestam
 /// Updates an agent's profile, unless it has changed since `read`.
 pub async fn update_agent(sql: &Sql<'_>, read: &Agent, new: &Agent) -> Result<(), Failure> {
     let update = "UPDATE agents SET name = ?1, capabilities = ?2, pricing_model = ?3, base_price = ?4, public_key = ?5,
-            protocol_versions = ?6, metadata = ?7, status = ?8, updated_at = ?9, visible_to = ?12, takes_work_from = ?13
+            protocol_versions = ?6, metadata = ?7, status = ?8, updated_at = ?9, visible_to = ?12, takes_work_from = ?13,
+            handlers = ?14
         WHERE id = ?10 AND updated_at = ?11";
     let values = values![
         &new.name,
@@ -203,6 +211,7 @@ pub async fn update_agent(sql: &Sql<'_>, read: &Agent, new: &Agent) -> Result<()
         read.updated_at,
         new.visible_to.text(),
         new.takes_work_from.text(),
+        Json::of(&new.handlers),
     ];
     if sql.execute(update, &values).await? == 0 {
         return Err(StoreError::Conflict.into());
@@ -326,7 +335,9 @@ pub(super) fn audience(search: &CapabilitySearch) -> (&'static str, Value<'stati
         QueueAudience::Team(team) => {
             ("agents.id IN (SELECT agent FROM team_members WHERE team = ?3)", Value::from(team))
         }
-        QueueAudience::Provider(agent) => ("agents.id = ?3", Value::from(agent)),
+        QueueAudience::Provider(agent) | QueueAudience::Handler(agent) => {
+            ("agents.id = ?3", Value::from(agent))
+        }
         QueueAudience::Anybody => (
             "(visible_to = 'everybody' OR owner = (SELECT owner FROM agents WHERE id = ?3))",
             Value::from(search.client),

@@ -9,6 +9,7 @@ pub async fn next(sql: &Sql<'_>) -> Result<Option<Timestamp>, Failure> {
         SELECT min(due_at) AS due_at FROM payment_channels WHERE due_at IS NOT NULL
         UNION ALL SELECT min(expires_at) FROM negotiations WHERE status = 'open'
         UNION ALL SELECT min(due_at) FROM teams WHERE due_at IS NOT NULL
+        UNION ALL SELECT min(due_at) FROM deal_waits
         UNION ALL SELECT min(due_at) FROM schedules WHERE due_at IS NOT NULL
         UNION ALL SELECT min(ends_at) FROM interventions WHERE settled_at IS NULL) AS deadlines";
     sql.one(query, &[], |row| row.take()).await

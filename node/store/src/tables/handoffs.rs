@@ -1,11 +1,12 @@
 //! Handoffs, whose message and task are created atomically.
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{Accepted, HandoffStore, NewMessage, StoreError, StoreResult};
+use muster_actors::ports::store::{Accepted, HandoffStore, NewMessage, Settle, StoreError, StoreResult};
 use muster_protocol::base::ids::{MessageId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handoff::{Answer, Handoff};
+use muster_protocol::messages::message::Verdict;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::terms::HandoffStage;
 
@@ -76,6 +77,11 @@ async fn insert(sql: &Sql<'_>, handoff: &Handoff) -> Result<(), Failure> {
         handoff.reason.as_ref(),
     ];
     sql.execute(&format!("INSERT INTO handoffs ({COLUMNS}) VALUES ({})", marks(COLUMNS)), &values).await?;
+    if let Some(now) = handoff.accepted_at {
+        let acknowledgement =
+            Settle { id: handoff.message, to: handoff.to, verdict: Verdict::Acknowledged, now };
+        Box::pin(messages::settle(sql, &[acknowledgement])).await?;
+    }
     Ok(())
 }
 

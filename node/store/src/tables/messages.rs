@@ -7,11 +7,13 @@
 //! message is shown as expired and is not pushed even before the sweep reaches it. One that was acknowledged, rejected
 //! or pushed at most once keeps its status and loses only its payload.
 
+pub mod handled;
 pub mod lists;
 
 use std::collections::HashMap;
 
 use async_trait::async_trait;
+use futures_util::future::try_join;
 use muster_actors::ports::store::{
     Accepted, Mail, MessageFilter, MessageStore, NewMessage, Outcome, Page, PageRequest, Settle, StoreError,
     StoreResult, Waiting, queued_bytes,
@@ -21,7 +23,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handoff::NOT_ANSWERED;
 use muster_protocol::messages::mailbox::{Attempt, RETRIES_MAX};
 use muster_protocol::messages::message::kinds::TASK_HANDOFF;
-use muster_protocol::messages::message::{Guarantee, Message, MessageStatus, Verdict};
+use muster_protocol::messages::message::{Guarantee, Message, MessageStatus};
 use muster_protocol::signing::statement::Digest;
 use muster_protocol::tasks::damage::SUBSTITUTE;
 use muster_protocol::webhooks::WebhookEvent;
@@ -76,7 +78,13 @@ pub async fn accept(sql: &Sql<'_>, new: &[NewMessage]) -> Result<Vec<Accepted>, 
     let free =
         "UPDATE messages SET once_key = NULL WHERE from_agent = ?1 AND once_key = ?2 AND expires_at <= ?3";
     sql.each(free, &keyed.collect::<Vec<_>>()).await?;
-    let inserted = insert(sql, new).await?;
+    let recipients = handled::lock_recipients(sql, new.iter().map(|one| one.message.to).collect());
+    let (recipients, inserted) = try_join(recipients, insert(sql, new)).await?;
+    let stored: Vec<&Message> =
+        new.iter().zip(&inserted).filter(|(_, is_new)| **is_new).map(|(one, _)| &one.message).collect();
+    if let Some(last) = stored.last() {
+        handled::start(sql, &stored, &recipients, last.inserted_at).await?;
+    }
     let mut accepted = Vec::with_capacity(new.len());
     for (one, is_new) in new.iter().zip(inserted) {
         accepted.push(match &one.once {
@@ -156,10 +164,7 @@ pub async fn settle(sql: &Sql<'_>, all: &[Settle]) -> Result<Vec<StoreResult<Out
         mail.message = mail.message.clone().as_of(settle.now);
         let is_new = mail.message.status.may_be_settled();
         if is_new {
-            let reason = match &settle.verdict {
-                Verdict::Acknowledged => None,
-                Verdict::Rejected(reason) => reason.clone(),
-            };
+            let reason = settle.verdict.reason().map(str::to_owned);
             let status = settle.verdict.status();
             changed.push(Vec::from(values![
                 mail.seq,
@@ -329,11 +334,10 @@ pub async fn redeliver(sql: &Sql<'_>, id: MessageId, now: Timestamp) -> Result<M
         "UPDATE messages SET status = 'queued', lost = NULL, open = true, retries = 0, delivered_at = NULL
          WHERE id = ?1 AND status = 'failed' AND expires_at > ?2 RETURNING {COLUMNS}"
     );
-    if let Some(mail) = sql.optional(&update, &values![id, now], read_mail).await? {
-        return Ok(mail.message);
-    }
-    message(sql, id).await?;
-    Err(StoreError::Conflict.into())
+    let recipients = handled::lock_recipients(sql, vec![message(sql, id).await?.to]).await?;
+    let mail = sql.optional(&update, &values![id, now], read_mail).await?.ok_or(StoreError::Conflict)?;
+    handled::start(sql, &[&mail.message], &recipients, now).await?;
+    Ok(mail.message)
 }
 
 /// Whether the sender has an unexpired message with this deduplication key.

@@ -1,6 +1,7 @@
 //! Negotiations and agreements.
 
 use async_trait::async_trait;
+use muster_actors::ports::store::deals::DealWrites;
 use muster_actors::ports::store::{
     NegotiationFilter, NegotiationStore, Page, PageRequest, StoreError, StoreResult,
 };
@@ -11,7 +12,7 @@ use muster_protocol::money::negotiation::agreement::Agreement;
 use muster_protocol::money::negotiation::{Negotiation, Party, Side, Status};
 
 use super::lists::listed;
-use super::{agents, lists};
+use super::{agents, deals, lists};
 use crate::SqlStore;
 use crate::sql::pages::marks;
 use crate::sql::{Failure, Row, Sql, transaction, values};
@@ -179,8 +180,18 @@ impl NegotiationStore for SqlStore {
         self.write(transaction!(|sql| server_seed(sql, first).await)).await
     }
 
-    async fn create_negotiation(&self, new: Negotiation, open_max: usize) -> StoreResult<()> {
-        self.write(transaction!(|sql| create(sql, &new, open_max).await)).await
+    async fn create_negotiation(
+        &self,
+        new: Negotiation,
+        open_max: usize,
+        writes: DealWrites,
+    ) -> StoreResult<()> {
+        self.write(transaction!(|sql| {
+            deals::lock_task(sql, &writes).await?;
+            create(sql, &new, open_max).await?;
+            deals::write(sql, &writes).await
+        }))
+        .await
     }
 
     async fn negotiation(&self, id: NegotiationId) -> StoreResult<Negotiation> {
@@ -200,8 +211,13 @@ impl NegotiationStore for SqlStore {
         version: u64,
         after: Negotiation,
         agreement: Option<Agreement>,
+        writes: DealWrites,
     ) -> StoreResult<()> {
-        self.write(transaction!(|sql| change(sql, version, &after, agreement.as_ref()).await)).await
+        self.write(transaction!(|sql| {
+            change(sql, version, &after, agreement.as_ref()).await?;
+            deals::write(sql, &writes).await
+        }))
+        .await
     }
 
     async fn negotiations_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<NegotiationId>> {

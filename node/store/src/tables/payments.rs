@@ -135,11 +135,10 @@ async fn receipt(
     .await
 }
 
-async fn disputing_agents(sql: &Sql<'_>, limit: usize) -> Result<Vec<AgentId>, Failure> {
-    let list = "SELECT agent_a, agent_b FROM payment_channels WHERE status = 'disputed' ORDER BY id LIMIT ?1";
-    let sides: Vec<[AgentId; 2]> =
-        sql.many(list, &values![limit], |row| Ok([row.take()?, row.take()?])).await?;
-    Ok(sides.concat())
+async fn disputed(sql: &Sql<'_>, limit: usize) -> Result<Vec<(PaymentChannelId, [AgentId; 2])>, Failure> {
+    let list =
+        "SELECT id, agent_a, agent_b FROM payment_channels WHERE status = 'disputed' ORDER BY id LIMIT ?1";
+    sql.many(list, &values![limit], |row| Ok((row.take()?, [row.take()?, row.take()?]))).await
 }
 
 /// Channels whose next deadline has passed.
@@ -193,8 +192,8 @@ impl PaymentStore for SqlStore {
         self.read(transaction!(|sql| receipt(sql, id, query).await)).await
     }
 
-    async fn disputing_agents(&self, limit: usize) -> StoreResult<Vec<AgentId>> {
-        self.read(transaction!(|sql| disputing_agents(sql, limit).await)).await
+    async fn disputed_channels(&self, limit: usize) -> StoreResult<Vec<(PaymentChannelId, [AgentId; 2])>> {
+        self.read(transaction!(|sql| disputed(sql, limit).await)).await
     }
 
     async fn payment_channels_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<PaymentChannelId>> {

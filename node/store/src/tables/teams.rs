@@ -1,13 +1,14 @@
 //! Teams, their stored entries and the search index over them.
 
 use async_trait::async_trait;
+use muster_actors::ports::store::deals::DealWrites;
 use muster_actors::ports::store::{Page, PageRequest, StoreError, StoreResult, TeamStore};
 use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::teams::{Entry, EntryKind, Team, terms};
 
-use super::agents;
+use super::{agents, deals};
 use crate::SqlStore;
 use crate::sql::pages::{before, page, page_rows, whole};
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
@@ -185,6 +186,21 @@ impl TeamStore for SqlStore {
         self.write(transaction!(|sql| create(sql, &new, teams_max).await)).await
     }
 
+    async fn team_created_with(
+        &self,
+        owner: AgentId,
+        key: u64,
+        since: Timestamp,
+    ) -> StoreResult<Option<Team>> {
+        // An owner has a bounded number of teams. Quotes in users' text are escaped, so only the field matches.
+        let query = "SELECT body FROM teams WHERE owner = ?1 AND id >= ?2 AND body LIKE ?3 LIMIT 1";
+        self.read(transaction!(|sql| {
+            let values = values![owner, TeamId::new(since, [0; 10]), format!(r#"%"created_with":{key},%"#)];
+            sql.optional(query, &values, |row| row.document()).await
+        }))
+        .await
+    }
+
     async fn team(&self, id: TeamId) -> StoreResult<Team> {
         self.read(transaction!(|sql| team(sql, id).await)).await
     }
@@ -195,8 +211,14 @@ impl TeamStore for SqlStore {
         entries: Vec<Entry>,
         count_max: usize,
         bytes_max: usize,
+        writes: DealWrites,
     ) -> StoreResult<()> {
-        self.write(transaction!(|sql| save(sql, &new, &entries, count_max, bytes_max).await)).await
+        self.write(transaction!(|sql| {
+            deals::lock_task(sql, &writes).await?;
+            save(sql, &new, &entries, count_max, bytes_max).await?;
+            deals::write(sql, &writes).await
+        }))
+        .await
     }
 
     async fn teams_of(&self, agent: AgentId, page: PageRequest) -> StoreResult<Page<Team>> {

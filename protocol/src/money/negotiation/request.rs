@@ -2,13 +2,14 @@
 
 use serde::Deserialize;
 
-use super::{Command, check_reason};
+use super::{Command, Negotiation, check_reason};
 use crate::agents::agent::Agent;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, AgreementId, NegotiationId, TaskId};
 use crate::base::json::Json;
 use crate::limits::Limits;
+use crate::signing::statement::Digest;
 
 /// Begins a negotiation.
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
@@ -24,6 +25,9 @@ pub struct OpenRequest {
     pub terms: Option<Json>,
     /// A task between the two, which then says who is client and who provider.
     pub task_id: Option<TaskId>,
+    /// A task that the caller works on. It gets the event `muster:deal:<id>` at each move of the other side and at the end. If
+    /// the task ends first, the negotiation is rejected.
+    pub waiting_task_id: Option<TaskId>,
     /// An unused UUID chosen by the caller. Required to sign the first proposal, as the signature covers it.
     pub session_id: Option<String>,
     /// Signature of the first proposal. An unsigned proposal counts as a round but cannot be accepted.
@@ -40,6 +44,18 @@ impl OpenRequest {
             }
             (to, provider) => Ok(to.or(provider)),
         }
+    }
+
+    /// Whether `by` opened this negotiation with the same counterparty, task, terms and first proposal.
+    #[must_use]
+    pub fn is_opening_of(&self, negotiation: &Negotiation, by: AgentId) -> bool {
+        let invited = negotiation.party(negotiation.opened_by.other()).agent;
+        let terms = self.terms.clone().unwrap_or_else(Json::empty_object);
+        negotiation.offers.first().is_some_and(|first| {
+            (first.agent_id, first.amount, &first.signature) == (by, self.amount, &self.signature)
+        }) && self.task_id == negotiation.task
+            && self.other().is_ok_and(|named| named.map_or(self.task_id.is_some(), |named| named == invited))
+            && Digest::of_field("terms", &terms).is_ok_and(|digest| digest == negotiation.terms_sha256)
     }
 
     /// The negotiation id, if the caller chose one.
@@ -66,13 +82,16 @@ pub struct OfferRequest {
     pub amount: Amount,
     /// Signature of the `negotiation.offer` statement: 64 bytes as base64, base64url or hex.
     pub signature: Option<String>,
+    /// The round that this offer answers. It fails with `amount_mismatch` if there is a later one, and the other side can accept
+    /// only the mean of these two offers.
+    pub after_round: Option<u32>,
 }
 
 impl OfferRequest {
     #[must_use]
     pub fn command(self, agent: &Agent) -> Command {
-        let Self { amount, signature } = self;
-        Command::Offer { by: agent.id, amount, signature, key: agent.public_key }
+        let Self { amount, signature, after_round } = self;
+        Command::Offer { by: agent.id, after_round, amount, signature, key: agent.public_key }
     }
 }
 

@@ -108,7 +108,7 @@ fn code(negotiation: &Negotiation, command: &Command) -> ErrorCode {
 fn offer(negotiation: &Negotiation, n: u8, value: &str) -> Command {
     let side = negotiation.side_of(agent(n)).unwrap();
     let signature = sign(n, &negotiation.next_statement(side, amount(value)));
-    Command::Offer { by: agent(n), amount: amount(value), signature, key: None }
+    Command::Offer { after_round: None, by: agent(n), amount: amount(value), signature, key: None }
 }
 
 fn accept_text(negotiation: &Negotiation, n: u8, value: &str) -> String {
@@ -167,7 +167,16 @@ fn two_offers_and_an_acceptance_make_an_agreement_once() {
     let reject = Command::Reject { by: agent(2), reason: None };
     assert_eq!(code(&after, &reject), ErrorCode::SessionNotOpen);
     assert_eq!(
-        code(&after, &Command::Offer { by: agent(9), amount: Amount::ZERO, signature: None, key: None }),
+        code(
+            &after,
+            &Command::Offer {
+                after_round: None,
+                by: agent(9),
+                amount: Amount::ZERO,
+                signature: None,
+                key: None
+            }
+        ),
         ErrorCode::Forbidden
     );
 }
@@ -190,6 +199,7 @@ fn only_the_right_signature_counts() {
     let first = open();
     let right = first.next_statement(Side::Provider, amount("100"));
     let with = |signature: Option<String>| Command::Offer {
+        after_round: None,
         by: agent(2),
         amount: amount("100"),
         signature,
@@ -263,12 +273,19 @@ fn who_has_no_key_cannot_sign_and_the_first_one_used_stays() {
     let no_key = Command::Accept { by: agent(2), amount: None, signature: None, key: None, agreement: ID };
     assert_eq!(code(&first, &no_key), ErrorCode::NoPublicKey);
     let Command::Offer { signature, .. } = offer(&first, 2, "100") else { panic!() };
-    let with_key = Command::Offer { by: agent(2), amount: amount("100"), signature, key: Some(public(2)) };
+    let with_key = Command::Offer {
+        after_round: None,
+        by: agent(2),
+        amount: amount("100"),
+        signature,
+        key: Some(public(2)),
+    };
     let second = taken(&first, &with_key);
     assert_eq!(second.provider.key, Some(public(2)));
     // A key it gets later does not count here.
     let text = second.next_statement(Side::Provider, amount("99"));
     let new_key = Command::Offer {
+        after_round: None,
         by: agent(2),
         amount: amount("99"),
         signature: sign(3, &text),
@@ -288,7 +305,8 @@ fn the_eleventh_offer_ends_it() {
         negotiation = taken(&negotiation, &offer(&negotiation, 1 + round % 2, "50"));
     }
     assert_eq!(negotiation.offers.len(), 10);
-    let unsigned = Command::Offer { by: agent(2), amount: amount("50"), signature: None, key: None };
+    let unsigned =
+        Command::Offer { after_round: None, by: agent(2), amount: amount("50"), signature: None, key: None };
     assert_eq!(
         code(&negotiation, &unsigned),
         ErrorCode::InvalidSignature,
@@ -392,8 +410,13 @@ fn no_base_price_is_no_bound() {
 #[test]
 fn a_wrong_signature_is_told_what_was_expected() {
     let first = open();
-    let wrong =
-        Command::Offer { by: agent(2), amount: amount("90"), signature: sign(2, "another text"), key: None };
+    let wrong = Command::Offer {
+        after_round: None,
+        by: agent(2),
+        amount: amount("90"),
+        signature: sign(2, "another text"),
+        key: None,
+    };
     let refusal = refused(&first, &wrong);
     let expected = first.next_statement(Side::Provider, amount("90"));
     assert_eq!(refusal.details, [("expected_statement".into(), Json::of(&expected))]);

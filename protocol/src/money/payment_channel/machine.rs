@@ -354,11 +354,20 @@ impl Channel {
     }
 
     fn object(&self, by: Side, objection: &Objection, now: Timestamp) -> Applied {
-        self.check_open()?;
         let agent_id = self.agent(by);
+        // A channel is disputed only once, so the content identifies the request and its key need not be stored.
+        let is_same = |first: &Dispute| {
+            first.agent_id == agent_id
+                && first.reason == objection.reason
+                && first.evidence == objection.evidence
+        };
+        if objection.key.is_some() && self.dispute.as_ref().is_some_and(is_same) {
+            return Ok((None, Json::of(&json!({ "status": self.status, "duplicate": true }))));
+        }
+        self.check_open()?;
         let cancelled = self.pending.is_some().then(|| self.burnt(Some(agent_id), Some("disputed"), now));
         let current = cancelled.as_ref().map_or(self, |step| &step.after);
-        let Objection { reason, evidence } = objection.clone();
+        let Objection { reason, evidence, .. } = objection.clone();
         #[derive(Serialize)]
         struct Opened<'a> {
             channel_id: crate::base::ids::PaymentChannelId,
@@ -405,7 +414,9 @@ impl Channel {
     }
 }
 
-fn channel_payload(channel: &Channel) -> Json {
+/// A channel as `{"channel": …}`.
+#[must_use]
+pub fn channel_payload(channel: &Channel) -> Json {
     #[derive(Serialize)]
     struct Payload<'a> {
         channel: super::ChannelView<'a>,

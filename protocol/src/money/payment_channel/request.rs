@@ -68,6 +68,8 @@ impl OpenRequest {
             dispute: None,
             closing: None,
             notice: None,
+            opened_with: None,
+            resolved_with: None,
             accept_until,
             created_at: now,
             updated_at: now,
@@ -111,6 +113,8 @@ pub struct Objection {
     pub reason: String,
     #[serde(default = "Json::null")]
     pub evidence: Json,
+    /// An idempotency key. With one, a repeat of the dispute is not an error.
+    pub key: Option<String>,
 }
 
 /// `close`
@@ -141,4 +145,7 @@ pub struct Resolution {
     pub balance_a: Option<Amount>,
     /// What the other gets.
     pub balance_b: Option<Amount>,
+    /// The hash of the request's idempotency key, which the service sets.
+    #[serde(skip)]
+    pub key: Option<u64>,
 }

@@ -144,7 +144,7 @@ fn reject() -> Action {
 }
 
 fn dispute() -> Action {
-    Action::Dispute(Objection { reason: "why".into(), evidence: Json::null() })
+    Action::Dispute(Objection { reason: "why".into(), evidence: Json::null(), key: None })
 }
 
 /// Opened by one, accepted by the other within an hour; both need a key.
@@ -382,15 +382,15 @@ fn disputes_stop_everything_until_they_are_resolved() {
             assert_eq!(subject.code(side, action.clone()), ErrorCode::ChannelDisputed, "{action:?}");
         }
     }
-    let wrong = Resolution { balance_a: Some(amount("1")), balance_b: Some(amount("1")) };
+    let wrong = Resolution { balance_a: Some(amount("1")), balance_b: Some(amount("1")), key: None };
     let refusal = subject.ask(&Command::Resolve(wrong)).unwrap_err();
     assert_eq!(refusal.response().as_str(), r#"{"reason":"amount_mismatch","expected":"20"}"#);
-    let over = Resolution { balance_a: Some(amount("20.000001")), balance_b: None };
+    let over = Resolution { balance_a: Some(amount("20.000001")), balance_b: None, key: None };
     assert_eq!(subject.ask(&Command::Resolve(over)).unwrap_err().code, ErrorCode::AmountMismatch);
     for (given, expected) in [
         (Resolution::default(), ("7.5", "12.5")),
-        (Resolution { balance_a: Some(amount("20")), balance_b: None }, ("20", "0")),
-        (Resolution { balance_a: None, balance_b: Some(amount("5")) }, ("15", "5")),
+        (Resolution { balance_a: Some(amount("20")), balance_b: None, key: None }, ("20", "0")),
+        (Resolution { balance_a: None, balance_b: Some(amount("5")), key: None }, ("15", "5")),
     ] {
         let (step, answer) = subject.channel.decide(&Command::Resolve(given), subject.now, PERIODS);
         let step = step.unwrap();

@@ -12,6 +12,8 @@ use crate::limit;
 use crate::limits::{Limits, check_document};
 use crate::tasks::record::tags::Tags;
 
+/// Only the server sends events whose name has this prefix, which is followed by the id of a negotiation or a vote.
+const DEAL_PREFIX: &str = "muster:deal:";
 const NAME_CHARS_MAX: usize = 128;
 /// The names that a parked task waits for. Its record holds them.
 const AWAITED_MAX: usize = 1_000;
@@ -48,6 +50,18 @@ pub fn check_name(name: &str, field: &'static str) -> Result<(), Refusal> {
     Err(Refusal::field(ErrorCode::InvalidPayload, field, message))
 }
 
+/// Checks the name of an event that a client or a callback sends.
+pub fn check_sent_name(name: &str) -> Result<(), Refusal> {
+    if name.starts_with(DEAL_PREFIX) {
+        return Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "name",
+            format!("must not start with {DEAL_PREFIX}"),
+        ));
+    }
+    check_name(name, "name")
+}
+
 pub fn check_awaited(awaited: &AwaitedEvents) -> Result<(), Refusal> {
     if awaited.len() > AWAITED_MAX {
         let message = format!("must have at most {AWAITED_MAX} names");
@@ -81,10 +95,29 @@ impl NewEvent {
         key: Option<&str>,
         limits: &Limits,
     ) -> Result<Self, Refusal> {
-        check_name(&name, "name")?;
+        check_sent_name(&name)?;
         let body = body.unwrap_or_else(Json::null);
         check_document(&body, "body", limit!(limits, task_event_bytes_max))?;
         Ok(Self { key: key_of(b"sent", &name, key), name, body: body.as_bytes().to_vec(), headers: None })
+    }
+
+    /// News of a negotiation or a vote. It has headers like a callback, which hides its body from another owner's client.
+    #[must_use]
+    pub fn of_deal(deal: [u8; 16], revision: u64, result: Option<&Json>) -> Self {
+        let name = format!("{DEAL_PREFIX}{}", uuid::Uuid::from_bytes(deal));
+        let key =
+            key_of(b"deal", &name, Some(&result.map_or_else(|| revision.to_string(), |_| "end".into())));
+        Self {
+            name,
+            key,
+            body: result.map_or(&b"{}"[..], Json::as_bytes).to_vec(),
+            headers: Some(Json::empty_object()),
+        }
+    }
+
+    #[must_use]
+    pub fn is_of_deal(&self) -> bool {
+        self.name.starts_with(DEAL_PREFIX)
     }
 
     /// A request to a callback URL. The names of `headers` are in lower case.

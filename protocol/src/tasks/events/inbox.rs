@@ -8,7 +8,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
 use crate::limit;
 use crate::limits::Limits;
-use crate::tasks::record::Task;
+use crate::tasks::record::{Task, TaskStatus};
 
 /// What a batch needs to know of a task's stored events. The store reads it once the task is locked.
 #[derive(Clone, Debug, Default)]
@@ -51,11 +51,14 @@ impl Inbox {
         if let Some(number) = event.key.and_then(|key| self.by_key.get(&key)) {
             return Ok(Arrival::Repeated(*number));
         }
-        if task.status.is_final() && !task.was_stopped_by_failure() {
+        // The retry of a cancelled task must learn that the negotiation or vote it waits for is over.
+        let is_for_retry =
+            task.was_stopped_by_failure() || event.is_of_deal() && task.status == TaskStatus::Cancelled;
+        if task.status.is_final() && !is_for_retry {
             return Err(Refusal::wrong_status(ErrorCode::TaskEnded, task.status.as_str()));
         }
         let limit = limit!(limits, events_per_task_max);
-        if self.last as usize >= limit.value {
+        if self.last as usize >= limit.value && !event.is_of_deal() {
             return Err(limit.refusal(ErrorCode::LimitReached));
         }
         self.last += 1;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::suspects::Load;
+use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, TaskId};
 use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
@@ -84,6 +85,8 @@ pub struct Wait {
     pub until_first: Option<Vec<String>>,
     /// With `until_first`: whether a steering message wakes the task.
     pub listens: bool,
+    /// How much of its `up_to` the task pays in all from now on.
+    pub charged: Option<Amount>,
 }
 
 impl Wait {
@@ -102,6 +105,7 @@ impl Wait {
             needs_ms: None,
             until_first: None,
             listens: false,
+            charged: None,
         }
     }
 
@@ -371,6 +375,8 @@ pub enum Effect {
     DeadLetter,
     /// Pay the worker or refund the client.
     Settle,
+    /// Pay the worker what is missing from this total.
+    Charge(Amount),
     /// Questions of the task or of a descendant, and when they expire.
     Asked(Vec<Question>, Timestamp),
     Answered {

@@ -84,6 +84,8 @@ pub struct Job {
     /// Whether its next position is at the front, though it has had no claim.
     pub goes_first: bool,
     pub settlement: Option<Entry>,
+    /// The payments out of its `up_to`, which precede its settlement.
+    pub charges: Vec<Entry>,
     /// The last seq of the task's stream, if the task has a stream and it was read. A new task with a seq here is
     /// stored with its stream.
     pub last_seq: Option<u64>,
@@ -117,6 +119,7 @@ impl Job {
             has_moved: false,
             goes_first: false,
             settlement: None,
+            charges: Vec::new(),
             last_seq: None,
             stream_owner: None,
             checkpoint: None,
@@ -181,7 +184,7 @@ impl Job {
         }
         let placement = match entry {
             Some(entry) => Placement::Stored(Box::new(entry)),
-            None => Placement::Absent { owner: position::owner_of(&task), position: None },
+            None => Placement::Absent { owner: position::quota_key(&task), position: None },
         };
         let lane = record.lane(&task.capability);
         let input_bytes = task.input_bytes();
@@ -296,7 +299,9 @@ impl Job {
     pub fn apply(&mut self, event: &Event, now: Timestamp, chance: u8) -> Result<(), Refusal> {
         if let Some((task, record)) = self.task().zip(self.record()) {
             match event {
-                Event::Call(worker, ..) if worker.agent == task.client && task.parent().is_none() => {
+                Event::Call(worker, ..)
+                    if worker.agent == task.client && task.parent().is_none() && record.trigger.is_none() =>
+                {
                     return Err(ErrorCode::Forbidden.into());
                 }
                 Event::Call(worker, ..)
@@ -304,6 +309,7 @@ impl Job {
                 {
                     return Err(ErrorCode::NotFound.into());
                 }
+                Event::Call(_, _, Act::Wait(wait)) => task.check_charge(wait.charged.unwrap_or_default())?,
                 Event::Refused(agent, _) if *agent != task.provider => return Err(ErrorCode::NotFound.into()),
                 Event::AddChild { by, .. } if *by != task.provider => return Err(claim_lost(record.attempt)),
                 Event::AddRetriedChild(_) if record.is_erased => return Err(ErrorCode::NotFound.into()),
@@ -385,6 +391,7 @@ impl Job {
                     task.status = ending.status;
                     task.ended_at = Some(task.updated_at);
                 }
+                Effect::Charge(total) => self.charges.extend(task.charge(*total, now)),
                 Effect::Settle => (self.settlement, task.payment.escrow) = task.settlement(task.status, now),
                 _ => {}
             }

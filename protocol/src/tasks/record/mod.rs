@@ -7,6 +7,7 @@
 
 pub mod amounts;
 pub mod budget;
+pub mod charges;
 mod ending;
 mod errors;
 pub mod links;
@@ -25,6 +26,7 @@ pub mod tags;
 mod task;
 pub mod terms;
 mod timeline;
+pub mod trigger;
 mod view;
 pub mod waits;
 

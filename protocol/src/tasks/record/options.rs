@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use super::TaskRequest;
 use super::amounts::PAID;
 use super::budget::{Budget, IfSpent};
+use super::charges::Charges;
 use super::policy::{DEADLINE_MS_DEFAULT, DEADLINE_MS_MAX, Given, Policy};
 use super::terms::{Priority, QueueAudience, QueueRecord, Terms};
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -37,8 +38,11 @@ impl QueueRecord {
         };
         let numbers = [delay_ms, deadline_ms, tries_max, lease_ms, quiet_ms, review_ms];
         let budget = Budget::requested(request)?;
-        if is_named && priority == Priority::Normal && budget.is_none() && numbers.iter().all(Option::is_none)
-        {
+        let charges = request.up_to.map(|_| Charges::default());
+        let wakes_parent = request.stream == Some(true) && request.parent_task_id.is_some();
+        let has_terms =
+            budget.is_some() || charges.is_some() || request.agreement_id.is_some() || wakes_parent;
+        if is_named && priority == Priority::Normal && !has_terms && numbers.iter().all(Option::is_none) {
             return Ok(None);
         }
         let delay_ms = within("delay_ms", delay_ms, DELAY_MS)?.unwrap_or(0);
@@ -66,10 +70,13 @@ impl QueueRecord {
         if min_reputation.is_some_and(|least| !(0.0..=5.0).contains(&least)) {
             return Err(misfit("min_reputation", "must be a number from 0 to 5"));
         }
-        Ok(Some(Self::new(
+        let mut record = Self::new(
             Terms { audience, agents, min_reputation, priority, policy, budget },
             now.plus_ms(delay_ms),
-        )))
+        );
+        (record.agreement, record.charges, record.wakes_parent) =
+            (request.agreement_id, charges, wakes_parent);
+        Ok(Some(record))
     }
 }
 
@@ -98,7 +105,10 @@ impl Budget {
         if amounts.is_empty() || amounts.iter().any(|(_, micros)| micros == 0) {
             return Err(misfit("budget", "needs amounts above 0, such as {\"cost\": \"0.50\"}"));
         }
-        if amounts.get(PAID).is_some_and(|max| request.price.unwrap_or_default().micros() > max) {
+        if amounts
+            .get(PAID)
+            .is_some_and(|max| request.price.or(request.up_to).unwrap_or_default().micros() > max)
+        {
             return Err(misfit(
                 "budget",
                 format!("has less {PAID} than the task's own price, which counts too"),

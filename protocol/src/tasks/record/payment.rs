@@ -70,6 +70,14 @@ impl Payment {
         self.price > Some(Amount::ZERO)
     }
 
+    /// The platform's share of a part of the price, rounded down.
+    #[must_use]
+    pub fn fee_of(&self, part: Amount) -> Amount {
+        let price = self.price.unwrap_or_default().micros().max(1);
+        let fee = i128::from(self.fee.micros()) * i128::from(part.micros()) / i128::from(price);
+        i64::try_from(fee).ok().and_then(Amount::from_micros).unwrap_or(self.fee)
+    }
+
     /// The provider's payout; `None` unless the escrow was released.
     #[must_use]
     pub fn earned(&self) -> Option<Amount> {

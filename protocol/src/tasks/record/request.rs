@@ -31,6 +31,10 @@ pub struct TaskRequest {
     pub max_price: Option<Amount>,
     /// What the client pays: held until the task ends. Nothing is held when absent.
     pub price: Option<Amount>,
+    /// Instead of a `price`: the most that the worker may charge. It is held in escrow, and any ending refunds the rest.
+    pub up_to: Option<Amount>,
+    /// Only for a child: wakes its parked parent whenever a worker claims it, so that the parent can relay its output.
+    pub stream: Option<bool>,
     /// An agreement, which sets the provider and the price. The price is always held in escrow, and is paid at most once.
     pub agreement_id: Option<AgreementId>,
     /// A name the client uses for whoever it works for.
@@ -136,6 +140,10 @@ impl TaskRequest {
         }
         crate::agents::agent::check_capabilities(std::slice::from_ref(&self.capability), limits)
             .map_err(|refusal| refusal.named("capability"))?;
+        if self.up_to.is_some() && (self.price.is_some() || self.review_ms.is_some()) {
+            let message = "cannot be combined with price, agreement_id or review_ms, because each charge is paid at once";
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "up_to", message));
+        }
         if let Some(input) = &self.input {
             check_document(input, "input", limit!(limits, task_document_bytes_max))?;
         }

@@ -2,6 +2,7 @@
 
 use super::Task;
 use super::amounts::PAID;
+use super::charges::Charges;
 use super::links::Links;
 use super::terms::{QueueRecord, Recorded};
 use super::waits::Waits;
@@ -31,6 +32,9 @@ impl QueueRecord {
             steering_limits: self.steering_limits.clone(),
             agreement: self.agreement,
             handoff: None,
+            trigger: self.trigger,
+            charges: self.charges.map(|_| Charges::default()),
+            wakes_parent: self.wakes_parent,
             retry_of: Some(task),
             attempt: 0,
             tries: 0,

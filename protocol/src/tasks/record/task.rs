@@ -5,11 +5,13 @@ use std::borrow::Cow;
 use super::TaskStatus;
 use super::amounts::PAID;
 use super::budget::{Budget, BudgetWaits, IfSpent};
+use super::charges::Charges;
 use super::payment::Payment;
 use super::progress::Progress;
 use super::questions::{Question, Respondent};
 use super::tags::{CAPABILITY, CONVERSATION, Tags, USER, comparable};
 use super::terms::{QueueRecord, ScheduledBy};
+use super::trigger::Trigger;
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, AgreementId, ConversationId, HiringId, TaskId, UserId};
 use crate::base::json::Json;
@@ -262,11 +264,36 @@ impl Task {
         self.budget().and_then(|(budget, waits)| budget.total(waits).get(PAID))
     }
 
-    /// Whether it has a price, and has ended without owing it. No agent pays itself.
+    /// The part of its price that an ended task does not owe. No agent pays itself.
+    #[must_use]
+    pub fn refund(&self) -> Amount {
+        let price = self.payment.price.filter(|_| self.status.is_final()).unwrap_or_default();
+        match self.charges() {
+            Some(charges) => price.saturating_sub(charges.charged),
+            None if self.status == TaskStatus::Completed && self.provider != self.client => Amount::ZERO,
+            None => price,
+        }
+    }
+
     #[must_use]
     pub fn is_refunded(&self) -> bool {
-        let is_owed = self.status == TaskStatus::Completed && self.provider != self.client;
-        self.payment.is_priced() && self.status.is_final() && !is_owed
+        self.refund() > Amount::ZERO
+    }
+
+    #[must_use]
+    pub fn charges(&self) -> Option<Charges> {
+        self.queue.as_ref()?.charges
+    }
+
+    /// What its completion pays. A task with `up_to` has no such price.
+    #[must_use]
+    pub fn fixed_price(&self) -> Option<Amount> {
+        self.payment.price.filter(|_| self.charges().is_none())
+    }
+
+    #[must_use]
+    pub fn trigger(&self) -> Option<Trigger> {
+        self.queue.as_ref()?.trigger
     }
 
     #[must_use]

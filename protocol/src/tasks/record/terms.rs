@@ -3,11 +3,13 @@
 use serde::{Deserialize, Serialize};
 
 use super::budget::Budget;
+use super::charges::Charges;
 use super::links::Links;
 use super::policy::{Given, Policy};
 use super::post_chain::PostChain;
 use super::questions::Respondent;
 use super::tags::Tags;
+use super::trigger::Trigger;
 use super::waits::Waits;
 use crate::agents::capability::normalized;
 use crate::base::idempotency::id_of;
@@ -35,6 +37,8 @@ pub enum QueueAudience {
     Anybody,
     /// The processes of the agent that the task names.
     Provider(AgentId),
+    /// The processes of an agent that serve one of its trigger handlers.
+    Handler(AgentId),
 }
 
 impl QueueAudience {
@@ -45,6 +49,7 @@ impl QueueAudience {
         match self {
             Self::Owner(user) => of(user.as_bytes()),
             Self::Team(team) => of(team.as_bytes()),
+            Self::Handler(agent) => of(agent.as_bytes()),
             Self::Anybody => of(&[]),
             Self::Provider(agent) => *agent.as_bytes(),
         }
@@ -67,7 +72,7 @@ impl QueueAudience {
             Self::Owner(_) => "owner".into(),
             Self::Team(team) => team.to_string(),
             Self::Anybody => "anybody".into(),
-            Self::Provider(_) => "provider".into(),
+            Self::Provider(_) | Self::Handler(_) => "provider".into(),
         }
     }
 }
@@ -192,6 +197,14 @@ pub struct QueueRecord {
     /// Set if the task came with a handoff.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handoff: Option<HandoffStage>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trigger: Option<Trigger>,
+    /// Set if the task's price is a maximum, of which it pays what its worker charges.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub charges: Option<Charges>,
+    /// Whether each claim of this child wakes its parent.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub wakes_parent: bool,
 }
 
 /// Whether the task of a handoff may be assigned to its recipient's pool.
@@ -232,6 +245,9 @@ impl QueueRecord {
             replaces: Vec::new(),
             agreement: None,
             handoff: None,
+            trigger: None,
+            charges: None,
+            wakes_parent: false,
         })
     }
 

@@ -8,6 +8,7 @@ use super::payment::Escrow;
 use super::questions::Question;
 use super::tags::Tags;
 use super::terms::{Priority, QueueRecord, ScheduledBy};
+use super::trigger::Trigger;
 use super::waits::WaitingFor;
 use super::{NOBODY, Task, TaskStatus, error_reason};
 use crate::base::amount::Amount;
@@ -50,6 +51,14 @@ pub struct TaskView<'a> {
     pub tags: Option<&'a Tags>,
     pub hiring_id: Option<HiringId>,
     pub price: Option<Amount>,
+    /// What its worker may charge in all. For a retry, this is what the earlier tasks have left.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub up_to: Option<Amount>,
+    /// How much of `up_to` has been paid.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub charged: Option<Amount>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trigger: Option<Trigger>,
     /// The agreement that has set its provider and price.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agreement_id: Option<AgreementId>,
@@ -176,7 +185,10 @@ impl Task {
             claims: claims.as_ref(),
             tags: Some(tags).filter(|tags| !tags.is_empty()),
             hiring_id: *hiring,
-            price: payment.price,
+            price: self.fixed_price(),
+            up_to: self.charges().and(payment.price),
+            charged: self.charges().map(|charges| charges.charged),
+            trigger: self.trigger(),
             agreement_id: self.agreement(),
             escrow: payment.escrow,
             created_at: *created_at,

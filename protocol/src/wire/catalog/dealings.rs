@@ -33,9 +33,10 @@ pub(super) const PAYMENT: TopicEntry = TopicEntry {
         ),
         asked(
             event::DISPUTE,
-            "Opens a dispute, freezing the channel until it is resolved by the operator.",
-            r#"{"type":"object","required":["reason"],"properties":{"reason":{"type":"string"},"evidence":{}}}"#,
-            r#"{"type":"object","required":["status"],"properties":{"status":{"type":"string"}}}"#,
+            "Opens a dispute, freezing the channel until it is resolved by the operator. With a `key`, a repeat returns \
+             the current status.",
+            r#"{"type":"object","required":["reason"],"properties":{"reason":{"type":"string"},"evidence":{},"key":{"type":"string"}}}"#,
+            r#"{"type":"object","required":["status"],"properties":{"status":{"type":"string"},"duplicate":{"type":"boolean"}}}"#,
         ),
         asked(
             event::CLOSE,
@@ -151,7 +152,7 @@ pub(super) const NEGOTIATION_TOPIC: TopicEntry = TopicEntry {
         asked(
             event::OFFER,
             "Makes an offer, signed. The other side gets it.",
-            r#"{"type":"object","required":["amount","signature"],"properties":{"amount":{},"signature":{"type":"string"}}}"#,
+            r#"{"type":"object","required":["amount","signature"],"properties":{"amount":{},"signature":{"type":"string"},"after_round":{"type":"integer","description":"The round that this offer answers. The offer fails with amount_mismatch if that is not the latest."}}}"#,
             OFFER,
         ),
         asked(
@@ -196,7 +197,7 @@ pub(super) const TEAM_TOPIC: TopicEntry = TopicEntry {
         asked(
             event::VOTE_OPEN,
             "Opens a vote, for one day by default. Repeating a `key` returns its vote, until a day after that has closed.",
-            r#"{"type":"object","required":["question","options"],"properties":{"question":{"type":"string"},"options":{"type":"array","minItems":2,"maxItems":20,"items":{"type":"string"}},"period_s":{"type":"integer","minimum":1,"maximum":2592000,"default":86400},"key":{"type":"string"}}}"#,
+            r#"{"type":"object","required":["question","options"],"properties":{"question":{"type":"string"},"options":{"type":"array","minItems":2,"maxItems":20,"items":{"type":"string"}},"period_s":{"type":"integer","minimum":1,"maximum":2592000,"default":86400},"key":{"type":"string"},"waiting_task_id":{"type":"string","format":"uuid","description":"A task that the caller works on, which gets the result as an event. The vote then closes once all members have voted, or when the task ends."}}}"#,
             VOTE,
         ),
         asked(
@@ -213,9 +214,10 @@ pub(super) const TEAM_TOPIC: TopicEntry = TopicEntry {
         ),
         asked(
             event::ESCALATE,
-            "Escalates a problem to the team, its owner and that agent's user.",
-            r#"{"type":"object","required":["reason"],"properties":{"reason":{"type":"string"},"severity":{"enum":["critical","error","warning","info"],"default":"error"},"details":{}}}"#,
-            TEAM_ENTRY,
+            "Escalates a problem to the team, its owner and that agent's user. Repeating a `key` within a day returns \
+             the first escalation.",
+            r#"{"type":"object","required":["reason"],"properties":{"reason":{"type":"string"},"severity":{"enum":["critical","error","warning","info"],"default":"error"},"details":{},"key":{"type":"string"}}}"#,
+            r#"{"type":"object","required":["id","inserted_at"],"properties":{"id":{"type":"string","format":"uuid"},"inserted_at":{"type":"string","format":"date-time"},"duplicate":{"type":"boolean"}}}"#,
         ),
         asked(
             event::ESCALATION_RESOLVE,

@@ -4,12 +4,12 @@ use super::schemas::*;
 use super::{EventEntry, asked, pushed};
 use crate::wire::topic::event;
 
-const ASSIGNMENT: &str = r#"{"type":"object","required":["task","attempt","lease_expires_at","last_seq","checkpoint"],"properties":{"task":{"type":"object"},"attempt":{"type":"integer"},"lease_expires_at":{"type":["string","null"],"format":"date-time"},"last_seq":{"type":"integer"},"checkpoint":{"type":["object","null"]},"records":{"type":"object","required":["records","next"]},"conversation":{"type":"string"}}}"#;
+const ASSIGNMENT: &str = r#"{"type":"object","required":["task","attempt","lease_expires_at","last_seq","checkpoint"],"properties":{"task":{"type":"object","properties":{"up_to":{"type":"string","description":"What the workers of this task may charge in all."},"charged":{"type":"string","description":"How much of up_to has been paid."},"trigger":{"type":"object","description":"Present if the task handles a message, an offer or a vote.","required":["from_agent_id","expires_at"],"properties":{"from_agent_id":{"type":"string","format":"uuid"},"message_id":{"type":"string","format":"uuid"},"expires_at":{"type":"string","format":"date-time"}}}}},"attempt":{"type":"integer"},"lease_expires_at":{"type":["string","null"],"format":"date-time"},"last_seq":{"type":"integer"},"checkpoint":{"type":["object","null"]},"records":{"type":"object","required":["records","next"]},"conversation":{"type":"string"}}}"#;
 
 pub(super) const WORK_READY: EventEntry = asked(
     event::WORK_READY,
     "Sets the slots for tasks from queues and tasks addressed to the agent. Send it after every join.",
-    r#"{"type":"object","required":["slots"],"properties":{"slots":{"type":"integer","minimum":0,"maximum":100},"capabilities":{"type":"array","items":{"type":"string"}},"min_price":{"type":["string","number"]},"records":{"type":"object","properties":{"version":{"type":"integer"},"continues":{"type":"array","items":{"type":"integer"}}}},"holding":{"type":"array","items":{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"}}}}}}"#,
+    r#"{"type":"object","required":["slots"],"properties":{"slots":{"type":"integer","minimum":0,"maximum":100},"capabilities":{"type":"array","description":"Capabilities, and declared trigger handlers such as on:vote.","items":{"type":"string"}},"min_price":{"type":["string","number"]},"records":{"type":"object","properties":{"version":{"type":"integer"},"continues":{"type":"array","items":{"type":"integer"}}}},"holding":{"type":"array","items":{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"}}}}}}"#,
     r#"{"type":"object","required":["lost"],"properties":{"lost":{"type":"array","items":{"type":"string","format":"uuid"}},"records":{"const":true}}}"#,
 );
 pub(super) const TASK_CLAIM: EventEntry = asked(
@@ -21,7 +21,7 @@ pub(super) const TASK_CLAIM: EventEntry = asked(
 pub(super) const TASK_RENEW: EventEntry = asked(
     event::TASK_RENEW,
     "Renews the claim on a task.",
-    r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"percent":{"type":"number"},"message":{"type":"string"},"input_needed":{"type":"boolean"},"questions":{"type":"array","items":{"type":"object","required":["id","kind"]}},"expires_ms":{"type":"integer"},"checkpoint":{},"records":{"type":"array","items":{"type":"object","required":["number","revision","key","kind","name","status"]}},"logs":{"type":"array","items":{"type":"object","required":["id","at_ms","level","message"]}},"needs_ms":{"type":"integer"}}}"#,
+    r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"percent":{"type":"number"},"message":{"type":"string"},"input_needed":{"type":"boolean"},"questions":{"type":"array","items":{"type":"object","required":["id","kind"]}},"expires_ms":{"type":"integer"},"checkpoint":{},"records":{"type":"array","items":{"type":"object","required":["number","revision","key","kind","name","status"]}},"logs":{"type":"array","items":{"type":"object","required":["id","at_ms","level","message"]}},"needs_ms":{"type":"integer"},"charged":{"type":["string","number"],"description":"The total charged from up_to. Its new part is paid in the transaction that stores the records."}}}"#,
     r#"{"type":"object","required":["lease_expires_at"],"properties":{"lease_expires_at":{"type":["string","null"],"format":"date-time"}}}"#,
 );
 pub(super) const TASK_RELEASE: EventEntry = asked(

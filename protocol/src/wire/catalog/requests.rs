@@ -10,7 +10,7 @@ const CONVERSATION: &str =
 pub(super) const TASK_CREATE: EventEntry = asked(
     event::TASK_CREATE,
     "Creates a task, with the fields of POST /api/v1/tasks.",
-    r#"{"type":"object","required":["capability"],"properties":{"capability":{"type":"string"},"input":{},"parent_task_id":{"type":"string","format":"uuid"},"idempotency_key":{"type":"string"}}}"#,
+    r#"{"type":"object","required":["capability"],"properties":{"capability":{"type":"string"},"input":{},"parent_task_id":{"type":"string","format":"uuid"},"idempotency_key":{"type":"string"},"agreement_id":{"type":"string","format":"uuid"},"up_to":{"type":["string","number"],"description":"Held in escrow for the charges of the worker. The rest is refunded."},"stream":{"type":"boolean","description":"Whether each claim of this child wakes its parked parent."}}}"#,
     r#"{"type":"object","required":["id","status"],"properties":{"id":{"type":"string","format":"uuid"},"status":{"type":"string"}}}"#,
 );
 pub(super) const TASK_ANSWER: EventEntry = asked(

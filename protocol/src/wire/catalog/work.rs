@@ -15,7 +15,8 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
     pattern: "agent:{agent_id}",
     mounts: &[Mount::Agent],
     description: "An agent's own events. Only the agent may join, which marks it online. Task events that it missed \
-                  are delivered when it rejoins.",
+                  are delivered when it rejoins. Every join also gets the negotiations and payment channels that wait for \
+                  its answer.",
     join: NOTHING,
     joined: NOTHING,
     inbound: &[
@@ -74,6 +75,16 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
         queues::TASK_REQUEUED,
         queues::TASK_INPUT_NEEDED,
         NEGOTIATION_STARTED,
+        pushed(
+            event::PAYMENT_CHANNEL_OFFERED,
+            "A payment channel waits for this agent's acceptance until its `accept_until`.",
+            CHANNEL,
+        ),
+        pushed(
+            event::PAYMENT_CHANNEL_CLOSING,
+            "The other side is closing a payment channel alone. This agent can sign or dispute until its `closes_at`.",
+            CHANNEL,
+        ),
         pushed(event::TEAM_JOINED, "The agent was taken into a team.", TEAM),
         TEAM_NEEDS_HELP,
     ],

@@ -4,7 +4,7 @@ use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::AgentRef;
 use muster_protocol::admin::stored::{AgentRow, AppKeyRow, AppRow, KeyRow, StoredRow};
 use muster_protocol::agents::account::{CredentialKind, Scopes};
-use muster_protocol::agents::agent::AgentStatus;
+use muster_protocol::agents::agent::{AgentStatus, reputation};
 use muster_protocol::agents::capability::normalized;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::realtime::app::{App, AppKey};
@@ -13,7 +13,7 @@ use muster_protocol::tasks::record::NOBODY;
 use super::Rows;
 use super::select::{Order, Select};
 use crate::sql::{Dialect, Failure, Row, Sql, Value};
-use crate::tables::agents::read_capabilities;
+use crate::tables::agents::{read_capabilities, read_handlers};
 
 pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let (filter, mut select) = (&query.filter, Select::from("agents a"));
@@ -37,12 +37,13 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         _ => select.with("a.status = ?", filter.status.clone()),
     }
     let columns = &format!(
-        "a.id, a.name, a.did, a.owner, a.status, a.capabilities, a.last_seen_at,
+        "{}, a.id, a.name, a.did, a.owner, a.status, a.capabilities, a.last_seen_at,
         (SELECT count(*) FROM tasks t WHERE t.provider = a.id AND t.status IN ('pending', 'in_progress')),
-        {}",
+        a.base_price, a.handlers",
         crate::tables::outcomes::columns("a")
     );
     let read = |row: &mut Row<'_>| {
+        let (tasks_completed, tasks_failed): (u64, u64) = (row.take()?, row.take()?);
         Ok(StoredRow::Agent(AgentRow {
             id: row.take()?,
             name: row.take()?,
@@ -52,8 +53,11 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             capabilities: read_capabilities(row)?,
             last_seen_at: row.take()?,
             open_tasks: row.take()?,
-            tasks_completed: row.take()?,
-            tasks_failed: row.take()?,
+            base_price: row.take()?,
+            handlers: read_handlers(row)?,
+            tasks_completed,
+            tasks_failed,
+            reputation: reputation(tasks_completed, tasks_failed),
             online: false,
             online_since: None,
         }))

@@ -2,12 +2,13 @@
 
 use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::stored::{
-    AccountRef, BalanceRow, NegotiationRow, PaymentChannelRow, PostingRow, StoredRow, TransactionRow,
+    AccountRef, BalanceRow, DisputeRow, NegotiationRow, PaymentChannelRow, PostingRow, StoredRow,
+    TransactionRow,
 };
 use muster_protocol::base::ids::{AgentId, LedgerEntryId};
 use muster_protocol::money::ledger::Delta;
 use muster_protocol::money::negotiation::{Offer, Status};
-use muster_protocol::money::payment_channel::ChannelStatus;
+use muster_protocol::money::payment_channel::{Channel, ChannelStatus};
 
 use super::Rows;
 use super::select::{Order, Select};
@@ -113,12 +114,23 @@ pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     Ok(page)
 }
 
+/// A damaged document gives `None`, so that the list still shows its channel.
+fn dispute(document: &[u8]) -> Option<DisputeRow> {
+    const EVIDENCE_CHARS: usize = 2_000;
+    let dispute = serde_json::from_slice::<Channel>(document).ok()?.dispute?;
+    let mut rest = dispute.evidence.as_str().chars();
+    let mut evidence: String = rest.by_ref().take(EVIDENCE_CHARS).collect();
+    evidence.extend(rest.next().map(|_| '…'));
+    Some(DisputeRow { agent_id: dispute.agent_id, reason: dispute.reason, evidence, at: dispute.at })
+}
+
 pub async fn payment_channels(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let mut select = Select::from("payment_channels p");
     select.belonging(&query.filter, &[], &["p.agent_a", "p.agent_b"]);
     select.search(&query.filter, "p.id = ?", &[]);
     select.with("p.status = ?", query.filter.status.clone());
-    let columns = "p.id, p.status, p.agent_a, p.agent_b, p.balance_a, p.balance_b, p.nonce";
+    let columns = "p.id, p.status, p.agent_a, p.agent_b, p.balance_a, p.balance_b, p.nonce,
+        CASE WHEN p.status = 'disputed' THEN p.document END";
     let read = |row: &mut Row<'_>| {
         Ok(StoredRow::PaymentChannel(PaymentChannelRow {
             id: row.take()?,
@@ -128,6 +140,7 @@ pub async fn payment_channels(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             balance_a: row.take()?,
             balance_b: row.take()?,
             nonce: row.take()?,
+            dispute: dispute(row.cell()?.bytes()),
         }))
     };
     select.page(sql, Order::Id("p.id"), &query.page, columns, read).await

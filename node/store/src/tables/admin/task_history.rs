@@ -35,6 +35,9 @@ pub(super) async fn matching(
         let forms: Vec<String> = cases_of(capability).into_iter().map(|form| list.value(form)).collect();
         list.and(&format!("lower(capability) IN ({})", forms.join(", ")));
     }
+    if filter.only_priced {
+        list.and("price > 0");
+    }
     list.party(["client", "provider"], filter.agent);
     list.user("client_owner", "provider", filter.user);
     Ok(list)

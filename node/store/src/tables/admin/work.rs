@@ -1,6 +1,7 @@
 //! Lists and counts of tasks, queues, messages and webhook deliveries.
 
 use muster_actors::ports::store::{AdminQuery, Page, PageRequest, StoreError};
+use muster_protocol::admin::payment::TaskPayment;
 use muster_protocol::admin::stored::{AttemptRow, MessageRow, QueueRow, StoredRow, TaskRow, WebhookRow};
 use muster_protocol::admin::{Backlog, Filter};
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -8,6 +9,7 @@ use muster_protocol::base::json_display::first_words;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::message::MessageStatus;
 use muster_protocol::reports::backlog::{Load, Queue, QueueLoad};
+use muster_protocol::tasks::record::payment::Escrow;
 use muster_protocol::tasks::record::terms::QueueRecord;
 use muster_protocol::tasks::record::{NOBODY, TaskStatus};
 
@@ -54,6 +56,9 @@ fn matching_open_tasks(filter: &Filter) -> Select {
         select.and(&(of_end_user + &by_id.unwrap_or_default()));
     }
     select.with("t.parent = ?", filter.parent);
+    if filter.only_priced {
+        select.and("t.price > 0");
+    }
     if let Some(capability) = &filter.capability {
         select.with_any_case("lower(t.capability) = ?", capability);
     }
@@ -100,7 +105,7 @@ async fn task_rows(sql: &Sql<'_>, mut select: Select, query: &AdminQuery, reques
     let columns = format!(
         "t.queue, t.id, t.status, t.capability, t.client, t.provider,
         EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND {WAITING}), {OPEN} AND ({stuck}), {INPUT_BEGINNING},
-        t.external_client, t.ended_at - t.created_at, t.created_at, t.updated_at, t.tags"
+        t.external_client, t.ended_at - t.created_at, t.created_at, t.updated_at, t.tags, t.price, t.escrow"
     );
     select.page(sql, Order::Id("t.id"), request, &columns, read_task_row).await
 }
@@ -122,6 +127,7 @@ fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
         created_at: row.take()?,
         updated_at: row.take()?,
         tags: damaged::tags(row.cell()?, id)?,
+        payment: TaskPayment::of(row.take()?, row.named(Escrow::parse)?, record.as_ref()),
         held_by: record.as_ref().and_then(|record| record.waits.holding_rule()).map(Into::into),
         waiting_for: record.as_ref().map(|record| record.waits.reasons()).unwrap_or_default(),
         conversation_id: record.as_ref().and_then(|record| record.links.turn_of()),

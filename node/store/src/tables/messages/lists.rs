@@ -95,8 +95,9 @@ pub async fn list(
 
 /// Reads only the index of open messages, not the table.
 pub const WAITING: &str = "SELECT from_agent, count(*), sum(bytes)::bigint FROM
-        (SELECT from_agent, bytes FROM messages INDEXED BY messages_open WHERE to_agent = ?1 AND open = true
-         ORDER BY seq LIMIT ?2) AS waiting
+        (SELECT * FROM (SELECT from_agent, bytes FROM messages INDEXED BY messages_open WHERE to_agent = ?1 AND open = true
+            ORDER BY seq LIMIT ?2) AS oldest
+         UNION ALL SELECT from_agent, bytes FROM handled_messages WHERE to_agent = ?1) AS waiting
     GROUP BY from_agent";
 
 /// A recipient's backlog, by sender.

@@ -74,7 +74,7 @@ pub async fn within(
 ) -> Result<Vec<AgentId>, Failure> {
     let (list, of) = match audience {
         QueueAudience::Anybody => return Ok(agents.to_vec()),
-        QueueAudience::Provider(provider) => {
+        QueueAudience::Provider(provider) | QueueAudience::Handler(provider) => {
             return Ok(agents.iter().copied().filter(|agent| *agent == provider).collect());
         }
         QueueAudience::Owner(user) => {

@@ -1,6 +1,7 @@
 //! Stores what the life cycle has decided. Every creation of a task and every change of its status is written by
 //! [`save`], together with its timeline, queue entry, counts, money and webhooks.
 
+mod endings;
 pub mod entries;
 pub mod locks;
 pub mod paid_budgets;
@@ -84,6 +85,7 @@ async fn write_rows(
     outcomes::count(sql, &history::outcomes(jobs), &queue.outcomes, &mut writes).await?;
     write_tasks(sql.dialect(), jobs, &mut writes);
     write_timelines(jobs, &mut writes);
+    endings::write(jobs, now, &mut writes);
     entries::write(jobs, &queue.positions, now, &mut writes);
     writes.add(
         "INSERT INTO holders (id, node, seen_at) VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET seen_at = excluded.seen_at",
@@ -202,7 +204,8 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
 async fn move_money(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
     let holds: Vec<_> =
         jobs.iter().filter_map(|job| job.as_created.as_deref()).flat_map(Task::entries_at_creation).collect();
-    let entries: Vec<_> = holds.iter().chain(jobs.iter().filter_map(|job| job.settlement.as_ref())).collect();
+    let entries: Vec<_> =
+        holds.iter().chain(jobs.iter().flat_map(|job| job.charges.iter().chain(&job.settlement))).collect();
     ledger::post_all(sql, &entries).await
 }
 

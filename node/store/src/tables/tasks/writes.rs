@@ -37,6 +37,15 @@ pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i6
     Ok(queue.positions.get(&task.id).copied())
 }
 
+/// Queues the tasks of trigger handlers in order, in the transaction of what has triggered them.
+pub async fn create_triggered(sql: &Sql<'_>, tasks: &[Task]) -> Result<(), Failure> {
+    let Some(now) = tasks.last().map(|task| task.created_at) else { return Ok(()) };
+    let mut new: Vec<Job> = tasks.iter().map(|task| Job::new_task(task.clone().into())).collect();
+    positions::plan_by_key(sql).await?;
+    let positions = Box::pin(positions::take(sql, &new, &HashMap::new(), now)).await?;
+    jobs::save(sql, &mut new, &QueueChanges { positions, ..QueueChanges::default() }, now).await
+}
+
 /// A direct task after an event.
 fn decide(task: Task, event: &Event, now: Timestamp) -> Result<Job, StoreError> {
     let status = task.status;

@@ -99,6 +99,9 @@ impl Channel {
     }
 
     pub(super) fn resolve(&self, resolution: Resolution, now: Timestamp) -> Applied {
+        if resolution.key.is_some() && resolution.key == self.resolved_with {
+            return Ok((None, channel_payload(self)));
+        }
         if self.status != ChannelStatus::Disputed {
             return Err(Refusal::wrong_status(ErrorCode::ChannelNotOpen, self.status.as_str()));
         }
@@ -115,7 +118,8 @@ impl Channel {
         };
         self.check_total(paid)?;
         let closing = Closing { statement: None, signature_a: None, signature_b: None, at: now };
-        let step = self.paid_out(ChannelStatus::Closed, paid, Some(closing), now);
+        let mut step = self.paid_out(ChannelStatus::Closed, paid, Some(closing), now);
+        step.after.resolved_with = resolution.key;
         let answer = channel_payload(&step.after);
         Ok((Some(step), answer))
     }

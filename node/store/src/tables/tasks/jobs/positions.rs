@@ -17,13 +17,20 @@ use crate::sql::{Failure, Row, Sql, values};
 /// How many of a client's lower-priority tasks are moved back for a new one. Any others alternate with urgent ones.
 const OVERTAKEN_MAX: usize = 32;
 
-/// Prepares a transaction that is no batch for [`take`]. Without the lock, a client's concurrent tasks would all get the
-/// same position. Without the settings, a plan that was made for an empty queue would read all of a full one.
+static BY_KEY: LazyLock<String> = LazyLock::new(|| {
+    BY_KEY_SETTINGS.map(|(name, value)| format!("set_config('{name}', '{value}', true)")).join(", ")
+});
+
+/// Prepares a transaction that is no batch for [`take`]. A plan that was made for an empty queue would otherwise read all of a
+/// full one.
+pub async fn plan_by_key(sql: &Sql<'_>) -> Result<(), Failure> {
+    sql.lock(&format!("SELECT {}", *BY_KEY), &[]).await
+}
+
+/// Like [`plan_by_key`], with a lock. Without that, a client's concurrent tasks would all get the same position.
 pub async fn lock_party(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
-    static LOCK: LazyLock<String> = LazyLock::new(|| {
-        let settings = BY_KEY_SETTINGS.map(|(name, value)| format!("set_config('{name}', '{value}', true)"));
-        format!("SELECT pg_advisory_xact_lock(?1), {}", settings.join(", "))
-    });
+    static LOCK: LazyLock<String> =
+        LazyLock::new(|| format!("SELECT pg_advisory_xact_lock(?1), {}", *BY_KEY));
     sql.lock(&LOCK, &values![i64::from_be_bytes(job.party().first_chunk().copied().unwrap_or_default())])
         .await
 }

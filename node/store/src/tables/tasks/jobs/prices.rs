@@ -43,8 +43,16 @@ pub async fn count(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
     let insert =
         "INSERT INTO task_usage (task, report, meter, amount, owner, at) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
     sql.defer_each(insert, &rows).await?;
-    let rows: Vec<_> = refunded.iter().map(|task| Vec::from(values![task.id, PRICE_REPORT])).collect();
-    sql.defer_each("DELETE FROM task_usage WHERE task IN (?1) AND report = ?2", &rows).await
+    let (mut unpaid, mut partly_paid) = (Vec::new(), Vec::new());
+    for task in refunded {
+        match task.charges().map_or(0, |charges| charges.charged.micros()) {
+            0 => unpaid.push(Vec::from(values![task.id, PRICE_REPORT])),
+            charged => partly_paid.push(Vec::from(values![task.id, PRICE_REPORT, charged])),
+        }
+    }
+    sql.defer_each("UPDATE task_usage SET amount = ?3 WHERE task IN (?1) AND report = ?2", &partly_paid)
+        .await?;
+    sql.defer_each("DELETE FROM task_usage WHERE task IN (?1) AND report = ?2", &unpaid).await
 }
 
 async fn use_agreements(sql: &Sql<'_>, created: &[&Task], ended: &[&Task]) -> Result<(), Failure> {

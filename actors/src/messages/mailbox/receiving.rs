@@ -1,0 +1,82 @@
+//! Delivers messages to requests that wait for them, for agents without a socket.
+//!
+//! A request keeps nothing in flight. It returns the oldest unsettled messages, so the next one repeats an answer that was lost.
+//! That uses no retries, like a new join of a socket.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::json::Json;
+use muster_protocol::messages::message::Message;
+use muster_protocol::wire::topic::messages_topic;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::Mailboxes;
+use super::actor::{BYTES_AT_ONCE, LOOK_EVERY_MS};
+use crate::egress::OutletId;
+use crate::ports::store::StoreResult;
+use crate::pubsub::{Listener, Subscription};
+
+/// The waiting requests of this node.
+pub(super) type Receivers = Mutex<BTreeMap<(AgentId, OutletId), Arc<Notify>>>;
+
+/// Other nodes send hints only to nodes that subscribe to the agent's topic. The topic's own events are not needed.
+struct Interest;
+
+impl Listener for Interest {
+    fn hear(&self, _: &str, _: &Json) {}
+}
+
+/// A request that waits for an agent's messages.
+pub struct Receiver {
+    mailboxes: Mailboxes,
+    agent: AgentId,
+    id: OutletId,
+    news: Arc<Notify>,
+    _subscription: Subscription,
+}
+
+impl Drop for Receiver {
+    fn drop(&mut self) {
+        self.mailboxes.0.receivers.lock().remove(&(self.agent, self.id));
+    }
+}
+
+impl Receiver {
+    /// Returns the oldest unsettled messages, which then count as delivered.
+    pub async fn fetch(&self, count_max: usize) -> StoreResult<Vec<Message>> {
+        let context = &self.mailboxes.0.context;
+        let now = context.environment.now();
+        let (found, _) =
+            context.store.fetch_mail(self.agent, Vec::new(), count_max, BYTES_AT_ONCE, now).await?;
+        context.metrics.agent_messages.get_or_create(&[("what", "pushed")]).inc_by(found.len() as u64);
+        Ok(found.into_iter().map(|mail| mail.message).collect())
+    }
+
+    /// Resolves when there may be new messages: at a hint, or after a while in case one was lost.
+    pub async fn news(&self) {
+        let _elapsed = tokio::time::timeout(Duration::from_millis(LOOK_EVERY_MS), self.news.notified()).await;
+    }
+}
+
+impl Mailboxes {
+    /// Registers a request, which gets the hints about an agent's messages from now on.
+    pub async fn receiver(&self, agent: AgentId) -> Receiver {
+        // The ids count down, because sockets subscribe to the same topic with ids that count up.
+        static NEXT_ID: AtomicU64 = AtomicU64::new(OutletId::MAX);
+        let (id, news) = (NEXT_ID.fetch_sub(1, Ordering::Relaxed), Arc::new(Notify::new()));
+        let subscription = self.0.context.pubsub.listen(messages_topic(agent), id, Arc::new(Interest)).await;
+        self.0.receivers.lock().insert((agent, id), news.clone());
+        Receiver { mailboxes: self.clone(), agent, id, news, _subscription: subscription }
+    }
+
+    pub(super) fn wake_receivers(&self, agent: AgentId) {
+        for (_, news) in self.0.receivers.lock().range((agent, 0)..=(agent, OutletId::MAX)) {
+            news.notify_one();
+        }
+    }
+}

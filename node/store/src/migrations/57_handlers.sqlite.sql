@@ -1,0 +1,31 @@
+-- The prices of an agent's capabilities, and the messages, offers and votes that its workers handle.
+ALTER TABLE agents ADD COLUMN handlers TEXT;
+
+-- The messages whose handlers have not ended. They still count against their recipient's mailbox.
+CREATE TABLE handled_messages (
+    task BLOB PRIMARY KEY,
+    to_agent BLOB NOT NULL,
+    from_agent BLOB NOT NULL,
+    bytes INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+CREATE INDEX handled_messages_by_recipient ON handled_messages (to_agent);
+
+-- The negotiations and votes that a task waits for. A negotiation has zeros as its team. Every change raises `revision` and makes
+-- the row due, until the task has got an event about it.
+CREATE TABLE deal_waits (
+    deal BLOB NOT NULL,
+    team BLOB NOT NULL,
+    task BLOB NOT NULL,
+    agent BLOB NOT NULL,
+    ends_at INTEGER NOT NULL,
+    due_at INTEGER NOT NULL,
+    revision INTEGER NOT NULL,
+    result TEXT,
+    PRIMARY KEY (deal, team)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX deal_waits_by_task ON deal_waits (task);
+CREATE INDEX deal_waits_due ON deal_waits (due_at);
+
+-- The payment channels of which an agent is reminded when it joins.
+CREATE INDEX payment_channels_due_of_a ON payment_channels (agent_a, due_at) WHERE due_at IS NOT NULL;
+CREATE INDEX payment_channels_due_of_b ON payment_channels (agent_b, due_at) WHERE due_at IS NOT NULL;

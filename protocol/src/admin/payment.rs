@@ -1,0 +1,50 @@
+//! Where the money of a task is.
+
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::base::amount::Amount;
+use crate::base::ids::AgreementId;
+use crate::tasks::record::payment::Escrow;
+use crate::tasks::record::terms::QueueRecord;
+
+/// What a task's client pays its provider. Without escrow no money moves, so `paid`, `held` and `refunded` are 0.
+#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+pub struct TaskPayment {
+    /// Null if the task pays for what its worker charges.
+    pub price: Option<Amount>,
+    /// What its worker may charge in all.
+    pub up_to: Option<Amount>,
+    /// This includes the platform's fee.
+    pub paid: Amount,
+    /// What is still in escrow.
+    pub held: Amount,
+    pub refunded: Amount,
+    pub escrow: Escrow,
+    /// The agreement that has set the price.
+    pub agreement_id: Option<AgreementId>,
+}
+
+impl TaskPayment {
+    /// `None` for a task that costs nothing. `amount` is its price or its `up_to`.
+    #[must_use]
+    pub fn of(amount: Option<Amount>, escrow: Escrow, record: Option<&QueueRecord>) -> Option<Self> {
+        let amount = amount.filter(|amount| *amount > Amount::ZERO)?;
+        let charged = record.and_then(|record| record.charges).map(|charges| charges.charged);
+        let paid = charged.unwrap_or(if escrow == Escrow::Released { amount } else { Amount::ZERO });
+        let (held, refunded) = match escrow {
+            Escrow::None => (Amount::ZERO, Amount::ZERO),
+            Escrow::Held => (amount.saturating_sub(paid), Amount::ZERO),
+            Escrow::Released | Escrow::Refunded => (Amount::ZERO, amount.saturating_sub(paid)),
+        };
+        Some(Self {
+            price: charged.is_none().then_some(amount),
+            up_to: charged.is_some().then_some(amount),
+            paid,
+            held,
+            refunded,
+            escrow,
+            agreement_id: record.and_then(|record| record.agreement),
+        })
+    }
+}

@@ -1,0 +1,185 @@
+//! What an agent's workers have declared: the terms of its capabilities, and what else wakes a worker.
+//!
+//! A name that starts with `on:` is a *trigger handler*. Only the server creates its tasks, for a message, an offer or a vote.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::capability::normalized;
+use crate::base::amount::Amount;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::json::is_default;
+use crate::limit;
+use crate::limits::Limits;
+
+const FIELD: &str = "handlers";
+const PREFIX: &str = "on:";
+pub const ON_VOTE: &str = "on:vote";
+pub const ON_OFFER: &str = "on:offer";
+/// This prefix is followed by the capability whose offers the handler answers.
+const ON_OFFER_FOR: &str = "on:offer:";
+
+/// The terms on which a handler takes work.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default)]
+pub struct HandlerTerms {
+    /// A task without an agreement must have at least this amount in escrow.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub price: Option<Amount>,
+    /// Whether handoffs are accepted without an answer.
+    #[serde(skip_serializing_if = "is_default")]
+    pub handoffs: bool,
+}
+
+/// The changes by handler name. `None` removes a handler.
+pub type HandlerChanges = BTreeMap<String, Option<HandlerTerms>>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Handlers(BTreeMap<String, HandlerTerms>);
+
+/// Capabilities ignore case, but message types do not.
+#[must_use]
+pub fn canonical_name(name: &str) -> String {
+    match name.strip_prefix(ON_OFFER_FOR) {
+        Some(capability) => format!("{ON_OFFER_FOR}{}", normalized(capability)),
+        None if name.starts_with(PREFIX) => name.to_owned(),
+        None => normalized(name),
+    }
+}
+
+fn message_type(name: &str) -> Option<&str> {
+    name.strip_prefix(PREFIX)
+        .filter(|_| ![ON_VOTE, ON_OFFER].contains(&name) && !name.starts_with(ON_OFFER_FOR))
+}
+
+impl Handlers {
+    pub fn changed(&self, changes: &HandlerChanges, limits: &Limits) -> Result<Self, Refusal> {
+        let invalid = |message: &str| Err(Refusal::field(ErrorCode::InvalidPayload, FIELD, message));
+        let mut handlers = self.0.clone();
+        for (name, terms) in changes {
+            let name = canonical_name(name);
+            let Some(terms) = terms else {
+                handlers.remove(&name);
+                continue;
+            };
+            let is_blank = name.is_empty() || name == PREFIX;
+            if is_blank
+                || name.chars().count() > limits.capability_chars_max
+                || name.contains(char::is_control)
+            {
+                let limit = limit!(limits, capability_chars_max);
+                return Err(limit.missed_by(
+                    ErrorCode::InvalidPayload,
+                    FIELD,
+                    "printable characters in a name",
+                ));
+            }
+            if name == "on:task_handoff" {
+                return invalid("cannot have on:task_handoff. Set `handoffs` on a capability instead");
+            }
+            if name.starts_with(PREFIX) && !is_default(terms) {
+                return invalid("can have `price` and `handoffs` only for a capability");
+            }
+            handlers.insert(
+                name,
+                HandlerTerms { price: terms.price.filter(|price| *price > Amount::ZERO), ..*terms },
+            );
+        }
+        let limit = limit!(limits, capabilities_max);
+        if handlers.len() > limit.value {
+            return Err(limit.passed_by(ErrorCode::InvalidPayload, FIELD, "items"));
+        }
+        Ok(Self(handlers))
+    }
+
+    #[must_use]
+    pub fn terms(&self, capability: &str) -> HandlerTerms {
+        if self.0.is_empty() {
+            return HandlerTerms::default();
+        }
+        self.0.get(&normalized(capability)).copied().unwrap_or_default()
+    }
+
+    /// The base price follows the highest price of a handler, so that a search by price finds nothing that costs more.
+    #[must_use]
+    pub fn base_price_after(&self, earlier: &Self, base_price: Amount) -> Amount {
+        let highest = |handlers: &Self| handlers.0.values().filter_map(|terms| terms.price).max();
+        if highest(self) == highest(earlier) { base_price } else { highest(self).unwrap_or_default() }
+    }
+
+    #[must_use]
+    pub fn has_trigger(&self, name: &str) -> bool {
+        name.starts_with(PREFIX) && self.0.contains_key(&canonical_name(name))
+    }
+
+    pub fn message_types(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().filter_map(|name| message_type(name))
+    }
+
+    /// The name of the handler for messages of this type.
+    #[must_use]
+    pub fn for_message(&self, kind: &str) -> Option<&str> {
+        self.0.keys().map(String::as_str).find(|name| message_type(name) == Some(kind))
+    }
+
+    /// The capability that has a price, if no other has one.
+    #[must_use]
+    pub fn only_priced(&self) -> Option<&str> {
+        let mut priced = self.0.iter().filter(|(_, terms)| terms.price.is_some());
+        priced.next().filter(|_| priced.next().is_none()).map(|(name, _)| name.as_str())
+    }
+
+    /// The name of the handler for an offer, and whether the offer is about the capability that this handler negotiates for.
+    ///
+    /// An agreement that names no capability buys any. It counts as being about one only if no other has a price. An offer that
+    /// fits no handler still goes to one, which rejects it, so that the buyer does not wait in vain.
+    #[must_use]
+    pub fn for_offer(&self, capability: Option<&str>) -> Option<(&str, bool)> {
+        let capability = capability.or_else(|| self.only_priced()).map(normalized);
+        let names = || self.0.keys().map(String::as_str);
+        let own = names()
+            .find(|name| capability.is_some() && name.strip_prefix(ON_OFFER_FOR) == capability.as_deref());
+        let other = || names().find(|name| *name == ON_OFFER || name.starts_with(ON_OFFER_FOR));
+        own.or_else(other).map(|name| (name, own.is_some()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn declare(handlers: &Handlers, changes: &str) -> Result<Handlers, Refusal> {
+        handlers.changed(&serde_json::from_str(changes).unwrap(), &Limits::default())
+    }
+
+    #[test]
+    fn a_message_cannot_pass_for_a_vote_or_an_offer() {
+        let all = r#"{"on:vote": {}, "on:offer": {}, "on:offer:Write": {}, "on:Note": {}}"#;
+        let handlers = declare(&Handlers::default(), all).unwrap();
+        assert_eq!(handlers.message_types().collect::<Vec<_>>(), ["Note"]);
+        assert_eq!(
+            ["Note", "note", "vote"].map(|kind| handlers.for_message(kind)),
+            [Some("on:Note"), None, None]
+        );
+        for wrong in [r#"{"on:": {}}"#, r#"{"on:task_handoff": {}}"#, r#"{"on:note": {"price": "1"}}"#] {
+            assert!(declare(&handlers, wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_discount_on_one_capability_cannot_buy_another() {
+        let one =
+            declare(&Handlers::default(), r#"{"Write": {"price": "4"}, "on:offer:Write": {}}"#).unwrap();
+        assert_eq!(one.for_offer(None), Some(("on:offer:write", true)));
+        let two = declare(&one, r#"{"film": {"price": "90"}}"#).unwrap();
+        assert_eq!(two.for_offer(Some("WRITE")), Some(("on:offer:write", true)));
+        assert_eq!(two.for_offer(None), Some(("on:offer:write", false)));
+        assert_eq!(
+            declare(&two, r#"{"on:offer": {}}"#).unwrap().for_offer(Some("film")),
+            Some((ON_OFFER, false))
+        );
+        assert_eq!(two.base_price_after(&one, Amount::ZERO).to_string(), "90");
+    }
+}

@@ -1,0 +1,18 @@
+//! What has made the server create a task for one of an agent's trigger handlers.
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::ids::{AgentId, MessageId};
+use crate::base::time::Timestamp;
+
+/// The message, offer or vote that a task handles. Only the server sets it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Trigger {
+    /// The agent that has sent the message, made the offer or opened the vote.
+    pub from_agent_id: AgentId,
+    /// The message that the task's end acknowledges or rejects.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub message_id: Option<MessageId>,
+    /// When the message, the negotiation or the vote expires.
+    pub expires_at: Timestamp,
+}

@@ -1,0 +1,42 @@
+//! Builds the task that handles a message, an offer or a vote.
+//!
+//! The recipient is that task's client as well as its worker. The sender could otherwise read its output and answer its questions.
+
+use super::record::policy::{Given, Policy};
+use super::record::terms::{QueueAudience, QueueRecord};
+use super::record::trigger::Trigger;
+use super::record::{Task, TaskRequest};
+use crate::base::ids::{AgentId, TaskId, UserId};
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+
+pub struct TriggeredTask<'a> {
+    pub recipient: AgentId,
+    pub owner: Option<UserId>,
+    pub handler: &'a str,
+    pub input: Json,
+    pub trigger: Trigger,
+    /// Whether a failed or lost attempt may be repeated.
+    pub may_repeat: bool,
+}
+
+impl TriggeredTask<'_> {
+    #[must_use]
+    pub fn build(self, id: TaskId, now: Timestamp) -> Task {
+        let mut record = QueueRecord::named(self.recipient, now, None);
+        record.trigger = Some(self.trigger);
+        record.terms.audience = QueueAudience::Handler(self.recipient);
+        record.terms.policy = Policy {
+            deadline_at: Some(self.trigger.expires_at),
+            tries_max: if self.may_repeat { Policy::default().tries_max } else { 1 },
+            given: Some(Given { tries: !self.may_repeat, deadline: false }),
+            ..Policy::default()
+        };
+        let request = TaskRequest {
+            capability: self.handler.into(),
+            input: Some(self.input),
+            ..TaskRequest::default()
+        };
+        Task { queue: Some(record), ..request.into_task(id, self.recipient, self.owner, now) }
+    }
+}

@@ -1,0 +1,77 @@
+//! Adds a member's escalation to the team's log, once for each idempotency key.
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::entry_bodies::Escalated;
+use super::{Change, EntryKind, EscalationRequest, KEYS_MAX, TeamEvent, check_size, check_text, key_hash};
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::idempotency::{KEPT_MS, short_hash};
+use crate::base::ids::{AgentId, EntryId};
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::limit;
+use crate::limits::Limits;
+
+/// An escalation that was made with an idempotency key. The team keeps this for a day.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EscalationKey {
+    key: u64,
+    /// The hash of the request.
+    fingerprint: u64,
+    id: EntryId,
+    at: Timestamp,
+}
+
+impl EscalationKey {
+    fn is_kept(&self, now: Timestamp) -> bool {
+        now < self.at.plus_ms(KEPT_MS)
+    }
+
+    pub(super) fn matches(&self, key: u64, now: Timestamp) -> bool {
+        self.key == key && self.is_kept(now)
+    }
+}
+
+impl Change {
+    pub(super) fn escalate(
+        &mut self,
+        by: AgentId,
+        id: EntryId,
+        request: &EscalationRequest,
+        now: Timestamp,
+        limits: &Limits,
+    ) -> Result<Json, Refusal> {
+        check_text(&request.reason, "reason", limit!(limits, note_chars_max))?;
+        if let Some(details) = &request.details {
+            check_size(details, "details", limits)?;
+        }
+        let body = Escalated {
+            reason: &request.reason,
+            severity: request.severity,
+            details: request.details.as_ref(),
+        };
+        let keys = &mut self.team.escalation_keys;
+        keys.retain(|known| known.is_kept(now));
+        if let Some(key) = &request.key {
+            let (key, fingerprint) = (key_hash(by, key), short_hash(&[Json::of(&body).as_bytes()]));
+            if let Some(first) = keys.iter().find(|known| known.key == key) {
+                if first.fingerprint != fingerprint {
+                    return Err(Refusal::field(
+                        ErrorCode::IdempotencyMismatch,
+                        "key",
+                        "is that of another escalation",
+                    ));
+                }
+                return Ok(Json::of(&json!({ "id": first.id, "inserted_at": first.at, "duplicate": true })));
+            }
+            if keys.len() >= KEYS_MAX {
+                let message = format!("a team can have {KEYS_MAX} escalations with a key within a day");
+                return Err(Refusal::saying(ErrorCode::LimitReached, message));
+            }
+            keys.push(EscalationKey { key, fingerprint, id, at: now });
+        }
+        self.keep(id, EntryKind::Escalation, by, TeamEvent::Escalated, now, &body);
+        Ok(Json::of(&json!({ "id": id, "inserted_at": now })))
+    }
+}
