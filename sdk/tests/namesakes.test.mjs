@@ -81,3 +81,33 @@ test("a replay stops when a step comes whose record another has taken by its num
   replay.leave(begin(replay, replay.root, mail("b")));
   assert.throws(() => begin(replay, replay.root, mail("a")), ReplayDiverged);
 });
+
+/** Completes operations in parallel branches with their places as results, and returns what a replay gives others. */
+function resultsInReplay(first, second) {
+  const server = new Server();
+  const attempt = server.claim();
+  const scopes = first.map((operation) => begin(attempt, attempt.root, operation, false));
+  scopes.forEach((scope, place) => complete(attempt, scope, place));
+  server.drain(attempt.outbox);
+  const replay = server.claim();
+  return second.map((operation) => replay.records.get(begin(replay, replay.root, operation, false).key)?.result);
+}
+
+test("equal charges take one record each, in whatever order they begin", () => {
+  const [small, large] = ["1", "2"].map((digest) => ({
+    ...operationOf("step:charge", digest),
+    isInterchangeable: true,
+  }));
+  assert.deepEqual(resultsInReplay([small, small, large], [large, small, small, small]), [2, 0, 1, undefined]);
+});
+
+test("calls that differ only in their capability get their own records, and older records stay numbered", () => {
+  const [write, draw, older] = ["write", "draw", undefined].map((variant) => ({
+    kind: "call",
+    name: "call:a",
+    variant,
+  }));
+  assert.deepEqual(resultsInReplay([write, draw], [draw, write]), [1, 0]);
+  assert.deepEqual(resultsInReplay([write], [draw, write]), [undefined, 0]);
+  assert.deepEqual(resultsInReplay([older, older], [write, draw]), [0, 1]);
+});

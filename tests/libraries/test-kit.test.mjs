@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import path from "node:path";
 import { test } from "node:test";
-import { Retry, taskType, Worker } from "muster-agents";
+import { NoDeal, Retry, taskType, Worker } from "muster-agents";
 import { TestServer } from "muster-agents/testing";
 import { pytest } from "../frameworks/lib/pytest.mjs";
 import { binary } from "../harness/server.mjs";
@@ -176,6 +176,93 @@ test("new code is checked against the tasks that old code has parked", async (t)
   assert.deepEqual(await verdicts(withSteps("b", "a"), { added: { b: null } }), ["ok"]);
 });
 
+test("agents of several owners deal with each other, and no crash changes what they pay", async (t) => {
+  const muster = await serving(t, async (task) => {
+    const [found] = await task.discover("write", { online: true });
+    const deal = await task.negotiate(found, { offer: "2", limit: "3" });
+    await task.call(deal, "tides", { stream: true });
+    await task.call(found, null, { capability: "draw", up_to: "1" });
+    return deal.amount;
+  });
+  const writer = await muster.agent("writer", { balance: "1" });
+  const worker = new Worker().task("draw", (task) => task.charge("0.1"));
+  worker.task("write", { price: "4", floor: "2.5" }, async function* ({ text }) {
+    yield { type: "reasoning", text: "Hm." };
+    yield text;
+  });
+  muster.serve(worker, { agent: writer });
+  await muster.fund("4");
+  const { result, text } = await muster.runWithCrashes("job");
+  assert.deepEqual([result, text, await muster.balance(), await muster.balance(writer)], ["3", "tides", "0.9", "4.1"]);
+});
+
+test("a crash finds a payment that differs, and money that stays in escrow", async (t) => {
+  const muster = await serving(t, async (task) => void (await task.start(task.text, "wait", { price: "1" })));
+  const painter = await muster.agent("painter");
+  const draw = (task) => (task.text === "wait" ? task.receive("never") : task.charge(task.attempt));
+  muster.serve(new Worker().task("draw", draw), { agent: painter });
+  await muster.fund("5");
+  await assert.rejects(
+    muster.runWithCrashes(painter, null, { up_to: "5" }),
+    /after a crash at the step 'charge 1' of 'draw', the balance changes .*painter: 1.* became .*painter: 2/,
+  );
+  await assert.rejects(muster.runWithCrashes("job", painter.did), /money stayed in escrow: .*-1 and 1 in escrow/);
+});
+
+test("it skips to the end of a vote or a negotiation, and checks a parked handler of messages", async (t) => {
+  const muster = await serving(t, async (task) => {
+    const winner = await task.vote("desk", "Publish?", ["yes", "no"], { timeoutMs: DAY_MS });
+    const error = await task.negotiate("did:web:silent", { offer: "1" }).catch((error) => error);
+    await task.send("did:test:voter", "Note", winner);
+    return [winner, error instanceof NoDeal && error.message];
+  });
+  const [voter, silent] = [await muster.agent("voter"), await muster.agent("silent", { did: "did:web:silent" })];
+  await muster.team("desk", voter, silent);
+  const worker = new Worker().on("note", () => {}).on("vote", ({ options }) => options[0]);
+  worker.on("Note", async (task) => {
+    await task.send(task.sender, "thanks");
+    await task.receive("later");
+  });
+  muster.serve(worker, { agent: voter });
+  const { result } = await muster.run("job");
+  assert.deepEqual(result, ["yes", "no deal with did:web:silent: the negotiation expired"]);
+  const verdicts = async (checked) => (await muster.check(checked, { agent: voter })).map(({ verdict }) => verdict);
+  assert.deepEqual(await verdicts(worker), ["ok"]);
+  assert.deepEqual(await verdicts(new Worker().on("Note", () => {})), ["diverges"]);
+});
+
+test("a relayed stream passes the check, comes once in each retry, and is dropped if it loses a race", async (t) => {
+  const job = async (task) => {
+    const relay = () => task.call("tell", null, { stream: true });
+    if (task.text === "race") return (await task.race({ relay, late: () => task.sleep(DAY_MS / 2) })).name;
+    await task.write("<");
+    await relay();
+    await task.write(">");
+    await task.sleep(DAY_MS);
+  };
+  const muster = await serving(t, job);
+  const tell = async (task) => {
+    await task.write("A");
+    await task.sleep(DAY_MS);
+    await task.write("B");
+  };
+  await muster.serve(new Worker().task("tell", tell));
+  let task = await muster.client.submit("job");
+  // The first retry continues the child, and the second has only the call's record.
+  for (const verdicts of ["ok,ok", "ok"]) {
+    const checked = await muster.check(new Worker().task("job", job).task("tell", tell));
+    assert.equal(checked.map(({ verdict }) => verdict).join(), verdicts);
+    await task.cancel();
+    task = await task.retry();
+    await muster.skip(1.5 * DAY_MS);
+  }
+  let text = "";
+  for await (const piece of task.textStream()) text += piece;
+  assert.equal(text, "<AB>");
+  const raced = await muster.run("job", "race");
+  assert.deepEqual([raced.result, raced.text], ["late", "late"]);
+});
+
 test("it says what is missing", async (t) => {
   const muster = await serving(t, (task) => task.ask("Which?"), { timeoutMs: 10_000 });
   await assert.rejects(muster.run("job"), /no answer is left for the question 'Which/);
@@ -192,4 +279,8 @@ test("it says what is missing", async (t) => {
 
 test("the same holds under pytest", async (t) => {
   assert.equal(await pytest(t, ["tests/libraries/programs/test_kit.py"]), 14);
+});
+
+test("under pytest, the kit serves other owners' agents and compares the ledger", async (t) => {
+  assert.equal(await pytest(t, ["tests/libraries/programs/test_kit_market.py"]), 8);
 });

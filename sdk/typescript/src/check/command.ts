@@ -75,8 +75,8 @@ async function workersOf(file: string, args: string[]): Promise<Worker[]> {
       return new Promise(() => {});
     };
   });
-  const addHandler = Reflect.get(Worker.prototype, "task") as (...rest: unknown[]) => Worker;
-  Worker.prototype.task = function (this: Worker, ...rest: unknown[]) {
+  const addHandler = Reflect.get(Worker.prototype, "add") as (...rest: unknown[]) => Worker;
+  Worker.prototype.add = function (this: Worker, ...rest: unknown[]) {
     defined.add(this);
     return addHandler.apply(this, rest);
   };

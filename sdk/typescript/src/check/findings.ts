@@ -145,8 +145,9 @@ function hasSameText({ dropped, stored, replay }: CheckAttempt, streamed: string
   return textOf([...dropped, ...ofSteps]).length === streamed.length;
 }
 
-/** No record has what an open step, an earlier try or a race's loser has streamed. Nor has a checkpoint's step. */
+/** No record has what an open step or relay, an earlier try or a race's loser has streamed. Nor has a checkpoint's step. */
 function hasAllOutput({ kind, status, tries, digest, state }: StepRecord): boolean {
+  if (state?.relayed !== undefined) return status !== "waiting" && !state.output_omitted;
   if (kind !== "step") return kind !== "handler" && kind !== "race";
   return digest !== undefined && !state?.output_omitted && status === "completed" && tries === 1;
 }

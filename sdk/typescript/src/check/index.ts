@@ -5,6 +5,7 @@ import { InvalidRequest, NotFound } from "../client/errors.js";
 import type { Part } from "../client/values.js";
 import type { Claim } from "../worker/attempt.js";
 import { callHandler, type Registration } from "../worker/consumer.js";
+import { canonicalName } from "../worker/terms.js";
 import { taskOf } from "../worker/task.js";
 import { tolerateInterruptions } from "../worker/worker.js";
 import { type Added, CheckAttempt, type ReadOnlyApi } from "./attempt.js";
@@ -27,9 +28,6 @@ interface Stopped {
   streamed: Part[];
   deadline: number;
 }
-
-/** As the server compares capabilities when it gives a task to a worker. */
-const normalized = (capability: string): string => capability.trim().toLowerCase();
 
 const nextClaim = (api: ReadOnlyApi, id: string): Promise<Claim> => api.request("GET", `${pathOf("tasks", id)}/replay`);
 
@@ -56,7 +54,7 @@ export class Check {
   }
 
   async #check(api: ReadOnlyApi, { id, capability, version }: ParkedTask): Promise<Finding> {
-    const alike = this.registrations.filter((served) => normalized(served.capability) === normalized(capability));
+    const alike = this.registrations.filter((served) => canonicalName(served.capability) === canonicalName(capability));
     const serving = alike.find((served) => [null, served.version, ...(served.continues ?? [])].includes(version));
     if (!serving) return unserved(capability, version, alike.length > 0);
     try {

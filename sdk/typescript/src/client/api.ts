@@ -232,7 +232,7 @@ export class Api {
       const sending = this.#fetch(path, { ...init, signal: connection.signal });
       const response = await this.#receive(sending, connection, sendingMs);
       const envelope = parse(await this.#receive(response.text(), connection));
-      const isOfMuster = "data" in envelope || "token" in envelope;
+      const isOfMuster = "data" in envelope || "token" in envelope || "delivered" in envelope;
       if (isOfMuster) this.#patienceMs = OUTAGE_MS;
       if (!response.ok || !isOfMuster) throw this.#refusal(response.status, envelope);
       return envelope;

@@ -7,6 +7,7 @@ import { type History, historyOf } from "./history.js";
 import type { TurnOptions } from "./options.js";
 import type { Accepted, Parsed, Schema } from "./schema.js";
 import { turnRequest } from "./submission.js";
+import { withProviderId } from "./targets.js";
 import { TaskHandle } from "./task-handle.js";
 import { resolve, type TaskType } from "./task-type.js";
 import { Transfers } from "./transfers.js";
@@ -58,7 +59,7 @@ export class Conversation {
     options: TurnOptions,
     field: "message" | "instruction" = "message",
   ): Promise<TaskHandle> {
-    const request = turnRequest(field, message, target, options);
+    const request = await withProviderId(this.#api, turnRequest(field, message, target, options));
     const turn = await this.#api.request<Turn>("POST", this.#path("/turns"), request);
     return TaskHandle.submitted(this.#api, turn, options, resolve(target)[1]);
   }

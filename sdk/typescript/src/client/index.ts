@@ -1,10 +1,15 @@
-// `muster-agents/client`: submits tasks and reads their answers. It needs only `fetch`.
+// `muster-agents/client`: submits tasks and reads their answers. It needs only `fetch`, and a WebSocket for `watchAgents`.
 
+import type { Analytics, AnalyticsOptions, Balance, Team } from "./accounts.js";
 import { Api, type ConnectionOptions, pathOf } from "./api.js";
 import { Conversation } from "./conversation.js";
+import { type AgentSummary, discover, type DiscoveredAgent, type DiscoverOptions } from "./discovery.js";
 import { NotFound, Unauthorized } from "./errors.js";
 import type { FileLike, StoredFile } from "./file-values.js";
+import { sendMessage } from "./messaging.js";
 import type { Tags, TaskOptions, TurnOptions } from "./options.js";
+import { watchAgents, type WatchOptions } from "./presence.js";
+import type { AgentChange } from "./roster.js";
 import type { Rule, RuleView } from "./rules.js";
 import {
   deleteSchedule,
@@ -32,13 +37,16 @@ import {
   wantedTags,
 } from "./selection.js";
 import { taskRequest } from "./submission.js";
+import { addressed, agentId, type AgentTarget, type Deal, type Target, withProviderId } from "./targets.js";
 import { TaskHandle } from "./task-handle.js";
-import { resolve, type TaskType } from "./task-type.js";
+import type { TaskType } from "./task-type.js";
 import { type FileData, type FileUrlOptions, Transfers, type UploadOptions } from "./transfers.js";
 import { type UsageQuery, type UsageSum, usageSums } from "./usage.js";
 import { type ConversationView, type Fields, type OpenQuestion, randomKey, type TaskView } from "./values.js";
 
 export * from "./errors.js";
+export type { AgentChange, AgentSummary, AgentTarget, Deal, DiscoveredAgent, DiscoverOptions, Target, WatchOptions };
+export type { Analytics, AnalyticsOptions, Balance, Team };
 export type { HistoryFiles } from "./attachments.js";
 export type { Attachment, TaskFile } from "./file-values.js";
 export type { FileData, FileLike, FileUrlOptions, StoredFile, UploadOptions };
@@ -84,22 +92,23 @@ export class Client {
     this.#api = new Api(options, "MUSTER_CLIENT_KEY");
   }
 
-  /** Submits a task to a task type, a capability or an agent's id. */
+  /** Submits a task to a task type, a capability, an agent or a deal. */
   submit<In extends Schema, Out extends Schema>(
     target: TaskType<In, Out>,
     input: Accepted<In>,
     options?: SubmitOptions,
   ): Promise<TaskHandle<Parsed<Out>>>;
-  submit(target: string, input?: unknown, options?: SubmitOptions): Promise<TaskHandle>;
+  submit(target: Target, input?: unknown, options?: SubmitOptions): Promise<TaskHandle>;
   async submit(
-    target: string | TaskType,
+    callee: Target | TaskType,
     input?: unknown,
-    { conversation, user, ...options }: SubmitOptions = {},
+    { conversation, user, ...given }: SubmitOptions = {},
   ): Promise<TaskHandle> {
-    if (conversation !== undefined) return this.conversation(conversation, { user }).addTurn(input, target, options);
-    const [name, type] = resolve(target);
-    const request = taskRequest(name, input, { external_client: user, ...options }, Boolean(type));
-    const task = await this.#api.request<TaskView>("POST", "/api/v1/tasks", request);
+    const { target, type, options } = addressed(callee, given);
+    if (conversation !== undefined)
+      return this.conversation(conversation, { user }).addTurn(input, type ?? target, options);
+    const request = taskRequest(target, input, { external_client: user, ...options }, Boolean(type));
+    const task = await this.#api.request<TaskView>("POST", "/api/v1/tasks", await withProviderId(this.#api, request));
     return TaskHandle.submitted(this.#api, task, options, type);
   }
 
@@ -255,9 +264,40 @@ export class Client {
     return usageSums(this.#api, query);
   }
 
-  /** Agents with this capability. */
-  discover(capability: string): Promise<(Fields & { id: string; name: string; online: boolean })[]> {
-    return this.#api.list(`/api/v1/agents/discover?capability=${encodeURIComponent(capability)}`);
+  /** Finds the agents with this capability. Those that are online come first. */
+  discover(capability: string, filters: DiscoverOptions = {}): Promise<DiscoveredAgent[]> {
+    return discover(this.#api, capability, filters);
+  }
+
+  /** Yields the agents that are online, and then each that comes or goes. Meanwhile this client's agent is online too. */
+  watchAgents(options: WatchOptions = {}): AsyncGenerator<AgentChange, void> {
+    return watchAgents(this.#api, options);
+  }
+
+  /** Sends an agent a message, and returns its id. A string is sent as `{text}`. With a `key` it is safe to repeat. */
+  send(
+    agent: AgentTarget,
+    type: string,
+    payload?: unknown,
+    { key }: { key?: string | undefined } = {},
+  ): Promise<string> {
+    return sendMessage(this.#api, agent, type, payload, key ?? randomKey());
+  }
+
+  /** The money of this client's agent. */
+  balance(): Promise<Balance> {
+    return this.#api.request("GET", "/api/v1/ledger/balance");
+  }
+
+  /** The totals of this client's agent: its tasks, messages and revenue. */
+  analytics({ period = "24h" }: AnalyticsOptions = {}): Promise<Analytics> {
+    return this.#api.request("GET", `/api/v1/analytics/agents/me/metrics?period=${encodeURIComponent(period)}`);
+  }
+
+  /** Creates a team of this client's agent and these members. */
+  async createTeam(name: string, members: readonly AgentTarget[] = []): Promise<Team> {
+    const ids = await Promise.all(members.map((member) => agentId(this.#api, member)));
+    return this.#api.request("POST", "/api/v1/teams", { name, members: ids, idempotency_key: randomKey() });
   }
 
   /** A token with which an end user's page converses with these targets. */

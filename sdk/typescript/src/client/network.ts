@@ -6,7 +6,7 @@ import { isIP } from "node:net";
 import { type Duplex, Readable } from "node:stream";
 import tls from "node:tls";
 import { findProxy, hostOf, isTls, namesAnyProxy, portOf, type Proxy } from "./proxy.js";
-import type { Route, Sending } from "./route.js";
+import type { Route, Sending, SocketOpener } from "./route.js";
 
 export { disk } from "./disk.js";
 
@@ -63,6 +63,12 @@ function tunnelling(proxy: Proxy, target: URL, options: http.AgentOptions = {}):
 export function socketOptions(url: string): { agent?: http.Agent } {
   const proxy = proxyFor(url);
   return proxy ? { agent: tunnelling(proxy, new URL(url)) } : {};
+}
+
+/** Loads `ws` only now, because most clients open no socket. */
+export async function socketOpener(): Promise<SocketOpener> {
+  const { default: WebSocket } = await import("ws");
+  return (url, key) => new WebSocket(url, { ...socketOptions(url), headers: { authorization: `Bearer ${key}` } });
 }
 
 function sendBlob(request: http.ClientRequest, blob: Blob): void {

@@ -1,7 +1,13 @@
 // What `#network` is in browsers and edge runtimes, whose own `fetch` knows the proxy.
 
-import type { Disk, Route } from "./route.js";
+import type { Disk, Route, Socket, SocketOpener } from "./route.js";
+
+declare const WebSocket: new (url: string) => Socket;
 
 export const routeTo = (_url: string): Route | undefined => undefined;
 export const uploadRouteTo = routeTo;
 export const disk: Disk | undefined = undefined;
+
+/** A browser cannot set the headers of a WebSocket. */
+export const socketOpener = (): Promise<SocketOpener> =>
+  Promise.resolve((url, key) => new WebSocket(`${url}&api_key=${encodeURIComponent(key)}`));

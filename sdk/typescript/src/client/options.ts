@@ -67,6 +67,8 @@ export interface TaskOptions extends CommonOptions {
   files?: Maybe<readonly Attachment[]>;
   /** In the marketplace: a signed agreement, which sets the provider and the price. */
   agreement_id?: Maybe<string>;
+  /** In the marketplace: the most that the provider may `charge`. It is held in escrow, and the rest is refunded. */
+  up_to?: Maybe<string | number>;
   /** Makes it a child of a task that you work on. */
   parent_task_id?: Maybe<string>;
 }
@@ -108,7 +110,13 @@ const COMMON: Record<keyof CommonOptions, true> = {
   if_spent: true,
   user_budget_max: true,
 };
-const OF_TASK: Record<keyof TaskOptions, true> = { ...COMMON, files: true, agreement_id: true, parent_task_id: true };
+const OF_TASK: Record<keyof TaskOptions, true> = {
+  ...COMMON,
+  files: true,
+  agreement_id: true,
+  up_to: true,
+  parent_task_id: true,
+};
 const OF_TURN: Record<keyof TurnOptions, true> = {
   ...COMMON,
   context: true,
@@ -117,7 +125,7 @@ const OF_TURN: Record<keyof TurnOptions, true> = {
   previous_task_id: true,
 };
 
-export const TASK_OPTIONS = Object.keys(OF_TASK);
+export const TASK_OPTIONS = [...Object.keys(OF_TASK), "stream"];
 export const TURN_OPTIONS = Object.keys(OF_TURN);
 /** The library's own options that stand beside those, and may be what was meant. */
 export const OWN_OPTIONS = ["answers", "conversation", "id", "limit", "target", "user"];

@@ -13,6 +13,17 @@ export interface Route {
   fetch(url: string, sending: Sending): Promise<Response>;
 }
 
+/** What the WebSockets of browsers and of `ws` have in common. */
+export interface Socket {
+  addEventListener(event: "open" | "error" | "close", listener: () => void): void;
+  addEventListener(event: "message", listener: (message: { data: unknown }) => void): void;
+  send(text: string): void;
+  close(): void;
+}
+
+/** The URL already has a query. */
+export type SocketOpener = (url: string, key: string) => Socket;
+
 export interface Disk {
   open(path: string): Promise<Blob>;
   /** Keeps the pieces in a temporary file while they are used. */

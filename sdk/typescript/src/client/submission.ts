@@ -10,14 +10,16 @@ import {
   type TurnOptions,
   warnOfUnknown,
 } from "./options.js";
+import { isDid, isId } from "./targets.js";
 import { resolve, type TaskType } from "./task-type.js";
 import { withTrace } from "./tracing.js";
 import { type Fields, isFields, randomKey } from "./values.js";
 
-const AGENT_ID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
+export const ONLY_CALLS_STREAM = "`stream` is an option only of task.call(), which waits for its one child";
 
 function submission(target: string | undefined, fields: Fields): Fields {
-  const name = AGENT_ID.test(target ?? "") ? "provider_agent_id" : "capability";
+  if (fields.stream) throw new TypeError(ONLY_CALLS_STREAM);
+  const name = isId(target ?? "") || isDid(target) ? "provider_agent_id" : "capability";
   return { [name]: target, ...fields, key: fields.key ?? randomKey(), metadata: withTrace(fields.metadata) };
 }
 

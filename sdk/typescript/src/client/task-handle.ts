@@ -22,7 +22,7 @@ export interface ReadOptions {
   signal?: AbortSignal;
 }
 
-type StreamEvent =
+export type StreamEvent =
   | { event: "stream.joined"; seq: number; truncated: boolean }
   | { event: "stream.restart"; keep_seq: number }
   | { event: "stream.chunk"; seq: number; content: string; part?: Part }

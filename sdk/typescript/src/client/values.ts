@@ -84,6 +84,19 @@ export interface TaskView {
   schedule?: { name: string; due_at: string };
   deadline_at?: string;
   tries?: number;
+  /** Why it is parked, such as `input` or `tasks`. */
+  waiting_for?: string[];
+  client_agent_id?: string;
+  provider_agent_id?: string | null;
+  price?: string | null;
+  /** The most that its provider may charge. */
+  up_to?: string;
+  /** How much of `up_to` has been paid. */
+  charged?: string;
+  escrow?: "none" | "held" | "released" | "refunded";
+  agreement_id?: string | null;
+  /** Set if it handles a message, an offer or a vote. */
+  trigger?: { from_agent_id: string; message_id?: string | null; expires_at: string };
   questions?: Question[];
 }
 

@@ -3,7 +3,8 @@
 import { pathOf } from "../client/api.js";
 import { Unavailable } from "../client/errors.js";
 import type { WorkerPart } from "../client/parts.js";
-import type { Fields } from "../client/values.js";
+import type { AgentTarget } from "../client/targets.js";
+import type { Fields, TaskView } from "../client/values.js";
 import { checkSize, opaqueJson } from "./encoding.js";
 import type { Frame, TaskRecord } from "./frames.js";
 import type { Instance } from "./instance.js";
@@ -26,11 +27,15 @@ export interface ChunkOptions {
 export type TaskChunk = string | ({ content: string } & ChunkOptions);
 
 /** What `onTask` gets: a worker's task, with the fields of its record. */
-export interface Task<Input = unknown> extends Omit<TaskRecord<Input>, "attempt">, WorkerTask<Input> {
+export interface Task<Input = unknown> extends Omit<TaskRecord<Input>, "attempt" | "price">, WorkerTask<Input> {
   /** A host was lost with this task. What that host sent is still in the stream. */
   again: boolean;
   /** Adds a chunk to the task's stream. Resolves when there is room for more. */
-  send: (content: string, options?: ChunkOptions) => Promise<void>;
+  send: {
+    (content: string, options?: ChunkOptions): Promise<void>;
+    /** With an agent and a type, it sends a message, as a worker's task does. */
+    (agent: AgentTarget, type: string, payload?: unknown): Promise<string>;
+  };
 }
 
 function sendChunk(attempt: Attempt, content: string, { kind, metadata }: ChunkOptions = {}): Promise<void> {
@@ -43,12 +48,15 @@ function sendChunk(attempt: Attempt, content: string, { kind, metadata }: ChunkO
 }
 
 /** A hosted agent gets its task without a claim, so it reads what a claim would bring. */
-async function readSaved(instance: Instance, id: string): Promise<Pick<Claim, "checkpoint" | "records">> {
+async function readSaved(
+  instance: Instance,
+  id: string,
+): Promise<Pick<Claim, "checkpoint" | "records"> & Pick<TaskView, "charged">> {
   const api = instance.services.api();
   try {
-    const { checkpoint } = await api.request<Claim>("GET", pathOf("tasks", id));
+    const { checkpoint, charged = "0" } = await api.request<Claim & TaskView>("GET", pathOf("tasks", id));
     await awaitRecords(api, id);
-    return { checkpoint, records: await api.request<RecordPage>("GET", `${pathOf("tasks", id)}/records`) };
+    return { checkpoint, charged, records: await api.request<RecordPage>("GET", `${pathOf("tasks", id)}/records`) };
   } catch (error) {
     if (error instanceof Unavailable) throw error;
     // A host that only sends chunks needs neither REST nor the scope `read`.
@@ -78,7 +86,8 @@ export async function handleTask(
   const isNamed = record.audience === "provider";
   const saved = again || (isNamed && record.attempt) || record.retry_of ? await readSaved(instance, record.id) : {};
   const claim = {
-    task: record,
+    // An event that is delivered again may be older than the charges among the records.
+    task: { ...record, ...(saved.charged && { charged: saved.charged }) },
     attempt: isNamed ? undefined : record.attempt,
     ...saved,
     last_seq: (saved.checkpoint ?? saved.records?.records.some(({ attempt }) => attempt)) ? 1 : 0,
@@ -91,7 +100,10 @@ export async function handleTask(
     // The record of a scheduled task has a field of this name, which is `scheduledBy` here.
     schedule: members.schedule,
     again,
-    send: (content, options) => sendChunk(attempt, content, options),
+    send: ((first: string, second?: string | ChunkOptions, payload?: unknown) =>
+      typeof second === "string"
+        ? members.send(first, second, payload)
+        : sendChunk(attempt, first, second)) as Task["send"],
   };
   reply.signal.throwIfAborted();
   reply.signal.addEventListener("abort", () => attempt.interrupt({ isLost: true }));

@@ -4,6 +4,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
 import { ReadOnlyApi } from "../check/attempt.js";
 import { Check, type CheckedTask } from "../check/index.js";
+import { toDecimal, toMicros } from "../client/amounts.js";
 import { Api } from "../client/api.js";
 import {
   Client,
@@ -11,18 +12,24 @@ import {
   type ScheduleOwner,
   type ScheduleView,
   type SubmitOptions,
+  type Target,
   type TaskHandle,
+  type Team,
 } from "../client/index.js";
+import type { Amount } from "../client/options.js";
 import type { Accepted, Parsed, Schema } from "../client/schema.js";
 import type { TaskType } from "../client/task-type.js";
 import type { Json, Part, Question } from "../client/values.js";
 import { now, skipped } from "../worker/clock.js";
 import type { Handler } from "../worker/consumer.js";
+import { awaitedLater } from "../worker/errors.js";
 import type { Worker } from "../worker/worker.js";
+import { createAgent, newSigningKey, openToEverybody, type TestAgent } from "./agents.js";
+import { describeChanges, Ledger } from "./ledger.js";
 import { TemporaryNode } from "./temporary-node.js";
 import { Controls, type StandIns, type TaskRow, TestWorker } from "./test-worker.js";
 
-export type { CheckedTask };
+export type { CheckedTask, TestAgent };
 
 const POLL_MS = 10;
 /** The parts that Muster writes itself. */
@@ -38,6 +45,8 @@ export interface TestServerOptions {
 
 /** What a test replaces in a worker. */
 export interface ServeOptions {
+  /** Serves as this agent of another owner. */
+  agent?: TestAgent;
   /** Handlers that stand in for capabilities. */
   children?: Record<string, Handler>;
   /** What runs in place of the functions of steps, by their names. */
@@ -82,8 +91,10 @@ function inOrder(answers: unknown[]): (question: Question) => unknown {
 /** Without what differs from task to task: the parts' places and ids, and where a step has divided a text. */
 function comparable(outcome: Outcome): object {
   const parts: Record<string, unknown>[] = [];
+  const parents = [...new Set(outcome.parts.map(({ parent }) => parent))];
   for (const part of outcome.parts) {
     const fields: Record<string, unknown> = { ...part, seq: undefined, id: undefined, call: undefined };
+    if (part.parent !== undefined) fields.parent = parents.indexOf(part.parent);
     const last = parts.at(-1);
     const isText = part.type === "text" || part.type === "reasoning";
     if (isText && last && isDeepStrictEqual({ ...last, text: "" }, { ...fields, text: "" }))
@@ -95,6 +106,8 @@ function comparable(outcome: Outcome): object {
 
 const describe = ({ waiting, capability }: TaskRow): string =>
   `${waiting ? "a worker" : "the handler"} of '${capability}'`;
+
+const ownId = async (api: Api): Promise<string> => (await api.request<{ id: string }>("GET", "/api/v1/agents/me")).id;
 
 async function until(node: TemporaryNode, ms: number, condition: () => unknown, what: () => string): Promise<void> {
   const end = performance.now() + ms;
@@ -111,13 +124,18 @@ export class TestServer {
   /** The node's address and keys, as variables for a program that the test starts. */
   readonly env: Record<string, string>;
   readonly client: Client;
+  /** The id of the agent as which `serve` runs a worker by default. */
+  readonly workerId: string;
   readonly #node: TemporaryNode;
   readonly #timeoutMs: number;
   readonly #workerKey: string;
   readonly #api: Api;
   readonly #operator: Api;
+  readonly #ledger: Ledger;
   readonly #controls = new Controls();
   readonly #serving = new Map<Worker, Promise<unknown>>();
+  readonly #starts: Promise<void>[] = [];
+  #opening: Promise<void> | undefined;
   #workersFailure: Error | undefined;
 
   /** Starts a node with an empty store. */
@@ -130,23 +148,26 @@ export class TestServer {
         () => node.hasStarted,
         () => `the node to start: ${node.log}`,
       );
-      return new TestServer(node, timeoutMs);
+      const { url, worker: key } = node.readKeys();
+      return new TestServer(node, timeoutMs, await ownId(new Api({ url, key }, "MUSTER_KEY")));
     } catch (error) {
       await node.remove();
       throw error;
     }
   }
 
-  private constructor(node: TemporaryNode, timeoutMs: number) {
-    const { url, worker, client, operator } = node.readKeys();
+  private constructor(node: TemporaryNode, timeoutMs: number, workerId: string) {
+    const { url, worker, client, operator, signing = newSigningKey() } = node.readKeys();
     this.url = url;
-    this.env = { MUSTER_URL: url, MUSTER_KEY: worker, MUSTER_CLIENT_KEY: client };
+    this.env = { MUSTER_URL: url, MUSTER_KEY: worker, MUSTER_CLIENT_KEY: client, MUSTER_SIGNING_KEY: signing };
+    this.workerId = workerId;
     this.client = new Client({ url, key: client });
     this.#node = node;
     this.#timeoutMs = timeoutMs;
     this.#workerKey = worker;
     this.#api = new Api({ url, key: client }, "MUSTER_CLIENT_KEY");
     this.#operator = new Api({ url, key: operator }, "MUSTER_CLIENT_KEY");
+    this.#ledger = new Ledger(this.#operator);
   }
 
   /**
@@ -157,17 +178,52 @@ export class TestServer {
     return { controls: this.#controls, folder: this.#node.folder };
   }
 
-  /** Runs a worker's handlers. */
-  serve(worker: Worker, { children = {}, steps = {} }: ServeOptions = {}): void {
+  /** Creates an agent of a new owner, with a signing key and a balance. Its default DID is `did:test:<name>`. */
+  async agent(name: string, { balance = 0, did }: { balance?: Amount; did?: string } = {}): Promise<TestAgent> {
+    const micros = toMicros(balance, "`balance`");
+    const agent = await createAgent(this.#operator, name, did ?? `did:test:${encodeURIComponent(name)}`);
+    await this.#ledger.adjust(agent.id, micros);
+    await (this.#opening ??= openToEverybody(this.#operator, this.#workerKey));
+    return agent;
+  }
+
+  /** Credits this amount to the test's own worker, and the same to its `client`. */
+  async fund(amount: Amount): Promise<void> {
+    for (const id of [this.workerId, await ownId(this.#api)]) await this.#ledger.adjust(id, toMicros(amount));
+  }
+
+  /** The available money of an agent, or else of the test's own worker, as a decimal string. */
+  async balance(agent?: TestAgent): Promise<string> {
+    return toDecimal((await this.#ledger.read()).get(agent?.id ?? this.workerId)?.available ?? 0n);
+  }
+
+  /** Creates a team of the test's own worker and these agents. */
+  team(name: string, ...agents: TestAgent[]): Promise<Team> {
+    return new Client({ url: this.url, key: this.#workerKey }).createTeam(name, agents);
+  }
+
+  /** Runs a worker's handlers. It resolves once they are declared and online, which `run` also waits for. */
+  serve(worker: Worker, { agent, children = {}, steps = {} }: ServeOptions = {}): Promise<void> {
+    const { MUSTER_KEY: key, MUSTER_SIGNING_KEY: signingKey } = (agent ?? this).env;
     const standIns = new Map<string, unknown>(Object.entries(steps)) as StandIns;
-    const serving = new TestWorker({ url: this.url, key: this.#workerKey }, this.#controls, standIns);
+    const serving = new TestWorker({ url: this.url, key, signingKey }, this.#controls, standIns);
     for (const [capability, handler] of Object.entries(children)) serving.task(capability, handler);
-    for (const [capability, registration] of worker.registrations)
-      if (!serving.registrations.has(capability)) serving.registrations.set(capability, registration);
+    for (const [capability, real] of worker.registrations) {
+      const standIn = serving.registrations.get(capability);
+      const { terms, isTrigger } = real;
+      serving.registrations.set(capability, standIn ? { ...standIn, terms, isTrigger } : real);
+    }
     this.#serving.set(
       serving,
       serving.serve().catch((error: Error) => (this.#workersFailure = error)),
     );
+    const isReady = (): boolean => {
+      if (this.#workersFailure) throw this.#workersFailure;
+      return serving.isReady;
+    };
+    const started = awaitedLater<void>(until(this.#node, this.#timeoutMs, isReady, () => "a worker to start"));
+    this.#starts.push(started);
+    return started;
   }
 
   /** Runs a task to its end, and skips its sleeps. Throws `TaskFailed`. */
@@ -176,13 +232,14 @@ export class TestServer {
     input: Accepted<In>,
     options?: RunOptions,
   ): Promise<Outcome<Parsed<Out>>>;
-  run(target: string, input?: unknown, options?: RunOptions): Promise<Outcome>;
+  run(target: Target, input?: unknown, options?: RunOptions): Promise<Outcome>;
   async run(
-    target: string | TaskType,
+    target: Target | TaskType,
     input?: unknown,
     { answers = [], events = {}, ...options }: RunOptions = {},
   ): Promise<Outcome> {
     const unsent = unsentOf(events);
+    await Promise.all(this.#starts);
     return this.#finish(await this.client.submit(target as TaskType, input, options), answers, unsent);
   }
 
@@ -207,17 +264,25 @@ export class TestServer {
   /**
    * Like `run`, and then again with a crash at each operation in turn. Throws if any outcome differs. With a
    * `conversation`, each further run has one of its own, named `<conversation>-crash-<number>`.
+   * Each run must also change the balances as the first did, and leave nothing in escrow. Balances are put back
+   * between runs, so they end as after one.
    */
   runWithCrashes<In extends Schema, Out extends Schema>(
     target: TaskType<In, Out>,
     input: Accepted<In>,
     options?: RunOptions,
   ): Promise<Outcome<Parsed<Out>>>;
-  runWithCrashes(target: string, input?: unknown, options?: RunOptions): Promise<Outcome>;
-  async runWithCrashes(target: string | TaskType, input?: unknown, options: RunOptions = {}): Promise<Outcome> {
+  runWithCrashes(target: Target, input?: unknown, options?: RunOptions): Promise<Outcome>;
+  async runWithCrashes(target: Target | TaskType, input?: unknown, options: RunOptions = {}): Promise<Outcome> {
     const controls = this.#controls;
+    const initial = await this.#ledger.read();
     const expected = await this.run(target as TaskType, input, options);
+    const expectedChanges = await this.#ledger.changesSince(initial);
+    if ([...expectedChanges.values()].some(({ held }) => held > 0n))
+      throw new Error(`without a crash, money stayed in escrow: ${describeChanges(expectedChanges)}`);
     for (let number = 1; ; number += 1) {
+      await this.#ledger.undo(expectedChanges);
+      const before = await this.#ledger.read();
       controls.crashAt(number);
       const own = options.conversation === undefined ? {} : { conversation: `${options.conversation}-crash-${number}` };
       const outcome = await this.run(target as TaskType, input, { ...options, ...own })
@@ -229,15 +294,23 @@ export class TestServer {
         const change = [expected, outcome].map((one) => JSON.stringify(comparable(one))).join(" became ");
         throw new Error(`${controls.describeRun()}, ${change}`);
       }
+      const changes = await this.#ledger.changesSince(before);
+      if (!isDeepStrictEqual(changes, expectedChanges)) {
+        const change = [expectedChanges, changes].map(describeChanges).join(" became ");
+        throw new Error(`${controls.describeRun()}, the balance changes ${change}`);
+      }
       if (!controls.crashedAt) return expected;
     }
   }
 
   /** Waits until all tasks are parked, and checks a worker against them as `muster-agents check` does. */
-  async check(worker: Worker, { added = {} }: { added?: Record<string, unknown> } = {}): Promise<CheckedTask[]> {
+  async check(
+    worker: Worker,
+    { added = {}, agent }: { added?: Record<string, unknown>; agent?: TestAgent } = {},
+  ): Promise<CheckedTask[]> {
     await this.#settle();
     const check = new Check([...worker.registrations.values()], new Map(Object.entries(added)), this.#timeoutMs);
-    return check.run([new ReadOnlyApi({ url: this.url, key: this.#workerKey }, "MUSTER_KEY")]);
+    return check.run([new ReadOnlyApi({ url: this.url, key: (agent ?? this).env.MUSTER_KEY }, "MUSTER_KEY")]);
   }
 
   /** Lets time pass, for the node and the handlers. Sleeps, timeouts and schedules come in their turn. */
@@ -285,6 +358,7 @@ export class TestServer {
   async #settle(): Promise<{ tasks: TaskRow[]; firstWakeMs: number }> {
     let tasks: TaskRow[] = [];
     let wakesMs = this.#controls.wakesMs;
+    let newsMs = Infinity;
     const busy = (): TaskRow[] => tasks.filter((task) => !this.#controls.isParked(task));
     const hasSettled = async (): Promise<boolean> => {
       if (this.#workersFailure) throw this.#workersFailure;
@@ -292,13 +366,22 @@ export class TestServer {
       tasks = this.#controls.running();
       if (tasks.length > 0) return false;
       wakesMs = new Map(this.#controls.wakesMs);
+      const { claims } = this.#controls;
       tasks = await this.#operator.list<TaskRow>("/api/v1/admin/tasks?status=open");
+      if (busy().length > 0 || (newsMs = await this.#controls.firstNewsMs(tasks)) <= now()) return false;
       // The list is stale if a worker has taken or parked a task meanwhile.
-      return busy().length === 0 && isDeepStrictEqual(wakesMs, this.#controls.wakesMs);
+      return (
+        busy().length === 0 && claims === this.#controls.claims && isDeepStrictEqual(wakesMs, this.#controls.wakesMs)
+      );
     };
-    await until(this.#node, this.#timeoutMs, hasSettled, () => busy().map(describe).join(", "));
+    await until(
+      this.#node,
+      this.#timeoutMs,
+      hasSettled,
+      () => busy().map(describe).join(", ") || "a negotiation or a vote",
+    );
     const firstWakeMs = tasks.reduce((first, { id }) => Math.min(first, wakesMs.get(id) ?? Infinity), Infinity);
-    return { tasks, firstWakeMs };
+    return { tasks, firstWakeMs: Math.min(firstWakeMs, newsMs) };
   }
 
   /** Sends one event that a task of this run waits for. Returns whether there was one. */

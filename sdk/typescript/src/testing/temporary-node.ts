@@ -50,10 +50,21 @@ export class TemporaryNode {
     return this.log.includes("Console:");
   }
 
-  readKeys(): { url: string; worker: string; client: string; operator: string } {
+  readKeys(): { url: string; worker: string; client: string; operator: string; signing: string | undefined } {
     const read = (name: string): string => readFileSync(path.join(this.folder, name), "utf8");
-    const { MUSTER_URL = "", MUSTER_KEY = "", MUSTER_CLIENT_KEY = "" } = parse(read(".env"));
-    return { url: MUSTER_URL, worker: MUSTER_KEY, client: MUSTER_CLIENT_KEY, operator: read(".muster/operator-token") };
+    const {
+      MUSTER_URL = "",
+      MUSTER_KEY = "",
+      MUSTER_CLIENT_KEY = "",
+      MUSTER_SIGNING_KEY: signing,
+    } = parse(read(".env"));
+    return {
+      url: MUSTER_URL,
+      worker: MUSTER_KEY,
+      client: MUSTER_CLIENT_KEY,
+      operator: read(".muster/operator-token"),
+      signing,
+    };
   }
 
   async remove(): Promise<void> {

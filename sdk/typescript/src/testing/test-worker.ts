@@ -1,12 +1,15 @@
 // The worker of the test kit. It parks every wait at once, has stand-ins for steps, and crashes on request.
 
+import type { Api } from "../client/api.js";
 import type { Fields } from "../client/values.js";
 import type { Action, Claim } from "../worker/attempt.js";
 import { now } from "../worker/clock.js";
 import { Consumer } from "../worker/consumer.js";
+import { DEAL_PREFIX } from "../worker/events.js";
 import type { News } from "../worker/outcomes.js";
 import type { StepRecord } from "../worker/records.js";
 import { Worker, type WorkerOptions } from "../worker/worker.js";
+import { nextNewsMs } from "./deals.js";
 
 export type StandIns = ReadonlyMap<string, (...args: unknown[]) => unknown>;
 
@@ -35,10 +38,14 @@ export class Controls {
   /** The worker crashes at the commit that brings this to 0. */
   countdown = 0;
   crashedAt = "";
+  /** How many tasks the workers have taken. */
+  claims = 0;
   /** When the tasks wake that are parked for a time or a retry, by their ids. */
   readonly wakesMs = new Map<string | undefined, number>();
   /** The names of the events that the parked tasks wait for, by their ids. */
   readonly awaitedEvents = new Map<string | undefined, string[]>();
+  /** The connection of the worker that last had each task. */
+  readonly apis = new Map<string | undefined, Api>();
   /** When questions time out, by their tasks' and their own ids. */
   readonly #timeoutsMs = new Map<string, number>();
   /** @internal */
@@ -54,6 +61,15 @@ export class Controls {
       waiting: false,
       waiting_for: [],
     }));
+  }
+
+  /** When the server next wakes one of these tasks for a negotiation or a vote. */
+  async firstNewsMs(tasks: TaskRow[]): Promise<number> {
+    const times = tasks.flatMap(({ id }) => {
+      const names = this.awaitedEvents.get(id)?.filter((name) => name.startsWith(DEAL_PREFIX)) ?? [];
+      return names.map((name) => nextNewsMs(this.apis.get(id) as Api, name.slice(DEAL_PREFIX.length)));
+    });
+    return Math.min(...(await Promise.all(times)));
   }
 
   crashAt(number: number): void {
@@ -91,6 +107,8 @@ export class Controls {
 }
 
 export class TestWorker extends Worker {
+  readonly #consumers: Consumer[] = [];
+
   constructor(
     options: WorkerOptions,
     readonly controls: Controls,
@@ -99,9 +117,16 @@ export class TestWorker extends Worker {
     super({ ...options, drainTimeoutMs: 0 });
   }
 
+  /** Whether its handlers are declared and online. */
+  get isReady(): boolean {
+    return this.#consumers.length > 0 && this.#consumers.every(({ channel }) => channel.isReady);
+  }
+
   /** @internal */
   protected override consumer(...args: ConstructorParameters<typeof Consumer>): Consumer {
-    return new TestConsumer(this.controls, this.standIns, ...args);
+    const consumer = new TestConsumer(this.controls, this.standIns, ...args);
+    this.#consumers.push(consumer);
+    return consumer;
   }
 }
 
@@ -131,7 +156,11 @@ class TestConsumer extends Consumer {
   }
 
   override onEvent(event: string, payload: News & Partial<Claim>): void {
-    if (event === "task.assigned") this.controls.wakesMs.delete(payload.task?.id);
+    if (event === "task.assigned") {
+      this.controls.claims += 1;
+      this.controls.apis.set(payload.task?.id, this.api);
+      this.controls.wakesMs.delete(payload.task?.id);
+    }
     super.onEvent(event, payload);
   }
 

@@ -18,6 +18,7 @@ import { type News, Outcomes, type RecordPage } from "./outcomes.js";
 import type { Changes, StepRecord } from "./records.js";
 import { Replay } from "./replay.js";
 import type { Operation, Scope, Wait } from "./scope.js";
+import type { Signer } from "./signing.js";
 
 const YIELD_AFTER_MS = 10;
 /** How long a step with unknown arguments waits for namesakes that would show that their order varies, and how often. */
@@ -37,6 +38,7 @@ export interface Transport {
   readonly needsSlot: boolean;
   /** By a step's name, what a test runs in place of its function. */
   readonly standIns?: ReadonlyMap<string, (...args: unknown[]) => unknown>;
+  readonly signer?: Signer;
   send(action: Action, payload: Fields): Promise<unknown>;
   reportFailure(attempt: Attempt, error: unknown): void | Promise<void>;
 }
@@ -352,10 +354,10 @@ export class Attempt {
     else this.sendOutbox();
   }
 
-  /** Stores the pending records, and makes no output final. */
-  save(scope: Scope): Promise<void> {
+  /** Stores the pending records, and makes no output final. The total `charged` travels in the same frame. */
+  save(scope: Scope, charged?: string): Promise<void> {
     this.#wakeBlocked();
-    return this.#stored(scope, this.replay.save());
+    return this.#stored(scope, this.replay.save(charged));
   }
 
   reportLeftBehind(scope: Scope): void {

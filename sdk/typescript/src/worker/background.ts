@@ -5,16 +5,17 @@ import { MusterError } from "../client/errors.js";
 import { identityOf } from "../client/file-values.js";
 import type { TurnOptions } from "../client/options.js";
 import * as ofSchedules from "../client/schedules.js";
-import { taskRequest, turnRequest } from "../client/submission.js";
+import { ONLY_CALLS_STREAM, taskRequest, turnRequest } from "../client/submission.js";
+import { addressed, type Target, withProviderId } from "../client/targets.js";
 import { resolve, type TaskType } from "../client/task-type.js";
 import type { Fields } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import type { CallOptions } from "./calls.js";
+import { type CallOptions, variantOf } from "./calls.js";
 import { digest } from "./digests.js";
 import { checkedJson } from "./encoding.js";
-import { Fatal } from "./errors.js";
+import { Fatal, throwFatalIfPermanent } from "./errors.js";
 import { ensureChild, ID_SUFFIX, recordedChild, type Started } from "./started.js";
-import { deliveryStep, idempotencyKey, step } from "./steps.js";
+import { deliveryStep, idempotencyKey, operationOf, runOnce, step } from "./steps.js";
 
 const TITLE_CHARS_MAX = 200;
 
@@ -35,22 +36,25 @@ const lacksConversation = (error: unknown): boolean =>
 
 export async function start(
   attempt: Attempt,
-  callee: string | TaskType,
+  callee: Target | TaskType,
   given: unknown,
-  { id, ...options }: CallOptions,
+  { id, stream, ...rest }: CallOptions,
 ): Promise<string> {
-  const [target, type] = resolve(callee);
+  if (stream) throw new Fatal(ONLY_CALLS_STREAM);
+  const { target, type, options, recordedAs } = addressed(callee, rest);
   const input = checkedJson("a child's input", given);
   const task = taskRequest(target, input, options, Boolean(type));
 
   async function create(): Promise<Started> {
     checkedJson("a child's options", task);
-    const request = { ...task, key: await idempotencyKey(attempt) };
+    const key = await idempotencyKey(attempt);
+    const request = { ...(await withProviderId(attempt.api, task).catch(throwFatalIfPermanent)), key };
     return { child: await ensureChild(attempt, request), request };
   }
 
-  const identity = { name: `start ${target}`, id: `${id || digest(identityOf(input, options.files))}${ID_SUFFIX}` };
-  const { child, request } = (await step(attempt, identity, create, [])) as Started;
+  const identity = { name: `start ${recordedAs}`, id: `${id || digest(identityOf(input, options.files))}${ID_SUFFIX}` };
+  const operation = { ...operationOf(identity, []), variant: id ? undefined : variantOf(recordedAs, options) };
+  const { child, request } = (await runOnce(attempt, operation, create, {})) as Started;
   // In a retry, the step's result names the child of an earlier task.
   return recordedChild(attempt, request) ?? child;
 }

@@ -4,8 +4,9 @@ import { pathOf } from "../client/api.js";
 import type { TaskFailed } from "../client/errors.js";
 import { identityOf } from "../client/file-values.js";
 import type { TaskOptions } from "../client/options.js";
-import { taskRequest } from "../client/submission.js";
-import { decodeOutput, resolve, type TaskType, TypeMismatch } from "../client/task-type.js";
+import { ONLY_CALLS_STREAM, taskRequest } from "../client/submission.js";
+import { addressed, isId, type Target } from "../client/targets.js";
+import { decodeOutput, type TaskType, TypeMismatch } from "../client/task-type.js";
 import { asText, type Fields, type Json, type Part, type TaskView, textOf } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { type Creation, hasEnded } from "./children.js";
@@ -14,6 +15,7 @@ import { checkedJson, decodeResult, encodeResult } from "./encoding.js";
 import { ChildFailed, Fatal, ReplayDiverged } from "./errors.js";
 import type { Child } from "./outcomes.js";
 import type { Changes, StepRecord } from "./records.js";
+import { Relay } from "./relay.js";
 import { orderOutcome } from "./rivals.js";
 import type { Scope } from "./scope.js";
 
@@ -28,10 +30,12 @@ const RECORD_CHARS = 600;
 export interface CallOptions extends TaskOptions {
   /** Tells it apart from other calls. By default its target and input do. */
   id?: string;
+  /** Only for `call`: writes the child's output into this task's stream as it comes. */
+  stream?: boolean | undefined;
 }
 
 /** The options of `task.map`. */
-export interface MapOptions extends CallOptions {
+export interface MapOptions extends Omit<CallOptions, "stream"> {
   /** How many children are open at once: 1,000 by default. */
   limit?: number;
 }
@@ -53,6 +57,11 @@ const taskPart = ({ id, capability, status }: Child): Part => ({
 /** A child's failure is final even if it has ended a try, since the next try would find the same child. */
 const isOver = (record: StepRecord | undefined): record is StepRecord & { status: "completed" | "caught" | "failed" } =>
   record?.status === "completed" || record?.status === "caught" || record?.status === "failed";
+
+/** @internal */
+export function variantOf(recordedAs: string, { capability, agreement_id }: TaskOptions): string | undefined {
+  return isId(recordedAs) ? digest([capability, agreement_id]) : undefined;
+}
 
 function checkInput(record: StepRecord | undefined, asked: string, name: string): void {
   if (record?.digest && record.digest !== asked)
@@ -88,8 +97,33 @@ async function create(attempt: Attempt, scope: Scope, request: Creation["request
   return created as Child;
 }
 
+/** Continues the relay of an earlier attempt. A retry has another stream, and so relays from the start. */
+function restoreRelay(scope: Scope, task: Fields, record: StepRecord | undefined): void {
+  scope.state.relayed = 0;
+  if (record?.status !== "waiting" || !record.child || !record.attempt) return;
+  Object.assign(scope.state, { relayed: record.state?.relayed ?? 0, restart: record.state?.restart });
+  // In the record's output, this part has to precede those that name it as their parent.
+  scope.final = [taskPart({ id: record.child, capability: asText(task.capability ?? scope.label), status: "pending" })];
+}
+
+async function awaitEnd(attempt: Attempt, scope: Scope, id: string, streams: boolean): Promise<Child> {
+  const { outcomes } = attempt;
+  outcomes.listen(`child:${id}`, () => attempt.wake(scope));
+  attempt.children.watch();
+  const relay = streams && !attempt.isCheck ? new Relay(attempt, scope, id) : undefined;
+  try {
+    await (relay?.follow() ?? attempt.wait(scope, { children: [id] }, () => outcomes.child(id)));
+    await orderOutcome(attempt, scope, outcomes.timeOf(`child:${id}`));
+    if (relay) await relay.drain();
+  } finally {
+    relay?.close();
+  }
+  return outcomes.child(id) as Child;
+}
+
 async function run(attempt: Attempt, scope: Scope, task: Fields, record: StepRecord | undefined): Promise<void> {
   const { outcomes, replay } = attempt;
+  if (task.stream) restoreRelay(scope, task, record);
   let id = record?.status === "waiting" ? record.child : undefined;
   if (!id) {
     const child = await create(attempt, scope, requestOf(task, scope.key, record));
@@ -102,11 +136,7 @@ async function run(attempt: Attempt, scope: Scope, task: Fields, record: StepRec
     const child = await attempt.api.request<TaskView>("GET", pathOf("tasks", id));
     if (hasEnded(child)) outcomes.childEnded(child);
   }
-  outcomes.listen(`child:${id}`, () => attempt.wake(scope));
-  attempt.children.watch();
-  await attempt.wait(scope, { children: [id] }, () => outcomes.child(id));
-  await orderOutcome(attempt, scope, outcomes.timeOf(`child:${id}`));
-  const child = outcomes.child(id) as Child;
+  const child = await awaitEnd(attempt, scope, id, Boolean(task.stream));
   const end = await endOf(attempt, child, text);
   if (text === undefined) await attempt.finish(scope, end, taskPart(child));
   else replay.record(scope, { ...end, order: scope.order, ended_ms: scope.startedMs });
@@ -114,21 +144,27 @@ async function run(attempt: Attempt, scope: Scope, task: Fields, record: StepRec
 
 export function call(
   attempt: Attempt,
-  callee: string | TaskType,
+  callee: Target | TaskType,
   given: unknown,
-  { id, ...options }: CallOptions,
+  { id, stream, ...rest }: CallOptions,
 ): Promise<unknown> {
-  const [target, type] = resolve(callee);
+  // Such a task has no attempts, and only a new attempt can take back what a lost child had written.
+  if (stream && attempt.claim.attempt === undefined)
+    throw new Fatal(
+      "a hosted agent cannot use `stream` in a task that names it as provider: submit the task to a capability",
+    );
+  const { target, type, options, recordedAs } = addressed(callee, rest);
   const input = checkedJson("a call's input", given);
   const identity = identityOf(input, options.files);
-  const name = asText(id || `${target}:${digest(identity)}`);
+  const name = asText(id || `${recordedAs}:${digest(identity)}`);
   const operation = {
     kind: "call",
     name: `call:${name}`,
     label: asText(id || target),
-    digest: digest([target, identity]),
+    digest: digest([recordedAs, identity]),
+    variant: id ? undefined : variantOf(recordedAs, options),
   } as const;
-  const task = taskRequest(target, input, options, Boolean(type));
+  const task = { ...taskRequest(target, input, options, Boolean(type)), ...(stream && { stream: true }) };
   const output = attempt.operation(operation, async (scope, earlier) => {
     checkInput(earlier, operation.digest, name);
     if (isOver(earlier)) await attempt.replayOutput(scope, earlier);
@@ -339,16 +375,17 @@ async function typedEnd(type: TaskType, json: unknown): Promise<{ output: unknow
 
 export async function* map(
   attempt: Attempt,
-  callee: string | TaskType,
+  callee: Target | TaskType,
   given: Iterable<unknown>,
-  { id, limit = MAP_LIMIT, ...options }: MapOptions,
+  { id, limit = MAP_LIMIT, stream, ...rest }: MapOptions & CallOptions,
 ): AsyncGenerator<MapResult, void> {
-  const [target, type] = resolve(callee);
+  if (stream) throw new Fatal(ONLY_CALLS_STREAM);
+  const { target, type, options, recordedAs } = addressed(callee, rest);
   if (typeof limit !== "number" || !(limit >= 1)) throw new Fatal("the limit of a map is a number from 1");
   const inputs = [...given];
   const mapping = new Mapping(
     attempt,
-    target,
+    recordedAs,
     inputs.map((input) => checkedJson("a call's input", input)),
     limit,
     id,

@@ -2,26 +2,14 @@
 
 import WebSocket from "ws";
 import { type Api, backOff, headersWith } from "../client/api.js";
-import { MusterError, Unauthorized, Unavailable } from "../client/errors.js";
+import { Unauthorized, Unavailable } from "../client/errors.js";
 import { describeRefusal } from "../client/handshake.js";
 import { socketOptions } from "../client/network.js";
+import { socketRefusal } from "../client/socket-refusals.js";
 import type { Fields } from "../client/values.js";
 import { Deferred } from "../deferred.js";
 import { Notifier } from "./notifier.js";
 
-const RETRYABLE = [
-  "channel_crash",
-  "draining",
-  "internal_error",
-  "join crashed",
-  "overloaded",
-  "owner_unreachable",
-  "rate_limited",
-  "starting",
-  "store_unavailable",
-  "unmatched topic",
-  "upgrade_pending",
-];
 const FIRST_CONNECTS_MAX = 6;
 const PING_MS = 3_000;
 /** A dead node must be noticed within the 20 seconds for which its claims are kept. */
@@ -110,8 +98,7 @@ export class Channel {
     this.#socket.send(`${JSON.stringify(["1", ref, this.#topic, event]).slice(0, -1)},${payload}]`);
     const { status, response } = await reply.promise.finally(() => this.#replies.delete(ref));
     if (status === "ok") return response;
-    const { reason, message = reason } = response;
-    throw new (RETRYABLE.includes(reason) ? Unavailable : MusterError)(message, reason, response);
+    throw socketRefusal(response);
   }
 
   /** Serves one connection, and returns why it has ended. */

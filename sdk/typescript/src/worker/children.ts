@@ -3,9 +3,11 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { pathOf } from "../client/api.js";
 import { MusterError, NotFound } from "../client/errors.js";
+import { agentId, isDid } from "../client/targets.js";
 import type { Fields } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { checkedDepth, checkedJson } from "./encoding.js";
+import { throwFatalIfPermanent } from "./errors.js";
 import type { Child } from "./outcomes.js";
 
 const BATCH_MAX = 100;
@@ -47,8 +49,6 @@ export function budgetWaitMs(attempt: Attempt, refusal: Created["refusal"]): num
 export const hasEnded = ({ status }: Child): boolean => status !== "pending" && status !== "in_progress";
 
 export class Children {
-  /** Whether a request is in flight, or about to be. */
-  isSending = false;
   /** How long the task may sleep while children wait for the budget, or else 0. The server wakes it sooner. */
   budgetWaitMs = 0;
   readonly #overBudget: Creation[] = [];
@@ -57,12 +57,25 @@ export class Children {
   /** How many more the server takes. It is unknown until the server refuses one. */
   #room = Infinity;
   #ends = 0;
+  readonly #idsByDid = new Map<string, Promise<string>>();
+  #lookups = 0;
+  #isCreating = false;
   #isWatching = false;
   /** The children that could not start at the last look, and might if this task were parked. */
   #blocked = new Set<string>();
 
   constructor(attempt: Attempt) {
     this.#attempt = attempt;
+  }
+
+  /** Whether a request is in flight, or about to be. */
+  get isSending(): boolean {
+    return this.#isCreating || this.#lookups > 0;
+  }
+
+  /** Whether children wait for room among the open ones, unless it `isSending`. */
+  get hasQueued(): boolean {
+    return this.#queue.length > 0;
   }
 
   /** Whether this attempt may be keeping a child from running that it waits for. */
@@ -81,6 +94,8 @@ export class Children {
     // The request is sent later, in a batch. An error at that point would not reach the operation that caused it.
     const request = checkedJson("a child's options", creation.request) as Creation["request"];
     checkedDepth("a child's input and options", request.task);
+    const provider = request.task.provider_agent_id;
+    if (isDid(provider)) return void this.#createForDid(provider, { ...creation, request });
     this.#queue.push({ ...creation, request });
     this.#start();
   }
@@ -89,6 +104,21 @@ export class Children {
     this.#ends += 1;
     this.#room += 1;
     this.#start();
+  }
+
+  async #createForDid(did: string, creation: Creation): Promise<void> {
+    const lookup = this.#idsByDid.get(did) ?? agentId(this.#attempt.api, did).catch(throwFatalIfPermanent);
+    this.#idsByDid.set(did, lookup);
+    this.#lookups += 1;
+    try {
+      creation.request.task.provider_agent_id = await lookup;
+      this.create(creation);
+    } catch (error) {
+      this.#idsByDid.delete(did);
+      creation.done(error as Error);
+    }
+    this.#lookups -= 1;
+    this.#attempt.changed.notify();
   }
 
   #awaited(): string[] {
@@ -136,8 +166,8 @@ export class Children {
   }
 
   #start(): void {
-    if (this.isSending || this.#queue.length === 0 || this.#room <= 0) return;
-    this.isSending = true;
+    if (this.#isCreating || this.#queue.length === 0 || this.#room <= 0) return;
+    this.#isCreating = true;
     // Calls that begin together are all queued by then.
     queueMicrotask(() => void this.#sendAll());
   }
@@ -146,7 +176,7 @@ export class Children {
     for (let batch = this.#takeBatch(); batch.length > 0 && !this.#attempt.hasEnded; batch = this.#takeBatch()) {
       await this.#send(batch).catch((error: Error) => batch.forEach((creation) => creation.done(error)));
     }
-    this.isSending = false;
+    this.#isCreating = false;
     this.#attempt.changed.notify();
   }
 

@@ -12,6 +12,7 @@ import { Channel, type Listener } from "./channel.js";
 import { checkedJson } from "./encoding.js";
 import { Notifier } from "./notifier.js";
 import { addresseeOf, type News } from "./outcomes.js";
+import type { Signer } from "./signing.js";
 import { supervise } from "./supervisor.js";
 import { outputOf, taskOf, type WorkerTask } from "./task.js";
 import type { Watchdog } from "./watchdog.js";
@@ -54,6 +55,9 @@ export interface Registration extends HandlerOptions {
   slots: number;
   handler: Handler;
   inputSchema?: object | undefined;
+  terms?: { price?: string; handoffs: boolean } | undefined;
+  /** Whether it handles messages, offers or votes. Its `capability` is then a name such as `on:vote`. */
+  isTrigger?: boolean | undefined;
 }
 
 /** Writes what a handler yields, and gives what it returns as JSON. */
@@ -88,6 +92,7 @@ export class Consumer implements Transport, Listener {
     agent: string,
     registration: Registration,
     watchdog: Watchdog,
+    readonly signer: Signer,
   ) {
     this.channel = new Channel(api, agent, this);
     this.#registration = registration;

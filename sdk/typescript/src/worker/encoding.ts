@@ -1,6 +1,7 @@
 // Turns values into JSON: plain JSON for other programs, and a form for records that a replay gets the same value from.
 
-import { Fatal } from "./errors.js";
+import { toMicros } from "../client/amounts.js";
+import { Fatal, throwFatalIfPermanent } from "./errors.js";
 import type { State } from "./records.js";
 
 const TAG = "$muster";
@@ -141,4 +142,13 @@ export function decodeResult({ result, state = {} }: Encoded): unknown {
     return reviver && item ? reviver(item.value) : item;
   };
   return JSON.parse(state.as_text ? (result as string) : JSON.stringify(result), state.tagged ? revive : undefined);
+}
+
+/** Returns the amount in millionths. */
+export function checkedAmount(name: string, amount: unknown): bigint {
+  try {
+    return toMicros(amount, name);
+  } catch (error) {
+    return throwFatalIfPermanent(error);
+  }
 }

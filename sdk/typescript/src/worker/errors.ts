@@ -1,7 +1,7 @@
 // The errors with which a handler ends its task, and the one that ends a handler.
 
 import { inspect } from "node:util";
-import { MusterError, TaskFailed } from "../client/errors.js";
+import { MusterError, TaskFailed, Unavailable } from "../client/errors.js";
 import { TypeMismatch } from "../client/task-type.js";
 import { asText } from "../client/values.js";
 
@@ -11,11 +11,18 @@ const ERROR_CHARS_MAX = 6_000;
 export class Fatal extends Error {
   override name = "Fatal";
   declare readonly userMessage?: string;
+  /** The server's name for the error, if it has refused an operation such as `task.send`. */
+  declare readonly code?: string;
 
   constructor(message?: string, options?: { cause?: unknown; userMessage?: string }) {
     super(message, options);
     if (options?.userMessage) this.userMessage = options.userMessage;
   }
+}
+
+/** A negotiation ended without an agreement within the limit. Unless it is caught, the task fails without another try. */
+export class NoDeal extends Fatal {
+  override name = "NoDeal";
 }
 
 /** Throw it in a handler or step to fail this try. The next begins after so many milliseconds. */
@@ -63,6 +70,17 @@ export class ChildFailed extends TaskFailed {}
 
 export const isFatal = (error: unknown): boolean =>
   error instanceof Fatal || error instanceof ChildFailed || error instanceof TypeMismatch;
+
+/** Whether Muster has refused a request, and would refuse it again. */
+export const isPermanent = (error: unknown): error is MusterError =>
+  error instanceof MusterError && !(error instanceof Unavailable) && error.code !== "unreachable";
+
+export const isMissing = (error: unknown): boolean => error instanceof MusterError && error.code === "not_found";
+
+/** Rethrows an error, as `Fatal` if another try cannot help. */
+export function throwFatalIfPermanent(error: unknown): never {
+  throw isPermanent(error) ? Object.assign(new Fatal(error.message, { cause: error }), { code: error.code }) : error;
+}
 
 /** An operation may fail while the handler awaits another, which Node would take for an unhandled rejection. */
 export function awaitedLater<T>(operation: Promise<unknown>): Promise<T> {

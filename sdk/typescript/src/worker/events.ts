@@ -14,6 +14,9 @@ import type { Scope } from "./scope.js";
 import { step } from "./steps.js";
 import { makeTime, makeTimeAgain } from "./waits.js";
 
+/** Only the server can send an event whose name begins with this. */
+export const DEAL_PREFIX = "muster:deal:";
+
 /** What a task's client has sent, or what has come to its callback URL. */
 export interface TaskEvent<Body = Json> {
   name: string;
@@ -73,6 +76,11 @@ export async function receive(attempt: Attempt, name: string, options: ReceiveOp
   } finally {
     if (own && !attempt.hasEnded) attempt.wakeAll(inboxes.withdraw(own, replay.records));
   }
+}
+
+/** Returns the body of the server's next event about a negotiation or a vote. */
+export async function receiveDeal(attempt: Attempt, id: string, options: ReceiveOptions = {}): Promise<unknown> {
+  return ((await receive(attempt, DEAL_PREFIX + id, options)) as TaskEvent<unknown>).body;
 }
 
 async function run(

@@ -74,6 +74,15 @@ export class Namesakes {
     return this.#taken.has(key) ? this.#newKey(place) : this.#take(key);
   }
 
+  /** An older library stored no variant, so its records are only numbered. */
+  keyByVariant(place: number, variant: string): string {
+    const own = this.#atPlace(place);
+    if (own && (own.state?.variant ?? variant) === variant) return this.#take(own.key);
+    for (const { key, state } of this.#recorded.values())
+      if (state?.variant === variant && !this.#taken.has(key)) return this.#take(key);
+    return this.#newKey(place);
+  }
+
   /** For sleeps, whose durations are often computed from the clock. So they tell apart only those that overlap. */
   keyByDigestOrPlace(place: number, digest: string): string {
     const match = !this.#hasOverlapped || this.#atPlace(place)?.digest === digest ? undefined : this.#match(digest);
@@ -81,12 +90,18 @@ export class Namesakes {
   }
 
   /** Nothing if that depends on whether others begin meanwhile. Once the caller has waited for them, it says so. */
-  keyOfStep(place: number, digest: string, name: string, hasWaited: boolean): string | undefined {
+  keyOfStep(
+    place: number,
+    digest: string,
+    name: string,
+    hasWaited: boolean,
+    isInterchangeable = false,
+  ): string | undefined {
     const own = this.#atPlace(place);
     // A checkpoint has no digests.
     if (own && own.digest === undefined) return this.#take(own.key);
     if (this.#overruled.has(digest)) throw diverged(name, "began in another order than in an earlier attempt");
-    if (this.#isUnordered) return this.#keyInAnyOrder(place, digest, name);
+    if (this.#isUnordered) return this.#keyInAnyOrder(place, digest, name, isInterchangeable);
     if (own?.digest === digest) return this.#take(own.key);
     const match = this.#match(digest);
     if (match && !match.state?.repeated) {
@@ -101,11 +116,11 @@ export class Namesakes {
     return this.#take(own.key);
   }
 
-  #keyInAnyOrder(place: number, digest: string, name: string): string {
+  #keyInAnyOrder(place: number, digest: string, name: string, isInterchangeable: boolean): string {
     const alike = this.#byDigest.get(digest)?.length ?? 0;
     const match = this.#match(digest);
     // Even equal arguments do not tell all, since the function may be a closure.
-    if ((alike > 1 || Number(this.#calls.get(digest)) > 1) && this.#byDigest.has(digest))
+    if (!isInterchangeable && (alike > 1 || Number(this.#calls.get(digest)) > 1) && this.#byDigest.has(digest))
       throw diverged(name, "begin in an order that can vary, and their arguments do not tell them apart");
     return match ? this.#take(match.key) : this.#newKey(place);
   }

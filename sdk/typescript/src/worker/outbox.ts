@@ -23,6 +23,8 @@ interface Commit {
   isStep: boolean;
   records: StepRecord[];
   logs: LogLine[];
+  /** All that the task has charged, including the charges among these records. */
+  charged?: string;
   size: number;
   number: number;
 }
@@ -89,13 +91,14 @@ export class Outbox {
   }
 
   /** Returns the commit's number. It takes over an unsent one of its kind, so that parallel branches share a request. */
-  addCommit(isStep: boolean, records: StepRecord[], logs: LogLine[] = []): number {
+  addCommit(isStep: boolean, records: StepRecord[], logs: LogLine[] = [], charged?: string): number {
     const box = this.#lastCommit;
     const joins = box?.commit?.isStep === isStep && box.commit.size < JOINED_SIZE_MAX;
-    const commit = (joins && box.commit) || { isStep, records: [], logs: [], size: 0, number: 0 };
+    const commit: Commit = (joins && box.commit) || { isStep, records: [], logs: [], size: 0, number: 0 };
     if (joins) box.commit = undefined;
     for (const record of records) commit.records.push(record);
     commit.logs.push(...logs);
+    if (charged) commit.charged = charged;
     commit.size += JSON.stringify([records, logs]).length;
     commit.number = this.#addedCommits += 1;
     this.#unsent.push((this.#lastCommit = { commit }));
@@ -116,7 +119,8 @@ export class Outbox {
       if (!commit) continue;
       this.#inFlight = commit;
       next.commit = undefined;
-      const fields = { records: commit.records, ...(commit.logs.length > 0 && { logs: commit.logs }) };
+      const { records, logs, charged } = commit;
+      const fields = { records, ...(logs.length > 0 && { logs }), ...(charged && { charged }) };
       return commit.isStep ? this.#chunk({ part: { type: "step" }, ...fields }) : ["renew", fields];
     }
     return undefined;

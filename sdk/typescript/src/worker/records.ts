@@ -41,6 +41,12 @@ export interface State {
   former_ids?: string[];
   /** The id of a steering message. */
   message?: string;
+  /** The capability and agreement of a child whose target is an agent's id. */
+  variant?: string;
+  /** For a call with `stream`: the child's seq up to which its output is final in this task's stream. */
+  relayed?: number;
+  /** The child's seq at which it took back output that the call had sent. */
+  restart?: number;
   /** The pull of a `map` that has yielded the child. */
   pull?: number;
   /** From a checkpoint: the child's end is in the stream, and this is its text. */

@@ -87,9 +87,11 @@ export class Replay {
     const { among, operation, parent } = scope;
     if (!among || !parent || scope.key) return true;
     const { namesakes, place } = among;
-    const { digest = "", recognition } = operation;
-    if (recognition === "step") scope.key = namesakes.keyOfStep(place, digest, scope.label, hasWaited) ?? "";
+    const { digest = "", recognition, isInterchangeable, variant } = operation;
+    if (recognition === "step")
+      scope.key = namesakes.keyOfStep(place, digest, scope.label, hasWaited, isInterchangeable) ?? "";
     else if (recognition === "sleep") scope.key = namesakes.keyByDigestOrPlace(place, digest);
+    else if (variant !== undefined) scope.key = namesakes.keyByVariant(place, variant);
     else scope.key = namesakes.keyByPlace(place);
     if (!scope.key) return false;
     const { marks } = this.records;
@@ -206,6 +208,11 @@ export class Replay {
 
   // Output
 
+  /** Whether what a scope writes is sent at once, and not held because of parallel branches. */
+  maySend(scope: Scope): boolean {
+    return this.#writer === scope || scope.path.every(({ open, held }) => open.size <= 1 && held.length === 0);
+  }
+
   write(scope: Scope, output: Output): void {
     this.failures.noteWrite(scope);
     if (scope.isReplaying) {
@@ -213,7 +220,7 @@ export class Replay {
       if (scope.parent) append(scope.final, output);
     } else if (scope.open.size > 0) {
       throw new Fatal("a write outside a step cannot be ordered while parallel branches run: move it into a step");
-    } else if (this.#writer === scope || scope.path.every(({ open, held }) => open.size <= 1 && held.length === 0)) {
+    } else if (this.maySend(scope)) {
       this.#writer = scope;
       this.outbox.add(output);
       if (scope.parent) append(scope.unfinished, output);
@@ -263,7 +270,7 @@ export class Replay {
   /** Changes a scope's record, which is sent with the next commit. */
   record(scope: Scope, changes: Changes): StepRecord {
     const { operation, among, parent = this.root } = scope;
-    const { kind = "step", digest, recognition } = operation;
+    const { kind = "step", digest, recognition, variant } = operation;
     const known = recognition === "step" && digest ? among?.namesakes.state(digest) : undefined;
     const own = {
       kind,
@@ -274,7 +281,7 @@ export class Replay {
       began: scope.began,
     };
     const cleared = { ended_ms: undefined, order: undefined, output: undefined, result: undefined };
-    const state = { ...scope.state, ...known, ...changes.state };
+    const state = { ...scope.state, ...known, ...(variant !== undefined && { variant }), ...changes.state };
     scope.isRecorded = true;
     return this.put(parent, scope.key, { ...own, ...cleared, ...changes, state });
   }
@@ -357,8 +364,8 @@ export class Replay {
   }
 
   /** Sends the pending records, and makes no output final. */
-  save(): number {
-    return this.#send(false);
+  save(charged?: string): number {
+    return this.#send(false, charged);
   }
 
   /** Withdraws all that is open inside a record. The server then ends those questions and children. */
@@ -445,8 +452,8 @@ export class Replay {
     return low;
   }
 
-  #send(isStep: boolean): number {
+  #send(isStep: boolean, charged?: string): number {
     for (const record of this.#imported.splice(0)) this.outbox.addCommit(false, [record]);
-    return this.outbox.addCommit(isStep, this.records.takePending(), this.logs.take());
+    return this.outbox.addCommit(isStep, this.records.takePending(), this.logs.take(), charged);
   }
 }

@@ -13,6 +13,8 @@ export interface Wait {
   children?: Iterable<string>;
   until?: number;
   isBackoff?: boolean;
+  /** Whether a call is relaying the output of a running child, so that its task should not be parked. */
+  keepsSlot?: () => boolean;
   /** The stream has output of a failed try, which only a new attempt can take back. */
   needsNewAttempt?: boolean;
 }
@@ -29,6 +31,10 @@ export interface Operation {
   digest?: string;
   /** By default, operations of one name are only numbered. */
   recognition?: "step" | "sleep";
+  /** Its digest tells all about it, so namesakes with the same one may take each other's records. */
+  isInterchangeable?: boolean;
+  /** Tells apart the children for one agent's id whose keys leave out their capability and agreement. */
+  variant?: string | undefined;
 }
 
 /** The reports of usage in one try of a scope. */

@@ -5,9 +5,20 @@ import { randomUUID } from "node:crypto";
 import * as clientErrors from "../client/errors.js";
 import type { Fields } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { digestOfArguments } from "./digests.js";
-import { decodeResult, type Encoded, encodeResult } from "./encoding.js";
-import { ChildFailed, describe, Fatal, isFatal, printable, Retry, RetryLater, TimedOut } from "./errors.js";
+import { digest, digestOfArguments } from "./digests.js";
+import { checkedJson, decodeResult, type Encoded, encodeResult } from "./encoding.js";
+import {
+  ChildFailed,
+  describe,
+  Fatal,
+  isFatal,
+  NoDeal,
+  printable,
+  Retry,
+  RetryLater,
+  throwFatalIfPermanent,
+  TimedOut,
+} from "./errors.js";
 import { checkBudget } from "./meters.js";
 import { isFinished, type StepRecord } from "./records.js";
 import { orderBranch, orderStep, orderTimer } from "./rivals.js";
@@ -35,12 +46,12 @@ export interface StepOptions {
 
 /** By name. A class of the application is known only where a step has thrown it before. */
 const errorPrototypes = new Map<unknown, object>(
-  [TypeError, RangeError, SyntaxError, Fatal, Retry, TimedOut, ChildFailed, ...Object.values(clientErrors)].map(
+  [TypeError, RangeError, SyntaxError, Fatal, NoDeal, Retry, TimedOut, ChildFailed, ...Object.values(clientErrors)].map(
     ({ name, prototype }) => [name, prototype],
   ),
 );
 
-function operationOf(
+export function operationOf(
   { name, id, formerly, retries = 0, backoffMs = 0, timeoutMs = 1 }: StepOptions,
   args: unknown[],
 ): Operation {
@@ -75,6 +86,24 @@ export async function step(
 /** A step of the library that only delivers finished work, and therefore begins even if a budget is spent. */
 export function deliveryStep(attempt: Attempt, name: string, work: () => unknown, args: unknown[]): Promise<unknown> {
   return runOnce(attempt, operationOf({ name }, args), work, { isExemptFromBudget: true });
+}
+
+/** A step of the library that makes a request for the handler. */
+interface RequestStep extends Pick<StepOptions, "name" | "id"> {
+  /** The JSON of everything that tells it from other steps of its name. */
+  about?: unknown;
+}
+
+export function requestOperation(step: RequestStep): Operation {
+  const about = digest(checkedJson(`the arguments of '${step.name}'`, step.about));
+  return { ...operationOf(step, [about]), isInterchangeable: true };
+}
+
+/** It uses no meter, so no budget stops it. A refusal that another try would get again is thrown as `Fatal`. */
+export async function requestStep<T>(attempt: Attempt, step: RequestStep, work: () => Promise<T>): Promise<T> {
+  return (await runOnce(attempt, requestOperation(step), () => work().catch(throwFatalIfPermanent), {
+    isExemptFromBudget: true,
+  })) as T;
 }
 
 async function parse(name: string, schema: Schema, value: unknown): Promise<unknown> {
@@ -124,7 +153,7 @@ export function runOnce(
   });
 }
 
-async function replayed(attempt: Attempt, scope: Scope, record: StepRecord): Promise<unknown> {
+export async function replayed(attempt: Attempt, scope: Scope, record: StepRecord): Promise<unknown> {
   const requests = requestsToContinue(attempt, scope);
   if (requests.length > 0) await continueChildren(attempt, requests);
   await attempt.replayOutput(scope, record);
@@ -160,7 +189,7 @@ function delayAfter(
   return Math.min(backoffMs * 2 ** failures, Math.max(backoffMs, BACKOFF_MS_MAX));
 }
 
-async function retryOrThrow(
+export async function retryOrThrow(
   attempt: Attempt,
   scope: Scope,
   error: unknown,

@@ -148,6 +148,7 @@ async function changesWhileHeld({ replay, changed, transport, outcomes, children
   if (children.areBlocked && polls()) return hasChanged(0);
   if (await hasChanged(SHORT_HOLD_MS)) return true;
   const { waits } = replay;
+  if (!children.areBlocked && waits.some(({ keepsSlot }) => keepsSlot?.())) return hasChanged();
   if (children.areBlocked || waits.some(({ needsNewAttempt }) => needsNewAttempt)) return false;
   if (polls()) return hasChanged();
   if (children.budgetWaitMs > 0) return false;
@@ -165,12 +166,15 @@ function park(attempt: Attempt, { waits, listens, isBlocking }: Parking): Promis
   const tasks = waits.flatMap(({ children = [] }) => [...children]);
   const unanswered = waits.flatMap(({ question }) => question ?? []);
   const events = waits.flatMap(({ event }) => event ?? []).map((name) => [name, attempt.inboxes.of(name).knownNumber]);
-  const lacksRoom =
+  const { budgetWaitMs, hasQueued } = attempt.children;
+  const awaitsCreation =
     tasks.length === 0 && waits.some(({ question, event, until }) => !question && !event && until === undefined);
+  const lacksRoom = awaitsCreation && (hasQueued || budgetWaitMs === 0);
+  const creationMs = Math.min(budgetWaitMs || Infinity, lacksRoom ? ROOM_POLL_MS : Infinity);
   const yieldMs = isBlocking ? Math.min(attempt.replay.attempt * YIELD_MS_PER_ATTEMPT, YIELD_MS_MAX) : 0;
   const sleepMs = timersMs(waits, attempt.replay.now())
     .map((ms) => (ms > HOLD_MS ? ms : Math.max(ms, yieldMs)))
-    .reduce((first, ms) => Math.min(first, ms), attempt.children.budgetWaitMs || (lacksRoom ? ROOM_POLL_MS : Infinity));
+    .reduce((first, ms) => Math.min(first, ms), creationMs);
   return attempt.send("release", {
     wake_at_first: true,
     wake_at_message: listens || undefined,

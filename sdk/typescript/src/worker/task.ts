@@ -2,26 +2,33 @@
 
 import { pathOf } from "../client/api.js";
 import { Attachments, type HistoryFiles } from "../client/attachments.js";
+import type { DiscoveredAgent, DiscoverOptions } from "../client/discovery.js";
 import { type FileLike, filesOf, type StoredFile, type TaskFile } from "../client/file-values.js";
 import { type History, historyOf } from "../client/history.js";
+import type { Amount } from "../client/options.js";
 import type { WorkerPart } from "../client/parts.js";
 import type { ScheduleTerms, ScheduleView } from "../client/schedules.js";
 import type { Accepted, Parsed, Schema } from "../client/schema.js";
+import type { AgentTarget, Deal, Target } from "../client/targets.js";
 import type { TaskType } from "../client/task-type.js";
 import type { FileData, FileUrlOptions, UploadOptions } from "../client/transfers.js";
 import { asText, type Fields, isFields, type Json, type Part } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { deleteSchedule, post, type PostOptions, schedule, schedules, setTitle, start } from "./background.js";
 import { call, type CallOptions, map, type MapOptions, type MapResult } from "./calls.js";
+import { charge } from "./charges.js";
 import { checkedDepth, checkedJson, checkedString } from "./encoding.js";
 import { awaitedLater, Fatal } from "./errors.js";
 import { receive, type ReceiveOptions, type TaskEvent, url } from "./events.js";
+import { discover, publish, send } from "./messaging.js";
+import { negotiate, type NegotiateOptions } from "./negotiations.js";
 import { ask } from "./questions.js";
 import { acquire, use, type UsedAmounts } from "./meters.js";
 import { race } from "./races.js";
 import { keepState, readState } from "./states.js";
 import { currentStep, idempotencyKey, step, type StepOptions } from "./steps.js";
 import { transfersOf, upload } from "./uploads.js";
+import { vote, type VoteOptions } from "./votes.js";
 import { messages, sleep } from "./waits.js";
 
 /** The options of `ask` and `approve`. */
@@ -80,6 +87,16 @@ export interface WorkerTask<Input = Json> {
   isInstruction: boolean;
   /** The schedule that has started it, and the time that it is for. */
   scheduledBy: { name: string; dueAt: Date } | null;
+  /** The id of the agent that submitted the task. In a handler of `worker.on`, it is the worker's own. */
+  client: string;
+  /** What the task pays when it completes, as a decimal string. */
+  price: string | null;
+  /** The most that `charge` can take in this task, as a decimal string. */
+  upTo: string | null;
+  /** In a handler of `worker.on`: the id of the agent that sent the message, made the offer or opened the vote. */
+  sender: string | null;
+  /** In a handler for messages: the message's id. */
+  messageId: string | null;
   /** Aborted when the task is cancelled, parked or taken over. */
   signal: AbortSignal;
   /** Adds text to the answer. It waits only if much is unsent. */
@@ -142,7 +159,7 @@ export interface WorkerTask<Input = Json> {
       input: Accepted<In>,
       options?: CallOptions,
     ): Promise<Parsed<Out>>;
-    <Output = Json>(target: string, input?: unknown, options?: CallOptions): Promise<Output>;
+    <Output = Json>(target: Target, input?: unknown, options?: CallOptions): Promise<Output>;
   };
   /** Runs a child for each input, `limit` at a time, and yields their results or errors as they end. */
   map: {
@@ -152,7 +169,7 @@ export interface WorkerTask<Input = Json> {
       options?: MapOptions,
     ): AsyncGenerator<MapResult<Accepted<In>, Parsed<Out>>, void>;
     <Output = Json, Item = unknown>(
-      target: string,
+      target: Target,
       inputs: Iterable<Item>,
       options?: MapOptions,
     ): AsyncGenerator<MapResult<Item, Output>, void>;
@@ -164,7 +181,7 @@ export interface WorkerTask<Input = Json> {
       input: Accepted<In>,
       options?: CallOptions,
     ): Promise<string>;
-    (target: string, input?: unknown, options?: CallOptions): Promise<string>;
+    (target: Target, input?: unknown, options?: CallOptions): Promise<string>;
   };
   /** Adds a turn with this instruction to the conversation of this task or its root. */
   post: {
@@ -211,6 +228,23 @@ export interface WorkerTask<Input = Json> {
   url: (name: string) => Promise<string>;
   /** Steering messages as they come, or with `wait: false` only those that have come. */
   messages: (options?: { wait?: boolean }) => AsyncGenerator<string, void>;
+  /** Finds the agents with this capability. It is a step, so a replay gets the same agents. */
+  discover: (capability: string, filters?: DiscoverOptions) => Promise<DiscoveredAgent[]>;
+  /** Sends an agent a message exactly once, and returns its id. A string is sent as `{text}`. */
+  send: (agent: AgentTarget, type: string, payload?: unknown) => Promise<string>;
+  /** Publishes to a channel of the app that this agent is bound to. A crash can repeat it, unless the channel has history. */
+  publish: (channel: string, data: unknown) => Promise<void>;
+  /** Agrees on a price of at most `limit`, or throws `NoDeal`. Give the deal to `call` as its target. */
+  negotiate: (agent: AgentTarget, options: NegotiateOptions) => Promise<Deal>;
+  /** Puts a question to a team, by its name or id. Returns the winning option, or null on a tie or without ballots. */
+  vote: <const Option extends string>(
+    team: string,
+    question: string,
+    options: readonly Option[],
+    settings?: VoteOptions,
+  ) => Promise<Option | null>;
+  /** Takes an amount out of the client's `up_to`, exactly once. Throws `Fatal` if less than that is left. */
+  charge: (amount: Amount) => Promise<void>;
 }
 
 function checkedPart(given: unknown): Part {
@@ -230,6 +264,9 @@ function checkedPart(given: unknown): Part {
 export const attempts = new WeakMap<object, Attempt>();
 
 /** @internal */
+export const attemptOf = ({ signal }: WorkerTask): Attempt => attempts.get(signal) as Attempt;
+
+/** @internal */
 export async function readHistory(
   { api, task: { id } }: Attempt,
   { after, last }: { after?: string | undefined; last?: number | undefined },
@@ -246,6 +283,7 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
   // By its signal, which a copy of the task has too.
   attempts.set(attempt.signal, attempt);
   const { id, input, external_client, claims, metadata, tags, is_instruction, schedule: by } = attempt.task;
+  const { client_agent_id, price, up_to, trigger } = attempt.task;
   const fields = isFields(input) ? input : { text: input };
   return {
     id,
@@ -261,6 +299,11 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
     conversation: attempt.conversation,
     isInstruction: is_instruction ?? false,
     scheduledBy: by ? { name: by.name, dueAt: new Date(by.due_at) } : null,
+    client: client_agent_id ?? "",
+    price: price ?? null,
+    upTo: up_to ?? null,
+    sender: trigger?.from_agent_id ?? null,
+    messageId: trigger?.message_id ?? null,
     signal: attempt.signal,
     write: (text) =>
       (text ?? "") === "" ? Promise.resolve() : attempt.write({ type: "text", text: checkedString("a text", text) }),
@@ -286,11 +329,11 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
     stepSignal: () => attempt.signalOf(currentStep(attempt, "stepSignal")),
     approve: (prompt, options) => awaitedLater(ask(attempt, { ...options, kind: "approval", prompt })),
     ask: (prompt, options) => awaitedLater(ask(attempt, { ...options, kind: "input", prompt })),
-    call: (target: string | TaskType, given?: unknown, options: CallOptions = {}) =>
+    call: (target: Target | TaskType, given?: unknown, options: CallOptions = {}) =>
       awaitedLater<never>(call(attempt, target, given, options)),
-    map: (target: string | TaskType, inputs: Iterable<unknown>, options: MapOptions = {}) =>
+    map: (target: Target | TaskType, inputs: Iterable<unknown>, options: MapOptions = {}) =>
       map(attempt, target, inputs, options),
-    start: (target: string | TaskType, given?: unknown, options: CallOptions = {}) =>
+    start: (target: Target | TaskType, given?: unknown, options: CallOptions = {}) =>
       awaitedLater<string>(start(attempt, target, given, options)),
     post: (instruction: unknown, options: Parameters<typeof post>[2] = {}) =>
       awaitedLater<void>(post(attempt, instruction, options)),
@@ -304,6 +347,12 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
     receive: (name: string, options: ReceiveOptions = {}) => awaitedLater<never>(receive(attempt, name, options)),
     url: (name) => awaitedLater(url(attempt, name)),
     messages: ({ wait = true } = {}) => messages(attempt, wait),
+    discover: (capability, filters = {}) => awaitedLater(discover(attempt, capability, filters)),
+    send: (agent, type, payload) => awaitedLater(send(attempt, agent, type, payload)),
+    publish: (channel, data) => awaitedLater(publish(attempt, channel, data)),
+    negotiate: (agent, options) => awaitedLater(negotiate(attempt, agent, options)),
+    vote: (team, question, options, settings = {}) => awaitedLater(vote(attempt, team, question, options, settings)),
+    charge: (amount) => awaitedLater(charge(attempt, amount)),
   };
 }
 

@@ -3,7 +3,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { Api, type ConnectionOptions } from "../client/api.js";
 import { MusterError, Unauthorized } from "../client/errors.js";
-import { warnOfUnknown } from "../client/options.js";
+import { type Amount, warnOfUnknown } from "../client/options.js";
 import type { Schema } from "../client/schema.js";
 import {
   type AnySchema,
@@ -25,6 +25,11 @@ import {
 } from "./consumer.js";
 import { Interrupted } from "./errors.js";
 import { Notifier } from "./notifier.js";
+import { Signer } from "./signing.js";
+import type { WorkerTask } from "./task.js";
+import { type CapabilityOptions, declareHandlers, withTerms } from "./terms.js";
+import { answersOffers, asTrigger, type OfferInput } from "./triggers.js";
+import type { VoteInput } from "./votes.js";
 import { Watchdog } from "./watchdog.js";
 
 /** The server's limit for one connection. */
@@ -34,15 +39,21 @@ const SIGNALS = ["SIGINT", "SIGTERM"] as const;
 /** `muster-agents check` sets this variable, so that no process which the checked program starts takes a task. */
 export const CHECKING = "MUSTER_CHECKING";
 const HANDLER_OPTIONS = ["slots", "version", "continues", "timeoutMs", ...SCHEMA_OPTIONS];
+const CAPABILITY_OPTIONS = [...HANDLER_OPTIONS, "price", "floor", "handoffs"];
 
 /** Options without schemas. It keeps the compiler from choosing the untyped overload for a typed handler. */
 type NoSchemas = { input?: undefined; output?: undefined };
 type AnyHandler = (task: Json, input?: Json) => unknown;
+type Arguments<Options> = [AnyHandler] | [Options & TaskSchemas, AnyHandler];
+/** A handler whose result is a decision. */
+type Deciding<Input, Decision> = (task: WorkerTask<Input>) => Decision | null | void | Promise<Decision | null | void>;
 
 /** The options of a `Worker`. */
 export interface WorkerOptions extends ConnectionOptions {
   /** How long running tasks may take once the worker is stopped, before they are released. Default: 25 s. */
   drainTimeoutMs?: number;
+  /** In the marketplace: the Ed25519 seed that signs offers, in base64 or hex. Default: `MUSTER_SIGNING_KEY`. */
+  signingKey?: string | undefined;
 }
 
 /** A branch that nobody awaits any more is interrupted too. That must not end the process, as all else does. */
@@ -54,6 +65,30 @@ function onUnhandledRejection(reason: unknown): void {
 
 export function tolerateInterruptions(): void {
   process.off("unhandledRejection", onUnhandledRejection).on("unhandledRejection", onUnhandledRejection);
+}
+
+function registrationOf(
+  target: string | TaskType,
+  options: HandlerOptions & TaskSchemas,
+  handler: AnyHandler,
+): Registration {
+  const [capability, shared] = resolve(target);
+  const { slots = 10, version = 0, continues = [], timeoutMs = 1 } = options;
+  if (typeof handler !== "function")
+    throw new TypeError('give a capability and its handler, as in worker.task("support", handler)');
+  if (!Number.isInteger(slots) || slots < 1) throw new RangeError("slots must be a positive integer");
+  if (![version, ...continues].every((number) => Number.isInteger(number) && number >= 0))
+    throw new RangeError("versions must be integers from 0");
+  if (!(timeoutMs > 0)) throw new RangeError("timeoutMs must be positive");
+  const { input = shared?.input, output = shared?.output, inputSchema = shared?.inputSchema } = options;
+  const type = taskType(capability, { input, output, inputSchema });
+  return {
+    ...options,
+    capability,
+    slots,
+    handler: shared || input || output ? withType(handler, type) : handler,
+    inputSchema: inputSchemaOf(type),
+  };
 }
 
 /** Takes tasks from Muster, and runs their handlers. */
@@ -70,40 +105,53 @@ export class Worker {
 
   /** Adds the handler of a capability, which runs up to `slots` tasks at once: 10 by default. */
   task<Input = Json>(capability: string, handler: Handler<Input>): this;
-  task<Input = Json>(capability: string, options: HandlerOptions & NoSchemas, handler: Handler<Input>): this;
+  task<Input = Json>(capability: string, options: CapabilityOptions & NoSchemas, handler: Handler<Input>): this;
   /** With schemas, the handler also gets its input. One that does not fit fails the task without another try. */
   task<In extends Schema = AnySchema, Out extends Schema = AnySchema>(
     capability: string,
-    options: HandlerOptions & TaskSchemas<In, Out>,
+    options: CapabilityOptions & TaskSchemas<In, Out>,
     handler: TypedHandler<In, Out>,
   ): this;
   task<In extends Schema, Out extends Schema>(type: TaskType<In, Out>, handler: TypedHandler<In, Out>): this;
   task<In extends Schema, Out extends Schema>(
     type: TaskType<In, Out>,
-    options: HandlerOptions,
+    options: CapabilityOptions,
     handler: TypedHandler<In, Out>,
   ): this;
-  task(target: string | TaskType, ...rest: [AnyHandler] | [HandlerOptions & TaskSchemas, AnyHandler]): this {
-    const [options, handler]: [HandlerOptions & TaskSchemas, AnyHandler] = rest.length === 1 ? [{}, ...rest] : rest;
-    const [capability, shared] = resolve(target);
-    const { slots = 10, version = 0, continues = [], timeoutMs = 1 } = options;
-    if (typeof handler !== "function")
-      throw new TypeError('give a capability and its handler, as in worker.task("support", handler)');
-    if (!Number.isInteger(slots) || slots < 1) throw new RangeError("slots must be a positive integer");
-    if (![version, ...continues].every((number) => Number.isInteger(number) && number >= 0))
-      throw new RangeError("versions must be integers from 0");
-    if (!(timeoutMs > 0)) throw new RangeError("timeoutMs must be positive");
-    if (this.#registrations.has(capability)) throw new TypeError(`"${capability}" has a handler already`);
-    warnOfUnknown("a handler", options, HANDLER_OPTIONS);
-    const { input = shared?.input, output = shared?.output, inputSchema = shared?.inputSchema } = options;
-    const type = taskType(capability, { input, output, inputSchema });
-    this.#registrations.set(capability, {
-      ...options,
-      capability,
-      slots,
-      handler: shared || input || output ? withType(handler, type) : handler,
-      inputSchema: inputSchemaOf(type),
-    });
+  task(target: string | TaskType, ...rest: Arguments<CapabilityOptions>): this {
+    const [options, handler] = rest.length === 1 ? [{}, ...rest] : rest;
+    const registration = registrationOf(target, options, handler);
+    warnOfUnknown("a handler", options, CAPABILITY_OPTIONS);
+    return this.add(withTerms(registration, options));
+  }
+
+  /** Votes in this agent's teams. `task.text` is the question. Return one of `task.options`, or nothing to abstain. */
+  on(type: "vote", handler: Deciding<VoteInput, string>): this;
+  on(type: "vote", options: HandlerOptions, handler: Deciding<VoteInput, string>): this;
+  /** Answers buyers' offers. Return `true` to accept `task.input.price`, an amount to counter, or `false` to reject. */
+  on(type: "offer", handler: Deciding<OfferInput, boolean | Amount>): this;
+  on(type: "offer", options: HandlerOptions, handler: Deciding<OfferInput, boolean | Amount>): this;
+  /** Runs each message of this type as a task whose input is the payload. Its end acknowledges or rejects the message. */
+  on<Input = Json>(type: string, handler: Handler<Input>): this;
+  on<Input = Json>(type: string, options: HandlerOptions & NoSchemas, handler: Handler<Input>): this;
+  on<In extends Schema>(
+    type: string,
+    options: HandlerOptions & { input: In },
+    handler: TypedHandler<In, AnySchema>,
+  ): this;
+  on(type: string, ...rest: Arguments<HandlerOptions>): this {
+    const [options, handler] = rest.length === 1 ? [{}, ...rest] : rest;
+    if (typeof type !== "string" || !type || typeof handler !== "function")
+      throw new TypeError('give a message type and its handler, as in worker.on("note", handler)');
+    warnOfUnknown("a handler for messages, offers or votes", options, HANDLER_OPTIONS);
+    return this.add([asTrigger(registrationOf(`on:${type}`, options, handler))]);
+  }
+
+  /** @internal */
+  add(registrations: Registration[]): this {
+    const taken = registrations.find(({ capability }) => this.#registrations.has(capability));
+    if (taken) throw new TypeError(`"${taken.capability}" has a handler already`);
+    for (const registration of registrations) this.#registrations.set(registration.capability, registration);
     return this;
   }
 
@@ -157,14 +205,17 @@ export class Worker {
   async #serve(say: (text: string) => void): Promise<void> {
     if (process.env[CHECKING]) throw new MusterError("No worker may run under `muster-agents check`.", "checking");
     const api = new Api(this.#options, "MUSTER_KEY");
-    const agent = await Promise.race([this.#register(api), this.#untilStop(1)]);
+    const signer = new Signer(api, this.#options.signingKey);
+    const agent = await Promise.race([this.#register(api, signer), this.#untilStop(1)]);
     if (!agent) return;
     tolerateInterruptions();
     const watchdog = new Watchdog(api);
     const consumers: Consumer[] = [];
     for (const registration of this.#registrations.values()) {
       for (let left = registration.slots; left > 0; left -= SLOTS_MAX) {
-        consumers.push(this.consumer(api, agent, { ...registration, slots: Math.min(left, SLOTS_MAX) }, watchdog));
+        consumers.push(
+          this.consumer(api, agent, { ...registration, slots: Math.min(left, SLOTS_MAX) }, watchdog, signer),
+        );
       }
     }
     const ready = Promise.all(consumers.map(({ channel }) => channel.ready()));
@@ -178,18 +229,14 @@ export class Worker {
   }
 
   /** Returns the agent's id. */
-  async #register(api: Api): Promise<string> {
+  async #register(api: Api, signer: Signer): Promise<string> {
     if (this.#registrations.size === 0)
       throw new MusterError("Add a handler with worker.task(…) before the worker runs.", "no_handler");
-    // Null removes the schema that an earlier deploy has left.
-    const schemas = [...this.#registrations].map(([name, { inputSchema = null }]) => [name, inputSchema] as const);
+    const registrations = [...this.#registrations.values()];
     try {
-      return (
-        await api.request<{ id: string }>("PUT", "/api/v1/agents/me", {
-          add_capabilities: [...this.#registrations.keys()],
-          input_schemas: Object.fromEntries(schemas),
-        })
-      ).id;
+      // The key comes first, so that a worker which cannot sign invites no offers.
+      if (registrations.some(answersOffers)) await signer.identity();
+      return await declareHandlers(api, registrations);
     } catch (error) {
       if (!(error instanceof MusterError && ["not_found", "forbidden"].includes(error.code))) throw error;
       throw new Unauthorized(

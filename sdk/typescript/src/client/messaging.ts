@@ -1,0 +1,17 @@
+// Sends a message to an agent's mailbox.
+
+import type { Api } from "./api.js";
+import { agentId, type AgentTarget } from "./targets.js";
+
+/** Returns the message's id. The server stores one message for each key. */
+export async function sendMessage(
+  api: Api,
+  agent: AgentTarget,
+  type: string,
+  given: unknown,
+  key: string,
+): Promise<string> {
+  const payload = typeof given === "string" ? { text: given } : (given ?? {});
+  const message = { to_agent_id: await agentId(api, agent), type, payload, dedup_key: key };
+  return (await api.request<{ id: string }>("POST", "/api/v1/messages", message)).id;
+}

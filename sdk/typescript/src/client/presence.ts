@@ -1,0 +1,96 @@
+// Follows the presence on `agents:discovery`, and reconnects when its socket is lost.
+
+import { socketOpener } from "#network";
+import { type Api, backOff } from "./api.js";
+import { Unavailable } from "./errors.js";
+import { type AgentChange, type Presences, Roster } from "./roster.js";
+import { socketRefusal } from "./socket-refusals.js";
+import type { Fields } from "./values.js";
+
+const TOPIC = "agents:discovery";
+const HEARTBEAT_MS = 10_000;
+const SILENT_HEARTBEATS_MAX = 2;
+const FIRST_CONNECTS_MAX = 6;
+/** A reader that is this far behind is disconnected, and later gets the difference to the state at that time. */
+const UNREAD_FRAMES_MAX = 10_000;
+
+/** The options of `watchAgents`. */
+export interface WatchOptions {
+  /** Watches only the agents with this capability. */
+  capability?: string | undefined;
+  /** Ends the watching. */
+  signal?: AbortSignal | undefined;
+}
+
+/** Yields the topic's events until the connection ends. */
+async function* eventsOf(api: Api, { capability, signal }: WatchOptions): AsyncGenerator<[string, Fields], void> {
+  const open = await socketOpener();
+  const socket = open(`${api.url.replace("http", "ws")}/socket/websocket?vsn=2.0.0`, api.key.latest);
+  const unread: string[] = [];
+  let [isOpen, hasEnded, silentHeartbeats] = [false, false, 0];
+  let wake = (): void => {};
+  const end = (): void => {
+    if (hasEnded) return;
+    hasEnded = true;
+    clearInterval(heartbeats);
+    signal?.removeEventListener("abort", end);
+    socket.close();
+    wake();
+  };
+  const heartbeats = setInterval(() => {
+    if ((silentHeartbeats += 1) > SILENT_HEARTBEATS_MAX) end();
+    else if (isOpen) socket.send(JSON.stringify([null, "2", "phoenix", "heartbeat", {}]));
+  }, HEARTBEAT_MS);
+  socket.addEventListener("open", () => {
+    isOpen = true;
+    socket.send(JSON.stringify(["1", "1", TOPIC, "phx_join", capability ? { presence: { capability } } : {}]));
+  });
+  socket.addEventListener("message", ({ data }) => {
+    silentHeartbeats = 0;
+    if (!hasEnded && unread.push(String(data)) >= UNREAD_FRAMES_MAX) end();
+    wake();
+  });
+  socket.addEventListener("error", end);
+  socket.addEventListener("close", end);
+  signal?.addEventListener("abort", end);
+  try {
+    for (signal?.throwIfAborted(); !hasEnded || unread.length > 0; signal?.throwIfAborted()) {
+      if (unread.length === 0) await new Promise<void>((resolve) => (wake = resolve));
+      const [, , topic, event, payload] = JSON.parse(unread.shift() ?? "[]") as [
+        unknown,
+        unknown,
+        string,
+        string,
+        Fields,
+      ];
+      if (topic === TOPIC) yield [event, payload];
+    }
+  } finally {
+    end();
+  }
+}
+
+export async function* watchAgents(api: Api, options: WatchOptions): AsyncGenerator<AgentChange, void> {
+  const roster = new Roster();
+  for (let [failures, hasJoined] = [0, false]; ; failures += 1) {
+    options.signal?.throwIfAborted();
+    // A browser does not tell why a socket was refused. This request does, and it also renews the key.
+    await api.request("GET", "/api/v1/capabilities?limit=1");
+    let error = api.unreachable("its WebSocket was closed");
+    for await (const [event, payload] of eventsOf(api, options)) {
+      if (event === "presence_state") {
+        [failures, hasJoined] = [0, true];
+        yield* roster.replace(payload as Presences);
+      } else if (event === "presence_diff") {
+        yield* roster.apply(payload);
+      } else if (event === "phx_reply" && payload.status !== "ok") {
+        error = socketRefusal(payload.response as { reason: string });
+        break;
+      } else if (event === "phx_error" || event === "phx_close") {
+        break;
+      }
+    }
+    if (!(error instanceof Unavailable) || (!hasJoined && failures >= FIRST_CONNECTS_MAX)) throw error;
+    await backOff(failures, error);
+  }
+}

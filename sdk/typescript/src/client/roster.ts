@@ -1,0 +1,47 @@
+// Turns presence frames, which list connections, into the arrivals and departures of agents. It does no I/O.
+
+import type { AgentSummary } from "./discovery.js";
+
+/** An agent has come online or gone offline. */
+export interface AgentChange {
+  type: "online" | "offline";
+  agent: AgentSummary;
+}
+
+type Meta = Pick<AgentSummary, "did" | "name" | "capabilities" | "base_price" | "reputation" | "status"> & {
+  phx_ref: string;
+};
+
+/** The connections of each agent, by its id. */
+export type Presences = Record<string, { metas: Meta[] }>;
+
+export class Roster {
+  readonly #connections = new Map<string, Meta[]>();
+
+  /** Takes the whole state, as after a reconnect, and returns only what differs from the known one. */
+  replace(state: Presences): AgentChange[] {
+    const ids = new Set([...this.#connections.keys(), ...Object.keys(state)]);
+    return [...ids].flatMap((id) => this.#set(id, state[id]?.metas ?? []));
+  }
+
+  apply({ joins = {}, leaves = {} }: { joins?: Presences; leaves?: Presences }): AgentChange[] {
+    return Object.keys({ ...joins, ...leaves }).flatMap((id) => {
+      const left = new Set(leaves[id]?.metas.map(({ phx_ref }) => phx_ref));
+      const all = [...(this.#connections.get(id) ?? []), ...(joins[id]?.metas ?? [])];
+      const remaining = all.filter(({ phx_ref }) => !left.has(phx_ref));
+      return this.#set(id, remaining);
+    });
+  }
+
+  #set(id: string, metas: Meta[]): AgentChange[] {
+    const [before, after] = [this.#connections.get(id)?.at(-1), metas.at(-1)];
+    if (after) this.#connections.set(id, metas);
+    else this.#connections.delete(id);
+    const meta = after ?? before;
+    if (!meta || (before && after)) return [];
+    const { did, name, capabilities, base_price, reputation } = meta;
+    const status = after?.status ?? "offline";
+    const agent = { id, did, name, capabilities, base_price, reputation, status, online: Boolean(after) };
+    return [{ type: after ? "online" : "offline", agent }];
+  }
+}

@@ -1,0 +1,22 @@
+// Reads the error in a reply on a Phoenix socket.
+
+import { MusterError, Unavailable } from "./errors.js";
+
+const RETRYABLE = [
+  "channel_crash",
+  "draining",
+  "internal_error",
+  "join crashed",
+  "overloaded",
+  "owner_unreachable",
+  "rate_limited",
+  "starting",
+  "store_unavailable",
+  "unmatched topic",
+  "upgrade_pending",
+];
+
+export function socketRefusal(response: { reason: string; message?: string }): MusterError {
+  const { reason, message = reason } = response;
+  return new (RETRYABLE.includes(reason) ? Unavailable : MusterError)(message, reason, response);
+}

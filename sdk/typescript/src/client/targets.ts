@@ -1,0 +1,81 @@
+// Reads the target of a task, a message or a negotiation.
+
+import { type Api, pathOf } from "./api.js";
+import { InvalidRequest, NotFound } from "./errors.js";
+import type { TaskOptions } from "./options.js";
+import { resolve, type TaskType } from "./task-type.js";
+import { isFields } from "./values.js";
+
+/** A signed agreement. As the target of a task, it sets the provider and the price. It pays for one task. */
+export interface Deal {
+  agreementId: string;
+  providerAgentId: string;
+  /** The capability that it is for, if its terms name one. */
+  capability: string | null;
+  /** The agreed price, as a decimal string. */
+  amount: string;
+}
+
+/** An agent's id or DID, or an agent that `discover` has found. */
+export type AgentTarget = string | { id: string; capability?: string | undefined };
+
+/** Where a task goes: to a capability, to an agent, or to the provider of a deal. */
+export type Target = AgentTarget | Deal;
+
+interface Addressed<Options> {
+  /** A capability, an id or a DID. */
+  target: string;
+  type: TaskType | undefined;
+  /** The given options, with the defaults that the target brings. */
+  options: Options;
+  /** The target's name in the keys and digests of step records. */
+  recordedAs: string;
+}
+
+const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
+
+export const isId = (name: string): boolean => UUID.test(name);
+export const isDid = (name: unknown): name is `did:${string}` => typeof name === "string" && name.startsWith("did:");
+
+export function addressed<Options extends TaskOptions>(given: Target | TaskType, options: Options): Addressed<Options> {
+  const {
+    id,
+    providerAgentId = id,
+    agreementId,
+    capability: own,
+  } = isFields(given) ? (given as Record<string, string>) : {};
+  const agent = isDid(given) ? given : providerAgentId;
+  if (agent === undefined) {
+    const [target, type] = resolve(given as string | TaskType);
+    return { target, type, options, recordedAs: target };
+  }
+  const capability = options.capability ?? own ?? undefined;
+  const agreement_id = agreementId ?? options.agreement_id ?? undefined;
+  const recordedAs = [agent, capability, agreement_id].filter(Boolean).join(" ");
+  return { target: agent, type: undefined, options: { ...options, capability, agreement_id }, recordedAs };
+}
+
+/** Returns the id or DID, without a request. */
+export const agentName = (agent: AgentTarget): string => (isFields(agent) ? agent.id : agent);
+
+export async function agentId(api: Api, agent: AgentTarget): Promise<string> {
+  const name = agentName(agent);
+  if (isId(name)) return name;
+  if (!isDid(name))
+    throw new InvalidRequest(`${name} is not an agent: give an id, a DID or a result of discover`, "invalid_payload");
+  try {
+    return (await api.request<{ id: string }>("GET", pathOf("agents", name))).id;
+  } catch (error) {
+    if (!(error instanceof NotFound && error.code === "not_found")) throw error;
+    throw new NotFound(`the agent ${name} was not found`, error.code);
+  }
+}
+
+/** Replaces a DID in a task's request with the agent's id, which the server needs. */
+export async function withProviderId<Request extends { provider_agent_id?: unknown }>(
+  api: Api,
+  request: Request,
+): Promise<Request> {
+  const provider = request.provider_agent_id;
+  return isDid(provider) ? { ...request, provider_agent_id: await agentId(api, provider) } : request;
+}

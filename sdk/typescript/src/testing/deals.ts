@@ -1,0 +1,16 @@
+// Tells the test kit when a task that waits for a negotiation or a vote gets its next event.
+
+import type { Api } from "../client/api.js";
+import { readNegotiation } from "../worker/negotiator.js";
+
+/** Returns the time of the next event if nobody acts, or 0 if one is on its way. `api` has the opener's key. */
+export async function nextNewsMs(api: Api, id: string): Promise<number> {
+  const negotiation = await readNegotiation(api, id);
+  if (negotiation) {
+    const { status, offers, client_agent_id, expires_at } = negotiation;
+    return status === "open" && offers.at(-1)?.agent_id === client_agent_id ? Date.parse(expires_at) : 0;
+  }
+  const teams = await api.list<{ votes: { vote_id: string; closes_at: string }[] }>("/api/v1/teams");
+  const vote = teams.flatMap(({ votes }) => votes).find(({ vote_id }) => vote_id === id);
+  return vote ? Date.parse(vote.closes_at) : 0;
+}

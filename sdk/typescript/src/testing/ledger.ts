@@ -1,0 +1,68 @@
+// The test kit's view of the ledger: what a run has paid, and how to undo that.
+
+import { toDecimal, toMicros } from "../client/amounts.js";
+import type { Api } from "../client/api.js";
+import { randomKey } from "../client/values.js";
+
+interface Row {
+  account: { id: string; kind: string; name?: string | null };
+  available: string;
+  held: string;
+}
+
+/** The accounts of all agents, by their ids. */
+export type Balances = Map<string, { name: string; available: bigint; held: bigint }>;
+
+export class Ledger {
+  readonly #operator: Api;
+
+  constructor(operator: Api) {
+    this.#operator = operator;
+  }
+
+  async read(): Promise<Balances> {
+    const rows = await this.#operator.list<Row>("/api/v1/admin/ledger/balances");
+    const balances: Balances = new Map();
+    for (const { account, available, held } of rows.filter(({ account }) => account.kind === "agent"))
+      balances.set(account.id, {
+        name: account.name ?? account.id,
+        available: toMicros(available),
+        held: toMicros(held),
+      });
+    return balances;
+  }
+
+  /** A negative amount is a debit. */
+  async adjust(agent_id: string, micros: bigint): Promise<void> {
+    if (micros === 0n) return;
+    const [action, amount] = micros > 0n ? ["credit", toDecimal(micros)] : ["debit", toDecimal(-micros)];
+    await this.#operator.request("POST", `/api/v1/admin/ledger/${action}`, {
+      agent_id,
+      amount,
+      reference: randomKey(),
+    });
+  }
+
+  /** Returns the differences, for the accounts that have any. */
+  async changesSince(before: Balances): Promise<Balances> {
+    const after = await this.read();
+    const changes: Balances = new Map();
+    for (const [id, { name }] of new Map([...before, ...after])) {
+      const of = (field: "available" | "held"): bigint =>
+        (after.get(id)?.[field] ?? 0n) - (before.get(id)?.[field] ?? 0n);
+      if (of("available") || of("held")) changes.set(id, { name, available: of("available"), held: of("held") });
+    }
+    return changes;
+  }
+
+  async undo(changes: Balances): Promise<void> {
+    for (const [id, { available }] of changes) await this.adjust(id, -available);
+  }
+}
+
+export function describeChanges(changes: Balances): string {
+  const lines = [...changes.values()].map(
+    ({ name, available, held }) => `${name}: ${toDecimal(available)}${held ? ` and ${toDecimal(held)} in escrow` : ""}`,
+  );
+  return `{${lines.sort().join(", ")}}`;
+}

@@ -1,0 +1,53 @@
+// Takes payment for a task: its declared price, or parts of its `up_to`.
+
+import { toDecimal, toMicros } from "../client/amounts.js";
+import type { Amount } from "../client/options.js";
+import type { Attempt } from "./attempt.js";
+import { checkedAmount } from "./encoding.js";
+import { Fatal } from "./errors.js";
+import { isFinished } from "./records.js";
+import { orderStep } from "./rivals.js";
+import { replayed, requestOperation, retryOrThrow } from "./steps.js";
+
+/** An agent cannot pay itself. */
+const isOwnTask = ({ task }: Attempt): boolean => task.client_agent_id === task.provider_agent_id;
+
+/** The server refuses unpaid tasks, but this one may have been submitted before the price was declared. */
+export function requirePrice(attempt: Attempt, price: bigint): void {
+  const { task, claim } = attempt;
+  if (claim.attempt !== 1 || attempt.isCheck || task.agreement_id || isOwnTask(attempt)) return;
+  const held = task.escrow === "held" ? toMicros(task.price ?? 0) : 0n;
+  if (held < price)
+    throw new Fatal(
+      `the price of '${task.capability}' is ${toDecimal(price)}, but this task has ${toDecimal(held)} in escrow`,
+    );
+}
+
+function refusalOf({ task }: Attempt, charged: bigint, amount: bigint): Fatal | undefined {
+  const refused = `cannot charge ${toDecimal(amount)}`;
+  if (!task.up_to) return new Fatal(`${refused}: the task's client has not set up_to`);
+  const left = toMicros(task.up_to) - charged;
+  return amount > left ? new Fatal(`${refused}: only ${toDecimal(left)} of the task's up_to is left`) : undefined;
+}
+
+export async function charge(attempt: Attempt, given: Amount): Promise<void> {
+  const amount = checkedAmount("a charge", given);
+  const about = toDecimal(amount);
+  // The key leaves the amount out, or a replay that computes another one would pay again.
+  const operation = { ...requestOperation({ name: "charge", about }), name: "charge", label: `charge ${about}` };
+  await attempt.operation(operation, async (scope, record) => {
+    if (isFinished(record)) return replayed(attempt, scope, record);
+    if (scope.contender) await orderStep(attempt, scope, scope.contender);
+    attempt.throwIfEnded(scope);
+    // Nothing is awaited from here to `save`, so that no frame can have the record without the total, or the reverse.
+    const isFree = isOwnTask(attempt);
+    if (!isFree) {
+      const charged = toMicros(attempt.task.charged ?? 0);
+      const refusal = refusalOf(attempt, charged, amount);
+      if (refusal) return retryOrThrow(attempt, scope, refusal, {});
+      attempt.task.charged = toDecimal(charged + amount);
+    }
+    attempt.replay.finish(scope, { status: "completed" });
+    return attempt.save(scope, isFree ? undefined : attempt.task.charged);
+  });
+}

@@ -1,0 +1,41 @@
+// The steps with which a handler finds other agents, sends them messages and publishes to channels.
+
+import { discover as find, type DiscoveredAgent, type DiscoverOptions } from "../client/discovery.js";
+import { MusterError, Unauthorized } from "../client/errors.js";
+import { sendMessage } from "../client/messaging.js";
+import { agentName, type AgentTarget } from "../client/targets.js";
+import type { Attempt } from "./attempt.js";
+import { checkedJson } from "./encoding.js";
+import { idempotencyKey, requestStep } from "./steps.js";
+
+export function discover(attempt: Attempt, capability: string, filters: DiscoverOptions): Promise<DiscoveredAgent[]> {
+  const step = { name: `discover ${capability}`, about: filters };
+  return requestStep(attempt, step, () => find(attempt.api, capability, filters));
+}
+
+export async function send(attempt: Attempt, agent: AgentTarget, type: string, given: unknown): Promise<string> {
+  const payload = checkedJson("a message's payload", given);
+  const step = { name: `send ${type} to ${agentName(agent)}`, about: payload };
+  return requestStep(attempt, step, async () =>
+    sendMessage(attempt.api, agent, type, payload, await idempotencyKey(attempt)),
+  );
+}
+
+export async function publish(attempt: Attempt, channel: string, given: unknown): Promise<void> {
+  const data = checkedJson("the data to publish", given) ?? null;
+  const path = `/v1/channels/${encodeURIComponent(channel)}/publish`;
+
+  async function post(): Promise<void> {
+    try {
+      await attempt.api.request("POST", path, { data, idempotencyKey: await idempotencyKey(attempt) });
+    } catch (error) {
+      if (error instanceof Unauthorized && error.code === "unauthorized")
+        throw new Unauthorized("To publish, bind this agent to an app with `muster app bind APP AGENT`.", error.code);
+      // Only a channel with history takes a key.
+      if (!(error instanceof MusterError && error.code === "not_enabled")) throw error;
+      await attempt.api.request("POST", path, { data });
+    }
+  }
+
+  await requestStep(attempt, { name: `publish to ${channel}`, about: data }, post);
+}

@@ -1,0 +1,95 @@
+// The buyer's side of a negotiation: one step opens it, and one more follows each event that the server sends about it.
+
+import { toDecimal } from "../client/amounts.js";
+import type { Amount } from "../client/options.js";
+import { agentId, agentName, type AgentTarget, type Deal } from "../client/targets.js";
+import { type Fields, isFields } from "../client/values.js";
+import type { Attempt } from "./attempt.js";
+import { buyerMove, currentPrice } from "./bargaining.js";
+import { checkedAmount } from "./encoding.js";
+import { Fatal, isMissing, NoDeal } from "./errors.js";
+import { receiveDeal } from "./events.js";
+import { identityOf, makeMove, type Negotiation, readNegotiation, standingOf } from "./negotiator.js";
+import { offerStatement } from "./statements.js";
+import { idempotencyKey, requestStep } from "./steps.js";
+
+/** The reason with which the server ends the negotiation of a task that has failed or was cancelled. */
+const TASK_ENDED = "its task has ended";
+
+/** The options of `task.negotiate`. */
+export interface NegotiateOptions {
+  /** The first offer. */
+  offer: Amount;
+  /** The highest price to agree to. Default: `offer`. */
+  limit?: Amount | undefined;
+  /** What the deal is for. Default: the capability for which the agent was discovered. */
+  capability?: string | undefined;
+}
+
+type Progress = { status: "open" | "withdrawn" } | { status: "agreed"; deal: Deal } | { status: "failed"; why: string };
+
+async function open(attempt: Attempt, seller: string, offer: bigint, terms: Fields): Promise<string> {
+  const { api, task } = attempt;
+  const { agent, key } = await identityOf(attempt);
+  const id = await idempotencyKey(attempt);
+  try {
+    await api.request("POST", "/api/v1/negotiations", {
+      to_agent_id: await agentId(api, seller),
+      session_id: id,
+      amount: toDecimal(offer),
+      terms,
+      signature: key.sign(offerStatement({ id, terms }, agent, 1, offer)),
+      waiting_task_id: task.id,
+    });
+    return id;
+  } catch (error) {
+    throw isMissing(error) ? new NoDeal(`no deal with ${seller}: the agent was not found`) : error;
+  }
+}
+
+function progressOf(negotiation: Negotiation | undefined, limit: bigint): Progress {
+  if (!negotiation) return { status: "failed", why: "the negotiation no longer exists" };
+  const { status, reason, ended_by, agreement_id, client_agent_id, provider_agent_id, terms } = negotiation;
+  if (status === "open") return { status };
+  if (status === "expired") return { status: "failed", why: "the negotiation expired" };
+  if (ended_by === client_agent_id && reason === TASK_ENDED) return { status: "withdrawn" };
+  if (!agreement_id) return { status: "failed", why: `the negotiation was rejected${reason ? `: ${reason}` : ""}` };
+  const price = currentPrice(standingOf(negotiation));
+  const amount = toDecimal(price);
+  if (price > limit) return { status: "failed", why: `the signed amount of ${amount} is above the limit` };
+  const capability = typeof terms.capability === "string" ? terms.capability : null;
+  const deal = { agreementId: agreement_id, providerAgentId: provider_agent_id, capability, amount };
+  return { status: "agreed", deal };
+}
+
+/** Decides by the server's state alone, so it is safe to repeat after a crash or a spurious event. */
+async function answer(attempt: Attempt, id: string, limit: bigint): Promise<Progress> {
+  const negotiation = await readNegotiation(attempt.api, id);
+  if (negotiation?.status !== "open" || negotiation.offers.at(-1)?.agent_id === negotiation.client_agent_id)
+    return progressOf(negotiation, limit);
+  const move = buyerMove(standingOf(negotiation), limit);
+  await makeMove(attempt, negotiation, move);
+  return move.kind === "counter" ? { status: "open" } : progressOf(await readNegotiation(attempt.api, id), limit);
+}
+
+export async function negotiate(attempt: Attempt, agent: AgentTarget, options: NegotiateOptions): Promise<Deal> {
+  const offer = checkedAmount("`offer`", options?.offer);
+  const limit = checkedAmount("`limit`", options.limit ?? options.offer);
+  if (offer > limit) throw new Fatal("`offer` must not be above `limit`");
+  const seller = agentName(agent);
+  const capability = options.capability ?? (isFields(agent) ? agent.capability : undefined);
+  const terms = capability ? { capability } : {};
+  const about = [toDecimal(offer), toDecimal(limit), terms];
+  for (;;) {
+    const id = await requestStep(attempt, { name: `negotiate with ${seller}`, about }, () =>
+      open(attempt, seller, offer, terms),
+    );
+    let progress: Progress;
+    do {
+      await receiveDeal(attempt, id);
+      progress = await requestStep(attempt, { name: "answer the seller", id }, () => answer(attempt, id, limit));
+    } while (progress.status === "open");
+    if (progress.status === "agreed") return progress.deal;
+    if (progress.status === "failed") throw new NoDeal(`no deal with ${seller}: ${progress.why}`);
+  }
+}

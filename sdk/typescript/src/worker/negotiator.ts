@@ -1,0 +1,85 @@
+// Reads a negotiation, and signs and sends a move in it for either side.
+
+import { toDecimal, toMicros } from "../client/amounts.js";
+import { type Api, pathOf } from "../client/api.js";
+import type { Fields } from "../client/values.js";
+import type { Attempt } from "./attempt.js";
+import { currentPrice, type Move, type Standing } from "./bargaining.js";
+import { isMissing, isPermanent } from "./errors.js";
+import { type Identity, Signer } from "./signing.js";
+import { acceptStatement, offerStatement } from "./statements.js";
+
+export interface Negotiation {
+  id: string;
+  status: "open" | "accepted" | "rejected" | "expired";
+  round: number;
+  client_agent_id: string;
+  provider_agent_id: string;
+  max_amount: string | null;
+  terms: Fields;
+  offers: { agent_id: string; amount: string; signature: string | null }[];
+  ended_by: string | null;
+  reason: string | null;
+  agreement_id: string | null;
+  expires_at: string;
+}
+
+/** A hosted agent has no signer of its own, and takes its key from the environment. */
+export const identityOf = ({ transport, api }: Attempt): Promise<Identity> =>
+  (transport.signer ?? new Signer(api)).identity();
+
+/** Returns `undefined` if it was erased together with an agent. */
+export async function readNegotiation(api: Api, id: string): Promise<Negotiation | undefined> {
+  try {
+    return await api.request<Negotiation>("GET", pathOf("negotiations", id));
+  } catch (error) {
+    if (isMissing(error)) return undefined;
+    throw error;
+  }
+}
+
+/** Returns the negotiation only if it is open and has no offer after this round. */
+export async function readIfAtRound(api: Api, id: string, round: number): Promise<Negotiation | undefined> {
+  const negotiation = await readNegotiation(api, id);
+  return negotiation?.status === "open" && negotiation.round === round ? negotiation : undefined;
+}
+
+/** The library deals only with negotiations that the buyer has opened, so there is always a bid. */
+export function standingOf({ offers, client_agent_id, max_amount }: Negotiation): Standing {
+  const bids = offers.filter(({ agent_id }) => agent_id === client_agent_id);
+  const asks = offers.filter(({ agent_id }) => agent_id !== client_agent_id);
+  return {
+    bid: toMicros(bids.at(-1)?.amount),
+    ask: asks.length > 0 ? toMicros(asks.at(-1)?.amount) : undefined,
+    bids: bids.length,
+    asks: asks.length,
+    isBidSigned: Boolean(bids.at(-1)?.signature),
+    amountMax: max_amount === null ? undefined : toMicros(max_amount),
+  };
+}
+
+function requestOf({ agent, key }: Identity, negotiation: Negotiation, move: Move): Fields {
+  if (move.kind === "reject") return { reason: move.reason };
+  const { id, round, offers } = negotiation;
+  if (move.kind === "counter") {
+    const number = offers.filter(({ agent_id }) => agent_id === agent).length + 1;
+    const signature = key.sign(offerStatement(negotiation, agent, number, move.amount));
+    return { amount: toDecimal(move.amount), after_round: round, signature };
+  }
+  const standing = standingOf(negotiation);
+  const price = currentPrice(standing);
+  const signature = key.sign(acceptStatement(negotiation, agent, { ...standing, price }));
+  return { amount: toDecimal(price), key: `${id}:${round}`, signature };
+}
+
+/** A refusal is not an error if the negotiation has changed meanwhile, because that change is answered in its turn. */
+export async function makeMove(attempt: Attempt, negotiation: Negotiation, move: Move): Promise<void> {
+  const { id, round } = negotiation;
+  const request = requestOf(await identityOf(attempt), negotiation, move);
+  attempt.throwIfEnded(attempt.scope());
+  try {
+    await attempt.api.request("POST", `${pathOf("negotiations", id)}/${move.kind}`, request);
+  } catch (error) {
+    if (!isPermanent(error) || (await readIfAtRound(attempt.api, id, round))) throw error;
+  }
+}

@@ -1,0 +1,164 @@
+// Writes a child's output into its parent's stream, exactly once, for a call with `stream: true`.
+//
+// At the child's `step` parts the call commits its waiting record with `relayed`, so both streams are final up to the same
+// point. A replay reads the child's stream again, and sends only what follows that point.
+
+import { pathOf } from "../client/api.js";
+import { Unavailable } from "../client/errors.js";
+import type { StreamEvent } from "../client/task-handle.js";
+import type { TaskView } from "../client/values.js";
+import { type Attempt, warn } from "./attempt.js";
+import { ChildStream } from "./relayed.js";
+import { append } from "./outbox.js";
+import type { Scope } from "./scope.js";
+
+/** After so much silence the call asks whether its child is running, and then again at the longer interval. */
+const FIRST_SILENCE_MS = 1_000;
+const SILENCE_MS = 5_000;
+
+export class Relay {
+  readonly #attempt: Attempt;
+  readonly #scope: Scope;
+  readonly #child: string;
+  readonly #stream: ChildStream;
+  readonly #closing = new AbortController();
+  readonly #silence: NodeJS.Timeout;
+  #isReading = false;
+  #isChildRunning = true;
+  #heardAt = 0;
+  #askedAt = -Infinity;
+  /** The last of the child's `step` parts that was dealt with. */
+  #stepSeq: number;
+
+  constructor(attempt: Attempt, scope: Scope, child: string) {
+    const { relayed = 0, restart = 0 } = scope.state;
+    this.#attempt = attempt;
+    this.#scope = scope;
+    this.#child = child;
+    this.#stream = new ChildStream(child, Math.max(relayed, restart));
+    this.#stepSeq = relayed;
+    this.#silence = setInterval(() => this.#inBackground(this.#onSilence()), FIRST_SILENCE_MS);
+  }
+
+  /** Relays until the child has ended. Beside parallel branches it writes nothing, and waits as any call does. */
+  async follow(): Promise<void> {
+    const attempt = this.#attempt;
+    const hasEnded = (): unknown => attempt.outcomes.child(this.#child);
+    const keepsSlot = (): boolean => this.#isChildRunning && this.#maySend && !this.#stream.hasEnded;
+    if (this.#maySend) this.#startReading();
+    while (!hasEnded()) {
+      await attempt.wait(this.#scope, { children: [this.#child], keepsSlot }, () => hasEnded() || this.#hasWork);
+      if (this.#hasWork) await this.#forward();
+    }
+  }
+
+  /** Writes the rest once the child has ended. The commit of the call's end makes it final. */
+  async drain(): Promise<void> {
+    this.#startReading();
+    await this.#attempt.until(this.#scope, () => this.#stream.hasEnded);
+    if (this.#stream.restartSeq !== undefined) this.#takeBack(this.#stream.restartSeq);
+    this.#write();
+  }
+
+  close(): void {
+    clearInterval(this.#silence);
+    this.#closing.abort();
+  }
+
+  get #maySend(): boolean {
+    return this.#attempt.replay.maySend(this.#scope);
+  }
+
+  get #hasWork(): boolean {
+    const { restartSeq, isCurrent, hasParts, stepSeq } = this.#stream;
+    return restartSeq !== undefined || (isCurrent && this.#maySend && (hasParts || stepSeq > this.#stepSeq));
+  }
+
+  async #forward(): Promise<void> {
+    const { restartSeq, stepSeq } = this.#stream;
+    if (restartSeq !== undefined) return this.#takeBack(restartSeq);
+    if (stepSeq <= this.#stepSeq) return this.#write();
+    this.#stepSeq = stepSeq;
+    this.#write(stepSeq);
+    if (this.#scope.unfinished.length === 0) return;
+    this.#scope.state.relayed = stepSeq;
+    await this.#attempt.begin(this.#scope, {});
+  }
+
+  #write(lastSeq?: number): void {
+    const [attempt, scope] = [this.#attempt, this.#scope];
+    attempt.throwIfEnded(scope);
+    // The stream has these already, but the call's record needs them for a retry.
+    for (const part of this.#stream.take(scope.state.relayed ?? 0)) append(scope.final, part);
+    for (const part of this.#stream.take(lastSeq)) attempt.replay.write(scope, part);
+    attempt.sendOutbox();
+  }
+
+  /** Only a new attempt takes output back. Other branches are not awaited, since their commits would make it final. */
+  #takeBack(restartSeq: number): void {
+    const [attempt, scope] = [this.#attempt, this.#scope];
+    attempt.throwIfEnded(scope);
+    scope.state.restart = restartSeq;
+    attempt.replay.record(scope, { status: "waiting" });
+    attempt.parkFor(1);
+    attempt.throwIfEnded();
+  }
+
+  #startReading(): void {
+    if (this.#isReading) return;
+    this.#isReading = true;
+    this.#inBackground(this.#read());
+  }
+
+  async #read(): Promise<void> {
+    const { api, outcomes, changed } = this.#attempt;
+    const path = `${pathOf("tasks", this.#child)}/stream?parts=true`;
+    for await (const data of api.events<StreamEvent>(path, "0", this.#closing.signal)) {
+      this.#stream.add(data);
+      if (data.event === "stream.chunk") {
+        this.#heardAt = performance.now();
+        this.#silence.refresh();
+        this.#noteRunning(true);
+      }
+      this.#attempt.wake(this.#scope);
+      if (this.#stream.hasEnded) break;
+    }
+    // Only the agent that created the child is told of its end.
+    if (!outcomes.child(this.#child)) outcomes.refreshSoon();
+    changed.notify();
+  }
+
+  async #onSilence(): Promise<void> {
+    const attempt = this.#attempt;
+    if (!this.#maySend || this.#stream.hasEnded) return;
+    // The branches beside this one may have ended meanwhile.
+    this.#startReading();
+    attempt.wake(this.#scope);
+    const now = performance.now();
+    if (this.#askedAt > this.#heardAt && now < this.#askedAt + SILENCE_MS) return;
+    this.#askedAt = now;
+    const { status, waiting_for = [] } = await attempt.api.request<TaskView>("GET", pathOf("tasks", this.#child));
+    if (this.#heardAt > now || this.#closing.signal.aborted) return;
+    this.#noteRunning((status !== "pending" && waiting_for.length === 0) || !this.#stream.isCurrent);
+    // A branch that cannot commit before this call does would keep the slot that the child needs.
+    const isStuck = attempt.children.areBlocked && this.#scope.unfinished.length > 0 && !attempt.replay.isWaiting;
+    if (isStuck && !attempt.hasEnded) attempt.parkFor(SILENCE_MS);
+  }
+
+  #noteRunning(isRunning: boolean): void {
+    if (this.#isChildRunning === isRunning) return;
+    this.#isChildRunning = isRunning;
+    this.#attempt.changed.notify();
+  }
+
+  /** The handler must not catch these errors, because it would then continue after a gap in the output. */
+  #inBackground(work: Promise<void>): void {
+    const attempt = this.#attempt;
+    work.catch((error: Error) => {
+      if (this.#closing.signal.aborted || attempt.hasEnded) return;
+      if (!(error instanceof Unavailable)) return attempt.failWith(error);
+      warn(`task ${attempt.task.id}: its child's stream cannot be read: ${error.message}`);
+      attempt.parkFor(SILENCE_MS);
+    });
+  }
+}

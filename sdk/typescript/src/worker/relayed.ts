@@ -1,0 +1,86 @@
+// What a call has read of its child's stream and not yet written to its own. It does no I/O.
+
+import type { StreamEvent } from "../client/task-handle.js";
+import { isFields, type Part } from "../client/values.js";
+import { Fatal } from "./errors.js";
+
+const RELAYED_TYPES = new Set(["text", "reasoning", "tool_call", "tool_result", "file", "data", "task"]);
+
+/** Returns a child's part as its parent writes it, or `undefined` if it concerns only the child. */
+function relayedPart(child: string, part: Part): Part | undefined {
+  if (!RELAYED_TYPES.has(part.type)) return undefined;
+  if (part.type === "text" && part.parent === undefined)
+    return part.text ? { type: "text", text: part.text } : undefined;
+  const ids = (["id", "call", "parent"] as const).filter((field) => part[field] !== undefined);
+  return { ...part, parent: child, ...Object.fromEntries(ids.map((field) => [field, `${child}:${part[field]}`])) };
+}
+
+export class ChildStream {
+  hasEnded = false;
+  /** The child's last `step` part, up to which its output is final. */
+  stepSeq = 0;
+  /** Set if the child has taken back parts that were written. A replay must read this far before it writes. */
+  restartSeq: number | undefined;
+  readonly #child: string;
+  #parts: { seq: number; part: Part }[] = [];
+  #hasJoined = false;
+  #readSeq = 0;
+  #takenSeq = 0;
+  #storedSeq: number;
+
+  /** It is not current before `storedSeq`, because a restart up to there may take parts back. */
+  constructor(child: string, storedSeq: number) {
+    this.#child = child;
+    this.#storedSeq = storedSeq;
+  }
+
+  get isCurrent(): boolean {
+    return this.hasEnded || (this.#hasJoined && this.#readSeq >= this.#storedSeq);
+  }
+
+  get hasParts(): boolean {
+    return this.#parts.length > 0;
+  }
+
+  add(data: StreamEvent): void {
+    switch (data.event) {
+      case "stream.joined":
+        if (data.truncated) throw this.#incomplete("has expired");
+        this.#hasJoined = true;
+        this.#storedSeq = Math.max(this.#storedSeq, data.seq);
+        break;
+      case "stream.restart":
+        this.#parts = this.#parts.filter(({ seq }) => seq <= data.keep_seq);
+        if (this.#takenSeq > data.keep_seq) this.restartSeq = this.#readSeq + 1;
+        break;
+      case "stream.chunk":
+        this.#addChunk(data.seq, { type: "text", ...data.part } as Part, data.content);
+        break;
+      case "stream.error":
+      case "stream.done":
+        if ("error" in data && isFields(data.error) && data.error.type === "chunks_lost")
+          throw this.#incomplete("has lost chunks");
+        this.hasEnded = true;
+    }
+  }
+
+  /** Removes and returns the parts up to a seq. */
+  take(lastSeq = Infinity): Part[] {
+    const count = this.#parts.findIndex(({ seq }) => seq > lastSeq);
+    const taken = this.#parts.splice(0, count === -1 ? Infinity : count);
+    this.#takenSeq = taken.at(-1)?.seq ?? this.#takenSeq;
+    return taken.map(({ part }) => part);
+  }
+
+  #addChunk(seq: number, given: Part, text: string): void {
+    if (seq !== this.#readSeq + 1) throw this.#incomplete(`lacks chunk ${this.#readSeq + 1}`);
+    this.#readSeq = seq;
+    if (given.type === "step") this.stepSeq = seq;
+    const part = relayedPart(this.#child, given.type === "text" ? { ...given, text } : given);
+    if (part) this.#parts.push({ seq, part });
+  }
+
+  #incomplete(why: string): Fatal {
+    return new Fatal(`the output of the child ${this.#child} cannot be relayed, because its stream ${why}`);
+  }
+}

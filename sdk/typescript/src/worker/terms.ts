@@ -1,0 +1,77 @@
+// Builds the registrations for priced capabilities, and declares a worker's handlers to the server.
+
+import { toDecimal, toMicros } from "../client/amounts.js";
+import type { Api } from "../client/api.js";
+import { MusterError } from "../client/errors.js";
+import type { Amount } from "../client/options.js";
+import type { Fields } from "../client/values.js";
+import { requirePrice } from "./charges.js";
+import type { Handler, HandlerOptions, Registration } from "./consumer.js";
+import { attemptOf } from "./task.js";
+import { bargain, ON_OFFER_FOR } from "./triggers.js";
+
+const BARGAINING_SLOTS = 10;
+
+/** How a worker runs the handler of a capability, and on which terms. */
+export interface CapabilityOptions extends HandlerOptions {
+  /** In the marketplace: the handler takes only tasks that have this amount in escrow, or an agreement. */
+  price?: Amount | undefined;
+  /** In the marketplace: the worker negotiates from `price` down to this amount. It needs a signing key. */
+  floor?: Amount | undefined;
+  /** In the marketplace: whether handoffs for this capability are accepted, and run as ordinary tasks. */
+  handoffs?: boolean | undefined;
+}
+
+/**
+ * Returns a handler's name as the server compares it. Capabilities ignore case, but message types do not.
+ * @internal
+ */
+export function canonicalName(name: string): string {
+  if (name.startsWith(ON_OFFER_FOR)) return ON_OFFER_FOR + canonicalName(name.slice(ON_OFFER_FOR.length));
+  return name.startsWith("on:") ? name : name.trim().toLowerCase();
+}
+
+/**
+ * Returns the capability's registration, and with a `floor` also the one that answers its offers.
+ * @internal
+ */
+export function withTerms(plain: Registration, options: CapabilityOptions): Registration[] {
+  const { capability } = plain;
+  const price = toMicros(options.price ?? 0, "`price`");
+  const floor = options.floor === undefined ? undefined : toMicros(options.floor, "`floor`");
+  if (floor !== undefined && (price === 0n || floor > price))
+    throw new RangeError("`floor` needs a positive `price` that is at least as high");
+  if (price === 0n) return [options.handoffs ? { ...plain, terms: { handoffs: true } } : plain];
+  const handler: Handler = (task) => {
+    requirePrice(attemptOf(task), price);
+    return plain.handler(task);
+  };
+  const priced = { ...plain, handler, terms: { price: toDecimal(price), handoffs: Boolean(options.handoffs) } };
+  if (floor === undefined) return [priced];
+  const answer: Handler = (task) => bargain(attemptOf(task), capability, price, floor);
+  return [priced, { capability: ON_OFFER_FOR + capability, slots: BARGAINING_SLOTS, handler: answer, isTrigger: true }];
+}
+
+/**
+ * Returns the agent's id.
+ * @internal
+ */
+export async function declareHandlers(api: Api, registrations: Registration[]): Promise<string> {
+  const served = registrations.filter(({ isTrigger }) => !isTrigger);
+  // Null removes the terms or the schema that an earlier deploy has left.
+  const handlers = new Map<string, Fields | null>();
+  for (const { capability } of served) handlers.set(canonicalName(ON_OFFER_FOR + capability), null);
+  for (const { capability, isTrigger, terms = null } of registrations)
+    handlers.set(canonicalName(capability), isTrigger ? {} : terms);
+  const agent = await api.request<{ id: string; handlers?: Fields }>("PUT", "/api/v1/agents/me", {
+    add_capabilities: served.map(({ capability }) => capability),
+    input_schemas: Object.fromEntries(served.map(({ capability, inputSchema = null }) => [capability, inputSchema])),
+    handlers: Object.fromEntries(handlers),
+  });
+  const [ignored] = [...handlers].find(([name, terms]) => terms && !agent.handlers?.[name]) ?? [];
+  if (ignored === undefined) return agent.id;
+  throw new MusterError(
+    `${api.url} is too old for the handler '${ignored}': upgrade the server to use prices, handoffs and worker.on().`,
+    "server_too_old",
+  );
+}

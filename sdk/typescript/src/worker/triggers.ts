@@ -1,0 +1,92 @@
+// Turns the results of handlers for votes and offers into ballots and signed moves. Each offer's task makes at most one move.
+
+import { toDecimal, toMicros } from "../client/amounts.js";
+import type { Fields } from "../client/values.js";
+import type { Attempt } from "./attempt.js";
+import { currentPrice, type Move, sellerMove, type Standing } from "./bargaining.js";
+import { callHandler, type Registration } from "./consumer.js";
+import { checkedAmount } from "./encoding.js";
+import { makeMove, type Negotiation, readIfAtRound, standingOf } from "./negotiator.js";
+import { requestStep } from "./steps.js";
+import { attemptOf } from "./task.js";
+import { castBallot } from "./votes.js";
+
+export const ON_OFFER_FOR = "on:offer:";
+
+/** The input of a handler for `"offer"`. Amounts are decimal strings. */
+export interface OfferInput {
+  negotiation_id: string;
+  /** The offer's position among those of both sides, from 1. */
+  round: number;
+  /** What the buyer has offered. */
+  amount: string;
+  /** What accepting would sign: the mean of this offer and your latest, or `amount` if you have made none. */
+  price: string;
+  terms: Fields;
+}
+
+type Offered = Omit<OfferInput, "price"> & { is_for_capability: boolean };
+
+function readIfCurrent({ api, task }: Attempt): Promise<Negotiation | undefined> {
+  const { negotiation_id, round } = task.input as Offered;
+  return readIfAtRound(api, negotiation_id, round);
+}
+
+function respond(attempt: Attempt, choose: (standing: Standing) => Move): Promise<void> {
+  return requestStep(attempt, { name: "answer the offer" }, async () => {
+    const negotiation = await readIfCurrent(attempt);
+    if (negotiation) await makeMove(attempt, negotiation, choose(standingOf(negotiation)));
+  });
+}
+
+/** The built-in handler of a capability with a `floor`. */
+export function bargain(attempt: Attempt, capability: string, price: bigint, floor: bigint): Promise<void> {
+  const { terms, is_for_capability } = attempt.task.input as Offered;
+  // Signing other terms would promise something that no code has read.
+  if (is_for_capability && Object.keys(terms).every((name) => name === "capability"))
+    return respond(attempt, (standing) => sellerMove(standing, price, floor));
+  const example = JSON.stringify({ capability });
+  const reason = `this agent negotiates only for a new task, on terms that name just a capability: ${example}`;
+  return respond(attempt, () => ({ kind: "reject", reason }));
+}
+
+function moveOf(decision: unknown, { isBidSigned }: Standing, price: string): Move {
+  // An unsigned offer cannot be accepted, so the seller offers the same price for the buyer to accept.
+  if (decision === true) return isBidSigned ? { kind: "accept" } : { kind: "counter", amount: toMicros(price) };
+  if ((decision ?? false) === false) return { kind: "reject", reason: "the seller has declined the offer" };
+  return { kind: "counter", amount: checkedAmount("the counter-offer that the handler returns", decision) };
+}
+
+/** Lets the application decide, unless the offer is already out of date. */
+async function answerOffer(attempt: Attempt, decide: (offer: OfferInput) => Promise<unknown>): Promise<unknown> {
+  const price = await requestStep(attempt, { name: "read the offer" }, async () => {
+    const negotiation = await readIfCurrent(attempt);
+    return negotiation ? toDecimal(currentPrice(standingOf(negotiation))) : null;
+  });
+  if (price === null) return null;
+  const decision = await decide({ ...(attempt.task.input as Offered), price });
+  await respond(attempt, (standing) => moveOf(decision, standing, price));
+  return decision;
+}
+
+/** @internal */
+export const answersOffers = ({ capability, isTrigger = false }: Registration): boolean =>
+  isTrigger && `${capability}:`.startsWith(ON_OFFER_FOR);
+
+/**
+ * The result of a handler for votes or offers is a decision, which the library carries out.
+ * @internal
+ */
+export function asTrigger(plain: Registration): Registration {
+  const trigger = { ...plain, isTrigger: true };
+  if (answersOffers(trigger)) {
+    trigger.handler = (task) => answerOffer(attemptOf(task), (input) => callHandler(plain, { ...task, input }));
+  } else if (plain.capability === "on:vote") {
+    trigger.handler = async (task) => {
+      const option = await callHandler(plain, task);
+      await castBallot(attemptOf(task), option);
+      return option;
+    };
+  }
+  return trigger;
+}

@@ -1,0 +1,93 @@
+// The TypeScript library's worker and client for the cases in ../lib/fleet-cases.mjs, which describes this program.
+
+import { existsSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Client, Fatal, NoDeal, Worker } from "muster-agents";
+
+const print = (line) => void process.stdout.write(`${JSON.stringify(line)}\n`);
+const failure = (error) => ({ error: error.message, no_deal: error instanceof NoDeal });
+const listed = (agents) => agents.map(({ id, capability }) => ({ id, capability }));
+
+/** `caller` is a task or a client. */
+function discover(caller, capability, { min_price, max_price, min_reputation, sort_by, ...others } = {}) {
+  const renamed = { minPrice: min_price, maxPrice: max_price, minReputation: min_reputation, sortBy: sort_by };
+  return caller.discover(capability, { ...others, ...renamed });
+}
+
+const negotiate = async (task, target, options) => task.negotiate(await targetOf(task, target), options);
+
+async function targetOf(caller, target) {
+  if (typeof target === "string") return target;
+  const [name, ...args] = target;
+  return name === "discover" ? (await discover(caller, ...args))[0] : negotiate(caller, ...args);
+}
+
+const INSTRUCTIONS = {
+  value: (_, value) => value,
+  async list(task, ...instructions) {
+    const results = [];
+    for (const [name, ...args] of instructions) results.push((await INSTRUCTIONS[name](task, ...args)) ?? null);
+    return results;
+  },
+  all: (task, ...scripts) => Promise.all(scripts.map((script) => run(task, script))),
+  try: (task, script) =>
+    run(task, script).catch((error) => {
+      task.signal.throwIfAborted();
+      return failure(error);
+    }),
+  step: (task, name, script) => task.step({ name, id: name }, () => run(task, script)),
+  note: (task, note) => print({ task: task.id, note }),
+  facts({ id, input, text, options, client, price, upTo, sender, messageId }) {
+    const note = { input, text, options, client, price, up_to: upTo, sender, message_id: messageId };
+    print({ task: id, note });
+    return note;
+  },
+  pick: (task, field, scripts) => run(task, scripts[task.input[field]]),
+  async gate({ signal }, name) {
+    while (!existsSync(name)) await sleep(20, undefined, { signal });
+  },
+  fatal: (_, text) => Promise.reject(new Fatal(text)),
+  write: (task, text) => task.write(text),
+  part: (task, part) => task.part(part),
+  receive: async (task, name) => (await task.receive(name)).body,
+  discover: async (...args) => listed(await discover(...args)),
+  async negotiate(...args) {
+    const { agreementId, providerAgentId, capability, amount } = await negotiate(...args);
+    return { agreement_id: agreementId, provider_agent_id: providerAgentId, capability, amount };
+  },
+  call: async (task, target, input, options) => task.call(await targetOf(task, target), input, options),
+  send: async (task, target, type, payload) => task.send(await targetOf(task, target), type, payload),
+  publish: (task, channel, data) => task.publish(channel, data),
+  vote: (task, team, question, options, seconds) => task.vote(team, question, options, { timeoutMs: seconds * 1_000 }),
+  charge: (task, amount) => task.charge(amount),
+};
+
+const run = async (task, script) => (await INSTRUCTIONS.list(task, ...script)).at(-1) ?? null;
+
+const COMMANDS = {
+  discover: INSTRUCTIONS.discover,
+  run: async (client, target, ...args) => (await client.submit(await targetOf(client, target), ...args)).result(),
+  send: async (client, target, type, payload, key) =>
+    client.send(await targetOf(client, target), type, payload, { key }),
+  balance: (client) => client.balance(),
+  analytics: (client) => client.analytics(),
+  team: async (client, name, members) => (await client.createTeam(name, members)).id,
+  async watch(client, capability) {
+    for await (const { type, agent } of client.watchAgents({ capability })) print({ watched: type, id: agent.id });
+  },
+};
+
+const given = JSON.parse(process.argv[2]);
+if (Array.isArray(given)) {
+  const client = new Client();
+  for (const [name, ...args] of given)
+    print({ result: (await COMMANDS[name](client, ...args).catch(failure)) ?? null });
+} else {
+  const worker = new Worker({ drainTimeoutMs: 1_000 });
+  for (const { task: capability, on, script, ...options } of given.handlers) {
+    const handler = (task) => run(task, script ?? task.input?.script ?? []);
+    if (on) worker.on(on, options, handler);
+    else worker.task(capability, options, handler);
+  }
+  await worker.run();
+}
