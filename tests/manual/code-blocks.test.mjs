@@ -13,6 +13,7 @@ const EXAMPLES = "tests/manual/examples.test.mjs";
 const TUTORIAL = "tests/manual/tutorial.test.mjs";
 const HOSTED = "tests/hosted/package.test.mjs";
 const REALTIME = "tests/manual/realtime.test.mjs";
+const FLEET = "tests/manual/fleet.test.mjs";
 const FRONT_ENDS = "tests/front-ends/pages.test.mjs";
 const DOORS = "tests/doors/example.test.mjs";
 const VECTORS = [
@@ -61,6 +62,14 @@ const CLAIMS = {
     ["ag-ui", "a2a", "openai", "responses", "mcp"].map((door) => [`docs/doors/${door}.md`, [["", "js", DOORS]]]),
   ),
   "docs/files.md": [["Read and write a file", "python python", "tests/manual/files.test.mjs"]],
+  "docs/fleet.md": [
+    ["", "sh", "tests/examples/fleet.test.mjs"],
+    ["Sell and buy work", "python python", FLEET],
+    ["How a price is agreed", "python", FLEET],
+    ["Pay for what was used", "python python python", FLEET],
+    ["Send messages", "python js", FLEET],
+    ["Vote in a team", "python python python js", FLEET],
+  ],
   "docs/projects.md": [["Bindings", "js", "tests/projects/site.test.mjs"]],
   "docs/react.md": ["The client", "A chat", "The user's conversations", "A task and its children"].map((heading) => [
     heading,
@@ -120,7 +129,10 @@ const CLAIMS = {
     ["Two-way streams", "js", "tests/phoenix/rejoining.test.mjs"],
   ],
   "docs/tasks.md": [["Try it", "sh", EXAMPLES]],
-  "docs/testing.md": [["A first test", "python js", PACKAGES]],
+  "docs/testing.md": [
+    ["A first test", "python js", PACKAGES],
+    ["Agents that hire and pay", "python", "tests/libraries/programs/test_kit_market.py"],
+  ],
   "docs/typed-tasks.md": [
     ["Python", "python", "tests/libraries/typed.test.mjs"],
     ["TypeScript", "js", "tests/libraries/typed.test.mjs"],
