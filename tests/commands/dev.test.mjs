@@ -6,6 +6,7 @@ import path from "node:path";
 import { describe, test } from "node:test";
 import { send } from "../harness/http.mjs";
 import { binary, freePort } from "../harness/server.mjs";
+import { Signer } from "../harness/signer.mjs";
 import { answer, onNode, Project } from "../libraries/lib/project.mjs";
 
 const command = (project, ...args) => project.start([path.resolve(binary()), ...args]);
@@ -108,11 +109,62 @@ describe("on a node that runs", () => {
       assert.equal((await server.ok("GET", "/api/v1/agents/me", { key })).owner_user_id, other.id);
   });
 
+  test("init writes a signing key, unless the file or the shell has one, or the agent has a public key", async (t) => {
+    const project = await open(t);
+    const { server, owner, env } = project;
+    const [file, assignment] = [project.home.file(".env"), /^MUSTER_SIGNING_KEY=(.*)\n/m];
+    const seed = async () => assignment.exec(await readFile(file, "utf8"))?.[1];
+    const forget = async () => writeFile(file, (await readFile(file, "utf8")).replace(assignment, ""));
+    const args = [path.resolve(binary()), "init", "--url", server.url, "--token", owner.token];
+    const init = async (shell) => (await project.start(args, shell).succeeds()).out;
+    const first = await seed();
+    assert.match(first, /^[A-Za-z0-9+/]{43}=$/);
+    assert.match(await init(), /MUSTER_SIGNING_KEY: kept/);
+    assert.equal(await seed(), first);
+    await forget();
+    assert.match(await init({ MUSTER_SIGNING_KEY: first }), /not written, because this shell has one/);
+    assert.match(await init(), /MUSTER_SIGNING_KEY: new/);
+    assert.notEqual((await seed()) ?? first, first);
+    await forget();
+    await server.ok("PUT", "/api/v1/agents/me/public_key", {
+      key: env.MUSTER_KEY,
+      body: { public_key: new Signer().publicKey },
+    });
+    assert.match(await init(), /not written, because the workers' agent already has a public key/);
+    assert.equal(await seed(), undefined);
+  });
+
+  test("init lets the workers publish, also in an older project, and leaves them in another app", async (t) => {
+    const project = await Project.empty(t);
+    const { server } = await open(t);
+    const token = server.adminToken;
+    const init = () => command(project, "init", "--url", server.url, "--token", token).succeeds();
+    await init();
+    const key = (await project.readEnv()).env.MUSTER_KEY;
+    const publish = async () =>
+      (await server.request("POST", "/v1/channels/news/publish", { token: key, body: { data: 1 } })).status;
+    assert.equal(await publish(), 200);
+    const workers = await server.ok("GET", "/api/v1/agents/me", { key });
+    const appOfWorkers = async () =>
+      (await server.ok("GET", "/api/v1/apps", { token })).find(({ agents }) => agents.includes(workers.id));
+    const app = await appOfWorkers();
+    const unbind = () =>
+      server.ok("PATCH", `/api/v1/apps/${app.id}`, { token, body: { agents: [app.end_users.agent_id] } });
+    await unbind();
+    assert.equal(await publish(), 401);
+    await init();
+    assert.deepEqual([await publish(), (await appOfWorkers()).agents.length], [200, 2]);
+    await unbind();
+    const headers = { "x-user-id": workers.owner_user_id };
+    await server.ok("POST", "/api/v1/apps", { token, headers, body: { name: "own", agents: [workers.id] } });
+    assert.deepEqual([(await init()).err, (await appOfWorkers()).name], ["", "own"]);
+  });
+
   test("init keeps the links, owner, mode and encoding of .env", async (t) => {
     const project = await open(t);
     const { server, owner, env } = project;
     const [file, shared, otherName] = [".env", "shared", "other name"].map((name) => project.home.file(name));
-    const keys = `MUSTER_KEY=${env.MUSTER_KEY}\nMUSTER_CLIENT_KEY=${env.MUSTER_CLIENT_KEY}`;
+    const keys = `MUSTER_KEY=${env.MUSTER_KEY}\nMUSTER_CLIENT_KEY=${env.MUSTER_CLIENT_KEY}\nMUSTER_SIGNING_KEY=own`;
     const assignment = (url) => `MUSTER_URL="${url}" # für uns\n`;
     await writeFile(shared, "");
     await chmod(shared, 0o640);

@@ -57,7 +57,7 @@ onNode("fleet commands", [], (world) => {
     assert.deepEqual(await ids(["tasks", "--status", "In-Progress"]), []);
     const stranger = await world.server.user();
     for (const [list, row] of Object.entries({
-      agents: /Client +active +yes +\d+s +\d +0 +0 +code$/m,
+      agents: /Client +active +yes +\d+s +\d +0 +0 +2\.5 +[\d.]+ +code$/m,
       tasks: /pending +code +Client +Provider +\d+s +- +0 +-$/m,
       connections: new RegExp(`Client .*127\\.0\\.0\\.1.* agent:${client.id}$`, "m"),
       messages: /Provider +Client +note +\w+ +0 +\d+s/,

@@ -14,6 +14,7 @@ import { act, Chat } from "../harness/conversations.mjs";
 import { eventfulTurn } from "../harness/eventful.mjs";
 import { Files, partFor } from "../harness/files.mjs";
 import { Hosting } from "../harness/hosting.mjs";
+import { money, openChannel } from "../harness/money.mjs";
 import { onNode } from "../harness/node.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { Schedules } from "../harness/schedules.mjs";
@@ -243,6 +244,23 @@ onNode("the console", HASTY, (world) => {
     await press(page, "Go");
     await page.getByRole("alert").getByText("Origin").waitFor();
     assert.equal((await list(server, fleet.user, "tasks", { q: fleet.running.id }))[0].status, "in_progress");
+  });
+
+  test("a dispute is read and resolved", async (t) => {
+    const pair = await openChannel(server);
+    const side = await pair.joinAs(world.connections, pair.b);
+    await side.ask("dispute", { reason: "The last chapter is unpaid", evidence: { invoice: 7 } });
+    const page = await asOperator(t);
+    await page.goto(`payment-channels?q=${pair.id}`);
+    await page.getByText("Evidence").click();
+    await row(page, "The last chapter is unpaid").getByText('{"invoice":7}').waitFor();
+    await assertAccessible(page);
+    await page.getByLabel("A gets").fill("7.50");
+    await page.getByLabel("B gets").fill("12.50");
+    await picture(page, "dispute");
+    await press(page, "Resolve");
+    await row(page, "closed").waitFor();
+    assert.deepEqual(await money(server, pair.b), ["102.5", "0"]);
   });
 });
 

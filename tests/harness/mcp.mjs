@@ -222,6 +222,10 @@ export const TOOLS = [
   "update_conversation",
   "stop_conversation",
   "delete_conversation",
+  "send_message",
+  "wait_messages",
+  "acknowledge_message",
+  "reject_message",
 ].sort();
 
 /** A suite with a node of its own; after each test what it opened is closed, and the node must be well. */

@@ -6,11 +6,11 @@ use muster_agents::http_client::read_data;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
-use super::{RunError, Server, output, print, segment, show};
+use super::{RunError, Server, output, print, segment, send, show};
 
 #[derive(Subcommand)]
 pub(super) enum ActionCommand {
-    /// Redeliver a dead letter.
+    /// Send a message, or redeliver a dead letter.
     #[command(subcommand)]
     Message(MessageCommand),
     /// Close a connection.
@@ -44,6 +44,8 @@ pub(super) enum EndUserCommand {
 
 #[derive(Subcommand)]
 pub(super) enum MessageCommand {
+    /// Send a message to an agent, as the agent of MUSTER_CLIENT_KEY.
+    Send(send::Arguments),
     /// Queue a dead letter again.
     Redeliver {
         /// Id of the message.
@@ -127,6 +129,7 @@ pub(super) async fn run(command: ActionCommand) -> Result<(), RunError> {
             let acting = agent.as_deref().map(|agent| ("x-agent-id", agent.trim()));
             return erase(&server, "external-clients", &name, acting.as_slice()).await;
         }
+        ActionCommand::Message(MessageCommand::Send(arguments)) => return send::run(arguments).await,
         ActionCommand::Message(MessageCommand::Redeliver { id, server }) => {
             (server, Method::POST, format!("/api/v1/admin/messages/{}/redeliver", segment(&id)), None)
         }

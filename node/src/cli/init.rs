@@ -1,7 +1,10 @@
 //! `muster init`: makes what a project needs on a node, and writes its keys to `./.env`. It makes nothing twice.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use http::Method;
 use muster_agents::http_client::{HttpClient, RequestError};
+use muster_platform::system_clock;
 use serde_json::{Value, json};
 
 use super::env_file::{self, EnvFile};
@@ -15,7 +18,9 @@ const USERS: &str = "/api/v1/admin/users";
 const AGENTS: &str = "/api/v1/agents";
 const APPS: &str = "/api/v1/apps";
 const URL: &str = "MUSTER_URL";
-const KEYS: [(&str, &str); 2] = [("MUSTER_KEY", "workers"), ("MUSTER_CLIENT_KEY", "callers")];
+const WORKERS_KEY: &str = "MUSTER_KEY";
+const SIGNING_KEY: &str = "MUSTER_SIGNING_KEY";
+const KEYS: [(&str, &str); 2] = [(WORKERS_KEY, "workers"), ("MUSTER_CLIENT_KEY", "callers")];
 
 /// Which of the working keys in `./.env` stay.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -83,17 +88,75 @@ pub(super) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
     // Issuing keys takes a while, in which somebody may have saved the file.
     file = EnvFile::read()?;
     file.set(&variables)?;
+    let key = file.value(WORKERS_KEY).and_then(bare_token).unwrap_or_default();
+    let workers = client.with_token(&key).send(Method::GET, "/api/v1/agents/me", None).await?;
+    // Only `task.publish` needs this, so a token that cannot change the app does not stop a project from starting.
+    if let Err(error) = bind_to_app(client, &workers).await {
+        output::note(&format!(
+            "The workers cannot publish, because their agent was not bound to the app {NAME}: {error}"
+        ));
+    }
+    file = EnvFile::read()?;
+    let obstacle = obstacle_to_signing_key(&file, &workers)?;
+    if obstacle.is_none() {
+        file.set(&[(SIGNING_KEY, STANDARD.encode(system_clock::environment().random::<32>()))])?;
+    }
+    report.push(format!("{SIGNING_KEY}: {}", obstacle.unwrap_or("new")));
     note_overrides(&file)?;
-    if !missing.is_empty() && env_file::is_readable_by_all() {
+    if (!missing.is_empty() || obstacle.is_none()) && env_file::is_readable_by_all() {
         output::note("Every user of this machine can read the keys in ./.env: run `chmod o-r .env`.");
     }
     report.push("These are in ./.env; keep that file out of git.".to_owned());
     Ok(report.join("\n"))
 }
 
+/// Why no signing key is written, if there is a reason. The libraries register the public key when they first need it.
+fn obstacle_to_signing_key(file: &EnvFile, workers: &Value) -> Result<Option<&'static str>, RunError> {
+    Ok(if file.value(SIGNING_KEY).is_some() {
+        Some("kept")
+    } else if config::environment()?.iter().any(|(name, value)| name == SIGNING_KEY && !value.is_empty()) {
+        Some("not written, because this shell has one")
+    } else if !workers["public_key"].is_null() {
+        Some(
+            "not written, because the workers' agent already has a public key; to negotiate, add its private key",
+        )
+    } else if env_file::require_writable().is_err() {
+        Some("not written, because ./.env is read-only")
+    } else {
+        None
+    })
+}
+
+/// Lets the workers publish to the app's channels. An agent that was made by hand, or has an app, stays as it is.
+async fn bind_to_app(client: &HttpClient, workers: &Value) -> Result<(), RequestError> {
+    let (id, owner) = (&workers["id"], &workers["owner_user_id"]);
+    if workers["did"] != did_of("workers", &text(owner)) {
+        return Ok(());
+    }
+    let apps = lists::fetch_from(client, APPS, "", usize::MAX).await?.rows;
+    let agents_of = |app: &Value| app["agents"].as_array().cloned().unwrap_or_default();
+    if apps.iter().any(|app| agents_of(app).contains(id)) {
+        return Ok(());
+    }
+    if let Some(app) = apps.iter().rfind(|app| app["name"] == NAME && app["owner_user_id"] == *owner) {
+        let mut agents = agents_of(app);
+        agents.push(id.clone());
+        client
+            .send(Method::PATCH, &format!("{APPS}/{}", text(&app["id"])), Some(&json!({ "agents": agents })))
+            .await?;
+    }
+    Ok(())
+}
+
+fn did_of(role: &str, owner: &str) -> String {
+    format!("did:muster:{role}-{owner}")
+}
+
 fn note_overrides(file: &EnvFile) -> Result<(), RunError> {
     for (name, exported) in config::environment()? {
-        let is_written = name == URL || KEYS.iter().any(|(variable, _)| *variable == name);
+        let is_written = name == URL
+            || name == SIGNING_KEY && file.value(SIGNING_KEY).is_some()
+            || KEYS.iter().any(|(variable, _)| *variable == name);
         if is_written && !exported.is_empty() && file.value(&name) != config::given(&exported) {
             output::note(&format!(
                 "{name} has another value in this shell, which wins over ./.env: unset it."
@@ -166,7 +229,7 @@ async fn issue_as_user(user: &HttpClient, wanted: &[(&str, &str)]) -> Result<Vec
 
 /// Returns the id of the user's agent in this role, and a new key of it.
 async fn agent_with_key(user: &HttpClient, role: &str, owner: &str) -> Result<(Value, String), RequestError> {
-    let did = format!("did:muster:{role}-{owner}");
+    let did = did_of(role, owner);
     if let Some(agent) = find(user, AGENTS, "did", &did).await? {
         let issued = post(user, &format!("{AGENTS}/{did}/credentials"), json!({})).await?;
         return Ok((agent["id"].clone(), text(&issued["api_key"])));

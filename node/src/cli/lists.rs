@@ -17,7 +17,7 @@ const PAGE_ROWS: usize = 100;
 
 #[derive(Subcommand)]
 pub(super) enum ListCommand {
-    /// List agents: who is online, with which capabilities and load.
+    /// List agents: who is online, with which capabilities, load, reputation and prices.
     Agents {
         /// Search by name, DID or id.
         search: Option<String>,
@@ -176,6 +176,8 @@ const AGENTS: &[Column] = &[
     ("OPEN", "/open_tasks", Text),
     ("DONE", "/tasks_completed", Text),
     ("FAILED", "/tasks_failed", Text),
+    ("REPUTATION", "/reputation", Text),
+    ("PRICE", "", With(prices)),
     ("CAPABILITIES", "/capabilities", Text),
 ];
 
@@ -254,6 +256,15 @@ pub(super) fn agent_name(agent: &Value) -> String {
     output::text(&agent[if agent["name"].is_null() { "id" } else { "name" }])
 }
 
+/// An agent's base price, followed by the prices that its capabilities have.
+fn prices(agent: &Value) -> String {
+    let handlers = agent["handlers"].as_object().into_iter().flatten();
+    let prices: Vec<String> =
+        handlers.filter_map(|(name, terms)| Some(format!("{name}={}", terms["price"].as_str()?))).collect();
+    let base = output::text(&agent["base_price"]);
+    if prices.is_empty() { base } else { format!("{base} ({})", prices.join(", ")) }
+}
+
 pub(super) fn took(ms: &Value) -> String {
     ms.as_i64().map_or_else(|| output::text(ms), report::duration)
 }
@@ -324,7 +335,7 @@ pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
         }
         _ => Vec::new(),
     };
-    let (name, columns, [search, status, capability], AgentOptions { agent, options }) = match command {
+    let (name, columns, [search, status, capability], options) = match command {
         ListCommand::Agents { search, status, capability, options } => {
             ("agents", AGENTS, [search, status, capability], AgentOptions { agent: None, options })
         }
@@ -354,12 +365,23 @@ pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
         ("q", search),
         ("status", status.map(|status| status.trim().to_lowercase().replace(['-', ' '], "_"))),
         ("capability", capability),
-        ("agent_id", agent.map(|agent| agent.to_string())),
     ];
     let filters: String =
         filters.iter().chain(&selected).map(|(name, value)| parameter(name, value.as_deref())).collect();
+    show(name, columns, filters, options).await
+}
+
+/// Prints the list at this path below `/api/v1/admin`.
+pub(super) async fn show(
+    path: &str,
+    columns: &[Column],
+    filters: String,
+    AgentOptions { agent, options }: AgentOptions,
+) -> Result<(), RunError> {
+    let name = path.rsplit('/').next().unwrap_or(path).replace('-', " ");
+    let filters = filters + &parameter("agent_id", agent.map(|agent| agent.to_string()).as_deref());
     let limit = if options.all { usize::MAX } else { options.limit as usize };
-    let Listing { rows, has_more, now } = fetch(&options.server.client()?, name, &filters, limit).await?;
+    let Listing { rows, has_more, now } = fetch(&options.server.client()?, path, &filters, limit).await?;
     if options.json {
         print(&output::json_array(rows));
     } else if rows.is_empty() {
@@ -368,7 +390,7 @@ pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
         print(&output::table(columns, &rows, now));
     }
     if has_more {
-        let is_by_age = !matches!(name, "instances" | "storage" | "rules" | "schedules" | "failures");
+        let is_by_age = !matches!(path, "instances" | "storage" | "rules" | "schedules" | "failures");
         let which = if is_by_age { "newest" } else { "first" };
         output::note(&format!("These are the {which} {limit}; --limit N or --all shows more."));
     }

@@ -5,17 +5,20 @@ mod advice;
 mod agents;
 pub mod agreement;
 mod apps;
+mod as_agent;
 pub mod backup;
 mod bench;
 mod bulk;
 mod connect;
 pub mod demo;
 mod dev;
+mod discover;
 mod doctor;
 pub mod documents;
 mod env_file;
 mod init;
 mod lists;
+mod money;
 mod notify;
 pub mod operator_token;
 mod output;
@@ -23,6 +26,7 @@ mod rules;
 mod run;
 mod run_files;
 mod schedules;
+mod send;
 mod serve;
 mod store;
 mod task;
@@ -93,6 +97,11 @@ enum Command {
     Schedule(schedules::ScheduleCommand),
     /// Add up what tasks have used, such as tokens and cost.
     Usage(usage::Arguments),
+    /// Find agents by capability, price and reputation, as the agent of MUSTER_CLIENT_KEY.
+    Discover(discover::Arguments),
+    /// Credit an account, list balances, transactions and payment channels, or resolve a dispute.
+    #[command(subcommand)]
+    Money(money::MoneyCommand),
     #[command(flatten)]
     Action(actions::ActionCommand),
     /// Check this machine and a configuration, without changing anything.
@@ -339,6 +348,8 @@ async fn execute(command: Command) -> Result<(), RunError> {
         Command::Rule(command) => Box::pin(rules::run(command)).await,
         Command::Schedule(command) => Box::pin(schedules::run(command)).await,
         Command::Usage(arguments) => Box::pin(usage::run(arguments)).await,
+        Command::Discover(arguments) => Box::pin(discover::run(arguments)).await,
+        Command::Money(command) => Box::pin(money::run(command)).await,
         Command::Action(command) => Box::pin(actions::run(command)).await,
         Command::Doctor(arguments) => Box::pin(doctor::run(arguments)).await,
         Command::Bench(arguments) => Box::pin(bench::run(arguments)).await,

@@ -82,7 +82,8 @@ pub(super) async fn run(
 /// Never returns.
 async fn hint_if_unserved(client: &Client, target: &str) {
     tokio::time::sleep(HINT_AFTER).await;
-    if client.discover(target).await.is_ok_and(|agents| agents.iter().all(|agent| agent["online"] == false)) {
+    // Agents that are online come first, so one is enough.
+    if client.agents(target).limit(1).await.is_ok_and(|best| best.iter().all(|agent| !agent.online)) {
         output::note(&format!(
             "No worker for \"{target}\" is online. The task waits for one; Ctrl-C cancels it."
         ));

@@ -2,21 +2,21 @@
 //!
 //! A name belongs to a client, so it takes that client's key, as `muster run` does. An id takes an administrator's token.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args, Subcommand};
 use http::Method;
 use muster_agents::http_client::{HttpClient, RequestError};
-use muster_agents::settings;
 use muster_protocol::base::ids::{AgentId, ScheduleId};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
+use super::as_agent::as_client;
 use super::lists::{agent_id, agent_name, tags_of};
 use super::output::Format::{Text, With};
 use super::output::{self, Column};
-use super::{RunError, Server, bare_token, length_of_time, name_and_value, print, roots};
+use super::{RunError, Server, length_of_time, name_and_value, print};
 
 #[derive(Subcommand)]
 pub(super) enum ScheduleCommand {
@@ -125,11 +125,6 @@ struct Named {
     client: HttpClient,
     name: String,
     end_user: Option<String>,
-}
-
-fn as_client(url: Option<String>, ca: Option<&Path>) -> Result<HttpClient, RunError> {
-    let (url, key) = (url.unwrap_or_else(settings::url), settings::key("MUSTER_CLIENT_KEY")?);
-    Ok(HttpClient::new(&url, bare_token(key), roots(&url, ca)?).waiting())
 }
 
 impl Named {

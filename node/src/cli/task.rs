@@ -9,7 +9,7 @@ use super::{RunError, Server, lists, output, print, task_report, watch};
 
 #[derive(Subcommand)]
 pub(super) enum TaskCommand {
-    /// Explain a task: its attempts and waits with their reasons, its steps, its children and its answer.
+    /// Explain a task: its attempts and waits with their reasons, its steps, its payments, its children and its answer.
     Show(Target),
     /// Print a task's output as it arrives, resuming after a lost connection. Fails if the task does.
     Watch {

@@ -1,4 +1,4 @@
-//! `muster task show`: a task's state, timeline, steps, children and answer as text.
+//! `muster task show`: a task's state, timeline, steps, payments, children and answer as text.
 
 use muster_protocol::base::time::Timestamp;
 use serde_json::Value;
@@ -19,6 +19,40 @@ fn scheduled_by(schedule: &Value) -> String {
         return text(schedule);
     }
     format!("{}, due at {}", text(&schedule["name"]), text(&schedule["due_at"]))
+}
+
+fn triggered_by(trigger: &Value) -> String {
+    if trigger.is_null() {
+        return text(trigger);
+    }
+    let id = trigger["message_id"].as_str().map(|id| format!(" {id}")).unwrap_or_default();
+    format!("{}{id} from {}", text(&trigger["kind"]), agent_name(&trigger["from"]))
+}
+
+/// What a task costs, who gets that, and where the money is.
+fn payment(task: &Value) -> String {
+    let payment = &task["payment"];
+    if payment.is_null() {
+        return text(payment);
+    }
+    let price =
+        payment["up_to"].as_str().map_or_else(|| text(&payment["price"]), |most| format!("up to {most}"));
+    let payee =
+        if task["provider"].is_null() { "any worker".to_owned() } else { agent_name(&task["provider"]) };
+    let agreement =
+        payment["agreement_id"].as_str().map(|id| format!(" under agreement {id}")).unwrap_or_default();
+    let parts: Vec<String> = [("paid", "paid"), ("held", "in escrow"), ("refunded", "refunded")]
+        .into_iter()
+        .filter(|(field, _)| payment[*field] != "0")
+        .map(|(field, state)| format!("{} {state}", text(&payment[field])))
+        .collect();
+    let state =
+        if payment["escrow"] == "none" { "settled outside Muster".to_owned() } else { parts.join(", ") };
+    format!("{price} from {} to {payee}{agreement}: {state}", agent_name(&task["client"]))
+}
+
+fn payment_line(child: &Value) -> String {
+    format!("{}  {}  {}", text(&child["id"]), text(&child["capability"]), payment(child))
 }
 
 fn step_line(step: &Value) -> String {
@@ -50,6 +84,10 @@ fn lists(task: &Value) -> Vec<String> {
         }
     };
     add(format!("Steps ({}):", task["step_count"]), &task["steps"], step_line);
+    let (priced, count) = (&task["priced_children"], &task["priced_child_count"]);
+    let shown = items(priced).len();
+    let part = if *count == shown { String::new() } else { format!("the newest {shown} of ") };
+    add(format!("Payments for children ({part}{count}):"), priced, payment_line);
     add("Events:".into(), &task["events"], event_line);
     add("Log:".into(), &task["logs"], log_line);
     lines
@@ -69,6 +107,8 @@ pub(super) fn render(task: &Value, now: Timestamp) -> String {
         ("Client", agent_name(&task["client"])),
         ("End user", text(&task["external_client"])),
         ("Schedule", scheduled_by(&task["schedule"])),
+        ("Trigger", triggered_by(&task["trigger"])),
+        ("Payment", payment(task)),
         ("Tags", shown_tags(&task["tags"])),
         ("Input", text(&task["preview"])),
         ("Took", took(&task["duration_ms"])),

@@ -24,7 +24,7 @@ pub(super) const PREFIX: &str = "MUSTER_";
 const OTHER_VARIABLES: [&str; 4] =
     ["MUSTER_ADMIN_TOKEN", "MUSTER_CLUSTER_SECRET", "MUSTER_CONFIG", "MUSTER_URL"];
 /// Variables of clients, scripts and balancers, which often share a shell with a node.
-const OF_CLIENTS: [&str; 9] = [
+const OF_CLIENTS: [&str; 10] = [
     "MUSTER_AGENT_ID",
     "MUSTER_API_KEY",
     "MUSTER_BIN",
@@ -32,6 +32,7 @@ const OF_CLIENTS: [&str; 9] = [
     "MUSTER_CLIENT_KEY",
     "MUSTER_KEY",
     "MUSTER_RESOLVER",
+    "MUSTER_SIGNING_KEY",
     "MUSTER_STATS",
     "MUSTER_TOKEN",
 ];

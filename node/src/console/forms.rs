@@ -23,7 +23,7 @@ use crate::rest::agents::{by_name, own_agent};
 use crate::rest::extract::{self, AgentInPath, Body, Id, Key, Operator, Pair, State, read_body};
 use crate::rest::operator::path_id;
 use crate::rest::tasks::{Role, in_role};
-use crate::rest::{apps, erasure, keys};
+use crate::rest::{apps, erasure, keys, payments};
 
 pub(super) struct Form(pub Params);
 
@@ -201,7 +201,7 @@ async fn delete(app: State, who: &Administrator, list: &str, id: &str) -> Result
     Ok(())
 }
 
-/// Changes to agents, users and their credentials.
+/// Changes to agents and users, their credentials and their money.
 async fn change_account(
     app: State,
     who: Administrator,
@@ -246,6 +246,13 @@ async fn change_account(
             let status = body(&json!({ "status": form.field("status") }))?;
             admin::set_agent_status(app, as_operator()?, AgentInPath(path_id(id)?), status).await?;
             who.audit("set agent status", &id);
+        }
+        ["payment-channels", id, "resolve"] => {
+            let operator = as_operator()?;
+            let balances =
+                body(&json!({ "balance_a": form.field("balance_a"), "balance_b": form.field("balance_b") }))?;
+            payments::resolve(app, operator, Id(path_id(id)?), Key(None), balances).await?;
+            who.audit("resolve dispute", &id);
         }
         ["users"] => {
             admin::create_user(app, as_operator()?, body(&json!({ "name": form.field("name") }))?).await?;

@@ -26,7 +26,9 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
     let by_step: Vec<String> = usage.steps.iter().map(|(name, used)| format!("{name}: {used}")).collect();
     let link = |file: &StoredFile| json!({ "link": content::file_link(app, file.id, &file.name), "media_type": file.media_type, "size": file.size });
     let files: Vec<Value> = app.core.tasks.files.of_task(id).await?.iter().map(link).collect();
-    Ok(json!({
+    let own = report.row.payment.map(|_| &report.row);
+    let payments: Vec<_> = own.into_iter().chain(report.priced_children.iter().rev()).collect();
+    let mut page = json!({
         "files": files,
         "view": "task", "title": "Task", "task": report.row, "sections": [], "schedule": report.schedule,
         "may_steer": roles.contains(&Role::Client),
@@ -45,15 +47,20 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
             ["Usage", usage.own.to_string()], ["By step", by_step.join("; ")],
             ["With its children", (usage.tree != usage.own).then(|| usage.tree.to_string())],
             ["Budget", usage.budget.as_ref().map(ToString::to_string)],
-            ["Progress", view.progress_message], ["Price", view.price], ["Agreement", view.agreement_id],
-            ["Escrow", view.price.map(|_| view.escrow)], ["Stream's node", owner.map(|node| node.name)],
+            ["Progress", view.progress_message], ["Agreement", view.agreement_id],
+            ["Stream's node", owner.map(|node| node.name)],
         ],
         "deadline_at": view.deadline_at.filter(|_| !task.status.is_final()), "retry_of": view.retry_of, "parent": view.parent_task_id,
         "documents": [
             ["Input", document(view.input)], ["Result", view.output.map(document)], ["Error", view.error.map(document)],
             ["Metadata", view.metadata.map(document)],
         ],
-    }))
+    });
+    page["trigger"] = json!(report.trigger);
+    page["payments"] = json!(payments);
+    page["other_payments"] =
+        report.priced_child_count.saturating_sub(report.priced_children.len() as u64).into();
+    Ok(page)
 }
 
 /// The periods, children and steps by their beginnings, each with its place on a common scale from 0 to 1000.

@@ -39,6 +39,17 @@ pub struct OfHiring {
     hiring_id: String,
 }
 
+#[derive(Deserialize)]
+pub struct OfMessage {
+    message_id: String,
+}
+
+impl IdField for OfMessage {
+    fn text(self) -> String {
+        self.message_id
+    }
+}
+
 impl IdField for OfTask {
     fn text(self) -> String {
         self.task_id

@@ -10,6 +10,7 @@ pub mod envelope;
 mod form;
 mod hosts;
 mod legacy;
+mod messages;
 mod queues;
 mod replay;
 mod resuming;
@@ -345,7 +346,7 @@ fn may_wait(body: &[u8]) -> bool {
         name: &'a str,
     }
     serde_json::from_slice::<Call<'_>>(body)
-        .is_ok_and(|call| ["claim_task", "wait_task"].contains(&call.params.name))
+        .is_ok_and(|call| ["claim_task", "wait_task", "wait_messages"].contains(&call.params.name))
 }
 
 fn generation_of(headers: &HeaderMap) -> McpGeneration {

@@ -95,6 +95,8 @@ pub(super) const TOOLS: &[Entry] = &[
                     "audience": { "type": "string", "description": "Who may take it: owner (default), anybody, or a team's id." },
                     "priority": { "type": "string", "enum": ["urgent", "normal", "idle"] },
                     "price": { "type": "string", "description": "What you pay for the result, such as \"2.50\"." },
+                    "up_to": { "type": "string", "description": "Instead of price: the most that the worker may charge. The rest is refunded." },
+                    "agreement_id": { "type": "string", "description": "Instead of price: a signed agreement, which sets the provider and the price." },
                     "provider_agent_id": { "type": "string", "description": "Only this agent, from discover_agents." },
                     "parent_task_id": { "type": "string", "description": "Makes it a child of a task that you work on." },
                     "idempotency_key": { "type": "string", "description": "The same key is the same task." },

@@ -27,10 +27,10 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::arguments::{ListTasks, Message, OfHiring, OfTask, id};
-use super::callers;
 use super::envelope::{Arguments, AsSent};
 use super::queues::{self, attempt};
 use super::sessions::{Opened, Session};
+use super::{callers, messages};
 use crate::admission::AnswerShare;
 use crate::app::App;
 use crate::auth::Caller;
@@ -167,14 +167,14 @@ fn hiring_arguments(more: &Value) -> Value {
     with_id("hiring_id", "Id of the hiring.", more)
 }
 
-fn with_id(name: &str, description: &str, more: &Value) -> Value {
+pub(super) fn with_id(name: &str, description: &str, more: &Value) -> Value {
     let mut properties = more.as_object().cloned().unwrap_or_default();
     properties.insert(name.into(), json!({ "type": "string", "description": description }));
     json!({ "type": "object", "required": [name], "properties": properties })
 }
 
 fn entries() -> impl Iterator<Item = &'static Entry> {
-    [TOOLS, queues::TOOLS, callers::TOOLS].into_iter().flatten()
+    [TOOLS, queues::TOOLS, callers::TOOLS, messages::TOOLS].into_iter().flatten()
 }
 
 fn tool(entry: &Entry) -> Tool {
@@ -236,7 +236,7 @@ impl AgentTools {
         let (admission, tenant) = (&self.app.admission, caller.principal.tenant);
         let written_bytes = entry.changes.then_some(arguments.len());
         let _permit = match name {
-            "claim_task" | "wait_task" | "task_emit_chunk" => None,
+            "claim_task" | "wait_task" | "wait_messages" | "task_emit_chunk" => None,
             _ => {
                 match admission
                     .store_permit(tenant, written_bytes, self.app.core.environment.monotonic_ms())
@@ -258,6 +258,9 @@ impl AgentTools {
             "add_hiring_message" => self.hiring_message(caller, arguments).await,
             _ if callers::TOOLS.iter().any(|entry| entry.name == name) => {
                 Box::pin(callers::call(&self.app, caller, name, arguments, gone)).await
+            }
+            _ if messages::TOOLS.iter().any(|entry| entry.name == name) => {
+                Box::pin(messages::call(&self.app, caller, name, arguments, gone)).await
             }
             _ => Box::pin(queues::call(&self.app, caller, name, arguments, gone)).await,
         };
@@ -377,7 +380,8 @@ impl ServerHandler for AgentTools {
         info.instructions = Some(
             "Work on the tasks you were given: list_my_tasks, emit output as you go with task_emit_chunk, then \
              complete_task or fail_task. claim_task takes one from a queue. To give work: submit_task or send_turn, \
-             then wait_task, and answer_task if it has questions."
+             then wait_task, and answer_task if it has questions. To exchange messages with other agents: \
+             send_message, and wait_messages followed by acknowledge_message."
                 .into(),
         );
         info

@@ -1,0 +1,44 @@
+//! The connection of the commands that act as the agent of `MUSTER_CLIENT_KEY`.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use muster_agents::http_client::{HttpClient, RequestError};
+use muster_agents::settings;
+
+use super::{RunError, bare_token, roots};
+
+#[derive(Args)]
+pub(super) struct AgentServer {
+    /// Address of the server. By default MUSTER_URL, from the environment or ./.env.
+    #[arg(long)]
+    url: Option<String>,
+    /// PEM file with the certificates to trust; the system's when absent.
+    #[arg(long)]
+    ca: Option<PathBuf>,
+}
+
+impl AgentServer {
+    pub(super) fn client(&self) -> Result<HttpClient, RunError> {
+        as_client(self.url.clone(), self.ca.as_deref())
+    }
+}
+
+pub(super) fn as_client(url: Option<String>, ca: Option<&Path>) -> Result<HttpClient, RunError> {
+    let (url, key) = (url.unwrap_or_else(settings::url), settings::key("MUSTER_CLIENT_KEY")?);
+    Ok(HttpClient::new(&url, bare_token(key), roots(&url, ca)?).waiting())
+}
+
+/// Replaces the usual advice, which is about `--token`.
+pub(super) fn with_advice(error: RequestError) -> RunError {
+    let advice = match &error {
+        RequestError::Refused { status: 401 | 403, .. } => {
+            "Set MUSTER_CLIENT_KEY to the key of an agent that may do this, with the needed scope."
+        }
+        RequestError::Refused { status: 404, message } if message.starts_with("NOT_FOUND") => {
+            "Check the id or DID: `muster discover` shows the agents that MUSTER_CLIENT_KEY can see."
+        }
+        _ => return error.into(),
+    };
+    format!("{error}\n{advice}").into()
+}

@@ -1,0 +1,81 @@
+//! `muster discover`: finds agents as another agent does.
+
+use clap::Args;
+use muster_protocol::base::amount::Amount;
+
+use super::as_agent::{AgentServer, with_advice};
+use super::lists::{self, Listing, parameter};
+use super::output::Format::Text;
+use super::output::{self, Column};
+use super::{RunError, print};
+
+const PATH: &str = "/api/v1/agents/discover";
+
+const COLUMNS: &[Column] = &[
+    ("ID", "/id", Text),
+    ("NAME", "/name", Text),
+    ("STATUS", "/status", Text),
+    ("PRICE", "/base_price", Text),
+    ("REPUTATION", "/reputation", Text),
+    ("DID", "/did", Text),
+    ("CAPABILITIES", "/capabilities", Text),
+];
+
+#[derive(Args)]
+pub(super) struct Arguments {
+    /// Only agents with this capability.
+    capability: Option<String>,
+    /// Only agents that are connected, even if they are busy or away.
+    #[arg(long, conflicts_with = "status")]
+    online: bool,
+    /// Only agents with this availability.
+    #[arg(long, value_parser = ["online", "offline", "busy", "away", "any"])]
+    status: Option<String>,
+    /// The lowest base price.
+    #[arg(long, value_name = "AMOUNT", value_parser = Amount::parse)]
+    min_price: Option<Amount>,
+    /// The highest base price.
+    #[arg(long, value_name = "AMOUNT", value_parser = Amount::parse)]
+    max_price: Option<Amount>,
+    /// The lowest reputation, from 0 to 5.
+    #[arg(long, value_name = "NUMBER")]
+    min_reputation: Option<f64>,
+    /// The order; agents that are online always come first.
+    #[arg(long, default_value = "reputation", value_parser = ["reputation", "price", "name"])]
+    sort_by: String,
+    /// Rows to show.
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    /// Print a JSON array.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    server: AgentServer,
+}
+
+pub(super) async fn run(arguments: Arguments) -> Result<(), RunError> {
+    let (client, limit) = (arguments.server.client()?, arguments.limit as usize);
+    let filters = [
+        ("capability", arguments.capability),
+        ("online_only", arguments.online.then(|| "true".to_owned())),
+        ("status", arguments.status),
+        ("min_price", arguments.min_price.map(|price| price.to_string())),
+        ("max_price", arguments.max_price.map(|price| price.to_string())),
+        ("min_reputation", arguments.min_reputation.map(|reputation| reputation.to_string())),
+        ("sort_by", Some(arguments.sort_by)),
+    ];
+    let filters: String = filters.iter().map(|(name, value)| parameter(name, value.as_deref())).collect();
+    let Listing { rows, has_more, now } =
+        lists::fetch_from(&client, PATH, &filters, limit).await.map_err(with_advice)?;
+    if arguments.json {
+        print(&output::json_array(rows));
+    } else if rows.is_empty() {
+        output::note("No agents match.");
+    } else {
+        print(&output::table(COLUMNS, &rows, now));
+    }
+    if has_more {
+        output::note(&format!("These are the first {limit}; --limit N shows more."));
+    }
+    Ok(())
+}

@@ -1,0 +1,190 @@
+//! `muster money`: credits accounts, lists balances, transactions and payment channels, and resolves disputes.
+
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, Subcommand};
+use http::Method;
+use muster_agents::http_client::HttpClient;
+use muster_platform::system_clock;
+use muster_protocol::base::amount::Amount;
+use muster_protocol::base::ids::AgentId;
+use serde_json::{Value, json};
+
+use super::lists::{self, AgentOptions, agent_name, parameter};
+use super::output::Format::{Age, Text, With};
+use super::output::{self, Column, printable, text};
+use super::{RunError, Server, print, segment};
+
+#[derive(Subcommand)]
+pub(super) enum MoneyCommand {
+    /// Put money into the account of an agent or a user, as the operator.
+    Credit(Credit),
+    /// List what each account can spend, and what is held for it.
+    Balances(AgentOptions),
+    /// List the ledger's entries.
+    Transactions {
+        /// Search by a reference, or by the id of a task or a payment channel.
+        search: Option<String>,
+        #[command(flatten)]
+        options: AgentOptions,
+    },
+    /// List payment channels and their disputes.
+    Channels {
+        /// pending, open, disputed, closed, expired or cancelled.
+        #[arg(long)]
+        status: Option<String>,
+        #[command(flatten)]
+        options: AgentOptions,
+    },
+    /// Pay out a disputed payment channel, as the operator; by default at the last balances that both sides signed.
+    Resolve(Resolve),
+}
+
+#[derive(Args)]
+pub(super) struct Credit {
+    /// Id or DID of the agent.
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    account: String,
+    /// A decimal amount, such as 2.50.
+    #[arg(value_parser = Amount::parse)]
+    amount: Amount,
+    /// The account is a user's id.
+    #[arg(long)]
+    user: bool,
+    /// An idempotency key, such as an invoice number: repeating the command with it credits nothing more.
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    reference: Option<String>,
+    /// Print a JSON array.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+#[derive(Args)]
+pub(super) struct Resolve {
+    /// Id of the payment channel.
+    id: String,
+    /// What agent A, the opener, gets. Agent B gets the rest.
+    #[arg(long, value_name = "AMOUNT", value_parser = Amount::parse)]
+    balance_a: Option<Amount>,
+    /// What agent B gets. Agent A gets the rest.
+    #[arg(long, value_name = "AMOUNT", value_parser = Amount::parse)]
+    balance_b: Option<Amount>,
+    /// Print a JSON array.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+const BALANCES: &[Column] = &[
+    ("ID", "/account/id", Text),
+    ("NAME", "/account/name", Text),
+    ("AVAILABLE", "/available", Text),
+    ("HELD", "/held", Text),
+    ("KIND", "/account/kind", Text),
+];
+
+const TRANSACTIONS: &[Column] = &[
+    ("ID", "/id", Text),
+    ("KIND", "/kind", Text),
+    ("AGE", "/at", Age),
+    ("REFERENCE", "/reference", Text),
+    ("POSTINGS", "/postings", With(postings)),
+];
+
+const CHANNELS: &[Column] = &[
+    ("ID", "/id", Text),
+    ("STATUS", "/status", Text),
+    ("AGENT A", "/agent_a", With(agent_name)),
+    ("BALANCE A", "/balance_a", Text),
+    ("AGENT B", "/agent_b", With(agent_name)),
+    ("BALANCE B", "/balance_b", Text),
+    ("DISPUTE", "", With(dispute)),
+];
+
+fn postings(postings: &Value) -> String {
+    let shown = postings.as_array().into_iter().flatten().map(|posting| {
+        let account = &posting["account"];
+        let name = &account[if account["name"].is_null() { "kind" } else { "name" }];
+        format!("{} {}", text(&posting["delta"]), text(name))
+    });
+    shown.collect::<Vec<_>>().join(", ")
+}
+
+fn dispute(channel: &Value) -> String {
+    let dispute = &channel["dispute"];
+    if dispute.is_null() {
+        return text(dispute);
+    }
+    let side = if dispute["agent_id"] == channel["agent_a"]["id"] { "A" } else { "B" };
+    format!("{side}: {}", text(&dispute["reason"]))
+}
+
+pub(super) async fn run(command: MoneyCommand) -> Result<(), RunError> {
+    let (path, columns, filter, options) = match command {
+        MoneyCommand::Credit(arguments) => return credit(arguments).await,
+        MoneyCommand::Resolve(arguments) => return resolve(arguments).await,
+        MoneyCommand::Balances(options) => ("ledger/balances", BALANCES, String::new(), options),
+        MoneyCommand::Transactions { search, options } => {
+            ("ledger/transactions", TRANSACTIONS, parameter("q", search.as_deref()), options)
+        }
+        MoneyCommand::Channels { status, options } => {
+            ("ledger/payment-channels", CHANNELS, parameter("status", status.as_deref()), options)
+        }
+    };
+    lists::show(path, columns, filter, options).await
+}
+
+async fn agent_id(client: &HttpClient, name: &str) -> Result<Value, RunError> {
+    if let Ok(id) = name.parse::<AgentId>() {
+        return Ok(json!(id));
+    }
+    let similar = lists::fetch(client, "agents", &parameter("q", Some(name)), usize::MAX).await?.rows;
+    match similar.iter().find(|agent| agent["did"] == name) {
+        Some(agent) => Ok(agent["id"].clone()),
+        None => Err(format!("no agent has the id or DID {name}; `muster agents` lists the ids").into()),
+    }
+}
+
+async fn credit(Credit { account, amount, user, reference, json, server }: Credit) -> Result<(), RunError> {
+    let (client, account) = (server.client()?, account.trim());
+    let reference = reference.unwrap_or_else(|| {
+        format!("credit-{:016x}", u64::from_be_bytes(system_clock::environment().random()))
+    });
+    let (field, id) =
+        if user { ("user_id", json!(account)) } else { ("agent_id", agent_id(&client, account).await?) };
+    let request = json!({ field: id, "amount": amount, "reference": reference });
+    let moved = match client.send(Method::POST, "/api/v1/admin/ledger/credit", Some(&request)).await {
+        Err(error) if error.is_transient() => {
+            let advice = format!(
+                "The credit may have been made. To make it only once, repeat it with --reference {reference}"
+            );
+            return Err(format!("{error}\n{advice}").into());
+        }
+        moved => moved?,
+    };
+    if json {
+        print(&output::json_array(vec![moved]));
+    } else {
+        let done = if moved["duplicate"] == true { "Already credited" } else { "Credited" };
+        let [available, currency] = ["available", "currency"].map(|field| text(&moved["balance"][field]));
+        print(&printable(&format!(
+            "{done} {amount} to {account}, which has {available} {currency} available"
+        )));
+    }
+    Ok(())
+}
+
+async fn resolve(Resolve { id, balance_a, balance_b, json, server }: Resolve) -> Result<(), RunError> {
+    let path = format!("/api/v1/admin/payment-channels/{}/resolve", segment(&id));
+    let request = json!({ "balance_a": balance_a, "balance_b": balance_b });
+    let channel = server.client()?.send(Method::POST, &path, Some(&request)).await?;
+    if json {
+        print(&output::json_array(vec![channel]));
+    } else {
+        let [to_a, to_b] = ["balance_a", "balance_b"].map(|field| text(&channel[field]));
+        print(&format!("Closed payment channel {}: agent A got {to_a}, and agent B got {to_b}", id.trim()));
+    }
+    Ok(())
+}

@@ -1,0 +1,150 @@
+//! The tools for messages between agents.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use muster_actors::messages::status_of;
+use muster_actors::runtime::reply::Reply;
+use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::json::Json;
+use muster_protocol::base::unknown_fields::read;
+use muster_protocol::messages::message::{Message, Verdict};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use super::arguments::{OfMessage, id};
+use super::queues::WAIT_SECONDS_MAX;
+use super::tools::{Entry, Outcome, with_id};
+use crate::app::App;
+use crate::auth::Caller;
+use crate::http::answer::Refused;
+
+const MESSAGES_DEFAULT: usize = 10;
+
+fn message_arguments(more: &Value) -> Value {
+    with_id("message_id", "The id from wait_messages.", more)
+}
+
+pub(super) const TOOLS: &[Entry] = &[
+    Entry {
+        name: "send_message",
+        description: "Put a message into another agent's mailbox, whether or not it is online. \
+                      Unlike a task, a message has no result.",
+        arguments: || {
+            json!({
+                "type": "object",
+                "required": ["to_agent_id", "type", "payload"],
+                "properties": {
+                    "to_agent_id": { "type": "string", "description": "An id from discover_agents, or a message's from_agent_id." },
+                    "type": { "type": "string", "description": "What kind of message it is, such as note." },
+                    "payload": { "type": "object", "description": "Such as {\"text\": \"hello\"}." },
+                    "dedup_key": { "type": "string", "description": "Unique key of the message, so that a retry does not send it twice." },
+                },
+            })
+        },
+        changes: true,
+    },
+    Entry {
+        name: "wait_messages",
+        description: "Read the oldest messages in your mailbox, or wait for the first; messages is empty if none came. \
+                      Each is returned again until you call acknowledge_message or reject_message for it.",
+        arguments: || {
+            json!({
+                "type": "object",
+                "properties": {
+                    "wait_seconds": { "type": "number", "minimum": 0, "maximum": WAIT_SECONDS_MAX, "default": WAIT_SECONDS_MAX },
+                    "limit": { "type": "integer", "minimum": 1, "maximum": 100, "default": MESSAGES_DEFAULT },
+                },
+            })
+        },
+        // It marks messages as delivered, which uses up those that are sent at most once.
+        changes: true,
+    },
+    Entry {
+        name: "acknowledge_message",
+        description: "Say that you have dealt with a message. It leaves your mailbox.",
+        arguments: || message_arguments(&json!({})),
+        changes: true,
+    },
+    Entry {
+        name: "reject_message",
+        description: "Refuse a message. It leaves your mailbox, and its sender sees the reason.",
+        arguments: || message_arguments(&json!({ "reason": { "type": "string" } })),
+        changes: true,
+    },
+];
+
+#[derive(Deserialize)]
+struct Wait {
+    wait_seconds: Option<f64>,
+    limit: Option<usize>,
+}
+
+#[derive(Deserialize)]
+struct Rejection {
+    reason: Option<String>,
+}
+
+/// Calls one of [`TOOLS`].
+pub(super) async fn call(
+    app: &App,
+    caller: &Caller,
+    name: &str,
+    arguments: &str,
+    gone: &CancellationToken,
+) -> Outcome {
+    let verdict = match name {
+        "send_message" => {
+            let (request, (reply, answer)) = (read(arguments)?, Reply::channel());
+            app.core.messages.send(&caller.principal, request, None, reply).await;
+            return Ok(Json::of(&answer.await?));
+        }
+        "wait_messages" => {
+            let messages = wait(app, caller, read(arguments)?, gone).await?;
+            let messages: Vec<Json> = messages.iter().map(Message::push).collect();
+            return Ok(Json::of(&BTreeMap::from([("messages", messages)])));
+        }
+        "acknowledge_message" => Verdict::Acknowledged,
+        _ => Verdict::rejected(read::<Rejection>(arguments)?.reason, &app.config.limits)?,
+    };
+    let (agent, message) = (caller.acting()?.id, id::<OfMessage, _>(arguments)?);
+    let (reply, answer) = Reply::channel();
+    app.core.messages.settle(agent, message, verdict, reply).await;
+    Ok(status_of(&answer.await?))
+}
+
+async fn wait(
+    app: &App,
+    caller: &Caller,
+    request: Wait,
+    gone: &CancellationToken,
+) -> Result<Vec<Message>, Refused> {
+    let agent = caller.acting()?.id;
+    let seconds = request.wait_seconds.unwrap_or(WAIT_SECONDS_MAX).clamp(0.0, WAIT_SECONDS_MAX);
+    let limit = request.limit.unwrap_or(MESSAGES_DEFAULT).min(app.config.limits.mailbox_window_max).max(1);
+    app.core.cluster_usage.may_open_stream(&caller.principal)?;
+    let waiting = app.core.connections.waiting(&caller.principal, "messages", app.closing.child_token());
+    let mut deadline = std::pin::pin!(tokio::time::sleep(Duration::from_secs_f64(seconds)));
+    let receiver = app.core.mailboxes.receiver(agent).await;
+    loop {
+        let now_ms = app.core.environment.monotonic_ms();
+        let permit = app.admission.store_permit(caller.principal.tenant, Some(0), now_ms).await?;
+        // The deadline must not cancel a fetch, which may have used up a message that is sent at most once.
+        let messages = receiver.fetch(limit).await?;
+        drop(permit);
+        if !messages.is_empty() {
+            return Ok(messages);
+        }
+        tokio::select! {
+            biased;
+            () = waiting.ended().cancelled() => {
+                let code = if app.closing.is_cancelled() { ErrorCode::Draining } else { ErrorCode::Unauthenticated };
+                return Err(code.into());
+            }
+            () = gone.cancelled() => return Ok(messages),
+            () = &mut deadline => return Ok(messages),
+            () = receiver.news() => {}
+        }
+    }
+}
