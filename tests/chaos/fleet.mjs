@@ -21,6 +21,9 @@ const SEED = Number(process.env.TEST_SEED ?? 1);
 const PLANS_AT_ONCE = 6;
 /** It is shorter than a vote's timeout, which would hide a lost ballot. */
 const PLAN_MS = 240_000;
+const OVERTIME_MS = 600_000;
+/** Long enough for the load balancer to notice. */
+const NODE_DOWN_MS = 2_000;
 const UNDISTURBED = "tides";
 const ESBUILD = inRepository("sdk/typescript/node_modules/.bin/esbuild");
 const PROGRAMS = { planner: inExample("planner.py"), writer: inExample("writer.py"), archivist: "../archivist.mjs" };
@@ -39,6 +42,8 @@ async function read(task, counts) {
 class Run {
   counts = { planner: 0, writer: 0, archivist: 0, nodes: 0, restarts: 0 };
   plans = [];
+  /** The promises of the disturbed plans' outcomes. */
+  orders = [];
 
   constructor(world, fleet) {
     Object.assign(this, { world, fleet });
@@ -65,33 +70,46 @@ class Run {
     return plan.outcome;
   }
 
+  /** The run goes on after `end` until a kill has interrupted a stream. */
+  #goesOn(end) {
+    return Date.now() < end + (this.counts.restarts > 0 ? 0 : OVERTIME_MS);
+  }
+
   async orderUntil(end) {
-    while (Date.now() < end) await this.order(`topic-${this.plans.length}`);
+    while (this.#goesOn(end)) {
+      this.orders.push(this.order(`topic-${this.plans.length}`));
+      await this.orders.at(-1);
+    }
   }
 
-  /** The pauses let an interrupted task get further, because one that loses three workers in a row rightly fails. */
-  async killWorkersUntil(end, name, dice) {
+  /**
+   * Each round kills a node and one process of each agent, and then waits for the open plans. A task therefore loses at
+   * most two claims to kills. A third would rightly fail it.
+   */
+  async killUntil(end, dice) {
+    const later = (kill, victim) => sleep(dice.between(0, 4_000)).then(() => kill(victim));
+    while (this.#goesOn(end)) {
+      await Promise.all([
+        later((node) => this.#killNode(node), dice.pick(this.world.nodes)),
+        ...AGENTS.map((name) => later((place) => this.#killWorker(name, place), dice.below(2))),
+      ]);
+      await Promise.all(this.orders);
+    }
+  }
+
+  async #killWorker(name, place) {
     const pool = this.pools[AGENTS.indexOf(name)];
-    while (Date.now() < end) {
-      await sleep(dice.between(5_000, 10_000));
-      const place = dice.below(pool.length);
-      await pool[place].kill();
-      this.counts[name] += 1;
-      pool[place] = await this.#startWorker(name);
-    }
+    await pool[place].kill();
+    this.counts[name] += 1;
+    pool[place] = await this.#startWorker(name);
   }
 
-  async killNodesUntil(end, dice) {
-    const { cluster, nodes } = this.world;
-    while (Date.now() < end) {
-      await sleep(dice.between(4_000, 12_000));
-      const node = dice.pick(nodes);
-      await node.kill();
-      this.counts.nodes += 1;
-      await sleep(dice.between(0, 3_000));
-      await cluster.restart(node.name);
-      await cluster.seen();
-    }
+  async #killNode(node) {
+    await node.kill();
+    this.counts.nodes += 1;
+    await sleep(NODE_DOWN_MS);
+    await this.world.cluster.restart(node.name);
+    await this.world.cluster.seen();
   }
 
   async count(rows) {
@@ -137,8 +155,7 @@ describe(`the example fleet in chaos, with the seed ${SEED}`, () => {
 
     const end = Date.now() + DURATION_MS;
     const loops = await Promise.allSettled([
-      run.killNodesUntil(end, random(SEED)),
-      ...AGENTS.map((name, place) => run.killWorkersUntil(end, name, random(SEED + 1 + place))),
+      run.killUntil(end, random(SEED)),
       ...range(PLANS_AT_ONCE).map(() => run.orderUntil(end)),
     ]);
     for (const { reason } of loops) assert.ifError(reason);
@@ -161,6 +178,6 @@ describe(`the example fleet in chaos, with the seed ${SEED}`, () => {
     assert.deepEqual((await run.archived()).sort(), plans.map(({ outcome }) => outcome.text).sort());
     const topicsOf = (items) => items.map(({ topic }) => topic).sort();
     assert.deepEqual(topicsOf(await fleet.publications()), topicsOf(plans));
-    assert.ok(counts.restarts > 0, "no kill interrupted a stream, so the run was too short");
+    assert.ok(counts.restarts > 0, "no kill interrupted a stream");
   });
 });
