@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { check } from "./checker/check.mjs";
-import { DAY_MS, PLANNED, ROOT, USER } from "./lib/scenario.mjs";
+import { BALLOT, DAY_MS, PLANNED, ROOT, USER } from "./lib/scenario.mjs";
 
 const op = (id, fields) => ({ id, kind: id.replace(/\d+$/, ""), ...fields });
 const task = (id, status, fields) => ({
@@ -175,4 +175,135 @@ test("G10: a bad value may raise an error, but neither hang its task nor end the
   assert.equal(then(ran("A", "bad1/fallback", "x")), "");
   assert.match(then({ type: "stuck", task: "A", tasks: [task("A", "in_progress")] }), /^G10 .* hung/);
   assert.match(then({ type: "crashed" }), /^G10 .* crashed/);
+});
+
+const sale = (id, status, fields) => task(id, status, { parent_task_id: "A", handler: "call1", ...fields });
+const PRICED = [op("call1", { pay: "price", body: [] })];
+const NEGOTIATED = [op("call1", { pay: "deal", atMost: "3", body: [] })];
+const agreed = (amount) => line("returned", "A", "call1/deal", amount && { id: "deal", amount });
+const action = (kind, fields) => ({ type: "action", kind, ...fields });
+const FINISHED = { type: "finished" };
+
+test("G8: the seller has its completed prices and its charges, and the buyer has the rest", () => {
+  const sales = [sale("C", "completed", { price: "4" }), sale("D", "cancelled", { price: "4" })];
+  const audit = { unbalanced_entries: 0, mismatched_accounts: 0, sum_micros: 0 };
+  const ending = (fields) =>
+    verdict(PRICED, [
+      settled(A, ...sales, task("E", "failed", { charged: "0.1" })),
+      { type: "ledger", audit, buyer: { total: "995.9" }, seller: { total: "4.1" }, ...fields },
+    ]);
+  assert.equal(ending(), "");
+  for (const name of Object.keys(audit))
+    assert.equal(ending({ audit: { ...audit, [name]: 1 } }), "G8 the ledger does not balance");
+  assert.equal(ending({ buyer: { total: "995.9", escrow: "4" } }), "G8 money stayed in escrow");
+  assert.equal(ending({ buyer: { total: "991.9" } }), "G8 money appeared or vanished");
+  assert.equal(ending({ buyer: { total: "991.9" }, seller: { total: "8.1" } }), "G8 the seller's earnings are wrong");
+});
+
+test("G8: an agreement is between floor and limit, sets the price, and pays once", () => {
+  const paying = (amount, price = amount, first = "failed") => {
+    const terms = { price, agreement_id: "deal" };
+    return verdict(NEGOTIATED, [agreed(amount), settled(A, sale("C", first, terms), sale("D", "completed", terms))]);
+  };
+  for (const amount of ["2.5", "3"]) assert.equal(paying(amount), "");
+  for (const amount of ["2.499999", "3.000001"]) assert.match(paying(amount), /^G8 .* outside its floor and limit$/);
+  assert.equal(paying("3", "4"), "G8 a task does not have the agreed price");
+  assert.equal(paying("3", "3", "completed"), "G1 an agreement paid twice");
+});
+
+test("G8: a task and its retry pay a recorded charge once, and an interrupted one at most once", () => {
+  const handler = [op("call1", { pay: "upTo", body: [op("charge2", { amount: "0.25" })] })];
+  const charging = (first, second, end = "returned") =>
+    verdict(handler, [
+      ["C", "D"].map((id) => line("begun", id, "charge2/paid")),
+      line(end, "D", "charge2/paid"),
+      settled(A, sale("C", "failed", { charged: first }), sale("D", "completed", { charged: second, retry_of: "C" })),
+    ]);
+  assert.deepEqual([charging("0.25", "0"), charging("0", "0.25")], ["", ""]);
+  assert.match(charging("0.25", "0.25"), /^G1 a charge was paid twice/);
+  assert.equal(charging("0", "0"), "G8 a recorded charge was not paid");
+  assert.equal(charging("0.25", "1"), "G8 charges exceeded their maximum");
+  assert.equal(charging("0", "0", "raised"), "G8 a charge within its maximum was refused");
+});
+
+test("G8: a task and its retry share a limit on prices, in which a refund or a grant makes room", () => {
+  const held = sale("D", "pending", { price: "4", parent_task_id: "B" });
+  const after = (status, ...entries) =>
+    verdict(PRICED, [settled(A, sale("C", status, { price: "4" })), ...entries, settled(B, held)], { paid: "5" });
+  assert.deepEqual([after("cancelled"), after("completed", sent("Spend more?"))], ["", ""]);
+  assert.equal(after("completed"), "G8 a price overdrew a budget");
+  const refused = settled({ ...A, error: { type: "budget_spent", message: "no room for a price of 4" } });
+  assert.equal(verdict(PRICED, [refused], { paid: "3" }), "");
+  assert.match(verdict(PRICED, [refused], { paid: "4" }), /^G8 a budget refused a price/);
+});
+
+test("G5: only a retry from a step may find that its agreement has paid already", () => {
+  const refused = { ...B, status: "failed", error: { type: "agreement_used", message: "" } };
+  const after = (request, status = "completed") =>
+    verdict(NEGOTIATED, [
+      request,
+      { ...agreed("3"), task: "B" },
+      settled(A, sale("C", status, { price: "3", agreement_id: "deal" }), refused),
+    ]);
+  assert.equal(after(retry("call1")), "");
+  const others = [retry(), retry("start"), retry("call1", "other")].map((request) => after(request));
+  for (const wrong of [...others, after(retry("call1"), "cancelled")]) assert.match(wrong, /^G5 .* without a cause/);
+});
+
+test("G1: a second message, publication, vote or negotiation needs a retry that asks for it", () => {
+  for (const type of ["message", "publish", "vote", "call"]) {
+    const both = ["x", "y"].map((id) => ({ type, id, op: `${type}1`, status: "accepted" }));
+    const seen = type === "call" ? { ...settled(), market: { negotiations: both } } : both;
+    const after = (from) => verdict([op(`${type}1`)], [retry(from), settled(A, B), seen]);
+    assert.equal(after("start"), "");
+    assert.match(after(), /^G1 .* was created twice$/);
+  }
+});
+
+test("G3: a message is handled once and then acknowledged, and a publication is stored", () => {
+  const ending = (status, ...runs) =>
+    verdict(
+      [op("message1", { body: [op("step2")] })],
+      [line("returned", "A", "message1", "M"), ...runs, settled(A), { type: "message", id: "M", status }, FINISHED],
+    );
+  const once = ran("M", "step2", "x");
+  assert.equal(ending("acknowledged", once), "");
+  assert.equal(ending("expired", action("away", { seller: true }), action("skip")), "");
+  assert.equal(ending("expired", action("away"), action("skip")), "G3 a message was never handled");
+  assert.equal(ending("acknowledged", once, ran("M", "step2", "y", { attempt: 2 })), "G1 a message was handled twice");
+  assert.match(ending("pending", once), /^G3 a message's status/);
+  const storing = (stored) =>
+    verdict([op("publish1")], [line("returned", "A", "publish1"), settled(A), stored, FINISHED]);
+  assert.equal(storing({ type: "publish", op: "publish1" }), "");
+  assert.equal(storing([]), "G3 a publication was lost");
+});
+
+test("G3: a vote counts its ballot, and a negotiation with room for a deal fails only by expiring", () => {
+  const voting = (abstains, value) => verdict([op("vote1", { abstains })], [line("returned", "A", "vote1", value)]);
+  assert.deepEqual([voting(false, BALLOT), voting(true, null)], ["", ""]);
+  for (const wrong of [voting(false, null), voting(true, BALLOT)]) assert.match(wrong, /^G3 a vote's result/);
+  const after = (kind) => verdict(NEGOTIATED, [line("begun", "A", "call1/deal"), action(kind), agreed(null)]);
+  assert.equal(after("skip"), "");
+  assert.match(after("cancel"), /^G5 a negotiation failed/);
+});
+
+test("G5: a negotiation or a vote is open only as long as its task", () => {
+  for (const [list, id] of Object.entries({ negotiations: "call1", votes: "vote1" })) {
+    const market = { negotiations: [], votes: [], [list]: [{ op: id, status: "open" }] };
+    const stuck = (status) => verdict([op(id)], [{ type: "stuck", tasks: [task("A", status)], market }]);
+    assert.equal(stuck("pending"), "G5 an open task did not go on");
+    assert.equal(stuck("cancelled"), `G5 a ${list.slice(0, -1)} outlived its task`);
+  }
+});
+
+test("G1: a task's text has each word once and in order, with those of a child only if it streams them", () => {
+  const reading = (text, stream = true) =>
+    verdict(
+      [op("write1"), op("call2", { stream, body: [op("step3", { writes: true })] })],
+      [settled(task("A", "completed")), { type: "output", task: "A", text }],
+    );
+  assert.deepEqual([reading("write1 step3 "), reading("write1 ", false)], ["", ""]);
+  assert.equal(reading("write1 step3 step3 "), "G1 streamed output appeared twice");
+  assert.equal(reading("write1 "), "G3 streamed output was lost");
+  for (const wrong of [reading("step3 write1 "), reading("write1 step3 ", false)]) assert.match(wrong, /wrong place$/);
 });

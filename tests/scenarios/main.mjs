@@ -6,7 +6,7 @@ import path from "node:path";
 import { parseArgs } from "node:util";
 import { forget, runFolder } from "../chaos/folders.mjs";
 import { runBatch } from "./lib/batch.mjs";
-import { generate } from "./lib/generate.mjs";
+import { generate, hasSeller } from "./lib/generate.mjs";
 import { byKind, describe, trace } from "./lib/report.mjs";
 import { format, LANGUAGES } from "./lib/scenario.mjs";
 import { shrink } from "./lib/shrink.mjs";
@@ -18,6 +18,7 @@ const USAGE = `Usage: scripts/chaos scenarios [OPTION]… [FILE]…
   --library NAME       ${LANGUAGES.join(", ")}; by default the seed chooses
   --store NAME         embedded or postgres; by default both, and every eighth batch on a cluster
   --cluster            run all on three nodes, two of which are killed in turn
+  --market             run only the seeds whose scenarios deal with another owner
   --minutes N          start no batch after this time, and fail if scenarios are left (40)
   --shrink-minutes N   the time for shrinking afterwards; 0 turns it off (10)
   --batch N            how many scenarios share their nodes (20)
@@ -28,7 +29,8 @@ const NUMBERS = { seed: randomInt(2 ** 30), count: 1_000, minutes: 40, "shrink-m
 
 function readOptions() {
   const strings = [...Object.keys(NUMBERS), "library", "store"].map((name) => [name, { type: "string" }]);
-  const options = { ...Object.fromEntries(strings), cluster: { type: "boolean" }, help: { type: "boolean" } };
+  const flags = ["cluster", "market", "help"].map((name) => [name, { type: "boolean" }]);
+  const options = Object.fromEntries([...strings, ...flags]);
   const { values, positionals } = parseArgs({ options, allowPositionals: true });
   for (const [name, standard] of Object.entries(NUMBERS)) {
     const least = name === "seed" || name === "shrink-minutes" ? 0 : 1;
@@ -97,13 +99,19 @@ async function shrinkResult(result, kind, batchSize, end) {
   return failing.get(JSON.stringify(smallest)) ?? result;
 }
 
+function seedsOf({ seed: first, count, market }) {
+  const seeds = [];
+  for (let seed = first; seeds.length < count; seed += 1) if (!market || hasSeller(seed)) seeds.push(seed);
+  return seeds;
+}
+
 async function main(options) {
-  const { files, count, seed, library } = options;
+  const { files, library } = options;
   const saved = files.map((file) => ({
     ...JSON.parse(readFileSync(file, "utf8")).scenario,
     ...(library && { language: library }),
   }));
-  const scenarios = files.length > 0 ? saved : Array.from({ length: count }, (_, n) => generate(seed + n, library));
+  const scenarios = files.length > 0 ? saved : seedsOf(options).map((seed) => generate(seed, library));
   const folder = runFolder("violations");
   console.log(`Failed scenarios and their traces are saved in ${folder}.`);
   const { failed, passed } = await search(scenarios, options, folder);

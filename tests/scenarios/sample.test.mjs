@@ -7,7 +7,7 @@ import { generate } from "./lib/generate.mjs";
 import { describe, trace } from "./lib/report.mjs";
 
 /** These have one slot, and neither rushed actions nor kills at arbitrary lines, so every run takes the same course. */
-const SEEDS = { embedded: [179, 232, 267, 298, 374], postgres: [276, 311, 319, 346] };
+const SEEDS = { embedded: [179, 232, 267, 298, 374, 29585, 90373], postgres: [276, 311, 319, 346] };
 
 test("generated scenarios keep the guarantees", async (t) => {
   const run = ([shape, seeds]) =>

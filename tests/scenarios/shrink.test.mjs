@@ -28,6 +28,28 @@ test("a few hundred seeds use every action", () => {
   assert.deepEqual(used.add("proceed"), new Set(Object.keys(ACTIONS)));
 });
 
+test("a few hundred seeds use every dealing with a seller", () => {
+  const operations = scenarios.flatMap(({ handler }) => flatten(handler));
+  for (const name of [
+    "message",
+    "publish",
+    "vote",
+    "charge",
+    "write",
+    "price",
+    "deal",
+    "upTo",
+    "stream",
+    "discovers",
+  ]) {
+    assert.ok(
+      operations.some((op) => op.kind === name || op.pay === name || op[name]),
+      name,
+    );
+  }
+  assert.equal(new Set(scenarios.filter(({ setup }) => setup.paid).map(({ setup }) => setup.ifSpent)).size, 3);
+});
+
 test("shrinking leaves only what the failure needs", async () => {
   const isFailingChild = ({ fault, around }) => fault === "fatal" && around.at(-1)?.kind === "call";
   const fails = ({ handler, actions }) => flatten(handler).some(isFailingChild) && kindsOf(actions).includes("retry");

@@ -42,10 +42,23 @@ const PLACES_FOR_VALUES = {
   part: (task, name, data) => task.part({ type: "data", name, data }),
 };
 
+const reporter = (task, op) => (type, value) => print({ type, task: task.id, attempt: task.attempt, op, value });
+
+/** Prints its beginning and its outcome under the name `op`. Returns null if there is no deal. */
+async function negotiate(task, op, agent, terms) {
+  const report = reporter(task, op);
+  report("begun");
+  const deal = await task
+    .negotiate(agent, terms)
+    .catch((error) => (error instanceof muster.NoDeal ? null : Promise.reject(error)));
+  report("returned", deal && { id: deal.agreementId, amount: deal.amount });
+  return deal;
+}
+
 const INSTRUCTIONS = {
   /** Prints when its script begins and how it ends, for the checker in tests/scenarios. It has no result. */
   async watch(task, op, script) {
-    const report = (type, value) => print({ type, task: task.id, attempt: task.attempt, op, value });
+    const report = reporter(task, op);
     report("begun");
     try {
       report("returned", await run(task, script));
@@ -108,6 +121,17 @@ const INSTRUCTIONS = {
   call: (task, target, script) => task.call(target, { options: script }),
   buy: (task, agent, price) => task.call(agent, {}, { price }),
   order: async (task, agent, price) => void (await task.start(agent, {}, { price })),
+  /** Calls `to`, or the first agent with the capability `discover`. With an `offer`, it negotiates the price first. */
+  async hire(task, op, { to, discover, offer, limit, stream, ...terms }, options) {
+    const agent = to ?? (await task.discover(discover))[0];
+    if (!offer) return task.call(agent, { options }, { ...terms, stream });
+    const deal = await negotiate(task, op, agent, { ...terms, offer, limit });
+    return deal && task.call(deal, { options }, { stream });
+  },
+  charge: (task, amount) => task.charge(amount),
+  send: (task, agent, type, payload) => task.send(agent, type, payload),
+  publish: (task, channel, data) => task.publish(channel, data),
+  vote: (task, team, question, { options, timeoutMs }) => task.vote(team, question, options, { timeoutMs }),
   sleep: (task, ms) => task.sleep(ms),
   /** The event's body, or `otherwise` after the timeout. */
   async receive(task, name, timeoutMs, otherwise) {

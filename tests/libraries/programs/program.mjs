@@ -96,5 +96,10 @@ if (Array.isArray(settings)) {
   const options = { slots, version, continues, timeoutMs };
   const worker = new Worker({ key, drainTimeoutMs: drainMs }).task(capability, options, handler);
   if (settings.probe) worker.task("probe", () => null);
+  if (settings.sells) {
+    const { capability: sold, ...terms } = settings.sells;
+    worker.task(sold, { slots, ...terms }, handler);
+    for (const type of ["note", "vote"]) worker.on(type, { slots }, handler);
+  }
   await worker.run();
 }

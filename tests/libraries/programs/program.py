@@ -81,6 +81,20 @@ async def pass_bad_value(task: "muster_agents.Task", id: str, place: str, kind: 
     await places[place]()
 
 
+async def hire(task: "muster_agents.Task", op: str, terms: dict, script: list) -> object:
+    target = terms.get("to") or (await task.discover(terms["discover"]))[0]
+    options = {name: terms[name] for name in ("capability", "price", "up_to") if name in terms}
+    if "offer" in terms:
+        report(task, "begun", op)
+        try:
+            deal = await task.negotiate(target, offer=terms["offer"], limit=terms["limit"], **options)
+        except muster_agents.NoDeal:
+            return report(task, "returned", op, value=None)
+        report(task, "returned", op, value={"id": deal.agreement_id, "amount": deal.amount})
+        target, options = deal, {}
+    return await task.call(target, {"options": script}, stream=terms["stream"], **options)
+
+
 async def run(task, script=()):
     results = [await execute(task, instruction) for instruction in script]
     given = [result for result in results if result is not None]
@@ -151,6 +165,16 @@ async def execute(task, instruction):
             return await task.call(agent, {}, price=price)
         case "order", agent, price:
             await task.start(agent, {}, price=price)
+        case "hire", op, terms, script:
+            return await hire(task, op, terms, script)
+        case "charge", amount:
+            await task.charge(amount)
+        case "send", agent, kind, payload:
+            return await task.send(agent, kind, payload)
+        case "publish", channel, data:
+            await task.publish(channel, data)
+        case "vote", team, question, {"options": options, "timeoutMs": ms}:
+            return await task.vote(team, question, options, timeout=ms / 1000)
         case "sleep", ms:
             await task.sleep(ms / 1000)
         case ["message"]:
@@ -404,5 +428,10 @@ else:
 
     if settings.get("probe"):
         worker.task("probe")(handler)
+
+    if sells := settings.get("sells"):
+        worker.task(sells.pop("capability"), slots=settings["slots"], **sells)(handler)
+        for kind in ("note", "vote"):
+            worker.on(kind, slots=settings["slots"])(handler)
 
     worker.run()

@@ -11,6 +11,7 @@ import { flatten } from "../lib/scenario.mjs";
  * @property {string} [op]
  * @property {unknown} [value]
  * @property {object[]} [tasks] In "settled" and "stuck": all tasks, as the REST API shows them.
+ * @property {object} [market] In the same entries: the `state` of the `Market`, if the scenario has a seller.
  *
  * @typedef {{ kind: string, index: number, detail: string }} Violation Its kind begins with its guarantee.
  */

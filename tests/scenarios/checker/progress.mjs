@@ -1,6 +1,6 @@
 // G5 and G10: work ends, and fails only for a reason that the scenario has given it.
 
-import { DAY_MS, isOpen, PLANNED } from "../lib/scenario.mjs";
+import { DAY_MS, hasUsedAgreement, isOpen, PLANNED } from "../lib/scenario.mjs";
 import { violation } from "./history.mjs";
 
 const DEFAULT_DEADLINE_DAYS = 7;
@@ -56,6 +56,17 @@ function interruptedSleep(history, { task, snapshot, previous }) {
   return below.flatMap(({ id }) => history.openOperations(id, previous).filter((op) => lasts(id, op)))[0];
 }
 
+/** A retry from a call keeps the agreement that came before it, although the call's earlier child may have used that up. */
+function keptUsedDeal(history, { task, snapshot }) {
+  const lineage = history.lineage(task.id);
+  const namesStep = (id) => ![undefined, "start"].includes(history.retryThatMade(id)?.from);
+  const deals = history.attemptBefore(task.id, snapshot).filter(({ op, value }) => op.endsWith("/deal") && value);
+  const usesDeal = (child) => deals.some(({ value }) => value.id === child.agreement_id);
+  const users = [...history.tasks.values()].filter((child) => usesDeal(child) && child.parent_task_id !== task.id);
+  const wasOpen = ({ id }) => snapshot.tasks.some((one) => one.id === id && isOpen(one));
+  return lineage.some(namesStep) && users.some((child) => child.status === "completed" || wasOpen(child));
+}
+
 export function* failures(history) {
   for (const seen of history.firstSeen(({ status, handler }) => status === "failed" && handler)) {
     const { task, snapshot } = seen;
@@ -76,6 +87,7 @@ export function* failures(history) {
     const namesAnotherRetry = task.retry_of && /\bfrom\b/.test(message);
     if (text.includes(PLANNED) || ["budget_spent", "input_expired"].includes(type)) continue;
     if (snapshot.tasks.some(isPassedOn) || hasLostItsTries || namesAnotherRetry) continue;
+    if (hasUsedAgreement(task) && keptUsedDeal(history, seen)) continue;
     const bad = badValueBefore(history, snapshot, task.id);
     // A library that refuses another language's records does not run the handler, so it prints no line.
     const isPorted = ({ kind, language, index }) =>

@@ -3,7 +3,18 @@
 import { isDeepStrictEqual } from "node:util";
 import { violation } from "./history.mjs";
 
-const WITH_STABLE_VALUE = new Set(["step", "call", "receive", "callback", "ask", "race", "url"]);
+const WITH_STABLE_VALUE = new Set([
+  "step",
+  "call",
+  "receive",
+  "callback",
+  "ask",
+  "race",
+  "url",
+  "deal",
+  "vote",
+  "message",
+]);
 const PARALLEL = new Set(["all", "race", "map"]);
 const isInside = (op, id) => op.around.some((outer) => outer.id === id);
 

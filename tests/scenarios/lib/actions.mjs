@@ -1,7 +1,20 @@
 // What users and operators do to a scenario's work. An action whose target does not exist does nothing.
 
 import { CHAT, decline, sendFirstMessage, TAGS, tokenFor } from "./page.mjs";
-import { BUDGET_TOKENS, flatten, isChat, isOpen, isTurn, PLANNED, ROOT, SCHEDULE_MS, USER } from "./scenario.mjs";
+import {
+  BUDGET_TOKENS,
+  FUNDS,
+  flatten,
+  hasUsedAgreement,
+  isChat,
+  isOpen,
+  isOverPaidBudget,
+  isTurn,
+  PLANNED,
+  ROOT,
+  SCHEDULE_MS,
+  USER,
+} from "./scenario.mjs";
 
 const FOR_USER = `?external_client=${USER}`;
 const ROUNDS_MAX = 40;
@@ -25,7 +38,9 @@ const post = (run, task, route, body) => run.request(`POST /tasks/${task.id}/${r
 
 export async function submit(run) {
   const { setup } = run.scenario;
-  const budget = setup.ifSpent ? { budget: { tokens: BUDGET_TOKENS }, if_spent: setup.ifSpent } : {};
+  const budget = setup.ifSpent
+    ? { budget: { tokens: BUDGET_TOKENS, "@paid": setup.paid }, if_spent: setup.ifSpent }
+    : {};
   const task = { capability: "script", input: { text: ROOT }, tags: TAGS, ...budget };
   if (setup.rule) await ACTIONS.rule(run, setup);
   if (isChat(setup)) {
@@ -131,7 +146,8 @@ export const ACTIONS = {
         let top = task;
         while (parentOf(run, top)) top = parentOf(run, top);
         run.note("budget raised");
-        await run.request(`PUT /tasks/${top.id}/budget`, { budget: { tokens: 1_000 } }, asClientOf(run, top));
+        const budget = { tokens: 1_000, "@paid": run.scenario.setup.paid && FUNDS };
+        await run.request(`PUT /tasks/${top.id}/budget`, { budget }, asClientOf(run, top));
       }
     }
   },
@@ -158,15 +174,15 @@ export const ACTIONS = {
     const entry = run.note("cancel", { task: task.id, descendants });
     entry.ok = (await post(run, task, "cancel", { descendants })).ok;
   },
-  /** Kills the worker once it has printed so many more lines. Another takes its place. */
+  /** Kills the worker that prints the last of so many more lines. Another takes its place. */
   kill: (run, { afterLines }) => (run.linesUntilKill = afterLines),
-  away: (run) => run.stopWorker(),
-  back: (run) => run.startWorker(),
+  away: (run, { seller }) => (seller ? run.market : run)?.worker.stop(),
+  back: (run, { seller }) => (seller ? run.market : run)?.worker.start(),
   /** Version 2 continues version 1, so a deploy of version 1 is a rollback. */
   async deploy(run, { version, language = run.scenario.language }) {
-    if (version !== run.code.version || language !== run.code.language) await run.stopWorker();
+    if (version !== run.code.version || language !== run.code.language) await run.worker.stop();
     run.code = { version, language };
-    await run.startWorker();
+    await run.worker.start();
   },
   async rule(run, { rule }) {
     const [name, limits] = RULES[rule];
@@ -222,6 +238,11 @@ function mustRetryAtOnce(run, last) {
   return last?.error?.type === "deadline_exceeded" && openTurn(run) && run.log.some(hasLostChild);
 }
 
+/** Retries share a limit on prices. One retry shows that it holds, and further ones would get no further. */
+function cannotPay(run, task) {
+  return isOverPaidBudget(task) && run.tasks.some((one) => one.id === task.retry_of && isOverPaidBudget(one));
+}
+
 /** Does the next thing that the work needs from outside. Returns false if there is none. */
 async function advance(run) {
   const [last, open] = [tasksOf(run, ROOT).at(-1), run.tasks.filter(isOpen)];
@@ -230,14 +251,15 @@ async function advance(run) {
   else if (mustRetryAtOnce(run, last)) await run.act({ kind: "stop" });
   else if (open.some((task) => task.waiting_for?.includes("time"))) await run.act({ kind: "skip" });
   else if (open.length > 0) return false;
-  else if (last && canBeRetried(last) && !wasTried()) {
+  else if (last && canBeRetried(last) && !wasTried() && !cannotPay(run, last)) {
     run.note("continuing", { task: last.id });
     // Some retries are accepted, and then fail with the advice to name an earlier step. Others only replay a failure that
     // the handler has caught before it raised an error of its own.
     const sinceRetry = run.log.slice(run.log.findIndex(({ created }) => created === last.id));
     const isHandlersError = JSON.stringify(last.error).includes(PLANNED);
     const hasOnlyReplayed = last.retry_of && isHandlersError && !sinceRetry.some(({ type }) => type === "effect");
-    await retrySomehow(run, last, hasOnlyReplayed || /\bfrom\b/.test(last.error?.message) ? { from: "start" } : {});
+    const startsOver = hasOnlyReplayed || hasUsedAgreement(last) || /\bfrom\b/.test(last.error?.message);
+    await retrySomehow(run, last, startsOver ? { from: "start" } : {});
   } else if (await hasReminder(run)) await run.act({ kind: "skip" });
   else return false;
   return true;
@@ -257,6 +279,7 @@ export async function finish(run) {
   if (run.scenario.setup.entry === "schedule") await run.request(`DELETE /schedules/${ROOT}${FOR_USER}`);
   for (const name of run.rules.keys()) await run.ok(`DELETE /rules/${name}`);
   run.rules.clear();
+  await run.market?.worker.start();
   const version = Math.max(run.code.version, ...run.tasks.map((task) => task.version ?? 1));
   await ACTIONS.deploy(run, { ...run.code, version });
   for (let round = 0; round < ROUNDS_MAX; round += 1) {

@@ -1,6 +1,7 @@
 // Builds a scenario from a seed. Each seed draws a few features and uses only those, so that they meet often.
 
 import { random } from "../../chaos/scenario.mjs";
+import { addDealings, marketSetup } from "./generate-market.mjs";
 import { flatten, isChat, LANGUAGES, ROOT } from "./scenario.mjs";
 
 const DEPTH_MAX = 2;
@@ -108,6 +109,7 @@ function disturbancesAt({ pick, maybe, some, between }, operations, stop) {
     ],
     kill: () => one("kill", { afterLines: between(1, 12) }),
     late: () => span(one("away"), one("back")),
+    lateSeller: () => span(one("away", { seller: true }), one("back", { seller: true })),
     deploy: () => span(deploy(2), deploy(pick([1, 1, 2]))),
     rule(
       rules = pick([
@@ -126,16 +128,26 @@ function disturbancesAt({ pick, maybe, some, between }, operations, stop) {
 
 /** An action mostly does nothing unless the work waits or has failed, so the actions follow the places where it does. */
 function generateActions(dice, setup, handler) {
-  const { pick, maybe, some } = dice;
+  const { pick, maybe, some, between } = dice;
   const operations = flatten(handler);
   const features = [
     ...some(1, 2, () =>
       pick(["cancel", "kill", "deploy", "deploy", "rule", "late", "skip", pick(["delete", "erase"])]),
     ),
     ...(setup.rule ? ["rule"] : []),
+    ...(setup.seller ? ["cancel", pick(["kill", "lateSeller"])] : []),
     ...(isChat(setup) ? some(1, 2, () => pick(["say", "steer", "steer", "regenerate", "stop"])) : []),
   ];
-  const stops = operations.filter(({ kind, fault }) => WAITS.includes(kind) || fault === "fatal" || fault === "later");
+  // Without the seller, the work stops at its first negotiation, vote or paid call.
+  const unanswered =
+    setup.seller &&
+    maybe(
+      0.4,
+      operations.find(({ kind, pay }) => kind === "vote" || pay),
+    );
+  const stops = operations.filter(
+    (op) => WAITS.includes(op.kind) || ["fatal", "later"].includes(op.fault) || op.abstains || op === unanswered,
+  );
   const disturb = (stop) => {
     const fitting = [
       ...(stop.fault === "fatal" ? ["retry", "retry", "retry", "send"] : ["send", "skip"]),
@@ -146,19 +158,28 @@ function generateActions(dice, setup, handler) {
     return [
       { kind: "reach", op: stop.id },
       ...some(1, 2, () => disturbances[pick([...features, ...fitting])]()).flat(),
+      ...(stop === unanswered ? [{ kind: "back", seller: true }] : []),
     ];
   };
-  return (stops.length > 0 ? stops : operations.slice(0, 1))
-    .filter(() => maybe(STOPS_MEAN / stops.length, true))
-    .flatMap(disturb)
-    .map((action, place) => ({ id: `action${place}`, ...action }));
+  const chosen = (stops.length > 0 ? stops : operations.slice(0, 1)).filter(
+    (stop) => stop === unanswered || maybe(STOPS_MEAN / stops.length, true),
+  );
+  const first = [
+    ...(unanswered ? [{ kind: "away", seller: true, early: true }] : []),
+    ...(setup.seller && maybe(0.4, true) ? [{ kind: "kill", afterLines: between(2, 20), early: true }] : []),
+  ];
+  return [...first, ...chosen.flatMap(disturb)].map((action, place) => ({ id: `action${place}`, ...action }));
 }
+
+/** Whether a seed's scenario deals with another owner. */
+export const hasSeller = (seed) => seed % 4 === 1;
 
 /** @returns {import("./scenario.mjs").Scenario} */
 export function generate(seed, language = LANGUAGES[seed % LANGUAGES.length]) {
   const dice = diceOf(seed);
-  const setup = generateSetup(dice);
-  const handler = generateHandler(dice, setup);
+  const setup = { ...generateSetup(dice), ...(hasSeller(seed) && marketSetup(dice)) };
+  const plain = generateHandler(dice, setup);
+  const handler = setup.seller ? addDealings(dice, setup, plain) : plain;
   // JSON drops the fields that are undefined.
   return JSON.parse(JSON.stringify({ seed, language, setup, handler, actions: generateActions(dice, setup, handler) }));
 }

@@ -17,9 +17,10 @@ export function describe({ scenario, shape, violations }, kind) {
   return `${kind}${detail ? ` (${detail})` : ""}\n${`${shape}, ${format(scenario)}`.replace(/^/gm, "    ")}`;
 }
 
-function showTask({ id, handler, status, waiting_for, held_by, error, retry_of, parent_task_id }) {
+function showTask({ id, handler, status, waiting_for, held_by, error, retry_of, parent_task_id, price, charged }) {
   const links = [retry_of && `retry of ${retry_of}`, parent_task_id && `child of ${parent_task_id}`];
-  return [id, handler, status, waiting_for?.join(), held_by, error?.type, ...links].filter(Boolean).join(" ");
+  const money = [price && `price ${price}`, charged && `charged ${charged}`];
+  return [id, handler, status, waiting_for?.join(), held_by, error?.type, ...money, ...links].filter(Boolean).join(" ");
 }
 
 /** The log with one line for each entry, in which tasks are called T1, T2 and so on. */

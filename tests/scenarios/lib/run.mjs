@@ -1,24 +1,19 @@
 // Runs one scenario with its own owner and worker process, and writes down everything that can be observed.
 
 import { randomUUID } from "node:crypto";
-import { createInterface } from "node:readline";
 import { sleep, until } from "../../harness/server.mjs";
 import { Project } from "../../libraries/lib/project.mjs";
 import { History } from "../checker/history.mjs";
 import { ACTIONS, finish, submit } from "./actions.mjs";
+import { Market } from "./market.mjs";
 import { handlerOf, handlersOf, isOpen, isTurn } from "./scenario.mjs";
-import { GIVE_UP_MS, removeClockFiles } from "./world.mjs";
+import { Worker } from "./worker.mjs";
+import { GIVE_UP_MS } from "./world.mjs";
 
 /** Probes are at least a second apart. The server may keep a task from a worker that has lost it for 30 seconds. */
 const PROBES_MAX = 35;
 const CHILD_POLL_MS_MAX = 15_000;
 const LINES_MAX = 5_000;
-
-/** A worker waits through any outage, so it would outlive an interrupted run. */
-const workers = new Set();
-process.on("exit", () => {
-  for (const worker of workers) worker.kill();
-});
 
 class Ended extends Error {}
 
@@ -31,7 +26,13 @@ export class Run {
   /** Ends the responses that pages are still reading. */
   pages = new AbortController();
   linesUntilKill = Infinity;
-  #worker;
+  worker = new Worker(this, () => ({
+    ...this.code,
+    handlers: this.market?.handlers ?? handlersOf(this.scenario),
+    env: this.market?.buyerEnvironment,
+  }));
+  /** @type {Market | undefined} */
+  market;
   #cleanups = [];
 
   /** The run ends early once `isDecided(log)` is true. */
@@ -42,19 +43,23 @@ export class Run {
   async play() {
     try {
       this.project = await Project.open({ after: (cleanup) => this.#cleanups.push(cleanup) }, this.world.node);
-      await this.startWorker();
+      if (this.scenario.setup.seller) this.market = new Market(this);
+      await this.market?.open();
+      await this.worker.start();
+      for (const action of this.scenario.actions.filter(({ early }) => early)) await this.act(action);
       await submit(this);
-      for (const action of this.scenario.actions) {
+      for (const action of this.scenario.actions.filter(({ early }) => !early)) {
         await (action.rush ? this.readTasks() : this.settle());
         await this.act(action);
       }
       await finish(this);
+      await this.market?.noteLedger();
       this.note("finished");
     } catch (error) {
       if (!(error instanceof Ended)) this.note("error", { message: error.stack });
     } finally {
       this.pages.abort();
-      await this.stopWorker();
+      for (const worker of this.workers) await worker.stop();
       for (const cleanup of this.#cleanups) await cleanup();
     }
     return this.log;
@@ -70,15 +75,20 @@ export class Run {
     return this.log.at(-1);
   }
 
-  /** A request below /api/v1, by default from the backend. It is repeated while the node is unavailable. */
+  /** A request below /api/v1, by default from the backend. */
   request(route, body, credential = { key: this.project.env.MUSTER_CLIENT_KEY }) {
     const [method, path] = route.split(" ");
     const headers = method === "POST" && this.world.isCluster ? { "idempotency-key": randomUUID() } : {};
+    return this.send(method, `/api/v1${path}`, { ...credential, body, headers });
+  }
+
+  /** Repeats a request while the node is unavailable. */
+  send(method, path, options) {
     const send = async () => {
-      const answer = await this.world.node.request(method, `/api/v1${path}`, { ...credential, body, headers });
+      const answer = await this.world.node.request(method, path, options);
       return answer.status !== 503 && { ...answer, ok: answer.status < 300 };
     };
-    return until(route, send, GIVE_UP_MS, 1_000);
+    return until(`${method} ${path}`, send, GIVE_UP_MS, 1_000);
   }
 
   async ok(...request) {
@@ -91,60 +101,32 @@ export class Run {
     return { token: this.project.owner.token };
   }
 
-  async startWorker() {
-    if (this.#worker) return;
-    const { version, language } = this.code;
-    const worker = this.project.startWorker({
-      language,
-      version,
-      continues: version === 2 ? [1] : [],
-      slots: this.scenario.setup.slots ?? 1,
-      handlers: handlersOf(this.scenario),
-      probe: true,
-      env: { ...this.world.environment, MUSTER_URL: this.world.workerUrl },
-    });
-    this.#worker = worker;
-    workers.add(worker);
-    createInterface({ input: worker.process.stdout }).on("line", (line) => {
-      // A kill can cut the last line short.
-      if (!line.endsWith("}")) return;
-      const { type, ...fields } = JSON.parse(line);
-      this.note(type, { ...fields, version, language });
-      if (type === "effect") this.world.killNode();
-      if ((this.linesUntilKill -= 1) === 0 || fields.op === "crash") worker.kill();
-    });
-    await until("the worker serves", () => /Serving/.test(worker.err) || worker.code !== undefined, GIVE_UP_MS);
-    if (/Serving/.test(worker.err) || worker.process.killed) return;
-    // A library gives up if its first connection fails, as it does while the balancer still uses a killed node.
-    if (!this.world.isCluster || this.project.programs.length > 50) throw new Error(worker.err);
-    await this.stopWorker();
-    await this.startWorker();
+  get workers() {
+    return this.market ? [this.worker, this.market.worker] : [this.worker];
   }
 
-  async stopWorker() {
-    const worker = this.#worker;
-    if (!worker) return;
-    this.#worker = undefined;
-    await worker.kill();
-    workers.delete(worker);
-    removeClockFiles(worker.process.pid);
-  }
-
-  async #replaceDeadWorker() {
-    if (this.#worker?.process.killed) {
-      await this.stopWorker();
+  async #replaceIfDead(worker) {
+    if (worker.program?.process.killed) {
+      await worker.stop();
       this.note("killed");
-      await this.startWorker();
-    } else if (this.#worker?.code !== undefined) {
-      this.note("crashed", { message: this.#worker.err.slice(-500) });
+      await worker.start();
+    } else if (worker.program?.code !== undefined) {
+      this.note("crashed", { message: worker.program.err.slice(-500) });
       throw new Ended();
     }
   }
 
+  /** All items of a list, the oldest first. */
+  async list(path, credential) {
+    const items = await this.ok(`GET ${path}${path.includes("?") ? "&" : "?"}limit=100`, undefined, credential);
+    if (items.length === 100) throw new Error(`${path} has more items than one page lists`);
+    return items.reverse();
+  }
+
   async readTasks() {
-    const tasks = await this.ok("GET /tasks?capability=script&descendants=true&limit=100", undefined, this.owner);
-    if (tasks.length === 100) throw new Error("the scenario has more tasks than one page lists");
-    this.tasks = tasks.reverse().map(({ input, ...task }) => ({ ...task, handler: handlerOf({ input }) }));
+    const read = (capability) => this.list(`/tasks?capability=${capability}&descendants=true`, this.owner);
+    const tasks = [...(await read("script")), ...(this.market ? await read(this.market.name) : [])];
+    this.tasks = tasks.map(({ input, ...task }) => ({ ...task, handler: handlerOf({ input }) }));
     return this.tasks;
   }
 
@@ -155,9 +137,21 @@ export class Run {
     return isRecent && open.some(({ kind }) => kind === "call" || kind === "map");
   }
 
+  /** Whether the event of a negotiation or a vote is on its way to a task. */
+  #awaitsNews({ id }) {
+    const [history, now] = [new History(this.scenario, this.log), { index: this.log.length }];
+    const lines = history.attemptBefore(id, now);
+    const negotiates = (op) => lines.findLast((line) => line.op === `${op.id}/deal`)?.type === "begun";
+    return history
+      .openOperations(id, now)
+      .some((op) => (op.kind === "vote" || negotiates(op)) && this.market.isAnswered(op));
+  }
+
   /** Whether a task should change without a further action. */
   #isBusy(task) {
-    if (task.status !== "pending") return isOpen(task);
+    const isSold = Boolean(task.price ?? task.up_to);
+    // A task that names its provider stays in progress when it loses its worker, even while a rule holds it.
+    if (!isOpen(task) || (task.status !== "pending" && !(isSold && task.held_by))) return isOpen(task);
     // The end of a parent only marks its children, and a later transaction cancels them.
     const parent = this.tasks.find(({ id }) => id === task.parent_task_id);
     if (["failed", "cancelled"].includes(parent?.status) && !task.retry_of) return true;
@@ -175,43 +169,51 @@ export class Run {
     if (isTurn(task) && task.attempt === 0 && others.some(isAhead)) return false;
     if (waits.includes("tasks") && this.tasks.some(wakesIt)) return true;
     if (waits.includes("time") && !waits.includes("tasks") && this.#pollsForChild(task)) return true;
+    if (this.market && waits.includes("event") && !waits.includes("budget") && this.#awaitsNews(task)) return true;
     if (waits.join() === "tasks") return !others.some((other) => other.parent_task_id === task.id);
     if (task.held_by && ["pause", "day", "month"].some((rule) => [...this.rules.values()].includes(rule))) return false;
     if (waits.length > 0 && !task.held_by) return false;
-    return this.#worker !== undefined && (task.version ?? 0) <= this.code.version;
+    if (isSold) return this.market.worker.isPresent;
+    return this.worker.isPresent && (task.version ?? 0) <= this.code.version;
   }
 
-  /** Sends a task through the same node and worker process. Counting these measures time in the machine's own speed. */
+  /** Sends a task through the same node and each worker. Counting these measures time in the machine's own speed. */
   async #probe() {
     await sleep(1_000);
-    if (!this.#worker) return;
-    const { id } = await this.ok("POST /tasks", { capability: "probe", input: { text: "probe" } });
-    const isOver = async () => this.#worker.code !== undefined || !isOpen(await this.ok(`GET /tasks/${id}`));
-    await until("the probe has ended", isOver, GIVE_UP_MS);
+    for (const worker of this.workers.filter(({ isPresent }) => isPresent)) {
+      const provider = worker === this.worker ? {} : { provider_agent_id: this.market.sellerId };
+      const { id } = await this.ok("POST /tasks", { capability: "probe", input: { text: "probe" }, ...provider });
+      const isOver = async () => worker.program.code !== undefined || !isOpen(await this.ok(`GET /tasks/${id}`));
+      await until("the probe has ended", isOver, GIVE_UP_MS);
+    }
   }
 
   /** Waits until nothing more happens without an action. `isBusy` says which tasks still have to change. */
   async settle(isBusy = (task) => this.#isBusy(task)) {
     const begun = Date.now();
     for (let [last, unchanged, probes] = ["", 0, 0]; ; ) {
-      await this.#replaceDeadWorker();
-      const state = JSON.stringify([await this.readTasks(), this.log.length]);
+      for (const worker of this.workers) await this.#replaceIfDead(worker);
+      const state = JSON.stringify([await this.readTasks(), await this.market?.read(), this.log.length]);
       [last, unchanged, probes] = state === last ? [last, unchanged + 1, probes] : [state, 0, 0];
       const busy = this.tasks.filter(isBusy);
-      if (unchanged > 0 && busy.length === 0) break;
+      const isAtRest = busy.length === 0 && !this.market?.isBusy;
+      if (unchanged > 0 && isAtRest) break;
       if (probes === PROBES_MAX || this.log.length > LINES_MAX) {
         this.note("stuck", {
           tasks: this.tasks,
+          market: this.market?.state,
           task: (busy.find(({ status }) => status !== "pending") ?? busy.at(-1))?.id,
         });
         throw new Ended();
       }
       if (Date.now() - begun > GIVE_UP_MS) throw new Error("the scenario did not come to rest");
-      if (unchanged < 10) await sleep(busy.length ? 150 + 50 * unchanged : 60);
+      if (unchanged < 10) await sleep(isAtRest ? 60 : 150 + 50 * unchanged);
       else await this.#probe().then(() => (probes += 1));
     }
-    this.note("settled", { tasks: this.tasks });
+    this.note("settled", { tasks: this.tasks, market: this.market?.state });
     await this.#readUsage();
+    await this.market?.noteDeliveries();
+    await this.market?.noteOutput();
     if (this.isDecided(this.log)) throw new Ended();
   }
 

@@ -16,6 +16,8 @@
  * @property {"fail" | "wait" | "ask"} [ifSpent] Gives the work a budget.
  * @property {string} [rule] A rule that exists before the work is submitted.
  * @property {number} [slots]
+ * @property {string} [seller] The language of another owner's agent, which takes paid calls, messages and votes.
+ * @property {string} [paid] The budget's limit on prices. It needs `ifSpent`.
  *
  * @typedef {{ seed: number, language: string, setup: Setup, handler: Operation[], actions: Action[] }} Scenario
  */
@@ -31,8 +33,20 @@ export const USER = "ada";
 export const ROOT = "main";
 /** The message of every failure that a scenario causes on purpose. No page may see it. */
 export const PLANNED = "planned-failure";
+/** Stands for the seller's name in scripts, which each run chooses anew. */
+export const SELLER = "<seller>";
+export const FUNDS = "1000";
+export const PRICE = "4";
+export const FLOOR = "2.5";
+export const UP_TO = "1";
+export const TEAM = "desk";
+export const BALLOT = "yes";
+export const CHANNEL = "progress";
+export const WITH_SELLER = ["message", "publish", "vote"];
 
-const STARTS_TASK = new Set(["call", "start", "item", "post", "remind"]);
+const SELLER_DID = `did:test:${SELLER}`;
+const VOTE_MS = 2 * DAY_MS;
+const STARTS_TASK = new Set(["call", "start", "item", "post", "remind", "message"]);
 
 /** Every operation in program order, with the operations around it and the name of the handler that runs it. */
 export function flatten(operations, around = [], handler = ROOT) {
@@ -47,6 +61,15 @@ export const handlerOf = ({ input }) => input?.text || input?.options?.[0]?.[1]?
 export const isOpen = ({ status }) => status === "pending" || status === "in_progress";
 export const isTurn = (task) => Boolean(task.conversation_id) && !task.parent_task_id;
 export const isChat = ({ entry }) => entry !== undefined && entry !== "schedule";
+export const isOverPaidBudget = ({ error }) => /no room for a price/.test(error?.message);
+export const hasUsedAgreement = ({ error }) => /agreement_used/i.test(JSON.stringify(error));
+
+/** The open negotiations and votes whose handler has no open task. */
+export function orphansIn({ negotiations, votes }, tasks, operations) {
+  const running = tasks.filter(isOpen).map(({ handler }) => handler);
+  const hasTask = ({ op }) => running.includes(operations.find(({ id }) => id === op).handler);
+  return [...negotiations, ...votes].filter((one) => one.status === "open" && !hasTask(one));
+}
 
 const FAULTS = {
   fatal: ["fatal", PLANNED],
@@ -56,10 +79,22 @@ const FAULTS = {
   crash: ["watch", "crash", [["pause", 3_600_000]]],
 };
 
-function step({ id, fault, tokens, acquires, retries }) {
+function step({ id, fault, tokens, acquires, retries, writes }) {
   const usage = tokens ? [["watch", `${id}/use`, [[acquires ? "acquire" : "use", { tokens }]]]] : [];
   const failure = fault ? [["once", id, [FAULTS[fault]]]] : [];
-  return ["stepWith", { name: id, ...(retries && { retries, backoffMs: 1 }) }, [["effect", id], ...usage, ...failure]];
+  // The pause lets the word reach its readers, so that a failure has to take it back.
+  const output = writes ? [["write", `${id} `], ...(fault ? [["pause", 200]] : [])] : [];
+  const options = { name: id, ...(retries && { retries, backoffMs: 1 }) };
+  return ["stepWith", options, [["effect", id], ...usage, ...output, ...failure]];
+}
+
+/** The terms of a call for the instruction "hire". */
+function termsOf({ pay, discovers, offer, atMost, stream = false }) {
+  if (!pay) return { to: "script", stream };
+  const payment = { price: { price: PRICE }, deal: { offer, limit: atMost }, upTo: { up_to: UP_TO } }[pay];
+  // A discovered agent brings the capability that it was found by.
+  const target = discovers ? { discover: SELLER } : { to: SELLER_DID, capability: SELLER };
+  return { ...target, ...payment, ...(pay === "upTo" && { capability: "script" }), stream };
 }
 
 const script = (operations) => operations.map((op) => ["watch", op.id, SCRIPTS[op.kind](op)]);
@@ -73,7 +108,11 @@ const SCRIPTS = {
   cleanup: ({ id, body }) => [["catch", script(body), [...fallback(id), FAULTS.fatal]]],
   all: ({ body }) => [["all", ...body.map((op) => script([op]))]],
   race: ({ body }) => [["race", ...body.map((op) => [`${op.id}/branch`, script([op])])]],
-  call: (op) => [["call", "script", handlerScript(op)]],
+  call: (op) => [
+    op.pay || op.stream
+      ? ["hire", `${op.id}/deal`, termsOf(op), handlerScript(op)]
+      : ["call", "script", handlerScript(op)],
+  ],
   start: (op) => [["start", handlerScript(op)]],
   map: ({ body, limit = 1 }) => [["map", body.map(handlerScript), limit]],
   receive: ({ id, days }) => [days ? ["receive", id, days * DAY_MS, "timeout"] : ["receive", id]],
@@ -90,12 +129,29 @@ const SCRIPTS = {
   title: ({ id }) => [["setTitle", id]],
   messages: () => [["pending"]],
   bad: ({ id, place, value }) => [["catch", [["bad", id, place, value]], fallback(id)]],
+  write: ({ id }) => [["write", `${id} `]],
+  // A charge that would pass the maximum is refused, and the handler goes on without it.
+  charge: ({ id, amount }) => [["catch", [["watch", `${id}/paid`, [["charge", amount]]]], []]],
+  message: ({ id }) => [["send", SELLER_DID, "note", id]],
+  publish: ({ id }) => [["publish", CHANNEL, id]],
+  vote: ({ id }) => [["vote", TEAM, id, { options: ["no", BALLOT], timeoutMs: VOTE_MS }]],
+};
+
+/** The scripts of the tasks that an operation causes with only a text. */
+const HANDLERS = {
+  post: handlerScript,
+  remind: handlerScript,
+  message: ({ body }) => script(body),
+  vote: ({ abstains }) => (abstains ? [] : [["value", BALLOT]]),
 };
 
 /** The scripts by the text of the task that runs them. A child gets its script in its input. */
 export function handlersOf({ handler }) {
-  const later = flatten(handler).filter(({ kind }) => kind === "post" || kind === "remind");
-  return Object.fromEntries([{ id: ROOT, body: handler }, ...later].map((op) => [op.id, handlerScript(op)]));
+  const later = flatten(handler).filter(({ kind }) => kind in HANDLERS);
+  return {
+    [ROOT]: handlerScript({ id: ROOT, body: handler }),
+    ...Object.fromEntries(later.map((op) => [op.id, HANDLERS[op.kind](op)])),
+  };
 }
 
 const fieldsOf = (fields) =>

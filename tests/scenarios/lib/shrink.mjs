@@ -1,6 +1,6 @@
 // Makes a failing scenario smaller. A run mostly waits, so each round tries many candidates at once.
 
-import { flatten } from "./scenario.mjs";
+import { flatten, WITH_SELLER } from "./scenario.mjs";
 
 const OPTIONAL = [
   "fault",
@@ -17,8 +17,13 @@ const OPTIONAL = [
   "times",
   "from",
   "language",
+  "stream",
+  "writes",
+  "discovers",
+  "abstains",
+  "pay",
 ];
-const BODY_LENGTH_MIN = { race: 2, all: 1, map: 1, catch: 1, cleanup: 1 };
+const BODY_LENGTH_MIN = { race: 2, all: 1, map: 1, catch: 1, cleanup: 1, message: 1 };
 const without = (object, field) => Object.fromEntries(Object.entries(object).filter(([name]) => name !== field));
 
 export const sizeOf = ({ setup, handler, actions }) => JSON.stringify([setup, handler, actions]).length;
@@ -49,12 +54,15 @@ function simplifications({ setup, handler, actions }) {
 
 /** Whether a scenario keeps the rules that the generator keeps, on which the checker relies. */
 export function isWellFormed({ setup, handler }) {
-  return flatten(handler).every(({ kind, body = [], around }) => {
+  if (setup.paid && !setup.ifSpent) return false;
+  return flatten(handler).every(({ kind, pay, body = [], around }) => {
     const outer = around.at(-1);
+    if ((pay || WITH_SELLER.includes(kind)) && !setup.seller) return false;
+    if (kind === "charge") return outer?.pay === "upTo";
     if (body.length < (BODY_LENGTH_MIN[kind] ?? 0) || (kind === "item") !== (outer?.kind === "map")) return false;
     if (["catch", "cleanup"].includes(outer?.kind)) return outer.body.length === 1 && ["step", "call"].includes(kind);
-    if (outer?.kind === "race") return ["sleep", "receive", "ask", "call"].includes(kind);
-    if (outer?.kind === "all") return ["step", "call", "receive", "ask", "group"].includes(kind);
+    if (outer?.kind === "race") return ["sleep", "receive", "ask", "call", "vote"].includes(kind);
+    if (outer?.kind === "all") return ["step", "call", "receive", "ask", "group", ...WITH_SELLER].includes(kind);
     return setup.sender !== undefined || !["post", "title", "messages"].includes(kind);
   });
 }

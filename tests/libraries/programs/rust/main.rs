@@ -8,7 +8,9 @@
 )]
 
 mod bad_values;
+mod dealings;
 mod files;
+mod fleet;
 mod scenarios;
 mod schedules;
 mod typed;
@@ -37,6 +39,14 @@ fn ms(value: &Value) -> Duration {
 
 fn note(task: &Task, what: &str) {
     println!("{}", json!({ "task": task.id(), "note": what }));
+}
+
+fn report(task: &Task, kind: &str, op: &Value, value: &Value, key: Option<&str>) {
+    let (id, attempt) = (task.id(), task.attempt());
+    println!(
+        "{}",
+        json!({ "type": kind, "task": id, "attempt": attempt, "op": op, "value": value, "key": key })
+    );
 }
 
 fn shown(history: &History) -> Value {
@@ -317,6 +327,9 @@ fn failure(error: &Error) -> Value {
 // One thread, which a handler that blocks takes whole.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result {
+    if std::env::args().nth(1).unwrap() == "fleet" {
+        return fleet::main().await;
+    }
     let settings: Value = std::env::args().nth(1).unwrap().parse()?;
     let (url, has_key_fn) = (muster_agents::settings::url(), std::env::var_os("KEY_FILE").is_some());
     if settings.is_array() {
@@ -340,6 +353,7 @@ async fn main() -> Result {
     let worker = if has_key_fn { Worker::with_key_fn(&url, read_key) } else { Worker::from_env() }?;
     let worker = if settings["typed"] == true { typed::add_handlers(worker) } else { worker };
     let worker = if settings["probe"] == true { worker.task("probe", 1, async |_| Ok(())) } else { worker };
+    let worker = if settings["sells"].is_null() { worker } else { dealings::add_handlers(worker, &settings) };
     let handlers = Arc::new(settings["handlers"].clone());
     worker
         .drain_timeout(ms(&settings["drainMs"]))

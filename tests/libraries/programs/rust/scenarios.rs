@@ -7,17 +7,9 @@ use muster_agents::client::Upload;
 use muster_agents::worker::Task;
 use muster_agents::{Result, Value, json};
 
-use crate::{run, schedules, text};
+use crate::{dealings, report, run, text};
 
 static EFFECTS: AtomicU64 = AtomicU64::new(0);
-
-fn report(task: &Task, kind: &str, op: &Value, value: &Value, key: Option<&str>) {
-    let (id, attempt) = (task.id(), task.attempt());
-    println!(
-        "{}",
-        json!({ "type": kind, "task": id, "attempt": attempt, "op": op, "value": value, "key": key })
-    );
-}
 
 /// Rust's types leave two kinds of bad value: a map whose keys are not strings, and JSON that is nested too deeply.
 async fn pass_bad_value(task: &Task, id: &str, place: &str, kind: &str) -> Result {
@@ -70,6 +62,6 @@ pub async fn execute(task: &Task, name: &str, [a, b, c]: [&Value; 3]) -> Result<
         "bad" => Box::pin(pass_bad_value(task, text(a), text(b), text(c))).await?.into(),
         "urlOf" => Box::pin(task.url(text(a))).await?.into(),
         "taskId" => task.id().into(),
-        other => Box::pin(schedules::execute(task, other, [a, b, c])).await?,
+        other => Box::pin(dealings::execute(task, other, [a, b, c])).await?,
     })
 }

@@ -1,0 +1,44 @@
+// G1 and G3 for streams: a completed task shows each word once, also those of the children that it streams.
+
+import { ROOT } from "../lib/scenario.mjs";
+import { violation } from "./history.mjs";
+
+const IN_SAME_TASK = ["group", "file", "all", "race", "catch", "cleanup"];
+
+/** Whether every run that got past `op` has completed `inner`, which is a part of its body. */
+function alwaysCompletes(history, op, inner) {
+  const results = (id) => history.all("returned").filter((entry) => entry.op === id);
+  if (op.kind === "race") return results(op.id).every(({ value }) => value[0] === `${inner.id}/branch`);
+  if (op.kind === "catch") return results(`${op.id}/fallback`).length === 0;
+  return results(`${op.id}/deal`).every(({ value }) => value);
+}
+
+/** The words that an operation can write into its task's stream, in program order. Each is its writer's id. */
+function wordsOf(history, op) {
+  if (op.kind === "write" || op.writes) return [{ word: op.id, isRequired: true, isOrdered: true }];
+  if (!op.stream && !IN_SAME_TASK.includes(op.kind)) return [];
+  return op.body.flatMap((inner) =>
+    wordsOf(history, inner).map(({ word, isRequired, isOrdered }) => ({
+      word,
+      isRequired: isRequired && alwaysCompletes(history, op, inner),
+      isOrdered: isOrdered && op.kind !== "all" && op.kind !== "race",
+    })),
+  );
+}
+
+export function* streamedText(history) {
+  for (const entry of history.all("output")) {
+    const { handler = "" } = history.tasks.get(entry.task);
+    const body = handler === ROOT ? history.scenario.handler : (history.operation(handler)?.body ?? []);
+    const expected = body.flatMap((op) => wordsOf(history, op));
+    const words = entry.text.split(" ").filter(Boolean);
+    const places = words.map((word) => expected.findIndex((one) => one.word === word));
+    const ordered = places.filter((place) => expected[place]?.isOrdered);
+    const found = (kind) => violation(kind, entry, `${handler}: ${entry.text}`);
+    if (new Set(words).size < words.length) yield found("G1 streamed output appeared twice");
+    if (expected.some(({ word, isRequired }) => isRequired && !words.includes(word)))
+      yield found("G3 streamed output was lost");
+    if (places.includes(-1) || ordered.some((place, n) => place < ordered[n - 1]))
+      yield found("G3 streamed output is in the wrong place");
+  }
+}
