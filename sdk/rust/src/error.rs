@@ -169,6 +169,12 @@ impl Error {
         Self { kind: Kind::Fatal, ..self }
     }
 
+    /// Makes a permanent refusal by the server fatal, because another try would be refused too.
+    pub(crate) fn fatal_if_refused(self) -> Self {
+        let may_pass = matches!(self.code(), None | Some("unreachable" | "agent_unavailable" | "claim_lost"));
+        if self.kind == Kind::Other && !may_pass { self.into_fatal() } else { self }
+    }
+
     pub(crate) fn is_fatal(&self) -> bool {
         self.kind == Kind::Fatal
     }

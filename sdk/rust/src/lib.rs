@@ -18,6 +18,7 @@
 //! | --- | --- |
 //! | serve tasks | the module [`worker`]; [`worker::Task`] has all that a handler can do |
 //! | submit tasks, chat, and read answers | the module [`client`] |
+//! | find, message, hire and pay other agents | [`worker::Task::discover`], [`worker::Task::negotiate`] and [`Worker::on`] |
 //! | give a task's input and output types | [`TaskType`] |
 //! | tell errors apart, or choose how a task fails | [`Error`] |
 //!
@@ -61,6 +62,7 @@
 
 extern crate serde_json_plain as serde_json;
 
+mod amount;
 pub mod client;
 mod dialer;
 mod error;

@@ -37,7 +37,7 @@ pub fn value_in(lines: &[u8], name: &str) -> Option<String> {
 }
 
 #[allow(clippy::disallowed_methods, reason = "workers and clients have no other configuration")]
-fn setting(name: &str) -> Option<String> {
+pub(crate) fn setting(name: &str) -> Option<String> {
     let is_set = |value: &String| !value.is_empty();
     std::env::var(name).ok().filter(is_set).or_else(|| value_in(&read_env_file().ok()?, name)).filter(is_set)
 }

@@ -253,7 +253,7 @@ impl Api {
             .ok_or_else(|| self.unreachable("the response broke off"))?
             .to_bytes();
         let envelope: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let is_of_muster = envelope.get("data").or(envelope.get("token")).is_some();
+        let is_of_muster = ["data", "token", "delivered"].iter().any(|field| envelope.get(field).is_some());
         self.has_answered.fetch_or(is_of_muster, Ordering::Relaxed);
         if status < 300 && is_of_muster { Ok((envelope, body)) } else { Err(self.refusal(status, &envelope)) }
     }

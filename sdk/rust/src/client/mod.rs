@@ -13,16 +13,21 @@
 
 pub(crate) mod api;
 pub(crate) mod attachments;
+pub(crate) mod channel;
 mod conversation;
+mod discovery;
 mod disk;
 pub(crate) mod file;
+pub(crate) mod fleet;
 pub(crate) mod history;
 mod media_types;
+mod presence;
 mod questions;
 mod rules;
 pub(crate) mod schedules;
 mod selection;
 pub(crate) mod submission;
+pub(crate) mod targets;
 mod task;
 pub(crate) mod transfers;
 mod upload;
@@ -34,16 +39,21 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use self::api::Api;
 pub use self::api::FileStream;
-use self::api::{Api, escaped};
 pub use self::attachments::HistoryFiles;
 pub use self::conversation::Conversation;
+use self::discovery::Search;
+pub use self::discovery::{DiscoveredAgent, Discovery};
 pub use self::file::File;
+pub use self::fleet::{Analytics, Balance, Team};
 pub use self::history::{History, HistoryMessage};
+pub use self::presence::{AgentChange, AgentWatch};
 pub use self::questions::OpenQuestion;
 pub use self::schedules::Scheduling;
 pub use self::selection::BulkResult;
 pub use self::submission::Submission;
+pub use self::targets::{Deal, Target};
 pub use self::task::{Parts, TaskHandle, TextStream};
 pub use self::upload::Upload;
 use crate::error::{Error, Result};
@@ -77,9 +87,14 @@ impl Client {
         Self::new(&settings::url(), &settings::key(KEY_NAME)?)
     }
 
-    /// A task for a capability or an agent's id. Await it to submit it.
+    /// A task for a capability, or for an agent's id or DID. Await it to submit it.
     pub fn submit(&self, target: &str, input: impl Serialize) -> Submission {
         Submission::new(self.api.clone(), input).target(target)
+    }
+
+    /// Like [`Self::submit`], also for a discovered agent or a deal.
+    pub fn submit_to(&self, target: impl Into<Target>, input: impl Serialize) -> Submission {
+        Submission::new(self.api.clone(), input).to(&target.into())
     }
 
     /// A task that was submitted earlier.
@@ -107,9 +122,9 @@ impl Client {
         self.select("conversations", filter, limit).await
     }
 
-    /// Agents with this capability; each says whether it is `online`.
+    /// Agents with this capability; each says whether it is `online`. [`Self::agents`] also has filters.
     pub async fn discover(&self, capability: &str) -> Result<Vec<Value>> {
-        self.api.list(&format!("/api/v1/agents/discover?limit=100&capability={}", escaped(capability))).await
+        Search::new(capability).run(&self.api).await
     }
 
     /// A token with which an end user's page converses with these targets for an hour.

@@ -7,7 +7,7 @@ use super::api::escaped;
 use super::{Client, as_text, items, random_key, text};
 use crate::error::{Error, Result};
 
-const PAGE_ITEMS_MAX: usize = 100;
+pub(super) const PAGE_ITEMS_MAX: usize = 100;
 
 /// How far a bulk action has come.
 #[derive(Clone, Debug, Default)]

@@ -9,8 +9,9 @@ use serde_json::{Value, json};
 
 use super::api::{Api, escaped};
 use super::file::{input_with, message_with};
+use super::targets::{Target, is_did, is_id, resolve_provider};
 use super::{File, TaskHandle, random_key, text};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::task_type::{as_message, as_scheduled_input, as_task_input};
 
 /// A task with its options. Awaiting this submits it.
@@ -61,11 +62,28 @@ impl<Output> Submission<Output> {
         !self.fields["key"].is_null()
     }
 
-    /// A capability or an agent's id.
+    pub(crate) fn is_streamed(&self) -> bool {
+        self.fields["stream"] == true
+    }
+
+    /// For all but a call, which is the only operation that reads its child's stream.
+    pub(crate) fn unstreamed(self) -> Result<Self> {
+        if self.is_streamed() {
+            Err(Error::fatal("`stream` is an option of task.call() only"))
+        } else {
+            Ok(self)
+        }
+    }
+
+    pub(crate) fn to(self, Target { name, capability, agreement }: &Target) -> Self {
+        let fields = [("capability", capability), ("agreement_id", agreement)].into_iter();
+        let given = fields.filter_map(|(field, value)| Some((field, value.as_deref()?)));
+        given.fold(self.target(name), |submission, (field, value)| submission.field(field, value))
+    }
+
+    /// A capability, or an agent's id or DID.
     pub fn target(self, target: &str) -> Self {
-        let is_hex = target.chars().all(|char| char == '-' || char.is_ascii_hexdigit());
-        let is_id = is_hex && target.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
-        self.field(if is_id { "provider_agent_id" } else { "capability" }, target)
+        self.field(if is_id(target) || is_did(target) { "provider_agent_id" } else { "capability" }, target)
     }
 
     /// Makes it a turn of this conversation.
@@ -106,7 +124,9 @@ impl Submission {
         let api = self.api.clone();
         let turns =
             self.conversation.as_ref().map(|name| format!("/api/v1/conversations/{}/turns", escaped(name)));
-        api.post(turns.as_deref().unwrap_or("/api/v1/tasks"), &self.into_request()?).await
+        let mut request = self.unstreamed()?.into_request()?;
+        resolve_provider(&api, &mut request).await?;
+        api.post(turns.as_deref().unwrap_or("/api/v1/tasks"), &request).await
     }
 
     pub(crate) fn into_request(self) -> Result<Value> {

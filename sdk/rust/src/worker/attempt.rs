@@ -1,7 +1,7 @@
 //! One claim on a task: how its handler, its sender and its consumer wait for each other, and what it sends.
 
 use std::future::poll_fn;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -12,14 +12,16 @@ use tokio::sync::futures::Notified;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::channel::Channel;
 use super::language::check_language;
+use super::outbox::Part;
 use super::records::{ROOT, Record};
 use super::scope::Wait;
+use super::signing::OwnAgent;
 use super::state::State;
 use super::waits::{ms_of, now_ms};
 use crate::Log;
 use crate::client::api::{Api, task_path};
+use crate::client::channel::Channel;
 use crate::client::text;
 use crate::error::{Error, Result};
 
@@ -35,7 +37,10 @@ tokio::task_local! {
 
 pub struct Attempt {
     pub api: Arc<Api>,
+    pub agent: Arc<OwnAgent>,
     pub task: Value,
+    /// Replaces the task's input if the library has added to it.
+    pub extended_input: OnceLock<Value>,
     pub conversation: Option<String>,
     pub number: u64,
     pub has_earlier_output: bool,
@@ -58,14 +63,16 @@ pub struct Attempt {
 
 impl Attempt {
     /// Leaves the claim's records and checkpoint for [`Self::load`].
-    pub fn new(channel: Arc<Channel>, log: Log, claim: &mut Value) -> Self {
+    pub fn new(channel: Arc<Channel>, agent: Arc<OwnAgent>, log: Log, claim: &mut Value) -> Self {
         let lost = CancellationToken::new();
         let number = claim["attempt"].as_u64().unwrap_or(1);
         let behind_ms = ms_of(&claim["task"]["updated_at"]).map(|claimed| claimed.saturating_sub(now_ms()));
         let behind_ms = behind_ms.filter(|ms| *ms >= SKEW_MS_MIN).unwrap_or(0);
         Self {
             api: channel.api.clone(),
+            agent,
             task: claim["task"].take(),
+            extended_input: OnceLock::new(),
             conversation: claim["conversation"].as_str().map(str::to_owned),
             number,
             has_earlier_output: claim["last_seq"] != 0,
@@ -207,8 +214,11 @@ impl Attempt {
     }
 
     pub async fn write(&self, part: Value) -> Result {
-        let scope = self.scope()?;
-        self.change(|state| state.replay.write(&scope, part.into()))?;
+        self.write_in(&self.scope()?, part.into()).await
+    }
+
+    pub async fn write_in(&self, scope: &str, part: Part) -> Result {
+        self.change(|state| state.replay.write(scope, part))?;
         // A handler that awaits nothing else could not be cancelled.
         tokio::task::coop::consume_budget().await;
         self.unless_ended(self.until(|state| (!state.replay.outbox.is_full()).then_some(()))).await

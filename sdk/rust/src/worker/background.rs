@@ -11,7 +11,8 @@ use super::task::Task;
 use super::waits::digest;
 use crate::client::api::{escaped, task_path};
 use crate::client::schedules::{self, Declare};
-use crate::client::{Scheduling, Submission};
+use crate::client::targets::resolve_provider;
+use crate::client::{Scheduling, Submission, Target};
 use crate::error::{Error, Result};
 
 const TITLE_CHARS_MAX: usize = 200;
@@ -77,8 +78,14 @@ impl Task {
 
     /// Starts a child as [`Self::call`] does, but does not wait for it. It goes on after this task has completed.
     pub fn start(&self, target: &str, input: impl Serialize) -> Start {
-        let submission = Submission::new(self.0.api.clone(), input).target(target);
-        Start { task: self.clone(), target: target.to_owned(), id: None, submission }
+        self.start_to(target, input)
+    }
+
+    /// Like [`Self::start`], also for a discovered agent or a deal.
+    pub fn start_to(&self, target: impl Into<Target>, input: impl Serialize) -> Start {
+        let target = target.into();
+        let submission = Submission::new(self.0.api.clone(), input).to(&target);
+        Start { task: self.clone(), target: target.key(), id: None, submission }
     }
 
     /// A turn with this instruction, for the conversation of this task or its root.
@@ -156,7 +163,7 @@ impl Start {
     async fn run(self) -> Result<String> {
         let Self { task, target, id, submission } = self;
         let input = submission.input.clone()?;
-        let request = submission.into_request()?;
+        let request = submission.unstreamed()?.into_request()?;
         let id = id.unwrap_or_else(|| digest(input));
         let step = Step::new(&format!("start {target}")).id(format!("{id}{ID_SUFFIX}"));
         let started = once(&task, step, create(&task, request)).await?;
@@ -168,6 +175,7 @@ impl Start {
 async fn create(task: &Task, mut request: Value) -> Result<Value> {
     let key = task.idempotency_key().await?;
     request["key"] = key.into();
+    resolve_provider(&task.0.api, &mut request).await?;
     let child = ensure_child(&task.0, &request).await?;
     Ok(json!({ "child": child, "request": request }))
 }
@@ -216,6 +224,7 @@ async fn send(task: &Task, path: &str, mut turn: Value, has_own_key: bool) -> Re
         let key = task.idempotency_key().await?;
         turn["key"] = key.into();
     }
+    resolve_provider(&task.0.api, &mut turn).await?;
     match task.0.api.post(path, &turn).await {
         // An attempt that was lost before its record has posted this, in other words.
         Err(error) if error.code() == Some("idempotency_mismatch") && !has_own_key => Ok(Value::Null),

@@ -12,10 +12,12 @@ use super::children::{Creation, has_ended};
 use super::operation::{Listener, Operation};
 use super::records::{Kind, Record, Status, checked_depth};
 use super::scope::{Identity, Wait};
+use super::streaming::relay;
 use super::waits::digest;
 use crate::client::api::task_path;
 use crate::client::history::text_of;
-use crate::client::{Submission, text};
+use crate::client::targets::resolve_provider;
+use crate::client::{Submission, Target, text};
 use crate::error::{Error, Result};
 use crate::task_type::decode_output;
 
@@ -23,7 +25,7 @@ use crate::task_type::decode_output;
 #[must_use = "no child is created until this is awaited"]
 pub struct Call<Output = Value> {
     pub(super) attempt: Arc<Attempt>,
-    pub(super) target: String,
+    pub(super) target: Target,
     pub(super) id: Option<String>,
     pub(super) submission: Submission,
     pub(super) output: PhantomData<fn() -> Output>,
@@ -40,6 +42,26 @@ impl<Output> Call<Output> {
         Self { submission: self.submission.field(name, value), ..self }
     }
 
+    /// Chooses one of the agent's capabilities.
+    pub fn capability(self, capability: &str) -> Self {
+        Self { target: self.target.capability(capability), ..self }.field("capability", capability)
+    }
+
+    /// Holds this amount in escrow, and pays it when the child completes.
+    pub fn price(self, amount: &str) -> Self {
+        self.field("price", amount)
+    }
+
+    /// Holds this amount in escrow for the child's [charges](super::Task::charge). The rest is refunded at its end.
+    pub fn up_to(self, amount: &str) -> Self {
+        self.field("up_to", amount)
+    }
+
+    /// Adds the child's output to this task's as it is written. This task keeps its slot while the child runs.
+    pub fn stream(self) -> Self {
+        self.field("stream", true)
+    }
+
     fn with_output<Other>(self) -> Call<Other> {
         let Self { attempt, target, id, submission, .. } = self;
         Call { attempt, target, id, submission, output: PhantomData }
@@ -54,10 +76,14 @@ impl Call {
     async fn run(self) -> Result<Value> {
         let Self { attempt, target, id, submission, .. } = self;
         let input = submission.input.clone()?;
-        let asked = digest(json!([target, input]));
-        let name = id.clone().unwrap_or_else(|| format!("{target}:{}", digest(input)));
-        let identity =
-            Identity::new(Kind::Call, format!("call:{name}"), &id.unwrap_or(target), Some(asked.clone()));
+        let asked = digest(json!([target.key(), input]));
+        let name = id.clone().unwrap_or_else(|| format!("{}:{}", target.key(), digest(input)));
+        let identity = Identity::new(
+            Kind::Call,
+            format!("call:{name}"),
+            &id.unwrap_or(target.name),
+            Some(asked.clone()),
+        );
         let operation = Operation::begin(&attempt, identity).await?;
         operation
             .read(|record| check_input(record, &asked, &name))
@@ -90,10 +116,12 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
     let Operation { attempt, key, earlier } = operation;
     let listener = Listener::new(attempt, key);
     let wait = || Wait::Children(key.clone());
+    let is_streamed = submission.is_streamed();
     let id = match operation.read(|record| record.child.clone()).flatten() {
         Some(id) if *earlier == Some(Status::Waiting) => id,
         _ => {
-            let task = child_request(submission)?;
+            let mut task = child_request(submission)?;
+            resolve_provider(&attempt.api, &mut task).await?;
             attempt.change(|state| {
                 let request = request_of(task, key, state.replay.records.get(key));
                 state.children.queue.push_back(Creation { request, listener: key.clone(), index: 0 });
@@ -123,6 +151,15 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         }
     }
     attempt.state.lock().outcomes.listen(format!("child:{id}"), key);
+    if is_streamed {
+        if *earlier == Some(Status::Waiting) {
+            // A retry writes the record's output, in which the child's part must precede those that name it as their parent.
+            let mut part = task_part(&attempt.api.get(&task_path(&id, "")).await?);
+            part["status"] = "pending".into();
+            attempt.state.lock().replay.scope_mut(key).final_parts.push(part.into());
+        }
+        Box::pin(relay(operation, &listener, &id)).await?;
+    }
     let child = operation.wait(wait(), listener.until(|inbox| inbox.ended.pop_front())).await?;
     operation.order_outcome(&format!("child:{id}")).await?;
     let end = End::of(attempt, child, None).await?;

@@ -57,6 +57,11 @@ impl Children {
         self.over_budget.iter().map(|(_, ms)| *ms).min()
     }
 
+    /// Whether children are queued until the task has fewer open ones.
+    pub fn awaits_room(&self) -> bool {
+        !self.queue.is_empty() && self.room == Some(0)
+    }
+
     pub fn note_end(&mut self) {
         self.ends += 1;
         self.room = self.room.map(|room| room + 1);

@@ -12,14 +12,15 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::attempt::Attempt;
-use super::channel::Channel;
 use super::meters::check_budget;
 use super::records::ROOT;
+use super::signing::OwnAgent;
 use super::state::State;
 use super::supervisor::Supervisor;
 use super::{Handler, HandlerOptions, Task};
 use crate::Log;
 use crate::client::api::Backoff;
+use crate::client::channel::Channel;
 use crate::client::{items, text};
 use crate::error::{Error, Result, contain};
 
@@ -27,6 +28,7 @@ const UPGRADE_POLL: Duration = Duration::from_secs(2);
 
 pub struct Consumer {
     pub channel: Arc<Channel>,
+    pub agent: Arc<OwnAgent>,
     pub capability: String,
     pub handler: Handler,
     pub options: HandlerOptions,
@@ -163,7 +165,8 @@ impl Consumer {
     }
 
     fn start(self: &Arc<Self>, mut claim: Value) {
-        let attempt = Arc::new(Attempt::new(self.channel.clone(), self.log.clone(), &mut claim));
+        let attempt =
+            Arc::new(Attempt::new(self.channel.clone(), self.agent.clone(), self.log.clone(), &mut claim));
         if self.slots.load(Ordering::Relaxed) == 0 {
             attempt.ended.cancel();
         }

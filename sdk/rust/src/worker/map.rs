@@ -17,7 +17,8 @@ use super::records::{Kind, Status};
 use super::scope::{Identity, Wait};
 use super::state::State;
 use super::waits::digest;
-use crate::client::{Submission, text};
+use crate::client::targets::{agent_id, is_did};
+use crate::client::{Submission, Target, text};
 use crate::error::{Error, Result};
 
 /// The server's default for one task's open children.
@@ -41,7 +42,7 @@ pub struct MapResult {
 #[must_use = "no child is created until `next` is awaited"]
 pub struct Map {
     attempt: Arc<Attempt>,
-    target: String,
+    target: Target,
     inputs: Result<Vec<Value>>,
     limit: usize,
     id: Option<String>,
@@ -50,16 +51,8 @@ pub struct Map {
 }
 
 impl Map {
-    pub(super) fn new(attempt: Arc<Attempt>, target: &str, inputs: Result<Vec<Value>>) -> Self {
-        Self {
-            attempt,
-            target: target.to_owned(),
-            inputs,
-            limit: LIMIT,
-            id: None,
-            fields: Vec::new(),
-            mapping: None,
-        }
+    pub(super) fn new(attempt: Arc<Attempt>, target: Target, inputs: Result<Vec<Value>>) -> Self {
+        Self { attempt, target, inputs, limit: LIMIT, id: None, fields: Vec::new(), mapping: None }
     }
 
     /// How many children may be open at once.
@@ -93,14 +86,14 @@ impl Map {
             return Err(Error::fatal("the limit of a map is a number from 1"));
         }
         let inputs = self.inputs.as_ref().map_err(|error| error.clone().into_fatal())?;
-        let digests: Vec<_> = inputs.iter().map(|input| digest(json!([target, input]))).collect();
-        let name = id.clone().unwrap_or_else(|| format!("{target}:{}", digest(json!(digests))));
+        let digests: Vec<_> = inputs.iter().map(|input| digest(json!([target.key(), input]))).collect();
+        let name = id.clone().unwrap_or_else(|| format!("{}:{}", target.key(), digest(json!(digests))));
         let parent = attempt.scope()?;
         let key = attempt.state.lock().replay.next_key(&parent, format!("map:{name}"));
         let mut mapping = Mapping {
             listener: Listener::new(attempt, &key),
             attempt: attempt.clone(),
-            label: id.as_ref().unwrap_or(target).clone(),
+            label: id.as_ref().unwrap_or(&target.name).clone(),
             limit: self.limit,
             parent,
             progress: Progress { unyielded: digests.len(), ..Progress::default() },
@@ -108,10 +101,10 @@ impl Map {
         };
         for (index, input) in inputs.iter().enumerate() {
             if !mapping.restore(index).map_err(|error| attempt.fail_with(error))? {
-                let submission = Submission::new(attempt.api.clone(), input).target(target);
+                let submission = Submission::new(attempt.api.clone(), input).to(target);
                 let submission =
                     self.fields.iter().fold(submission, |all, (name, value)| all.field(name, value.clone()));
-                mapping.progress.unbegun.push_back((index, child_request(submission)?));
+                mapping.progress.unbegun.push_back((index, child_request(submission.unstreamed()?)?));
             }
         }
         Ok(mapping)
@@ -214,6 +207,7 @@ impl Mapping {
 
     async fn run(&mut self, pull: &Operation) -> Result {
         self.attempt.state.lock().replay.scope_mut(&pull.key).is_restored = !self.progress.open.is_empty();
+        self.resolve_provider().await?;
         while self.progress.ended.is_empty() {
             self.create_more();
             let has_news = self.listener.until(|inbox| {
@@ -228,6 +222,17 @@ impl Mapping {
         }
         self.create_more();
         pull.commit(|state| self.record_ended(state, pull)).await
+    }
+
+    /// Looks a DID up once for all children that are still to be created.
+    async fn resolve_provider(&mut self) -> Result {
+        let unbegun = &mut self.progress.unbegun;
+        let provider = unbegun.front().map(|(_, task)| text(&task["provider_agent_id"]));
+        if let Some(did) = provider.filter(|name| is_did(name)) {
+            let id = agent_id(&self.attempt.api, did).await?;
+            unbegun.iter_mut().for_each(|(_, task)| task["provider_agent_id"] = json!(id));
+        }
+        Ok(())
     }
 
     fn create_more(&mut self) {

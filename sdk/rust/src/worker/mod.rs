@@ -19,14 +19,18 @@
 
 mod attempt;
 mod background;
+mod bargaining;
 mod call;
-mod channel;
+mod charges;
 mod checkpoint;
+mod child_parts;
 mod children;
 mod consumer;
 mod contenders;
+mod deals;
 mod events;
 mod failures;
+mod fleet;
 mod inboxes;
 mod language;
 mod logging;
@@ -34,6 +38,8 @@ mod logs;
 mod map;
 mod meters;
 mod namesakes;
+mod negotiations;
+mod offers;
 mod operation;
 mod options;
 mod outbox;
@@ -42,16 +48,20 @@ mod question;
 mod race;
 mod raw;
 mod records;
+mod registration;
 mod replay;
 mod rivals;
 mod scope;
+mod signing;
 mod started;
 mod state;
 mod steps;
+mod streaming;
 mod supervisor;
 mod task;
 mod turn_states;
 mod uploads;
+mod votes;
 pub(crate) mod waits;
 
 use std::io::Write;
@@ -60,10 +70,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all, try_join_all};
-use http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
@@ -71,8 +80,8 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::background::{Post, ScheduledBy, Start};
 pub use self::call::Call;
-use self::channel::Channel;
 use self::consumer::Consumer;
+pub use self::deals::Negotiate;
 pub use self::events::{Event, Receive};
 pub use self::logging::{TaskLogger, log_to_task};
 pub use self::map::{Map, MapResult};
@@ -81,12 +90,15 @@ pub use self::question::Question;
 pub use self::race::Race;
 #[doc(hidden)]
 pub use self::raw::RawClaim;
+use self::registration::{Entry, expand, register};
+use self::signing::OwnAgent;
 pub use self::steps::Step;
 pub use self::task::Task;
+pub use self::votes::Vote;
 pub use self::waits::Messages;
 use crate::Log;
 use crate::client::api::Api;
-use crate::client::text;
+use crate::client::channel::Channel;
 use crate::error::{Error, Result};
 use crate::key::KeyFn;
 use crate::settings;
@@ -104,7 +116,8 @@ type Handler = Arc<dyn Fn(Task) -> BoxFuture<'static, Result<Value>> + Send + Sy
 #[must_use = "a worker does nothing until it is run"]
 pub struct Worker {
     api: Arc<Api>,
-    handlers: Vec<(String, HandlerOptions, Handler)>,
+    handlers: Vec<Entry>,
+    signing_key: Option<String>,
     drain_timeout: Duration,
     log: Log,
     /// Once cancelled, running tasks are released without waiting for them.
@@ -129,6 +142,7 @@ impl Worker {
         Self {
             api,
             handlers: Vec::new(),
+            signing_key: None,
             drain_timeout: Duration::from_secs(25),
             log: Arc::new(|line| drop(writeln!(std::io::stderr(), "{line}"))),
             release: CancellationToken::new(),
@@ -154,7 +168,7 @@ impl Worker {
         self.task_with(capability, HandlerOptions::slots(slots), handler)
     }
 
-    /// Like [`Self::task`], with a version or a timeout.
+    /// Like [`Self::task`], with options such as a version, a timeout or a price.
     pub fn task_with<T, F>(
         mut self,
         capability: &str,
@@ -190,6 +204,47 @@ impl Worker {
             let running = decode_input(task.input()).map(|input| handler(task, input));
             async move { running?.await }
         })
+    }
+
+    /// Adds the handler for messages of a type. Each message becomes a task for one process, with the payload as its input.
+    /// Completing that task acknowledges the message, and its final failure rejects the message.
+    ///
+    /// Two types are special:
+    ///
+    /// * For `"vote"`, [`Task::text`] is a team's question. Return one of [`Task::options`], or `None` to abstain.
+    /// * For `"offer"`, the input has a buyer's `amount` and `terms`, and the `price` that accepting would sign. Return `true`
+    ///   to accept, an amount to counter, or `false` to reject. This needs a [signing key](Self::signing_key).
+    pub fn on<T, F>(
+        self,
+        kind: &str,
+        slots: usize,
+        handler: impl Fn(Task) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        T: Serialize,
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        self.on_with(kind, HandlerOptions::slots(slots), handler)
+    }
+
+    /// Like [`Self::on`], with a version or a timeout.
+    pub fn on_with<T, F>(
+        self,
+        kind: &str,
+        options: HandlerOptions,
+        handler: impl Fn(Task) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        T: Serialize,
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        self.task_with(&format!("on:{kind}"), HandlerOptions { is_trigger: true, ..options }, handler)
+    }
+
+    /// The Ed25519 seed that signs offers: 32 bytes as base64 or hex. The default is `MUSTER_SIGNING_KEY`, from the environment
+    /// or `./.env`. If the agent has no public key yet, the worker registers this one's.
+    pub fn signing_key(self, seed: &str) -> Self {
+        Self { signing_key: Some(seed.to_owned()), ..self }
     }
 
     /// How long running tasks may take once the worker is stopped, before they are released; 25 s by default.
@@ -240,8 +295,10 @@ impl Worker {
     }
 
     async fn work(self, runtime: Handle, drain: CancellationToken) -> Result {
-        let Some(agent) = drain.run_until_cancelled(Box::pin(self.register())).await else { return Ok(()) };
-        let consumers = self.consumers(&agent?, &runtime);
+        let entries = self.handlers.iter().map(expand).collect::<Result<Vec<_>>>()?.concat();
+        let registering = Box::pin(register(&self.api, &entries, self.signing_key.clone()));
+        let Some(agent) = drain.run_until_cancelled(registering).await else { return Ok(()) };
+        let consumers = self.consumers(&entries, &Arc::new(agent.map_err(with_advice)?), &runtime);
         let until_drained = async {
             drain.run_until_cancelled(self.report_start(&consumers)).await;
             drain.cancelled().await;
@@ -269,26 +326,13 @@ impl Worker {
         self.api.get("/api/v1/agents/me").await.map_err(with_advice)
     }
 
-    /// Returns the agent's id.
-    async fn register(&self) -> Result<String> {
-        if self.handlers.is_empty() || self.handlers.iter().any(|(_, options, _)| options.slots == 0) {
-            return Err(Error::coded("no_handler", "A worker needs handlers, each with at least one slot."));
-        }
-        let mut changes = json!({ "add_capabilities": self.capabilities() });
-        for (capability, options, _) in &self.handlers {
-            changes["input_schemas"][capability] = options.input_schema.clone();
-        }
-        let agent =
-            self.api.request(Method::PUT, "/api/v1/agents/me", &changes).await.map_err(with_advice)?;
-        Ok(text(&agent["id"]).to_owned())
-    }
-
-    fn consumers(&self, agent: &str, runtime: &Handle) -> Vec<Arc<Consumer>> {
+    fn consumers(&self, entries: &[Entry], agent: &Arc<OwnAgent>, runtime: &Handle) -> Vec<Arc<Consumer>> {
         let mut consumers = Vec::new();
-        for (capability, options, handler) in &self.handlers {
+        for (capability, options, handler) in entries {
             for first in (0..options.slots).step_by(SLOTS_MAX) {
                 consumers.push(Arc::new(Consumer {
-                    channel: Arc::new(Channel::new(self.api.clone(), agent)),
+                    channel: Arc::new(Channel::new(self.api.clone(), &agent.id)),
+                    agent: agent.clone(),
                     capability: capability.clone(),
                     handler: handler.clone(),
                     options: options.clone(),

@@ -19,6 +19,8 @@ pub struct Namesakes {
     recorded: HashMap<u32, Option<String>>,
     by_digest: HashMap<String, VecDeque<u32>>,
     taken: HashSet<u32>,
+    /// The digests of records that operations with other arguments have taken.
+    overruled: HashSet<String>,
     count: u32,
     open: u32,
     highest: u32,
@@ -68,14 +70,35 @@ impl Namesakes {
     pub fn key_by_digest_or_place(&mut self, digest: &str) -> String {
         let own = self.recorded.get(&self.count).filter(|_| !self.taken.contains(&self.count));
         let fits = own.is_some_and(|own| own.as_deref() == Some(digest));
-        let alike = self.by_digest.get_mut(digest).filter(|_| self.has_overlapped && !fits);
-        let found = alike.and_then(|alike| {
-            std::iter::from_fn(|| alike.pop_front()).find(|number| !self.taken.contains(number))
-        });
+        let found = if self.has_overlapped && !fits { self.first_untaken(digest) } else { None };
         match found {
             Some(number) => self.take(number),
             None => self.key_by_place(),
         }
+    }
+
+    /// While the order is fixed, an operation gets its place's record even with other arguments, which may come from a clock.
+    pub fn key_by_arguments(&mut self, digest: &str, name: &str) -> Result<String> {
+        let own =
+            self.recorded.get(&self.count).filter(|_| !self.taken.contains(&self.count)).cloned().flatten();
+        if own.as_deref() == Some(digest) {
+            return Ok(self.take(self.count));
+        }
+        if self.overruled.contains(digest) {
+            return Err(Error::diverged(format!(
+                "the steps named '{name}' began in another order than in an earlier attempt: put each into a step with an id"
+            )));
+        }
+        if let Some(number) = self.first_untaken(digest) {
+            self.is_unordered = true;
+            return Ok(self.take(number));
+        }
+        if self.is_unordered {
+            self.highest = self.highest.max(self.count) + 1;
+            return Ok(self.take(self.highest));
+        }
+        self.overruled.extend(own);
+        Ok(self.key_by_place())
     }
 
     pub fn key_of_step(&mut self, name: &str) -> Result<String> {
@@ -88,8 +111,42 @@ impl Namesakes {
         Ok(self.key_by_place())
     }
 
+    fn first_untaken(&mut self, digest: &str) -> Option<u32> {
+        let alike = self.by_digest.get_mut(digest)?;
+        std::iter::from_fn(|| alike.pop_front()).find(|number| !self.taken.contains(number))
+    }
+
     fn take(&mut self, number: u32) -> String {
         self.taken.insert(number);
         format!("{}#{number}", self.stem)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The keys that a replay's operations get. Each character stands for one operation's arguments.
+    fn keys(recorded: &str, replayed: &str) -> Result<String> {
+        let record = |(place, digest): (usize, char)| Record {
+            key: format!("#{}", place + 1),
+            digest: Some(digest.into()),
+            ..Record::default()
+        };
+        let records: Vec<_> = recorded.char_indices().map(record).collect();
+        let mut namesakes = Namesakes::new(String::new(), records.iter());
+        let key = |digest: char| {
+            namesakes.begin(true);
+            namesakes.key_by_arguments(&digest.to_string(), "charge")
+        };
+        replayed.chars().map(key).collect()
+    }
+
+    #[test]
+    fn a_charge_finds_its_record_with_another_amount_or_in_another_order() {
+        assert_eq!(keys("aab", "aaba").unwrap(), "#1#2#3#4");
+        assert_eq!(keys("ab", "xyz").unwrap(), "#1#2#3");
+        assert_eq!(keys("abc", "cxab").unwrap(), "#3#4#1#2");
+        assert_eq!(keys("a", "ba").unwrap_err().code(), Some("replay_diverged"));
     }
 }

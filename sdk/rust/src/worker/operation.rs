@@ -126,7 +126,8 @@ impl Operation {
         self.stored(self.attempt.change(save)).await
     }
 
-    async fn stored(&self, number: u64) -> Result {
+    /// Returns once the commit with this number is stored.
+    pub async fn stored(&self, number: u64) -> Result {
         self.attempt.change(|state| state.committing.push_back((number, self.key.clone())));
         self.attempt
             .until_woken(&self.key, |state| (state.replay.outbox.stored_commits >= number).then_some(()))

@@ -14,6 +14,11 @@ pub struct HandlerOptions {
     pub(super) timeout: Option<Duration>,
     pub(super) input_schema: Value,
     pub(super) is_raw: bool,
+    /// Whether it handles messages, offers or votes instead of a capability.
+    pub(super) is_trigger: bool,
+    pub(super) price: Option<String>,
+    pub(super) floor: Option<String>,
+    pub(super) handoffs: bool,
 }
 
 impl HandlerOptions {
@@ -26,6 +31,10 @@ impl HandlerOptions {
             timeout: None,
             input_schema: Value::Null,
             is_raw: false,
+            is_trigger: false,
+            price: None,
+            floor: None,
+            handoffs: false,
         }
     }
 
@@ -47,6 +56,21 @@ impl HandlerOptions {
     /// The JSON Schema of the input, such as `schemars::schema_for!(Order)`, for the doors and the console to show.
     pub fn input_schema(self, schema: impl Into<Value>) -> Self {
         Self { input_schema: schema.into(), ..self }
+    }
+
+    /// The handler takes only tasks that have this amount in escrow, such as `"4"`, or that have an agreement.
+    pub fn price(self, amount: &str) -> Self {
+        Self { price: Some(amount.to_owned()), ..self }
+    }
+
+    /// The worker negotiates from its price down to this amount. It needs a [signing key](super::Worker::signing_key).
+    pub fn floor(self, amount: &str) -> Self {
+        Self { floor: Some(amount.to_owned()), ..self }
+    }
+
+    /// Handoffs for this capability are accepted at once, and run as its tasks.
+    pub fn handoffs(self) -> Self {
+        Self { handoffs: true, ..self }
     }
 
     /// The handler takes a [`RawClaim`](super::RawClaim), so it cannot continue a task that has step records.

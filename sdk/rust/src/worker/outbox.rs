@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::amount::Amount;
 use crate::client::as_text;
 
 /// The server's limit for a chunk's content.
@@ -87,6 +88,8 @@ struct Commit {
     is_step: bool,
     records: Vec<Value>,
     logs: Vec<Value>,
+    /// The task's total after the charges among the records.
+    charged: Option<Amount>,
     bytes: usize,
     number: u64,
 }
@@ -151,6 +154,13 @@ impl Outbox {
         self.added_commits
     }
 
+    /// Call this directly after adding the commit that has a charge's record and no `step` part.
+    pub fn charge_with_last_commit(&mut self, total: Amount) {
+        if let Some(Unsent::Commit(commit)) = self.unsent.back_mut() {
+            commit.charged = Some(total);
+        }
+    }
+
     /// The next action on the claim, and its fields.
     pub fn take(&mut self) -> Option<(&'static str, Value)> {
         let next = self.unsent.pop_front()?;
@@ -160,11 +170,14 @@ impl Outbox {
                 self.bytes -= part.bytes();
                 part.into_chunk()
             }
-            Unsent::Commit(Commit { is_step, records, logs, number, .. }) => {
+            Unsent::Commit(Commit { is_step, records, logs, charged, number, .. }) => {
                 self.sent_commits = number;
                 let mut fields = Value::from_iter([("records", records)]);
                 if !logs.is_empty() {
                     fields["logs"] = logs.into();
+                }
+                if let Some(total) = charged {
+                    fields["charged"] = json!(total);
                 }
                 if !is_step {
                     return Some(("renew", fields));

@@ -99,6 +99,11 @@ pub struct RecordState {
     /// The pull of a `map` that has yielded the child.
     #[serde(skip_serializing_if = "is_default")]
     pub pull: u32,
+    /// For a streamed call: the child's seq up to which its output is final here, and that of its latest known restart.
+    #[serde(skip_serializing_if = "is_default")]
+    pub relayed: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub restart: u64,
     /// From a checkpoint: the child's end is in the stream, and this is its text.
     #[serde(skip_serializing_if = "is_default")]
     pub text: Option<String>,

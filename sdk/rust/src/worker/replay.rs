@@ -118,6 +118,9 @@ impl Replay {
             Recognition::Sleep => {
                 namesakes.key_by_digest_or_place(identity.digest.as_deref().unwrap_or_default())
             }
+            Recognition::Arguments => {
+                namesakes.key_by_arguments(identity.digest.as_deref().unwrap_or_default(), &identity.label)?
+            }
             Recognition::Place => namesakes.key_by_place(),
         };
         let now = self.now();

@@ -37,13 +37,15 @@ impl Wait {
     }
 }
 
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Recognition {
     /// Operations of one name are only numbered.
     #[default]
     Place,
     Step,
     Sleep,
+    /// For the library's own steps, whose digests cover all their arguments.
+    Arguments,
 }
 
 /// What a replay recognises an operation by.

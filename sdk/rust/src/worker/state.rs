@@ -13,6 +13,7 @@ use super::records::Record;
 use super::replay::Replay;
 use super::scope::Wait;
 use super::waits::{ms_of, now_ms};
+use crate::amount::Amount;
 use crate::client::text;
 use crate::error::{Error, Result};
 
@@ -34,6 +35,8 @@ pub struct State {
     pub fault: Option<Error>,
     /// What the server has last answered to a report of usage.
     pub is_spent: bool,
+    /// The task's total, once this attempt has charged something.
+    pub charged: Option<Amount>,
     /// The order of the last operation that a retry has taken over.
     pub last_inherited_order: u32,
     /// Whether an earlier attempt or task has run the handler.
@@ -68,6 +71,7 @@ impl State {
             kept: HashMap::new(),
             fault: None,
             is_spent: false,
+            charged: None,
             last_inherited_order: 0,
             sleep_ms: None,
             progress: 0,

@@ -39,6 +39,7 @@ pub struct Step {
     timeout: Option<Duration>,
     /// Of what the library's own steps have as arguments.
     digest: Option<String>,
+    recognition: Recognition,
     is_exempt_from_budget: bool,
 }
 
@@ -53,6 +54,7 @@ impl Step {
             backoff: Duration::from_secs(1),
             timeout: None,
             digest: None,
+            recognition: Recognition::Step,
             is_exempt_from_budget: false,
         }
     }
@@ -86,6 +88,11 @@ impl Step {
         Self { digest: Some(digest), ..self }
     }
 
+    /// For a step of the library whose digest covers all its arguments, so that it may begin in any order.
+    pub(super) fn with_arguments(self, digest: String) -> Self {
+        Self { recognition: Recognition::Arguments, ..self.recognised_by(digest) }
+    }
+
     /// For a step of the library that only delivers finished work, and therefore begins even if a budget is spent.
     pub(super) fn exempt_from_budget(self) -> Self {
         Self { is_exempt_from_budget: true, ..self }
@@ -97,7 +104,7 @@ impl Step {
         let name_of = |name: &String| format!("step:{name}{suffix}");
         Identity {
             former_name: self.formerly.as_ref().map(name_of),
-            recognition: if self.id.is_some() { Recognition::Place } else { Recognition::Step },
+            recognition: if self.id.is_some() { Recognition::Place } else { self.recognition },
             ..Identity::new(Kind::Step, name_of(&self.name), &self.name, Some(digest.into()))
         }
     }

@@ -266,8 +266,9 @@ fn release_of(state: &State, attempt: u64) -> Value {
         }
     }
     let tasks = state.awaited_children();
-    let room_poll_ms =
-        state.children.budget_wait_ms().or((tasks.is_empty() && has_calls).then_some(ROOM_POLL_MS));
+    let budget_ms = state.children.budget_wait_ms();
+    let awaits_room = tasks.is_empty() && has_calls && (budget_ms.is_none() || state.children.awaits_room());
+    let room_poll_ms = awaits_room.then_some(ROOM_POLL_MS);
     let yield_ms = if state.blocks_child() { (attempt * YIELD_MS_PER_ATTEMPT).min(YIELD_MS_MAX) } else { 0 };
     let timers = timers_ms(state).into_iter().map(|ms| if ms > HOLD_MS { ms } else { ms.max(yield_ms) });
     json!({
@@ -276,7 +277,7 @@ fn release_of(state: &State, attempt: u64) -> Value {
         "tasks": tasks,
         "unanswered": unanswered,
         "events": Some(awaited).filter(|awaited| !awaited.is_empty()),
-        "sleep_ms": timers.chain(room_poll_ms).min(),
+        "sleep_ms": timers.chain(room_poll_ms).chain(budget_ms).min(),
     })
 }
 

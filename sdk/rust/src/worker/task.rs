@@ -21,7 +21,7 @@ use super::waits::{self, Messages};
 use super::{meters, turn_states};
 use crate::client::api::{escaped, task_path};
 use crate::client::attachments::load_turns;
-use crate::client::{History, HistoryFiles, Submission, text};
+use crate::client::{History, HistoryFiles, Submission, Target, text};
 use crate::error::{Error, Result};
 use crate::task_type::decode;
 
@@ -43,7 +43,7 @@ impl Task {
     /// What the caller has sent.
     #[must_use]
     pub fn input(&self) -> &Value {
-        &self.0.task["input"]
+        self.0.extended_input.get().unwrap_or(&self.0.task["input"])
     }
 
     /// The input's `text`, or the input if that is a string.
@@ -214,17 +214,28 @@ impl Task {
         Question::new(self.0.clone(), "input", prompt)
     }
 
-    /// Runs a child task.
+    /// Runs a child task for a capability, or for an agent's id or DID.
     pub fn call(&self, target: &str, input: impl Serialize) -> Call {
-        let submission = Submission::new(self.0.api.clone(), input).target(target);
-        Call { attempt: self.0.clone(), target: target.to_owned(), id: None, submission, output: PhantomData }
+        self.call_to(target, input)
+    }
+
+    /// Like [`Self::call`], also for a discovered agent or a deal.
+    pub fn call_to(&self, target: impl Into<Target>, input: impl Serialize) -> Call {
+        let target = target.into();
+        let submission = Submission::new(self.0.api.clone(), input).to(&target);
+        Call { attempt: self.0.clone(), target, id: None, submission, output: PhantomData }
     }
 
     /// Runs a child for each input, and gives their results or errors as they end.
     pub fn map(&self, target: &str, inputs: impl IntoIterator<Item: Serialize>) -> Map {
+        self.map_to(target, inputs)
+    }
+
+    /// Like [`Self::map`], also for a discovered agent.
+    pub fn map_to(&self, target: impl Into<Target>, inputs: impl IntoIterator<Item: Serialize>) -> Map {
         Map::new(
             self.0.clone(),
-            target,
+            target.into(),
             inputs.into_iter().map(|input| Ok(serde_json::to_value(input)?)).collect(),
         )
     }

@@ -13,7 +13,6 @@ impl Replay {
     pub fn write(&mut self, key: &str, part: Part) -> Result {
         self.failures.note_write(key);
         let scope = self.scope(key);
-        let mut path = scope.path.iter().map(|outer| self.scope(outer));
         // Only a step's record keeps output.
         let kept = (key != ROOT).then(|| part.clone());
         if scope.is_replaying {
@@ -23,7 +22,7 @@ impl Replay {
             let message =
                 "a write outside a step cannot be ordered while parallel branches run: move it into a step";
             return Err(Error::fatal(message));
-        } else if self.writer == key || path.all(|outer| outer.open <= 1 && outer.held.is_empty()) {
+        } else if self.sends_at_once(key) {
             key.clone_into(&mut self.writer);
             self.outbox.add(part);
             extend(&mut self.scope_mut(key).unfinished, kept);
@@ -31,6 +30,12 @@ impl Replay {
             extend(&mut self.scope_mut(key).held, [part]);
         }
         Ok(())
+    }
+
+    /// Whether a scope's output is sent as it is written, instead of being held because of parallel branches.
+    pub fn sends_at_once(&self, key: &str) -> bool {
+        let mut path = self.scope(key).path.iter().map(|outer| self.scope(outer));
+        self.writer == key || path.all(|outer| outer.open <= 1 && outer.held.is_empty())
     }
 
     pub fn log(&mut self, key: &str, level: &str, line: &str) {

@@ -1,15 +1,15 @@
-//! The agent's channel on one WebSocket. What was not answered is pushed again on the next.
+//! A channel, usually the agent's own, on one WebSocket. What was not answered is pushed again on the next.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::client::api::{Api, Backoff, task_path};
-use crate::client::text;
+use super::api::{Api, Backoff, task_path};
+use super::text;
 use crate::error::{Error, Result};
 use crate::phoenix::{OnEvent, Topic, socket_path};
 use crate::socket::{self, Ended};
@@ -38,17 +38,24 @@ const DISCONNECTS_MAX: u32 = 2;
 pub struct Channel {
     pub api: Arc<Api>,
     pub is_ready: watch::Sender<bool>,
+    mount: &'static str,
     topic: Topic,
+    join_payload: String,
 }
 
 impl Channel {
     pub fn new(api: Arc<Api>, agent: &str) -> Self {
-        Self { api, topic: Topic::new(format!("agent:{agent}")), is_ready: watch::Sender::new(false) }
+        Self::of_topic(api, "/socket/agent", format!("agent:{agent}"), &json!({}))
+    }
+
+    pub fn of_topic(api: Arc<Api>, mount: &'static str, topic: String, join_payload: &Value) -> Self {
+        let (topic, join_payload) = (Topic::new(topic), join_payload.to_string());
+        Self { api, mount, topic, join_payload, is_ready: watch::Sender::new(false) }
     }
 
     /// Serves one connection, and returns why it has ended.
     pub async fn connect(&self, on_join: impl Future<Output = Result>, on_event: OnEvent<'_>) -> Error {
-        let path = socket_path("/socket/agent");
+        let path = socket_path(self.mount);
         let socket = match timeout(CONNECT_TIMEOUT, socket::open(&self.api.http, &path, None)).await {
             Ok(Ok(socket)) => socket,
             Ok(Err(Ended::Refused(error))) => {
@@ -62,7 +69,7 @@ impl Channel {
         };
         self.topic.open();
         let join = async {
-            self.push_once("phx_join", "{}").await?;
+            self.push_once("phx_join", &self.join_payload).await?;
             on_join.await.map(|()| self.is_ready.send_replace(true))
         };
         let error = tokio::select! {

@@ -1,0 +1,76 @@
+//! Exact amounts of money. Outside this crate they are decimal strings.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Error, Result};
+
+const FRACTION_DIGITS: usize = 6;
+const MICROS_PER_UNIT: i128 = 1_000_000;
+
+/// An amount in millionths. A parsed one fits 64 bits, so sums and doubles cannot overflow.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Amount(pub i128);
+
+impl Amount {
+    /// `what` names the amount in the error.
+    pub fn parse(what: &str, text: &str) -> Result<Self> {
+        let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+        let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+        let is_decimal = is_digits(whole) && is_digits(fraction) && fraction.len() <= FRACTION_DIGITS;
+        match format!("{whole}{fraction:0<FRACTION_DIGITS$}").parse::<i64>() {
+            Ok(micros) if is_decimal => Ok(Self(micros.into())),
+            _ => Err(invalid_amount(format!(
+                "{what} must be an amount such as \"2.50\", with at most six decimal places, but is {text:?}"
+            ))),
+        }
+    }
+}
+
+pub fn invalid_amount(message: String) -> Error {
+    Error::coded("invalid_amount", message).into_fatal()
+}
+
+impl fmt::Display for Amount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let padded = format!("{}.{:0FRACTION_DIGITS$}", self.0 / MICROS_PER_UNIT, self.0 % MICROS_PER_UNIT);
+        f.write_str(padded.trim_end_matches('0').trim_end_matches('.'))
+    }
+}
+
+impl TryFrom<String> for Amount {
+    type Error = Error;
+
+    fn try_from(text: String) -> Result<Self> {
+        Self::parse("the value", &text)
+    }
+}
+
+impl From<Amount> for String {
+    fn from(amount: Amount) -> Self {
+        amount.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn amounts_are_exact_or_refused() {
+        for (text, micros, shown) in [
+            ("0", 0, "0"),
+            ("100", 100_000_000, "100"),
+            ("2.50", 2_500_000, "2.5"),
+            ("0.000001", 1, "0.000001"),
+        ] {
+            assert_eq!(Amount::parse("it", text), Ok(Amount(micros)));
+            assert_eq!(Amount(micros).to_string(), shown);
+        }
+        for text in ["", "-1", "+1", "1.", ".5", "1e3", "0.0000001", "9223372036855"] {
+            assert!(Amount::parse("it", text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! Searches for agents by capability, price, reputation and availability.
+
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::api::Api;
+use super::selection::{PAGE_ITEMS_MAX, query_of};
+use super::targets::Target;
+use crate::error::Result;
+
+/// An agent that a search has found.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DiscoveredAgent {
+    /// Its id.
+    pub id: String,
+    /// Its decentralized identifier.
+    pub did: String,
+    /// Its name for people.
+    pub name: String,
+    /// The capability that was searched for. Tasks and negotiations with this agent use it by default.
+    pub capability: Option<String>,
+    /// All of its capabilities.
+    pub capabilities: Vec<String>,
+    /// `online`, `offline`, `busy` or `away`.
+    pub status: String,
+    /// Whether it is connected.
+    pub online: bool,
+    /// Its reputation, which follows from the tasks that it has completed and failed.
+    pub reputation: f64,
+    /// Its price, as a decimal string.
+    pub base_price: String,
+}
+
+impl From<&DiscoveredAgent> for Target {
+    fn from(agent: &DiscoveredAgent) -> Self {
+        Self { capability: agent.capability.clone(), ..Self::from(&agent.id) }
+    }
+}
+
+#[derive(Serialize)]
+pub(crate) struct Search {
+    filter: Value,
+    limit: Option<usize>,
+}
+
+impl Search {
+    pub fn new(capability: &str) -> Self {
+        Self { filter: json!({ "capability": capability }), limit: None }
+    }
+
+    pub async fn run(&self, api: &Api) -> Result<Vec<Value>> {
+        let (limit, query) = (self.limit.unwrap_or(usize::MAX), query_of(&self.filter)?);
+        let path = format!("/api/v1/agents/discover?limit={}&{query}", limit.min(PAGE_ITEMS_MAX));
+        let mut agents = api.list_up_to(&path, limit).await?;
+        for agent in &mut agents {
+            agent["capability"] = self.filter["capability"].clone();
+        }
+        Ok(agents)
+    }
+}
+
+/// A client runs a search directly, and a handler runs it as a step.
+type Run = Box<dyn FnOnce(Search) -> BoxFuture<'static, Result<Vec<Value>>> + Send>;
+
+/// A search for agents. Awaiting it gives all that match, with those that are online first.
+#[must_use = "nothing is searched until this is awaited"]
+pub struct Discovery {
+    search: Search,
+    run: Run,
+}
+
+impl Discovery {
+    pub(crate) fn new<F>(capability: &str, run: impl FnOnce(Search) -> F + Send + 'static) -> Self
+    where
+        F: Future<Output = Result<Vec<Value>>> + Send + 'static,
+    {
+        Self { search: Search::new(capability), run: Box::new(|search| Box::pin(run(search))) }
+    }
+
+    /// Finds only agents that are connected.
+    pub fn online(self) -> Self {
+        self.with("online_only", true)
+    }
+
+    /// Finds only agents that are `online`, `offline`, `busy` or `away`.
+    pub fn status(self, status: &str) -> Self {
+        self.with("status", status)
+    }
+
+    /// The lowest base price.
+    pub fn min_price(self, amount: &str) -> Self {
+        self.with("min_price", amount)
+    }
+
+    /// The highest base price.
+    pub fn max_price(self, amount: &str) -> Self {
+        self.with("max_price", amount)
+    }
+
+    /// The lowest reputation.
+    pub fn min_reputation(self, reputation: f64) -> Self {
+        self.with("min_reputation", reputation)
+    }
+
+    /// Sorts by `reputation`, which is the default, by `price` or by `name`.
+    pub fn sort_by(self, order: &str) -> Self {
+        self.with("sort_by", order)
+    }
+
+    /// The maximum number of results.
+    pub fn limit(mut self, limit: usize) -> Self {
+        self.search.limit = Some(limit);
+        self
+    }
+
+    fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
+        self.search.filter[name] = value.into();
+        self
+    }
+}
+
+impl IntoFuture for Discovery {
+    type Output = Result<Vec<DiscoveredAgent>>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move { Ok(serde_json::from_value((self.run)(self.search).await?.into())?) })
+    }
+}

@@ -1,0 +1,141 @@
+//! How a client deals with other agents: it finds and messages them, forms teams, and reads what it has earned.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::api::{Api, escaped};
+use super::discovery::Discovery;
+use super::presence::AgentWatch;
+use super::targets::{Target, agent_id};
+use super::{Client, random_key, text};
+use crate::error::Result;
+
+/// An agent's money, as decimal strings.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Balance {
+    /// What it can spend.
+    pub available: String,
+    /// What is held for its open tasks and payment channels.
+    pub escrow: String,
+    /// The sum of both.
+    pub total: String,
+    /// The ledger's currency.
+    pub currency: String,
+}
+
+/// An agent's totals over a period.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Analytics {
+    /// The period, such as `24h`.
+    pub period: String,
+    /// The period's start, in the form of RFC 3339.
+    pub from: String,
+    /// The period's end.
+    pub to: String,
+    /// The number of all its tasks.
+    pub tasks_total: u64,
+    /// The number of tasks that completed.
+    pub tasks_completed: u64,
+    /// The number of tasks that failed.
+    pub tasks_failed: u64,
+    /// The number of tasks that were cancelled.
+    pub tasks_cancelled: u64,
+    /// The share of tasks that completed, if any have ended.
+    pub success_rate: Option<f64>,
+    /// The mean duration of a task.
+    pub avg_duration_ms: Option<u64>,
+    /// The number of chunks that it streamed.
+    pub chunks: u64,
+    /// The number of messages that it sent.
+    pub messages_sent: u64,
+    /// The number of messages that it received.
+    pub messages_received: u64,
+    /// What it earned, as a decimal string, if the caller may see that.
+    pub revenue: Option<String>,
+}
+
+/// A group of agents that can vote.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Team {
+    /// Its id.
+    pub id: String,
+    /// Its name, which need not be unique.
+    pub name: String,
+    /// The id of the agent that created it.
+    pub owner_agent_id: String,
+    /// The ids of its members.
+    pub members: Vec<String>,
+}
+
+/// Returns the message's id.
+pub(crate) async fn send_message(
+    api: &Api,
+    agent: &str,
+    kind: &str,
+    payload: Value,
+    key: &str,
+) -> Result<String> {
+    let payload = if payload.is_string() { json!({ "text": payload }) } else { payload };
+    let to = agent_id(api, agent).await?;
+    let message = json!({ "to_agent_id": to, "type": kind, "payload": payload, "dedup_key": key });
+    Ok(text(&api.post("/api/v1/messages", &message).await?["id"]).to_owned())
+}
+
+impl Client {
+    /// Like [`Self::discover`], with filters and typed results.
+    pub fn agents(&self, capability: &str) -> Discovery {
+        let api = self.api.clone();
+        Discovery::new(capability, async move |search| search.run(&api).await)
+    }
+
+    /// Watches the agents with a capability, or all agents, come and go. Meanwhile the client's own agent is online.
+    pub fn watch_agents(&self, capability: Option<&str>) -> AgentWatch {
+        AgentWatch::new(self.api.clone(), capability)
+    }
+
+    /// Puts a message of this type into an agent's mailbox, and returns its id. A string is sent as `{"text": …}`.
+    pub async fn send(
+        &self,
+        agent: impl Into<Target>,
+        kind: &str,
+        payload: impl Serialize,
+    ) -> Result<String> {
+        self.send_with_key(agent, kind, payload, "").await
+    }
+
+    /// Like [`Self::send`], and safe to repeat: Muster stores one message under each key.
+    pub async fn send_with_key(
+        &self,
+        agent: impl Into<Target>,
+        kind: &str,
+        payload: impl Serialize,
+        key: &str,
+    ) -> Result<String> {
+        let key = if key.is_empty() { random_key() } else { key.to_owned() };
+        send_message(&self.api, &agent.into().name, kind, serde_json::to_value(payload)?, &key).await
+    }
+
+    /// The balance of the client's agent.
+    pub async fn balance(&self) -> Result<Balance> {
+        Ok(serde_json::from_value(self.api.get("/api/v1/ledger/balance").await?)?)
+    }
+
+    /// The totals of the client's agent over `1h`, `24h` (the default), `7d`, `30d`, `90d` or `all`.
+    pub async fn analytics(&self, period: Option<&str>) -> Result<Analytics> {
+        let path = format!("/api/v1/analytics/agents/me/metrics?period={}", escaped(period.unwrap_or("24h")));
+        Ok(serde_json::from_value(self.api.get(&path).await?)?)
+    }
+
+    /// Creates a team of the client's agent and the agents with these ids or DIDs.
+    pub async fn create_team(&self, name: &str, members: &[&str]) -> Result<Team> {
+        let mut ids = Vec::new();
+        for member in members {
+            ids.push(agent_id(&self.api, member).await?);
+        }
+        let team = json!({ "name": name, "members": ids, "idempotency_key": random_key() });
+        Ok(serde_json::from_value(self.api.post("/api/v1/teams", &team).await?)?)
+    }
+}

@@ -1,0 +1,68 @@
+//! Pays a worker out of its task's `up_to`. A charge and its record travel in one request, so both are stored or neither is.
+
+use serde_json::json;
+
+use super::operation::Operation;
+use super::records::Kind;
+use super::rivals::{Next, order};
+use super::scope::{Identity, Recognition};
+use super::steps::replayed;
+use super::task::Task;
+use crate::amount::{Amount, invalid_amount};
+use crate::error::Result;
+
+impl Task {
+    /// Moves an amount such as `"0.10"` from the client's escrow to this agent. A replay does not pay it again.
+    ///
+    /// If the total would pass [`Self::up_to`], it fails with the code `invalid_amount`, which is not retried. It does nothing
+    /// if the client is the worker's own agent.
+    pub async fn charge(&self, amount: &str) -> Result {
+        let amount = Amount::parse("a charge", amount)?;
+        if self.client() == self.0.agent.id {
+            return Ok(());
+        }
+        // The key leaves the amount out, or a replay that computes another one would pay again.
+        let identity = Identity {
+            recognition: Recognition::Arguments,
+            ..Identity::new(Kind::Step, "charge".into(), &format!("charge {amount}"), Some(amount.into()))
+        };
+        let operation = Operation::begin(&self.0, identity).await?;
+        if operation.is_finished() {
+            let paid = replayed(&operation).await.map(drop);
+            return operation.end(paid).await;
+        }
+        let paid = pay(self, &operation, amount).await;
+        if let Err(refusal) = &paid {
+            self.0.check_running()?;
+            // A retry may have more room, but must take the same path if the handler has dealt with the refusal.
+            self.0.state.lock().replay.record_failure(&operation.key, refusal, false);
+        }
+        operation.end(paid).await
+    }
+}
+
+async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
+    let Operation { attempt, key, .. } = operation;
+    let missing = || {
+        invalid_amount(format!("{amount} cannot be charged, because the task was submitted without up_to"))
+    };
+    let up_to = Amount::parse("up_to", task.up_to().ok_or_else(missing)?)?;
+    let earlier = Amount::parse("charged", attempt.task["charged"].as_str().unwrap_or("0"))?;
+    order(attempt, key, Next::Step).await?;
+    let commit = attempt.change(|state| {
+        attempt.check_running()?;
+        let total = Amount(state.charged.unwrap_or(earlier).0 + amount.0);
+        if total > up_to {
+            return Err(invalid_amount(format!(
+                "a charge of {amount} would bring the total to {total}, which is above the task's up_to of {up_to}"
+            )));
+        }
+        state.charged = Some(total);
+        state.replay.finish(key, |record| record.complete(json!(amount)));
+        let commit = state.replay.save();
+        state.replay.outbox.charge_with_last_commit(total);
+        state.wake_next();
+        Ok(commit)
+    })?;
+    operation.stored(commit).await
+}

@@ -1,0 +1,158 @@
+//! The buyer's side of a negotiation. Each move is a step, and each wait for the seller is the wait for an event.
+
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::fleet::{deal_event, request_step};
+use super::negotiations::Negotiation;
+use super::steps::Step;
+use super::task::Task;
+use super::waits::digest;
+use crate::amount::{Amount, invalid_amount};
+use crate::client::targets::agent_id;
+use crate::client::{Deal, Target};
+use crate::error::{Error, Result};
+
+/// The reason with which the server rejects a negotiation for its opener.
+const TASK_ENDED: &str = "its task has ended";
+
+/// A negotiation about a price. Awaiting it gives the [`Deal`], or an error with the code `NoDeal` that is not retried.
+#[must_use = "no offer is made until this is awaited"]
+pub struct Negotiate {
+    task: Task,
+    seller: Target,
+    offer: String,
+    limit: Option<String>,
+}
+
+/// The result of each step. The ids are those of the negotiation.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Progress {
+    Open(String),
+    /// It ended with the task that this one retries.
+    Withdrawn(String),
+    Deal(Deal),
+    NoDeal(String),
+}
+
+impl Task {
+    /// Offers an agent a price, and bargains until both have signed or one gives up. The task is parked while it waits.
+    ///
+    /// This needs the worker's [signing key](super::Worker::signing_key). Pass the deal to [`Self::call_to`].
+    pub fn negotiate(&self, agent: impl Into<Target>, offer: &str) -> Negotiate {
+        Negotiate { task: self.clone(), seller: agent.into(), offer: offer.to_owned(), limit: None }
+    }
+}
+
+impl Negotiate {
+    /// The highest price that the deal may have. The default is the offer.
+    pub fn limit(self, amount: &str) -> Self {
+        Self { limit: Some(amount.to_owned()), ..self }
+    }
+
+    /// The capability that the deal is for. The default is the one by which the agent was discovered.
+    pub fn capability(self, capability: &str) -> Self {
+        Self { seller: self.seller.capability(capability), ..self }
+    }
+
+    async fn run(self) -> Result<Deal> {
+        let Self { task, seller, .. } = &self;
+        let offer = Amount::parse("the offer", &self.offer)?;
+        let limit = Amount::parse("the limit", self.limit.as_ref().unwrap_or(&self.offer))?;
+        if offer > limit {
+            return Err(invalid_amount(format!("the offer of {offer} is above the limit of {limit}")));
+        }
+        let opening = || Step::new(&format!("negotiate with {}", seller.name));
+        let open = |step| request_step(task, step, self.open(offer, limit));
+        let mut progress =
+            open(opening().with_arguments(digest(json!([seller.key(), offer, limit])))).await?;
+        loop {
+            progress = match progress {
+                Progress::Open(id) => {
+                    task.receive(&deal_event(&id)).await?;
+                    request_step(task, Step::new("answer the seller").id(&id), self.advance(&id, limit))
+                        .await?
+                }
+                Progress::Withdrawn(id) => open(opening().id(id)).await?,
+                Progress::Deal(deal) => return Ok(deal),
+                Progress::NoDeal(why) => return Err(self.no_deal(&why)),
+            };
+        }
+    }
+
+    fn no_deal(&self, why: &str) -> Error {
+        Error::coded("NoDeal", format!("there is no deal with {}: {why}", self.seller.name)).into_fatal()
+    }
+
+    async fn open(&self, offer: Amount, limit: Amount) -> Result<Progress> {
+        let Self { task, seller, .. } = self;
+        let api = &task.0.api;
+        let signer = task.0.agent.signer(api).await?;
+        let mut id = task.idempotency_key().await?;
+        for hyphen in [8, 13, 18, 23] {
+            id.insert(hyphen, '-');
+        }
+        let terms = seller.capability.as_ref().map_or(json!({}), |name| json!({ "capability": name }));
+        let opening = async {
+            let request = json!({
+                "to_agent_id": agent_id(api, &seller.name).await?,
+                "session_id": id,
+                "amount": offer,
+                "terms": terms,
+                "signature": signer.offer(&id, 1, offer, &terms)?,
+                "waiting_task_id": task.id(),
+            });
+            api.post("/api/v1/negotiations", &request).await
+        };
+        match opening.await {
+            Err(error) if error.code() == Some("not_found") => {
+                // The step fails, so that a retry looks for the agent again.
+                Err(self.no_deal("the agent was not found"))
+            }
+            opened => Ok(Self::progress_of(serde_json::from_value(opened?)?, limit)),
+        }
+    }
+
+    async fn advance(&self, id: &str, limit: Amount) -> Result<Progress> {
+        let attempt = &self.task.0;
+        let mut current = Negotiation::read(attempt, id).await?;
+        if let Some(negotiation) = &current
+            && negotiation.answer(attempt, |position| position.buyer_move(limit)).await?
+        {
+            current = Negotiation::read(attempt, id).await?;
+        }
+        Ok(match current {
+            Some(negotiation) => Self::progress_of(negotiation, limit),
+            None => Progress::NoDeal("the negotiation no longer exists".into()),
+        })
+    }
+
+    fn progress_of(negotiation: Negotiation, limit: Amount) -> Progress {
+        let price = negotiation.position().map(|position| position.price());
+        let Negotiation { id, status, provider_agent_id, ended_by, reason, .. } = negotiation;
+        let is_ended_by_buyer = ended_by == Some(negotiation.client_agent_id);
+        match (negotiation.agreement_id.zip(price), reason) {
+            (Some((_, price)), _) if price > limit => {
+                Progress::NoDeal(format!("the seller accepted {price}, which is above the limit"))
+            }
+            (Some((agreement_id, price)), _) => {
+                let capability = negotiation.terms["capability"].as_str().map(str::to_owned);
+                Progress::Deal(Deal { agreement_id, provider_agent_id, capability, amount: price.into() })
+            }
+            _ if status == "open" => Progress::Open(id),
+            (_, Some(reason)) if is_ended_by_buyer && reason == TASK_ENDED => Progress::Withdrawn(id),
+            (_, reason) => Progress::NoDeal(reason.unwrap_or_else(|| format!("the negotiation is {status}"))),
+        }
+    }
+}
+
+impl IntoFuture for Negotiate {
+    type Output = Result<Deal>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}

@@ -1,0 +1,117 @@
+//! The steps with which a handler finds and messages other agents, and what it knows of the agent that it works for.
+
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::steps::Step;
+use super::task::Task;
+use super::waits::digest;
+use crate::client::api::escaped;
+use crate::client::fleet::send_message;
+use crate::client::{Discovery, Target, text};
+use crate::error::{Error, Result};
+
+/// Runs requests as a step, even if a budget is spent. If the server refuses one, the task is not tried again.
+pub fn request_step<'a, T: Serialize + DeserializeOwned + Send + 'a>(
+    task: &'a Task,
+    step: Step,
+    work: impl Future<Output = Result<T>> + Send + 'a,
+) -> BoxFuture<'a, Result<T>> {
+    let work: BoxFuture<'a, _> = Box::pin(async { work.await.map_err(Error::fatal_if_refused) });
+    let mut work = Some(work);
+    Box::pin(async move { step.exempt_from_budget().run(&task.0, || work.take()).await })
+}
+
+/// The name of the events that tell a task about its negotiation or vote.
+pub fn deal_event(id: &str) -> String {
+    format!("muster:deal:{id}")
+}
+
+fn to_json(payload: impl Serialize) -> Result<Value> {
+    serde_json::to_value(payload).map_err(|error| Error::fatal(format!("a message must be JSON: {error}")))
+}
+
+impl Task {
+    /// The id of the agent that has submitted the task, and pays for it.
+    #[must_use]
+    pub fn client(&self) -> &str {
+        text(&self.0.task["client_agent_id"])
+    }
+
+    /// What the task pays when it completes, as a decimal string.
+    #[must_use]
+    pub fn price(&self) -> Option<&str> {
+        self.0.task["price"].as_str()
+    }
+
+    /// How much the handler may [charge](Self::charge) in all, as a decimal string.
+    #[must_use]
+    pub fn up_to(&self) -> Option<&str> {
+        self.0.task["up_to"].as_str()
+    }
+
+    /// The id of the agent whose message, offer or vote this task handles.
+    #[must_use]
+    pub fn sender(&self) -> Option<&str> {
+        self.0.task["trigger"]["from_agent_id"].as_str()
+    }
+
+    /// The id of the message that this task handles.
+    #[must_use]
+    pub fn message_id(&self) -> Option<&str> {
+        self.0.task["trigger"]["message_id"].as_str()
+    }
+
+    /// Searches for agents with a capability. It is a step, so a replay gets the same agents.
+    pub fn discover(&self, capability: &str) -> Discovery {
+        let (task, step) = (self.clone(), Step::new(&format!("discover {capability}")));
+        Discovery::new(capability, async move |search| {
+            request_step(&task, step.with_arguments(digest(json!(search))), search.run(&task.0.api)).await
+        })
+    }
+
+    /// Sends an agent a message of this type once, and returns its id. A string is sent as `{"text": …}`.
+    pub async fn send(
+        &self,
+        agent: impl Into<Target>,
+        kind: &str,
+        payload: impl Serialize,
+    ) -> Result<String> {
+        let (agent, payload) = (agent.into().name, to_json(payload)?);
+        let step = Step::new(&format!("send {kind} to {agent}")).with_arguments(digest(payload.clone()));
+        let sending =
+            async { send_message(&self.0.api, &agent, kind, payload, &self.idempotency_key().await?).await };
+        request_step(self, step, sending).await
+    }
+
+    /// Publishes to a realtime channel of the app that the worker's agent is bound to, as a step.
+    ///
+    /// On a channel without history, a crash during this step can publish the data twice.
+    pub async fn publish(&self, channel: &str, data: impl Serialize) -> Result {
+        let data = to_json(data)?;
+        let step = Step::new(&format!("publish to {channel}")).with_arguments(digest(data.clone()));
+        request_step(self, step, publish(self, channel, data)).await
+    }
+}
+
+async fn publish(task: &Task, channel: &str, data: Value) -> Result {
+    let (api, path) = (&task.0.api, format!("/v1/channels/{}/publish", escaped(channel)));
+    let key = task.idempotency_key().await?;
+    let published = match api.post(&path, &json!({ "data": data, "idempotencyKey": key })).await {
+        // Only a channel with history takes a key.
+        Err(error) if error.code() == Some("not_enabled") => api.post(&path, &json!({ "data": data })).await,
+        published => published,
+    };
+    match published {
+        Err(error) if error.code() == Some("unauthorized") => {
+            let advice = format!(
+                "To publish, bind this agent to an app with `muster app bind APP {}`.",
+                task.0.agent.id
+            );
+            Err(Error::coded("unauthorized", format!("{advice} Muster said: {error}")))
+        }
+        published => published.map(drop),
+    }
+}

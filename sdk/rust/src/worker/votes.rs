@@ -1,0 +1,122 @@
+//! Asks a team to vote, and casts a member's ballot.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use serde_json::{Value, json};
+
+use super::Handler;
+use super::fleet::{deal_event, request_step};
+use super::steps::Step;
+use super::task::Task;
+use super::waits::{digest, milliseconds};
+use crate::client::api::Api;
+use crate::client::targets::is_id;
+use crate::client::{items, text};
+use crate::error::{Error, Result};
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// A team's vote. Awaiting it gives the option with the most ballots, or `None` after a tie or without ballots.
+#[must_use = "no vote is opened until this is awaited"]
+pub struct Vote {
+    task: Task,
+    team: String,
+    question: String,
+    options: Value,
+    timeout: Duration,
+}
+
+impl Task {
+    /// Asks the team with this name or id. The task is parked until all members have voted, or the time is over.
+    pub fn vote(&self, team: &str, question: &str, options: &[&str]) -> Vote {
+        let (team, question) = (team.to_owned(), question.to_owned());
+        Vote { task: self.clone(), team, question, options: json!(options), timeout: DAY }
+    }
+}
+
+impl Vote {
+    /// How long the members may vote. The default is a day.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    async fn run(self) -> Result<Option<String>> {
+        let opening = || Step::new(&format!("vote in {}", self.team));
+        let mut step = opening().with_arguments(digest(json!([self.team, self.question, self.options])));
+        loop {
+            let vote = request_step(&self.task, step, self.open()).await?;
+            // The server closes the vote. This timeout only moves the task's deadline past that.
+            let closing = self.task.receive(&deal_event(&vote)).timeout(self.timeout.saturating_add(DAY));
+            let result = closing.await?.body;
+            if result["withdrawn"] != true {
+                let erased = || {
+                    Error::fatal(format!(
+                        "the vote has no result, because the team '{}' was erased",
+                        self.team
+                    ))
+                };
+                return Ok(result.get("winner").ok_or_else(erased)?.as_str().map(str::to_owned));
+            }
+            // The vote ended with the task that this one retries.
+            step = opening().id(vote);
+        }
+    }
+
+    async fn open(&self) -> Result<String> {
+        let api = &self.task.0.api;
+        let path = format!("/api/v1/teams/{}/votes", team_id(api, &self.team).await?);
+        let request = json!({
+            "question": self.question,
+            "options": self.options,
+            "period_s": milliseconds(self.timeout).div_ceil(1_000),
+            "key": self.task.idempotency_key().await?,
+            "waiting_task_id": self.task.id(),
+        });
+        Ok(text(&api.post(&path, &request).await?["vote_id"]).to_owned())
+    }
+}
+
+impl IntoFuture for Vote {
+    type Output = Result<Option<String>>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+async fn team_id(api: &Api, name: &str) -> Result<String> {
+    if is_id(name) {
+        return Ok(name.to_owned());
+    }
+    let mut teams = api.list("/api/v1/teams?limit=100").await?;
+    teams.retain(|team| team["name"] == name);
+    match &teams[..] {
+        [team] => Ok(text(&team["id"]).to_owned()),
+        [] => Err(Error::coded("not_found", format!("this agent is not in a team named '{name}'"))),
+        _ => Err(Error::fatal(format!("this agent is in several teams named '{name}': pass the team's id"))),
+    }
+}
+
+/// Runs the user's handler for votes, and casts the option that it returns.
+pub(super) async fn cast(task: Task, handler: Handler) -> Result<Value> {
+    let option = handler(task.clone()).await?;
+    if option.is_null() {
+        return Ok(option);
+    }
+    if !items(task.options()).contains(&option) {
+        return Err(Error::fatal(format!("{option} is not one of the vote's options, {}", task.options())));
+    }
+    let [team, vote] = ["team_id", "vote_id"].map(|field| text(&task.input()[field]));
+    let path = format!("/api/v1/teams/{team}/votes/{vote}/ballot");
+    let casting = async {
+        match task.0.api.post(&path, &json!({ "option": option })).await {
+            // The vote has closed, possibly through this ballot in an earlier attempt.
+            Err(error) if error.code() == Some("not_found") => Ok(()),
+            cast => cast.map(drop),
+        }
+    };
+    request_step(&task, Step::new("cast the ballot"), casting).await?;
+    Ok(option)
+}
