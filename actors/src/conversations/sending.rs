@@ -151,7 +151,7 @@ impl Conversations {
             task.capability = first.unwrap_or_else(|| DEFAULT_CAPABILITY.into());
         }
         let claims = sender.end_user().and_then(|user| user.claims.clone());
-        let task = self.factory.build(sender.agent(), task, None, Some(links)).await?;
+        let task = Box::pin(self.factory.build(sender.agent(), task, None, Some(links))).await?;
         let uploader = Uploader::new(sender, task.external_client.clone());
         Box::pin(self.task_files.store_attachments(&uploader, &mut input)).await?;
         if input.context.is_some() {

@@ -214,7 +214,7 @@ impl Children {
             // It is marked as cancelled and ends in a moment, or a client has retried it at the same time as its parent.
             Some(former) if !former.status.is_final() => Err(ErrorCode::Overloaded.into()),
             Some(former) => {
-                let child = self.build_child(worker, parent, wanted).await?;
+                let mut child = self.build_child(worker, parent, wanted).await?;
                 let continued =
                     Box::pin(self.continuation.prepare(child.clone(), &former, &RetryRequest::default()))
                         .await;
@@ -224,6 +224,7 @@ impl Children {
                             return Err(not_continued(former.id, "ran a step after its failure"));
                         }
                         // The child may have undone its steps, and nobody can give `from` to an automatic try.
+                        child.deduct_charges_of(&former);
                         (child.into(), 0)
                     }
                     continued => continued?,

@@ -55,7 +55,8 @@ impl Hirings {
         let queue = request.queue || parent.is_some();
         let capability = agent.capabilities.first().map_or("task", String::as_str);
         let (offered, request) = (request.price, request.task(agent.id, capability));
-        let price = offered.or(agent.handlers.terms(&request.capability).price).or(Some(agent.base_price));
+        let price =
+            offered.or(agent.handlers.terms(&request.capability).price).or(Some(agent.default_price()));
         let request = TaskRequest { price, ..request };
         request.check(&self.context.limits)?;
         let agent = self.admission.provider(client, agent.id).await?;

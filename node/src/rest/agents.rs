@@ -407,15 +407,11 @@ pub async fn update(
                 name: changes.name.clone().unwrap_or_else(|| agent.name.clone()),
                 capabilities: changes.capabilities_of(&agent, limits)?,
                 pricing_model: changes.pricing_model.unwrap_or(agent.pricing_model),
-                base_price: changes
-                    .base_price
-                    .unwrap_or_else(|| handlers.base_price_after(&agent.handlers, agent.base_price)),
-                handlers,
                 status: changes.status.unwrap_or(agent.status),
                 visible_to: visible_to.clone().unwrap_or_else(|| agent.visible_to.clone()),
                 takes_work_from: takes_work_from.clone().unwrap_or_else(|| agent.takes_work_from.clone()),
                 metadata,
-                ..agent
+                ..agent.with_prices(changes.base_price, handlers)
             })
         })
         .await?;

@@ -86,6 +86,8 @@ pub struct Agent {
     /// Who may give it work.
     pub takes_work_from: Audience,
     pub handlers: Handlers,
+    /// The base price that it has set, while the price of a handler raises `base_price` above that.
+    pub own_base_price: Option<Amount>,
     pub tasks_completed: u64,
     pub tasks_failed: u64,
     /// When the agent was registered.
@@ -103,6 +105,20 @@ impl Agent {
     #[must_use]
     pub fn reputation(&self) -> f64 {
         reputation(self.tasks_completed, self.tasks_failed)
+    }
+
+    /// The price of the capabilities that have none of their own.
+    #[must_use]
+    pub fn default_price(&self) -> Amount {
+        self.own_base_price.unwrap_or(self.base_price)
+    }
+
+    /// Others see the highest of all its prices as its base price, so that a search by price finds nothing that costs more.
+    #[must_use]
+    pub fn with_prices(self, default_price: Option<Amount>, handlers: Handlers) -> Self {
+        let own = default_price.unwrap_or_else(|| self.default_price());
+        let base_price = own.max(handlers.highest_price());
+        Self { base_price, own_base_price: (own != base_price).then_some(own), handlers, ..self }
     }
 
     /// Whether it is the agent `id`, or has that agent's `owner`.
@@ -205,6 +221,7 @@ impl Registration {
             visible_to,
             takes_work_from,
             handlers: Handlers::default(),
+            own_base_price: None,
             tasks_completed: 0,
             tasks_failed: 0,
             created_at: now,

@@ -102,11 +102,9 @@ impl Handlers {
         self.0.get(&normalized(capability)).copied().unwrap_or_default()
     }
 
-    /// The base price follows the highest price of a handler, so that a search by price finds nothing that costs more.
     #[must_use]
-    pub fn base_price_after(&self, earlier: &Self, base_price: Amount) -> Amount {
-        let highest = |handlers: &Self| handlers.0.values().filter_map(|terms| terms.price).max();
-        if highest(self) == highest(earlier) { base_price } else { highest(self).unwrap_or_default() }
+    pub fn highest_price(&self) -> Amount {
+        self.0.values().filter_map(|terms| terms.price).max().unwrap_or_default()
     }
 
     #[must_use]
@@ -180,6 +178,6 @@ mod tests {
             declare(&two, r#"{"on:offer": {}}"#).unwrap().for_offer(Some("film")),
             Some((ON_OFFER, false))
         );
-        assert_eq!(two.base_price_after(&one, Amount::ZERO).to_string(), "90");
+        assert_eq!(two.highest_price().to_string(), "90");
     }
 }

@@ -30,7 +30,7 @@ impl Task {
             Some(price) => held >= price,
             None => {
                 !require_base_price
-                    || held >= agent.base_price
+                    || held >= agent.default_price()
                     || agent.shares_owner_with(self.client, self.client_owner)
             }
         }
@@ -51,9 +51,10 @@ impl Task {
         let message = format!(
             "price must be at least {}, the agent's base_price, and be held in escrow from a funded account \
              (tasks.require_base_price)",
-            agent.base_price
+            agent.default_price()
         );
-        Err(Refusal::field(ErrorCode::InvalidAmount, "price", message).with("base_price", &agent.base_price))
+        Err(Refusal::field(ErrorCode::InvalidAmount, "price", message)
+            .with("base_price", &agent.default_price()))
     }
 
     /// The ledger entries to post when the task is created, in order.

@@ -88,10 +88,11 @@ export const HANDLER_CASES = {
       await worker.say("complete", claim, { output: null });
     }
     await market.plannerHas("90", "0");
+    assert.equal((await declare(market, { [capability]: null })).base_price, "4");
   },
 
   async "a charge is paid once, any ending refunds the rest, and a retry gets what is left"(market) {
-    await market.ok(market.seller, "PUT /agents/me", { base_price: "0" });
+    await market.ok(market.seller, "PUT /agents/me", { base_price: "0", handlers: { other: { price: "9" } } });
     const [plan, worker] = [
       await market.plan({ budget: { "@paid": 4 } }),
       await serve(market, market.sellers.capability),

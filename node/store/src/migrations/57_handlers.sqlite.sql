@@ -1,5 +1,7 @@
 -- The prices of an agent's capabilities, and the messages, offers and votes that its workers handle.
 ALTER TABLE agents ADD COLUMN handlers TEXT;
+-- The base price that the agent has set, while the price of a handler raises `base_price` above it.
+ALTER TABLE agents ADD COLUMN own_base_price INTEGER;
 
 -- The messages whose handlers have not ended. They still count against their recipient's mailbox.
 CREATE TABLE handled_messages (

@@ -30,7 +30,7 @@ use crate::sql::{Failure, Row, Sql, Value, values};
 fn columns(counts: &str) -> String {
     format!(
         "id, owner, name, did, capabilities, pricing_model, base_price, public_key, protocol_versions, metadata, status,
-        {counts}, created_at, updated_at, last_seen_at, visible_to, takes_work_from, handlers"
+        {counts}, created_at, updated_at, last_seen_at, visible_to, takes_work_from, handlers, own_base_price"
     )
 }
 
@@ -69,6 +69,7 @@ pub fn read_agent(row: &mut Row<'_>) -> Result<Agent, Failure> {
         visible_to: row.named(Audience::parse)?,
         takes_work_from: row.named(Audience::parse)?,
         handlers: read_handlers(row)?,
+        own_base_price: row.take()?,
     })
 }
 
@@ -109,6 +110,7 @@ pub async fn create_agent(
         agent.visible_to.text(),
         agent.takes_work_from.text(),
         Json::of(&agent.handlers),
+        agent.own_base_price,
         agent.reputation(),
     ];
     sql.execute(&insert, &values).await?;
@@ -195,7 +197,7 @@ pub async fn claim_agent(sql: &Sql<'_>, id: AgentId, user: UserId, now: Timestam
 pub async fn update_agent(sql: &Sql<'_>, read: &Agent, new: &Agent) -> Result<(), Failure> {
     let update = "UPDATE agents SET name = ?1, capabilities = ?2, pricing_model = ?3, base_price = ?4, public_key = ?5,
             protocol_versions = ?6, metadata = ?7, status = ?8, updated_at = ?9, visible_to = ?12, takes_work_from = ?13,
-            handlers = ?14
+            handlers = ?14, own_base_price = ?15
         WHERE id = ?10 AND updated_at = ?11";
     let values = values![
         &new.name,
@@ -212,6 +214,7 @@ pub async fn update_agent(sql: &Sql<'_>, read: &Agent, new: &Agent) -> Result<()
         new.visible_to.text(),
         new.takes_work_from.text(),
         Json::of(&new.handlers),
+        new.own_base_price,
     ];
     if sql.execute(update, &values).await? == 0 {
         return Err(StoreError::Conflict.into());
