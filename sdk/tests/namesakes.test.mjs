@@ -1,6 +1,7 @@
 // Which record a step gets among those of its name, by its arguments.
 
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { digestOfArguments } from "../typescript/dist/worker/digests.js";
 import { ReplayDiverged } from "../typescript/dist/worker/errors.js";
@@ -111,3 +112,33 @@ test("calls that differ only in their capability get their own records, and olde
   assert.deepEqual(resultsInReplay([write], [draw, write]), [undefined, 0]);
   assert.deepEqual(resultsInReplay([older, older], [write, draw]), [0, 1]);
 });
+
+/** Returns the numbers in the charges' keys. */
+function chargeEach(server, amounts, how, parks) {
+  const replay = server.claim();
+  let numbers = "";
+  for (const amount of amounts) {
+    const operation = { ...operationOf("step:charge", amount), isEffect: true };
+    const scope = begin(replay, replay.root, operation, how === "sequential");
+    numbers += scope.key.at(-1);
+    complete(replay, scope, null);
+    if (how !== "overlapping") replay.leave(scope);
+  }
+  server.drain(replay.outbox);
+  if (parks) {
+    replay.setWait(begin(replay, replay.root, operationOf("sleep")), { until: 1, isBackoff: true });
+    replay.checkWaits();
+  } else replay.checkOutput(replay.root);
+  return numbers;
+}
+
+for (const [how, recorded, replayed, expected] of JSON.parse(readFileSync(new URL("effects.json", import.meta.url))))
+  test(`effects, ${how}: ${recorded} replayed as ${replayed} gives ${expected}`, () => {
+    for (const parks of [false, true]) {
+      const server = new Server();
+      chargeEach(server, recorded, how, parks);
+      const replay = () => chargeEach(server, replayed, how, parks);
+      if (expected === "replay_diverged") assert.throws(replay, /repeat/);
+      else assert.equal(replay(), expected);
+    }
+  });

@@ -1,12 +1,15 @@
 """Which record a step gets among those of its name, by its arguments."""
 
 import itertools
+import json
 import unittest
+from pathlib import Path
 from random import Random
 
 from server import Server, begin, complete, operation_of
 
 from muster_agents._replay.digests import digest_of_arguments
+from muster_agents._replay.scope import Operation, Wait
 from muster_agents._shared.errors import ReplayDiverged
 
 
@@ -30,7 +33,38 @@ def attempt(server, args, is_anchored=True, unfinished=()):
     return recorded
 
 
+def charge_each(server, amounts, how, parks):
+    """Returns the numbers in the charges' keys."""
+    replay, numbers = server.claim(), ""
+    for amount in amounts:
+        operation = Operation("charge", "step", "charge", amount, "step", is_effect=True)
+        scope = begin(replay, replay.root, operation, how == "sequential")
+        numbers += scope.key[-1]
+        complete(replay, scope, None)
+        if how != "overlapping":
+            replay.leave(scope)
+    server.drain(replay.outbox)
+    if parks:
+        replay.set_wait(begin(replay, replay.root, operation_of("sleep")), Wait(until=1, is_backoff=True))
+        replay.check_waits()
+    else:
+        replay.check_output(replay.root)
+    return numbers
+
+
 class NamesakesTest(unittest.TestCase):
+    def test_an_effect_is_never_repeated_silently(self):
+        cases = json.loads(Path(__file__).with_name("effects.json").read_text())
+        for (how, recorded, replayed, expected), parks in itertools.product(cases, [False, True]):
+            with self.subTest(how, recorded=recorded, replayed=replayed, parks=parks):
+                charge_each(server := Server(), recorded, how, parks)
+                if expected.isdecimal():
+                    self.assertEqual(charge_each(server, replayed, how, parks), expected)
+                else:
+                    self.assertRaisesRegex(
+                        ReplayDiverged, "repeat", charge_each, server, replayed, how, parks
+                    )
+
     def test_steps_get_their_own_records_in_another_order(self):
         for is_anchored in (True, False):
             with self.subTest(is_anchored=is_anchored):

@@ -115,3 +115,23 @@ export const CHILD_STREAM_CASES = {
     assert.match(await textOf(task), /^<(a1a2b1b2|b1b2a1a2)>$/);
   },
 };
+
+export const DROPPED_CALL_CASES = {
+  async "a replay does not repeat the output of a streamed call that was dropped"(market) {
+    const child = await market.serving(TELL);
+    const call = streamed(child.id, write("A"), ["gate", "end"], write("B"));
+    const plan = (gate) => ({
+      ...PLAN,
+      script: [["first", [call], [["gate", gate]]], step("next"), ["note", "dropped"], ["gate", "end"]],
+    });
+    const parent = await market.serving(plan("drop"));
+    const screen = new Screen(await parent.submit());
+    await screen.shows("A");
+    await market.openGate("drop");
+    await market.noted(screen.task, "dropped");
+    await parent.process.kill();
+    await market.openGate("end");
+    await parent.worker(plan("never"));
+    await screen.endsWith("AB");
+  },
+};

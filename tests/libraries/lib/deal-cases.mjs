@@ -49,6 +49,19 @@ export const DEAL_CASES = {
     assert.deepEqual([...(await buyer.money()), ...(await seller.money())], ["14.249999", "0", "25.750001", "0"]);
   },
 
+  async "a deal is recognised as any library's JSON, and takes no other agreement"(market) {
+    const [buyer, seller] = await Promise.all([market.serving(PLAN), market.serving(WRITE)]);
+    const [snake, { agreement_id, provider_agent_id, ...rest }] = await buyer.run(
+      negotiate(seller, "4"),
+      negotiate(seller, "4"),
+    );
+    const camel = { agreementId: agreement_id, providerAgentId: provider_agent_id, ...rest };
+    const hire = (deal, options = {}) => ["call", deal, doing(["facts"]), options];
+    const [conflict] = await buyer.run(trying(hire(snake, { agreement_id })));
+    assert.match(conflict.error, /differs from the deal's/);
+    for (const { price } of await buyer.run(hire(snake), hire(camel, { agreement_id }))) assert.equal(price, "4");
+  },
+
   async "an offer handler accepts, counters or rejects, and no deal is not retried"(market) {
     const answers = { 5: [["value", true]], 2: [["value", "6"]], 1: [["value", false]], 3.5: [["value", true]] };
     const [buyer, seller] = await Promise.all([

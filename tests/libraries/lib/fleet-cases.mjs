@@ -15,6 +15,7 @@
 //   ["value", json]                 The value.
 //   ["list", ...instructions]       Runs them in order, and gives the list of their results, nulls included.
 //   ["all", ...scripts]             Runs them as parallel branches, and gives the list of their results.
+//   ["first", script, script]       Only in Rust: the result of the script that ends first. The other is dropped.
 //   ["try", script]                 The script's result, or its FAILURE. It must not catch parking or cancellation.
 //   ["step", name, script]          task.step, with the name as its key.
 //   ["note", json]                  Prints `{task: task.id, note: json}`, also in a replay.
@@ -28,7 +29,8 @@
 //   ["receive", name]               The body of task.receive.
 //   ["discover", capability, FILTERS]     task.discover, as a list of `{id, capability}`.
 //   ["negotiate", TARGET, {offer, limit?, capability?}]   `{agreement_id, provider_agent_id, capability, amount}`.
-//   ["call", TARGET, input, {capability?, price?, up_to?, stream?}?]   The result of task.call.
+//   ["call", TARGET, input, {capability?, price?, up_to?, agreement_id?, stream?}?]   The result of task.call.
+//   ["map", id, input, capability]  The result of task.map with that one input.
 //   ["send", TARGET, type, payload] The message's id.
 //   ["publish", channel, data]      task.publish.
 //   ["vote", team, question, options, seconds]   The winner, or null.
@@ -36,7 +38,7 @@
 //
 // FILTERS are `{online?, status?, min_price?, max_price?, min_reputation?, sort_by?, limit?}`. A TARGET is a string,
 // which is passed as it is (a capability, an id or a DID), or a "discover" instruction, which stands for the library's own
-// record of its first result, or a "negotiate" instruction, which stands for the library's Deal.
+// record of its first result, or a "negotiate" instruction, which stands for the library's Deal, or a deal as JSON.
 //
 // With a list of commands it is a client. For each it prints `{result}`, which is a FAILURE if it fails, and then it exits:
 //
@@ -50,9 +52,10 @@
 
 import { after, before, describe, test } from "node:test";
 import { Server } from "../../harness/server.mjs";
-import { CHILD_STREAM_CASES } from "./child-stream-cases.mjs";
+import { CHILD_STREAM_CASES, DROPPED_CALL_CASES } from "./child-stream-cases.mjs";
 import { DEAL_CASES } from "./deal-cases.mjs";
 import { DISCOVERY_CASES } from "./discovery-cases.mjs";
+import { EXPIRY_CASES, SHORT_LIVES } from "./expiry-cases.mjs";
 import { Market } from "./market.mjs";
 import { MESSAGE_CASES } from "./message-cases.mjs";
 import { PAYMENT_CASES } from "./payment-cases.mjs";
@@ -69,11 +72,17 @@ const CASES = {
 };
 
 export function runFleetTable(language) {
-  describe(`a fleet: ${language}`, { concurrency: 3 }, () => {
+  runCases("a fleet", { ...CASES, ...(language === "rust" && DROPPED_CALL_CASES) }, SHORT_GRACE, language, 3);
+  // These move the server's clock, so they run one at a time.
+  runCases("a fleet after an outage", EXPIRY_CASES, SHORT_LIVES, language, 1);
+}
+
+function runCases(title, cases, options, language, concurrency) {
+  describe(`${title}: ${language}`, { concurrency }, () => {
     let server;
-    before(async () => (server = await Server.start(SHORT_GRACE)));
+    before(async () => (server = await Server.start(options)));
     after(() => server.end());
-    for (const [name, check] of Object.entries(CASES))
+    for (const [name, check] of Object.entries(cases))
       test(name, { timeout: 300_000 }, async (t) => check(await Market.open(t, server, language)));
   });
 }

@@ -52,6 +52,41 @@ export const PAYMENT_CASES = {
     await assertSound(market.server);
   },
 
+  async "a new price spares only the work that has begun and has money in escrow"(market) {
+    const [buyer, seller] = await Promise.all([market.member({ funds: "5" }), market.serving(DRAW)]);
+    const submit = async (price, ...script) => {
+      const task = await buyer.client.submit(
+        seller.id,
+        doing(...script, ["note", "runs"], ["gate", "a"], ["value", 1]),
+        { price },
+      );
+      await market.noted(task, "runs");
+      return task;
+    };
+    const step = ["step", "first", []];
+    const [begun, ...unpaid] = await Promise.all([submit("1", step), submit("1"), submit(undefined, step)]);
+    await seller.process.kill();
+    await market.openGate("a");
+    await seller.worker({ ...DRAW, price: "2" });
+    assert.equal(await resultOf(begun), 1);
+    for (const task of unpaid) await assert.rejects(resultOf(task), /in escrow/);
+  },
+
+  async "a replay does not give a map the results of another capability"(market) {
+    const seller = await market.serving(DRAW, { task: "film" });
+    const plan = (...capabilities) => ({
+      ...PLAN,
+      script: [...capabilities.map((name) => ["map", seller.id, {}, name]), ["note", "mapped"], ["gate", "a"]],
+    });
+    const buyer = await market.serving(plan("draw", "film"));
+    const task = await buyer.submit();
+    await market.noted(task, "mapped");
+    await buyer.process.kill();
+    await market.openGate("a");
+    await buyer.worker(plan("film", "draw"));
+    await assert.rejects(resultOf(task), /the maps to .* another order/);
+  },
+
   async "a priced handler takes no unpaid work, even if that was submitted before its price"(market) {
     const [buyer, seller] = [await market.member({ funds: "5" }), await market.member({ capabilities: ["draw"] })];
     const submit = (price) => buyer.client.submit(seller.id, doing(["note", "ran"]), { price });

@@ -17,7 +17,7 @@ function discover(caller, capability, { min_price, max_price, min_reputation, so
 const negotiate = async (task, target, options) => task.negotiate(await targetOf(task, target), options);
 
 async function targetOf(caller, target) {
-  if (typeof target === "string") return target;
+  if (!Array.isArray(target)) return target;
   const [name, ...args] = target;
   return name === "discover" ? (await discover(caller, ...args))[0] : negotiate(caller, ...args);
 }
@@ -56,6 +56,9 @@ const INSTRUCTIONS = {
     return { agreement_id: agreementId, provider_agent_id: providerAgentId, capability, amount };
   },
   call: async (task, target, input, options) => task.call(await targetOf(task, target), input, options),
+  async map(task, agent, input, capability) {
+    for await (const { output } of task.map(agent, [input], { capability })) return output;
+  },
   send: async (task, target, type, payload) => task.send(await targetOf(task, target), type, payload),
   publish: (task, channel, data) => task.publish(channel, data),
   vote: (task, team, question, options, seconds) => task.vote(team, question, options, { timeoutMs: seconds * 1_000 }),

@@ -79,6 +79,9 @@ async def follow(task, instruction):
             return dataclasses.asdict(await target_of(task, instruction))
         case ["call", target, input, *options]:
             return await task.call(await target_of(task, target), input, **dict(*options))
+        case ["map", agent, input, capability]:
+            [result] = [result async for result in task.map(agent, [input], capability=capability)]
+            return result.output
         case ["send", target, type, payload]:
             return await task.send(await target_of(task, target), type, payload)
         case ["vote", team, question, options, seconds]:

@@ -20,6 +20,8 @@ pub struct Submission<Output = Value> {
     api: Arc<Api>,
     pub(crate) input: Result<Value>,
     fields: Value,
+    /// The agreement of the deal that is its target.
+    deal: Option<String>,
     files: Vec<File>,
     conversation: Option<String>,
     /// Whether the input is a value of the handler's type, even if it looks like a text or a message.
@@ -35,6 +37,7 @@ impl Submission {
             api,
             input,
             fields: json!({}),
+            deal: None,
             files: Vec::new(),
             conversation: None,
             is_typed: false,
@@ -50,8 +53,18 @@ impl<Output> Submission<Output> {
     }
 
     fn with_output<Other>(self) -> Submission<Other> {
-        let Self { api, input, fields, files, conversation, is_typed, is_instruction, .. } = self;
-        Submission { api, input, fields, files, conversation, is_typed, is_instruction, output: PhantomData }
+        let Self { api, input, fields, deal, files, conversation, is_typed, is_instruction, .. } = self;
+        Submission {
+            api,
+            input,
+            fields,
+            deal,
+            files,
+            conversation,
+            is_typed,
+            is_instruction,
+            output: PhantomData,
+        }
     }
 
     pub(crate) fn instruction(self) -> Self {
@@ -75,7 +88,8 @@ impl<Output> Submission<Output> {
         }
     }
 
-    pub(crate) fn to(self, Target { name, capability, agreement }: &Target) -> Self {
+    pub(crate) fn to(mut self, Target { name, capability, agreement }: &Target) -> Self {
+        self.deal.clone_from(agreement);
         let fields = [("capability", capability), ("agreement_id", agreement)].into_iter();
         let given = fields.filter_map(|(field, value)| Some((field, value.as_deref()?)));
         given.fold(self.target(name), |submission, (field, value)| submission.field(field, value))
@@ -150,6 +164,11 @@ impl Submission {
     }
 
     fn into_body(self) -> Result<Value> {
+        let agreement = self.fields["agreement_id"].as_str().unwrap_or_default();
+        if self.deal.as_ref().is_some_and(|deal| !deal.eq_ignore_ascii_case(agreement)) {
+            let message = "`agreement_id` differs from the deal's agreement: leave it out";
+            return Err(Error::coded("invalid_payload", message).into_fatal());
+        }
         let is_turn = self.conversation.is_some() || self.is_instruction;
         let mut body = self.fields;
         let mut input = match self.input? {

@@ -12,8 +12,10 @@ use crate::error::{Error, Result};
 #[non_exhaustive]
 pub struct Deal {
     /// The id of the signed agreement.
+    #[serde(alias = "agreementId")]
     pub agreement_id: String,
     /// The id of the agent that does the work.
+    #[serde(alias = "providerAgentId")]
     pub provider_agent_id: String,
     /// The capability that the agreement is limited to.
     pub capability: Option<String>,

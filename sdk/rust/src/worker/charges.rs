@@ -23,7 +23,7 @@ impl Task {
         }
         // The key leaves the amount out, or a replay that computes another one would pay again.
         let identity = Identity {
-            recognition: Recognition::Arguments,
+            recognition: Recognition::Effect,
             ..Identity::new(Kind::Step, "charge".into(), &format!("charge {amount}"), Some(amount.into()))
         };
         let operation = Operation::begin(&self.0, identity).await?;

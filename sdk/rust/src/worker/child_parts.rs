@@ -4,13 +4,14 @@ use std::collections::VecDeque;
 
 use serde_json::{Value, json};
 
-use super::outbox::Part;
-use crate::client::text;
+use super::waits::digest;
+use crate::client::history::{is_answer_text, text_of};
+use crate::client::{items, text};
 use crate::error::{Error, Result};
 use crate::sse::Event;
 
 pub enum Item {
-    Part(Part),
+    Part(Value),
     /// The child's output up to here is final.
     Step,
 }
@@ -24,7 +25,8 @@ pub struct ChildParts {
     buffer_to: u64,
     read_to: u64,
     /// The seq of the last part that the parent has taken.
-    taken_to: u64,
+    pub taken_to: u64,
+    taken_text: String,
     /// The seq of a chunk that takes back parts which the parent has taken.
     pub restart: Option<u64>,
     pub has_ended: bool,
@@ -35,13 +37,16 @@ impl ChildParts {
         Self { child: child.to_owned(), buffer_to, ..Self::default() }
     }
 
-    pub fn read(&mut self, Event { name, data, .. }: &Event) -> Result {
+    pub fn read(&mut self, Event { name, data, .. }: &Event, relayed: u64) -> Result {
         let number = |field: &str| data[field].as_u64().unwrap_or_default();
-        let unreadable =
-            |code, why| Err(Error::coded(code, format!("the stream of the child {} has {why}", self.child)));
         match name.as_str() {
-            "stream.joined" if data["truncated"] == true => return unreadable("stream_expired", "expired"),
+            "stream.joined" if data["truncated"] == true => {
+                return self.unreadable("stream_expired", "expired");
+            }
             "stream.joined" => self.buffer_to = self.buffer_to.max(number("seq")),
+            "stream.restart" if number("keep_seq") < relayed && relayed <= self.read_to => {
+                return self.unreadable("restarted", "taken back output that is final in this task");
+            }
             "stream.restart" if self.taken_to > number("keep_seq") => self.restart = Some(self.read_to + 1),
             "stream.restart" => self.buffer.retain(|(seq, _)| *seq <= number("keep_seq")),
             "stream.chunk" if number("seq") == self.read_to + 1 => {
@@ -54,7 +59,7 @@ impl ChildParts {
                 self.has_ended = true;
             }
             "stream.chunk" | "stream.done" | "stream.error" => {
-                return unreadable("chunks_lost", "lost chunks");
+                return self.unreadable("chunks_lost", "lost chunks");
             }
             _ => {}
         }
@@ -64,7 +69,66 @@ impl ChildParts {
     pub fn take(&mut self) -> Option<(u64, Item)> {
         let (seq, item) = self.buffer.pop_front_if(|_| self.read_to >= self.buffer_to)?;
         self.taken_to = seq;
+        if let Item::Part(part) = &item
+            && is_answer_text(part)
+        {
+            self.taken_text += text(&part["text"]);
+        }
         Some((seq, item))
+    }
+
+    /// The length and the digest of the text that the parent has taken.
+    pub fn taken_text(&self) -> (usize, String) {
+        (self.taken_text.len(), digest(json!(self.taken_text)))
+    }
+
+    /// Replaces an expired stream by the child's history, if that continues the text which is already final.
+    pub fn finish_from(
+        &mut self,
+        history: &Value,
+        relayed: u64,
+        relayed_text: Option<(usize, String)>,
+    ) -> Result {
+        let (parts, whole) = (items(&history["parts"]), text_of(&history["parts"]));
+        let (mut left, expected) = relayed_text.unwrap_or_else(|| (0, digest(json!(""))));
+        let seq_of = |part: &Value| part["seq"].as_u64().unwrap_or_default();
+        // If the server has not kept the parts, the history has only the output, with the seq 0.
+        let has_answer = history["status"] == "completed"
+            && (!whole.is_empty() || parts.iter().any(|part| seq_of(part) > 0));
+        if !has_answer || self.taken_to > 0 || digest(json!(whole.get(..left))) != expected {
+            return self.unreadable("stream_expired", "expired");
+        }
+        let (mut finals, mut rest) = (Vec::new(), Vec::new());
+        for part in parts {
+            let (content, seq) = (text(&part["text"]), seq_of(part).max(relayed + 1));
+            if is_answer_text(part) {
+                let (before, after) = content.split_at(left.min(content.len()));
+                left -= before.len();
+                finals.push((relayed, json!({ "content": before })));
+                rest.push((seq, json!({ "content": after })));
+                continue;
+            }
+            let mut fields = part.as_object().cloned().unwrap_or_default();
+            fields.remove("seq");
+            let chunk = json!({ "content": content, "part": fields });
+            let is_final = (1..=relayed).contains(&seq_of(part));
+            finals.extend(is_final.then(|| (relayed, chunk.clone())));
+            // A task's part may have changed its status since, and replaces the earlier one.
+            rest.extend((!is_final || part["type"] == "task").then_some((seq, chunk)));
+        }
+        let chunks = finals.into_iter().chain(rest).filter(|(_, chunk)| chunk["part"]["type"] != "step");
+        self.buffer = chunks.filter_map(|(seq, chunk)| Some((seq, item_of(&self.child, &chunk)?))).collect();
+        (self.buffer_to, self.has_ended) = (0, true);
+        Ok(())
+    }
+
+    fn unreadable(&self, code: &'static str, why: &str) -> Result {
+        let message = format!(
+            "the stream of the child {} has {why}. Retry this task without `stream` to use the child's result, \
+             or with this call as `from` to run and pay for a new child",
+            self.child
+        );
+        Err(Error::coded(code, message))
     }
 }
 
@@ -74,8 +138,7 @@ fn item_of(child: &str, chunk: &Value) -> Option<Item> {
     match text(&part["type"]) {
         "step" => return Some(Item::Step),
         "text" if part["parent"].is_null() => {
-            return (!content.is_empty())
-                .then(|| Item::Part(json!({ "type": "text", "text": content }).into()));
+            return (!content.is_empty()).then(|| Item::Part(json!({ "type": "text", "text": content })));
         }
         "text" => part["text"] = content.into(),
         "reasoning" | "tool_call" | "tool_result" | "file" | "data" | "task" => {}
@@ -89,5 +152,5 @@ fn item_of(child: &str, chunk: &Value) -> Option<Item> {
     if part["parent"].is_null() {
         part["parent"] = child.into();
     }
-    Some(Item::Part(part.into()))
+    Some(Item::Part(part))
 }

@@ -30,8 +30,12 @@ pub struct Negotiate {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Progress {
-    Open(String),
-    /// It ended with the task that this one retries.
+    /// `opener` is the task that has opened it, which a retry can tell from itself.
+    Open {
+        id: String,
+        opener: String,
+    },
+    /// It ended with the task that this one retries, or has expired there.
     Withdrawn(String),
     Deal(Deal),
     NoDeal(String),
@@ -70,10 +74,14 @@ impl Negotiate {
             open(opening().with_arguments(digest(json!([seller.key(), offer, limit])))).await?;
         loop {
             progress = match progress {
-                Progress::Open(id) => {
+                Progress::Open { id, opener } => {
                     task.receive(&deal_event(&id)).await?;
-                    request_step(task, Step::new("answer the seller").id(&id), self.advance(&id, limit))
-                        .await?
+                    request_step(
+                        task,
+                        Step::new("answer the seller").id(&id),
+                        self.advance(&id, limit, &opener),
+                    )
+                    .await?
                 }
                 Progress::Withdrawn(id) => open(opening().id(id)).await?,
                 Progress::Deal(deal) => return Ok(deal),
@@ -111,11 +119,11 @@ impl Negotiate {
                 // The step fails, so that a retry looks for the agent again.
                 Err(self.no_deal("the agent was not found"))
             }
-            opened => Ok(Self::progress_of(serde_json::from_value(opened?)?, limit)),
+            opened => Ok(Self::progress_of(serde_json::from_value(opened?)?, limit, task.id())),
         }
     }
 
-    async fn advance(&self, id: &str, limit: Amount) -> Result<Progress> {
+    async fn advance(&self, id: &str, limit: Amount, opener: &str) -> Result<Progress> {
         let attempt = &self.task.0;
         let mut current = Negotiation::read(attempt, id).await?;
         if let Some(negotiation) = &current
@@ -124,12 +132,16 @@ impl Negotiate {
             current = Negotiation::read(attempt, id).await?;
         }
         Ok(match current {
-            Some(negotiation) => Self::progress_of(negotiation, limit),
+            // This fails the step. If the handler returns the error, a retry runs the step again and opens a new negotiation.
+            Some(negotiation) if negotiation.status == "expired" && opener == self.task.id() => {
+                return Err(self.no_deal("the negotiation has expired"));
+            }
+            Some(negotiation) => Self::progress_of(negotiation, limit, opener),
             None => Progress::NoDeal("the negotiation no longer exists".into()),
         })
     }
 
-    fn progress_of(negotiation: Negotiation, limit: Amount) -> Progress {
+    fn progress_of(negotiation: Negotiation, limit: Amount, opener: &str) -> Progress {
         let price = negotiation.position().map(|position| position.price());
         let Negotiation { id, status, provider_agent_id, ended_by, reason, .. } = negotiation;
         let is_ended_by_buyer = ended_by == Some(negotiation.client_agent_id);
@@ -141,7 +153,8 @@ impl Negotiate {
                 let capability = negotiation.terms["capability"].as_str().map(str::to_owned);
                 Progress::Deal(Deal { agreement_id, provider_agent_id, capability, amount: price.into() })
             }
-            _ if status == "open" => Progress::Open(id),
+            _ if status == "open" => Progress::Open { id, opener: opener.to_owned() },
+            _ if status == "expired" => Progress::Withdrawn(id),
             (_, Some(reason)) if is_ended_by_buyer && reason == TASK_ENDED => Progress::Withdrawn(id),
             (_, reason) => Progress::NoDeal(reason.unwrap_or_else(|| format!("the negotiation is {status}"))),
         }

@@ -80,7 +80,7 @@ impl Task {
         payload: impl Serialize,
     ) -> Result<String> {
         let (agent, payload) = (agent.into().name, to_json(payload)?);
-        let step = Step::new(&format!("send {kind} to {agent}")).with_arguments(digest(payload.clone()));
+        let step = Step::new(&format!("send {kind} to {agent}")).with_effect(digest(payload.clone()));
         let sending =
             async { send_message(&self.0.api, &agent, kind, payload, &self.idempotency_key().await?).await };
         request_step(self, step, sending).await
@@ -91,7 +91,7 @@ impl Task {
     /// On a channel without history, a crash during this step can publish the data twice.
     pub async fn publish(&self, channel: &str, data: impl Serialize) -> Result {
         let data = to_json(data)?;
-        let step = Step::new(&format!("publish to {channel}")).with_arguments(digest(data.clone()));
+        let step = Step::new(&format!("publish to {channel}")).with_effect(digest(data.clone()));
         request_step(self, step, publish(self, channel, data)).await
     }
 }

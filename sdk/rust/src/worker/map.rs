@@ -17,7 +17,7 @@ use super::records::{Kind, Status};
 use super::scope::{Identity, Wait};
 use super::state::State;
 use super::waits::digest;
-use crate::client::targets::{agent_id, is_did};
+use crate::client::targets::{agent_id, is_did, is_id};
 use crate::client::{Submission, Target, text};
 use crate::error::{Error, Result};
 
@@ -90,7 +90,11 @@ impl Map {
         let name = id.clone().unwrap_or_else(|| format!("{}:{}", target.key(), digest(json!(digests))));
         let parent = attempt.scope()?;
         let key = attempt.state.lock().replay.next_key(&parent, format!("map:{name}"));
+        let field = |name: &str| self.fields.iter().rfind(|(field, _)| field == name).map(|(_, value)| value);
+        let has_variant = id.is_none() && (is_id(&target.name) || is_did(&target.name));
         let mut mapping = Mapping {
+            variant: has_variant.then(|| digest(json!([field("capability"), field("agreement_id")]))),
+            capability: field("capability").filter(|_| has_variant).and_then(Value::as_str).map(folded),
             listener: Listener::new(attempt, &key),
             attempt: attempt.clone(),
             label: id.as_ref().unwrap_or(&target.name).clone(),
@@ -134,10 +138,24 @@ struct Mapping {
     label: String,
     limit: usize,
     digests: Vec<String>,
+    /// The key of a map to an agent lacks a capability or an agreement that is set as a field, so its records have them.
+    variant: Option<String>,
+    capability: Option<String>,
     progress: Progress,
 }
 
+fn folded(capability: &str) -> String {
+    capability.trim().to_lowercase()
+}
+
 impl Mapping {
+    fn swapped(&self) -> Error {
+        let label = &self.label;
+        Error::diverged(format!(
+            "the maps to {label} began in another order in an earlier attempt: give each an id"
+        ))
+    }
+
     fn key_of(&self, index: usize) -> String {
         format!("{}/call:{index}#1", self.listener.key)
     }
@@ -148,6 +166,9 @@ impl Mapping {
         let State { replay, outcomes, .. } = &mut *self.attempt.state.lock();
         let Some(record) = replay.reach(&key) else { return Ok(false) };
         check_input(record, &self.digests[index], &self.label)?;
+        if record.state.variant.is_some() && record.state.variant != self.variant {
+            return Err(self.swapped());
+        }
         if is_over(record.status) {
             self.progress.recorded.entry(record.state.pull).or_default().insert(record.order, index);
         } else if let Some(child) = record.child.as_ref().filter(|_| record.status == Status::Waiting) {
@@ -258,9 +279,15 @@ impl Mapping {
         let mut written = Vec::new();
         for (index, child) in inbox.map(|inbox| std::mem::take(&mut inbox.created)).unwrap_or_default() {
             let Ok(child) = child.map_err(|error| refusal.get_or_insert(error)) else { continue };
+            // A lost attempt may have created a child under this key for another map.
+            if self.capability.as_ref().is_some_and(|own| *own != folded(text(&child["capability"]))) {
+                *refusal = Some(self.swapped());
+                continue;
+            }
             let (key, id, now) = (self.key_of(index), text(&child["id"]), state.replay.now());
             let tries = state.replay.records.get(&key).map_or(1, |record| record.tries + 1);
             let record = state.replay.put(&self.parent, &key);
+            record.state.variant.clone_from(&self.variant);
             (record.kind, record.name, record.digest) =
                 (Kind::Call, format!("{}[{index}]", self.label), Some(self.digests[index].clone()));
             (record.status, record.child, record.tries, record.started_ms) =

@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
-use super::records::Record;
+use super::records::{Record, Status};
 use crate::error::{Error, Result};
 
 #[derive(Default)]
@@ -21,6 +21,13 @@ pub struct Namesakes {
     taken: HashSet<u32>,
     /// The digests of records that operations with other arguments have taken.
     overruled: HashSet<String>,
+    completed: HashSet<u32>,
+    /// Whether one began after other work, or while another was open.
+    may_be_parallel: bool,
+    /// Whether an effect has found its arguments at another place.
+    is_reordered: bool,
+    /// The name of an effect that has found no record, and so was paid or sent in this attempt.
+    new_effect: Option<String>,
     count: u32,
     open: u32,
     highest: u32,
@@ -30,7 +37,7 @@ impl Namesakes {
     pub fn new<'a>(stem: String, recorded: impl Iterator<Item = &'a Record>) -> Self {
         let mut namesakes = Self::default();
         let mut last_order = Some(0);
-        for Record { key, digest, state, began, order, .. } in recorded {
+        for Record { key, digest, state, began, order, status, .. } in recorded {
             let Some(number) = key.get(stem.len() + 1..).and_then(|number| number.parse().ok()) else {
                 continue;
             };
@@ -39,6 +46,7 @@ impl Namesakes {
                 std::mem::replace(&mut last_order, *order).is_none_or(|last| *began < last);
             namesakes.highest = namesakes.highest.max(number);
             namesakes.recorded.insert(number, digest.clone());
+            namesakes.completed.extend((*status == Status::Completed).then_some(number));
             if let Some(digest) = digest {
                 namesakes.by_digest.entry(digest.clone()).or_default().push_back(number);
             }
@@ -49,6 +57,7 @@ impl Namesakes {
     /// `is_anchored`: the operation begins right after another has begun or ended.
     pub fn begin(&mut self, is_anchored: bool) {
         self.is_unordered |= self.open > 0 && !is_anchored;
+        self.may_be_parallel |= self.open > 0 || !is_anchored;
         self.open += 1;
         self.count += 1;
     }
@@ -101,6 +110,43 @@ impl Namesakes {
         Ok(self.key_by_place())
     }
 
+    /// For a charge or a message. Equal ones may take each other's records.
+    pub fn key_of_effect(&mut self, digest: &str, name: &str) -> Result<String> {
+        let is_taken = self.taken.contains(&self.count);
+        let mut own = Some(self.count).filter(|place| !is_taken && self.recorded.contains_key(place));
+        let fitting = own.filter(|own| self.recorded[own].as_deref() == Some(digest));
+        if let Some(number) = fitting.or_else(|| self.first_untaken(digest)) {
+            self.is_reordered |= fitting.is_none();
+            return Ok(self.take(number));
+        }
+        // In sequential code, a match at another place was an accident, and has left another record over.
+        if is_taken && !self.may_be_parallel {
+            own = self.recorded.keys().copied().filter(|number| !self.taken.contains(number)).min();
+        }
+        let order_varies = self.is_unordered || (self.may_be_parallel && self.is_reordered);
+        if let Some(number) = own.filter(|_| !order_varies) {
+            self.overruled.extend(self.recorded[&number].clone());
+            return Ok(self.take(number));
+        }
+        if self.overruled.contains(digest) {
+            return Err(repeated(name, "would repeat"));
+        }
+        self.new_effect = Some(name.to_owned());
+        if own.is_none() {
+            return Ok(self.key_by_place());
+        }
+        self.highest = self.highest.max(self.count) + 1;
+        Ok(self.take(self.highest))
+    }
+
+    /// A new effect beside a completed one that nothing has claimed may be the same one with other arguments.
+    pub fn check_effects(&self) -> Result {
+        match &self.new_effect {
+            Some(name) if !self.completed.is_subset(&self.taken) => Err(repeated(name, "may have repeated")),
+            _ => Ok(()),
+        }
+    }
+
     pub fn key_of_step(&mut self, name: &str) -> Result<String> {
         let recorded: usize = self.by_digest.values().map(VecDeque::len).sum();
         if self.is_unordered && recorded > 0 && (recorded > 1 || self.count > 1) {
@@ -122,28 +168,63 @@ impl Namesakes {
     }
 }
 
+fn repeated(name: &str, what: &str) -> Error {
+    Error::diverged(format!(
+        "'{name}' {what} what an earlier attempt did, because the arguments or the order have changed: \
+         compute amounts and payloads in a step, and put each parallel branch into a step with an id"
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The keys that a replay's operations get. Each character stands for one operation's arguments.
-    fn keys(recorded: &str, replayed: &str) -> Result<String> {
+    /// Each character stands for one operation's arguments.
+    fn completed(recorded: &str) -> Namesakes {
         let record = |(place, digest): (usize, char)| Record {
             key: format!("#{}", place + 1),
             digest: Some(digest.into()),
+            status: Status::Completed,
             ..Record::default()
         };
         let records: Vec<_> = recorded.char_indices().map(record).collect();
-        let mut namesakes = Namesakes::new(String::new(), records.iter());
+        Namesakes::new(String::new(), records.iter())
+    }
+
+    /// The keys that a replay's operations get.
+    fn keys(recorded: &str, replayed: &str) -> Result<String> {
+        let mut namesakes = completed(recorded);
         let key = |digest: char| {
             namesakes.begin(true);
-            namesakes.key_by_arguments(&digest.to_string(), "charge")
+            namesakes.key_by_arguments(&digest.to_string(), "negotiate")
         };
         replayed.chars().map(key).collect()
     }
 
+    fn keys_of_effects(recorded: &str, replayed: &str, how: &str) -> Result<String> {
+        let (mut namesakes, mut keys) = (completed(recorded), String::new());
+        namesakes.is_unordered = how == "overlapping";
+        for digest in replayed.chars() {
+            namesakes.begin(how == "sequential");
+            keys += &namesakes.key_of_effect(&digest.to_string(), "charge")?;
+            namesakes.end();
+        }
+        namesakes.check_effects().map(|()| keys.replace('#', ""))
+    }
+
     #[test]
-    fn a_charge_finds_its_record_with_another_amount_or_in_another_order() {
+    fn an_effect_is_never_repeated_silently() {
+        let cases: Vec<[String; 4]> =
+            serde_json::from_str(include_str!("../../../tests/effects.json")).unwrap();
+        for [how, recorded, replayed, expected] in cases {
+            let keys = keys_of_effects(&recorded, &replayed, &how);
+            let outcome = keys.as_deref().unwrap_or_else(|error| error.code().unwrap());
+            assert_eq!(outcome, expected, "{how}: {recorded}, then {replayed}");
+        }
+    }
+
+    #[test]
+    fn a_request_finds_its_record_with_another_amount_or_in_another_order() {
         assert_eq!(keys("aab", "aaba").unwrap(), "#1#2#3#4");
         assert_eq!(keys("ab", "xyz").unwrap(), "#1#2#3");
         assert_eq!(keys("abc", "cxab").unwrap(), "#3#4#1#2");

@@ -96,6 +96,12 @@ pub struct RecordState {
     /// The id of a steering message.
     #[serde(skip_serializing_if = "is_default")]
     pub message: Option<String>,
+    /// For a streamed call: the length and the digest of the child's text that is final here.
+    #[serde(skip_serializing_if = "is_default")]
+    pub relayed_text: Option<(usize, String)>,
+    /// For a child of a `map`: the digest of a capability and an agreement that its key lacks.
+    #[serde(skip_serializing_if = "is_default")]
+    pub variant: Option<String>,
     /// The pull of a `map` that has yielded the child.
     #[serde(skip_serializing_if = "is_default")]
     pub pull: u32,

@@ -6,6 +6,7 @@ use http::Method;
 use serde_json::{Map, Value, json};
 
 use super::options::HandlerOptions;
+use super::records::ROOT;
 use super::signing::OwnAgent;
 use super::task::Task;
 use super::{Handler, offers, votes};
@@ -60,10 +61,10 @@ pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
 async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Value> {
     let view = &task.0.task;
     let held = Amount::parse("the price", task.price().filter(|_| view["escrow"] == "held").unwrap_or("0"))?;
-    if task.attempt() == 1
-        && held < price
-        && view["agreement_id"].is_null()
-        && task.client() != task.0.agent.id
+    // A raised price does not apply to work that has begun.
+    let has_begun = task.0.state.lock().replay.records.inside(ROOT).next().is_some();
+    let keeps_its_price = has_begun && view["escrow"] == "held";
+    if !keeps_its_price && held < price && view["agreement_id"].is_null() && task.client() != task.0.agent.id
     {
         let capability = text(&view["capability"]);
         return Err(Error::fatal(format!(

@@ -113,16 +113,18 @@ impl Replay {
     pub fn enter(&mut self, parent: &str, identity: Identity, is_anchored: bool) -> Result<String> {
         let namesakes = self.namesakes(parent, &identity);
         namesakes.begin(is_anchored);
-        let key = match identity.recognition {
-            Recognition::Step => namesakes.key_of_step(&identity.label)?,
-            Recognition::Sleep => {
-                namesakes.key_by_digest_or_place(identity.digest.as_deref().unwrap_or_default())
-            }
-            Recognition::Arguments => {
-                namesakes.key_by_arguments(identity.digest.as_deref().unwrap_or_default(), &identity.label)?
-            }
-            Recognition::Place => namesakes.key_by_place(),
-        };
+        let key =
+            match identity.recognition {
+                Recognition::Step => namesakes.key_of_step(&identity.label)?,
+                Recognition::Sleep => {
+                    namesakes.key_by_digest_or_place(identity.digest.as_deref().unwrap_or_default())
+                }
+                Recognition::Arguments => namesakes
+                    .key_by_arguments(identity.digest.as_deref().unwrap_or_default(), &identity.label)?,
+                Recognition::Effect => namesakes
+                    .key_of_effect(identity.digest.as_deref().unwrap_or_default(), &identity.label)?,
+                Recognition::Place => namesakes.key_by_place(),
+            };
         let now = self.now();
         self.contenders.join(parent, identity.kind, &key, &self.records, now);
         let is_mark = self.records.marks.get(parent) == Some(&key);
@@ -269,11 +271,14 @@ impl Replay {
 
     /// A scope that ends before its mark has dropped output which the stream does not have.
     pub fn check_output(&self, key: &str) -> Result {
+        self.scope(key).namesakes.values().try_for_each(Namesakes::check_effects)?;
         if self.scope(key).has_dropped { self.check_mark(key) } else { Ok(()) }
     }
 
     /// A handler that waits for something new before its mark would do so in every replay.
     pub fn check_waits(&self) -> Result {
+        let scopes = self.operations.values().chain([&self.root]);
+        scopes.flat_map(|scope| scope.namesakes.values()).try_for_each(Namesakes::check_effects)?;
         let is_new =
             |scope: &&Scope| !scope.is_restored && !matches!(scope.wait, None | Some(Wait::Backoff { .. }));
         self.operations

@@ -46,6 +46,8 @@ pub enum Recognition {
     Sleep,
     /// For the library's own steps, whose digests cover all their arguments.
     Arguments,
+    /// For those of them that pay or send.
+    Effect,
 }
 
 /// What a replay recognises an operation by.

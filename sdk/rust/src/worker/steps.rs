@@ -93,6 +93,11 @@ impl Step {
         Self { recognition: Recognition::Arguments, ..self.recognised_by(digest) }
     }
 
+    /// Like [`Self::with_arguments`], for a step that sends something.
+    pub(super) fn with_effect(self, digest: String) -> Self {
+        Self { recognition: Recognition::Effect, ..self.recognised_by(digest) }
+    }
+
     /// For a step of the library that only delivers finished work, and therefore begins even if a budget is spent.
     pub(super) fn exempt_from_budget(self) -> Self {
         Self { is_exempt_from_budget: true, ..self }

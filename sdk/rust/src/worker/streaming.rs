@@ -12,11 +12,12 @@ use super::child_parts::{ChildParts, Item};
 use super::children::has_ended;
 use super::operation::{Listener, Operation};
 use super::outbox::extend;
-use super::records::{Record, Status};
+use super::records::{Record, RecordState, Status};
 use super::scope::Wait;
 use crate::client::api::{EventStream, task_path};
 use crate::client::items;
 use crate::error::Result;
+use crate::sse::Event;
 
 /// After such a silence, the parent asks whether its child is running. A child that is not may need the parent's slot.
 const FIRST_SILENCE: Duration = Duration::from_secs(1);
@@ -31,6 +32,7 @@ struct Relay<'a> {
     parts: ChildParts,
     /// The seq up to which the parent's stream has the child's output for good.
     relayed: u64,
+    relayed_text: Option<(usize, String)>,
     silence: Duration,
     is_running: bool,
     has_outcome: bool,
@@ -40,8 +42,9 @@ struct Relay<'a> {
 pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> Result {
     let attempt = &operation.attempt;
     // A record that a retry has inherited describes another stream.
-    let own = |record: &Record| (record.attempt > 0).then_some((record.state.relayed, record.state.restart));
-    let (relayed, restart) = operation.read(own).flatten().unwrap_or_default();
+    let own = |record: &Record| (record.attempt > 0).then(|| record.state.clone());
+    let RecordState { relayed, relayed_text, restart, .. } =
+        operation.read(own).flatten().unwrap_or_default();
     let parts = ChildParts::new(child, relayed.max(restart));
     let mut relay = Relay {
         operation,
@@ -49,6 +52,7 @@ pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> R
         child,
         parts,
         relayed,
+        relayed_text,
         silence: FIRST_SILENCE,
         is_running: true,
         has_outcome: false,
@@ -59,6 +63,25 @@ pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> R
     let error = if is_final { attempt.fail_with(error) } else { attempt.park_for(0) };
     tokio::task::yield_now().await;
     Err(error)
+}
+
+impl Drop for Relay<'_> {
+    /// The handler may drop the call, as a timeout does. Its next commit would then make parts final without a record.
+    fn drop(&mut self) {
+        let Operation { attempt, key, .. } = self.operation;
+        attempt.change(|state| {
+            let replay = &mut state.replay;
+            if attempt.check_running().is_ok()
+                && !replay.scope(key).unfinished.is_empty()
+                && replay.may_commit(key)
+            {
+                let stored = &mut replay.record(key, Status::Waiting).state;
+                (stored.relayed, stored.relayed_text) = (self.parts.taken_to, Some(self.parts.taken_text()));
+                replay.commit(key, std::slice::from_ref(key));
+                state.wake_next();
+            }
+        });
+    }
 }
 
 impl Relay<'_> {
@@ -73,7 +96,7 @@ impl Relay<'_> {
         while !(self.parts.has_ended && self.has_outcome) {
             tokio::select! {
                 Some(event) = events.next(), if !self.parts.has_ended => {
-                    self.parts.read(&event?)?;
+                    self.read(event?).await?;
                     (self.silence, self.is_running) = (FIRST_SILENCE, true);
                 }
                 watched = self.watch_child(), if !self.has_outcome => watched?,
@@ -83,6 +106,7 @@ impl Relay<'_> {
                 attempt.change(|state| {
                     let stored = &mut state.replay.record(key, Status::Waiting).state;
                     (stored.relayed, stored.restart) = (self.relayed, restart);
+                    stored.relayed_text.clone_from(&self.relayed_text);
                 });
                 return Err(attempt.park_for(0));
             }
@@ -95,6 +119,14 @@ impl Relay<'_> {
             );
         }
         Ok(())
+    }
+
+    async fn read(&mut self, event: Event) -> Result {
+        if event.name == "stream.joined" && event.data["truncated"] == true {
+            let history = self.operation.attempt.api.turn(self.child).await?;
+            return self.parts.finish_from(&history, self.relayed, self.relayed_text.clone());
+        }
+        self.parts.read(&event, self.relayed)
     }
 
     /// Returns at the child's end, or with its status after a silence.
@@ -146,13 +178,17 @@ impl Relay<'_> {
             self.keep_slot(true);
             match item {
                 Item::Part(part) if seq <= self.relayed => {
-                    extend(&mut attempt.state.lock().replay.scope_mut(key).final_parts, [part]);
+                    extend(&mut attempt.state.lock().replay.scope_mut(key).final_parts, [part.into()]);
                 }
-                Item::Part(part) => attempt.write_in(key, part).await?,
+                Item::Part(part) => attempt.write_in(key, part.into()).await?,
                 Item::Step if attempt.state.lock().replay.scope(key).unfinished.is_empty() => {}
                 Item::Step => {
-                    self.operation.commit_wait(None, |record| record.state.relayed = seq).await?;
-                    self.relayed = seq;
+                    let text = Some(self.parts.taken_text());
+                    let store = |Record { state, .. }: &mut Record| {
+                        (state.relayed, state.relayed_text) = (seq, text.clone())
+                    };
+                    self.operation.commit_wait(None, store).await?;
+                    (self.relayed, self.relayed_text) = (seq, text);
                 }
             }
         }

@@ -48,7 +48,13 @@ impl Vote {
             let vote = request_step(&self.task, step, self.open()).await?;
             // The server closes the vote. This timeout only moves the task's deadline past that.
             let closing = self.task.receive(&deal_event(&vote)).timeout(self.timeout.saturating_add(DAY));
-            let result = closing.await?.body;
+            let result = match closing.await {
+                // After an outage, the server may close it even later.
+                Err(error) if error.code() == Some("TimedOut") => {
+                    self.task.receive(&deal_event(&vote)).await?.body
+                }
+                closed => closed?.body,
+            };
             if result["withdrawn"] != true {
                 let erased = || {
                     Error::fatal(format!(

@@ -38,18 +38,17 @@ export const isId = (name: string): boolean => UUID.test(name);
 export const isDid = (name: unknown): name is `did:${string}` => typeof name === "string" && name.startsWith("did:");
 
 export function addressed<Options extends TaskOptions>(given: Target | TaskType, options: Options): Addressed<Options> {
-  const {
-    id,
-    providerAgentId = id,
-    agreementId,
-    capability: own,
-  } = isFields(given) ? (given as Record<string, string>) : {};
-  const agent = isDid(given) ? given : providerAgentId;
+  const fields = isFields(given) ? (given as Record<string, string>) : {};
+  // Python and Rust write a deal in snake case.
+  const agreementId = fields.agreementId ?? fields.agreement_id;
+  const agent = isDid(given) ? given : (fields.providerAgentId ?? fields.provider_agent_id ?? fields.id);
   if (agent === undefined) {
     const [target, type] = resolve(given as string | TaskType);
     return { target, type, options, recordedAs: target };
   }
-  const capability = options.capability ?? own ?? undefined;
+  if (agreementId && (options.agreement_id ?? agreementId).toLowerCase() !== agreementId.toLowerCase())
+    throw new InvalidRequest("`agreement_id` differs from the deal's agreement: leave it out", "invalid_payload");
+  const capability = options.capability ?? fields.capability ?? undefined;
   const agreement_id = agreementId ?? options.agreement_id ?? undefined;
   const recordedAs = [agent, capability, agreement_id].filter(Boolean).join(" ");
   return { target: agent, type: undefined, options: { ...options, capability, agreement_id }, recordedAs };

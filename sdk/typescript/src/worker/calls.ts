@@ -14,7 +14,7 @@ import { digest } from "./digests.js";
 import { checkedJson, decodeResult, encodeResult } from "./encoding.js";
 import { ChildFailed, Fatal, ReplayDiverged } from "./errors.js";
 import type { Child } from "./outcomes.js";
-import type { Changes, StepRecord } from "./records.js";
+import type { Changes, State, StepRecord } from "./records.js";
 import { Relay } from "./relay.js";
 import { orderOutcome } from "./rivals.js";
 import type { Scope } from "./scope.js";
@@ -101,7 +101,8 @@ async function create(attempt: Attempt, scope: Scope, request: Creation["request
 function restoreRelay(scope: Scope, task: Fields, record: StepRecord | undefined): void {
   scope.state.relayed = 0;
   if (record?.status !== "waiting" || !record.child || !record.attempt) return;
-  Object.assign(scope.state, { relayed: record.state?.relayed ?? 0, restart: record.state?.restart });
+  const { relayed = 0, relayed_text, restart } = record.state ?? {};
+  Object.assign(scope.state, { relayed, relayed_text, restart });
   // In the record's output, this part has to precede those that name it as their parent.
   scope.final = [taskPart({ id: record.child, capability: asText(task.capability ?? scope.label), status: "pending" })];
 }
@@ -187,6 +188,9 @@ class Mapping {
   readonly #parent: Scope;
   readonly #key: string;
   readonly #digests: string[];
+  /** The key of a map to an agent's id lacks the capability and the agreement, so its records have them. */
+  readonly #state: State;
+  readonly #capability: string | undefined;
   /** The inputs that have no child yet, the next one last. */
   readonly #unbegun: number[] = [];
   /** By the child's id. */
@@ -207,11 +211,14 @@ class Mapping {
     readonly limit: number,
     readonly id: unknown,
     readonly taskOf: (input: unknown) => Fields,
-    files: CallOptions["files"],
+    options: TaskOptions,
   ) {
+    const variant = id ? undefined : variantOf(target, options);
+    this.#state = variant === undefined ? {} : { variant };
+    this.#capability = variant && options.capability?.trim().toLowerCase();
     this.#attempt = attempt;
     this.#parent = attempt.scope();
-    this.#digests = inputs.map((input) => digest([target, identityOf(input, files)]));
+    this.#digests = inputs.map((input) => digest([target, identityOf(input, options.files)]));
     this.#key = attempt.replay.nextKey(this.#parent, `map:${asText(id || `${target}:${digest(this.#digests)}`)}`);
     inputs.forEach((_, index) => this.#restore(index));
     this.#unbegun.reverse();
@@ -237,6 +244,7 @@ class Mapping {
   #restore(index: number): void {
     const record = this.#attempt.replay.reach(this.#keyOf(index));
     checkInput(record, this.#digests[index] ?? "", asText(this.id));
+    if (record?.state?.variant && record.state.variant !== this.#state.variant) this.#diverge();
     const pull = record?.state?.pull ?? 0;
     if (isOver(record)) {
       if (!this.#recorded.get(pull)?.push(index)) this.#recorded.set(pull, [index]);
@@ -247,6 +255,14 @@ class Mapping {
     } else {
       this.#unbegun.push(index);
     }
+  }
+
+  #diverge(): never {
+    const error = new ReplayDiverged(
+      `the maps to ${this.target} began in another order in an earlier attempt: give each an id`,
+    );
+    this.#attempt.failWith(error);
+    throw error;
   }
 
   #watch(index: number, child: string): void {
@@ -310,6 +326,9 @@ class Mapping {
     const { replay } = this.#attempt;
     const created = this.#created.splice(0);
     const children = created.flatMap(([index, child]) => (child instanceof Error ? [] : [[index, child] as const]));
+    // A lost attempt may have created a child under this key for another map.
+    for (const [, { capability }] of children)
+      if (this.#capability && capability.trim().toLowerCase() !== this.#capability) this.#diverge();
     const write = ([index, child]: (typeof children)[number]): string => {
       const [key, name] = [this.#keyOf(index), `${asText(this.id || this.target)}[${index}]`];
       const tries = (replay.records.get(key)?.tries ?? 0) + 1;
@@ -323,7 +342,7 @@ class Mapping {
       } as const;
       scope.held.push(taskPart(child));
       this.#watch(index, child.id);
-      return replay.put(this.#parent, key, { ...own, status: "waiting" }).key;
+      return replay.put(this.#parent, key, { ...own, status: "waiting", state: this.#state }).key;
     };
     if (children.length > 0) await this.#attempt.commit(scope, () => children.map(write));
     const refusal = created.find(([, child]) => child instanceof Error);
@@ -355,7 +374,12 @@ class Mapping {
       const ending = replay.ending();
       scope.held.push(taskPart(child));
       replay.setOrder(scope, ending.order);
-      const state = { ...end.state, pull, ...(contender && { at: contender.position(replay.now()).time }) };
+      const state = {
+        ...this.#state,
+        ...end.state,
+        pull,
+        ...(contender && { at: contender.position(replay.now()).time }),
+      };
       const changes = { ...end, ...ending, output: [taskPart(child)], state };
       return replay.put(this.#parent, this.#keyOf(index), changes).key;
     };
@@ -390,7 +414,7 @@ export async function* map(
     limit,
     id,
     (input) => taskRequest(target, input, options, Boolean(type)),
-    options.files,
+    options,
   );
   try {
     for (let [pull, left] = [1, inputs.length]; left > 0; pull += 1) {

@@ -5,7 +5,7 @@ import type { Amount } from "../client/options.js";
 import type { Attempt } from "./attempt.js";
 import { checkedAmount } from "./encoding.js";
 import { Fatal } from "./errors.js";
-import { isFinished } from "./records.js";
+import { isFinished, ROOT } from "./records.js";
 import { orderStep } from "./rivals.js";
 import { replayed, requestOperation, retryOrThrow } from "./steps.js";
 
@@ -14,8 +14,10 @@ const isOwnTask = ({ task }: Attempt): boolean => task.client_agent_id === task.
 
 /** The server refuses unpaid tasks, but this one may have been submitted before the price was declared. */
 export function requirePrice(attempt: Attempt, price: bigint): void {
-  const { task, claim } = attempt;
-  if (claim.attempt !== 1 || attempt.isCheck || task.agreement_id || isOwnTask(attempt)) return;
+  const { task, replay } = attempt;
+  if (attempt.isCheck || task.agreement_id || isOwnTask(attempt)) return;
+  // A raised price does not apply to work that has begun.
+  if (task.escrow === "held" && replay.records.inside(ROOT).length > 0) return;
   const held = task.escrow === "held" ? toMicros(task.price ?? 0) : 0n;
   if (held < price)
     throw new Fatal(
@@ -34,7 +36,11 @@ export async function charge(attempt: Attempt, given: Amount): Promise<void> {
   const amount = checkedAmount("a charge", given);
   const about = toDecimal(amount);
   // The key leaves the amount out, or a replay that computes another one would pay again.
-  const operation = { ...requestOperation({ name: "charge", about }), name: "charge", label: `charge ${about}` };
+  const operation = {
+    ...requestOperation({ name: "charge", about, isEffect: true }),
+    name: "charge",
+    label: `charge ${about}`,
+  };
   await attempt.operation(operation, async (scope, record) => {
     if (isFinished(record)) return replayed(attempt, scope, record);
     if (scope.contender) await orderStep(attempt, scope, scope.contender);

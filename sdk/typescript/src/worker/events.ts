@@ -79,8 +79,11 @@ export async function receive(attempt: Attempt, name: string, options: ReceiveOp
 }
 
 /** Returns the body of the server's next event about a negotiation or a vote. */
-export async function receiveDeal(attempt: Attempt, id: string, options: ReceiveOptions = {}): Promise<unknown> {
-  return ((await receive(attempt, DEAL_PREFIX + id, options)) as TaskEvent<unknown>).body;
+export async function receiveDeal(attempt: Attempt, id: string, timeoutMs?: number): Promise<unknown> {
+  const name = DEAL_PREFIX + id;
+  // The timeout only moves the task's deadline. After an outage, the server may send the event even later.
+  const timely = timeoutMs === undefined ? null : await receive(attempt, name, { timeoutMs, default: null });
+  return ((timely ?? (await receive(attempt, name, {}))) as TaskEvent<unknown>).body;
 }
 
 async function run(

@@ -15,7 +15,7 @@ export function discover(attempt: Attempt, capability: string, filters: Discover
 
 export async function send(attempt: Attempt, agent: AgentTarget, type: string, given: unknown): Promise<string> {
   const payload = checkedJson("a message's payload", given);
-  const step = { name: `send ${type} to ${agentName(agent)}`, about: payload };
+  const step = { name: `send ${type} to ${agentName(agent)}`, about: payload, isEffect: true };
   return requestStep(attempt, step, async () =>
     sendMessage(attempt.api, agent, type, payload, await idempotencyKey(attempt)),
   );
@@ -37,5 +37,5 @@ export async function publish(attempt: Attempt, channel: string, given: unknown)
     }
   }
 
-  await requestStep(attempt, { name: `publish to ${channel}`, about: data }, post);
+  await requestStep(attempt, { name: `publish to ${channel}`, about: data, isEffect: true }, post);
 }

@@ -16,6 +16,10 @@ export class Namesakes {
   #isReordered = false;
   /** Whether one has taken its place's record in spite of other arguments. */
   #isNumbered = false;
+  /** Whether each began right after another operation, and while no namesake was open. */
+  #isSequential = true;
+  /** The name of an effect that has found no record, and so was paid or sent in this attempt. */
+  #newEffect = "";
   /** Whether one of the records began before the one before it had ended. */
   readonly #hasOverlapped: boolean;
   readonly #recorded: Map<string, StepRecord>;
@@ -52,6 +56,7 @@ export class Namesakes {
   /** Returns the operation's place. `isAnchored`: it begins right after another operation has begun or ended. */
   begin(isAnchored: boolean, digest?: string): number {
     this.#isUnordered ||= this.#open > 0 && !isAnchored;
+    this.#isSequential &&= this.#open === 0 && isAnchored;
     this.#open += 1;
     if (digest) this.#calls.set(digest, (this.#calls.get(digest) ?? 0) + 1);
     return (this.#count += 1);
@@ -116,6 +121,37 @@ export class Namesakes {
     return this.#take(own.key);
   }
 
+  /** Like `keyOfStep`, for a charge or a message. Equal ones may take each other's records. */
+  keyOfEffect(place: number, digest: string, name: string, hasWaited: boolean): string | undefined {
+    let own = this.#atPlace(place);
+    const match = own?.digest === digest ? own : this.#match(digest);
+    if (match) {
+      this.#isReordered ||= match !== own;
+      return this.#take(match.key);
+    }
+    // In sequential code, a match at another place was an accident, and has left another record over.
+    if (this.#isSequential && this.#taken.has(`${this.stem}#${place}`)) [own] = this.#untaken();
+    if (own && !this.#isUnordered && (this.#isSequential || !this.#isReordered)) {
+      if (!hasWaited && !this.isDecided) return undefined;
+      this.#isNumbered = true;
+      this.#overruled.add(own.digest ?? "");
+      return this.#take(own.key);
+    }
+    if (this.#overruled.has(digest)) throw repeated(name, "would repeat");
+    this.#newEffect = name;
+    return this.#newKey(place);
+  }
+
+  /** A new effect beside a completed one that nothing has claimed may be the same one with other arguments. */
+  checkEffects(): void {
+    if (this.#newEffect && this.#untaken().some(({ status }) => status === "completed"))
+      throw repeated(this.#newEffect, "may have repeated");
+  }
+
+  #untaken(): StepRecord[] {
+    return [...this.#recorded.values()].filter(({ key }) => !this.#taken.has(key));
+  }
+
   #keyInAnyOrder(place: number, digest: string, name: string, isInterchangeable: boolean): string {
     const alike = this.#byDigest.get(digest)?.length ?? 0;
     const match = this.#match(digest);
@@ -152,4 +188,11 @@ export class Namesakes {
 
 function diverged(name: string, what: string): ReplayDiverged {
   return new ReplayDiverged(`the steps named '${name}' ${what}: give each an id, or pass what differs as an argument`);
+}
+
+function repeated(name: string, what: string): ReplayDiverged {
+  return new ReplayDiverged(
+    `'${name}' ${what} what an earlier attempt did, because the arguments or the order have changed: ` +
+      "compute amounts and payloads in a step, and put each parallel branch into a step with an id",
+  );
 }

@@ -26,7 +26,8 @@ export interface NegotiateOptions {
   capability?: string | undefined;
 }
 
-type Progress = { status: "open" | "withdrawn" } | { status: "agreed"; deal: Deal } | { status: "failed"; why: string };
+type Progress =
+  { status: "open" | "withdrawn" | "expired" } | { status: "agreed"; deal: Deal } | { status: "failed"; why: string };
 
 async function open(attempt: Attempt, seller: string, offer: bigint, terms: Fields): Promise<string> {
   const { api, task } = attempt;
@@ -50,8 +51,7 @@ async function open(attempt: Attempt, seller: string, offer: bigint, terms: Fiel
 function progressOf(negotiation: Negotiation | undefined, limit: bigint): Progress {
   if (!negotiation) return { status: "failed", why: "the negotiation no longer exists" };
   const { status, reason, ended_by, agreement_id, client_agent_id, provider_agent_id, terms } = negotiation;
-  if (status === "open") return { status };
-  if (status === "expired") return { status: "failed", why: "the negotiation expired" };
+  if (status === "open" || status === "expired") return { status };
   if (ended_by === client_agent_id && reason === TASK_ENDED) return { status: "withdrawn" };
   if (!agreement_id) return { status: "failed", why: `the negotiation was rejected${reason ? `: ${reason}` : ""}` };
   const price = currentPrice(standingOf(negotiation));
@@ -81,13 +81,20 @@ export async function negotiate(attempt: Attempt, agent: AgentTarget, options: N
   const terms = capability ? { capability } : {};
   const about = [toDecimal(offer), toDecimal(limit), terms];
   for (;;) {
-    const id = await requestStep(attempt, { name: `negotiate with ${seller}`, about }, () =>
-      open(attempt, seller, offer, terms),
-    );
+    const { id, opener } = await requestStep(attempt, { name: `negotiate with ${seller}`, about }, async () => ({
+      id: await open(attempt, seller, offer, terms),
+      opener: attempt.task.id,
+    }));
     let progress: Progress;
     do {
       await receiveDeal(attempt, id);
-      progress = await requestStep(attempt, { name: "answer the seller", id }, () => answer(attempt, id, limit));
+      progress = await requestStep(attempt, { name: "answer the seller", id }, async () => {
+        const next = await answer(attempt, id, limit);
+        // This fails the step. If the handler does not catch it, a retry runs the step again and opens a new negotiation.
+        if (next.status === "expired" && opener === attempt.task.id)
+          throw new NoDeal(`no deal with ${seller}: the negotiation expired`);
+        return next;
+      });
     } while (progress.status === "open");
     if (progress.status === "agreed") return progress.deal;
     if (progress.status === "failed") throw new NoDeal(`no deal with ${seller}: ${progress.why}`);

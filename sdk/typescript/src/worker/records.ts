@@ -45,6 +45,8 @@ export interface State {
   variant?: string;
   /** For a call with `stream`: the child's seq up to which its output is final in this task's stream. */
   relayed?: number;
+  /** The length and the digest of that child's text up to there. */
+  relayed_text?: [number, string];
   /** The child's seq at which it took back output that the call had sent. */
   restart?: number;
   /** The pull of a `map` that has yielded the child. */

@@ -82,6 +82,7 @@ export class Relay {
     this.#write(stepSeq);
     if (this.#scope.unfinished.length === 0) return;
     this.#scope.state.relayed = stepSeq;
+    this.#scope.state.relayed_text = this.#stream.takenText;
     await this.#attempt.begin(this.#scope, {});
   }
 
@@ -114,7 +115,9 @@ export class Relay {
     const { api, outcomes, changed } = this.#attempt;
     const path = `${pathOf("tasks", this.#child)}/stream?parts=true`;
     for await (const data of api.events<StreamEvent>(path, "0", this.#closing.signal)) {
-      this.#stream.add(data);
+      if (data.event === "stream.joined" && data.truncated)
+        this.#stream.finishFrom(await api.turn(this.#child), this.#scope.state);
+      else this.#stream.add(data);
       if (data.event === "stream.chunk") {
         this.#heardAt = performance.now();
         this.#silence.refresh();

@@ -1,8 +1,10 @@
 // What a call has read of its child's stream and not yet written to its own. It does no I/O.
 
 import type { StreamEvent } from "../client/task-handle.js";
-import { isFields, type Part } from "../client/values.js";
+import { isFields, type Part, textOf, type Turn } from "../client/values.js";
+import { digest } from "./digests.js";
 import { Fatal } from "./errors.js";
+import type { State } from "./records.js";
 
 const RELAYED_TYPES = new Set(["text", "reasoning", "tool_call", "tool_result", "file", "data", "task"]);
 
@@ -26,6 +28,7 @@ export class ChildStream {
   #hasJoined = false;
   #readSeq = 0;
   #takenSeq = 0;
+  #takenText = "";
   #storedSeq: number;
 
   /** It is not current before `storedSeq`, because a restart up to there may take parts back. */
@@ -69,7 +72,43 @@ export class ChildStream {
     const count = this.#parts.findIndex(({ seq }) => seq > lastSeq);
     const taken = this.#parts.splice(0, count === -1 ? Infinity : count);
     this.#takenSeq = taken.at(-1)?.seq ?? this.#takenSeq;
-    return taken.map(({ part }) => part);
+    const parts = taken.map(({ part }) => part);
+    this.#takenText += textOf(parts);
+    return parts;
+  }
+
+  /** The length and the digest of the text that was taken. */
+  get takenText(): [number, string] {
+    return [this.#takenText.length, digest(this.#takenText)];
+  }
+
+  /** Replaces an expired stream by the child's history, if that continues the text which is already final. */
+  finishFrom({ status, parts }: Turn, { relayed = 0, relayed_text = [0, digest("")] }: State): void {
+    const text = textOf(parts);
+    let [left] = relayed_text;
+    // If the server has not kept the parts, the history has only the output, with the seq 0.
+    const hasAnswer = status === "completed" && (text || parts.some(({ seq }) => seq));
+    if (!hasAnswer || this.#takenSeq > 0 || digest(text.slice(0, left)) !== relayed_text[1])
+      throw this.#incomplete("has expired");
+    const [final, rest]: [Part[], Part[]] = [[], []];
+    for (const { seq = 0, ...part } of parts) {
+      const own = textOf([part]);
+      if (own) {
+        final.push({ type: "text", text: own.slice(0, left) });
+        rest.push({ type: "text", text: own.slice(left) });
+        left = Math.max(0, left - own.length);
+        continue;
+      }
+      const isFinal = seq > 0 && seq <= relayed;
+      if (isFinal) final.push(part);
+      // A task's part may have changed its status since, and replaces the earlier one.
+      if (!isFinal || part.type === "task") rest.push(part);
+    }
+    this.#parts = [final, rest].flatMap((group, place) =>
+      group.flatMap((part) => relayedPart(this.#child, part) ?? []).map((part) => ({ seq: relayed + place, part })),
+    );
+    this.stepSeq = 0;
+    this.hasEnded = true;
   }
 
   #addChunk(seq: number, given: Part, text: string): void {
@@ -81,6 +120,9 @@ export class ChildStream {
   }
 
   #incomplete(why: string): Fatal {
-    return new Fatal(`the output of the child ${this.#child} cannot be relayed, because its stream ${why}`);
+    return new Fatal(
+      `the output of the child ${this.#child} cannot be relayed, because its stream ${why}. Retry this task ` +
+        "without `stream` to use the child's result, or with this call as `from` to run and pay for a new child",
+    );
   }
 }

@@ -88,7 +88,8 @@ export class Replay {
     if (!among || !parent || scope.key) return true;
     const { namesakes, place } = among;
     const { digest = "", recognition, isInterchangeable, variant } = operation;
-    if (recognition === "step")
+    if (operation.isEffect) scope.key = namesakes.keyOfEffect(place, digest, scope.label, hasWaited) ?? "";
+    else if (recognition === "step")
       scope.key = namesakes.keyOfStep(place, digest, scope.label, hasWaited, isInterchangeable) ?? "";
     else if (recognition === "sleep") scope.key = namesakes.keyByDigestOrPlace(place, digest);
     else if (variant !== undefined) scope.key = namesakes.keyByVariant(place, variant);
@@ -394,14 +395,20 @@ export class Replay {
 
   /** A scope that ends before its mark has dropped output which the stream does not have. */
   checkOutput(scope: Scope): void {
+    this.#checkEffects(scope);
     if (scope.hasDropped) this.#checkMark(scope);
   }
 
   /** A handler that waits for something new before its mark would do so in every replay. */
   checkWaits(): void {
+    for (const outer of new Set([...this.#waiting].flatMap(({ path }) => path))) this.#checkEffects(outer);
     for (const { wait, isRestored, path } of this.#waiting) {
       if (!isRestored && !wait?.isBackoff) path.forEach((outer) => this.#checkMark(outer));
     }
+  }
+
+  #checkEffects(scope: Scope): void {
+    for (const namesakes of scope.namesakes.values()) namesakes.checkEffects();
   }
 
   #checkMark({ isReplaying, key }: Scope): void {

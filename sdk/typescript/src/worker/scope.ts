@@ -33,6 +33,8 @@ export interface Operation {
   recognition?: "step" | "sleep";
   /** Its digest tells all about it, so namesakes with the same one may take each other's records. */
   isInterchangeable?: boolean;
+  /** It is a step that pays or sends. */
+  isEffect?: boolean | undefined;
   /** Tells apart the children for one agent's id whose keys leave out their capability and agreement. */
   variant?: string | undefined;
 }

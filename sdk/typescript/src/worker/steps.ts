@@ -89,14 +89,14 @@ export function deliveryStep(attempt: Attempt, name: string, work: () => unknown
 }
 
 /** A step of the library that makes a request for the handler. */
-interface RequestStep extends Pick<StepOptions, "name" | "id"> {
+interface RequestStep extends Pick<StepOptions, "name" | "id">, Pick<Operation, "isEffect"> {
   /** The JSON of everything that tells it from other steps of its name. */
   about?: unknown;
 }
 
 export function requestOperation(step: RequestStep): Operation {
   const about = digest(checkedJson(`the arguments of '${step.name}'`, step.about));
-  return { ...operationOf(step, [about]), isInterchangeable: true };
+  return { ...operationOf(step, [about]), isInterchangeable: true, isEffect: step.isEffect };
 }
 
 /** It uses no meter, so no budget stops it. A refusal that another try would get again is thrown as `Fatal`. */

@@ -55,8 +55,7 @@ export async function vote(
 
   for (;;) {
     const id = await requestStep(attempt, { name: `vote in ${team}`, about: [question, options] }, open);
-    // The server ends the vote. This timeout is there to move the task's deadline.
-    const result = await receiveDeal(attempt, id, { timeoutMs: timeoutMs + DAY_MS });
+    const result = await receiveDeal(attempt, id, timeoutMs + DAY_MS);
     // A vote is withdrawn when its task ends, so this task is a retry, and asks again.
     if (isFields(result) && result.withdrawn) continue;
     if (isFields(result) && "winner" in result) return result.winner as string | null;

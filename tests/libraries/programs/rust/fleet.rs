@@ -6,6 +6,7 @@ use futures_util::future::{BoxFuture, try_join_all};
 use muster_agents::client::{AgentChange, Deal, DiscoveredAgent, Discovery, Target};
 use muster_agents::worker::{HandlerOptions, Step, Task};
 use muster_agents::{Client, Error, Result, Value, Worker, json};
+use serde::Deserialize;
 
 use crate::{list, text};
 
@@ -67,6 +68,9 @@ async fn negotiate(task: &Task, seller: &Value, options: &Value) -> Result<Deal>
 }
 
 async fn target(task: &Task, given: &Value) -> Result<Target> {
+    if given.is_object() {
+        return Ok(Target::from(&Deal::deserialize(given)?));
+    }
     if given[0] == "negotiate" {
         return Ok(Target::from(&negotiate(task, &given[1], &given[2]).await?));
     }
@@ -133,6 +137,11 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
                 _ => call.field(name, value.clone()),
             });
             call.await?
+        }
+        "first" => tokio::select! { result = run(task, a) => result?, result = run(task, b) => result? },
+        "map" => {
+            let mut map = task.map(text(a), [b]).field("capability", c.clone());
+            map.next().await?.map(|result| result.output).transpose()?.into()
         }
         "send" => task.send(target(task, a).await?, text(b), c).await?.into(),
         "publish" => task.publish(text(a), b).await?.into(),

@@ -228,13 +228,12 @@ class Attempt:
     async def operation(
         self, operation: Operation, within: Scope | None = None
     ) -> AsyncIterator[tuple[Scope, Record]]:
-        replay = self.replay
-        parent = within or self.scope()
+        replay, parent = self.replay, within or self.scope()
         checked_name(operation.name)
         if self.is_failing and parent is replay.root:
             raise asyncio.CancelledError
         is_anchored = self._anchoring.is_anchored and not began_in_set_order()
-        scope = replay.enter(parent, operation, is_anchored)
+        scope = replay.enter(parent, operation, is_anchored or (operation.is_effect and not _is_in_branch()))
         self._anchoring.anchor()
         self.changed.notify()
         has_ended_before = True
@@ -431,8 +430,7 @@ class Attempt:
 
     async def _recognise_later(self, scope: Scope, is_anchored: bool) -> None:
         await self._anchoring.settled()
-        place, among = current_place.get(), scope.among
-        is_in_branch = not is_anchored and not (place and place.owner is asyncio.current_task())
+        among, is_in_branch = scope.among, not is_anchored and _is_in_branch()
         if among and is_in_branch and not among.is_decided and self._namesake_waits < _NAMESAKE_WAITS_MAX:
             self._namesake_waits += 1
             await self.changed.until(lambda: among.is_decided, _NAMESAKES_SECONDS)
@@ -481,6 +479,10 @@ class Attempt:
         for scope in [scope for scope in self._blocked if not scope.is_open or self.replay.may_commit(scope)]:
             del self._blocked[scope]
             self.wake(scope)
+
+
+def _is_in_branch() -> bool:
+    return not ((place := current_place.get()) and place.owner is asyncio.current_task())
 
 
 def _server_clock(task: TaskView) -> Callable[[], int]:

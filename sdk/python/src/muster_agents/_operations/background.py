@@ -33,12 +33,15 @@ async def run_once(
     work: Callable[[], Awaitable[Any]],
     *arguments: Any,
     variant: str | None = None,
+    is_effect: bool = False,
 ) -> Any:
     # A graph's node can have no steps, but a finished one never runs again.
     if node_output.get():
         attempt.raise_if_ended()
         return await work()
-    operation = dataclasses.replace(step.operation(digest_of_arguments(arguments, {})), variant=variant)
+    operation = dataclasses.replace(
+        step.operation(digest_of_arguments(arguments, {})), variant=variant, is_effect=is_effect
+    )
     return await StepRun(attempt, step, work, UNDECLARED).run(operation)
 
 

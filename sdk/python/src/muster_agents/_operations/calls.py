@@ -201,6 +201,8 @@ class _Mapping:
         self._attempt = attempt
         self._inputs, self._limit, self._task_of = inputs, limit, task_of
         self._label = id or callee.name
+        # The key of a map to an agent's id lacks the capability and the agreement, so its records have them.
+        self._state: RecordState = {"variant": callee.variant} if callee.variant and not id else {}
         self._parent = attempt.scope()
         self._digests = [digest([callee.key, identity_of(input, files)]) for input in inputs]
         self._key = attempt.replay.next_key(
@@ -235,6 +237,12 @@ class _Mapping:
     def _restore(self, index: int) -> None:
         record = self._attempt.replay.reach(self._key_of(index))
         _check_input(record, self._digests[index], self._label)
+        if state_of(record).get("variant") not in (None, self._state.get("variant")):
+            error = ReplayDiverged(
+                f"the maps to {self._label} began in another order in an earlier attempt: give each an id"
+            )
+            self._attempt.fail_with(error)
+            raise error
         if _is_over(record):
             self._recorded[state_of(record).get("pull", 0)].append(index)
         elif record.get("status") == "waiting":
@@ -305,6 +313,7 @@ class _Mapping:
                 "name": f"{self._label}[{index}]",
                 "digest": self._digests[index],
                 "child": child["id"],
+                "state": self._state or None,
             }
             begun: RecordChanges = {
                 "status": "waiting",
@@ -316,6 +325,8 @@ class _Mapping:
             return replay.put(self._parent, self._key_of(index), own | begun)["key"]
 
         if children := [(index, child) for index, child in created if isinstance(child, dict)]:
+            for index, child in children if self._state else ():
+                _check_child(child, self._task_of(self._inputs[index]))
             await self._attempt.commit(scope, lambda: [write(*pair) for pair in children])
         for _, refusal in created:
             if isinstance(refusal, Exception):
@@ -344,7 +355,7 @@ class _Mapping:
         self._create_more()
 
         def write(index: int, part: Part, end: RecordChanges) -> str:
-            state: RecordState = {**state_of(end), "pull": pull}
+            state: RecordState = {**self._state, **state_of(end), "pull": pull}
             if scope.contender:
                 state["at"] = scope.contender.position(replay.now()).time
             changes: RecordChanges = {**end, **replay.ending(), "output": [part], "state": state}

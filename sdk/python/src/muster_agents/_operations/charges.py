@@ -43,4 +43,4 @@ async def charge(attempt: Attempt, amount: Amount) -> None:
     run = _Charge(attempt, micros)
     # The key leaves the amount out, or a replay that computes another one would pay again.
     with refusals_as_fatal(), exempt_from_budget():
-        await run.run(Operation("charge", "step", run.step.name, str(micros), "step"))
+        await run.run(Operation("charge", "step", run.step.name, str(micros), "step", is_effect=True))

@@ -19,7 +19,9 @@ from .steps import Step
 T = TypeVar("T")
 
 
-async def request_once(attempt: Attempt, step: Step, work: Callable[[], Awaitable[T]], *arguments: Any) -> T:
+async def request_once(
+    attempt: Attempt, step: Step, work: Callable[[], Awaitable[T]], *arguments: Any, is_effect: bool = False
+) -> T:
     """Runs a step that only sends requests to Muster. Its result must be JSON."""
 
     async def request() -> T:
@@ -28,7 +30,7 @@ async def request_once(attempt: Attempt, step: Step, work: Callable[[], Awaitabl
         raise asyncio.CancelledError
 
     with refusals_as_fatal(), exempt_from_budget():
-        return cast(T, await run_once(attempt, step, request, digest(arguments)))
+        return cast(T, await run_once(attempt, step, request, digest(arguments), is_effect=is_effect))
 
 
 async def discover(attempt: Attempt, capability: str, given: AgentFilter) -> list[DiscoveredAgent]:
@@ -43,7 +45,7 @@ async def send(attempt: Attempt, agent: AgentTarget, type: str, given: Any) -> s
     async def post() -> str:
         return await agents.send_message(attempt.api, *message, await request_key(attempt, *message))
 
-    return await request_once(attempt, Step(f"send {type} to {message[0]}"), post, *message)
+    return await request_once(attempt, Step(f"send {type} to {message[0]}"), post, *message, is_effect=True)
 
 
 async def publish(attempt: Attempt, channel: str, given: Any) -> None:
@@ -65,4 +67,6 @@ async def publish(attempt: Attempt, channel: str, given: Any) -> None:
             # Only a channel with history remembers keys.
             await attempt.api.request("POST", path, {"data": data})
 
-    await request_once(attempt, Step(f"publish to {checked_str('a channel', channel)}"), post, data)
+    await request_once(
+        attempt, Step(f"publish to {checked_str('a channel', channel)}"), post, data, is_effect=True
+    )

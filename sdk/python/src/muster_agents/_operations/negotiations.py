@@ -25,6 +25,8 @@ class _Standing(TypedDict):
     """What a step records of a negotiation."""
 
     negotiation_id: str
+    # The task that ran the step, which a retry of it can tell from itself.
+    task_id: str
     # The server's status, or `withdrawn`.
     status: str
     reason: str | None
@@ -33,10 +35,11 @@ class _Standing(TypedDict):
     amount: str
 
 
-def _standing(negotiation: Negotiation) -> _Standing:
+def _standing(attempt: Attempt, negotiation: Negotiation) -> _Standing:
     is_own_end = negotiation["ended_by"] == negotiation["client_agent_id"]
     return {
         "negotiation_id": negotiation["id"],
+        "task_id": attempt.task["id"],
         "status": "withdrawn"
         if is_own_end and negotiation["reason"] == _TASK_ENDED
         else negotiation["status"],
@@ -64,17 +67,12 @@ async def negotiate(
         capability = found
     try:
         end = await _bargain(attempt, seller, bid, most, capability)
-        while end["status"] == "withdrawn":
+        while end["status"] in ("withdrawn", "expired"):
             end = await _bargain(attempt, seller, bid, most, capability)
     except NotFound as error:
         raise NoDeal(f"the agent {seller} was not found, or does not deal with this agent") from error
     if not end["agreement_id"]:
-        how = (
-            "has expired"
-            if end["status"] == "expired"
-            else f"was rejected: {end['reason'] or 'no reason given'}"
-        )
-        raise NoDeal(f"the negotiation with {seller} {how}")
+        raise NoDeal(f"the negotiation with {seller} was rejected: {end['reason'] or 'no reason given'}")
     if micros_of(end["amount"]) > most:
         raise NoDeal(f"the agreed price of {end['amount']} is above the limit of {format_amount(most)}")
     return Deal(end["agreement_id"], end["provider_agent_id"], capability, end["amount"])
@@ -86,22 +84,25 @@ async def _bargain(attempt: Attempt, seller: str, bid: int, limit: int, capabili
     async def open() -> _Standing:
         to, terms = await agent_id(attempt.api, seller), without_none(capability=capability)
         id = await idempotency_key(attempt)
-        return _standing(await attempt.negotiator.open(id, to, bid, terms, attempt.task["id"]))
+        return _standing(attempt, await attempt.negotiator.open(id, to, bid, terms, attempt.task["id"]))
 
     opening = Step(f"negotiate with {seller}")
     standing = await request_once(attempt, opening, open, bid, limit, capability)
     id = standing["negotiation_id"]
-    answer = functools.partial(_answer, attempt, id, limit)
+    answer = functools.partial(_answer, attempt, id, limit, standing["task_id"])
     while standing["status"] == "open":
         await receive(attempt, DEAL_PREFIX + id, None, ...)
         standing = await request_once(attempt, Step("answer the seller", id=id), answer)
     return standing
 
 
-async def _answer(attempt: Attempt, id: str, limit: int) -> _Standing:
+async def _answer(attempt: Attempt, id: str, limit: int, opener: str) -> _Standing:
     """It goes by the server's state, because an event may stand for several moves or for none."""
     negotiation = await attempt.negotiator.read(id)
     is_own_turn = negotiation["offers"][-1]["agent_id"] == negotiation["provider_agent_id"]
     if negotiation["status"] == "open" and is_own_turn:
         negotiation = await attempt.negotiator.move(negotiation, buyer_move(Offers.of(negotiation), limit))
-    return _standing(negotiation)
+    # This fails the step. If the handler does not catch it, a retry runs the step again and opens a new negotiation.
+    if negotiation["status"] == "expired" and opener == attempt.task["id"]:
+        raise NoDeal(f"the negotiation with {negotiation['provider_agent_id']} has expired")
+    return _standing(attempt, negotiation)

@@ -48,7 +48,7 @@ class Relay:
         except asyncio.CancelledError:
             if scope.unfinished and not attempt.has_ended and attempt.replay.may_commit(scope):
                 # The handler has given up on the call. Its next commit would make these parts final without a record.
-                self._record(self._stream.taken_seq)
+                self._record_final()
                 attempt.replay.commit(scope, [scope.key])
                 attempt.send_outbox()
             raise
@@ -87,7 +87,7 @@ class Relay:
         """Writes the parts that have been read, as far as the next commit."""
         attempt, scope, stream = self._attempt, self._scope, self._stream
         if stream.restart:
-            self._record(stream.relayed)
+            self._record()
             # At once, because a commit of another branch would make the discarded parts final.
             attempt.park_for(1)
         attempt.raise_if_ended(scope)
@@ -95,18 +95,21 @@ class Relay:
             seq, part = stream.take()
             if part["type"] == "step":
                 if scope.unfinished and not stream.has_ended:
-                    return await attempt.commit(scope, lambda: [self._record(stream.taken_seq)])
+                    return await attempt.commit(scope, lambda: [self._record_final()])
             elif seq <= stream.relayed:
                 append(scope.final, part)
             else:
                 attempt.replay.write(scope, part)
         attempt.send_outbox()
 
-    def _record(self, relayed: int) -> str:
-        self._stream.relayed = relayed
-        return self._attempt.replay.record(
-            self._scope, {"status": "waiting", "state": {"relayed": relayed, "restart": self._stream.restart}}
-        )["key"]
+    def _record(self) -> str:
+        return self._attempt.replay.record(self._scope, {"status": "waiting", "state": self._stream.state})[
+            "key"
+        ]
+
+    def _record_final(self) -> str:
+        self._stream.make_final()
+        return self._record()
 
     def _start(self) -> None:
         if not self._tasks:
@@ -118,7 +121,11 @@ class Relay:
         try:
             async with aclosing(attempt.api.events(path, "0")) as events:
                 while not self._stream.has_ended:
-                    self._stream.add(*await anext(events))
+                    name, event = await anext(events)
+                    if name == "stream.joined" and event["truncated"]:
+                        self._stream.finish_from(await attempt.api.turn(self._child))
+                    else:
+                        self._stream.add(name, event)
                     self._is_child_running, self._look_at = True, time.monotonic() + _FIRST_LOOK_SECONDS
                     attempt.wake(self._scope)
         except Unavailable as error:

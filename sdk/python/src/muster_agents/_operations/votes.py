@@ -53,7 +53,9 @@ async def vote(
     while True:
         id = await request_once(attempt, opening, open, asked)
         # The server closes the vote. This timeout only moves the task's deadline beyond that.
-        result = (await receive(attempt, DEAL_PREFIX + id, seconds + _DAY_SECONDS, ...)).body
+        event = await receive(attempt, DEAL_PREFIX + id, seconds + _DAY_SECONDS, None)
+        # After an outage, the server may close it even later.
+        result = (event or await receive(attempt, DEAL_PREFIX + id, None, ...)).body
         if not isinstance(result, dict) or "winner" not in result:
             raise Fatal(f"the vote {id} has no result, because its team was erased or its record is damaged")
         # A vote is withdrawn when its task ends, so this is a retry.

@@ -6,6 +6,7 @@ vary, an operation gets the record with its own arguments, or a new one.
 
 import math
 from collections import Counter, deque
+from collections.abc import Iterator
 from itertools import pairwise
 
 from .._shared.errors import ReplayDiverged
@@ -26,6 +27,10 @@ class Namesakes:
         self._is_numbered = False
         # The digests of the records that were taken in either of these ways. None may come again.
         self._overruled: set[str] = set()
+        # Whether each began right after another operation, and while no namesake was open.
+        self._is_sequential = True
+        # The name of an effect that has found no record, and so was paid or sent in this attempt.
+        self._new_effect = ""
         # Whether one of the records began before the one before it had ended.
         self._has_overlapped = any(
             b.get("began", 0) < a.get("order", math.inf) for a, b in pairwise(recorded)
@@ -51,6 +56,7 @@ class Namesakes:
     def begin(self, is_anchored: bool, digest: str | None = None) -> int:
         """Returns the operation's place. `is_anchored`: it begins right after another has begun or ended."""
         self._is_unordered |= self._open > 0 and not is_anchored
+        self._is_sequential &= self._open == 0 and is_anchored
         self._open += 1
         if digest:
             self._calls[digest] += 1
@@ -111,6 +117,34 @@ class Namesakes:
             self._overruled.add(own["digest"])
         return self._take(own["key"])
 
+    def key_of_effect(self, place: int, digest: str, name: str, has_waited: bool) -> str:
+        """Like `key_of_step`, for a charge or a message. Equal ones may take each other's records."""
+        own = self._at_place(place)
+        if match := own if own.get("digest") == digest else self._match(digest):
+            self._is_reordered |= match is not own
+            return self._take(match["key"])
+        # In sequential code, a match at another place was an accident, and has left another record over.
+        if self._is_sequential and f"{self._stem}#{place}" in self._taken:
+            own = next(self._untaken(), own)
+        if own and not self._is_unordered and (self._is_sequential or not self._is_reordered):
+            if not has_waited and not self.is_decided:
+                return ""
+            self._is_numbered = True
+            self._overruled.add(own["digest"])
+            return self._take(own["key"])
+        if digest in self._overruled:
+            raise _repeated(name, "would repeat")
+        self._new_effect = name
+        return self._new_key(place)
+
+    def check_effects(self) -> None:
+        """A new effect beside a completed one that nothing has claimed may be the same one with other arguments."""
+        if self._new_effect and any(record["status"] == "completed" for record in self._untaken()):
+            raise _repeated(self._new_effect, "may have repeated")
+
+    def _untaken(self) -> Iterator[Record]:
+        return (record for key, record in self._recorded.items() if key not in self._taken)
+
     def _key_in_any_order(self, place: int, digest: str, name: str) -> str:
         alike = len(self._by_digest.get(digest, ()))
         if digest.startswith(PARTIAL) and digest in self._by_digest and max(alike, self._calls[digest]) > 1:
@@ -146,4 +180,11 @@ class Namesakes:
 def _diverged(name: str, what: str) -> ReplayDiverged:
     return ReplayDiverged(
         f"the steps named {name!r} {what}: give each an id, or pass what differs as an argument"
+    )
+
+
+def _repeated(name: str, what: str) -> ReplayDiverged:
+    return ReplayDiverged(
+        f"{name!r} {what} what an earlier attempt did, because the arguments or the order have changed: "
+        "compute amounts and payloads in a step, and put each parallel branch into a step with an id"
     )

@@ -42,6 +42,7 @@ class RecordState(TypedDict, total=False):
     former_ids: list[str]  # The ids under which a question was withdrawn, which the server knows as answered.
     message: str  # The id of a steering message.
     relayed: int  # The last chunk of a streamed child that is final in this task's stream.
+    relayed_text: tuple[int, str]  # The length and the digest of that child's text up to there.
     restart: int  # The chunk at which that child took back parts that this task had already sent.
     variant: str  # The digest of a call's capability and agreement, if its key lacks them.
     pull: int  # The pull of a `map` that yielded the child.

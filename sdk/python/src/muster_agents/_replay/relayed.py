@@ -3,10 +3,10 @@
 from collections import deque
 from typing import cast
 
-from .._shared.documents import StreamEvent, part_of_chunk
+from .._shared.documents import StreamEvent, Turn, part_of_chunk
 from .._shared.errors import MusterError
 from .._shared.parts import Part
-from .._shared.values import Object
+from .._shared.values import Object, digest
 from .records import RecordState
 
 _RELAYED_TYPES = ("text", "reasoning", "tool_call", "tool_result", "file", "data", "task")
@@ -22,10 +22,16 @@ def _as_parents(child: str, part: Part) -> Part | None:
     return cast(Part, {"parent": child, **fields, **ids})
 
 
+def _text_of(part: Part) -> str:
+    return part.get("text", "") if part["type"] == "text" and "parent" not in part else ""
+
+
 class ChildStream:
     def __init__(self, child: str, state: RecordState) -> None:
         # The parent's stream has the child's chunks up to this one for good.
         self.relayed = state.get("relayed", 0)
+        self._relayed_text = state.get("relayed_text", (0, digest("")))
+        self._taken_texts: list[str] = []
         # The last chunk that was read, and the last whose part was taken.
         self.read_seq = 0
         self.taken_seq = 0
@@ -55,7 +61,49 @@ class ChildStream:
         while part["type"] == "step" and seq < self._step_seq:
             seq, part = self._buffer.popleft()
         self.taken_seq = seq
+        self._taken_texts.append(_text_of(part))
         return seq, part
+
+    def make_final(self) -> None:
+        """Notes that the parent commits the parts that were taken."""
+        text = "".join(self._taken_texts)
+        self.relayed, self._relayed_text, self._taken_texts = (
+            self.taken_seq,
+            (len(text), digest(text)),
+            [text],
+        )
+
+    @property
+    def state(self) -> RecordState:
+        return {"relayed": self.relayed, "relayed_text": self._relayed_text, "restart": self.restart}
+
+    def finish_from(self, history: Turn) -> None:
+        """Replaces an expired stream by the child's history, if that continues the text which is already final."""
+        parts, (left, expected) = history["parts"], self._relayed_text
+        text = "".join(map(_text_of, parts))
+        # If the server has not kept the parts, the history has only the output, with the seq 0.
+        has_answer = history["status"] == "completed" and (text or any(part.get("seq") for part in parts))
+        if not has_answer or self.taken_seq or digest(text[:left]) != expected:
+            raise self._error("has expired", "stream_expired")
+        final: list[Part] = []
+        rest: list[Part] = []
+        for part in parts:
+            if own := _text_of(part):
+                final.append({"type": "text", "text": own[:left]})
+                rest.append({"type": "text", "text": own[left:]})
+                left = max(0, left - len(own))
+                continue
+            is_final = 0 < part.get("seq", 0) <= self.relayed
+            final += [part] if is_final else []
+            # A task's part may have changed its status since, and replaces the earlier one.
+            rest += [part] if not is_final or part["type"] == "task" else []
+        self._buffer = deque(
+            (seq, relayed)
+            for seq, group in enumerate([final, rest], self.relayed)
+            for part in group
+            if (relayed := _as_parents(self._child, part))
+        )
+        self.has_ended = True
 
     def add(self, name: str, event: StreamEvent) -> None:
         """Takes a server-sent event. Raises an error rather than leave a gap."""
@@ -94,4 +142,8 @@ class ChildStream:
             self.restart = self.read_seq + 1
 
     def _error(self, what: str, code: str) -> MusterError:
-        return MusterError(f"the stream of the child {self._child} {what}, so it cannot be relayed", code)
+        return MusterError(
+            f"the stream of the child {self._child} {what}, so it cannot be relayed. Retry this task without `stream` "
+            "to use the child's result, or with this call as `from` to run and pay for a new child",
+            code,
+        )

@@ -104,7 +104,8 @@ class Replay:
         if not among or not parent or scope.key:
             return True
         if operation.recognition == "step":
-            scope.key = among.key_of_step(scope.place, operation.digest or "", operation.label, has_waited)
+            key_of = among.key_of_effect if operation.is_effect else among.key_of_step
+            scope.key = key_of(scope.place, operation.digest or "", operation.label, has_waited)
         elif operation.recognition == "sleep":
             scope.key = among.key_by_digest_or_place(scope.place, operation.digest or "")
         elif operation.variant:
@@ -421,11 +422,14 @@ class Replay:
 
     def check_output(self, scope: Scope) -> None:
         """A scope that ends before its mark has dropped output which the stream does not have."""
+        scope.check_effects()
         if scope.has_dropped:
             self._check_mark(scope)
 
     def check_waits(self) -> None:
         """A handler that waits for something new before its mark would do so in every replay."""
+        for outer in {outer for scope in self._waiting for outer in scope.path}:
+            outer.check_effects()
         for scope, wait in self._waiting.items():
             if not scope.is_restored and not wait.is_backoff:
                 for outer in scope.path:

@@ -39,6 +39,8 @@ class Operation:
     former_name: str | None = None
     # For a call to an agent's id: the digest of the capability and the agreement, which `name` lacks.
     variant: str | None = None
+    # It is a step that pays or sends, and its digest covers all its arguments.
+    is_effect: bool = False
 
 
 @dataclass
@@ -104,3 +106,7 @@ class Scope:
     @property
     def is_open(self) -> bool:
         return self.parent is not None and self in self.parent.open
+
+    def check_effects(self) -> None:
+        for namesakes in self.namesakes.values():
+            namesakes.check_effects()

@@ -42,12 +42,14 @@ def callee_of(target: "Target | Typed", options: Mapping[str, Any], *, may_strea
         raise _invalid("only task.call takes `stream`", "stream")
     asked = without_none(capability=options.get("capability"), agreement_id=options.get("agreement_id"))
     if isinstance(target, Deal | Mapping):
-        # A deal is a dict once it has been another task's input or output.
+        # A deal is a dict once it has been another task's input or output. TypeScript writes it in camel case.
         fields: Mapping[str, Any] = asdict(target) if isinstance(target, Deal) else target
-        name, task_type = agent_name(fields.get("provider_agent_id") or fields), None
-        asked = (
-            without_none(capability=fields.get("capability"), agreement_id=fields.get("agreement_id")) | asked
-        )
+        provider = fields.get("provider_agent_id") or fields.get("providerAgentId")
+        agreement = fields.get("agreement_id") or fields.get("agreementId")
+        if agreement and str(asked.get("agreement_id", agreement)).lower() != str(agreement).lower():
+            raise _invalid("`agreement_id` differs from the deal's agreement: leave it out", "agreement_id")
+        name, task_type = agent_name(provider or fields), None
+        asked = without_none(capability=fields.get("capability"), agreement_id=agreement) | asked
     else:
         name, task_type = resolve(target)
         if not _DID.fullmatch(str(name)):

@@ -3,6 +3,7 @@
 from collections.abc import Collection
 from typing import Any
 
+from .._replay.records import ROOT
 from .._rest.api import Api
 from .._rest.negotiator import Negotiator
 from .._shared.amounts import format_amount, micros_of
@@ -27,10 +28,12 @@ def requiring_price(handler: Handler, price: int) -> Handler:
 
     async def run(task: Task) -> Any:
         attempt = task._attempt
-        held = micros_of(task.price or 0) if attempt.task.get("escrow") == "held" else 0
-        is_paid = held >= price or attempt.task.get("agreement_id") or attempt.is_for_own_agent
+        is_held = attempt.task.get("escrow") == "held"
+        held = micros_of(task.price or 0) if is_held else 0
         # A raised price does not apply to work that has begun.
-        if not is_paid and attempt.number == 1 and not attempt.is_check:
+        has_begun = bool(attempt.replay.records.inside(ROOT))
+        is_paid = held >= price or (is_held and has_begun) or attempt.task.get("agreement_id")
+        if not (is_paid or attempt.is_for_own_agent or attempt.is_check):
             raise Fatal(
                 f"the price of {attempt.task['capability']!r} is {format_amount(price)}, "
                 f"but this task has {format_amount(held)} in escrow for it"

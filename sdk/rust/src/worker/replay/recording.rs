@@ -23,8 +23,9 @@ impl Replay {
         let scope = self.scope(key);
         let identity = &scope.identity;
         let namesakes = self.scope(&parent).namesakes.get(&identity.name);
-        let unordered = matches!(identity.recognition, Recognition::Step | Recognition::Arguments)
-            && namesakes.is_some_and(|all| all.is_unordered);
+        let unordered =
+            matches!(identity.recognition, Recognition::Step | Recognition::Arguments | Recognition::Effect)
+                && namesakes.is_some_and(|all| all.is_unordered);
         let state = RecordState {
             unordered,
             failures: scope.failures,
