@@ -59,7 +59,7 @@ test("the options are the fields of the API's requests", () => {
     new Set([...Object.keys(TaskRequest.properties), "options", "files"]),
   );
   assert.deepEqual(
-    new Set([...TURN_OPTIONS, "message", "instruction", "agreement_id"]), // A turn always refuses the last.
+    new Set([...TURN_OPTIONS, "message", "instruction"]),
     new Set([...Object.keys(TurnRequest.properties), "files"]),
   );
 });

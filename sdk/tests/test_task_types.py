@@ -268,8 +268,7 @@ class Handlers(unittest.TestCase):
             {*TaskOptions.__annotations__, "input"},
             {*schemas["TaskRequest"]["properties"], "options", "files"},
         )
-        # A turn's request has `agreement_id` only in order to refuse it.
         self.assertEqual(
-            {*TurnOptions.__annotations__, "message", "instruction", "agreement_id"},
+            {*TurnOptions.__annotations__, "message", "instruction"},
             {*schemas["TurnRequest"]["properties"], "files"},
         )

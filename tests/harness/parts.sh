@@ -61,7 +61,7 @@ files_of() {
       ;;
     faults)
       lines tests/chaos/*.test.mjs tests/hosted/{partition,failures}.test.mjs tests/cluster/rolling-restart.test.mjs
-      lines tests/libraries/{outages,kills,network}.test.mjs tests/streams/crashes.test.mjs
+      lines tests/libraries/{outages,kills,network,fleet-{python,typescript,rust}}.test.mjs tests/streams/crashes.test.mjs
       lines tests/scenarios/*.test.mjs
       ;;
   esac

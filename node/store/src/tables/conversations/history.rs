@@ -205,11 +205,12 @@ const CHILD_FOLD_BYTES_MAX: usize = 32 * 1024 * 1024;
 const FOLDED_AT_ONCE: usize = 64;
 
 /// Folds the ended tasks whose chunks are about to be dropped, if they are turns that nobody has read, or children whose text
-/// is their result while their parent is open or can be retried.
+/// is their result or is relayed, while their parent is open or can be retried.
 pub async fn preserve(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), Failure> {
     let needed = format!(
         "SELECT {} FROM tasks t WHERE id = ANY(?1) AND (SELECT 1 FROM turn_parts WHERE task = t.id) IS NULL
-         AND ((SELECT 1 FROM turns WHERE task = t.id) IS NOT NULL OR status = 'completed' AND octet_length(output) = 4
+         AND ((SELECT 1 FROM turns WHERE task = t.id) IS NOT NULL OR status = 'completed'
+             AND (octet_length(output) = 4 OR strpos(queue, 'wakes_parent') > 0)
              AND (SELECT p.status FROM tasks p WHERE p.id = t.parent) <> 'completed')",
         *WITHOUT_INPUT
     );
@@ -242,7 +243,8 @@ async fn preserve_one(sql: &Sql<'_>, task: &Task) -> Result<(), Failure> {
         }
     };
     streams::each_chunk(sql, id, add).await?;
-    if fold.bytes > CHILD_FOLD_BYTES_MAX || task.output != Some(Json::null()) {
+    let is_relayed = task.queue.as_ref().is_some_and(|record| record.wakes_parent);
+    if fold.bytes > CHILD_FOLD_BYTES_MAX || task.output != Some(Json::null()) && !is_relayed {
         return Ok(());
     }
     insert_fold(sql, id, &Folded::of_ended(fold, task)).await
