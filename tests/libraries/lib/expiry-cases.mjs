@@ -23,14 +23,14 @@ export const EXPIRY_CASES = {
     const plan = { ...PLAN, slots: 4 };
     const [parent, teller] = await Promise.all([market.serving(plan), market.serving({ task: "tell" })]);
     // These tasks stay open, or their own streams would expire.
-    const submit = (output) => {
+    const submit = (end) => {
       const story = doing(
         ["step", "first", [write("Ä😀"), data("1")]],
         write("B"),
         ["gate", "end"],
         data("2"),
         write("C"),
-        ["value", output],
+        end,
       );
       return parent.submit(write("<"), ["call", teller.id, story, { stream: true }], write(">"), ["receive", "never"]);
     };
@@ -44,7 +44,9 @@ export const EXPIRY_CASES = {
     };
     const ended = (task) =>
       until("the call has ended", () => finalOutput(task).then((text) => text.endsWith(">") && text));
-    const tasks = await Promise.all([null, null, "Ä😀BC", "another text"].map(submit));
+    // The server keeps the parts of a child only if it has completed.
+    const ends = [...[null, null, "another text"].map((output) => ["value", output]), ["fatal", "no"]];
+    const tasks = await Promise.all(ends.map(submit));
     for (const task of tasks) await until("the first step is final", async () => (await finalOutput(task)) === "<Ä😀1");
     await parent.process.kill();
     await market.openGate("end");
@@ -59,7 +61,7 @@ export const EXPIRY_CASES = {
     await cancelled.cancel();
     const retry = await cancelled.retry();
     await parent.worker(plan);
-    assert.deepEqual(await Promise.all([kept, retry, returned].map(ended)), ["<Ä😀1B2C>", "<Ä😀1B2C>", "<Ä😀1BC>"]);
+    assert.deepEqual(await Promise.all([kept, retry, returned].map(ended)), Array(3).fill("<Ä😀1B2C>"));
     await assert.rejects(resultOf(lost), /has expired.*`from`/);
   },
 

@@ -91,6 +91,16 @@ export const HANDLER_CASES = {
     assert.equal((await declare(market, { [capability]: null })).base_price, "4");
   },
 
+  async "a discount that names no capability does not buy one that gets a price later"(market) {
+    await declare(market, { write: { price: "4" } });
+    const [plan, { data: agreement }] = [await market.plan(), await market.agree("3")];
+    await declare(market, { film: { price: "90" } });
+    const buy = (capability) => market.buy(plan, null, { agreement_id: agreement.id, capability });
+    assertRefused(await buy("film"), 422, "VALIDATION_ERROR", { field: "agreement_id" });
+    await declare(market, { film: null });
+    assert.equal((await buy("write")).data.price, "3");
+  },
+
   async "a charge is paid once, any ending refunds the rest, and a retry gets what is left"(market) {
     await market.ok(market.seller, "PUT /agents/me", { base_price: "0", handlers: { other: { price: "9" } } });
     const [plan, worker] = [
