@@ -260,6 +260,13 @@ test("G1: a second message, publication, vote or negotiation needs a retry that 
   }
 });
 
+test("G1: only a retry replaces an expired negotiation", () => {
+  const negotiations = ["expired", "accepted"].map((status) => ({ id: status, op: "call1", status }));
+  const seen = { ...settled(), market: { negotiations } };
+  assert.equal(verdict([op("call1")], [retry(), settled(A, B), seen]), "");
+  assert.equal(verdict([op("call1")], [settled(A), seen]), "G1 a negotiation was created twice");
+});
+
 test("G3: a message is handled once and then acknowledged, and a publication is stored", () => {
   const ending = (status, ...runs) =>
     verdict(

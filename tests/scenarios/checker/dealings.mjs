@@ -25,10 +25,14 @@ export function* duplicates(history) {
     .flatMap(({ market, index }) => (market?.negotiations ?? []).filter(counts).map((one) => ({ ...one, index })));
   const seen = [...history.all("message", "publish", "vote"), ...negotiations];
   const repeats = history.all("retry").filter(({ from, created }) => from && created).length;
+  const plainRetries = history.all("retry").filter(({ created }) => created).length - repeats;
   for (const op of history.operations.filter(({ kind }) => kind in NAMES)) {
     const runs = [...history.tasks.values()].filter((task) => task.handler === op.handler && !task.retry_of).length;
     const own = seen.filter((one) => one.op === op.id);
-    const surplus = own.filter((one) => own.find(({ id }) => id === one.id) === one)[runs + repeats];
+    const distinct = own.filter((one) => own.find(({ id }) => id === one.id) === one);
+    // A retry also replaces a negotiation that has expired. A crash does not.
+    const expired = distinct.slice(0, -1).filter(({ status }) => op.kind === "call" && status === "expired").length;
+    const surplus = distinct[runs + repeats + Math.min(expired, plainRetries)];
     if (surplus) yield violation(`G1 ${NAMES[op.kind]} was created twice`, surplus, op.id);
   }
 }
