@@ -34,7 +34,8 @@ impl DealEffects {
         Arc::new(Self { context: context.clone(), queues: queues.clone(), news: Notify::new() })
     }
 
-    /// An offer of the opener goes to the provider's handler. Any other change wakes the opener's task.
+    /// An offer of the opener goes to the provider's handler, unless one of them blocks the other.
+    /// Any other change wakes the opener's task.
     pub(crate) async fn of_negotiation(&self, after: &Negotiation) -> StoreResult<DealWrites> {
         let mut writes = DealWrites { now: after.updated_at, ..DealWrites::default() };
         let (deal, opener) = (Deal::Negotiation(after.id), after.party(after.opened_by).agent);
@@ -49,6 +50,7 @@ impl DealEffects {
             let provider = self.context.store.agent(after.provider.agent).await?;
             if let Some((handler, is_for_capability)) =
                 provider.handlers.for_offer(agreed_capability(&after.terms).as_deref())
+                && !self.context.store.blocked_pairs(opener, writes.now).await?.contains_key(&provider.id)
             {
                 let input = json!({
                     "negotiation_id": after.id, "round": offer.round, "amount": offer.amount, "terms": after.terms,

@@ -6,6 +6,7 @@ import { assertSound, money } from "../harness/money.mjs";
 import { onNodeWith } from "../harness/node.mjs";
 import { assertRefused } from "../harness/rest.mjs";
 import { until } from "../harness/server.mjs";
+import { idIn, query } from "../harness/stored.mjs";
 import { HANDLER_CASES } from "./lib/handler-cases.mjs";
 import { Market } from "./lib/market.mjs";
 import { PAID_WORK_CASES, SETTINGS } from "./lib/paid-work-cases.mjs";
@@ -13,6 +14,13 @@ import { PAID_WORK_CASES, SETTINGS } from "./lib/paid-work-cases.mjs";
 onNodeWith({ finalCheck: assertSound })("paid work", SETTINGS, (world) => {
   for (const [name, check] of Object.entries({ ...PAID_WORK_CASES, ...HANDLER_CASES }))
     test(name, async () => check(await Market.open([world.server], world.closers)));
+
+  test("stored handlers of an unknown form do not make an agent's work free", async () => {
+    const { server } = world;
+    const [buyer, seller] = [await server.agent(), await server.agent({ price: "0" })];
+    await query(server, `UPDATE agents SET handlers = '{"code":{"price":[]}}' WHERE id = ${idIn(server, seller)}`);
+    await assert.rejects(server.task(buyer, seller), /: 50\d /);
+  });
 });
 
 const STRICT = ["ledger.platform_fee_bps=2500", "limits.mailbox_messages_max=2", "limits.mailbox_sender_percent=100"];

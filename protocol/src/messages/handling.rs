@@ -10,6 +10,7 @@ use crate::tasks::record::trigger::Trigger;
 use crate::tasks::record::{Task, TaskStatus, error_reason};
 use crate::tasks::triggered::TriggeredTask;
 
+/// A longer error is shortened. `limits.message_reason_chars_max` applies only to reasons in requests, which can be refused.
 const REASON_CHARS_MAX: usize = 500;
 
 /// The task for a message, if its recipient has a handler for it. The two have the same id.

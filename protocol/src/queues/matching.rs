@@ -117,8 +117,9 @@ impl Candidate {
             let is_served = self.triggers(filter).any(|name| canonical_name(name) == task.capability);
             return agent.id == recipient && agent.status.may_connect() && is_served;
         }
-        // A raised price does not apply to the work that the agent has begun.
-        let has_begun = task.queue.as_ref().is_some_and(|record| record.workers.contains(&agent.id));
+        // A handler's raised price does not apply to work that the agent has begun. A required base price always applies.
+        let keeps_its_price = task.queue.as_ref().is_some_and(|record| record.workers.contains(&agent.id))
+            && agent.handlers.terms(&task.capability).price.is_some();
         let client = Viewer { agent: Some(task.client), owner: task.client_owner };
         (agent.id != task.client || task.parent().is_some())
             && agent.status == AgentStatus::Active
@@ -128,7 +129,7 @@ impl Candidate {
             && terms.admit(agent.id, agent.reputation())
             && !self.blocked.contains(&task.client)
             && agent.takes_work_from.admits(agent.id, agent.owner, &client)
-            && (has_begun || task.pays_enough(agent, require_base_price))
+            && (keeps_its_price || task.pays_enough(agent, require_base_price))
             && filter.min_price.is_none_or(|least| task.fixed_price().unwrap_or_default() >= least)
     }
 }

@@ -157,6 +157,30 @@ export const HANDLER_CASES = {
     assert.equal(await until("the negotiation has ended", reason), "its task has ended");
   },
 
+  async "a block stops the offer tasks of a negotiation that is already open"(market) {
+    const [id, { planner, seller }] = [randomUUID(), market];
+    await declare(market, { "on:offer": {} });
+    const opening = { to_agent_id: seller.id, session_id: id, ...offer(id, planner, 1, "1") };
+    await market.ok(planner, "POST /negotiations", opening);
+    await market.ok(planner, `POST /negotiations/${id}/counter`, offer(id, planner, 2, "2"));
+    await market.ok(seller, "POST /blocks", { agent_id: planner.id });
+    await market.ok(planner, `POST /negotiations/${id}/counter`, offer(id, planner, 3, "3"));
+    assert.equal((await market.ok(seller, "GET /tasks")).length, 2);
+  },
+
+  async "a raised base price applies to a task that the agent has begun, but a handler's price does not"(market) {
+    const { planner, seller, sellers } = market;
+    const { capability } = sellers;
+    const { id } = await market.ok(planner, "POST /tasks", { capability, audience: "anybody", price: "4" });
+    const claimed = async () => (await market.ok(seller, "POST /tasks/claim")).map(({ task }) => task.id);
+    assert.deepEqual(await claimed(), [id]);
+    await market.ok(seller, "PUT /agents/me", { base_price: "5" });
+    await market.ok(seller, `POST /tasks/${id}/release`, { attempt: 1 });
+    assert.deepEqual(await claimed(), []);
+    await declare(market, { [capability]: { price: "5" } });
+    await until("the seller continues", async () => (await claimed()).includes(id));
+  },
+
   async "a task's vote closes with the last ballot, or without a winner when the task ends"(market) {
     const { planner, seller, backend } = market;
     await declare(market, { "on:vote": {} });

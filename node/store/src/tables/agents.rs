@@ -24,6 +24,7 @@ use super::outcomes;
 use super::{row_counts, webhooks};
 use crate::damage::Damage;
 use crate::sql::pages::{before, marks, page, page_rows};
+use crate::sql::row::Cell;
 use crate::sql::{Failure, Row, Sql, Value, values};
 
 /// In the order used by [`read_agent`] and [`create_agent`].
@@ -44,7 +45,10 @@ pub fn read_capabilities(row: &mut Row<'_>) -> Result<Vec<String>, Failure> {
 }
 
 pub fn read_handlers(row: &mut Row<'_>) -> Result<Handlers, Failure> {
-    Ok(row.cell()?.json_or("{}", DAMAGE).and_then(|stored| stored.parse().ok()).unwrap_or_default())
+    match row.cell()? {
+        Cell::Null => Ok(Handlers::default()),
+        stored => Ok(stored.document_unless(DAMAGE)?.unwrap_or_default()),
+    }
 }
 
 /// Reads [`COLUMNS`].
