@@ -19,8 +19,9 @@ impl Amount {
     pub fn parse(what: &str, text: &str) -> Result<Self> {
         let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
         let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-        let is_decimal = is_digits(whole) && is_digits(fraction) && fraction.len() <= FRACTION_DIGITS;
-        match format!("{whole}{fraction:0<FRACTION_DIGITS$}").parse::<i64>() {
+        let significant = fraction.trim_end_matches('0');
+        let is_decimal = is_digits(whole) && is_digits(fraction) && significant.len() <= FRACTION_DIGITS;
+        match format!("{whole}{significant:0<FRACTION_DIGITS$}").parse::<i64>() {
             Ok(micros) if is_decimal => Ok(Self(micros.into())),
             _ => Err(invalid_amount(format!(
                 "{what} must be an amount such as \"2.50\", with at most six decimal places, but is {text:?}"
@@ -64,6 +65,7 @@ mod tests {
             ("0", 0, "0"),
             ("100", 100_000_000, "100"),
             ("2.50", 2_500_000, "2.5"),
+            ("2.50000000", 2_500_000, "2.5"),
             ("0.000001", 1, "0.000001"),
         ] {
             assert_eq!(Amount::parse("it", text), Ok(Amount(micros)));

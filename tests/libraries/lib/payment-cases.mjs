@@ -43,11 +43,10 @@ export const PAYMENT_CASES = {
     await assert.rejects(resultOf(over), { name: "TaskFailed" });
     const [unheld] = await buyer.run(["call", seller.id, doing(trying(charge("0.1")))]);
     assert.match(unheld.error, /up_?to/i);
-    assert.deepEqual(
-      await buyer.run(["call", "plan", doing(charge("5"), ["value", 1])]),
-      [1],
-      "an agent's own task is free",
-    );
+    const own = await buyer.submit(["call", "plan", doing(charge("5.00000000"), ["value", 1])]);
+    assert.equal(await resultOf(own), 1, "an agent's own task is free");
+    const [free] = await (await buyer.childOf(own)).steps();
+    assert.equal(free?.status, "completed", "a free charge is recorded");
     assert.deepEqual(await balances(), ["18", "0", "22"]);
     await assertSound(market.server);
   },

@@ -1,5 +1,7 @@
 //! Searches for agents by capability, price, reputation and availability.
 
+use std::collections::HashSet;
+
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -53,11 +55,17 @@ impl Search {
     pub async fn run(&self, api: &Api) -> Result<Vec<Value>> {
         let (limit, query) = (self.limit.unwrap_or(usize::MAX), query_of(&self.filter)?);
         let path = format!("/api/v1/agents/discover?limit={}&{query}", limit.min(PAGE_ITEMS_MAX));
-        let mut agents = api.list_up_to(&path, limit).await?;
+        Ok(self.results(api.list_up_to(&path, limit).await?))
+    }
+
+    fn results(&self, mut agents: Vec<Value>) -> Vec<Value> {
+        // Each page is ranked anew, so an agent that goes offline meanwhile can be on two pages.
+        let mut seen = HashSet::new();
+        agents.retain(|agent| seen.insert(agent["id"].to_string()));
         for agent in &mut agents {
             agent["capability"] = self.filter["capability"].clone();
         }
-        Ok(agents)
+        agents
     }
 }
 
@@ -127,5 +135,17 @@ impl IntoFuture for Discovery {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move { Ok(serde_json::from_value((self.run)(self.search).await?.into())?) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_agent_on_two_pages_is_found_once() {
+        let listed = ["a", "b", "a"].map(|id| json!({ "id": id }));
+        let expected = ["a", "b"].map(|id| json!({ "id": id, "capability": "write" }));
+        assert_eq!(Search::new("write").results(listed.to_vec()), expected);
     }
 }

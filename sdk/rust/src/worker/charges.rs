@@ -14,13 +14,10 @@ use crate::error::Result;
 impl Task {
     /// Moves an amount such as `"0.10"` from the client's escrow to this agent. A replay does not pay it again.
     ///
-    /// If the total would pass [`Self::up_to`], it fails with the code `invalid_amount`, which is not retried. It does nothing
+    /// If the total would pass [`Self::up_to`], it fails with the code `invalid_amount`, which is not retried. It moves nothing
     /// if the client is the worker's own agent.
     pub async fn charge(&self, amount: &str) -> Result {
         let amount = Amount::parse("a charge", amount)?;
-        if self.client() == self.0.agent.id {
-            return Ok(());
-        }
         // The key leaves the amount out, or a replay that computes another one would pay again.
         let identity = Identity {
             recognition: Recognition::Effect,
@@ -46,21 +43,25 @@ async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
     let missing = || {
         invalid_amount(format!("{amount} cannot be charged, because the task was submitted without up_to"))
     };
-    let up_to = Amount::parse("up_to", task.up_to().ok_or_else(missing)?)?;
+    // A free charge is recorded too, because another agent may continue the task.
+    let is_free = task.client() == attempt.agent.id;
+    let up_to = if is_free { None } else { Some(Amount::parse("up_to", task.up_to().ok_or_else(missing)?)?) };
     let earlier = Amount::parse("charged", attempt.task["charged"].as_str().unwrap_or("0"))?;
     order(attempt, key, Next::Step).await?;
     let commit = attempt.change(|state| {
         attempt.check_running()?;
         let total = Amount(state.charged.unwrap_or(earlier).0 + amount.0);
-        if total > up_to {
+        if let Some(up_to) = up_to.filter(|up_to| total > *up_to) {
             return Err(invalid_amount(format!(
                 "a charge of {amount} would bring the total to {total}, which is above the task's up_to of {up_to}"
             )));
         }
-        state.charged = Some(total);
         state.replay.finish(key, |record| record.complete(json!(amount)));
         let commit = state.replay.save();
-        state.replay.outbox.charge_with_last_commit(total);
+        if !is_free {
+            state.charged = Some(total);
+            state.replay.outbox.charge_with_last_commit(total);
+        }
         state.wake_next();
         Ok(commit)
     })?;
