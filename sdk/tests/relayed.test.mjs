@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { digest, TextDigest } from "../typescript/dist/worker/digests.js";
 import { ChildStream } from "../typescript/dist/worker/relayed.js";
 
 const joined = (seq, truncated = false) => ({ event: "stream.joined", seq, truncated });
@@ -42,4 +43,13 @@ test("an incomplete stream is an error", () => {
   assert.throws(() => read([joined(3, true)]), /has expired/);
   assert.throws(() => read([text(1, "A"), text(3, "C")]), /lacks chunk 2/);
   assert.throws(() => read([{ event: "stream.error", error: { type: "chunks_lost" } }]), /has lost chunks/);
+});
+
+test("a text has the same digest in pieces, even if they split a signed URL or a character", () => {
+  const url = "https://host/api/v1/files/01900000-0000-7000-8000-000000000000/content?expires=1&signature=ah";
+  const [growing, whole] = [new TextDigest(), `"潮" 🌊\n${url} then (${url})`];
+  for (let length = 1; length <= whole.length; length += 1) {
+    growing.add(whole[length - 1]);
+    assert.deepEqual(growing.current(), [length, digest(whole.slice(0, length))]);
+  }
 });

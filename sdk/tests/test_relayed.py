@@ -4,6 +4,8 @@ import unittest
 
 from muster_agents import MusterError
 from muster_agents._replay.relayed import ChildStream
+from muster_agents._replay.text_digest import TextDigest
+from muster_agents._shared.values import digest
 
 
 def joined(stored, **state):
@@ -34,6 +36,13 @@ class ChildStreams(unittest.TestCase):
     def test_a_restart_after_taken_parts_stops_the_relay(self):
         stream = joined(0)
         self.assertEqual([feed(stream, "a|x"), feed(stream, "2b"), stream.restart], ["a|x", "", 4])
+
+    def test_a_text_has_the_same_digest_in_pieces(self):
+        url = "https://host/api/v1/files/01900000-0000-7000-8000-000000000000/content?expires=1&signature=ah"
+        growing, whole = TextDigest(), f'"潮" \ud83c\udf0a\n{url} then ({url})'
+        for length, char in enumerate(whole, 1):
+            growing.add(char)
+            self.assertEqual(growing.current(), (length, digest(whole[:length])))
 
     def test_a_gap_is_an_error(self):
         for relayed, name, event in [

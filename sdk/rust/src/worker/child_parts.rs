@@ -1,9 +1,12 @@
 //! Turns a child's stream into the parts that its parent writes. It does no I/O.
 
+mod text_digest;
+
 use std::collections::VecDeque;
 
 use serde_json::{Value, json};
 
+use self::text_digest::TextDigest;
 use super::waits::digest;
 use crate::client::history::{is_answer_text, text_of};
 use crate::client::{items, text};
@@ -26,7 +29,7 @@ pub struct ChildParts {
     read_to: u64,
     /// The seq of the last part that the parent has taken.
     pub taken_to: u64,
-    taken_text: String,
+    taken_text: TextDigest,
     /// The seq of a chunk that takes back parts which the parent has taken.
     pub restart: Option<u64>,
     pub has_ended: bool,
@@ -69,17 +72,17 @@ impl ChildParts {
     pub fn take(&mut self) -> Option<(u64, Item)> {
         let (seq, item) = self.buffer.pop_front_if(|_| self.read_to >= self.buffer_to)?;
         self.taken_to = seq;
-        if let Item::Part(part) = &item
-            && is_answer_text(part)
-        {
-            self.taken_text += text(&part["text"]);
+        match &item {
+            Item::Part(part) if is_answer_text(part) => self.taken_text.add(text(&part["text"])),
+            Item::Part(_) => {}
+            Item::Step => self.taken_text.compact(),
         }
         Some((seq, item))
     }
 
     /// The length and the digest of the text that the parent has taken.
     pub fn taken_text(&self) -> (usize, String) {
-        (self.taken_text.len(), digest(json!(self.taken_text)))
+        self.taken_text.current()
     }
 
     /// Replaces an expired stream by the child's history, if that continues the text which is already final.

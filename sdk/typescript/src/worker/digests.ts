@@ -24,6 +24,31 @@ export function digest(value: unknown): string {
   return hashOf(withoutSignatures(JSON.stringify(value ?? null, sorted)));
 }
 
+const quoted = (text: string): string => withoutSignatures(JSON.stringify(text));
+
+/** Computes the digest of a growing text without reading all of it each time. */
+export class TextDigest {
+  readonly #hash = createHash("sha256").update('"');
+  #unhashed = "";
+  #length = 0;
+
+  add(text: string): void {
+    this.#unhashed += text;
+    this.#length += text.length;
+  }
+
+  /** Returns the length of the text, and what `digest` returns for it. */
+  current(): [number, string] {
+    const text = this.#unhashed;
+    // The end may become a surrogate pair, or a signed URL, which starts with "h" and has no space.
+    const word = text.lastIndexOf(" ") + 1;
+    const end = word + text.slice(word).search(/h|[\ud800-\udbff]?$/);
+    this.#hash.update(quoted(text.slice(0, end)).slice(1, -1));
+    this.#unhashed = text.slice(end);
+    return [this.#length, this.#hash.copy().update(quoted(this.#unhashed).slice(1)).digest("hex").slice(0, 24)];
+  }
+}
+
 /** An object with functions, such as the task or a client, may change without being another. */
 function isData(value: object): boolean {
   const prototype: unknown = Object.getPrototypeOf(value);

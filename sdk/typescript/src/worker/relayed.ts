@@ -2,7 +2,7 @@
 
 import type { StreamEvent } from "../client/task-handle.js";
 import { isFields, type Part, textOf, type Turn } from "../client/values.js";
-import { digest } from "./digests.js";
+import { digest, TextDigest } from "./digests.js";
 import { Fatal } from "./errors.js";
 import type { State } from "./records.js";
 
@@ -28,7 +28,7 @@ export class ChildStream {
   #hasJoined = false;
   #readSeq = 0;
   #takenSeq = 0;
-  #takenText = "";
+  readonly #takenText = new TextDigest();
   #storedSeq: number;
 
   /** It is not current before `storedSeq`, because a restart up to there may take parts back. */
@@ -73,13 +73,13 @@ export class ChildStream {
     const taken = this.#parts.splice(0, count === -1 ? Infinity : count);
     this.#takenSeq = taken.at(-1)?.seq ?? this.#takenSeq;
     const parts = taken.map(({ part }) => part);
-    this.#takenText += textOf(parts);
+    this.#takenText.add(textOf(parts));
     return parts;
   }
 
   /** The length and the digest of the text that was taken. */
   get takenText(): [number, string] {
-    return [this.#takenText.length, digest(this.#takenText)];
+    return this.#takenText.current();
   }
 
   /** Replaces an expired stream by the child's history, if that continues the text which is already final. */

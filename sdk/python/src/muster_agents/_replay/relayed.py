@@ -8,6 +8,7 @@ from .._shared.errors import MusterError
 from .._shared.parts import Part
 from .._shared.values import Object, digest
 from .records import RecordState
+from .text_digest import TextDigest
 
 _RELAYED_TYPES = ("text", "reasoning", "tool_call", "tool_result", "file", "data", "task")
 
@@ -31,7 +32,7 @@ class ChildStream:
         # The parent's stream has the child's chunks up to this one for good.
         self.relayed = state.get("relayed", 0)
         self._relayed_text = state.get("relayed_text", (0, digest("")))
-        self._taken_texts: list[str] = []
+        self._taken_text = TextDigest()
         # The last chunk that was read, and the last whose part was taken.
         self.read_seq = 0
         self.taken_seq = 0
@@ -61,17 +62,12 @@ class ChildStream:
         while part["type"] == "step" and seq < self._step_seq:
             seq, part = self._buffer.popleft()
         self.taken_seq = seq
-        self._taken_texts.append(_text_of(part))
+        self._taken_text.add(_text_of(part))
         return seq, part
 
     def make_final(self) -> None:
         """Notes that the parent commits the parts that were taken."""
-        text = "".join(self._taken_texts)
-        self.relayed, self._relayed_text, self._taken_texts = (
-            self.taken_seq,
-            (len(text), digest(text)),
-            [text],
-        )
+        self.relayed, self._relayed_text = self.taken_seq, self._taken_text.current()
 
     @property
     def state(self) -> RecordState:

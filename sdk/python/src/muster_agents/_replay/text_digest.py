@@ -1,0 +1,33 @@
+"""Computes the digest of a growing text without reading all of it each time."""
+
+import hashlib
+import json
+
+from .._shared.file_values import without_signatures
+
+
+def _quoted(text: str) -> bytes:
+    return without_signatures(json.dumps(text)).encode()
+
+
+class TextDigest:
+    def __init__(self) -> None:
+        self._hash = hashlib.sha256(b'"')
+        self._unhashed: list[str] = []
+        self._length = 0
+
+    def add(self, text: str) -> None:
+        self._unhashed.append(text)
+        self._length += len(text)
+
+    def current(self) -> tuple[int, str]:
+        """Returns the length of the text, and what `digest` returns for it."""
+        text = "".join(self._unhashed)
+        # The end may become a signed URL, which starts with "h" and has no space.
+        start = text.find("h", text.rfind(" ") + 1)
+        end = len(text) if start == -1 else start
+        self._hash.update(_quoted(text[:end])[1:-1])
+        self._unhashed = [text[end:]]
+        whole = self._hash.copy()
+        whole.update(_quoted(text[end:])[1:])
+        return self._length, whole.hexdigest()[:24]
