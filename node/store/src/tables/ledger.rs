@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
-use futures_util::future::try_join;
 use muster_actors::ports::store::{LedgerStore, Page, PageRequest, StoreError, StoreResult};
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::AgentId;
@@ -23,7 +22,7 @@ use super::webhooks;
 use crate::SqlStore;
 use crate::sql::pages::{before, counting, page, page_rows};
 use crate::sql::row::broken;
-use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::sql::{Dialect, Failure, Row, Sql, Writes, transaction, values};
 
 /// Posts an entry and queues its webhook events. A repeated operation fails with [`StoreError::AlreadyExists`].
 pub async fn post(sql: &Sql<'_>, entry: &Entry) -> Result<(), Failure> {
@@ -36,7 +35,10 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
         // An unbalanced entry is a bug; move no money.
         return Err(StoreError::Unavailable(format!("{} does not add up", entry.operation)).into());
     }
-    let (mut rows, mut locks) = (Vec::new(), BTreeMap::new());
+    if entries.is_empty() {
+        return Ok(());
+    }
+    let (mut rows, mut accounts) = (Vec::new(), Accounts::new());
     for entry in entries {
         rows.push(Vec::from(values![
             entry.id,
@@ -45,29 +47,21 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
             entry.reference.as_ref(),
             entry.at
         ]));
-        for posting in &entry.postings {
-            let key @ (kind, account, side) = posting.account.key();
-            locks.insert(key, Vec::from(values![kind, account, side, posting.account.holder()]));
+        for Posting { account, .. } in &entry.postings {
+            accounts
+                .insert(account.key(), AccountRow { holder: account.holder(), balance: 0, is_funded: false });
         }
     }
-    sql.each(
-        "INSERT INTO ledger_entries (id, kind, operation, reference, at) VALUES (?1, ?2, ?3, ?4, ?5)",
-        &rows,
-    )
-    .await?;
-    // Creates missing accounts, and locks all of them in key order.
-    let lock = "INSERT INTO ledger_accounts (kind, account, side, holder, balance) VALUES (?1, ?2, ?3, ?4, 0)
-        ON CONFLICT (kind, account, side) DO UPDATE SET balance = ledger_accounts.balance RETURNING kind, account, side, balance";
-    let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?, row.take()?), (row.take()?, false)));
-    let locks: Vec<_> = locks.into_values().collect();
-    let mut accounts: BTreeMap<(String, [u8; 16], i16), (i64, bool)> =
-        sql.each_returning(lock, &locks, read).await?.into_iter().collect();
+    let insert =
+        "INSERT INTO ledger_entries (id, kind, operation, reference, at) VALUES (?1, ?2, ?3, ?4, ?5)";
+    sql.defer_each(insert, &rows).await?;
+    lock_balances(sql, &mut accounts).await?;
     let mut postings = Vec::new();
     for entry in entries {
         for posting in &entry.postings {
             let (kind, account, side) = posting.account.key();
-            let (balance, is_funded) =
-                accounts.get_mut(&(kind.to_owned(), account, side)).ok_or_else(broken)?;
+            let AccountRow { balance, is_funded, .. } =
+                accounts.get_mut(&(kind, account, side)).ok_or_else(broken)?;
             *balance = posting.after(*balance).map_err(|problem| match problem {
                 Unpostable::Short(available) => StoreError::InsufficientBalance(available),
                 Unpostable::Overflow => StoreError::LimitReached,
@@ -76,17 +70,19 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
             postings.push(Vec::from(values![kind, account, side, entry.id, posting.delta.0]));
         }
     }
-    // An upsert although all rows exist: a multi-row UPDATE is a join, and a plan cached while the table was small
+    // On PostgreSQL all rows exist by now. But a multi-row UPDATE is a join, and a plan cached while the table was small
     // would scan all of it.
-    let set = "INSERT INTO ledger_accounts (kind, account, side, balance, funded) VALUES (?1, ?2, ?3, ?4, ?5)
+    let set = "INSERT INTO ledger_accounts (kind, account, side, holder, balance, funded) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
         ON CONFLICT (kind, account, side) DO UPDATE SET balance = excluded.balance, funded = ledger_accounts.funded OR excluded.funded";
-    let balances = accounts.into_iter().map(|((kind, account, side), (balance, is_funded))| {
-        Vec::from(values![kind, account, side, balance, is_funded])
+    let balances = accounts.into_iter().map(|((kind, account, side), row)| {
+        Vec::from(values![kind, account, side, row.holder, row.balance, row.is_funded])
     });
-    let balances: Vec<_> = balances.collect();
     let insert =
         "INSERT INTO ledger_postings (kind, account, side, entry, delta) VALUES (?1, ?2, ?3, ?4, ?5)";
-    try_join(sql.each(set, &balances), sql.each(insert, &postings)).await?;
+    let mut writes = Writes::default();
+    writes.add(set, balances);
+    writes.add(insert, postings);
+    writes.run(sql).await?;
     if !entries.iter().any(|entry| WebhookEvent::tells_of(entry.kind)) {
         return Ok(());
     }
@@ -98,6 +94,41 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
             .collect()
     };
     webhooks::queue_all(sql, told).await
+}
+
+struct AccountRow {
+    holder: Option<AgentId>,
+    balance: i64,
+    is_funded: bool,
+}
+
+type Accounts<'a> = BTreeMap<(&'a str, [u8; 16], i16), AccountRow>;
+
+/// Locks the accounts in key order, and reads their balances.
+async fn lock_balances(sql: &Sql<'_>, accounts: &mut Accounts<'_>) -> Result<(), Failure> {
+    // SQLite has only one writer, so it needs no lock.
+    if sql.dialect() == Dialect::Sqlite {
+        let query = "SELECT balance FROM ledger_accounts WHERE kind = ?1 AND account = ?2 AND side = ?3";
+        for (&(kind, account, side), row) in accounts {
+            row.balance =
+                sql.optional(query, &values![kind, account, side], |row| row.take()).await?.unwrap_or(0);
+        }
+        return Ok(());
+    }
+    // A missing account must be created before it can be locked.
+    let lock = "INSERT INTO ledger_accounts (kind, account, side, holder, balance) VALUES (?1, ?2, ?3, ?4, 0)
+        ON CONFLICT (kind, account, side) DO UPDATE SET balance = ledger_accounts.balance RETURNING kind, account, side, balance";
+    let mut keys = Vec::new();
+    for (&(kind, account, side), row) in &*accounts {
+        keys.push(Vec::from(values![kind, account, side, row.holder]));
+    }
+    let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?, row.take()?), row.take()?));
+    let balances: BTreeMap<(String, [u8; 16], i16), i64> =
+        sql.each_returning(lock, &keys, read).await?.into_iter().collect();
+    for (&(kind, account, side), row) in accounts {
+        row.balance = *balances.get(&(kind.to_owned(), account, side)).ok_or_else(broken)?;
+    }
+    Ok(())
 }
 
 /// The entry of an operation.

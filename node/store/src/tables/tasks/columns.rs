@@ -223,3 +223,11 @@ pub fn updated(task: &Task, is_stream_empty: bool) -> Vec<Value<'_>> {
     row.extend(values_of(task).changing());
     row
 }
+
+/// Takes [`charged`]. SQLite rewrites every index of a column that an `UPDATE` names, even if the value stays the same.
+pub const UPDATE_CHARGED: &str = "UPDATE tasks SET updated_at = ?2, queue = ?3 WHERE id IN (?1)";
+
+/// The columns that a charge changes.
+pub fn charged(task: &Task) -> Vec<Value<'_>> {
+    Vec::from(values![task.id, task.updated_at, task.queue.as_ref().map(Json::of)])
+}

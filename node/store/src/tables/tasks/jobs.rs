@@ -101,13 +101,23 @@ async fn write_rows(
     Ok(has_webhooks)
 }
 
+fn has_only_charged(job: &Job) -> bool {
+    !job.charges.is_empty()
+        && job.effects.iter().all(|effect| matches!(effect, Effect::Charge(_) | Effect::Steps(..)))
+}
+
 fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
     // A batch can lock a stream before its task only if the stream's row is there.
     let has_stream = |job: &Job| job.last_seq.is_some() || dialect == Dialect::Postgres && !job.is_direct();
     let new = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_some());
     let stored = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_none());
     writes.add(&columns::INSERT, new().map(|(job, task)| columns::inserted(task, has_stream(job))));
-    writes.add(&columns::UPDATE, stored().map(|(job, task)| columns::updated(task, job.last_seq == Some(0))));
+    let (charged, others): (Vec<_>, Vec<_>) = stored().partition(|(job, _)| has_only_charged(job));
+    writes.add(
+        &columns::UPDATE,
+        others.iter().map(|(job, task)| columns::updated(task, job.last_seq == Some(0))),
+    );
+    writes.add(columns::UPDATE_CHARGED, charged.iter().map(|(_, task)| columns::charged(task)));
     let tags =
         new().flat_map(|(_, task)| task.tags.iter().map(|(name, value)| (tag_id(name, value), task.id)));
     let chains = new().filter_map(|(job, _)| Some((job.record()?.post_chain.as_ref()?.tag_id(), job.id)));
