@@ -36,6 +36,25 @@ test("each operation is cut short once, and the others run once", async (t) => {
   assert.deepEqual(new Set(Object.values(runs)), new Set(["ab", "aab", "abb"]));
 });
 
+test("a run includes its cleanups and the worker's middleware, and no crash defers twice", async (t) => {
+  const muster = await serving(t, async (task) => {
+    await task.defer("release", "first");
+    await (await task.defer("release", "withdrawn")).withdraw();
+    await task.defer("release", "last");
+    return "done";
+  });
+  const seen = {};
+  const worker = new Worker().task("release", (task) => (task.text === "last" ? task.sleep(DAY_MS) : null));
+  worker.middleware(async ({ task }, next) => {
+    await next();
+    if (!task.stopReason) (seen[task.outcome.taskId] ??= {})[task.id] = `${task.text} ${task.outcome.output}`;
+  });
+  muster.serve(worker);
+  await muster.runWithCrashes("job");
+  const orders = Object.values(seen).map((cleanups) => Object.values(cleanups).join());
+  assert.deepEqual(new Set(orders), new Set(["last done,first done"]));
+});
+
 test("a crash finds what a handler keeps outside its steps", async (t) => {
   const counts = {};
   const muster = await serving(t, async (task) => {

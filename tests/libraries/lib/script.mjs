@@ -55,6 +55,13 @@ async function negotiate(task, op, agent, terms) {
   return deal;
 }
 
+const block = (ms) => void Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
+
+/** Waits until the test has created the gate's file. */
+async function gate(name, signal) {
+  while (!existsSync(`gate-${name}`)) await sleep(20, null, { signal });
+}
+
 const INSTRUCTIONS = {
   /** Prints when its script begins and how it ends, for the checker in tests/scenarios. It has no result. */
   async watch(task, op, script) {
@@ -215,7 +222,35 @@ const INSTRUCTIONS = {
   note,
   /** Work that the library knows nothing of. */
   pause: ({ signal }, ms) => sleep(ms, null, { signal }),
-  block: (_, ms) => void Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms),
+  block: (_, ms) => block(ms),
+  gate: ({ signal }, name) => gate(name, signal),
+  blockUntil(_, name) {
+    while (!existsSync(`gate-${name}`)) block(20);
+  },
+  defer: async (task, options, when) => void (await task.defer("script", { options }, { when })),
+  /** Withdraws the cleanup if `body` returns. */
+  async deferWhile(task, options, when, body) {
+    const cleanup = await task.defer("script", { options }, { when });
+    await run(task, body);
+    await cleanup.withdraw();
+  },
+  outcome: ({ outcome }) => outcome && [outcome.taskId, outcome.status, outcome.output, outcome.error],
+  moved: (task) => task.moved,
+  onStop: (task, script) => run(task, script).finally(() => note(task, `stopped ${task.stopReason ?? "none"}`)),
+  slowUnwind: (task, script, name) =>
+    run(task, script).finally(async () => {
+      note(task, "unwinding");
+      await gate(name);
+      note(task, "unwound");
+    }),
+  /** The other libraries run this step on a thread. Here a synchronous listener reads the reason. */
+  threadStep: (task, name) =>
+    task.step(name, () => {
+      task.signal.addEventListener("abort", () => note(task, `thread stopped ${task.stopReason}`));
+      note(task, "began");
+      return sleep(600_000, null, { signal: task.signal });
+    }),
+  exit: () => process.exit(3),
   trace: async () => (await import("@opentelemetry/api")).trace.getActiveSpan().spanContext().traceId,
 };
 

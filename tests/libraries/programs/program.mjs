@@ -13,6 +13,21 @@ const shown = ({ code, message }) => ({ error: code, message: SHOW_MESSAGES && m
 /** With `handlers`, a task's text names its script, because a chat endpoint cannot send one as the options. */
 const handler = (task) => run(task, settings.handlers && task.text ? settings.handlers[task.text] : task.options);
 
+/** Returns a middleware that notes what it sees. */
+function noting(label) {
+  return async ({ kind, name, task }, next) => {
+    note(task, `${label} enters ${kind} ${name}`);
+    try {
+      const result = await next();
+      note(task, `${label} leaves ${kind} ${name}`);
+      return result;
+    } catch (error) {
+      note(task, `${label} caught ${kind} ${name}: ${error.message}`);
+      throw error;
+    }
+  };
+}
+
 async function request(instructions) {
   const muster = new Client({ key });
   let task;
@@ -92,9 +107,10 @@ if (Array.isArray(settings)) {
   await host({ [settings.className]: Scripted }, { key }).ready;
   console.error("Serving");
 } else {
-  const { capability, drainMs, slots, version, continues, timeoutMs } = settings;
-  const options = { slots, version, continues, timeoutMs };
-  const worker = new Worker({ key, drainTimeoutMs: drainMs }).task(capability, options, handler);
+  const { capability, drainMs, slots, version, continues, timeoutMs, name, probePort } = settings;
+  const options = { slots, version, continues, timeoutMs, sticky: settings.stickyMs ?? settings.sticky };
+  const worker = new Worker({ key, drainTimeoutMs: drainMs, name, probePort }).task(capability, options, handler);
+  for (const label of settings.middleware ?? []) worker.middleware(noting(label));
   if (settings.probe) worker.task("probe", () => null);
   if (settings.sells) {
     const { capability: sold, ...terms } = settings.sells;

@@ -57,6 +57,8 @@ pub struct Socket {
     /// The memory reserved for the large message that is being received.
     next_share: Mutex<Option<Box<Share<Tenant>>>>,
     life: Arc<PeerLiveness>,
+    /// The shorter idle timeout that a worker has asked for, or `u64::MAX`.
+    silence_max_ms: AtomicU64,
     throttle: Throttle,
     awake: Mutex<Awake>,
     registered: OnceLock<Registered>,
@@ -119,6 +121,7 @@ impl Socket {
             in_flight: AtomicUsize::new(0),
             next_share: Mutex::default(),
             life: Arc::new(PeerLiveness::new(now_ms)),
+            silence_max_ms: AtomicU64::new(u64::MAX),
             throttle: Throttle::default(),
             awake: Mutex::default(),
             registered: OnceLock::new(),
@@ -133,6 +136,11 @@ impl Socket {
             socket.registered.set(socket.core.connections.register_in(Some(place), &socket.principal, weak));
         socket.core.metrics.sockets.inc();
         socket
+    }
+
+    /// Shortens this socket's idle timeout, so that a worker whose event loop is blocked gets no more tasks.
+    pub fn close_after_silence(&self, ms: u64) {
+        self.silence_max_ms.store(ms, Ordering::Relaxed);
     }
 
     #[must_use]
@@ -392,7 +400,11 @@ impl Connection for Socket {
 
     fn end_if_idle(&self, now_ms: u64) {
         let silent_ms = now_ms.saturating_sub(self.life.heard_at_ms());
-        if silent_ms >= self.core.limits.socket_idle_timeout_ms {
+        let limits = &self.core.limits;
+        // While the node has stopped reading, it cannot hear the pings of a healthy worker.
+        let is_reading = self.in_flight.load(Ordering::Relaxed) < limits.requests_in_flight_per_socket_max;
+        let is_blocked = is_reading && silent_ms >= self.silence_max_ms.load(Ordering::Relaxed);
+        if is_blocked || silent_ms >= limits.socket_idle_timeout_ms {
             self.close(CloseCode::ProtocolError, "idle timeout");
         }
     }

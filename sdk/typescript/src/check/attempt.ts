@@ -3,11 +3,12 @@
 import { Api } from "../client/api.js";
 import { MusterError } from "../client/errors.js";
 import type { Part } from "../client/values.js";
-import { Attempt, type Claim, type UsageAnswer } from "../worker/attempt.js";
+import { Attempt } from "../worker/attempt.js";
 import { ReplayDiverged } from "../worker/errors.js";
 import type { Output } from "../worker/outbox.js";
 import { isFinished, isOpen, ROOT, STARTED, type StepRecord } from "../worker/records.js";
 import type { Operation, Scope, Wait } from "../worker/scope.js";
+import type { Claim, UsageAnswer } from "../worker/transport.js";
 
 /** As long as a worker holds a waiting task, in which other branches go on and a short sleep ends. */
 const HOLD_MS = 2_000;

@@ -3,11 +3,11 @@
 import { pathOf } from "../client/api.js";
 import { InvalidRequest, NotFound } from "../client/errors.js";
 import type { Part } from "../client/values.js";
-import type { Claim } from "../worker/attempt.js";
 import { callHandler, type Registration } from "../worker/consumer.js";
 import { canonicalName } from "../worker/terms.js";
 import { taskOf } from "../worker/task.js";
-import { tolerateInterruptions } from "../worker/worker.js";
+import type { Claim } from "../worker/transport.js";
+import { tolerateInterruptions } from "../worker/uncaught.js";
 import { type Added, CheckAttempt, type ReadOnlyApi } from "./attempt.js";
 import { type Finding, judge, OK, RESUMED, unreadable, unserved } from "./findings.js";
 
@@ -94,7 +94,7 @@ export class Check {
   async #judge(api: ReadOnlyApi, { attempt, streamed, deadline }: Stopped): Promise<Finding> {
     await attempt.awaitOtherBranches(deadline);
     const finding = judge(attempt, streamed);
-    attempt.interrupt({ isLost: true });
+    attempt.interrupt("parked", { isLost: true });
     // A task that was claimed meanwhile may have a newer stream than records, or have refused a read.
     const hasResumed = finding !== OK && (await nextClaim(api, attempt.task.id)).attempt !== attempt.claim.attempt;
     return hasResumed ? RESUMED : finding;

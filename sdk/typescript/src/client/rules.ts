@@ -6,6 +6,8 @@ import type { Amounts, Tags } from "./options.js";
 export interface RuleLimits {
   /** How many tasks workers may have at once; 0 is a pause. */
   running?: number;
+  /** How many submitted tasks may be open at once. A further submission is rejected with `open_limit_reached`. */
+  open?: number;
   /** How much of each meter a period may have. The meter `tasks` counts starts. */
   use?: Amounts;
 }
@@ -33,5 +35,5 @@ export interface Rule extends RuleLimits {
 /** A stored rule, with how much of it is in use. */
 export interface RuleView extends Rule {
   name: string;
-  in_use: { running: number | null; held: number; used: Record<string, string> | null };
+  in_use: { running: number | null; open?: number | null; held: number; used: Record<string, string> | null };
 }

@@ -13,6 +13,7 @@ const OWN_OPTIONS = [
   "every_ms",
   "at",
   "after_ms",
+  "latest_ms",
   "time_zone",
   "if_busy",
   "late_ms",
@@ -30,6 +31,8 @@ export interface ScheduleTerms extends Omit<TaskOptions, "files" | "key" | "pare
   at?: Date | string | undefined;
   /** One time, so long from now. Each further declaration moves it. */
   after_ms?: number | undefined;
+  /** With `after_ms`: further declarations postpone the run until at most this long after the first. */
+  latest_ms?: number | undefined;
   /** Such as `Europe/Berlin`. */
   time_zone?: string | undefined;
   /** What a run does if the last run's task is still open. */
@@ -68,6 +71,8 @@ export interface ScheduleView extends Fields {
   paused: boolean;
   /** Up to three; none while it is paused. */
   next_times: string[];
+  /** The time beyond which further declarations cannot postpone its run. */
+  latest_at?: string | null;
   /** The last ten, newest first. */
   runs: ScheduleRun[];
 }
@@ -86,7 +91,19 @@ function whole(name: string, ms: number | undefined): number | undefined {
 export function scheduleRequest(
   target: string | TaskType,
   given: unknown,
-  { cron, every_ms, at, after_ms, time_zone, if_busy, late_ms, spread_ms, conversation, ...rest }: ScheduleTerms,
+  {
+    cron,
+    every_ms,
+    at,
+    after_ms,
+    latest_ms,
+    time_zone,
+    if_busy,
+    late_ms,
+    spread_ms,
+    conversation,
+    ...rest
+  }: ScheduleTerms,
 ): Fields {
   // Passed on to the task, a misspelt `timezone` would leave the schedule in UTC.
   const lettersOf = (name: string): string => name.replaceAll("_", "").toLowerCase();
@@ -103,6 +120,8 @@ export function scheduleRequest(
     every_ms: whole("every_ms", every_ms),
     at: at instanceof Date ? at.toISOString() : at,
     after_ms: whole("after_ms", after_ms),
+    // An undefined field could change the digests of steps that earlier releases have recorded.
+    ...(latest_ms !== undefined && { latest_ms: whole("latest_ms", latest_ms) }),
     time_zone,
     if_busy,
     late_ms: whole("late_ms", late_ms),

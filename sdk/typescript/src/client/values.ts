@@ -98,6 +98,8 @@ export interface TaskView {
   /** Set if it handles a message, an offer or a vote. */
   trigger?: { from_agent_id: string; message_id?: string | null; expires_at: string };
   questions?: Question[];
+  /** Set if it is a cleanup. Only its worker gets the `output` and `error` of the task that deferred it. */
+  outcome?: { task_id: string; status: "completed" | "failed" | "cancelled"; output?: unknown; error?: unknown };
 }
 
 /** A step, question, call or sleep of a task. It also has the other fields that the REST API gives. */

@@ -23,6 +23,8 @@ export class Instance extends Run {
   readonly state: SharedState;
   /** Set by the constructor of `Agent`, so that a subclass's constructor can already use the whole agent. */
   agent!: Agent;
+  /** Whether Muster has told it to finish its work and stop, as when its host drains. */
+  isStopping = false;
   readonly #controller = new AbortController();
   #waitingFrames = 0;
   #deletion: Promise<unknown> | undefined;
@@ -71,6 +73,10 @@ export class Instance extends Run {
 
   /** Handlers that began in one tick of the event loop would interleave their calls of `ctx.storage`. */
   override receive(frame: InstanceFrame): void {
+    if (frame.t === "stop") {
+      this.isStopping = true;
+      for (const attempt of this.attempts) attempt.isDraining = true;
+    }
     if (!this.isBusy && this.#waitingFrames === 0) return super.receive(frame);
     this.#waitingFrames += 1;
     setImmediate(() => {

@@ -10,10 +10,11 @@ import type { Frame, TaskRecord } from "./frames.js";
 import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
 import { awaitRecords, TaskTransport } from "./task-transport.js";
-import { Attempt, type Claim } from "../worker/attempt.js";
+import { Attempt } from "../worker/attempt.js";
 import type { RecordPage } from "../worker/outcomes.js";
 import { supervise } from "../worker/supervisor.js";
 import { outputOf, taskOf, type WorkerTask } from "../worker/task.js";
+import type { Claim } from "../worker/transport.js";
 
 const CHUNK_BYTES_MAX = 64 * 1024;
 
@@ -92,13 +93,19 @@ export async function handleTask(
     ...saved,
     last_seq: (saved.checkpoint ?? saved.records?.records.some(({ attempt }) => attempt)) ? 1 : 0,
   };
-  const attempt = new Attempt(new TaskTransport(reply, instance), claim);
+  const transport = new TaskTransport(reply, instance);
+  const attempt = new Attempt(transport, claim);
+  attempt.isDraining = instance.isStopping;
   const members = taskOf(attempt);
   const task: Task = {
     ...members,
     ...record,
     // The record of a scheduled task has a field of this name, which is `scheduledBy` here.
     schedule: members.schedule,
+    outcome: members.outcome,
+    get stopReason() {
+      return attempt.stopReason;
+    },
     again,
     send: ((first: string, second?: string | ChunkOptions, payload?: unknown) =>
       typeof second === "string"
@@ -106,7 +113,7 @@ export async function handleTask(
         : sendChunk(attempt, first, second)) as Task["send"],
   };
   reply.signal.throwIfAborted();
-  reply.signal.addEventListener("abort", () => attempt.interrupt({ isLost: true }));
+  reply.signal.addEventListener("abort", () => transport.onCancel(attempt));
   instance.attempts.add(attempt);
   let running: Promise<unknown> | undefined;
   await supervise(attempt, () => (running = callHandler(instance, task))).finally(() =>

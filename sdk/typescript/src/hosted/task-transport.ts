@@ -5,16 +5,20 @@ import { TASK_SLOTS } from "./classes.js";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Api, pathOf } from "../client/api.js";
 import { MusterError } from "../client/errors.js";
-import type { Fields } from "../client/values.js";
+import type { Fields, TaskView } from "../client/values.js";
 import { errorText, stringify } from "./encoding.js";
 import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
-import { type Action, type Attempt, sendByRest, type Transport, warn } from "../worker/attempt.js";
+import { type Attempt, warn } from "../worker/attempt.js";
 import { Retry } from "../worker/errors.js";
+import { reasonOfStatus, type StopReason } from "../worker/stop-reason.js";
+import { type Action, sendByRest, type Transport } from "../worker/transport.js";
 
 /** Within the link's limit for a value. */
 const PART_BYTES_MAX = 512 * 1024;
 const UPGRADE_POLL_MS = 2_000;
+/** How long the interruption of a handler may wait for its reason. */
+const REASON_MS = 2_000;
 
 /** The connections whose server has step records. It keeps them, since an older node cannot join again. */
 const upgraded = new WeakSet<Api>();
@@ -39,6 +43,7 @@ export class TaskTransport implements Transport {
   readonly #instance: Instance;
   #failure: unknown;
   #hasRecords = false;
+  #interrupting: Promise<void> | undefined;
 
   constructor(reply: Reply, instance: Instance) {
     this.#reply = reply;
@@ -50,7 +55,19 @@ export class TaskTransport implements Transport {
   }
 
   get needsSlot(): boolean {
-    return this.#instance.attempts.size >= (this.#instance.hosted.options.taskSlots ?? TASK_SLOTS);
+    const { isStopping, attempts, hosted } = this.#instance;
+    return isStopping || attempts.size >= (hosted.options.taskSlots ?? TASK_SLOTS);
+  }
+
+  /** The link does not say why it has cancelled a task's event, so the reason is read from the task. */
+  onCancel(attempt: Attempt): void {
+    const { hasEnded, isStopping } = this.#instance;
+    const interrupt = (reason: StopReason): void => attempt.interrupt(reason, { isLost: true });
+    if (hasEnded || attempt.hasEnded) return interrupt(isStopping ? "shutdown" : "lost");
+    const reading = this.api.request<TaskView>("GET", pathOf("tasks", attempt.task.id)).catch(() => undefined);
+    this.#interrupting = Promise.race([reading, sleep(REASON_MS, undefined, { ref: false })]).then((task) =>
+      interrupt(reasonOfStatus(task?.status)),
+    );
   }
 
   async reportFailure(_: Attempt, error: unknown): Promise<void> {
@@ -86,7 +103,8 @@ export class TaskTransport implements Transport {
   async #sendByRest(action: Action, payload: Fields): Promise<void> {
     // The request must overtake neither earlier chunks nor changes of the instance's state, which the link stores first.
     await this.#reply.flush();
-    if (!this.#reply.isOpen) return;
+    // Until the handler is interrupted, it must not take this commit for stored and start its next step.
+    if (!this.#reply.isOpen) return this.#interrupting;
     // The runs of a task that names its provider share one attempt, and so would share their keys.
     await sendByRest(this.api, action, {
       ...payload,

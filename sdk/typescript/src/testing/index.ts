@@ -206,7 +206,8 @@ export class TestServer {
   serve(worker: Worker, { agent, children = {}, steps = {} }: ServeOptions = {}): Promise<void> {
     const { MUSTER_KEY: key, MUSTER_SIGNING_KEY: signingKey } = (agent ?? this).env;
     const standIns = new Map<string, unknown>(Object.entries(steps)) as StandIns;
-    const serving = new TestWorker({ url: this.url, key, signingKey }, this.#controls, standIns);
+    const { name } = worker.options;
+    const serving = new TestWorker({ url: this.url, key, signingKey, name }, this.#controls, standIns);
     for (const [capability, handler] of Object.entries(children)) serving.task(capability, handler);
     for (const [capability, real] of worker.registrations) {
       const standIn = serving.registrations.get(capability);
@@ -226,7 +227,7 @@ export class TestServer {
     return started;
   }
 
-  /** Runs a task to its end, and skips its sleeps. Throws `TaskFailed`. */
+  /** Runs a task and its cleanups to their end, and skips their sleeps. Throws `TaskFailed`. */
   run<In extends Schema, Out extends Schema>(
     target: TaskType<In, Out>,
     input: Accepted<In>,
@@ -249,9 +250,12 @@ export class TestServer {
     unsent: Map<string, unknown[]>,
   ): Promise<Outcome> {
     const answerTo = typeof answers === "function" ? answers : inOrder(answers);
+    const { cleanups, wakesMs } = this.#controls;
+    // Ids begin with their time, so an older cleanup belongs to an earlier run.
+    const isSleepingCleanup = ({ id }: TaskRow): boolean => id > task.id && cleanups.has(id) && wakesMs.has(id);
     for (;;) {
       const { tasks, firstWakeMs } = await this.#settle();
-      const own = tasks.find(({ id }) => id === task.id);
+      const own = tasks.find(({ id }) => id === task.id) ?? tasks.find(isSleepingCleanup);
       if (!own) return this.#outcomeOf(task);
       const [question] = await task.questions();
       if (question) await task.answer(question.id, await answerTo(question));

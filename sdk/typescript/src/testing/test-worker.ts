@@ -2,13 +2,14 @@
 
 import type { Api } from "../client/api.js";
 import type { Fields } from "../client/values.js";
-import type { Action, Claim } from "../worker/attempt.js";
 import { now } from "../worker/clock.js";
 import { Consumer } from "../worker/consumer.js";
 import { DEAL_PREFIX } from "../worker/events.js";
 import type { News } from "../worker/outcomes.js";
 import type { StepRecord } from "../worker/records.js";
-import { Worker, type WorkerOptions } from "../worker/worker.js";
+import { nameOf, type Settings, type WorkerOptions } from "../worker/settings.js";
+import type { Action, Claim } from "../worker/transport.js";
+import { Worker } from "../worker/worker.js";
 import { nextNewsMs } from "./deals.js";
 
 export type StandIns = ReadonlyMap<string, (...args: unknown[]) => unknown>;
@@ -46,6 +47,8 @@ export class Controls {
   readonly awaitedEvents = new Map<string | undefined, string[]>();
   /** The connection of the worker that last had each task. */
   readonly apis = new Map<string | undefined, Api>();
+  /** The ids of the cleanups that the workers have taken. */
+  readonly cleanups = new Set<string>();
   /** When questions time out, by their tasks' and their own ids. */
   readonly #timeoutsMs = new Map<string, number>();
   /** @internal */
@@ -114,7 +117,15 @@ export class TestWorker extends Worker {
     readonly controls: Controls,
     readonly standIns: StandIns,
   ) {
-    super({ ...options, drainTimeoutMs: 0 });
+    super(options);
+  }
+
+  /**
+   * A deployment's variables must not make a test open a port, or wait for a drain.
+   * @internal
+   */
+  protected override settings(): Settings {
+    return { name: nameOf(this.options), drainMs: 0, probe: undefined };
   }
 
   /** Whether its handlers are declared and online. */
@@ -158,6 +169,7 @@ class TestConsumer extends Consumer {
   override onEvent(event: string, payload: News & Partial<Claim>): void {
     if (event === "task.assigned") {
       this.controls.claims += 1;
+      if (payload.task?.outcome) this.controls.cleanups.add(payload.task.id);
       this.controls.apis.set(payload.task?.id, this.api);
       this.controls.wakesMs.delete(payload.task?.id);
     }
@@ -170,7 +182,7 @@ class TestConsumer extends Consumer {
     const record = records.findLast(({ kind }) => kind !== "handler");
     const place = record ? `the ${record.kind} '${record.name}'` : "the end";
     this.controls.crashedAt = `${place} of '${attempt?.task.capability}'`;
-    attempt?.interrupt({ isLost: true });
+    attempt?.interrupt("lost", { isLost: true });
     return super.send("release", { task_id, attempt: number, delay_ms: 0 });
   }
 }

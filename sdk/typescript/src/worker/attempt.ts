@@ -5,20 +5,20 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 import { type Api, pathOf } from "../client/api.js";
 import { MusterError } from "../client/errors.js";
 import type { Fields, Part, TaskView } from "../client/values.js";
-import type { Checkpoint } from "./checkpoint.js";
 import { Children } from "./children.js";
 import { now, serverClock } from "./clock.js";
 import { checkedName } from "./encoding.js";
-import { awaitedLater, Interrupted, ReplayDiverged } from "./errors.js";
+import { awaitedLater, Fatal, Interrupted, ReplayDiverged } from "./errors.js";
 import { Inboxes } from "./inboxes.js";
 import { languageError } from "./language.js";
 import { Notifier } from "./notifier.js";
 import type { Output } from "./outbox.js";
-import { type News, Outcomes, type RecordPage } from "./outcomes.js";
+import { type News, Outcomes } from "./outcomes.js";
 import type { Changes, StepRecord } from "./records.js";
 import { Replay } from "./replay.js";
 import type { Operation, Scope, Wait } from "./scope.js";
-import type { Signer } from "./signing.js";
+import { reasonOfStatus, type StopReason } from "./stop-reason.js";
+import { type Action, type Claim, refusalOf, type Transport, type UsageAnswer } from "./transport.js";
 
 const YIELD_AFTER_MS = 10;
 /** How long a step with unknown arguments waits for namesakes that would show that their order varies, and how often. */
@@ -29,41 +29,6 @@ const LONG_STEP_MS = 2_000;
 /** How long the claim's own check of the budgets covers the steps that begin before any operation has ended. */
 const HAS_ROOM_MS = 20;
 
-export type Action = "stream_chunk" | "renew" | "release" | "complete" | "fail";
-
-/** How a worker's socket or a host's link carries an attempt. */
-export interface Transport {
-  readonly api: Api;
-  /** Whether a waiting task keeps others from being served. */
-  readonly needsSlot: boolean;
-  /** By a step's name, what a test runs in place of its function. */
-  readonly standIns?: ReadonlyMap<string, (...args: unknown[]) => unknown>;
-  readonly signer?: Signer;
-  send(action: Action, payload: Fields): Promise<unknown>;
-  reportFailure(attempt: Attempt, error: unknown): void | Promise<void>;
-}
-
-export interface Claim {
-  task: TaskView;
-  attempt: number | undefined;
-  last_seq: number;
-  checkpoint?: { state: Checkpoint | null } | null | undefined;
-  records?: RecordPage | undefined;
-  conversation?: string | undefined;
-  check_budget?: boolean | undefined;
-  has_room?: boolean | undefined;
-}
-
-export interface UsageAnswer {
-  wait_ms: number;
-  is_spent: boolean;
-}
-
-export function sendByRest(api: Api, action: Action, payload: Fields): Promise<unknown> {
-  const path = `${pathOf("tasks", String(payload.task_id))}/${action.replace("stream_", "")}`;
-  return api.request(action === "complete" || action === "fail" ? "PUT" : "POST", path, payload);
-}
-
 /** Where the calling code runs: in which try of which scope. */
 interface Place {
   attempt: Attempt;
@@ -71,7 +36,7 @@ interface Place {
   generation: number;
 }
 
-const currentPlace = new AsyncLocalStorage<Place>();
+export const currentPlace = new AsyncLocalStorage<Place>();
 
 /** Keeps a line with the task whose handler is running, if any. */
 export function logToTask(level: string, message: () => string): void {
@@ -87,6 +52,7 @@ export class Attempt {
   readonly claim: { task_id: string; attempt: number | undefined };
   readonly conversation: string | null;
   readonly hasEarlierOutput: boolean;
+  readonly hasMoved: boolean;
   readonly outcomes: Outcomes;
   readonly children = new Children(this);
   readonly inboxes = new Inboxes();
@@ -105,6 +71,16 @@ export class Attempt {
   replay: Replay;
   sentAt = performance.now();
   hasEnded = false;
+  stopReason: StopReason | null = null;
+  isHandlerRunning = false;
+  /** Its process is shutting down, so the task is handed over before its next step. */
+  isDraining = false;
+  /** When the handler's timeout passes, as a time of `performance.now()`. */
+  timesOutAt = Infinity;
+  /** The timeout or uncaught exception that has ended this try of the task. */
+  failure: Error | undefined;
+  /** Runs a step's function inside the worker's middleware. */
+  wrapStep: ((name: string, work: () => unknown) => unknown) | undefined;
   /** The handler has thrown, so its other branches begin nothing new. */
   isFailing = false;
   /** Why the task has to fail, whatever its handler makes of it. */
@@ -138,6 +114,7 @@ export class Attempt {
     this.claim = { task_id: claim.task.id, attempt: claim.attempt };
     this.conversation = claim.conversation ?? null;
     this.hasEarlierOutput = claim.last_seq > 0;
+    this.hasMoved = claim.moved ?? false;
     this.#hasBudget = claim.check_budget ?? false;
     this.#hasRoomUntil = claim.has_room ? performance.now() + HAS_ROOM_MS : 0;
     this.#isReplay = (claim.attempt ?? 1) > 1 || Boolean(claim.records);
@@ -148,6 +125,11 @@ export class Attempt {
 
   get api(): Api {
     return this.transport.api;
+  }
+
+  /** Whether the handler or one of its operations has yet to return. */
+  get isRunningCode(): boolean {
+    return this.isHandlerRunning || this.replay.root.open.size > 0;
   }
 
   /** Whether a step has to ask before it begins. */
@@ -185,17 +167,20 @@ export class Attempt {
   }
 
   /** Aborts the handler. Unless the claim is lost, the task is released. */
-  interrupt({ isLost = false } = {}): void {
+  interrupt(reason: StopReason, { isLost = false } = {}): void {
     this.#isLost ||= isLost;
     const wasRunning = !this.hasEnded;
     this.end();
-    if (wasRunning) this.#controller.abort(new Interrupted());
+    if (!wasRunning) return;
+    this.stopReason = reason;
+    // The handler's abort listeners run in its context, so that their exceptions count as the handler's.
+    this.runIn(this.replay.root, () => this.#controller.abort(new Interrupted()));
   }
 
   /** Ends the handler in order to sleep. Its open operations do not wake the task. */
   parkFor(ms: number): void {
     this.sleepMs = ms;
-    this.interrupt();
+    this.interrupt("parked");
   }
 
   reportUsage(report: Fields): Promise<UsageAnswer> {
@@ -306,7 +291,7 @@ export class Attempt {
   write(output: Output): Promise<void> {
     let scope: Scope;
     try {
-      scope = this.scope();
+      scope = currentPlace.getStore()?.attempt === this ? this.scope() : this.#scopeOfOutsideWrite();
     } catch (error) {
       return awaitedLater(Promise.reject(error as Error));
     }
@@ -392,7 +377,7 @@ export class Attempt {
       return await request;
     } catch (error) {
       if (!(error instanceof MusterError && ["claim_lost", "task_not_active"].includes(error.code))) throw error;
-      this.interrupt({ isLost: true });
+      this.interrupt(reasonOfStatus(error.details.status), { isLost: true });
       return undefined;
     }
   }
@@ -428,7 +413,20 @@ export class Attempt {
 
   failWith(error: Error): void {
     this.fault ??= error;
-    this.interrupt();
+    this.interrupt("lost");
+  }
+
+  /** A listener on a shared emitter runs outside the handler's context. Its write belongs to the only running step. */
+  #scopeOfOutsideWrite(): Scope {
+    const root = this.scope();
+    if (root.open.size === 0) return root;
+    const [only, other] = this.replay.working;
+    if (only?.operation.kind === "step" && only.order === undefined && !other) return only;
+    // An exception in such a listener would end the process.
+    this.failWith(
+      new Fatal("a callback's write cannot be assigned to a step: wrap it with AsyncResource.bind() there"),
+    );
+    throw new Interrupted();
   }
 
   async #stored(scope: Scope, number: number): Promise<void> {
@@ -471,13 +469,4 @@ export class Attempt {
   #woken(scope: Scope): Promise<void> {
     return new Promise((resolve) => this.#wakers.set(scope, resolve));
   }
-}
-
-/** Names the step whose record the server has refused. */
-function refusalOf(error: Error, record: StepRecord | undefined): Error {
-  if (!(error instanceof MusterError) || !record?.name) return error;
-  const hint = error.code === "payload_too_large" ? " A result may have limits.step_result_bytes_max." : "";
-  return new MusterError(`step '${record.name}' cannot be stored: ${error.message}${hint}`, error.code, {
-    step: record.name,
-  });
 }

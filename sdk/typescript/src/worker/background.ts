@@ -15,7 +15,7 @@ import { digest } from "./digests.js";
 import { checkedJson } from "./encoding.js";
 import { Fatal, throwFatalIfPermanent } from "./errors.js";
 import { ensureChild, ID_SUFFIX, recordedChild, type Started } from "./started.js";
-import { deliveryStep, idempotencyKey, operationOf, runOnce, step } from "./steps.js";
+import { deliveryStep, idempotencyKey, libraryStep, operationOf, runOnce } from "./steps.js";
 
 const TITLE_CHARS_MAX = 200;
 
@@ -110,18 +110,21 @@ export async function schedule(
   const request: Fields = ofSchedules.scheduleRequest(target, checkedJson("a schedule's input", input), terms);
   const path = schedulePath(attempt, name);
   const put = (): Promise<unknown> => attempt.api.request("PUT", path, checkedJson("a schedule", request) as Fields);
-  return step(attempt, { name: `schedule ${name}` }, put, [request]);
+  return libraryStep(attempt, { name: `schedule ${name}` }, put, [request]);
 }
 
 export function schedules(attempt: Attempt): Promise<unknown> {
   const read = (): Promise<unknown> => ofSchedules.listSchedules(attempt.api, `${taskPath(attempt)}/schedules`);
   // With an id, parallel lists are only numbered.
-  return step(attempt, { name: "list schedules", id: "schedules" }, read, []);
+  return libraryStep(attempt, { name: "list schedules", id: "schedules" }, read, []);
 }
 
 export async function deleteSchedule(attempt: Attempt, name: string): Promise<unknown> {
   const path = schedulePath(attempt, name);
-  return step(attempt, { name: `delete schedule ${name}` }, () => ofSchedules.deleteSchedule(attempt.api, path), [
-    name,
-  ]);
+  return libraryStep(
+    attempt,
+    { name: `delete schedule ${name}` },
+    () => ofSchedules.deleteSchedule(attempt.api, path),
+    [name],
+  );
 }

@@ -11,9 +11,11 @@ import { Deferred } from "../deferred.js";
 import { Notifier } from "./notifier.js";
 
 const FIRST_CONNECTS_MAX = 6;
-const PING_MS = 3_000;
+const PING_MS = 1_000;
+/** The server closes a socket that is silent for this long, so that a blocked worker gets no more tasks. */
+export const SILENCE_MS = 5_000;
 /** A dead node must be noticed within the 20 seconds for which its claims are kept. */
-const UNANSWERED_PINGS_MAX = 4;
+const UNANSWERED_PINGS_MAX = 14;
 
 interface Reply {
   status: string;
@@ -22,6 +24,7 @@ interface Reply {
 
 export interface Listener {
   onJoin(): Promise<void>;
+  onReadinessChange(): void;
   onEvent(event: string, payload: object): void;
 }
 
@@ -139,6 +142,7 @@ export class Channel {
     await this.pushOnce("phx_join", "{}");
     await this.#listener.onJoin();
     this.isReady = this.#socket !== undefined;
+    this.#listener.onReadinessChange();
     this.#changed.notify();
   }
 
@@ -151,6 +155,7 @@ export class Channel {
 
   #disconnect(): void {
     this.isReady = false;
+    this.#listener.onReadinessChange();
     this.#socket?.removeAllListeners("message").terminate();
     this.#socket = undefined;
     for (const reply of this.#replies.values()) reply.reject(this.#api.unreachable("disconnected"));

@@ -7,14 +7,18 @@ import type { WorkerPart } from "../client/parts.js";
 import type { Accepted, Parsed, Schema } from "../client/schema.js";
 import { checkOutput, decodeInput, type TaskType } from "../client/task-type.js";
 import { type Fields, isFields, type Json, type TaskView } from "../client/values.js";
-import { type Action, Attempt, type Claim, sendByRest, type Transport } from "./attempt.js";
-import { Channel, type Listener } from "./channel.js";
+import { Attempt } from "./attempt.js";
+import { Channel, type Listener, SILENCE_MS } from "./channel.js";
 import { checkedJson } from "./encoding.js";
+import { type Middleware, withMiddleware } from "./middleware.js";
 import { Notifier } from "./notifier.js";
 import { addresseeOf, type News } from "./outcomes.js";
 import type { Signer } from "./signing.js";
+import { reasonOfRevocation } from "./stop-reason.js";
 import { supervise } from "./supervisor.js";
-import { outputOf, taskOf, type WorkerTask } from "./task.js";
+import { attemptOf, outputOf, taskOf, type WorkerTask } from "./task.js";
+import { type Action, type Claim, sendByRest, type Transport } from "./transport.js";
+import type { Unwinding } from "./unwinding.js";
 import type { Watchdog } from "./watchdog.js";
 
 /** A message over the server's limit would close the socket for all tasks, where REST refuses only that one. */
@@ -24,6 +28,9 @@ const DISCONNECTS_MAX = 2;
 /** Well within the shortest `quiet_ms` that a task may have. */
 const RENEW_MS = 3_000;
 const UPGRADE_POLL_MS = 2_000;
+/** How long a stopping worker waits for a reply from a server that may have stopped too. */
+const FAREWELL_MS = 1_000;
+const STICKY_MS = 30_000;
 
 /** A function that does a task. What it returns completes the task, and what it yields is written. */
 export type Handler<Input = Json> = (task: WorkerTask<Input>) => unknown;
@@ -48,6 +55,11 @@ export interface HandlerOptions {
   continues?: number[];
   /** For each attempt. One that takes longer fails with `TimedOut`, and uses a try. */
   timeoutMs?: number;
+  /**
+   * A woken task or the next turn waits for its last worker, if that is connected: for 30 s with `true`, or for this many
+   * milliseconds, up to an hour. After that any worker takes it, and `task.moved` is true.
+   */
+  sticky?: boolean | number | undefined;
 }
 
 export interface Registration extends HandlerOptions {
@@ -58,6 +70,19 @@ export interface Registration extends HandlerOptions {
   terms?: { price?: string; handoffs: boolean } | undefined;
   /** Whether it handles messages, offers or votes. Its `capability` is then a name such as `on:vote`. */
   isTrigger?: boolean | undefined;
+  /** The list of its worker, so it includes middleware that is added later. */
+  middleware?: readonly Middleware[] | undefined;
+}
+
+/** What the consumers of one worker share. */
+export interface WorkerContext {
+  api: Api;
+  agent: string;
+  name: string;
+  signer: Signer;
+  watchdog: Watchdog;
+  unwinding: Unwinding;
+  onReadinessChange: () => void;
 }
 
 /** Writes what a handler yields, and gives what it returns as JSON. */
@@ -78,25 +103,26 @@ export function withType(handler: (task: WorkerTask, input: unknown) => unknown,
 
 export class Consumer implements Transport, Listener {
   readonly channel: Channel;
+  readonly api: Api;
+  readonly signer: Signer;
+  readonly containsUncaught = true;
   readonly #registration: Registration;
-  readonly #watchdog: Watchdog;
+  readonly #context: WorkerContext;
   readonly #attempts = new Set<Attempt>();
+  /** The attempts that have a slot. The others wait for an interrupted handler to unwind. */
+  readonly #started = new Set<Attempt>();
   /** The newest attempt at each task. */
   readonly #byTask = new Map<string | undefined, Attempt>();
   readonly #changed = new Notifier();
   #slots: number;
   #hasRecords = false;
 
-  constructor(
-    readonly api: Api,
-    agent: string,
-    registration: Registration,
-    watchdog: Watchdog,
-    readonly signer: Signer,
-  ) {
-    this.channel = new Channel(api, agent, this);
+  constructor(context: WorkerContext, registration: Registration) {
+    this.api = context.api;
+    this.signer = context.signer;
+    this.channel = new Channel(context.api, context.agent, this);
     this.#registration = registration;
-    this.#watchdog = watchdog;
+    this.#context = context;
     this.#slots = registration.slots;
   }
 
@@ -120,23 +146,37 @@ export class Consumer implements Transport, Listener {
       await this.channel.run();
     } finally {
       clearInterval(renewing);
-      for (const attempt of this.#attempts) attempt.interrupt({ isLost: true });
     }
+  }
+
+  /** Disconnects, and interrupts the handlers that are left. */
+  close(): void {
+    this.channel.close();
+    for (const attempt of this.#attempts) attempt.interrupt("lost", { isLost: true });
   }
 
   /** Takes no more tasks, and resolves when it holds none. */
   async drain(): Promise<void> {
     this.#slots = 0;
+    for (const attempt of this.#attempts) {
+      attempt.isDraining = true;
+      if (!this.#started.has(attempt)) attempt.interrupt("shutdown");
+    }
     if (this.#attempts.size === 0 && !this.channel.isReady) return;
-    await this.channel.push("work.ready", JSON.stringify({ slots: 0 }));
+    await this.#closeSlots();
     // An assignment may have been on its way.
     await sleep(200);
     await this.#changed.until(() => this.#attempts.size === 0);
-    await this.channel.push("work.ready", JSON.stringify({ slots: 0, holding: [] }));
+    await this.#closeSlots({ holding: [] });
+  }
+
+  async #closeSlots(fields: Fields = {}): Promise<void> {
+    const ready = JSON.stringify({ slots: 0, name: this.#context.name, ...fields });
+    await Promise.race([this.channel.push("work.ready", ready), sleep(FAREWELL_MS, undefined, { ref: false })]);
   }
 
   releaseAll(): void {
-    for (const attempt of this.#attempts) attempt.interrupt();
+    for (const attempt of this.#attempts) attempt.interrupt("shutdown");
   }
 
   async send(action: Action, payload: Fields): Promise<unknown> {
@@ -156,31 +196,41 @@ export class Consumer implements Transport, Listener {
     console.error(`task ${claim.task_id} failed in attempt ${claim.attempt}:`, error);
   }
 
+  onReadinessChange(): void {
+    this.#context.onReadinessChange();
+  }
+
   async onJoin(): Promise<void> {
     await this.#awaitUpgrade();
     const held = [...this.#attempts];
-    const { capability, version, continues } = this.#registration;
+    const { capability, version, continues, sticky } = this.#registration;
+    const stickyMs = sticky === true ? STICKY_MS : Math.ceil(sticky || 0);
     const ready = {
       slots: this.#slots,
+      name: this.#context.name,
+      sticky_ms: this.#slots > 0 && stickyMs > 0 ? stickyMs : undefined,
+      silence_ms: SILENCE_MS,
       capabilities: [capability],
       records: { version, continues },
       holding: held.map(({ claim }) => claim),
     };
-    const { lost } = (await this.channel.pushOnce("work.ready", JSON.stringify(ready))) as { lost: string[] };
+    const reply = await this.channel.pushOnce("work.ready", JSON.stringify(ready));
+    const { lost, reasons } = reply as { lost: string[]; reasons?: Fields };
     for (const attempt of held) {
       attempt.outcomes.noteMessages();
       attempt.outcomes.noteEvents();
       attempt.outcomes.refreshSoon();
-      if (lost.includes(attempt.task.id)) attempt.interrupt({ isLost: true });
+      if (lost.includes(attempt.task.id))
+        attempt.interrupt(reasonOfRevocation(reasons?.[attempt.task.id]), { isLost: true });
     }
   }
 
-  onEvent(event: string, payload: News & Partial<Claim>): void {
+  onEvent(event: string, payload: News & Partial<Claim> & { reason?: string }): void {
     this.#byTask.get(addresseeOf(event, payload))?.onEvent(event, payload);
     const revokes = event === "task.revoked" || event === "task.assigned";
     const earlier = revokes ? this.#byTask.get(payload.task_id ?? payload.task?.id) : undefined;
     if (earlier && Number(earlier.claim.attempt) <= Number(payload.attempt)) {
-      earlier.interrupt({ isLost: true });
+      earlier.interrupt(reasonOfRevocation(payload.reason), { isLost: true });
       this.#attempts.delete(earlier);
     }
     if (event === "task.assigned") void this.#runAttempt(new Attempt(this, payload as Claim));
@@ -199,25 +249,51 @@ export class Consumer implements Transport, Listener {
     }
   }
 
+  /** The server refills a slot as soon as a claim ends, although its handler may still be cleaning up. */
+  #mayStart(attempt: Attempt): boolean {
+    const { unwinding } = this.#context;
+    if (unwinding.isEmpty || attempt.hasEnded) return true;
+    const taken = unwinding.countOf(this) + [...this.#started].filter(({ hasEnded }) => !hasEnded).length;
+    return taken < this.#registration.slots && !unwinding.conflictsWith(attempt);
+  }
+
   async #runAttempt(attempt: Attempt): Promise<void> {
+    const { watchdog, unwinding } = this.#context;
+    const { timeoutMs } = this.#registration;
     this.#attempts.add(attempt);
     this.#byTask.set(attempt.task.id, attempt);
-    const unwatch = this.#watchdog.watch(attempt.claim);
-    if (this.#slots === 0) attempt.interrupt();
+    const unwatch = watchdog.watch(attempt.claim);
+    attempt.signal.addEventListener("abort", () => void unwinding.add(attempt), { once: true });
+    if (this.#slots === 0) attempt.interrupt("shutdown");
+    const handler = (): Promise<unknown> => {
+      if (timeoutMs !== undefined) watchdog.startTimeout(attempt.claim, timeoutMs);
+      return callHandler(this.#registration, taskOf(attempt));
+    };
     try {
       // Claims that came in the same read are watched first, since the handler may block.
       await Promise.resolve();
-      await supervise(attempt, () => callHandler(this.#registration, taskOf(attempt)), this.#registration.timeoutMs);
+      // An assignment that has waited for a blocked event loop may have gone to another worker since.
+      if (watchdog.wasBlocked) await attempt.send("renew");
+      while (!this.#mayStart(attempt)) await unwinding.changed.wait();
+      this.#started.add(attempt);
+      await supervise(attempt, handler, timeoutMs);
     } catch (error) {
       console.error(`task ${attempt.task.id} could not be ended:`, error);
     }
     unwatch();
     if (this.#byTask.get(attempt.task.id) === attempt) this.#byTask.delete(attempt.task.id);
     this.#attempts.delete(attempt);
+    this.#started.delete(attempt);
     this.#changed.notify();
+    unwinding.changed.notify();
   }
 }
 
-export async function callHandler({ handler }: Registration, task: WorkerTask): Promise<unknown> {
-  return finish(await handler(task), task);
+export function callHandler({ handler, capability, middleware }: Registration, task: WorkerTask): Promise<unknown> {
+  const run = async (): Promise<unknown> => finish(await handler(task), task);
+  if (!middleware?.length) return run();
+  const attempt = attemptOf(task);
+  attempt.wrapStep = (name, work) => withMiddleware(attempt, middleware, { kind: "step", name, task }, work);
+  const result = withMiddleware(attempt, middleware, { kind: "handler", name: capability, task }, run);
+  return result.then((output) => checkedJson("a middleware's result", output));
 }

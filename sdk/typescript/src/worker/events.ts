@@ -11,7 +11,7 @@ import type { Inbox, StoredEvent } from "./inboxes.js";
 import { isFinished, type StepRecord } from "./records.js";
 import { orderOutcome, orderTimer, TIMER_MS_MAX, timerStart } from "./rivals.js";
 import type { Scope } from "./scope.js";
-import { step } from "./steps.js";
+import { libraryStep } from "./steps.js";
 import { makeTime, makeTimeAgain } from "./waits.js";
 
 /** Only the server can send an event whose name begins with this. */
@@ -185,5 +185,5 @@ export function url(attempt: Attempt, name: string): Promise<string> {
       throw new Fatal(`the event '${name}' gets no URL: ${error.message}`, { cause: error });
     }
   }
-  return step(attempt, { name: `url of ${name}`, id: "url" }, ask, []) as Promise<string>;
+  return libraryStep(attempt, { name: `url of ${name}`, id: "url" }, ask, []) as Promise<string>;
 }

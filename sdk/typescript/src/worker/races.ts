@@ -3,6 +3,7 @@
 import { asText } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { describe, Fatal, Interrupted, ReplayDiverged } from "./errors.js";
+import { awaitHandover, mustHandOver } from "./handover.js";
 import { PARTIAL } from "./namesakes.js";
 import { isFinished } from "./records.js";
 import type { Scope } from "./scope.js";
@@ -40,6 +41,7 @@ export function race(attempt: Attempt, branches: Branches, id: string | undefine
   const operation = { kind: "race", name: `race:${id ?? label}`, label, digest: PARTIAL } as const;
   return attempt.operation(id ? operation : { ...operation, recognition: "step" }, async (scope, record) => {
     const isNew = !isFinished(record);
+    if (!record && mustHandOver(attempt, scope)) await awaitHandover(attempt, scope);
     async function withdraw(): Promise<void> {
       attempt.throwIfEnded(scope);
       if (!isNew) return;

@@ -104,7 +104,7 @@ async function check(attempt: Attempt, rivals: Contender[]): Promise<void> {
   for (const rival of asked) rival.isBeingChecked = true;
   await outcomes.refresh().catch((error: Error) => {
     if (!attempt.hasEnded) warn(`task ${attempt.task.id}: its records cannot be read: ${error.message}`);
-    attempt.interrupt();
+    attempt.interrupt("lost");
   });
   for (const rival of asked) rival.isBeingChecked = false;
   attempt.changed.notify();

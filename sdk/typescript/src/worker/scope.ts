@@ -13,6 +13,8 @@ export interface Wait {
   children?: Iterable<string>;
   until?: number;
   isBackoff?: boolean;
+  /** The operation is left to the next worker, because this one is draining. */
+  isHandover?: boolean;
   /** Whether a call is relaying the output of a running child, so that its task should not be parked. */
   keepsSlot?: () => boolean;
   /** The stream has output of a failed try, which only a new attempt can take back. */
@@ -81,6 +83,8 @@ export class Scope {
   /** Whether an earlier attempt had recorded it, and whether this one has. */
   isRestored = false;
   isRecorded = false;
+  /** Whether the current try has called its function. */
+  isExecuting = false;
   /** Its race or timeout is over, and nothing that it does counts. */
   isAborted = false;
   /** Grows when a try of a step is abandoned, whose function may still be running. */

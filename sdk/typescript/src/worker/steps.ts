@@ -19,6 +19,7 @@ import {
   throwFatalIfPermanent,
   TimedOut,
 } from "./errors.js";
+import { awaitHandover, mustHandOver } from "./handover.js";
 import { checkBudget } from "./meters.js";
 import { isFinished, type StepRecord } from "./records.js";
 import { orderBranch, orderStep, orderTimer } from "./rivals.js";
@@ -73,14 +74,26 @@ export async function step(
   args: unknown[],
 ): Promise<unknown> {
   const { name, schema } = options;
-  if (!schema) return runOnce(attempt, operationOf(options, args), () => work(...args), options);
+  const run = (): unknown => (attempt.wrapStep ? attempt.wrapStep(name, () => work(...args)) : work(...args));
+  const settings = { ...options, isOfUser: true };
+  if (!schema) return runOnce(attempt, operationOf(options, args), run, settings);
   // Checked before it is recorded too, so that a result which does not fit fails this step, and a retry runs it again.
   async function checked(): Promise<unknown> {
-    const value = await work(...args);
+    const value = await run();
     await parse(name, schema as Schema, decodeResult(encodeResult(`the result of step "${name}"`, value)));
     return value;
   }
-  return parse(name, schema, await runOnce(attempt, operationOf(options, args), checked, options));
+  return parse(name, schema, await runOnce(attempt, operationOf(options, args), checked, settings));
+}
+
+/** A step of the library. Middleware does not see it, and a draining worker still runs it. */
+export async function libraryStep(
+  attempt: Attempt,
+  options: StepOptions,
+  work: () => unknown,
+  args: unknown[],
+): Promise<unknown> {
+  return runOnce(attempt, operationOf(options, args), work, options);
 }
 
 /** A step of the library that only delivers finished work, and therefore begins even if a budget is spent. */
@@ -112,12 +125,19 @@ async function parse(name: string, schema: Schema, value: unknown): Promise<unkn
   throw new Fatal(`the result of step "${name}" does not fit its schema: ${checked.misfit.reason}`);
 }
 
-/** `onSettled` is called before the outcome is recorded. */
+interface RunOptions extends Partial<StepOptions> {
+  /** It is called before the outcome is recorded. */
+  onSettled?: (scope: Scope) => void;
+  isExemptFromBudget?: boolean;
+  /** Whether it runs the application's code, which may take any time. */
+  isOfUser?: boolean;
+}
+
 export function runOnce(
   attempt: Attempt,
   operation: Operation,
   work: () => unknown,
-  options: Partial<StepOptions> & { onSettled?: (scope: Scope) => void; isExemptFromBudget?: boolean },
+  options: RunOptions,
 ): Promise<unknown> {
   return attempt.operation(operation, async (scope, record) => {
     if (isFinished(record)) return replayed(attempt, scope, record);
@@ -129,8 +149,12 @@ export function runOnce(
     for (;;) {
       if (attempt.checksBudget && operation.kind === "step" && !options.isExemptFromBudget)
         await checkBudget(attempt, scope);
+      if (options.isOfUser && mustHandOver(attempt, scope)) await awaitHandover(attempt, scope);
       if (contender?.kind === "step") await orderStep(attempt, scope, contender);
+      // After a blocked event loop the timeout's timer is late, and another worker may have the task already.
+      if (performance.now() > attempt.timesOutAt) await attempt.until(scope, () => false);
       attempt.throwIfEnded(scope);
+      scope.isExecuting = true;
       let encoded: Encoded;
       try {
         encoded = encodeResult(
@@ -189,12 +213,7 @@ function delayAfter(
   return Math.min(backoffMs * 2 ** failures, Math.max(backoffMs, BACKOFF_MS_MAX));
 }
 
-export async function retryOrThrow(
-  attempt: Attempt,
-  scope: Scope,
-  error: unknown,
-  options: Parameters<typeof runOnce>[3],
-): Promise<void> {
+export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknown, options: RunOptions): Promise<void> {
   const { replay } = attempt;
   const { failures = 0 } = scope.state;
   const delayMs = delayAfter(error, failures, options);
@@ -208,6 +227,7 @@ export async function retryOrThrow(
     throw error;
   }
   attempt.aborted([...replay.abandonTry(scope), scope]);
+  scope.isExecuting = false;
   const needsNewAttempt = replay.restart(scope, error);
   const until = replay.now() + Math.round(delayMs);
   if (!(error instanceof RetryLater)) scope.state.failures = failures + 1;

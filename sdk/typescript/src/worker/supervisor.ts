@@ -4,9 +4,11 @@ import { inSpan } from "../client/tracing.js";
 import { type Attempt, warn } from "./attempt.js";
 import { captureConsole } from "./console.js";
 import { describe, isFatal, Retry, RetryLater, TimedOut } from "./errors.js";
+import { awaitsHandover, hasRunningStep } from "./handover.js";
 import { checkBudget } from "./meters.js";
 import type { Wait } from "./scope.js";
 import { sendStates } from "./states.js";
+import type { StopReason } from "./stop-reason.js";
 import { makeTime } from "./waits.js";
 
 /** How long a waiting task keeps its slot, since a quick answer spares it a replay. */
@@ -36,7 +38,7 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
   try {
     await attempt.load().catch((error: Error) => {
       warn(`task ${attempt.task.id}: its records cannot be read: ${error.message}`);
-      attempt.interrupt();
+      attempt.interrupt("lost");
     });
     // A replay may have nothing new to pay for.
     if (!attempt.hasEnded && attempt.checksBudget && attempt.replay.records.size === 0)
@@ -55,7 +57,7 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
     else if ("waits" in outcome) await park(attempt, outcome);
     else if ("output" in outcome) await complete(attempt, outcome.output);
   } catch (error) {
-    attempt.interrupt();
+    attempt.interrupt("lost");
     await attempt.transport.reportFailure(attempt, error);
     await attempt.flush();
     await attempt.send("fail", { error: describe(error), retry: false });
@@ -67,7 +69,7 @@ async function flush(attempt: Attempt): Promise<void> {
   if (attempt.fault) throw attempt.fault;
 }
 
-/** Nothing if the attempt was interrupted from outside. */
+/** Returns `undefined` if the attempt was interrupted from outside, or is to be handed over. */
 async function outcomeOf(
   attempt: Attempt,
   handler: () => Promise<unknown>,
@@ -75,16 +77,17 @@ async function outcomeOf(
 ): Promise<Outcome | undefined> {
   const { replay, changed, task, children, outcomes } = attempt;
   let returned: Outcome | undefined;
-  let stopped: Outcome | undefined;
+  let parking: Parking | undefined;
   const settle = (outcome: Outcome): void => {
-    if (stopped && "output" in outcome)
+    if ((parking || attempt.stopReason === "timed_out") && "output" in outcome)
       warn(`task ${task.id}: the handler went on after it was parked or timed out; its result is ignored`);
     returned = outcome;
+    attempt.isHandlerRunning = false;
     attempt.isFailing = "error" in outcome;
     changed.notify();
   };
-  const timer =
-    timeoutMs === undefined ? undefined : setTimeout(() => (stopped ??= timeOut(attempt, timeoutMs)), timeoutMs);
+  const timer = timeoutMs === undefined ? undefined : startTimeout(attempt, timeoutMs);
+  attempt.isHandlerRunning = true;
   attempt
     .runIn(replay.root, () => inSpan(task, attempt.signal, handler))
     .then(
@@ -95,18 +98,23 @@ async function outcomeOf(
     while (!attempt.hasEnded) {
       // Steps of other branches may commit first, or the next try would repeat them.
       if (returned && replay.working.size === 0) {
+        // A step that the handler has not awaited must still run before the task completes.
+        if ("output" in returned && awaitsHandover(attempt)) break;
         attempt.end();
         return returned;
       }
-      const isIdle = replay.isWaiting || (!returned && (awaitsBackoff(attempt) || listensBesideBlockedChild(attempt)));
+      const isIdle = replay.isWaiting || (!returned && (awaitsBackoff(attempt) || mayInterruptListeners(attempt)));
       if (!isIdle || children.isSending || outcomes.messageReaders > 0) await changed.wait();
+      else if (awaitsHandover(attempt) && !hasRunningStep(replay.root)) break;
       else if (!(await changesWhileHeld(attempt))) {
+        if (awaitsHandover(attempt)) break;
         replay.checkWaits();
-        stopped = { waits: replay.waits, listens: replay.listening.length > 0, isBlocking: children.areBlocked };
-        attempt.interrupt();
+        parking = { waits: replay.waits, listens: replay.listening.length > 0, isBlocking: children.areBlocked };
+        attempt.interrupt("parked");
       }
     }
-    return stopped;
+    if (!attempt.hasEnded) attempt.interrupt("shutdown");
+    return attempt.failure ? { error: attempt.failure } : parking;
   } finally {
     clearTimeout(timer);
   }
@@ -118,21 +126,26 @@ function awaitsBackoff({ replay: { working } }: Attempt): boolean {
 }
 
 /** A step does not count, because its function may be working beside its listener, and parking would repeat that work. */
-function listensBesideBlockedChild({ replay: { working, listening }, children }: Attempt): boolean {
-  return (
-    children.areBlocked && [...working].every((scope) => scope.operation.kind !== "step" && listening.includes(scope))
-  );
+function mayInterruptListeners(attempt: Attempt): boolean {
+  const { working, listening } = attempt.replay;
+  if (!attempt.children.areBlocked && !awaitsHandover(attempt)) return false;
+  return [...working].every((scope) => scope.operation.kind !== "step" && listening.includes(scope));
 }
 
-function timeOut(attempt: Attempt, ms: number): Outcome | undefined {
-  if (attempt.hasEnded) return undefined;
-  const error = new TimedOut(`the handler took longer than ${ms} ms`);
+function startTimeout(attempt: Attempt, ms: number): NodeJS.Timeout {
+  attempt.timesOutAt = performance.now() + ms;
+  return setTimeout(() => abortWith(attempt, new TimedOut(`the handler took longer than ${ms} ms`), "timed_out"), ms);
+}
+
+/** Fails this try of the task without waiting for the handler or its steps, which may never return. */
+export function abortWith(attempt: Attempt, error: Error, reason: StopReason): void {
+  if (attempt.hasEnded) return;
   for (const scope of attempt.replay.working) {
     if (scope.operation.kind === "step" && scope.key && scope.order === undefined)
       attempt.replay.noteFailure(scope, error, { error: describe(error) });
   }
-  attempt.interrupt();
-  return { error };
+  attempt.failure = error;
+  attempt.interrupt(reason);
 }
 
 const timersMs = (waits: Wait[], now: number): number[] => waits.map(({ until = Infinity }) => until - now);

@@ -17,6 +17,7 @@ import type { Attempt } from "./attempt.js";
 import { deleteSchedule, post, type PostOptions, schedule, schedules, setTitle, start } from "./background.js";
 import { call, type CallOptions, map, type MapOptions, type MapResult } from "./calls.js";
 import { charge } from "./charges.js";
+import { type Cleanup, defer, type DeferOptions, outcomeOf, type TaskOutcome } from "./cleanups.js";
 import { checkedDepth, checkedJson, checkedString } from "./encoding.js";
 import { awaitedLater, Fatal } from "./errors.js";
 import { receive, type ReceiveOptions, type TaskEvent, url } from "./events.js";
@@ -27,6 +28,7 @@ import { acquire, use, type UsedAmounts } from "./meters.js";
 import { race } from "./races.js";
 import { keepState, readState } from "./states.js";
 import { currentStep, idempotencyKey, step, type StepOptions } from "./steps.js";
+import type { StopReason } from "./stop-reason.js";
 import { transfersOf, upload } from "./uploads.js";
 import { vote, type VoteOptions } from "./votes.js";
 import { messages, sleep } from "./waits.js";
@@ -99,6 +101,12 @@ export interface WorkerTask<Input = Json> {
   messageId: string | null;
   /** Aborted when the task is cancelled, parked or taken over. */
   signal: AbortSignal;
+  /** Why `signal` was aborted, or null until then. Read it from the task when you need it, because it changes. */
+  readonly stopReason: StopReason | null;
+  /** Whether the last attempt or the previous turn ran on a worker with another name, which has its local files. */
+  moved: boolean;
+  /** In a cleanup: how the task ended that deferred it. */
+  outcome: TaskOutcome | null;
   /** Adds text to the answer. It waits only if much is unsent. */
   write: (text: string | null | undefined) => Promise<void>;
   /** Adds a part such as `{type: "reasoning", text}`. */
@@ -182,6 +190,15 @@ export interface WorkerTask<Input = Json> {
       options?: CallOptions,
     ): Promise<string>;
     (target: Target, input?: unknown, options?: CallOptions): Promise<string>;
+  };
+  /** Registers a task that the server submits when this one ends, even while parked. Several run in reverse order. */
+  defer: {
+    <In extends Schema, Out extends Schema>(
+      target: TaskType<In, Out>,
+      input: Accepted<In>,
+      options?: DeferOptions,
+    ): Promise<Cleanup>;
+    (capability: string, input?: unknown, options?: DeferOptions): Promise<Cleanup>;
   };
   /** Adds a turn with this instruction to the conversation of this task or its root. */
   post: {
@@ -305,6 +322,11 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
     sender: trigger?.from_agent_id ?? null,
     messageId: trigger?.message_id ?? null,
     signal: attempt.signal,
+    get stopReason() {
+      return attempt.stopReason;
+    },
+    moved: attempt.hasMoved,
+    outcome: outcomeOf(attempt.task),
     write: (text) =>
       (text ?? "") === "" ? Promise.resolve() : attempt.write({ type: "text", text: checkedString("a text", text) }),
     part: (part: unknown) => attempt.write(checkedPart(part)),
@@ -335,6 +357,8 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
       map(attempt, target, inputs, options),
     start: (target: Target | TaskType, given?: unknown, options: CallOptions = {}) =>
       awaitedLater<string>(start(attempt, target, given, options)),
+    defer: (target: string | TaskType, given?: unknown, options?: DeferOptions) =>
+      awaitedLater<Cleanup>(defer(attempt, target, given, options ?? {})),
     post: (instruction: unknown, options: Parameters<typeof post>[2] = {}) =>
       awaitedLater<void>(post(attempt, instruction, options)),
     setTitle: (title) => awaitedLater(setTitle(attempt, title)),

@@ -8,7 +8,7 @@ import { callHandler, type Registration } from "./consumer.js";
 import { checkedAmount } from "./encoding.js";
 import { makeMove, type Negotiation, readIfAtRound, standingOf } from "./negotiator.js";
 import { requestStep } from "./steps.js";
-import { attemptOf } from "./task.js";
+import { attemptOf, taskOf } from "./task.js";
 import { castBallot } from "./votes.js";
 
 export const ON_OFFER_FOR = "on:offer:";
@@ -80,7 +80,8 @@ export const answersOffers = ({ capability, isTrigger = false }: Registration): 
 export function asTrigger(plain: Registration): Registration {
   const trigger = { ...plain, isTrigger: true };
   if (answersOffers(trigger)) {
-    trigger.handler = (task) => answerOffer(attemptOf(task), (input) => callHandler(plain, { ...task, input }));
+    trigger.handler = (task) =>
+      answerOffer(attemptOf(task), (input) => callHandler(plain, Object.assign(taskOf(attemptOf(task)), { input })));
   } else if (plain.capability === "on:vote") {
     trigger.handler = async (task) => {
       const option = await callHandler(plain, task);

@@ -4,7 +4,7 @@ import { partOf, type StoredFile } from "../client/file-values.js";
 import { type FileData, nameOf, Transfers, type UploadOptions } from "../client/transfers.js";
 import type { Part } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { step } from "./steps.js";
+import { libraryStep } from "./steps.js";
 
 export const transfersOf = (attempt: Attempt): Transfers => new Transfers(attempt.api, attempt.task.id);
 
@@ -23,5 +23,7 @@ export async function upload(
     return file;
   }
 
-  return (await step(attempt, { name: isShown ? "write a file" : "upload a file" }, store, [name])) as StoredFile;
+  return (await libraryStep(attempt, { name: isShown ? "write a file" : "upload a file" }, store, [
+    name,
+  ])) as StoredFile;
 }

@@ -1,7 +1,7 @@
 // A process that serves capabilities: its start, its signals and its orderly end.
 
 import { setTimeout as sleep } from "node:timers/promises";
-import { Api, type ConnectionOptions } from "../client/api.js";
+import { Api } from "../client/api.js";
 import { MusterError, Unauthorized } from "../client/errors.js";
 import { type Amount, warnOfUnknown } from "../client/options.js";
 import type { Schema } from "../client/schema.js";
@@ -23,22 +23,26 @@ import {
   type TypedHandler,
   withType,
 } from "./consumer.js";
-import { Interrupted } from "./errors.js";
+import type { Middleware } from "./middleware.js";
 import { Notifier } from "./notifier.js";
+import { type Settings, settingsOf, type WorkerOptions } from "./settings.js";
 import { Signer } from "./signing.js";
 import type { WorkerTask } from "./task.js";
 import { type CapabilityOptions, declareHandlers, withTerms } from "./terms.js";
 import { answersOffers, asTrigger, type OfferInput } from "./triggers.js";
+import { containUncaught } from "./uncaught.js";
+import { Unwinding } from "./unwinding.js";
 import type { VoteInput } from "./votes.js";
 import { Watchdog } from "./watchdog.js";
 
 /** The server's limit for one connection. */
 const SLOTS_MAX = 100;
+const STICKY_MS_MAX = 3_600_000;
 const RELEASE_MS = 3_000;
 const SIGNALS = ["SIGINT", "SIGTERM"] as const;
 /** `muster-agents check` sets this variable, so that no process which the checked program starts takes a task. */
 export const CHECKING = "MUSTER_CHECKING";
-const HANDLER_OPTIONS = ["slots", "version", "continues", "timeoutMs", ...SCHEMA_OPTIONS];
+const HANDLER_OPTIONS = ["slots", "version", "continues", "timeoutMs", "sticky", ...SCHEMA_OPTIONS];
 const CAPABILITY_OPTIONS = [...HANDLER_OPTIONS, "price", "floor", "handoffs"];
 
 /** Options without schemas. It keeps the compiler from choosing the untyped overload for a typed handler. */
@@ -48,38 +52,21 @@ type Arguments<Options> = [AnyHandler] | [Options & TaskSchemas, AnyHandler];
 /** A handler whose result is a decision. */
 type Deciding<Input, Decision> = (task: WorkerTask<Input>) => Decision | null | void | Promise<Decision | null | void>;
 
-/** The options of a `Worker`. */
-export interface WorkerOptions extends ConnectionOptions {
-  /** How long running tasks may take once the worker is stopped, before they are released. Default: 25 s. */
-  drainTimeoutMs?: number;
-  /** In the marketplace: the Ed25519 seed that signs offers, in base64 or hex. Default: `MUSTER_SIGNING_KEY`. */
-  signingKey?: string | undefined;
-}
-
-/** A branch that nobody awaits any more is interrupted too. That must not end the process, as all else does. */
-function onUnhandledRejection(reason: unknown): void {
-  const isInterruption =
-    reason instanceof Interrupted || (reason instanceof Error && reason.cause instanceof Interrupted);
-  if (!isInterruption && process.listenerCount("unhandledRejection") === 1) throw reason;
-}
-
-export function tolerateInterruptions(): void {
-  process.off("unhandledRejection", onUnhandledRejection).on("unhandledRejection", onUnhandledRejection);
-}
-
 function registrationOf(
   target: string | TaskType,
   options: HandlerOptions & TaskSchemas,
   handler: AnyHandler,
 ): Registration {
   const [capability, shared] = resolve(target);
-  const { slots = 10, version = 0, continues = [], timeoutMs = 1 } = options;
+  const { slots = 10, version = 0, continues = [], timeoutMs = 1, sticky = false } = options;
   if (typeof handler !== "function")
     throw new TypeError('give a capability and its handler, as in worker.task("support", handler)');
   if (!Number.isInteger(slots) || slots < 1) throw new RangeError("slots must be a positive integer");
   if (![version, ...continues].every((number) => Number.isInteger(number) && number >= 0))
     throw new RangeError("versions must be integers from 0");
   if (!(timeoutMs > 0)) throw new RangeError("timeoutMs must be positive");
+  if (typeof sticky !== "boolean" && !(sticky >= 0 && sticky <= STICKY_MS_MAX))
+    throw new RangeError("sticky must be a boolean, or a number of milliseconds up to an hour");
   const { input = shared?.input, output = shared?.output, inputSchema = shared?.inputSchema } = options;
   const type = taskType(capability, { input, output, inputSchema });
   return {
@@ -95,6 +82,7 @@ function registrationOf(
 export class Worker {
   readonly #options: WorkerOptions;
   readonly #registrations = new Map<string, Registration>();
+  readonly #middleware: Middleware[] = [];
   readonly #stopped = new Notifier();
   #stops = 0;
 
@@ -147,11 +135,20 @@ export class Worker {
     return this.add([asTrigger(registrationOf(`on:${type}`, options, handler))]);
   }
 
+  /** Wraps every run of a handler and every try of a step, but not replayed steps. The first middleware is outermost. */
+  middleware(middleware: Middleware): this {
+    if (typeof middleware !== "function")
+      throw new TypeError("a middleware must be a function, as in worker.middleware((call, next) => next())");
+    this.#middleware.push(middleware);
+    return this;
+  }
+
   /** @internal */
   add(registrations: Registration[]): this {
     const taken = registrations.find(({ capability }) => this.#registrations.has(capability));
     if (taken) throw new TypeError(`"${taken.capability}" has a handler already`);
-    for (const registration of registrations) this.#registrations.set(registration.capability, registration);
+    for (const registration of registrations)
+      this.#registrations.set(registration.capability, { ...registration, middleware: this.#middleware });
     return this;
   }
 
@@ -181,7 +178,10 @@ export class Worker {
     return this.#serve(() => {});
   }
 
-  /** Takes no more tasks, and releases those still running after `drainTimeoutMs` or a second call. */
+  /**
+   * Takes no more tasks, and hands each task over before its next step. Handlers that are still running after
+   * `drainTimeoutMs` or a second call are interrupted, and get five seconds to clean up.
+   */
   stop(): void {
     this.#stops += 1;
     this.#stopped.notify();
@@ -202,28 +202,38 @@ export class Worker {
     return new Consumer(...args);
   }
 
+  /** @internal */
+  protected settings(): Settings {
+    return settingsOf(this.#options);
+  }
+
   async #serve(say: (text: string) => void): Promise<void> {
     if (process.env[CHECKING]) throw new MusterError("No worker may run under `muster-agents check`.", "checking");
     const api = new Api(this.#options, "MUSTER_KEY");
     const signer = new Signer(api, this.#options.signingKey);
-    const agent = await Promise.race([this.#register(api, signer), this.#untilStop(1)]);
-    if (!agent) return;
-    tolerateInterruptions();
-    const watchdog = new Watchdog(api);
+    const { name, drainMs, probe } = this.settings();
+    const watchdog = await Watchdog.start(api, probe);
+    const unwinding = new Unwinding();
     const consumers: Consumer[] = [];
-    for (const registration of this.#registrations.values()) {
-      for (let left = registration.slots; left > 0; left -= SLOTS_MAX) {
-        consumers.push(
-          this.consumer(api, agent, { ...registration, slots: Math.min(left, SLOTS_MAX) }, watchdog, signer),
-        );
-      }
-    }
-    const ready = Promise.all(consumers.map(({ channel }) => channel.ready()));
-    void ready.then(() => say(`Serving ${[...this.#registrations.keys()].join(", ")} for ${api.url}`));
+    const onReadinessChange = (): void =>
+      watchdog.setReady(this.#stops === 0 && consumers.every(({ channel }) => channel.isReady));
     try {
-      await Promise.race([...consumers.map((consumer) => consumer.run()), this.#drainWhenStopped(consumers)]);
+      const agent = await Promise.race([this.#register(api, signer), this.#untilStop(1)]);
+      if (!agent) return;
+      watchdog.renewKey(api);
+      containUncaught();
+      const context = { api, agent, name, signer, watchdog, unwinding, onReadinessChange };
+      for (const registration of this.#registrations.values()) {
+        for (let left = registration.slots; left > 0; left -= SLOTS_MAX)
+          consumers.push(this.consumer(context, { ...registration, slots: Math.min(left, SLOTS_MAX) }));
+      }
+      const ready = Promise.all(consumers.map(({ channel }) => channel.ready()));
+      void ready.then(() => say(`Serving ${[...this.#registrations.keys()].join(", ")} for ${api.url}`));
+      void this.#untilStop(1).then(onReadinessChange);
+      await Promise.race([...consumers.map((consumer) => consumer.run()), this.#drainWhenStopped(consumers, drainMs)]);
     } finally {
-      for (const { channel } of consumers) channel.close();
+      for (const consumer of consumers) consumer.close();
+      await unwinding.changed.until(() => unwinding.isEmpty);
       await watchdog.close();
     }
   }
@@ -250,14 +260,10 @@ export class Worker {
     return this.#stopped.until(() => this.#stops >= number);
   }
 
-  async #drainWhenStopped(consumers: Consumer[]): Promise<void> {
+  async #drainWhenStopped(consumers: Consumer[], drainMs: number): Promise<void> {
     await this.#untilStop(1);
     const drained = Promise.all(consumers.map((consumer) => consumer.drain()));
-    await Promise.race([
-      drained,
-      this.#untilStop(2),
-      sleep(this.#options.drainTimeoutMs ?? 25_000, undefined, { ref: false }),
-    ]);
+    await Promise.race([drained, this.#untilStop(2), sleep(drainMs, undefined, { ref: false })]);
     for (const consumer of consumers) consumer.releaseAll();
     await Promise.race([drained, sleep(RELEASE_MS, undefined, { ref: false })]);
   }

@@ -1,0 +1,83 @@
+// Registers the tasks that the server submits when this task ends, and withdraws them.
+
+import { pathOf } from "../client/api.js";
+import { warnOfUnknown } from "../client/options.js";
+import { taskRequest } from "../client/submission.js";
+import { resolve, type TaskType } from "../client/task-type.js";
+import type { Fields, Json, TaskView } from "../client/values.js";
+import type { Attempt } from "./attempt.js";
+import { digest } from "./digests.js";
+import { checkedJson } from "./encoding.js";
+import { awaitedLater, Fatal, Interrupted, throwFatalIfPermanent } from "./errors.js";
+import { operationOf, runOnce, type StepOptions } from "./steps.js";
+
+/** The options of `task.defer`. */
+export interface DeferOptions {
+  /** With `unsuccessful`, the cleanup is skipped if the task completes. Default: `always`. */
+  when?: "always" | "unsuccessful" | undefined;
+}
+
+/** A cleanup that `task.defer` has registered. */
+export interface Cleanup {
+  id: string;
+  /** Keeps the cleanup from running. It is a step, so a replay does not repeat it. */
+  withdraw: () => Promise<void>;
+}
+
+/** How the task ended that deferred a cleanup. `output` and `error` are null if its content was deleted. */
+export interface TaskOutcome {
+  taskId: string;
+  status: "completed" | "failed" | "cancelled";
+  output: Json;
+  error: Json;
+}
+
+/** @internal */
+export function outcomeOf({ outcome }: TaskView): TaskOutcome | null {
+  if (!outcome) return null;
+  const { task_id, status, output = null, error = null } = outcome;
+  return { taskId: task_id, status, output, error };
+}
+
+/** Neither a spent budget nor a drain stops it, because the resource that it is about exists already. */
+async function cleanupStep<T>(attempt: Attempt, step: StepOptions, work: () => Promise<T>): Promise<T> {
+  const request = (): Promise<T> => work().catch(throwFatalIfPermanent);
+  return (await runOnce(attempt, operationOf(step, []), request, { isExemptFromBudget: true })) as T;
+}
+
+/** The step's key tells the server which of these requests a retry keeps. */
+async function post(attempt: Attempt, route: string, fields: Fields): Promise<{ id: string }> {
+  const body = { attempt: attempt.claim.attempt, step: attempt.scope().key, ...fields };
+  const path = `${pathOf("tasks", attempt.task.id)}/${route}`;
+  const answer = await attempt.endingIfLost(attempt.api.request<{ id: string }>("POST", path, body));
+  if (!answer) throw new Interrupted();
+  return answer;
+}
+
+/** @internal */
+export async function defer(
+  attempt: Attempt,
+  target: string | TaskType,
+  given: unknown,
+  options: DeferOptions,
+): Promise<Cleanup> {
+  // An ignored "unsuccessful" would undo the work of a task that has completed.
+  const when = typeof options === "object" ? (options.when ?? "always") : undefined;
+  if (when !== "always" && when !== "unsuccessful")
+    throw new Fatal('the options of task.defer() must be { when: "always" } or { when: "unsuccessful" }');
+  warnOfUnknown("a cleanup", options, ["when"]);
+  const [capability, type] = resolve(target);
+  const { input = null } = taskRequest(capability, checkedJson("a cleanup's input", given), {}, Boolean(type));
+  const step = { name: `defer ${capability}`, id: digest([input, when]) };
+  const id = await cleanupStep(
+    attempt,
+    step,
+    async () => (await post(attempt, "cleanups", { capability, input, when })).id,
+  );
+  const withdraw = async (): Promise<void> => {
+    await cleanupStep(attempt, { name: `withdraw ${capability}`, id }, () =>
+      post(attempt, "cleanups/withdraw", { id }).then(() => null),
+    );
+  };
+  return { id, withdraw: () => awaitedLater(withdraw()) };
+}

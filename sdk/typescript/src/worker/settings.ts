@@ -1,0 +1,64 @@
+// A worker's options, with their defaults from the environment.
+
+import { hostname } from "node:os";
+import type { ConnectionOptions } from "../client/api.js";
+import { InvalidRequest } from "../client/errors.js";
+import { setting } from "../client/settings.js";
+import { TIMER_MS_MAX } from "./rivals.js";
+
+const DRAIN_MS = 25_000;
+
+/** The options of a `Worker`. */
+export interface WorkerOptions extends ConnectionOptions {
+  /**
+   * How long running steps may take once the worker is stopped, before their tasks are released. Default: 25 s.
+   * `MUSTER_DRAIN_SECONDS` overrides it.
+   */
+  drainTimeoutMs?: number;
+  /** In the marketplace: the Ed25519 seed that signs offers, in base64 or hex. Default: `MUSTER_SIGNING_KEY`. */
+  signingKey?: string | undefined;
+  /** Identifies this process on its attempts and for `sticky`. Default: `MUSTER_WORKER_NAME`, or else `host:pid`. */
+  name?: string | undefined;
+  /**
+   * Serves `GET /ready` and `GET /live` on this port, even while the event loop is blocked. Default:
+   * `MUSTER_PROBE_PORT`. It listens on all interfaces, or on `MUSTER_PROBE_HOST`.
+   */
+  probePort?: number | undefined;
+}
+
+export interface ProbeAddress {
+  port: number;
+  host: string | undefined;
+}
+
+export interface Settings {
+  name: string;
+  drainMs: number;
+  probe: ProbeAddress | undefined;
+}
+
+const invalid = (message: string): Error => new InvalidRequest(message, "invalid_setting");
+
+export function nameOf(options: WorkerOptions): string {
+  const name = options.name || setting(["MUSTER_WORKER_NAME"]) || `${hostname().slice(0, 180)}:${process.pid}`;
+  if (/^\P{Cc}{1,200}$/u.test(name)) return name;
+  throw invalid("The worker's name (MUSTER_WORKER_NAME) must have at most 200 characters, and no control characters.");
+}
+
+function drainMsOf({ drainTimeoutMs }: WorkerOptions): number {
+  const seconds = setting(["MUSTER_DRAIN_SECONDS"]);
+  if (seconds && !(Number(seconds) >= 0)) throw invalid("MUSTER_DRAIN_SECONDS must be a number that is 0 or more.");
+  return Math.min(seconds ? Number(seconds) * 1_000 : (drainTimeoutMs ?? DRAIN_MS), TIMER_MS_MAX);
+}
+
+function probeOf({ probePort }: WorkerOptions): ProbeAddress | undefined {
+  const given = probePort ?? setting(["MUSTER_PROBE_PORT"]);
+  if (given === undefined) return undefined;
+  const port = Number(given);
+  if (Number.isInteger(port) && port >= 1 && port <= 65_535) return { port, host: setting(["MUSTER_PROBE_HOST"]) };
+  throw invalid("The probe's port (MUSTER_PROBE_PORT) must be an integer from 1 to 65535.");
+}
+
+export function settingsOf(options: WorkerOptions): Settings {
+  return { name: nameOf(options), drainMs: drainMsOf(options), probe: probeOf(options) };
+}

@@ -1,0 +1,56 @@
+// Keeps one handler's uncaught exception, unhandled rejection or call of `process.exit` from ending the whole worker.
+//
+// Node reports these in the async context that they came from, which identifies the handler. Errors from elsewhere in the
+// program have their usual effect.
+
+import { inspect } from "node:util";
+import { currentPlace, warn } from "./attempt.js";
+import { Interrupted } from "./errors.js";
+import { abortWith } from "./supervisor.js";
+
+let isContaining = false;
+
+const isInterruption = (error: unknown): boolean =>
+  error instanceof Interrupted || (error instanceof Error && error.cause instanceof Interrupted);
+
+/** Fails the attempt that the error came from. Returns false if it did not come from a worker's handler. */
+function contain(error: unknown): boolean {
+  const place = currentPlace.getStore();
+  if (!place?.attempt.transport.containsUncaught) return false;
+  if (isInterruption(error)) return true;
+  const { attempt, scope, generation } = place;
+  if (attempt.hasEnded || scope.isAborted || scope.generation !== generation)
+    warn(`task ${attempt.task.id}: work that the handler had left running threw ${inspect(error)}`);
+  else abortWith(attempt, error instanceof Error ? error : new Error(inspect(error)), "lost");
+  return true;
+}
+
+/** A program that listens for unhandled rejections itself decides what they mean. */
+function onUnhandledRejection(reason: unknown): void {
+  if (!isInterruption(reason) && process.listenerCount("unhandledRejection") === 1 && !contain(reason)) throw reason;
+}
+
+/** A branch that nobody awaits any more is interrupted too, and that must not end the process. */
+export function tolerateInterruptions(): void {
+  process.off("unhandledRejection", onUnhandledRejection).on("unhandledRejection", onUnhandledRejection);
+}
+
+export function containUncaught(): void {
+  tolerateInterruptions();
+  if (isContaining) return;
+  isContaining = true;
+  // A permanent listener would also keep the process alive after exceptions that are not a handler's.
+  process.on("uncaughtExceptionMonitor", (error) => {
+    if (contain(error)) process.once("uncaughtException", () => {});
+  });
+  // Argument parsers such as commander and yargs exit at a model's bad arguments.
+  const exit = process.exit.bind(process);
+  process.exit = (...args): never => {
+    const attempt = currentPlace.getStore()?.attempt;
+    // Node ends the process anyway if a listener for uncaught exceptions throws, so such a listener keeps its exit code.
+    const hasCrashed = attempt?.failure && attempt.stopReason === "lost";
+    if (attempt?.transport.containsUncaught && attempt.isRunningCode && !hasCrashed)
+      throw new Error(`the handler called process.exit(${args[0] ?? ""}); to end the worker, call worker.stop()`);
+    return exit(...args);
+  };
+}
