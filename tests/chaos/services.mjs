@@ -1,7 +1,7 @@
 // What stands around the nodes: PostgreSQL, Redis and HAProxy, each a real one of ours that no one else uses.
 
 import { execFile } from "node:child_process";
-import { randomBytes } from "node:crypto";
+import { createHash, createHmac, pbkdf2Sync, randomBytes } from "node:crypto";
 import {
   chownSync,
   existsSync,
@@ -76,6 +76,15 @@ function templatePassword() {
   return readlinkSync(link);
 }
 
+/** A SCRAM verifier with one iteration. The usual 4,096 slow down every connection, and a random password needs none. */
+function verifierOf(password) {
+  const salt = randomBytes(16);
+  const salted = pbkdf2Sync(password, salt, 1, 32, "sha256");
+  const key = (name) => createHmac("sha256", salted).update(name).digest();
+  const stored = createHash("sha256").update(key("Client Key")).digest("base64");
+  return `SCRAM-SHA-256$1:${salt.toString("base64")}$${stored}:${key("Server Key").toString("base64")}`;
+}
+
 /** Keeps owners and modes, which the server checks. */
 const copyFolder = (from, to) => run("cp", ["-a", from, to]);
 
@@ -103,7 +112,7 @@ export class Postgres {
     postgres.data = path.join(postgres.place, "data");
     mkdirSync(postgres.place, { mode: 0o700 });
     const passwordFile = path.join(postgres.place, "password");
-    writeFileSync(passwordFile, postgres.password);
+    writeFileSync(passwordFile, verifierOf(postgres.password));
     if (postgres.user) {
       const { stdout } = await run("id", ["-u", POSTGRES_USER]);
       for (const file of [postgres.place, passwordFile]) chownSync(file, Number(stdout), Number(stdout));

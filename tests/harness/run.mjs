@@ -15,6 +15,7 @@ import { postgresPlaces } from "../chaos/services.mjs";
 import { NODE_FLAGS } from "./javascript.mjs";
 import { binary } from "./server.mjs";
 import { sized } from "./size.mjs";
+import { createStoreTemplate } from "./store-template.mjs";
 
 const { values, positionals } = parseArgs({
   options: { serial: { type: "boolean" }, summary: { type: "string" } },
@@ -169,6 +170,11 @@ process.on("exit", () => {
 });
 
 if (positionals.length === 0) throw new Error("no files of tests were named");
+if (positionals.length > 1) {
+  const template = path.join(runFolder, "store-template");
+  await createStoreTemplate(template);
+  process.env.TEST_STORE_TEMPLATE = template;
+}
 const results = await runAll(positionals);
 // Once more at the end, where people look.
 for (const { name, output } of results.filter(({ ok }) => !ok)) {

@@ -2,7 +2,7 @@
 
 import { execFile, spawn } from "node:child_process";
 import { existsSync } from "node:fs";
-import { mkdtemp, rm } from "node:fs/promises";
+import { copyFile, mkdtemp, rm } from "node:fs/promises";
 import net from "node:net";
 import os from "node:os";
 import path from "node:path";
@@ -104,6 +104,8 @@ export class Server {
     const database = await freshDatabase();
     server.launch = { set, env: database ? { MUSTER_STORE_URL: database, ...env } : env, args };
     server.logs = "";
+    const template = server.ownsDir && !server.launch.env.MUSTER_STORE_URL && process.env.TEST_STORE_TEMPLATE;
+    if (template) await copyFile(template, path.join(server.dataDir, "muster.db"));
     await server.#spawn();
     return server;
   }

@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { readFile, symlink, writeFile } from "node:fs/promises";
+import os from "node:os";
 import path from "node:path";
 import { after, before } from "node:test";
 import { Client } from "muster-agents/client";
@@ -57,6 +58,8 @@ export class Program {
 
   constructor([command, ...args], cwd, env) {
     const python = { PYTHONPATH: inRepository("sdk/python/src"), PYTHONUNBUFFERED: "1" };
+    // Otherwise httpx spends a tenth of the program's start on public certificates. SSL_CERT_FILE takes precedence.
+    if (command === PYTHON) python.SSL_CERT_DIR = os.devNull;
     this.process = spawn(command, args, { cwd, env: { PATH: process.env.PATH, ...python, ...env } });
     this.process.stdout.setEncoding("utf8").on("data", (data) => (this.out += data));
     this.process.stderr.setEncoding("utf8").on("data", (data) => (this.err += data));
