@@ -30,6 +30,7 @@ STORED_MODULES = {
     "ModelUsage": "_model_usage",
     "ScheduledBy": "_schedules",
     "Step": "_steps",
+    "TaskOutcome": "_cleanups",
     "Winner": "_races",
 }
 

@@ -24,8 +24,8 @@ async function recordsAt(project, task, event) {
 }
 
 function expectedRecords({ records, hashed }, language, written) {
-  const valueOf = (_, name) =>
-    name === "idempotency_key" ? written[0].state.idempotency_key : digestOf(hashed[name][language]);
+  const generated = { idempotency_key: written[0]?.state.idempotency_key, first_result: written[0]?.result };
+  const valueOf = (_, name) => generated[name] ?? digestOf(hashed[name][language]);
   return JSON.parse(JSON.stringify(records).replace(/<(\w+)>/g, valueOf));
 }
 

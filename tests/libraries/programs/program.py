@@ -1,11 +1,14 @@
 """The Python library under the table of cases. script.mjs says what the instructions mean."""
 
 import asyncio
+import dataclasses
+import functools
 import json
 import logging
 import os
 import sys
 import time
+from collections.abc import Awaitable, Callable
 from datetime import datetime
 from pathlib import Path
 
@@ -23,7 +26,8 @@ class Error(Exception):
 
 
 def note(task, what):
-    print(json.dumps({"task": task.id, "note": what}))
+    # In one write, since threads take notes too.
+    sys.stdout.write(json.dumps({"task": task.id, "note": what}) + "\n")
 
 
 def in_seconds(options):
@@ -93,6 +97,64 @@ async def hire(task: "muster_agents.Task", op: str, terms: dict, script: list) -
         report(task, "returned", op, value={"id": deal.agreement_id, "amount": deal.amount})
         target, options = deal, {}
     return await task.call(target, {"options": script}, stream=terms["stream"], **options)
+
+
+def is_open(gate: str) -> bool:
+    return Path(f"gate-{gate}").exists()
+
+
+def work_until_stopped(task: "muster_agents.Task") -> None:
+    note(task, "began")
+    note(task, f"thread stopped {task.wait_for_stop()}")
+    raise Error("stopped")
+
+
+async def noting(label: str, call: "muster_agents.Call", next: Callable[[], Awaitable[object]]) -> object:
+    subject = f"{call.kind} {call.name}"
+    note(call.task, f"{label} enters {subject}")
+    try:
+        result = await next()
+    except Exception as error:
+        note(call.task, f"{label} caught {subject}: {error}")
+        raise
+    note(call.task, f"{label} leaves {subject}")
+    return result
+
+
+async def execute_long_running(task: "muster_agents.Task", instruction: list) -> object:
+    match instruction:
+        case "defer", script, *when:
+            await task.defer("script", {"options": script}, when=next(filter(None, when), "always"))
+        case "deferWhile", script, when, body:
+            cleanup = await task.defer("script", {"options": script}, when=when or "always")
+            await run(task, body)
+            await cleanup.withdraw()
+        case ["outcome"]:
+            return task.outcome and list(dataclasses.astuple(task.outcome))
+        case ["moved"]:
+            return task.moved
+        case "gate", name:
+            while not is_open(name):  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        case "blockUntil", name:
+            while not is_open(name):
+                time.sleep(0.02)  # noqa: ASYNC251
+        case "onStop", script:
+            try:
+                return await run(task, script)
+            finally:
+                note(task, f"stopped {task.stop_reason or 'none'}")
+        case "slowUnwind", script, name:
+            try:
+                return await run(task, script)
+            finally:
+                await run(task, [["note", "unwinding"], ["gate", name], ["note", "unwound"]])
+        case "threadStep", name:
+            await task.step(name, work_until_stopped, task)
+        case ["exit"]:
+            sys.exit(3)
+        case _:
+            raise Fatal(instruction)
 
 
 async def run(task, script=()):
@@ -304,7 +366,7 @@ async def execute(task, instruction):
         case ["trace"]:
             return trace.format_trace_id(trace.get_current_span().get_span_context().trace_id)
         case _:
-            raise Fatal(instruction)
+            return await execute_long_running(task, instruction)
 
 
 class Caller:
@@ -414,10 +476,19 @@ if isinstance(settings, list):
                 result["message"] = str(error)
         print(json.dumps({"result": result}))
 else:
-    worker = Worker(key=KEY, drain_timeout=settings["drainMs"] / 1000)
+    newer = {
+        own: settings[name]
+        for name, own in (("name", "name"), ("probePort", "probe_port"))
+        if name in settings
+    }
+    worker = Worker(key=KEY, drain_timeout=settings["drainMs"] / 1000, **newer)
+    for label in settings.get("middleware", ()):
+        worker.middleware(functools.partial(noting, label))
 
     options = {
-        name: settings[name] for name in ("slots", "version", "continues", "timeoutMs") if name in settings
+        name: settings[name]
+        for name in ("slots", "version", "continues", "timeoutMs", "sticky", "stickyMs")
+        if name in settings
     }
 
     @worker.task(settings["capability"], **in_seconds(options))

@@ -45,6 +45,42 @@ def test_each_operation_is_cut_short_once_and_the_others_run_once(muster):
     assert {"".join(names) for names in runs.values()} == {"ab", "aab", "abb"}
 
 
+def test_cleanups_have_run_once_in_reverse_order_when_a_run_returns(muster):
+    released = {}
+
+    def handler(task):
+        task.defer("release", "first")
+        task.defer("release", "withdrawn").withdraw()
+        task.defer("release", "last")
+        return 7
+
+    def release(task):
+        # A crash of the cleanup itself repeats its handler, but not its task.
+        released.setdefault(task.outcome.task_id, {})[task.id] = (task.text, task.outcome.output)
+
+    serve(muster, handler, children={"release": release})
+    assert muster.run("job").task.id in released
+    muster.run_with_crashes("job")
+    assert {tuple(tasks.values()) for tasks in released.values()} == {(("last", 7), ("first", 7))}
+
+
+def test_a_cleanup_may_sleep_while_another_waits_for_it(muster):
+    released = []
+
+    def handler(task):
+        task.defer("release", "first")
+        task.defer("release", "last")
+
+    def release(task):
+        task.sleep(DAY)
+        released.append(task.text)
+
+    serve(muster, handler, children={"release": release})
+    muster.run("job")
+    muster.skip(3 * DAY)
+    assert released == ["last", "first"]
+
+
 def test_a_crash_finds_what_a_handler_keeps_outside_its_steps(muster):
     counters = {}
 

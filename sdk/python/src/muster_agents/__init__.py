@@ -1,11 +1,13 @@
 """Workers and clients for Muster."""
 
+from ._attempt.stopping import StopReason
 from ._client.client import AsyncClient, AsyncConversation, AsyncTaskHandle
 from ._client.rules import Rule
 from ._client.selection import BulkResult, OpenQuestion, QuestionFilter, TaskFilter
 from ._client.sync_client import Client, Conversation, TaskHandle
 from ._messages.history import History
 from ._operations.calls import MapResult
+from ._operations.cleanups import Cleanup, SyncCleanup, TaskOutcome
 from ._operations.events import Event
 from ._operations.races import Winner
 from ._operations.steps import Step
@@ -54,7 +56,9 @@ from ._shared.parts import (
     WaitPart,
     WorkerPart,
 )
+from ._shared.processes import run_process
 from ._typed.task_type import TaskType
+from ._worker.middleware import Call
 from ._worker.sync_task import SyncTask
 from ._worker.task import Task
 from ._worker.worker import Worker
@@ -70,6 +74,8 @@ __all__ = [
     "AsyncTaskHandle",
     "Balance",
     "BulkResult",
+    "Call",
+    "Cleanup",
     "Client",
     "Conflict",
     "Conversation",
@@ -100,8 +106,10 @@ __all__ = [
     "ScheduledBy",
     "Step",
     "StepPart",
+    "StopReason",
     "StoredFile",
     "SubmitOptions",
+    "SyncCleanup",
     "SyncTask",
     "Task",
     "TaskFailed",
@@ -109,6 +117,7 @@ __all__ = [
     "TaskFilter",
     "TaskHandle",
     "TaskOptions",
+    "TaskOutcome",
     "TaskPart",
     "TaskType",
     "Team",
@@ -123,4 +132,5 @@ __all__ = [
     "Winner",
     "Worker",
     "WorkerPart",
+    "run_process",
 ]

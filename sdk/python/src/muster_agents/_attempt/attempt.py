@@ -5,29 +5,38 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
-from .._replay.frames import Action, Assignment, Claim, Frame, FrameFields
+from .._replay.frames import Action, Assignment, Claim, FrameFields
 from .._replay.inboxes import Inboxes
 from .._replay.language import language_error
 from .._replay.records import Record, RecordChanges, state_of
 from .._replay.replay import Replay
 from .._replay.scope import Operation, Scope, Wait
-from .._rest.api import Api, path_of
-from .._rest.negotiator import Negotiator
+from .._rest.api import path_of
 from .._shared.amounts import micros_of
 from .._shared.documents import TaskRequest, TaskView, UsageAnswer, UsageReport
 from .._shared.encoding import checked_name
-from .._shared.errors import Fatal, MusterError, ReplayDiverged
+from .._shared.errors import Fatal, MusterError, ReplayDiverged, failure_of_exit
 from .._shared.notifier import Notifier
 from .._shared.parts import Part, WorkerPart
-from .._shared.values import ms_of, now_ms
 from .anchoring import Anchoring, began_in_set_order
 from .children import Children
 from .outcomes import Outcomes
+from .stopping import CLAIM_ENDED, Stop, StopReason, reason_of
+from .transport import Transport, refusal_of, server_clock
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -36,7 +45,8 @@ T = TypeVar("T")
 
 log = logging.getLogger("muster_agents")
 
-_CLAIM_ENDED = ("claim_lost", "task_not_active")
+# Lets a cancellation reach the branches of a task group first, so that each is interrupted only once.
+_WAKE_AFTER_END_SECONDS = 0.005
 _OTHER_BRANCHES_SECONDS = 10
 # How long a step with unknown arguments waits for namesakes that would show that their order varies, and how often.
 _NAMESAKES_SECONDS = 1
@@ -45,19 +55,6 @@ _NAMESAKE_WAITS_MAX = 2
 _LONG_STEP_MS = 2_000
 # How long the claim's own check of the budgets covers the steps that begin before any operation has ended.
 _HAS_ROOM_SECONDS = 0.02
-# A task's `updated_at` may be a few milliseconds ahead of the server's own clock.
-_SKEW_MS_MIN = 20
-
-
-class Transport(Protocol):
-    api: Api
-    negotiator: Negotiator
-
-    async def send(self, action: Action, payload: Frame) -> None: ...
-
-    def needs_slot(self) -> bool: ...
-
-    def chunk_interval(self) -> float: ...
 
 
 class Place(NamedTuple):
@@ -94,7 +91,7 @@ class Attempt:
         self.conversation: str | None = claim.get("conversation")
         self.claim: Claim = {"task_id": self.task["id"], "attempt": self.number}
         self.has_earlier_output = claim["last_seq"] > 0
-        self.replay = Replay([], None, self.number, _server_clock(self.task))
+        self.replay = Replay([], None, self.number, server_clock(self.task))
         self.outcomes = Outcomes(self)
         self.children = Children(self)
         self.inboxes = Inboxes()
@@ -117,7 +114,11 @@ class Attempt:
         # For the supervisor, and for writers and listeners. Operations are woken one by one.
         self.changed = Notifier()
         self.sent_at = time.monotonic()
-        self.has_ended = False
+        self.stop = Stop(self.loop)
+        self.has_moved: bool = claim.get("moved", False)
+        self.middleware: Sequence[Callable[..., Awaitable[Any]]] = ()
+        # The steps whose functions are running, except those that a thread without a place has begun.
+        self.running_steps: set[Place] = set()
         # The handler has raised, so its other branches begin nothing new.
         self.is_failing = False
         # Why the task has to fail, whatever its handler makes of it.
@@ -132,7 +133,7 @@ class Attempt:
         self._written = Notifier()
         self._is_lost = False
         self._is_refused = False
-        self._anchoring = Anchoring(self.loop, self._wake_next_to_leave)
+        self.anchoring = Anchoring(self.loop, self._wake_next_to_leave)
         self._namesake_waits = 0
         self._wakers: dict[Scope, asyncio.Future[None]] = {}
         # The operations that wait for their commit to be stored, in that order, and those that may not commit yet.
@@ -141,6 +142,10 @@ class Attempt:
         # Those whose error waits for the steps of other branches.
         self._failing: set[Scope] = set()
         self._background: set[asyncio.Task[None]] = set()
+
+    @property
+    def has_ended(self) -> bool:
+        return self.stop.ended.is_set()
 
     @property
     def checks_budget(self) -> bool:
@@ -181,31 +186,36 @@ class Attempt:
         for task in self._background:
             task.cancel()
 
-    def end(self, *, is_lost: bool = False) -> None:
+    def end(self, reason: StopReason | None, *, is_lost: bool = False) -> None:
         """Cancels the handler. Unless the claim is lost, the task is released."""
-        self.has_ended = True
+        self.stop.announce(reason)
+        self.stop.interrupt()
         self._is_lost |= is_lost
-        self.wake(*self._wakers)
+        if self._wakers:
+            self.loop.call_later(_WAKE_AFTER_END_SECONDS, self.wake, *self._wakers)
         self.changed.notify()
 
     def park_for(self, ms: int) -> None:
         """Ends the handler in order to sleep. Its open operations do not wake the task."""
         self.sleep_ms = ms
-        self.end()
+        self.end("parked")
 
     def fail_with(self, error: Exception) -> None:
         self.fault = self.fault or error
-        self.end()
+        self.end("lost")
 
     def raise_if_ended(self, scope: Scope | None = None) -> None:
-        if self.has_ended or (scope and scope.is_aborted):
+        if self.has_ended:
+            raise self.stop.interruption()
+        if scope and scope.is_aborted:
             raise asyncio.CancelledError
 
     def scope(self) -> Scope:
         """The scope that the caller is in."""
         place = current_place.get()
         own = place if place and place.attempt is self else None
-        if self.has_ended or (own and own.generation != own.scope.generation):
+        self.raise_if_ended()
+        if own and own.generation != own.scope.generation:
             raise asyncio.CancelledError
         if node_output.get():
             raise Fatal(
@@ -215,11 +225,19 @@ class Attempt:
 
     async def run_in(self, scope: Scope, work: Callable[[], Awaitable[T]]) -> T:
         """Runs the handler, or one try of a step's function."""
-        self._anchoring.anchor()
-        token = current_place.set(Place(self, scope, scope.generation, asyncio.current_task()))
+        self.anchoring.anchor()
+        place = Place(self, scope, scope.generation, asyncio.current_task())
+        if scope.parent and current_place.get():
+            self.running_steps.add(place)
+        token = current_place.set(place)
+        self.stop.enter()
         try:
             return await work()
+        except SystemExit as error:
+            raise failure_of_exit(error) from error
         finally:
+            self.stop.leave()
+            self.running_steps.discard(place)
             # The garbage collector closes an abandoned coroutine in another context.
             with suppress(ValueError):
                 current_place.reset(token)
@@ -232,9 +250,9 @@ class Attempt:
         checked_name(operation.name)
         if self.is_failing and parent is replay.root:
             raise asyncio.CancelledError
-        is_anchored = self._anchoring.is_anchored and not began_in_set_order()
+        is_anchored = self.anchoring.is_anchored and not began_in_set_order()
         scope = replay.enter(parent, operation, is_anchored or (operation.is_effect and not _is_in_branch()))
-        self._anchoring.anchor()
+        self.anchoring.anchor()
         self.changed.notify()
         has_ended_before = True
         try:
@@ -349,12 +367,8 @@ class Attempt:
     def report_left_behind(self, scope: Scope) -> None:
         if names := [repr(record["name"] or record["key"]) for record in self.replay.leave_behind(scope)]:
             advice = "If a step was renamed, give it its former name, or it runs again."
-            log.warning(
-                "task %s: the replay did not reach the recorded %s. %s",
-                self.task["id"],
-                ", ".join(names[:10]),
-                advice,
-            )
+            message = "task %s: the replay did not reach the recorded %s. %s"
+            log.warning(message, self.task["id"], ", ".join(names[:10]), advice)
             self.replay.save()
 
     def report_progress(self) -> None:
@@ -387,9 +401,9 @@ class Attempt:
         try:
             yield
         except MusterError as error:
-            if error.code not in _CLAIM_ENDED:
+            if error.code not in CLAIM_ENDED:
                 raise
-            self.end(is_lost=True)
+            self.end(reason_of(error.details.get("status")), is_lost=True)
 
     def send_outbox(self) -> None:
         self._written.notify()
@@ -404,7 +418,7 @@ class Attempt:
                 await self.send(action, **fields)
             except MusterError as error:
                 self._is_refused = True
-                return self.fail_with(_refusal_of(error, outbox.records_in_flight))
+                return self.fail_with(refusal_of(error, outbox.records_in_flight))
             outbox.acknowledge()
             while self._committing and self._committing[0][0] <= outbox.stored_commits:
                 self.wake(self._committing.popleft()[1])
@@ -429,7 +443,7 @@ class Attempt:
         await self.until(scope, lambda: self.replay.outbox.stored_commits >= number)
 
     async def _recognise_later(self, scope: Scope, is_anchored: bool) -> None:
-        await self._anchoring.settled()
+        await self.anchoring.settled()
         among, is_in_branch = scope.among, not is_anchored and _is_in_branch()
         if among and is_in_branch and not among.is_decided and self._namesake_waits < _NAMESAKE_WAITS_MAX:
             self._namesake_waits += 1
@@ -464,7 +478,7 @@ class Attempt:
 
     def _let_others_go_on(self) -> None:
         """After an operation has ended or given up its order. The next to leave is woken once anchoring ends."""
-        self._anchoring.anchor()
+        self.anchoring.anchor()
         self._wake_blocked()
         # A relay may write once its call is the only open operation.
         if len(self.relaying) == 1:
@@ -483,17 +497,3 @@ class Attempt:
 
 def _is_in_branch() -> bool:
     return not ((place := current_place.get()) and place.owner is asyncio.current_task())
-
-
-def _server_clock(task: TaskView) -> Callable[[], int]:
-    """Timers are compared with the server's times. By a clock that is behind, a timely event would seem late."""
-    behind_ms = ms_of(task["updated_at"]) - now_ms() if "updated_at" in task else 0
-    return now_ms if behind_ms < _SKEW_MS_MIN else lambda: now_ms() + behind_ms
-
-
-def _refusal_of(error: MusterError, records: list[Record]) -> MusterError:
-    """Names the step whose record the server has refused."""
-    if not records or not (name := records[-1]["name"]):
-        return error
-    hint = " A result may have limits.step_result_bytes_max." if error.code == "payload_too_large" else ""
-    return MusterError(f"step {name!r} cannot be stored: {error}{hint}", error.code, {"step": name})

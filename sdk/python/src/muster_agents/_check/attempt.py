@@ -121,7 +121,7 @@ class CheckAttempt(Attempt):
             await self.until_stopped(deadline)
 
     def close(self) -> None:
-        self.end(is_lost=True)
+        self.end("parked", is_lost=True)
         if self._handling:
             self._handling.cancel()
         super().close()
@@ -181,6 +181,6 @@ class CheckAttempt(Attempt):
         try:
             await self.run_in(self.replay.root, handler)
             self.has_returned = True
-        except (Exception, asyncio.CancelledError, SystemExit) as error:
+        except (Exception, asyncio.CancelledError) as error:
             self.error = error
         self.changed.notify()

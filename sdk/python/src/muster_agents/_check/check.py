@@ -61,7 +61,7 @@ class Check:
                 return OK
             streamed = (await api.turn(id))["parts"]
             attempt = CheckAttempt(api, claim, self._added)
-            await attempt.start(lambda: call_handler(served.handler, attempt))
+            await attempt.start(lambda: call_handler(served, attempt))
             deadline = time.monotonic() + self._timeout_seconds
             await attempt.until_stopped(deadline)
         try:

@@ -13,6 +13,8 @@ class RuleLimits(TypedDict, total=False):
 
     running: int
     """How many tasks workers may have at once; 0 is a pause."""
+    open: int
+    """How many submitted tasks may be open at once. A further submission is rejected with `open_limit_reached`."""
     use: Amounts
     """How much of each meter may be used in a period of `every`. The meter "tasks" counts starts."""
 

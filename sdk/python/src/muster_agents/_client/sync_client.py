@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import functools
-import os
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Generic, overload
 
@@ -15,6 +11,7 @@ from .._rest.settings import KeyFunction
 from .._rest.transfers import Destination
 from .._rest.uploads import FileData
 from .._shared.file_values import FileLike, StoredFile
+from .._shared.loops import background_loop as _loop
 from .._shared.marketplace import (
     AgentChange,
     AgentFilter,
@@ -36,18 +33,6 @@ from .selection import BulkAction, BulkResult, OpenQuestion, QuestionFilter, Tas
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
-
-
-@functools.cache
-def _loop_of_process(pid: int) -> asyncio.AbstractEventLoop:
-    loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, name=f"muster-client-{pid}", daemon=True).start()
-    return loop
-
-
-def _loop() -> asyncio.AbstractEventLoop:
-    # A forked process has none of its parent's threads.
-    return _loop_of_process(os.getpid())
 
 
 class TaskHandle(Generic[Output]):

@@ -115,7 +115,7 @@ async def _check(attempt: Attempt, rivals: list[Contender]) -> None:
             await attempt.outcomes.refresh()
     except MusterError as error:
         log.warning("task %s: its records cannot be read: %s", attempt.task["id"], error)
-        attempt.end()
+        attempt.end("lost")
     except asyncio.CancelledError:
         for rival in asked:
             rival.checked_at = 0

@@ -18,6 +18,7 @@ from .._replay.scope import Operation, Scope, Wait
 from .._shared.class_paths import pin_class_paths
 from .._shared.errors import Fatal, Retry, RetryLater, TimedOut, describe, printable
 from .._shared.values import Duration, Object, copy_json, milliseconds, without_none
+from .handover import hold_if_draining
 from .meters import check_budget
 from .rivals import order_branch, order_step, order_timer
 from .started import continue_children_in
@@ -72,6 +73,8 @@ class StepRun:
     declared: Declared
     # Called before the outcome is recorded.
     on_settled: Callable[[Scope], None] = lambda _: None
+    # Whether a draining worker leaves it to another. The library's own steps are short, and always run.
+    waits_in_drain: bool = False
 
     async def run(self, operation: Operation, within: Scope | None = None) -> Any:
         attempt = self.attempt
@@ -115,6 +118,8 @@ class StepRun:
                 if scope.operation.kind == "step":
                     await check_budget(self.attempt, scope)
                     await order_step(self.attempt, scope)
+                if self.waits_in_drain:
+                    await hold_if_draining(self.attempt, scope)
                 try:
                     value = await self._try_once(scope)
                     self.attempt.replay.check_output(scope)

@@ -30,6 +30,7 @@ class Assignment(TypedDict):
     last_seq: int
     conversation: NotRequired[str | None]
     check_budget: NotRequired[bool]
+    moved: NotRequired[bool]
     has_room: NotRequired[bool]
     records: NotRequired[RecordPage | None]
     checkpoint: NotRequired[_Checkpoint | None]

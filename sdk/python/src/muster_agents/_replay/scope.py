@@ -23,6 +23,8 @@ class Wait:
     is_backoff: bool = False
     # The stream has output of a failed try, which only a new attempt can take back.
     needs_new_attempt: bool = False
+    # The worker is draining, and leaves this step to another.
+    needs_new_worker: bool = False
 
 
 @dataclass(frozen=True)

@@ -127,7 +127,7 @@ class Api:
                 async with self._pool()[0].stream("GET", path, params=params, headers=headers) as response:
                     if response.status_code not in (200, 206):
                         await response.aread()
-                        raise self._refusal(response)
+                        raise self.refusal(response)
                     # A proxy may ignore the range.
                     place = given if response.status_code == 206 else 0
                     async for piece in response.aiter_bytes():
@@ -175,7 +175,7 @@ class Api:
                 async with self._pool()[0].stream("GET", path, headers=headers) as response:
                     if "text/event-stream" not in response.headers.get("content-type", ""):
                         await response.aread()
-                        raise self._refusal(response)
+                        raise self.refusal(response)
                     self._patience = OUTAGE_SECONDS
                     async with aclosing(_read_events(response)) as events:
                         async for event in events:
@@ -209,7 +209,7 @@ class Api:
                     )
                 envelope = _json_object(response)
                 if not response.is_success or envelope.keys().isdisjoint(_ANSWER_FIELDS):
-                    raise self._refusal(response)
+                    raise self.refusal(response)
                 self._patience = OUTAGE_SECONDS
                 return envelope
             except (httpx.RequestError, Unauthorized, Unavailable) as error:
@@ -237,7 +237,7 @@ class Api:
         message = f"Muster does not answer at {self.url}{route} ({why}): {advice}, or correct MUSTER_URL."
         return Unavailable(message, "unreachable")
 
-    def _refusal(self, response: httpx.Response) -> MusterError:
+    def refusal(self, response: httpx.Response) -> MusterError:
         status = response.status_code
         match _json_object(response):
             case {"errors": [{"message": str(message), "details": {"reason": str(code)}} as first, *_]}:

@@ -6,6 +6,8 @@ import json
 import logging
 import math
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from socket import SHUT_RDWR
 from typing import Literal, TypedDict
 
 from websockets.asyncio.client import ClientConnection, connect
@@ -57,6 +59,15 @@ class Channel:
         self._refs = itertools.count(1)
         self._replies: dict[str, asyncio.Future[_Reply]] = {}
         self._socket: ClientConnection | None = None
+        self._cut_socket: ClientConnection | None = None
+
+    def cut(self) -> None:
+        """Disconnects from another thread while the event loop is blocked. The channel reconnects once it runs."""
+        if socket := self._socket:
+            self._cut_socket = socket
+            # The transport has no socket if it is already closed. uvloop allows `shutdown` only on a duplicate.
+            with suppress(OSError, AttributeError), socket.transport.get_extra_info("socket").dup() as raw:
+                raw.shutdown(SHUT_RDWR)
 
     async def run(
         self, on_join: Callable[[], Awaitable[None]] | None, on_event: Callable[[str, Object], None]
@@ -73,7 +84,7 @@ class Channel:
                     if on_join:
                         await on_join()
                     failures, has_joined, was_refused, logged = 0, True, False, ""
-                    if not reader.done():
+                    if not reader.done() and self._socket is not self._cut_socket:
                         self.is_ready.set()
                     await reader
                 log.warning("the connection to Muster was lost; reconnecting")
@@ -119,6 +130,8 @@ class Channel:
         try:
             async for frame in socket:
                 _, ref, _, event, payload = json.loads(frame)
+                if socket is self._cut_socket:
+                    self.is_ready.clear()
                 if event in ("phx_error", "phx_close"):
                     break
                 if event != "phx_reply":

@@ -45,7 +45,7 @@ def _take_timing(given: Object) -> Object:
         if at.utcoffset() is None and timing["time_zone"] is None:
             raise _invalid("at is a naive datetime: give it a tzinfo, or give the schedule a time_zone")
         timing["at"] = at.isoformat()
-    for name in ("every", "after", "late", "spread"):
+    for name in ("every", "after", "latest", "late", "spread"):
         duration, ms = given.pop(name, None), given.pop(f"{name}_ms", None)
         if duration is not None and ms is not None:
             raise _invalid(f"{name}_ms is {name} in milliseconds: give only one of them")

@@ -31,13 +31,13 @@ def read_env_file(path: Path) -> dict[str, str]:
     return dict(_ASSIGNMENT.findall(content.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")))
 
 
-def _setting(*names: str) -> str:
+def setting(*names: str) -> str:
     saved = read_env_file(Path(".env"))
     return next(filter(None, (os.environ.get(name) or saved.get(name) for name in names)), "")
 
 
 def find_url(given: str | None) -> str:
-    url = (given or _setting("MUSTER_URL") or "http://127.0.0.1:4000").strip(_BLANKS_AND_QUOTES)
+    url = (given or setting("MUSTER_URL") or "http://127.0.0.1:4000").strip(_BLANKS_AND_QUOTES)
     if "://" not in url:
         url = f"{'http' if _LOOPBACK.match(url) else 'https'}://{url}"
     try:
@@ -50,7 +50,7 @@ def find_url(given: str | None) -> str:
 
 
 def find_signing_key(given: str | None) -> str:
-    if seed := given or _setting("MUSTER_SIGNING_KEY"):
+    if seed := given or setting("MUSTER_SIGNING_KEY"):
         return seed.strip(_BLANKS_AND_QUOTES)
     advice = "set MUSTER_SIGNING_KEY to this agent's signing key, which `muster init` and `muster dev` create"
     raise MusterError(f"Negotiations are signed: {advice}.", "no_signing_key")
@@ -73,7 +73,7 @@ class Key:
         self.advice = ""
         if self.function is None:
             missing = f"Set {names[0]} to an agent's key, or run `muster dev` in this folder to get one."
-            self.latest = _as_key(given or _setting(*names), missing)
+            self.latest = _as_key(given or setting(*names), missing)
             is_token = "." in self.latest
             self.advice = "" if is_token else f": set {names[0]} to the key of one of its agents"
 

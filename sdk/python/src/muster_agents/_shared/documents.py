@@ -62,6 +62,7 @@ class TaskView(TaskSummary, total=False):
     escrow: str
     agreement_id: str
     trigger: _Trigger
+    outcome: Object
     input: Any
     metadata: Any
     claims: Object | None

@@ -102,6 +102,11 @@ class TypeMismatch(TaskFailed, Fatal):
     """An input or output does not fit its declared type. `details` has the `field`."""
 
 
+def failure_of_exit(error: SystemExit) -> RuntimeError:
+    """Returns an ordinary exception in place of one that would end the event loop, and all other tasks with it."""
+    return RuntimeError(f"the code raised SystemExit({printable(error)}), as sys.exit() does")
+
+
 def make_fatal(error: Exception) -> None:
     """Lets a framework's error fail the task without another try. A handler can still catch it by its own class."""
     own = type(error)

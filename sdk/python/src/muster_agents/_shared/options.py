@@ -110,6 +110,8 @@ class ScheduleOptions(_Common, total=False):
     """One time. A naive datetime needs a `time_zone`."""
     after: Duration | None
     """One time, so long from now. Each further declaration moves it."""
+    latest: Duration | None
+    """With `after`: further declarations postpone the run until at most this long after the first one."""
     time_zone: str | None
     """Such as "Europe/Berlin". Default: UTC."""
     timezone: str | None
@@ -121,8 +123,9 @@ class ScheduleOptions(_Common, total=False):
     spread: Duration | None
     """Delays each run by a part of this time that is fixed for the name."""
     every_ms: int | None
-    """`every` in milliseconds. `after_ms`, `late_ms` and `spread_ms` are alike."""
+    """`every` in milliseconds. `after_ms`, `latest_ms`, `late_ms` and `spread_ms` are alike."""
     after_ms: int | None
+    latest_ms: int | None
     late_ms: int | None
     spread_ms: int | None
 

@@ -21,9 +21,10 @@ def run_into(result: futures.Future[T], function: Callable[[], T]) -> None:
             result.set_exception(error)
 
 
-async def in_thread(function: Callable[[], T]) -> T:
+async def in_thread(function: Callable[[], T], on_exit: Callable[[], None] = lambda: None) -> T:
     """Not `to_thread`, whose pool is smaller than a worker's slots and keeps the process from ending."""
     result: futures.Future[T] = futures.Future()
+    result.add_done_callback(lambda _: on_exit())
     threading.Thread(
         target=contextvars.copy_context().run, args=(run_into, result, function), daemon=True
     ).start()

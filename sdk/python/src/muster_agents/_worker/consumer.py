@@ -4,18 +4,21 @@ import asyncio
 import itertools
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import cast
 
 from .._attempt.attempt import Attempt, log
+from .._attempt.stopping import UNWIND_SECONDS, StopReason, reason_of
 from .._replay.frames import Action, Assignment, Frame
 from .._rest.api import Api, path_of
 from .._rest.channel import Channel
 from .._rest.negotiator import Negotiator
 from .._shared.documents import Child
 from .._shared.errors import MusterError, Unavailable
-from .._shared.values import Object, encode
+from .._shared.values import Object, encode, without_none
 from .handler import Registration, call_handler
 from .supervisor import supervise
+from .unwinding import Unwinding
 
 # The server's limit for one connection.
 SLOTS_MAX = 100
@@ -26,27 +29,36 @@ _DISCONNECTS_MAX = 2
 _UPGRADE_POLL_SECONDS = 2
 # Well within the shortest `quiet_ms` that a task may have.
 RENEW_SECONDS = 3
+# How long a draining worker without tasks waits for the server to confirm that.
+_FAREWELL_SECONDS = 1
+
+
+@dataclass(frozen=True)
+class WorkerContext:
+    """What all consumers of a worker share."""
+
+    api: Api
+    negotiator: Negotiator
+    agent_id: str
+    name: str
+    chunk_interval: Callable[[], float]
+    unwinding: Unwinding
 
 
 class Consumer:
-    def __init__(
-        self,
-        api: Api,
-        negotiator: Negotiator,
-        agent_id: str,
-        registration: Registration,
-        slots: int,
-        chunk_interval: Callable[[], float],
-    ) -> None:
-        self.api = api
-        self.negotiator = negotiator
-        self.chunk_interval = chunk_interval
-        self.channel = Channel(api, "/socket/agent", f"agent:{agent_id}", {})
+    def __init__(self, worker: WorkerContext, registration: Registration, slots: int) -> None:
+        self.api = worker.api
+        self.negotiator = worker.negotiator
+        self.chunk_interval = worker.chunk_interval
+        self.channel = Channel(worker.api, "/socket/agent", f"agent:{worker.agent_id}", {})
         self.attempts: dict[Attempt, asyncio.Task[None]] = {}
         # The newest attempt at each task.
         self._by_task: dict[str, Attempt] = {}
-        self._registration = registration
+        self.registration = registration
+        self._worker = worker
         self._slots = slots
+        # The attempts that have a slot. An interrupted one keeps it until its handler has unwound.
+        self._admitted: set[Attempt] = set()
         self._has_records = False
 
     async def run(self) -> None:
@@ -60,14 +72,32 @@ class Consumer:
     async def drain(self) -> None:
         """Takes no more tasks, and returns when it holds none."""
         self._slots = 0
+        for attempt in self.attempts:
+            attempt.stop.is_draining = True
+        self._worker.unwinding.changed.notify()
         if not self.attempts and not self.channel.is_ready.is_set():
             return
-        await self.channel.push("work.ready", encode({"slots": 0}))
+        leaving = asyncio.create_task(self._leave())
+        try:
+            while not leaving.done():
+                await self._until_idle()
+                await asyncio.wait([leaving], timeout=_FAREWELL_SECONDS)
+                if not self.attempts:
+                    return
+        finally:
+            leaving.cancel()
+
+    async def _leave(self) -> None:
+        ready = {"slots": 0, "name": self._worker.name}
+        await self.channel.push("work.ready", encode(ready))
         # An assignment may have been on its way.
         await asyncio.sleep(0.2)
+        await self._until_idle()
+        await self.channel.push("work.ready", encode({**ready, "holding": []}))
+
+    async def _until_idle(self) -> None:
         while self.attempts:
             await asyncio.wait(self.attempts.values())
-        await self.channel.push("work.ready", encode({"slots": 0, "holding": []}))
 
     def needs_slot(self) -> bool:
         return len(self.attempts) >= self._slots
@@ -81,20 +111,21 @@ class Consumer:
 
     async def _on_join(self) -> None:
         await self._await_upgrade()
-        held, registration = list(self.attempts), self._registration
+        held, registration = list(self.attempts), self.registration
         ready = {
             "slots": self._slots,
             "capabilities": [registration.capability],
             "records": {"version": registration.version, "continues": registration.continues},
             "holding": [attempt.claim for attempt in held],
+            **without_none(name=self._worker.name, sticky_ms=registration.sticky_ms if self._slots else None),
         }
-        lost = (await self.channel.push_once("work.ready", encode(ready)))["lost"]
+        reply = await self.channel.push_once("work.ready", encode(ready))
         for attempt in held:
             attempt.outcomes.note_messages()
             attempt.outcomes.refresh_soon()
             attempt.wake(*attempt.inboxes.note_news())
-            if attempt.task["id"] in lost:
-                attempt.end(is_lost=True)
+            if (id := attempt.task["id"]) in reply["lost"]:
+                self._revoke(id, attempt.number, reason_of(reply.get("reasons", {}).get(id)))
 
     async def _await_upgrade(self) -> None:
         """An older node would drop the records without a word, so the worker asks before it takes any task."""
@@ -116,11 +147,11 @@ class Consumer:
     def _on_event(self, event: str, payload: Object) -> None:
         match event, payload:
             case "task.assigned", {"task": {"id": task_id}, "attempt": number}:
-                self._revoke(task_id, number - 1)
+                self._revoke(task_id, number - 1, "lost")
                 attempt = self._by_task[task_id] = Attempt(self, cast(Assignment, payload))
                 self.attempts[attempt] = asyncio.create_task(self._run_attempt(attempt))
             case "task.revoked", {"task_id": task_id, "attempt": number}:
-                self._revoke(task_id, number)
+                self._revoke(task_id, number, reason_of(payload.get("reason")))
             case "task.answered", {"task_id": task_id, "question": question} if task_id in self._by_task:
                 outcomes = self._by_task[task_id].outcomes
                 outcomes.answered(question, payload.get("answer"), payload.get("answered_at"))
@@ -134,21 +165,44 @@ class Consumer:
             case "new_message", {"payload": {"task_id": str(task_id)}} if task_id in self._by_task:
                 self._by_task[task_id].outcomes.note_messages()
 
-    def _revoke(self, task_id: str, number: int) -> None:
-        if task_id in self._by_task and self._by_task[task_id].number <= number:
-            self.attempts.pop(self._by_task.pop(task_id)).cancel()
+    def _revoke(self, task_id: str, number: int, reason: StopReason) -> None:
+        if (attempt := self._by_task.get(task_id)) and attempt.number <= number:
+            attempt.end(reason, is_lost=True)
+            self.attempts[attempt].cancel()
+            self._forget(attempt)
+
+    def _forget(self, attempt: Attempt) -> None:
+        if self.attempts.pop(attempt, None):
+            del self._by_task[attempt.task["id"]]
+            self._worker.unwinding.follow(attempt, lambda: self._admitted.discard(attempt))
 
     async def _run_attempt(self, attempt: Attempt) -> None:
+        served = self.registration
         try:
-            if self._slots == 0:
-                attempt.end()
-            handler, timeout_ms = self._registration.handler, self._registration.timeout_ms
-            await supervise(attempt, lambda: call_handler(handler, attempt), timeout_ms)
+            await self._admit(attempt)
+            await supervise(attempt, lambda: call_handler(served, attempt), served.timeout_ms)
         except MusterError as error:
             log.error("task %s could not be ended: %s", attempt.task["id"], error)
         finally:
-            if self.attempts.pop(attempt, None):
-                del self._by_task[attempt.task["id"]]
+            self._forget(attempt)
+
+    async def _admit(self, attempt: Attempt) -> None:
+        """The server fills a slot as soon as a claim has ended, although its handler may still be unwinding."""
+        unwinding = self._worker.unwinding
+
+        def may_start() -> bool:
+            # The next assignment can overtake the reply to a completion, or the revocation of a claim.
+            has_slot = len(self._admitted) < self._slots or self._slots > sum(
+                not other.has_ended or other.stop.was_interrupted for other in self._admitted
+            )
+            return self._slots == 0 or (has_slot and not unwinding.precedes(attempt))
+
+        # An assignment that was read after a disconnect may be stale, which the next join tells.
+        await self.channel.is_ready.wait()
+        await unwinding.changed.until(may_start, UNWIND_SECONDS)
+        self._admitted.add(attempt)
+        if self._slots == 0:
+            attempt.end("shutdown")
 
     async def _renew_silent_claims(self) -> None:
         while True:

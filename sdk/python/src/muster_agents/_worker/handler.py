@@ -1,16 +1,16 @@
 """Calls a handler of any form: asynchronous or plain, returning or yielding."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import aclosing, closing
 from dataclasses import dataclass
 from typing import Any
 
 from .._attempt.attempt import Attempt
-from .._shared.threads import in_thread
 from .._shared.tracing import handler_span
 from .._shared.values import Object
 from .._typed.task_type import TaskType, decode_input, encode_output
+from .middleware import Call, Middleware, through_middleware
 from .sync_task import SyncTask
 from .task import Task
 
@@ -33,6 +33,9 @@ class Registration:
     terms: Object | None = None
     # Whether it handles messages, votes or offers. Its `capability` then begins with "on:".
     is_trigger: bool = False
+    sticky_ms: int | None = None
+    # The worker's own list, so middleware may be added after the handler.
+    middleware: Sequence[Middleware] = ()
 
     @property
     def answers_offers(self) -> bool:
@@ -59,9 +62,13 @@ def with_type(handler: Handler, task_type: TaskType) -> Handler:
     return run if _is_async(handler) else run_in_thread
 
 
-async def call_handler(handler: Handler, attempt: Attempt) -> Any:
+async def call_handler(served: Registration, attempt: Attempt) -> Any:
+    attempt.middleware = served.middleware
     with handler_span(attempt.task):
-        return await run_handler(handler, attempt)
+        if not served.middleware:
+            return await run_handler(served.handler, attempt)
+        call = Call("handler", served.capability, Task(attempt))
+        return await through_middleware(call, lambda: run_handler(served.handler, attempt))
 
 
 async def run_handler(handler: Handler, attempt: Attempt) -> Any:
@@ -69,7 +76,7 @@ async def run_handler(handler: Handler, attempt: Attempt) -> Any:
     if _is_async(handler):
         return await _finish(handler(Task(attempt)), Task(attempt))
     task = SyncTask(attempt)
-    return await in_thread(lambda: _finish_in_thread(handler(task), task))
+    return await attempt.stop.in_thread(lambda: _finish_in_thread(handler(task), task))
 
 
 def _is_async(handler: Handler) -> bool:

@@ -2,10 +2,12 @@
 
 import asyncio
 import math
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from .._attempt.attempt import Attempt, log
+from .._operations.handover import has_running_step, is_handing_over
 from .._operations.meters import check_budget
 from .._operations.states import send_states
 from .._operations.waits import make_time
@@ -38,21 +40,24 @@ async def supervise(
         await attempt.load()
     except MusterError as error:
         log.warning("task %s: its records cannot be read: %s", attempt.task["id"], error)
-        attempt.end()
+        attempt.end("lost")
     attempt.spawn(attempt.send_chunks())
-    running = asyncio.create_task(_call(attempt, handler))
+    running = attempt.stop.handler = asyncio.create_task(_call(attempt, handler))
     running.add_done_callback(lambda _: attempt.changed.notify())
     timeouts: list[TimedOut] = []
     timer = timeout_ms and attempt.loop.call_later(
         timeout_ms / 1000, _time_out, attempt, timeout_ms, timeouts
     )
+    if timeout_ms:
+        attempt.stop.timeout_at = time.monotonic() + timeout_ms / 1000
     try:
         waits = await _await_outcome(attempt, running)
+        if any(wait.needs_new_worker for wait in waits):
+            attempt.end("shutdown")
         was_stopped = attempt.has_ended
         # Ending the attempt ends its listeners and its waits.
         listens, is_blocking = bool(attempt.replay.listening), attempt.children.are_blocked
-        attempt.end()
-        running.cancel()
+        attempt.end("parked" if waits else None)
         if timeouts:
             await _fail(attempt, timeouts[0])
         elif attempt.sleep_ms:
@@ -77,12 +82,11 @@ async def supervise(
         attempt.close()
         if timer:
             timer.cancel()
-        if not attempt.has_ended:
-            attempt.end()
-            running.cancel()
+        attempt.end("shutdown")
 
 
 async def _call(attempt: Attempt, handler: Callable[[], Awaitable[Any]]) -> Any:
+    attempt.stop.has_started = True
     attempt.raise_if_ended()
     try:
         # A replay may have nothing new to pay for.
@@ -103,14 +107,18 @@ async def _call(attempt: Attempt, handler: Callable[[], Awaitable[Any]]) -> Any:
     return output
 
 
+def timeout_error(ms: int) -> TimedOut:
+    return TimedOut(f"the handler took longer than {ms / 1000:g} seconds")
+
+
 def _time_out(attempt: Attempt, ms: int, timeouts: list[TimedOut]) -> None:
     if attempt.has_ended:
         return
-    timeouts.append(error := TimedOut(f"the handler took longer than {ms / 1000:g} seconds"))
+    timeouts.append(error := timeout_error(ms))
     for scope in attempt.replay.working:
         if scope.operation.kind == "step" and scope.key and scope.order is None:
             attempt.replay.note_failure(scope, error, {"error": describe(error)})
-    attempt.end()
+    attempt.end("timed_out")
 
 
 async def _await_outcome(attempt: Attempt, running: asyncio.Task[Any]) -> list[Wait]:
@@ -119,7 +127,7 @@ async def _await_outcome(attempt: Attempt, running: asyncio.Task[Any]) -> list[W
     # Steps of other branches may commit first, or the next try would repeat them.
     while not attempt.has_ended and (not running.done() or replay.working):
         is_idle = replay.is_waiting or (
-            not running.done() and (_awaits_backoff(attempt) or _listens_beside_blocked_child(attempt))
+            not running.done() and (_awaits_backoff(attempt) or _listens_beside_blocked_work(attempt))
         )
         if not is_idle or attempt.children.is_sending or attempt.outcomes.message_readers:
             await attempt.changed.wait()
@@ -133,10 +141,10 @@ def _awaits_backoff(attempt: Attempt) -> bool:
     return bool(working) and all(scope.contender and scope.contender.awaits_backoff for scope in working)
 
 
-def _listens_beside_blocked_child(attempt: Attempt) -> bool:
+def _listens_beside_blocked_work(attempt: Attempt) -> bool:
     """A step does not count: its function may be working beside its listener, and parking would repeat that work."""
     replay = attempt.replay
-    return attempt.children.are_blocked and all(
+    return (attempt.children.are_blocked or is_handing_over(attempt)) and all(
         scope.operation.kind != "step" and scope in replay.listening for scope in replay.working
     )
 
@@ -160,6 +168,8 @@ async def _changes_while_held(attempt: Attempt) -> bool:
     def polls() -> bool:
         return any(ms <= _HOLD_MS for ms in _timers_ms(attempt, attempt.replay.waits))
 
+    if is_handing_over(attempt) and not has_running_step(attempt):
+        return False
     # The sleeps of a poll may be shorter than any hold.
     if attempt.children.are_blocked and polls():
         return False

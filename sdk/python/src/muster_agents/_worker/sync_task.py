@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
+import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from queue import SimpleQueue
@@ -14,12 +15,14 @@ from typing import TYPE_CHECKING, Any, overload
 from .._attempt.attempt import Attempt
 from .._messages.history import History
 from .._operations.calls import MapResult
+from .._operations.cleanups import CleanupCondition, SyncCleanup
 from .._operations.events import Event, receive
 from .._operations.races import Winner
 from .._operations.steps import Step
 from .._rest.attachments import HistoryFiles
 from .._rest.transfers import Destination
 from .._rest.uploads import FileData
+from .._shared.errors import Fatal
 from .._shared.file_values import FileLike, StoredFile, TaskFile
 from .._shared.marketplace import AgentFilter, AgentTarget, Deal, DiscoveredAgent, Target
 from .._shared.options import Amount, ScheduleOptions, TaskOptions, TurnOptions
@@ -27,7 +30,8 @@ from .._shared.parts import UntypedPart, WorkerPart
 from .._shared.threads import block_on, iterate_on, result_of, run_into
 from .._shared.values import Duration, Object
 from .._typed.task_type import Input, Output, Typed
-from .task import MAP_LIMIT, P, Respondent, T, Task, TaskFields, run_step
+from .task import MAP_LIMIT, P, Respondent, T, Task, run_step
+from .task_fields import TaskFields
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -43,7 +47,14 @@ class SyncTask(TaskFields):
         """:meta private:"""
         super().__init__(attempt)
         self._task = Task(attempt)
-        self._loop = attempt.loop
+        self._pid = os.getpid()
+
+    @property
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        if os.getpid() != self._pid:
+            # Nothing runs the loop in a forked process, so the call would wait forever.
+            raise Fatal("a child process cannot use the task: send its results to the handler instead")
+        return self._attempt.loop
 
     def write(self, text: str) -> None:
         block_on(self._loop, self._task.write(text))
@@ -203,6 +214,11 @@ class SyncTask(TaskFields):
         **options: Unpack[TaskOptions],
     ) -> str:
         return block_on(self._loop, self._task.start(target, input, id=id, **options))
+
+    def defer(
+        self, target: str | Typed, input: Any = None, *, when: CleanupCondition = "always"
+    ) -> SyncCleanup:
+        return SyncCleanup(block_on(self._loop, self._task.defer(target, input, when=when)))
 
     def post(
         self,

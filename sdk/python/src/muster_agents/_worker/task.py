@@ -14,6 +14,7 @@ from .._operations import (
     background,
     calls,
     charges,
+    cleanups,
     events,
     messaging,
     meters,
@@ -26,26 +27,28 @@ from .._operations import (
 )
 from .._operations.annotations import declared_by
 from .._operations.calls import MapResult
+from .._operations.cleanups import Cleanup, CleanupCondition
 from .._operations.events import Event
 from .._operations.races import Winner
 from .._operations.steps import Step, StepRun, idempotency_key
 from .._operations.task_files import read_turns, transfers_of, upload
+from .._operations.writes import write_from_any_thread
 from .._replay.digests import digest_of_arguments
 from .._replay.namesakes import PARTIAL
 from .._rest.attachments import Attachments, HistoryFiles
-from .._rest.schedules import ScheduledBy, time_of
 from .._rest.transfers import Destination
 from .._rest.uploads import FileData
 from .._shared.documents import Question
 from .._shared.encoding import checked_depth, checked_json, checked_str
 from .._shared.errors import Fatal
-from .._shared.file_values import FileLike, StoredFile, TaskFile, files_of
+from .._shared.file_values import FileLike, StoredFile, TaskFile
 from .._shared.marketplace import AgentFilter, AgentTarget, Deal, DiscoveredAgent, Target
 from .._shared.options import Amount, ScheduleOptions, TaskOptions, TurnOptions
 from .._shared.parts import UntypedPart, WorkerPart
-from .._shared.threads import in_thread
 from .._shared.values import Duration, Object, as_text, without_none
 from .._typed.task_type import Input, Output, Typed
+from .middleware import Call, through_middleware
+from .task_fields import TaskFields
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -61,58 +64,6 @@ Respondent = Literal["client", "owner"]
 MAP_LIMIT = 1_000
 
 
-class TaskFields:
-    def __init__(self, attempt: Attempt) -> None:
-        """:meta private:"""
-        self._attempt = attempt
-        self.id: str = attempt.task["id"]
-        self.input: Any = attempt.task["input"]
-        """What the caller has sent."""
-        fields = self.input if isinstance(self.input, dict) else {"text": self.input}
-        self.text: str = fields["text"] if isinstance(fields.get("text"), str) else ""
-        """The input's `text`, or the input if that is a string."""
-        self.options: Any = {} if fields.get("options") is None else fields["options"]
-        """The `options` that the caller has sent, or else `{}`."""
-        self.attempt: int = attempt.number
-        """Counts the runs of the handler from 1, also those after a wait."""
-        self.user: str | None = attempt.task["external_client"]
-        """The end user that the task is for."""
-        self.claims: Object = attempt.task.get("claims") or {}
-        """What the end user's token says. Unlike `input`, the user cannot forge it."""
-        self.metadata: Any = {} if attempt.task.get("metadata") is None else attempt.task["metadata"]
-        """What the client has attached to the task."""
-        self.tags: dict[str, str] = attempt.task.get("tags") or {}
-        """The tags that its client, its parent or its end user's token has given it."""
-        self.conversation: str | None = attempt.conversation
-        """The name of the conversation that this task is a turn of."""
-        self.is_instruction: bool = attempt.task.get("is_instruction", False)
-        """Whether its message is an instruction, which the end user has neither written nor seen."""
-        by = attempt.task.get("schedule")
-        self.scheduled_by: ScheduledBy | None = ScheduledBy(by["name"], time_of(by["due_at"])) if by else None
-        """The schedule that has started it."""
-        self.client: str = attempt.task["client_agent_id"]
-        """The id of the agent that has submitted the task."""
-        self.price: str | None = attempt.task.get("price")
-        """The price that the client has set or agreed to, as a decimal string."""
-        self.up_to: str | None = attempt.task.get("up_to")
-        """The most that the task may `charge` in all. In a retry, it is what the earlier tasks have left."""
-        trigger = attempt.task.get("trigger", {})
-        self.sender: str | None = trigger.get("from_agent_id")
-        """In a handler of `Worker.on`: the id of the agent whose message, offer or vote this is."""
-        self.message_id: str | None = trigger.get("message_id")
-        """In a message's handler: the id of that message."""
-
-    @functools.cached_property
-    def files(self) -> list[TaskFile]:
-        """The files of the turn's message, or those anywhere in a plain task's input."""
-        return files_of(self._attempt.task["input"])
-
-    @property
-    def cancelled(self) -> bool:
-        """Whether this run of the handler is over. For long work in a thread, which nothing can interrupt."""
-        return self._attempt.has_ended
-
-
 class Task(TaskFields):
     """What a handler gets: the task's input, and the means to answer, ask and wait.
 
@@ -122,11 +73,11 @@ class Task(TaskFields):
     async def write(self, text: str) -> None:
         """Adds text to the answer. It waits only if much is unsent."""
         if text:
-            await self._attempt.write({"type": "text", "text": checked_str("a text", text)})
+            await write_from_any_thread(self._attempt, {"type": "text", "text": checked_str("a text", text)})
 
     async def part(self, part: WorkerPart | StoredFile | TaskFile | UntypedPart) -> None:
         """Adds a part such as `{"type": "reasoning", "text": ...}`."""
-        await self._attempt.write(_checked_part(part))
+        await write_from_any_thread(self._attempt, _checked_part(part))
 
     async def history(
         self, *, after: str | None = None, last: int | None = None, files: HistoryFiles = "content"
@@ -187,7 +138,8 @@ class Task(TaskFields):
 
     async def step(self, name: str | Step, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Runs a function once; a replay gets its result. A plain `def` runs in a thread."""
-        return await run_step(self._attempt, name, function, args, kwargs, _call_anywhere)
+        run = functools.partial(_call_anywhere, self._attempt)
+        return await run_step(self._attempt, name, function, args, kwargs, run)
 
     async def idempotency_key(self) -> str:
         """Within a step: a key for its payment, which is the same in all attempts and retries."""
@@ -312,6 +264,15 @@ class Task(TaskFields):
         """Starts a child as `call` does, and returns its id at once. It goes on after this task has completed."""
         return await background.start(self._attempt, target, input, id, options)
 
+    async def defer(
+        self, target: str | Typed, input: Any = None, *, when: CleanupCondition = "always"
+    ) -> Cleanup:
+        """Records a cleanup task, which Muster submits when this task ends, even while it is parked.
+
+        Cleanups run in reverse order. Their handlers find this task's result or error in `outcome`.
+        """
+        return await cleanups.defer(self._attempt, target, input, when)
+
     async def post(
         self,
         instruction: Any,
@@ -361,7 +322,9 @@ class Task(TaskFields):
                 raise Fatal(
                     "a race needs coroutines or functions by their names, as in task.race(answer=task.ask(…), …)"
                 )
-            works = {name: functools.partial(_run_branch, work) for name, work in branches.items()}
+            works = {
+                name: functools.partial(_run_branch, self._attempt, work) for name, work in branches.items()
+            }
             return await races.race(self._attempt, id, works)
         finally:
             for work in branches.values():
@@ -432,13 +395,13 @@ class Task(TaskFields):
         await charges.charge(self._attempt, amount)
 
 
-async def _call_anywhere(call: Callable[[], Any]) -> Any:
-    result = call() if inspect.iscoroutinefunction(call) else await in_thread(call)
+async def _call_anywhere(attempt: Attempt, call: Callable[[], Any]) -> Any:
+    result = call() if inspect.iscoroutinefunction(call) else await attempt.stop.in_thread(call)
     return await result if inspect.isawaitable(result) else result
 
 
-async def _run_branch(work: Coroutine[Any, Any, Any] | Callable[[], Any]) -> Any:
-    return await (_call_anywhere(work) if callable(work) else work)
+async def _run_branch(attempt: Attempt, work: Coroutine[Any, Any, Any] | Callable[[], Any]) -> Any:
+    return await (_call_anywhere(attempt, work) if callable(work) else work)
 
 
 async def run_step(
@@ -461,7 +424,15 @@ async def run_step(
     operation = step.operation(PARTIAL + digest.removeprefix(PARTIAL) if is_bound else digest)
     if stand_in := attempt.stand_ins.get(step.name):
         call = functools.partial(stand_in, *args, **kwargs)
-    return await StepRun(attempt, step, lambda: run(call), declared_by(step.name, function)).run(operation)
+    is_from_application = not meters.only_records.get()
+
+    def work() -> Awaitable[Any]:
+        if attempt.middleware and is_from_application:
+            return through_middleware(Call("step", step.name, Task(attempt)), lambda: run(call))
+        return run(call)
+
+    declared = declared_by(step.name, function)
+    return await StepRun(attempt, step, work, declared, waits_in_drain=is_from_application).run(operation)
 
 
 def _checked_part(given: object) -> WorkerPart:

@@ -1,36 +1,89 @@
-"""Renews claims from a thread while a handler blocks the event loop, and with it the connections."""
+"""Acts for a worker from a thread while a handler blocks the event loop, and with it the connections."""
 
 import asyncio
-import contextlib
+import functools
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Sequence
+from contextlib import suppress
 
 import httpx
 
-from .._replay.frames import Claim
+from .._attempt.attempt import Attempt, log
+from .._attempt.stopping import CLAIM_ENDED, StopReason, reason_of
 from .._rest.api import Api, path_of
+from .._shared.errors import describe
+from .consumer import Consumer
+from .supervisor import timeout_error
 
-_CHECK_SECONDS = 1.5
+# The watchdog counts its own ticks instead of reading a clock, so a suspended process does not seem hung.
+_TICK_SECONDS = 1
+_TICKS_PER_RENEWAL = 2
+_TICKS_UNTIL_HUNG = 5
 
 
-async def watch_loop(api: Api, claims: Callable[[], list[Claim]]) -> None:
-    """Runs until it is cancelled."""
-    has_run = threading.Event()
-    is_over = threading.Event()
+class Watchdog:
+    def __init__(self, api: Api, consumers: Sequence[Consumer]) -> None:
+        self.is_hung = False
+        self._api = api
+        self._consumers = consumers
+        self._missed_ticks = 0
+        self._is_over = threading.Event()
 
-    def watch() -> None:
-        with httpx.Client(**api.http_options()) as http:
-            while not is_over.wait(_CHECK_SECONDS):
-                for claim in [] if has_run.is_set() else claims():
-                    with contextlib.suppress(httpx.HTTPError):
-                        path = f"{path_of('tasks', claim['task_id'])}/renew"
-                        http.post(path, json=claim, headers=api.headers)
-                has_run.clear()
+    async def run(self) -> None:
+        """Runs until it is cancelled."""
+        threading.Thread(target=self._watch, name="muster-watchdog", daemon=True).start()
+        try:
+            while True:
+                self._missed_ticks = 0
+                await asyncio.sleep(_TICK_SECONDS / 2)
+        finally:
+            self._is_over.set()
 
-    threading.Thread(target=watch, name="muster-watchdog", daemon=True).start()
-    try:
-        while True:
-            has_run.set()
-            await asyncio.sleep(_CHECK_SECONDS / 2)
-    finally:
-        is_over.set()
+    def _watch(self) -> None:
+        tending: threading.Thread | None = None
+        while not self._is_over.wait(_TICK_SECONDS):
+            missed = self._missed_ticks = self._missed_ticks + 1
+            if missed == _TICKS_UNTIL_HUNG:
+                for consumer in self._consumers:
+                    consumer.channel.cut()
+                log.warning(
+                    "The event loop is blocked, so this worker takes no tasks. Move blocking calls into a plain `def`."
+                )
+            self.is_hung = missed >= _TICKS_UNTIL_HUNG
+            # In another thread, so that a slow server cannot delay the ticks.
+            if missed % _TICKS_PER_RENEWAL == 0 and not (tending and tending.is_alive()):
+                tending = threading.Thread(target=self._tend_claims, name="muster-renewals", daemon=True)
+                tending.start()
+
+    def _tend_claims(self) -> None:
+        with httpx.Client(**self._api.http_options(), headers=self._api.headers) as http:
+            for consumer in self._consumers:
+                for attempt in list(consumer.attempts):
+                    if self._missed_ticks >= _TICKS_PER_RENEWAL and not attempt.stop.is_abandoned:
+                        with suppress(httpx.HTTPError):
+                            self._tend(http, attempt, consumer.registration.timeout_ms)
+
+    def _tend(self, http: httpx.Client, attempt: Attempt, timeout_ms: int | None) -> None:
+        path, claim = path_of("tasks", attempt.task["id"]), attempt.claim
+        if self.is_hung and not attempt.stop.has_started:
+            _abandon(attempt, "lost")
+            http.post(f"{path}/release", json={**claim, "delay_ms": 0, "reason": "the worker is blocked"})
+        elif self.is_hung and timeout_ms and time.monotonic() > attempt.stop.timeout_at:
+            _abandon(attempt, "timed_out")
+            http.put(
+                f"{path}/fail", json={**claim, "error": describe(timeout_error(timeout_ms)), "retry": True}
+            )
+        elif (response := http.post(f"{path}/renew", json=claim)).is_client_error:
+            refusal = self._api.refusal(response)
+            if refusal.code in CLAIM_ENDED:
+                _abandon(attempt, reason_of(refusal.details.get("status")))
+
+
+def _abandon(attempt: Attempt, reason: StopReason) -> None:
+    """Tells the blocking code why it should stop, and ends the attempt once the loop runs again."""
+    attempt.stop.is_abandoned = True
+    # The loop is closed if the worker has ended meanwhile.
+    with suppress(RuntimeError):
+        attempt.loop.call_soon_threadsafe(functools.partial(attempt.end, reason, is_lost=True))
+    attempt.stop.announce(reason)

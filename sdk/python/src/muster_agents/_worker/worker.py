@@ -2,10 +2,9 @@
 
 import asyncio
 import os
-import signal
 import sys
-import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol, TypeVar, overload
 
 from .._attempt.attempt import Attempt
@@ -17,22 +16,29 @@ from .._shared.errors import MusterError
 from .._shared.options import Amount
 from .._shared.values import Duration, milliseconds, without_none
 from .._typed.task_type import Input, Output, TaskType, remember
-from .consumer import SLOTS_MAX, Consumer
+from .consumer import SLOTS_MAX, Consumer, WorkerContext
 from .handler import ON_OFFER, Handler, Registration, with_type
+from .middleware import Middleware
+from .process import is_imported_by_child, run_loop, stopping_on_signals
+from .settings import Settings, find_settings
 from .signatures import check_takes_input, declared_type
 from .sync_task import SyncTask
 from .task import Task
 from .terms import checked_prices, declare, requiring_price
 from .triggers import answering_offer, bargaining_for, casting_ballot
-from .watchdog import watch_loop
+from .unwinding import Unwinding
+from .watchdog import Watchdog
 
 H = TypeVar("H", bound=Handler)
+M = TypeVar("M", bound=Middleware)
 Items = TypeVar("Items", bound=AsyncIterator[object])
 
 # What one Python process sends with ease. Tokens that come faster are joined.
 _CHUNKS_PER_SECOND = 2000
 _RELEASE_SECONDS = 3
 _BARGAINING_SLOTS = 10
+_STICKY_MS = 30_000
+_STICKY_MS_MAX = 3_600_000
 # `muster-agents check` sets this variable, so that no process which the checked program starts takes a task.
 CHECKING = "MUSTER_CHECKING"
 
@@ -68,11 +74,24 @@ def _checked_limits(
     return slots, version, list(continues), timeout_ms
 
 
+def _checked_sticky_ms(sticky: bool | Duration) -> int | None:
+    if not sticky:
+        return None
+    ms = _STICKY_MS if sticky is True else milliseconds(sticky)
+    if not 0 < ms <= _STICKY_MS_MAX:
+        raise ValueError("sticky must be True, or a positive duration of at most an hour")
+    return ms
+
+
 class Worker:
     """Takes tasks from Muster, and runs their handlers.
 
     By default it uses MUSTER_URL and MUSTER_KEY, from the environment or ./.env. `key` may be a function. Once the
-    worker is stopped, running tasks have `drain_timeout` to end before they go back to the queue.
+    worker is stopped, running steps have `drain_timeout` to end, and a task goes back to the queue before its next
+    step. MUSTER_DRAIN_SECONDS overrides that time.
+
+    `name` is shown on attempts, and tells `sticky` tasks where to return. The default is MUSTER_WORKER_NAME, or else
+    the host and process id. With `probe_port` or MUSTER_PROBE_PORT, it answers `GET /ready` and `GET /live` there.
 
     Negotiations need the extra `signing` and a `signing_key`, which is MUSTER_SIGNING_KEY by default. It is an Ed25519
     seed of 32 bytes, as base64 or hex.
@@ -85,13 +104,20 @@ class Worker:
         *,
         drain_timeout: Duration = 25,
         signing_key: str | None = None,
+        name: str | None = None,
+        probe_port: int | None = None,
     ) -> None:
+        self._name = name
+        self._probe_port = probe_port
         self._url = url
         self._key = key
         self._signing_key = signing_key
         self._drain_seconds = milliseconds(drain_timeout) / 1000
         self._handlers: dict[str, Registration] = {}
         self._consumers: list[Consumer] = []
+        self._middleware: list[Middleware] = []
+        self._watchdog: Watchdog | None = None
+        self._is_stopping = False
         self._stops: asyncio.Queue[None] = asyncio.Queue()
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -107,6 +133,7 @@ class Worker:
         price: Amount | None = ...,
         floor: Amount | None = ...,
         handoffs: bool = ...,
+        sticky: bool | Duration = ...,
     ) -> Callable[[H], H]: ...
 
     @overload
@@ -121,6 +148,7 @@ class Worker:
         price: Amount | None = ...,
         floor: Amount | None = ...,
         handoffs: bool = ...,
+        sticky: bool | Duration = ...,
     ) -> _TypedDecorator[Input, Output]: ...
 
     def task(
@@ -134,6 +162,7 @@ class Worker:
         price: Amount | None = None,
         floor: Amount | None = None,
         handoffs: bool = False,
+        sticky: bool | Duration = False,
     ) -> Any:
         """Decorates the handler of a capability, which runs up to `slots` tasks at once.
 
@@ -144,12 +173,16 @@ class Worker:
 
         With a `price`, it takes only tasks that have that amount in escrow, or an agreement. With a `floor` too, the
         worker answers offers by itself, and agrees to no less than that. With `handoffs`, it accepts handoffs.
+
+        With `sticky`, a woken task or the next turn waits for its last worker while that is connected, for up to 30
+        seconds or the given duration. `task.moved` tells the handler if it runs elsewhere.
         """
         given = capability if isinstance(capability, TaskType) else None
         name = given.capability if given else capability
         if not isinstance(name, str):
             raise TypeError('name the capability, as in @worker.task("support")')
         limits = _checked_limits(slots, version, continues, timeout)
+        sticky_ms = _checked_sticky_ms(sticky)
         asked, least = checked_prices(price, floor)
         terms = without_none(price=format_amount(asked) if asked else None, handoffs=handoffs or None)
         if name in self._handlers:
@@ -163,7 +196,9 @@ class Worker:
                 remember(handler, task_type)
                 served, schema = with_type(handler, task_type), task_type.input_schema
             served = requiring_price(served, asked) if asked else served
-            self._handlers[name] = Registration(name, served, *limits, schema, terms or None)
+            self._handlers[name] = Registration(
+                name, served, *limits, schema, terms or None, sticky_ms=sticky_ms, middleware=self._middleware
+            )
             if least is not None:
                 trigger, bargain = f"{ON_OFFER}:{name.strip()}", bargaining_for(name, asked, least)
                 self._handlers[trigger] = Registration(
@@ -207,30 +242,42 @@ class Worker:
             served = with_type(handler, task_type) if task_type else handler
             if wrap := {"vote": casting_ballot, "offer": answering_offer}.get(type):
                 served = wrap(served)
-            self._handlers[name] = Registration(name, served, *limits, terms={}, is_trigger=True)
+            self._handlers[name] = Registration(
+                name, served, *limits, terms={}, is_trigger=True, middleware=self._middleware
+            )
             return handler
 
         return register
 
+    def middleware(self, function: M) -> M:
+        """Decorates an `async def function(call, next)` that wraps every run of a handler and every try of a step.
+
+        It must await `next()`. The first one added is the outermost. Replayed steps do not call it, and `except
+        Exception` does not catch the interruption of a parked or cancelled task.
+        """
+        self._middleware.append(function)
+        return function
+
     def run(self) -> None:
         """Serves until SIGTERM or Ctrl-C. Ends the program if Muster refuses it. Within asyncio, use `serve`."""
-        is_main = threading.current_thread() is threading.main_thread()
-        numbers = (signal.SIGINT, signal.SIGTERM) if is_main else ()
-        earlier = {number: signal.signal(number, lambda *_: self.stop()) for number in numbers}
+        if is_imported_by_child():
+            return
         try:
-            asyncio.run(self._serve(lambda text: print(text, file=sys.stderr)))
+            with stopping_on_signals(self.stop):
+                run_loop(self._serve(lambda text: print(text, file=sys.stderr)))
         except MusterError as error:
             raise SystemExit(str(error)) from None
-        finally:
-            for number, handler in earlier.items():
-                signal.signal(number, handler)
 
     async def serve(self) -> None:
         """Serves until `stop` is called, or until it is cancelled, which releases its tasks at once."""
         await self._serve(lambda _: None)
 
     def stop(self) -> None:
-        """Takes no more tasks, and releases those still running after `drain_timeout` or a second call."""
+        """Takes no more tasks, and releases each before its next step, after `drain_timeout` or at a second call."""
+        self._is_stopping = True
+        # At once, since the loop may start a step before it sees the request.
+        for attempt in self._attempts():
+            attempt.stop.is_draining = True
         if self._loop:
             self._loop.call_soon_threadsafe(self._stops.put_nowait, None)
         else:
@@ -241,25 +288,50 @@ class Worker:
             raise MusterError("No worker may run under `muster-agents check`.", "checking")
         if not self._handlers:
             raise MusterError("Add a handler with @worker.task(...) before the worker runs.", "no_handler")
-        api = Api(self._url, self._key, "MUSTER_KEY")
+        settings = self._settings()
+        with self._probe(settings):
+            await self._serve_until_stopped(settings, say)
+
+    def _settings(self) -> Settings:
+        return find_settings(self._name, self._drain_seconds, self._probe_port)
+
+    def _probe(self, settings: Settings) -> AbstractContextManager[None]:
+        if not settings.probe_port:
+            return nullcontext()
+        # Imported here, because loading an HTTP server would slow the start of every client.
+        from .probe import serving_probe
+
+        checks = {"/live": self._is_live, "/ready": self._is_ready}
+        return serving_probe(settings.probe_host, settings.probe_port, checks)
+
+    def _is_live(self) -> bool:
+        return not (self._watchdog and self._watchdog.is_hung)
+
+    def _is_ready(self) -> bool:
+        is_connected = all(consumer.channel.is_ready.is_set() for consumer in self._consumers)
+        return bool(self._consumers) and is_connected and self._is_live() and not self._is_stopping
+
+    async def _serve_until_stopped(self, settings: Settings, say: Callable[[str], None]) -> None:
+        api, unwinding = Api(self._url, self._key, "MUSTER_KEY"), Unwinding()
         self._loop = asyncio.get_running_loop()
-        working = asyncio.create_task(self._work(api, say))
+        working = asyncio.create_task(self._work(api, settings.name, unwinding, say))
         try:
             await self._until_stopped(working)
             if working.done():
                 return working.result()
             if count := len(self._attempts()):
                 say(f"Finishing {count} task(s); a second signal releases them.")
-            await self._drain(self._drain_seconds)
+            await self._drain(settings.drain_seconds)
         finally:
             if self._attempts() and not working.done():
                 for attempt in self._attempts():
-                    attempt.end()
+                    attempt.end("shutdown")
                 await self._drain(_RELEASE_SECONDS)
             working.cancel()
             await asyncio.wait([working])
+            await self._until_stopped(asyncio.create_task(unwinding.finished()))
             await api.close()
-            self._loop, self._stops = None, asyncio.Queue()
+            self._loop, self._stops, self._is_stopping = None, asyncio.Queue(), False
 
     async def _until_stopped(self, work: asyncio.Future[Any], seconds: float | None = None) -> None:
         stopped = asyncio.create_task(self._stops.get())
@@ -278,11 +350,12 @@ class Worker:
         finally:
             draining.cancel()
 
-    async def _work(self, api: Api, say: Callable[[str], None]) -> None:
+    async def _work(self, api: Api, name: str, unwinding: Unwinding, say: Callable[[str], None]) -> None:
         negotiator = Negotiator(api, self._signing_key)
         agent_id = await declare(api, negotiator, self._handlers.values())
+        context = WorkerContext(api, negotiator, agent_id, name, self._chunk_interval, unwinding)
         self._consumers = [
-            self._consumer(api, negotiator, agent_id, served, min(SLOTS_MAX, served.slots - first))
+            self._consumer(context, served, min(SLOTS_MAX, served.slots - first))
             for served in self._handlers.values()
             for first in range(0, served.slots, SLOTS_MAX)
         ]
@@ -292,10 +365,10 @@ class Worker:
                 await consumer.channel.is_ready.wait()
             say(f"Serving {', '.join(self._handlers)} for {api.url}")
 
-        watchdog = watch_loop(api, lambda: [attempt.claim for attempt in self._attempts()])
+        watchdog = self._watchdog = Watchdog(api, self._consumers)
         tasks = [
             asyncio.create_task(work)
-            for work in (watchdog, report_start(), *(consumer.run() for consumer in self._consumers))
+            for work in (watchdog.run(), report_start(), *(consumer.run() for consumer in self._consumers))
         ]
         try:
             await asyncio.gather(*tasks)
@@ -304,13 +377,11 @@ class Worker:
                 task.cancel()
             await asyncio.wait(tasks)
 
-    def _consumer(
-        self, api: Api, negotiator: Negotiator, agent_id: str, served: Registration, slots: int
-    ) -> Consumer:
-        return Consumer(api, negotiator, agent_id, served, slots, self._chunk_interval)
+    def _consumer(self, context: WorkerContext, served: Registration, slots: int) -> Consumer:
+        return Consumer(context, served, slots)
 
     def _attempts(self) -> list[Attempt]:
-        # Copied first, since the watchdog calls this from its thread.
+        # Copied first, since other threads call this too.
         return [attempt for consumer in self._consumers for attempt in list(consumer.attempts)]
 
     def _chunk_interval(self) -> float:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, cast, overload
 
 from .._check.attempt import ReadOnlyApi
 from .._check.check import Check
-from .._client.sync_client import Client, TaskHandle, _loop
+from .._client.sync_client import Client, TaskHandle
 from .._operations.events import DEAL_PREFIX
 from .._rest.api import Api
 from .._rest.settings import read_env_file
@@ -31,6 +31,7 @@ from .._shared.amounts import format_amount, micros_of
 from .._shared.documents import TaskRow, TaskSummary
 from .._shared.encoding import to_json
 from .._shared.errors import MusterError, NotFound, TaskFailed
+from .._shared.loops import background_loop as _loop
 from .._shared.marketplace import Target, Team
 from .._shared.options import Amount, SubmitOptions
 from .._shared.parts import Part
@@ -174,7 +175,7 @@ class TestServer:
         serving = TestWorker(agent.env if agent else self._keys, self._controls, steps or {})
         serving.take_handlers(worker, children or {})
         self._serving.append((serving, serving.start()))
-        self._until(lambda: serving.is_ready, lambda: "the worker to start")
+        self._until(serving._is_ready, lambda: "the worker to start")
 
     @overload
     def run(

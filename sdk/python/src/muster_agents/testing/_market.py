@@ -5,10 +5,11 @@ import uuid
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from .._client.sync_client import Client, _loop
+from .._client.sync_client import Client
 from .._rest.api import Api, path_of
 from .._shared.amounts import format_amount, micros_of
 from .._shared.errors import NotFound
+from .._shared.loops import background_loop as _loop
 from .._shared.threads import block_on
 from .._shared.values import Object, ms_of
 

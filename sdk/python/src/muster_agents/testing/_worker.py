@@ -9,13 +9,13 @@ from typing import Any
 
 from .._attempt.attempt import Attempt
 from .._replay.frames import Action, Frame, FrameFields
-from .._rest.api import Api
-from .._rest.negotiator import Negotiator
 from .._shared.documents import TaskRow
 from .._shared.threads import run_into
 from .._shared.values import now_ms
-from .._worker.consumer import Consumer
+from .._worker.consumer import Consumer, WorkerContext
 from .._worker.handler import Handler, Registration
+from .._worker.process import run_loop
+from .._worker.settings import Settings
 from .._worker.worker import Worker
 
 StandIns = Mapping[str, Callable[..., Any]]
@@ -84,13 +84,12 @@ class TestWorker(Worker):
         self._controls = controls
         self._steps = steps
 
-    @property
-    def is_ready(self) -> bool:
-        return bool(self._consumers) and all(
-            consumer.channel.is_ready.is_set() for consumer in self._consumers
-        )
+    def _settings(self) -> Settings:
+        """The developer's environment must not give it a probe or a drain time."""
+        return Settings(self._name or f"test-{id(self):x}", drain_seconds=0)
 
     def take_handlers(self, worker: Worker, stand_ins: Mapping[str, Handler]) -> None:
+        self._name = worker._name
         for capability, handler in stand_ins.items():
             self.task(capability)(handler)
             if real := worker._handlers.get(capability):
@@ -101,13 +100,11 @@ class TestWorker(Worker):
     def start(self) -> Future[None]:
         """Serves in a thread of its own, so that a test needs no asyncio."""
         serving: Future[None] = Future()
-        Thread(target=run_into, args=(serving, lambda: asyncio.run(self.serve())), daemon=True).start()
+        Thread(target=run_into, args=(serving, lambda: run_loop(self.serve())), daemon=True).start()
         return serving
 
-    def _consumer(
-        self, api: Api, negotiator: Negotiator, agent_id: str, served: Registration, slots: int
-    ) -> Consumer:
-        consumer = _TestConsumer(api, negotiator, agent_id, served, slots, lambda: 0)
+    def _consumer(self, context: WorkerContext, served: Registration, slots: int) -> Consumer:
+        consumer = _TestConsumer(replace(context, chunk_interval=lambda: 0), served, slots)
         consumer.controls, consumer.steps = self._controls, self._steps
         return consumer
 
@@ -134,7 +131,7 @@ class _TestConsumer(Consumer):
         self.controls.crashed_at = f"{place} of {attempt.task['capability']!r}"
         # The attempt cancels its own tasks as it ends.
         releasing = asyncio.create_task(super().send("release", {**attempt.claim, **FrameFields(delay_ms=0)}))
-        attempt.end(is_lost=True)
+        attempt.end("lost", is_lost=True)
         await asyncio.shield(releasing)
 
     async def _run_attempt(self, attempt: Attempt) -> None:

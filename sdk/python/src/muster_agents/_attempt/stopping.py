@@ -1,0 +1,102 @@
+"""Interrupts an attempt's handler, says why, and knows when its code has stopped running."""
+
+import asyncio
+import math
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Literal, TypeVar
+
+from .._shared.notifier import Notifier
+from .._shared.threads import in_thread
+
+T = TypeVar("T")
+
+StopReason = Literal["parked", "cancelled", "timed_out", "deadline", "shutdown", "lost"]
+"""Why a handler is being interrupted. With `lost`, its claim has ended for any other reason."""
+
+# How long an interrupted handler keeps its slot and its process for its `finally` blocks.
+UNWIND_SECONDS = 5
+CLAIM_ENDED = ("claim_lost", "task_not_active")
+
+
+def reason_of(given: object) -> StopReason:
+    """Translates the reason of a revocation, or the task's status in a refusal."""
+    if given == "cancelled":
+        return "cancelled"
+    # Only its deadline fails a task that has a live claim.
+    return "deadline" if given in ("deadline", "failed") else "lost"
+
+
+class Stop:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.reason: StopReason | None = None
+        self.ended = threading.Event()
+        # Whether the worker is shutting down, so that no new step may begin.
+        self.is_draining = False
+        self.handler: asyncio.Task[Any] | None = None
+        self.has_started = False
+        self.was_interrupted = False
+        # Whether the watchdog has given the claim up.
+        self.is_abandoned = False
+        # When the handler's timeout is over, by `time.monotonic()`.
+        self.timeout_at = math.inf
+        self._loop = loop
+        self._has_raised = False
+        # The handler, its steps' functions and their threads.
+        self._running = 0
+        self._left = Notifier()
+
+    def announce(self, reason: StopReason | None) -> None:
+        """Any thread may call this. The first reason counts."""
+        if not self.ended.is_set():
+            self.reason = reason
+            self.ended.set()
+
+    def interrupt(self) -> None:
+        """Cancels the handler only once, since a second cancellation would cut its `finally` blocks short."""
+        handler = self.handler
+        if not handler or handler.done() or self.was_interrupted:
+            return
+        self.was_interrupted = True
+
+        def cancel() -> None:
+            if not self._has_raised:
+                handler.cancel()
+
+        if asyncio.current_task() is handler:
+            # The operation that has ended the attempt usually raises by itself.
+            self._loop.call_soon(cancel)
+        else:
+            cancel()
+
+    def interruption(self) -> asyncio.CancelledError:
+        """Returns what an operation raises after the attempt has ended."""
+        self._has_raised |= (
+            asyncio._get_running_loop() is self._loop and asyncio.current_task() is self.handler
+        )
+        return asyncio.CancelledError()
+
+    def enter(self) -> None:
+        self._running += 1
+
+    def leave(self) -> None:
+        self._running -= 1
+        if not self._running:
+            self._left.notify()
+
+    async def in_thread(self, function: Callable[[], T]) -> T:
+        """Runs the application's code in a thread, which counts as running even after its caller is cancelled."""
+
+        def leave_soon() -> None:
+            # The loop is closed if the thread has outlived its worker.
+            with suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self.leave)
+
+        self.enter()
+        return await in_thread(function, leave_soon)
+
+    async def unwound(self) -> bool:
+        """Returns False if some of the application's code still runs after `UNWIND_SECONDS`."""
+        await self._left.until(lambda: not self._running, UNWIND_SECONDS)
+        return not self._running

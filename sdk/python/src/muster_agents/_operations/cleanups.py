@@ -1,0 +1,93 @@
+"""Defers tasks that the server submits when this task ends, and withdraws them."""
+
+from dataclasses import dataclass
+from typing import Any, Literal, get_args
+
+from .._attempt.attempt import Attempt
+from .._rest.api import path_of
+from .._rest.submissions import task_request
+from .._shared.class_paths import pin_class_paths
+from .._shared.encoding import checked_depth, checked_json
+from .._shared.errors import Fatal, refusals_as_fatal
+from .._shared.threads import block_on
+from .._shared.values import Object, digest
+from .._typed.task_type import Typed, encode_input, resolve
+from .background import run_once
+from .meters import exempt_from_budget
+from .steps import Step
+
+CleanupCondition = Literal["always", "unsuccessful"]
+"""After which endings a cleanup runs. `unsuccessful` means that the task failed or was cancelled."""
+
+
+@dataclass(frozen=True)
+class TaskOutcome:
+    """How the task ended that deferred a cleanup."""
+
+    task_id: str
+    status: Literal["completed", "failed", "cancelled"]
+    output: Any
+    """The task's result. It is None if the task's content was deleted, as is `error`."""
+    error: Any
+
+
+class Cleanup:
+    """A deferred task, which `Task.defer` returns."""
+
+    def __init__(self, attempt: Attempt, capability: str, id: str) -> None:
+        """:meta private:"""
+        self.id = id
+        self._attempt = attempt
+        self._capability = capability
+
+    async def withdraw(self) -> None:
+        """Prevents the cleanup from running."""
+        step = Step(f"withdraw {self._capability}", id=self.id)
+        await _request(self._attempt, step, "cleanups/withdraw", {"id": self.id})
+
+
+class SyncCleanup:
+    """A deferred task, which `SyncTask.defer` returns."""
+
+    def __init__(self, cleanup: Cleanup) -> None:
+        """:meta private:"""
+        self.id = cleanup.id
+        self._cleanup = cleanup
+
+    def withdraw(self) -> None:
+        """Prevents the cleanup from running."""
+        block_on(self._cleanup._attempt.loop, self._cleanup.withdraw())
+
+
+def outcome_of(attempt: Attempt) -> TaskOutcome | None:
+    if not (given := attempt.task.get("outcome")):
+        return None
+    return TaskOutcome(given["task_id"], given["status"], given.get("output"), given.get("error"))
+
+
+async def defer(attempt: Attempt, target: "str | Typed", given: Any, when: CleanupCondition) -> Cleanup:
+    if when not in get_args(CleanupCondition):
+        raise Fatal(f'`when` must be "always" or "unsuccessful", not {when!r}')
+    capability, task_type = resolve(target)
+    form = encode_input(task_type, given) if task_type else checked_json("a cleanup's input", given)
+    form = checked_depth("a cleanup's input", form)
+    input = task_request(capability, form, {}, is_typed=bool(task_type)).get("input")
+    # The key covers the input, so a step that creates a second resource in its next try defers a second cleanup.
+    step = Step(f"defer {capability}", id=digest([input, when]))
+    id = await _request(attempt, step, "cleanups", {"capability": capability, "input": input, "when": when})
+    return Cleanup(attempt, capability, id)
+
+
+async def _request(attempt: Attempt, step: Step, route: str, fields: Object) -> Any:
+    async def send() -> Any:
+        body = {**fields, "attempt": attempt.number, "step": attempt.scope().key}
+        with attempt.ending_if_lost():
+            path = f"{path_of('tasks', attempt.task['id'])}/{route}"
+            return (await attempt.api.request("POST", path, body)).get("id")
+        raise attempt.stop.interruption()
+
+    with refusals_as_fatal(), exempt_from_budget():
+        return await run_once(attempt, step, send)
+
+
+pin_class_paths(__name__, "muster_agents._cleanups")

@@ -1,0 +1,27 @@
+"""Finds the step that a write belongs to if it comes from a thread that the application has started."""
+
+from .._attempt.attempt import Attempt, current_place
+from .._shared.errors import Fatal
+from .._shared.parts import WorkerPart
+
+
+async def write_from_any_thread(attempt: Attempt, part: WorkerPart) -> None:
+    """A new thread inherits no context variables. Its writes belong to the running step, if there is only one."""
+    if current_place.get() or not attempt.replay.root.open:
+        return await attempt.write(part)
+    attempt.raise_if_ended()
+    running = [place for place in attempt.running_steps if place.generation == place.scope.generation]
+    inner = max(running, key=lambda place: len(place.scope.path), default=None)
+    if not inner or inner.scope.open or any(place.scope not in inner.scope.path for place in running):
+        error = Fatal(
+            "a thread wrote to the task, and it is unclear to which step that output belongs: start the thread "
+            "inside its step, with `Thread(target=contextvars.copy_context().run, args=[function])`"
+        )
+        # An exception would end only that thread, and the task would complete without its output.
+        attempt.fail_with(error)
+        raise error
+    token = current_place.set(inner)
+    try:
+        await attempt.write(part)
+    finally:
+        current_place.reset(token)

@@ -1,0 +1,53 @@
+"""Runs the blocking client's event loop in a thread, also where gevent has turned threads into greenlets."""
+
+import asyncio
+import functools
+import os
+import sys
+import threading
+from typing import Any
+
+# By process id, because a forked process has none of its parent's threads.
+_loops: dict[int, asyncio.AbstractEventLoop] = {}
+
+
+def background_loop() -> asyncio.AbstractEventLoop:
+    if (pid := os.getpid()) not in _loops:
+        loop = asyncio.new_event_loop()
+        if _loops.setdefault(pid, loop) is loop:
+            _start(loop)
+        else:
+            loop.close()
+    return _loops[pid]
+
+
+def adapt_to_gevent() -> bool:
+    """Call it before a loop runs. Returns whether gevent has patched threads."""
+    monkey = sys.modules.get("gevent.monkey")
+    if not monkey or not monkey.is_module_patched("threading"):
+        return False
+    _keep_running_loop_per_greenlet(sys.modules["gevent"].get_hub())
+    return True
+
+
+def _start(loop: asyncio.AbstractEventLoop) -> None:
+    if not adapt_to_gevent():
+        return threading.Thread(target=loop.run_forever, name="muster-client", daemon=True).start()
+    greenlet = sys.modules["gevent"].spawn(loop.run_forever)
+    if hasattr(os, "register_at_fork"):
+        # Unlike a thread, a greenlet survives a fork, and would read from its parent's sockets.
+        os.register_at_fork(after_in_child=functools.partial(greenlet.kill, block=False))
+
+
+@functools.cache
+def _keep_running_loop_per_greenlet(_hub: object) -> None:
+    """Otherwise all greenlets of this hub would seem to run in the loop, and Django would refuse their queries."""
+
+    def on_switch(event: str, greenlets: tuple[Any, Any]) -> None:
+        origin, target = greenlets
+        origin.muster_running_loop = asyncio._get_running_loop()
+        asyncio._set_running_loop(getattr(target, "muster_running_loop", None))
+        if earlier:
+            earlier(event, greenlets)
+
+    earlier: Any = sys.modules["greenlet"].settrace(on_switch)

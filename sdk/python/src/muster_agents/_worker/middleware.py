@@ -1,0 +1,48 @@
+"""Wraps handlers and steps in the application's middleware."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Literal
+
+from .._shared.errors import failure_of_exit
+
+if TYPE_CHECKING:
+    from .task import Task
+
+
+class Call:
+    """One run of a handler, or one try of a step, as middleware sees it."""
+
+    def __init__(self, kind: Literal["handler", "step"], name: str, task: Task) -> None:
+        """:meta private:"""
+        self.kind: Literal["handler", "step"] = kind
+        self.name: str = name
+        """The handler's capability, or the step's name."""
+        self.task: Task = task
+
+
+Middleware = Callable[[Call, Callable[[], Awaitable[Any]]], Awaitable[Any]]
+"""An async function of a `Call` and `next`. It awaits `next()`, and returns that result."""
+
+
+async def through_middleware(call: Call, work: Callable[[], Awaitable[Any]]) -> Any:
+    attempt, result = call.task._attempt, None
+
+    async def innermost() -> Any:
+        nonlocal result
+        # What the middleware has awaited does not change the order in which the code begins its operations.
+        attempt.anchoring.anchor()
+        try:
+            result = await work()
+        except SystemExit as error:
+            raise failure_of_exit(error) from error
+        return result
+
+    outermost: Callable[[], Awaitable[Any]] = innermost
+    for middleware in reversed(attempt.middleware):
+        outermost = functools.partial(middleware, call, outermost)
+    returned = await outermost()
+    # A forgotten `return` must not replace every result with None.
+    return result if returned is None else returned

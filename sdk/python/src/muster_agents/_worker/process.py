@@ -1,0 +1,108 @@
+"""Runs a worker as a program: its event loop, its signals, and the processes that its handlers start."""
+
+import asyncio
+import functools
+import os
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from .._attempt.attempt import current_place
+from .._shared.loops import adapt_to_gevent
+
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+# How long the tasks that are left at the end have to react to their cancellation.
+_CANCEL_SECONDS = 1
+
+# The handlers that the program had before the worker replaced them.
+_earlier_handlers: dict[int, Any] = {}
+
+
+def is_imported_by_child() -> bool:
+    """Whether `multiprocessing` is importing the main module in a new process, which must not become a worker."""
+    module = sys.modules.get("multiprocessing")
+    return bool(module and getattr(module.current_process(), "_inheriting", False))
+
+
+@contextmanager
+def stopping_on_signals(stop: Callable[[], None]) -> Iterator[None]:
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    if hasattr(os, "register_at_fork"):
+        _restore_handlers_after_forks()
+    for number in _STOP_SIGNALS:
+        _earlier_handlers[number] = signal.signal(number, lambda *_: stop())
+    try:
+        yield
+    finally:
+        _restore_handlers()
+
+
+def _restore_handlers() -> None:
+    while _earlier_handlers:
+        signal.signal(*_earlier_handlers.popitem())
+
+
+@functools.cache
+def _restore_handlers_after_forks() -> None:
+    """The signals are blocked during a fork, or a `terminate()` right after it would reach the worker's handler."""
+    forking = threading.local()
+
+    def block() -> None:
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
+
+    os.register_at_fork(after_in_child=_restore_handlers)
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=unblock)
+
+
+def run_loop(main: Coroutine[Any, Any, None]) -> None:
+    """Like `asyncio.run`, but no handler can end the loop with `SystemExit`, or keep it open by ignoring a cancel."""
+    if asyncio._get_running_loop():
+        main.close()
+        raise RuntimeError("worker.run() cannot be called in an event loop: use `await worker.serve()`")
+    adapt_to_gevent()
+    loop = asyncio.new_event_loop()
+    asyncio.set_event_loop(loop)
+    serving = loop.create_task(main)
+    try:
+        _run_until_done(loop, serving)
+    finally:
+        # The worker releases its tasks if something else has stopped the loop.
+        if serving.cancel():
+            _run_until_done(loop, loop.create_task(asyncio.wait([serving])))
+        _run_until_done(loop, loop.create_task(_cancel_other_tasks()))
+        asyncio.set_event_loop(None)
+        loop.close()
+
+
+def _run_until_done(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> None:
+    while True:
+        try:
+            loop.run_until_complete(task)
+            return
+        except SystemExit as error:
+            # The asyncio task that has raised it keeps the exception, and passes it on to the handler.
+            if not _is_from_handler(error):
+                raise
+
+
+def _is_from_handler(error: SystemExit) -> bool:
+    """Whether the loop was running a task that a handler has created, and not a signal handler, for example."""
+    owners = (frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__))
+    handle = next((owner for owner in owners if isinstance(owner, asyncio.Handle)), None)
+    return bool(getattr(handle, "_context", {}).get(current_place))
+
+
+async def _cancel_other_tasks() -> None:
+    if others := [task for task in asyncio.all_tasks() - {asyncio.current_task()} if task and task.cancel()]:
+        await asyncio.wait(others, timeout=_CANCEL_SECONDS)
+    closing = asyncio.create_task(asyncio.get_running_loop().shutdown_asyncgens())
+    await asyncio.wait([closing], timeout=_CANCEL_SECONDS)

@@ -1,0 +1,46 @@
+"""Follows interrupted handlers until their `finally` blocks and threads have finished."""
+
+import asyncio
+from collections.abc import Callable
+
+from .._attempt.attempt import Attempt, log
+from .._attempt.stopping import UNWIND_SECONDS
+from .._shared.notifier import Notifier
+
+
+def _subject_of(attempt: Attempt) -> str:
+    return attempt.task.get("conversation_id") or attempt.task["id"]
+
+
+class Unwinding:
+    def __init__(self) -> None:
+        # Notified whenever a slot has become free.
+        self.changed = Notifier()
+        self._following: dict[Attempt, asyncio.Task[None]] = {}
+
+    def follow(self, attempt: Attempt, free_slot: Callable[[], None]) -> None:
+        """Takes an attempt whose claim has ended, and frees its slot once it has unwound."""
+
+        def finish() -> None:
+            self._following.pop(attempt, None)
+            free_slot()
+            self.changed.notify()
+
+        async def wait() -> None:
+            if not await attempt.stop.unwound():
+                message = "task %s: the handler still runs %d s after it was stopped; check task.stop_reason"
+                log.warning(message, attempt.task["id"], UNWIND_SECONDS)
+            finish()
+
+        if attempt.stop.was_interrupted:
+            self._following[attempt] = asyncio.create_task(wait())
+        else:
+            finish()
+
+    def precedes(self, attempt: Attempt) -> bool:
+        """Whether a handler is unwinding that may share files with this one, or that this one cleans up after."""
+        subject, ended = _subject_of(attempt), attempt.task.get("outcome", {}).get("task_id")
+        return any(_subject_of(other) == subject or other.task["id"] == ended for other in self._following)
+
+    async def finished(self) -> None:
+        await self.changed.until(lambda: not self._following)
