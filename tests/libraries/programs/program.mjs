@@ -104,7 +104,9 @@ if (Array.isArray(settings)) {
       return handler(task);
     }
   }
-  await host({ [settings.className]: Scripted }, { key }).ready;
+  const hosting = host({ [settings.className]: Scripted }, { key });
+  if (settings.closesOnSigterm) process.once("SIGTERM", () => hosting.close());
+  await hosting.ready;
   console.error("Serving");
 } else {
   const { capability, drainMs, slots, version, continues, timeoutMs, name, probePort } = settings;

@@ -129,6 +129,8 @@ export class Host<C extends Classes = Classes> {
   /** Lets running handlers finish, and disconnects. Clients stay connected, and instances go on at other hosts. */
   async close(): Promise<void> {
     this.#services.link.drain();
+    // A task may come back while its instance is still busy here. It then runs until the instance is told to stop.
+    for (const instance of this.#instances.values()) if (instance instanceof Instance) instance.handOverTasks();
     await Promise.allSettled([this.closed]);
   }
 

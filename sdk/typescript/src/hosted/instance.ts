@@ -75,7 +75,7 @@ export class Instance extends Run {
   override receive(frame: InstanceFrame): void {
     if (frame.t === "stop") {
       this.isStopping = true;
-      for (const attempt of this.attempts) attempt.isDraining = true;
+      this.handOverTasks();
     }
     if (!this.isBusy && this.#waitingFrames === 0) return super.receive(frame);
     this.#waitingFrames += 1;
@@ -83,6 +83,11 @@ export class Instance extends Run {
       this.#waitingFrames -= 1;
       if (!this.hasEnded) super.receive(frame);
     });
+  }
+
+  /** Releases each running task before its next step. */
+  handOverTasks(): void {
+    for (const attempt of this.attempts) attempt.isDraining = true;
   }
 
   protected handle(event: InstanceEvent): void {
