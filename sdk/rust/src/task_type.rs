@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::client::{Client, Conversation, Scheduling, Submission, items, text};
 use crate::error::{Error, Result};
-use crate::worker::{Call, Post, Start, Task};
+use crate::worker::{Call, Defer, Post, Start, Task};
 
 /// Names a capability that takes an `Input` and returns an `Output`.
 ///
@@ -59,6 +59,11 @@ impl<Input: Serialize, Output> TaskType<Input, Output> {
     /// Like [`Task::start`].
     pub fn start(self, task: &Task, input: &Input) -> Start {
         task.start(self.capability, input).typed()
+    }
+
+    /// Like [`Task::defer`].
+    pub fn defer(self, task: &Task, input: &Input) -> Defer {
+        task.defer(self.capability, input).typed()
     }
 
     /// Like [`Conversation::instruct`].

@@ -14,6 +14,8 @@ fn rule_path(name: &str) -> String {
 
 impl Client {
     /// Creates or replaces a rule, such as `json!({"per": "org", "running": 3})`. Returns it with its use.
+    ///
+    /// `"open"` limits how many submitted tasks may be open at once. A further submission fails with `open_limit_reached`.
     pub async fn rule(&self, name: &str, rule: Value) -> Result<Value> {
         self.api.request(Method::PUT, &rule_path(name), &rule).await
     }

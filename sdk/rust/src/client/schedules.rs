@@ -61,6 +61,11 @@ impl Scheduling {
         self.with("after_ms", milliseconds(delay))
     }
 
+    /// With [`Self::after`]: declaring the schedule again postpones its run until at most this long after the first declaration.
+    pub fn latest(self, limit: Duration) -> Self {
+        self.with("latest_ms", milliseconds(limit))
+    }
+
     /// Such as `Europe/Berlin`. Default: UTC.
     pub fn time_zone(self, name: &str) -> Self {
         self.with("time_zone", name)

@@ -11,13 +11,16 @@ use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::language::check_language;
 use super::outbox::Part;
+use super::process::Process;
 use super::records::{ROOT, Record};
 use super::scope::Wait;
 use super::signing::OwnAgent;
 use super::state::State;
+use super::stopping::StopReason;
 use super::waits::{ms_of, now_ms};
 use crate::Log;
 use crate::client::api::{Api, task_path};
@@ -33,16 +36,20 @@ const HAS_ROOM_FOR: Duration = Duration::from_millis(20);
 tokio::task_local! {
     /// The attempt and the key of the scope that is being polled. A task that the handler spawns has none.
     pub static PLACE: (Arc<Attempt>, String);
+    /// Set on the thread of `Task::run_blocking`, and cancelled once nothing awaits that thread.
+    pub static ABANDONED: CancellationToken;
 }
 
 pub struct Attempt {
     pub api: Arc<Api>,
     pub agent: Arc<OwnAgent>,
+    pub process: Arc<Process>,
     pub task: Value,
     /// Replaces the task's input if the library has added to it.
     pub extended_input: OnceLock<Value>,
     pub conversation: Option<String>,
     pub number: u64,
+    pub has_moved: bool,
     pub has_earlier_output: bool,
     /// Whether each step has to ask before it begins.
     pub has_budget: bool,
@@ -53,6 +60,11 @@ pub struct Attempt {
     pub lost: CancellationToken,
     /// The handler has to stop.
     pub ended: CancellationToken,
+    /// Cancelled when the program's runtime first polls the handler.
+    pub begun: CancellationToken,
+    /// Tracks the handler's future and its blocking threads.
+    pub running: TaskTracker,
+    stop_reason: OnceLock<StopReason>,
     pub log: Log,
     /// Held while an operation asks the server about its rivals in a race.
     pub checking: tokio::sync::Mutex<()>,
@@ -63,7 +75,12 @@ pub struct Attempt {
 
 impl Attempt {
     /// Leaves the claim's records and checkpoint for [`Self::load`].
-    pub fn new(channel: Arc<Channel>, agent: Arc<OwnAgent>, log: Log, claim: &mut Value) -> Self {
+    pub fn new(
+        channel: Arc<Channel>,
+        agent: Arc<OwnAgent>,
+        process: Arc<Process>,
+        claim: &mut Value,
+    ) -> Self {
         let lost = CancellationToken::new();
         let number = claim["attempt"].as_u64().unwrap_or(1);
         let behind_ms = ms_of(&claim["task"]["updated_at"]).map(|claimed| claimed.saturating_sub(now_ms()));
@@ -83,7 +100,12 @@ impl Attempt {
             behind_ms,
             ended: lost.child_token(),
             lost,
-            log,
+            has_moved: claim["moved"] == true,
+            begun: CancellationToken::new(),
+            running: TaskTracker::new(),
+            stop_reason: OnceLock::new(),
+            log: process.log.clone(),
+            process,
             channel,
             changed: Notify::new(),
         }
@@ -166,7 +188,25 @@ impl Attempt {
     }
 
     pub fn check_running(&self) -> Result {
-        if self.ended.is_cancelled() { Err(ended()) } else { Ok(()) }
+        if self.ended.is_cancelled() { Err(ended()) } else { check_awaited() }
+    }
+
+    pub fn stop_reason(&self) -> Option<StopReason> {
+        self.stop_reason.get().copied()
+    }
+
+    /// Interrupts the handler, unless it has ended already. The first reason counts.
+    pub fn stop(&self, reason: StopReason) {
+        if !self.ended.is_cancelled() {
+            self.stop_reason.get_or_init(|| reason);
+            self.ended.cancel();
+        }
+    }
+
+    /// Like [`Self::stop`], when the server has ended the claim.
+    pub fn lose(&self, reason: StopReason) {
+        self.stop(reason);
+        self.lost.cancel();
     }
 
     /// Fails the task, even if the handler deals with the error.
@@ -179,7 +219,7 @@ impl Attempt {
     /// Ends the handler in order to sleep. Its open operations do not wake the task.
     pub fn park_for(&self, ms: u64) -> Error {
         self.state.lock().sleep_ms = Some(ms);
-        self.ended.cancel();
+        self.stop(StopReason::Parked);
         ended()
     }
 
@@ -214,11 +254,17 @@ impl Attempt {
     }
 
     pub async fn write(&self, part: Value) -> Result {
-        self.write_in(&self.scope()?, part.into()).await
+        match self.write_in(&self.scope()?, part.into()).await {
+            // The result of a spawned task is easily ignored, and the answer would then silently lack this output.
+            Err(error) if error.is_fatal() && PLACE.try_with(|_| ()).is_err() => Err(self.fail_with(Error::fatal(format!(
+                "{error}. A spawned task or thread is not part of the step that started it: use join! or task.run_blocking()"
+            )))),
+            written => written,
+        }
     }
 
     pub async fn write_in(&self, scope: &str, part: Part) -> Result {
-        self.change(|state| state.replay.write(scope, part))?;
+        self.change(|state| check_awaited().and_then(|()| state.replay.write(scope, part)))?;
         // A handler that awaits nothing else could not be cancelled.
         tokio::task::coop::consume_budget().await;
         self.unless_ended(self.until(|state| (!state.replay.outbox.is_full()).then_some(()))).await
@@ -261,14 +307,18 @@ impl Attempt {
 
     /// For the answer to a request that needs the claim.
     pub fn ending_if_lost<T: Default>(&self, answer: Result<T>) -> Result<T> {
-        match answer {
-            Err(error) if matches!(error.code(), Some("claim_lost" | "task_not_active")) => {
-                self.lost.cancel();
-                Ok(T::default())
-            }
-            answer => answer,
-        }
+        let Some(reason) = answer.as_ref().err().and_then(StopReason::of_refusal) else { return answer };
+        self.lose(reason);
+        Ok(T::default())
     }
+}
+
+/// A thread can outlive its step, and must not write into whatever runs next.
+fn check_awaited() -> Result {
+    if ABANDONED.try_with(CancellationToken::is_cancelled).unwrap_or(false) {
+        return Err(Error::coded("claim_lost", "the step that started this thread has ended"));
+    }
+    Ok(())
 }
 
 fn ended() -> Error {

@@ -3,28 +3,33 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use serde_json::{Value, json};
-use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::attempt::Attempt;
 use super::meters::check_budget;
+use super::middleware::{self, Invocation, InvocationKind};
+use super::process::{Process, UNWIND_WITHIN};
 use super::records::ROOT;
 use super::signing::OwnAgent;
 use super::state::State;
+use super::stopping::StopReason;
 use super::supervisor::Supervisor;
+use super::waits::milliseconds;
 use super::{Handler, HandlerOptions, Task};
-use crate::Log;
 use crate::client::api::Backoff;
 use crate::client::channel::Channel;
 use crate::client::{items, text};
 use crate::error::{Error, Result, contain};
 
 const UPGRADE_POLL: Duration = Duration::from_secs(2);
+/// How long a draining worker without tasks waits for an answer from the server.
+const IDLE_EXIT_WITHIN: Duration = Duration::from_secs(1);
 
 pub struct Consumer {
     pub channel: Arc<Channel>,
@@ -32,11 +37,11 @@ pub struct Consumer {
     pub capability: String,
     pub handler: Handler,
     pub options: HandlerOptions,
-    /// The runtime of the program, on which handlers run.
-    pub runtime: Handle,
-    pub slots: AtomicUsize,
+    pub process: Arc<Process>,
+    pub slots: usize,
+    /// The server refills a slot as soon as its claim ends, but the handler keeps its permit until it has unwound.
+    pub free_slots: Semaphore,
     pub attempts: watch::Sender<Vec<Arc<Attempt>>>,
-    pub log: Log,
 }
 
 impl Consumer {
@@ -50,10 +55,10 @@ impl Consumer {
             let on_join = async { self.offer_slots(has_joined).await.map(|()| has_rejoined = true) };
             let error = self.channel.connect(on_join, &|event, payload| self.on_event(event, payload)).await;
             if has_rejoined {
-                (self.log)("the connection to Muster was lost; reconnecting");
+                (self.process.log)("the connection to Muster was lost; reconnecting");
                 (backoff, has_joined, logged) = (Backoff::default(), true, None);
             } else if has_joined && error.is_retryable() && logged.as_ref() != Some(&error) {
-                (self.log)(&error.to_string());
+                (self.process.log)(&error.to_string());
                 logged = Some(error.clone());
             }
             if has_joined && error.is_retryable() {
@@ -64,54 +69,109 @@ impl Consumer {
         }
     }
 
-    /// Takes no more tasks, and returns when it holds none.
+    /// Withdraws the slots while the program's runtime is blocked. Returns only if the server refuses that.
+    pub async fn follow_health(&self) -> Result {
+        let mut is_blocked = self.process.is_blocked.subscribe();
+        loop {
+            is_blocked.changed().await?;
+            self.update_offer().await?;
+            if *is_blocked.borrow() {
+                // These tasks arrived before the blockage was noticed. Releasing them uses none of their tries.
+                for attempt in self.attempts.borrow().iter().filter(|held| !held.begun.is_cancelled()) {
+                    attempt.stop(StopReason::Lost);
+                }
+            }
+        }
+    }
+
+    /// Tells the server that the worker is draining, and returns when it holds no task.
     pub async fn drain(&self) -> Result {
-        self.slots.store(0, Ordering::Relaxed);
         if self.attempts.borrow().is_empty() && !*self.channel.is_ready.borrow() {
             return Ok(());
         }
-        self.channel.push("work.ready", r#"{"slots":0}"#).await?;
-        // An assignment may have been on its way.
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        self.attempts.subscribe().wait_for(Vec::is_empty).await?;
-        self.channel.push("work.ready", r#"{"slots":0,"holding":[]}"#).await
+        let sign_off = async {
+            self.update_offer().await?;
+            // An assignment may have been on its way.
+            sleep(Duration::from_millis(200)).await;
+            self.attempts.subscribe().wait_for(Vec::is_empty).await?;
+            let mut offer = self.offer();
+            offer["holding"] = json!([]);
+            self.channel.push("work.ready", &offer.to_string()).await
+        };
+        tokio::select! {
+            signed_off = sign_off => signed_off,
+            idle = self.stay_idle() => idle,
+        }
+    }
+
+    async fn stay_idle(&self) -> Result {
+        let mut attempts = self.attempts.subscribe();
+        loop {
+            attempts.wait_for(Vec::is_empty).await?;
+            if timeout(IDLE_EXIT_WITHIN, attempts.changed()).await.is_err() {
+                return Ok(());
+            }
+        }
     }
 
     pub fn release_all(&self) {
-        self.attempts.borrow().iter().for_each(|attempt| attempt.ended.cancel());
+        self.attempts.borrow().iter().for_each(|attempt| attempt.stop(StopReason::Shutdown));
     }
 
     pub fn needs_slot(&self) -> bool {
-        self.attempts.borrow().len() >= self.slots.load(Ordering::Relaxed)
+        !self.process.takes_tasks() || self.attempts.borrow().len() >= self.slots
+    }
+
+    /// The payload of `work.ready` for the worker's current state.
+    fn offer(&self) -> Value {
+        let HandlerOptions { version, continues, is_raw, sticky, .. } = &self.options;
+        let mut offer = json!({ "slots": 0, "capabilities": [self.capability], "name": self.process.name });
+        if self.process.takes_tasks() {
+            offer["slots"] = self.slots.into();
+            offer["sticky_ms"] = sticky.map(milliseconds).into();
+        }
+        if !is_raw {
+            offer["records"] = json!({ "version": version, "continues": continues });
+        }
+        offer
+    }
+
+    /// Each try builds the offer anew, so that an outdated one cannot replace a newer one.
+    async fn update_offer(&self) -> Result {
+        let mut backoff = Backoff::default();
+        loop {
+            self.channel.ready().await;
+            match self.channel.push_once("work.ready", &self.offer().to_string()).await {
+                Err(error) if error.is_retryable() => backoff.pause(&error).await,
+                reply => return reply.map(drop),
+            }
+        }
     }
 
     /// An older node would drop the records without a word, so the worker asks before it takes any task.
     async fn await_upgrade(&self) -> Result {
+        let question = json!({ "slots": 0, "records": {}, "name": self.process.name }).to_string();
         for asked in 0_u64.. {
-            match self.channel.push_once("work.ready", r#"{"slots":0,"records":{}}"#).await {
+            match self.channel.push_once("work.ready", &question).await {
                 Ok(reply) if reply["records"] == true => break,
                 Err(error) if error.code() != Some("upgrade_pending") => return Err(error),
-                _ if asked == 0 => (self.log)(
+                _ if asked == 0 => (self.process.log)(
                     "Waiting until all nodes of Muster are upgraded: this library needs step records.",
                 ),
                 _ => {}
             }
-            tokio::time::sleep(UPGRADE_POLL).await;
+            sleep(UPGRADE_POLL).await;
         }
         Ok(())
     }
 
     async fn offer_slots(&self, has_joined: bool) -> Result {
-        let HandlerOptions { version, continues, is_raw, .. } = &self.options;
-        if !has_joined && !is_raw {
+        if !has_joined && !self.options.is_raw {
             self.await_upgrade().await?;
         }
         let held = self.attempts.borrow().clone();
-        let holding: Vec<_> = held.iter().map(|attempt| attempt.with_claim(json!({}))).collect();
-        let mut ready = json!({ "slots": self.slots, "capabilities": [self.capability], "holding": holding });
-        if !is_raw {
-            ready["records"] = json!({ "version": version, "continues": continues });
-        }
+        let mut ready = self.offer();
+        ready["holding"] = held.iter().map(|attempt| attempt.with_claim(json!({}))).collect();
         let reply = self.channel.push_once("work.ready", &ready.to_string()).await?;
         for attempt in held {
             attempt.change(|state| {
@@ -120,7 +180,7 @@ impl Consumer {
                 state.outcomes.refresh_soon();
             });
             if items(&reply["lost"]).contains(&attempt.task["id"]) {
-                attempt.lost.cancel();
+                attempt.lose(StopReason::of_revocation(text(&reply["reasons"][attempt.id()])));
             }
         }
         Ok(())
@@ -131,10 +191,12 @@ impl Consumer {
         let number = payload["attempt"].as_u64().unwrap_or_default();
         match event {
             "task.assigned" => {
-                self.revoke(&task["id"], number);
+                self.revoke(&task["id"], number, StopReason::Lost);
                 self.start(payload);
             }
-            "task.revoked" => self.revoke(&payload["task_id"], number),
+            "task.revoked" => {
+                self.revoke(&payload["task_id"], number, StopReason::of_revocation(text(&payload["reason"])))
+            }
             "task.answered" => self.announce(&payload["task_id"], |state| {
                 state.answered(text(&payload["question"]), payload["answer"].clone(), &payload["answered_at"])
             }),
@@ -151,10 +213,10 @@ impl Consumer {
         }
     }
 
-    fn revoke(&self, task: &Value, number: u64) {
+    fn revoke(&self, task: &Value, number: u64, reason: StopReason) {
         for attempt in self.attempts.borrow().iter().filter(|held| task == held.id() && held.number <= number)
         {
-            attempt.lost.cancel();
+            attempt.lose(reason);
         }
     }
 
@@ -165,30 +227,71 @@ impl Consumer {
     }
 
     fn start(self: &Arc<Self>, mut claim: Value) {
-        let attempt =
-            Arc::new(Attempt::new(self.channel.clone(), self.agent.clone(), self.log.clone(), &mut claim));
-        if self.slots.load(Ordering::Relaxed) == 0 {
-            attempt.ended.cancel();
+        let attempt = Arc::new(Attempt::new(
+            self.channel.clone(),
+            self.agent.clone(),
+            self.process.clone(),
+            &mut claim,
+        ));
+        if !self.process.takes_tasks() {
+            attempt.stop(StopReason::Shutdown);
         }
         self.attempts.send_modify(|attempts| attempts.push(attempt.clone()));
-        let handler = contain(call_handler(self.handler.clone(), Task(attempt.clone()), claim));
-        #[cfg(feature = "opentelemetry")]
-        let handler = crate::trace::in_span(&attempt.task, handler);
-        let handler = AbortOnDropHandle::new(self.runtime.spawn(handler));
+        let (result, handler) = oneshot::channel();
+        self.process.handlers.spawn(self.clone().run_handler(attempt.clone(), claim, result));
         let consumer = self.clone();
         tokio::spawn(async move {
             let supervisor = Supervisor { attempt: &attempt, consumer: &consumer };
             if let Some(Err(error)) =
                 attempt.lost.run_until_cancelled(Box::pin(supervisor.run(handler))).await
             {
-                (consumer.log)(&format!("task {} could not be ended: {error}", attempt.id()));
+                (attempt.log)(&format!("task {} could not be ended: {error}", attempt.id()));
             }
             consumer.attempts.send_modify(|attempts| attempts.retain(|held| !Arc::ptr_eq(held, &attempt)));
         });
     }
+
+    /// Runs the handler on the program's runtime, and occupies a slot until it has unwound.
+    async fn run_handler(
+        self: Arc<Self>,
+        attempt: Arc<Attempt>,
+        claim: Value,
+        result: oneshot::Sender<Result<Value>>,
+    ) {
+        let process = &self.process;
+        let admission = async {
+            let _overdue = timeout(UNWIND_WITHIN, process.await_predecessors(&attempt)).await;
+            self.free_slots.acquire().await
+        };
+        let _slot = tokio::select! {
+            biased;
+            () = attempt.ended.cancelled() => return,
+            () = process.drain.cancelled() => return attempt.stop(StopReason::Shutdown),
+            slot = admission => slot,
+        };
+        let handler = contain(call_handler(self.clone(), Task(attempt.clone()), claim));
+        #[cfg(feature = "opentelemetry")]
+        let handler = crate::trace::in_span(&attempt.task, handler);
+        let handler = handler.map(|returned| drop(result.send(returned)));
+        let handler = AbortOnDropHandle::new(attempt.running.spawn_on(handler, &process.runtime));
+        attempt.ended.cancelled().await;
+        drop(handler);
+        process.unwind(&attempt).await;
+    }
+
+    async fn call_with_middleware(&self, task: Task) -> Result<Value> {
+        if self.process.middleware.is_empty() {
+            return (self.handler)(task).await;
+        }
+        let call =
+            Invocation { kind: InvocationKind::Handler, name: self.capability.clone(), task: task.clone() };
+        let handler = self.handler.clone();
+        middleware::wrap(&call, Box::pin(contain(async move { handler(task).await }))).await
+    }
 }
 
-async fn call_handler(handler: Handler, task: Task, claim: Value) -> Result<Value> {
+async fn call_handler(consumer: Arc<Consumer>, task: Task, claim: Value) -> Result<Value> {
+    task.0.begun.cancel();
     if let Some(why) = task.0.task["unreadable"].as_str() {
         return Err(Error::fatal(format!("the task's input cannot be read: {why}")));
     }
@@ -202,7 +305,7 @@ async fn call_handler(handler: Handler, task: Task, claim: Value) -> Result<Valu
     if attempt.state.lock().replay.records.all().is_empty() {
         check_budget(&attempt, ROOT).await?;
     }
-    let mut running = pin!(attempt.run_in(ROOT, async { handler(task).await }));
+    let mut running = pin!(attempt.run_in(ROOT, consumer.call_with_middleware(task)));
     let counted = poll_fn(|context| {
         let polled = running.as_mut().poll(context);
         let polls = &mut attempt.state.lock().anchored_polls;

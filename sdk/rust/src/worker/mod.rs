@@ -25,18 +25,22 @@ mod charges;
 mod checkpoint;
 mod child_parts;
 mod children;
+mod cleanup;
 mod consumer;
 mod contenders;
 mod deals;
+mod environment;
 mod events;
 mod failures;
 mod fleet;
+mod handover;
 mod inboxes;
 mod language;
 mod logging;
 mod logs;
 mod map;
 mod meters;
+mod middleware;
 mod namesakes;
 mod negotiations;
 mod offers;
@@ -44,6 +48,8 @@ mod operation;
 mod options;
 mod outbox;
 mod outcomes;
+mod probe;
+mod process;
 mod question;
 mod race;
 mod raw;
@@ -52,10 +58,12 @@ mod registration;
 mod replay;
 mod rivals;
 mod scope;
+mod serving;
 mod signing;
 mod started;
 mod state;
 mod steps;
+mod stopping;
 mod streaming;
 mod supervisor;
 mod task;
@@ -65,40 +73,37 @@ mod votes;
 pub(crate) mod waits;
 
 use std::io::Write;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all, try_join_all};
+use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::runtime::{Builder, Handle};
-use tokio::sync::{oneshot, watch};
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 pub use self::background::{Post, ScheduledBy, Start};
 pub use self::call::Call;
-use self::consumer::Consumer;
+pub use self::cleanup::{Cleanup, Defer, Outcome};
 pub use self::deals::Negotiate;
 pub use self::events::{Event, Receive};
 pub use self::logging::{TaskLogger, log_to_task};
 pub use self::map::{Map, MapResult};
+use self::middleware::Middleware;
+pub use self::middleware::{Invocation, InvocationKind, Next};
 pub use self::options::HandlerOptions;
 pub use self::question::Question;
 pub use self::race::Race;
 #[doc(hidden)]
 pub use self::raw::RawClaim;
-use self::registration::{Entry, expand, register};
-use self::signing::OwnAgent;
+use self::registration::Entry;
 pub use self::steps::Step;
+pub use self::stopping::StopReason;
 pub use self::task::Task;
 pub use self::votes::Vote;
 pub use self::waits::Messages;
 use crate::Log;
 use crate::client::api::Api;
-use crate::client::channel::Channel;
 use crate::error::{Error, Result};
 use crate::key::KeyFn;
 use crate::settings;
@@ -106,9 +111,6 @@ use crate::signals::Signals;
 use crate::task_type::{TaskType, decode_input};
 
 const KEY_NAME: &str = "MUSTER_KEY";
-/// The server's limit for one connection.
-const SLOTS_MAX: usize = 100;
-const RELEASE_WITHIN: Duration = Duration::from_secs(3);
 
 type Handler = Arc<dyn Fn(Task) -> BoxFuture<'static, Result<Value>> + Send + Sync>;
 
@@ -117,6 +119,9 @@ type Handler = Arc<dyn Fn(Task) -> BoxFuture<'static, Result<Value>> + Send + Sy
 pub struct Worker {
     api: Arc<Api>,
     handlers: Vec<Entry>,
+    middleware: Vec<Middleware>,
+    name: Option<String>,
+    probe_port: Option<u16>,
     signing_key: Option<String>,
     drain_timeout: Duration,
     log: Log,
@@ -142,6 +147,9 @@ impl Worker {
         Self {
             api,
             handlers: Vec::new(),
+            middleware: Vec::new(),
+            name: None,
+            probe_port: None,
             signing_key: None,
             drain_timeout: Duration::from_secs(25),
             log: Arc::new(|line| drop(writeln!(std::io::stderr(), "{line}"))),
@@ -247,7 +255,43 @@ impl Worker {
         Self { signing_key: Some(seed.to_owned()), ..self }
     }
 
-    /// How long running tasks may take once the worker is stopped, before they are released; 25 s by default.
+    /// The name that attempts and the console show, and that [sticky](HandlerOptions::sticky) tasks return to.
+    /// The default is `MUSTER_WORKER_NAME`, or else `host:pid`.
+    pub fn name(self, name: &str) -> Self {
+        Self { name: Some(name.to_owned()), ..self }
+    }
+
+    /// Answers HTTP health probes on this port with 200 or 503. The default is `MUSTER_PROBE_PORT`, or else no probes.
+    ///
+    /// `/live` fails once the Tokio runtime has been blocked for five seconds. `/ready` also fails while the worker is
+    /// disconnected or draining. The worker listens on all interfaces, unless `MUSTER_PROBE_HOST` names one.
+    pub fn probe_port(self, port: u16) -> Self {
+        Self { probe_port: Some(port), ..self }
+    }
+
+    /// Wraps each run of a handler and each try of its steps. The middleware that was added first is the outermost.
+    ///
+    /// ```no_run
+    /// # fn main() -> muster_agents::Result {
+    /// let worker = muster_agents::Worker::from_env()?.middleware(async |call, next| {
+    ///     next.await.inspect_err(|error| eprintln!("{} {} failed: {error}", call.kind, call.name))
+    /// });
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// Replayed steps do not call it. When a task is parked or stopped, the middleware is dropped with the handler and sees
+    /// no error. A panic is an error of the handler. A span or task-local value that you put around a handler's `next` also
+    /// covers its steps, but one around a step's `next` is not visible to that step's code.
+    pub fn middleware<F>(mut self, middleware: impl Fn(Invocation, Next) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Value>> + Send + 'static,
+    {
+        self.middleware.push(Arc::new(move |call, next| Box::pin(middleware(call, next))));
+        self
+    }
+
+    /// How long running steps may take once the worker is stopped. The default is 25 s, and `MUSTER_DRAIN_SECONDS` overrides
+    /// this option. A draining worker hands each task over before its next step, and releases the rest after this time.
     pub fn drain_timeout(self, drain_timeout: Duration) -> Self {
         Self { drain_timeout, ..self }
     }
@@ -259,23 +303,17 @@ impl Worker {
 
     /// Serves until SIGTERM or Ctrl-C, or until Muster refuses it. A second signal releases its tasks at once.
     pub async fn run(self) -> Result {
-        let mut signals = Signals::listen()?;
-        let release = self.release.clone();
-        self.serve(async move {
-            signals.next().await;
-            tokio::spawn(async move {
-                release.run_until_cancelled(signals.next()).await;
-                release.cancel();
-            });
-        })
-        .await
+        let signals = Signals::listen()?;
+        let _on_drop = self.release.clone().drop_guard();
+        let drain = self.release.child_token();
+        self.start(drain, Some(signals))?.await?
     }
 
     /// Like [`Self::run`], but until `shutdown` returns. Dropping the future releases its tasks.
     pub async fn serve(self, shutdown: impl Future<Output = ()>) -> Result {
         let _on_drop = self.release.clone().drop_guard();
         let drain = self.release.child_token();
-        let mut ended = self.start(drain.clone())?;
+        let mut ended = self.start(drain.clone(), None)?;
         tokio::select! {
             ended = &mut ended => return ended?,
             () = shutdown => drain.cancel(),
@@ -283,72 +321,9 @@ impl Worker {
         ended.await?
     }
 
-    /// The connections have a thread of their own, so that a handler which blocks keeps its claim.
-    fn start(self, drain: CancellationToken) -> Result<oneshot::Receiver<Result>> {
-        let (sender, ended) = oneshot::channel();
-        let work = self.work(Handle::current(), drain);
-        std::thread::Builder::new().name("muster-worker".into()).spawn(move || {
-            let runtime = Builder::new_current_thread().enable_all().build().map_err(Error::new);
-            let _unless_dropped = sender.send(runtime.and_then(|runtime| runtime.block_on(work)));
-        })?;
-        Ok(ended)
-    }
-
-    async fn work(self, runtime: Handle, drain: CancellationToken) -> Result {
-        let entries = self.handlers.iter().map(expand).collect::<Result<Vec<_>>>()?.concat();
-        let registering = Box::pin(register(&self.api, &entries, self.signing_key.clone()));
-        let Some(agent) = drain.run_until_cancelled(registering).await else { return Ok(()) };
-        let consumers = self.consumers(&entries, &Arc::new(agent.map_err(with_advice)?), &runtime);
-        let until_drained = async {
-            drain.run_until_cancelled(self.report_start(&consumers)).await;
-            drain.cancelled().await;
-            let mut drained = pin!(try_join_all(consumers.iter().map(|consumer| consumer.drain())));
-            if let Some(Ok(drained)) =
-                self.release.run_until_cancelled(timeout(self.drain_timeout, &mut drained)).await
-            {
-                return drained;
-            }
-            consumers.iter().for_each(|consumer| consumer.release_all());
-            timeout(RELEASE_WITHIN, drained).await.unwrap_or(Ok(Vec::new()))
-        };
-        tokio::select! {
-            refused = try_join_all(consumers.iter().map(Consumer::run)) => refused.map(drop),
-            drained = until_drained => drained.map(drop),
-        }
-    }
-
-    fn capabilities(&self) -> Vec<&str> {
-        self.handlers.iter().map(|(capability, ..)| capability.as_str()).collect()
-    }
-
     /// The record of the key's agent.
     pub async fn agent(&self) -> Result<Value> {
         self.api.get("/api/v1/agents/me").await.map_err(with_advice)
-    }
-
-    fn consumers(&self, entries: &[Entry], agent: &Arc<OwnAgent>, runtime: &Handle) -> Vec<Arc<Consumer>> {
-        let mut consumers = Vec::new();
-        for (capability, options, handler) in entries {
-            for first in (0..options.slots).step_by(SLOTS_MAX) {
-                consumers.push(Arc::new(Consumer {
-                    channel: Arc::new(Channel::new(self.api.clone(), &agent.id)),
-                    agent: agent.clone(),
-                    capability: capability.clone(),
-                    handler: handler.clone(),
-                    options: options.clone(),
-                    runtime: runtime.clone(),
-                    slots: SLOTS_MAX.min(options.slots - first).into(),
-                    attempts: watch::Sender::default(),
-                    log: self.log.clone(),
-                }));
-            }
-        }
-        consumers
-    }
-
-    async fn report_start(&self, consumers: &[Arc<Consumer>]) {
-        join_all(consumers.iter().map(|consumer| consumer.channel.ready())).await;
-        (self.log)(&format!("Serving {} for {}", self.capabilities().join(", "), self.api.url));
     }
 }
 

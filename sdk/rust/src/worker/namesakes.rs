@@ -13,6 +13,8 @@ pub struct Namesakes {
     stem: String,
     /// Whether one began, after other work, while another was open. That order need not come again.
     pub is_unordered: bool,
+    /// Whether they are unordered steps without ids, at which a replay stops.
+    pub is_ambiguous: bool,
     /// Whether one of the records began before the one before it had ended.
     has_overlapped: bool,
     /// The records' digests by their numbers, and the other way round. A checkpoint has no digests.
@@ -148,6 +150,7 @@ impl Namesakes {
     }
 
     pub fn key_of_step(&mut self, name: &str) -> Result<String> {
+        self.is_ambiguous = self.is_unordered;
         let recorded: usize = self.by_digest.values().map(VecDeque::len).sum();
         if self.is_unordered && recorded > 0 && (recorded > 1 || self.count > 1) {
             return Err(Error::diverged(format!(

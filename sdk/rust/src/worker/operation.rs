@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::attempt::{Attempt, PLACE};
+use super::attempt::{ABANDONED, Attempt, PLACE};
 use super::outcomes::Inbox;
 use super::records::{Record, Status};
 use super::replay::Replay;
@@ -34,8 +34,8 @@ impl Operation {
 
     pub async fn begin_in(attempt: &Arc<Attempt>, parent: &str, identity: Identity) -> Result<Self> {
         attempt.check_running()?;
-        // Spawned tasks begin in any order.
-        let is_in_handler = PLACE.try_with(|_| ()).is_ok();
+        // Spawned tasks and threads begin in any order.
+        let is_in_handler = PLACE.try_with(|_| ()).is_ok() && ABANDONED.try_with(|_| ()).is_err();
         let entered = attempt.change(|state| {
             let key = state.replay.enter(parent, identity, is_in_handler && state.anchored_polls > 0)?;
             state.anchor();

@@ -12,6 +12,7 @@ pub struct HandlerOptions {
     pub(super) version: Option<u32>,
     pub(super) continues: Vec<u32>,
     pub(super) timeout: Option<Duration>,
+    pub(super) sticky: Option<Duration>,
     pub(super) input_schema: Value,
     pub(super) is_raw: bool,
     /// Whether it handles messages, offers or votes instead of a capability.
@@ -29,6 +30,7 @@ impl HandlerOptions {
             version: None,
             continues: Vec::new(),
             timeout: None,
+            sticky: None,
             input_schema: Value::Null,
             is_raw: false,
             is_trigger: false,
@@ -51,6 +53,17 @@ impl HandlerOptions {
     /// For each attempt. One that takes longer is dropped, fails with the code `TimedOut`, and uses a try.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
+    }
+
+    /// A woken task, or a conversation's next turn, waits up to 30 s for the worker that ran it last, if that is connected.
+    /// [`Task::moved`](super::Task::moved) tells the handler when it runs elsewhere.
+    pub fn sticky(self) -> Self {
+        self.sticky_for(Duration::from_secs(30))
+    }
+
+    /// Like [`Self::sticky`], with another wait of at most an hour. Zero turns it off.
+    pub fn sticky_for(self, wait: Duration) -> Self {
+        Self { sticky: Some(wait).filter(|wait| wait.as_millis() > 0), ..self }
     }
 
     /// The JSON Schema of the input, such as `schemars::schema_for!(Order)`, for the doors and the console to show.

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::attempt::Attempt;
+use super::handover::hold_if_draining;
 use super::operation::Operation;
 use super::records::{Kind, Status};
 use super::rivals::{Next, order};
@@ -63,6 +64,9 @@ impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
             ..Identity::new(Kind::Race, name, &label, Some(UNKNOWN_ARGUMENTS.into()))
         };
         let race = Operation::begin(&attempt, identity).await?;
+        if race.earlier.is_none() {
+            hold_if_draining(&race).await?;
+        }
         let outcome = first_of(&race, branches).await;
         record_end(&race, &outcome).await?;
         let (name, value) = race.end(outcome).await?;

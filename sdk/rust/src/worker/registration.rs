@@ -1,10 +1,12 @@
 //! Declares a worker's handlers and their terms to the server, and adds the behaviour that those terms imply.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::Method;
 use serde_json::{Map, Value, json};
 
+use super::environment::invalid;
 use super::options::HandlerOptions;
 use super::records::ROOT;
 use super::signing::OwnAgent;
@@ -20,6 +22,8 @@ const ON_OFFER: &str = "on:offer";
 const ON_OFFER_FOR: &str = "on:offer:";
 /// The slots of the built-in handler for offers, whose tasks take only a few requests.
 const OFFER_SLOTS: usize = 10;
+/// The server's limit.
+const STICKY_MAX: Duration = Duration::from_secs(3_600);
 
 /// A handler with the name of its capability or trigger.
 pub type Entry = (String, HandlerOptions, Handler);
@@ -31,6 +35,9 @@ fn answers_offers((name, options, _): &Entry) -> bool {
 /// The handlers that run for one of the user's.
 pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
     let (name, options, own) = entry.clone();
+    if options.sticky > Some(STICKY_MAX) {
+        return Err(invalid(format!("The sticky wait of '{name}' must be at most an hour.")));
+    }
     let parse = |what, amount: &Option<String>| {
         amount.as_ref().map(|amount| Amount::parse(&format!("the {what} of '{name}'"), amount)).transpose()
     };

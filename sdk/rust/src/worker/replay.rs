@@ -105,6 +105,11 @@ impl Replay {
         self.operations.get_mut(key).unwrap_or(&mut self.root)
     }
 
+    /// The handler's scope, and those of all open operations.
+    pub fn scopes(&self) -> impl Iterator<Item = &Scope> {
+        self.operations.values().chain([&self.root])
+    }
+
     pub fn is_open(&self, key: &str) -> bool {
         self.operations.contains_key(key)
     }
@@ -277,8 +282,7 @@ impl Replay {
 
     /// A handler that waits for something new before its mark would do so in every replay.
     pub fn check_waits(&self) -> Result {
-        let scopes = self.operations.values().chain([&self.root]);
-        scopes.flat_map(|scope| scope.namesakes.values()).try_for_each(Namesakes::check_effects)?;
+        self.scopes().flat_map(|scope| scope.namesakes.values()).try_for_each(Namesakes::check_effects)?;
         let is_new =
             |scope: &&Scope| !scope.is_restored && !matches!(scope.wait, None | Some(Wait::Backoff { .. }));
         self.operations

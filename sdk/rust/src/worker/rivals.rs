@@ -9,6 +9,7 @@ use super::contenders::Position;
 use super::records::{Kind, Record, Status};
 use super::scope::Wait;
 use super::state::State;
+use super::stopping::StopReason;
 use crate::error::Result;
 
 /// A handler may keep a future without polling it. After this long, such a future no longer holds anything back.
@@ -140,7 +141,7 @@ fn has_news(State { replay, outcomes, events, children, is_replay, .. }: &State,
         // In a replay, a child that is being created may turn out to exist and to have ended.
         Wait::Children(listener) => has_mail(listener) || (*is_replay && children.is_busy()),
         Wait::Event { name, .. } => is_due || events.has_news(name, key),
-        Wait::Backoff { needs_new_attempt: true, .. } => false,
+        Wait::Backoff { needs_new_attempt: true, .. } | Wait::Handover => false,
         Wait::Sleep(_) | Wait::Backoff { .. } => is_due,
     })
 }
@@ -162,7 +163,7 @@ async fn check(attempt: &Attempt, key: &str, known_until: u64) -> Result {
         && let Err(error) = attempt.refresh().await
     {
         (attempt.log)(&format!("task {}: its records cannot be read: {error}", attempt.id()));
-        attempt.ended.cancel();
+        attempt.stop(StopReason::Lost);
     }
     attempt.change(|state| {
         for (rival, wait) in stale {

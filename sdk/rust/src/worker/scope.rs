@@ -25,6 +25,8 @@ pub enum Wait {
         until: u64,
         needs_new_attempt: bool,
     },
+    /// The worker is draining, so the next worker will run this operation.
+    Handover,
 }
 
 impl Wait {
@@ -32,7 +34,7 @@ impl Wait {
         match self {
             Self::Sleep(until) | Self::Backoff { until, .. } => Some(*until),
             Self::Event { until, .. } => *until,
-            Self::Question(_) | Self::Children(_) => None,
+            Self::Question(_) | Self::Children(_) | Self::Handover => None,
         }
     }
 }
@@ -109,6 +111,10 @@ pub struct Scope {
 }
 
 impl Scope {
+    pub fn is_root(&self) -> bool {
+        self.path.len() == 1
+    }
+
     pub fn parent(&self) -> &str {
         self.path.iter().nth_back(1).map_or(ROOT, String::as_str)
     }

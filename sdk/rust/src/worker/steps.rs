@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,11 +10,14 @@ use futures_util::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
 use super::attempt::Attempt;
 use super::contenders::Backoff;
+use super::handover::hold_if_draining;
 use super::meters::{Reports, check_budget};
+use super::middleware::wrap_step;
 use super::operation::Operation;
 use super::records::{Kind, ROOT, Status};
 use super::rivals::{Next, order};
@@ -41,6 +45,7 @@ pub struct Step {
     digest: Option<String>,
     recognition: Recognition,
     is_exempt_from_budget: bool,
+    runs_user_code: bool,
 }
 
 impl Step {
@@ -56,6 +61,7 @@ impl Step {
             digest: None,
             recognition: Recognition::Step,
             is_exempt_from_budget: false,
+            runs_user_code: false,
         }
     }
 
@@ -101,6 +107,11 @@ impl Step {
     /// For a step of the library that only delivers finished work, and therefore begins even if a budget is spent.
     pub(super) fn exempt_from_budget(self) -> Self {
         Self { is_exempt_from_budget: true, ..self }
+    }
+
+    /// Unlike the library's own steps, such a step passes through middleware, and a draining worker does not start it.
+    pub(super) fn with_user_code(self) -> Self {
+        Self { runs_user_code: true, ..self }
     }
 
     fn identity(&self) -> Identity {
@@ -150,12 +161,19 @@ impl Step {
                     check_budget(attempt, &operation.key).await?;
                 }
                 order(attempt, &operation.key, Next::Step).await?;
+                if self.runs_user_code {
+                    hold_if_draining(&operation).await?;
+                }
                 let Some(work) = next_try() else {
                     needs_new_attempt = true;
                     continue;
                 };
                 match self.try_once(&operation, work).await {
-                    Ok(value) => return complete(&operation, value).await,
+                    Ok(value) => {
+                        // A function that returns early because it was stopped has only a partial result.
+                        attempt.check_running()?;
+                        return complete(&operation, value).await;
+                    }
                     Err(error) => (until, needs_new_attempt) = self.retry_or_fail(&operation, error).await?,
                 }
             }
@@ -172,14 +190,19 @@ impl Step {
         let Operation { attempt, key, .. } = operation;
         let limit = self.timeout.unwrap_or(Duration::MAX);
         let timed_out = |_| Error::timed_out(format!("step '{}' took longer than {limit:?}", self.name));
-        let outcome = match AssertUnwindSafe(timeout(limit, attempt.run_in(key, work))).catch_unwind().await {
-            Ok(outcome) => outcome.map_err(timed_out)??,
-            Err(panic) => {
-                attempt.state.lock().replay.record_failure(key, &Error::from_panic(&*panic), false);
-                resume_unwind(panic)
-            }
+        let as_json = |outcome: Result<Result<T>, Elapsed>| {
+            to_json(operation, &self.name, outcome.map_err(timed_out)??)
         };
-        to_json(operation, &self.name, outcome)
+        let work = pin!(timeout(limit, attempt.run_in(key, work)).map(as_json));
+        let work = if self.runs_user_code && !attempt.process.middleware.is_empty() {
+            Box::pin(wrap_step(operation, &self.name, work)).left_future()
+        } else {
+            work.right_future()
+        };
+        AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|panic| {
+            attempt.state.lock().replay.record_failure(key, &Error::from_panic(&*panic), false);
+            resume_unwind(panic)
+        })
     }
 
     /// Returns when the next try begins, and whether it needs a new attempt.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
 
 use super::attempt::Attempt;
 use super::children::{ask_budget_again, create_children, watch_children};
@@ -14,8 +14,9 @@ use super::records::{Kind, ROOT};
 use super::rivals::UNPOLLED_MS_MAX;
 use super::scope::Wait;
 use super::state::State;
-use super::turn_states;
+use super::stopping::StopReason;
 use super::waits::make_time;
+use super::{handover, turn_states};
 use crate::error::{Error, Result};
 
 /// How long a waiting task keeps its slot, since a quick answer spares it a replay.
@@ -47,7 +48,7 @@ pub struct Supervisor<'a> {
 }
 
 impl Supervisor<'_> {
-    pub async fn run(&self, handler: AbortOnDropHandle<Result<Value>>) -> Result {
+    pub async fn run(&self, handler: oneshot::Receiver<Result<Value>>) -> Result {
         let attempt = self.attempt;
         let ended = tokio::select! {
             outcome = self.outcome(handler) => outcome,
@@ -57,6 +58,9 @@ impl Supervisor<'_> {
             never = watch_children(attempt, self.consumer) => never,
             never = self.refresh_outcomes() => never,
         };
+        if ended.as_ref().is_err_and(|refusal| refusal.code() == Some("not_found")) {
+            attempt.stop(StopReason::Lost);
+        }
         attempt.ended.cancel();
         match async { self.report(ended?).await }.await {
             Err(error) => self.fail(&error.into_fatal(), None).await,
@@ -65,13 +69,19 @@ impl Supervisor<'_> {
     }
 
     /// Returns once the handler is over, and its output and records are stored. A failure comes with its step's key.
-    async fn outcome(&self, handler: AbortOnDropHandle<Result<Value>>) -> Result<(Outcome, Option<String>)> {
+    async fn outcome(&self, handler: oneshot::Receiver<Result<Value>>) -> Result<(Outcome, Option<String>)> {
         let attempt = self.attempt;
         let outcome = tokio::select! {
             biased;
             () = attempt.ended.cancelled() => Ok(Outcome::Stopped),
-            returned = handler => Ok(Outcome::Returned(returned.unwrap_or_else(|error| Err(error.into())))),
-            release = self.lasting_waits() => release.map(Outcome::Waiting),
+            returned = handler => Ok(match returned {
+                // The handler's thread may have stopped the attempt since the branch above was polled.
+                _ if attempt.ended.is_cancelled() => Outcome::Stopped,
+                Ok(returned) => Outcome::Returned(returned),
+                Err(_) => Outcome::Returned(Err(Error::new("the handler's runtime has shut down"))),
+            }),
+            () = self.hand_over() => Ok(Outcome::Stopped),
+            outcome = self.lasting_waits() => outcome,
             error = self.time_out() => Ok(Outcome::Returned(Err(error))),
         };
         attempt.ended.cancel();
@@ -89,19 +99,35 @@ impl Supervisor<'_> {
     }
 
     async fn time_out(&self) -> Error {
-        let limit = self.consumer.options.timeout.unwrap_or(Duration::MAX);
+        let Some(limit) = self.consumer.options.timeout else { return std::future::pending().await };
+        self.attempt.begun.cancelled().await;
         sleep(limit).await;
         let error = Error::timed_out(format!("the handler took longer than {limit:?}"));
         let replay = &mut self.attempt.state.lock().replay;
-        self.attempt.ended.cancel();
+        self.attempt.stop(StopReason::TimedOut);
         for key in replay.running_steps() {
             replay.record_failure(&key, &error, false);
         }
         error
     }
 
+    /// Stops the handler of a draining worker once it is between two steps.
+    async fn hand_over(&self) {
+        let attempt = self.attempt;
+        attempt.process.drain.cancelled().await;
+        loop {
+            attempt.until(|state| handover::is_due(&state.replay).then_some(())).await;
+            // A branch whose step has just ended may be about to defer a cleanup.
+            sleep(Duration::from_millis(SHORT_HOLD_MS)).await;
+            let state = attempt.state.lock();
+            if handover::is_due(&state.replay) {
+                return attempt.stop(StopReason::Shutdown);
+            }
+        }
+    }
+
     /// Returns when the handler has done nothing but wait for so long that its task is to be parked.
-    async fn lasting_waits(&self) -> Result<Value> {
+    async fn lasting_waits(&self) -> Result<Outcome> {
         let attempt = self.attempt;
         let idle = |state: &mut State| is_idle(state).then_some(state.progress);
         loop {
@@ -113,8 +139,13 @@ impl Supervisor<'_> {
             // Under the lock, so that the handler's thread begins no step after this look.
             let mut state = attempt.state.lock();
             if idle(&mut state) == Some(progress) {
-                attempt.ended.cancel();
-                return state.replay.check_waits().map(|()| release_of(&state, attempt.number));
+                if handover::is_requested(&state.replay) {
+                    attempt.stop(StopReason::Shutdown);
+                    return Ok(Outcome::Stopped);
+                }
+                state.replay.check_waits().inspect_err(|_| attempt.ended.cancel())?;
+                attempt.stop(StopReason::Parked);
+                return Ok(Outcome::Waiting(release_of(&state, attempt.number)));
             }
         }
     }
@@ -194,6 +225,9 @@ impl Supervisor<'_> {
             Outcome::Stopped => {
                 let release = match attempt.state.lock().sleep_ms {
                     Some(ms) => json!({ "wake_at_first": true, "sleep_ms": ms }),
+                    None if *attempt.process.is_blocked.borrow() => {
+                        json!({ "delay_ms": 0, "reason": "the worker is blocked" })
+                    }
                     None => json!({ "delay_ms": 0, "reason": "the worker is shutting down" }),
                 };
                 attempt.send("release", release).await
@@ -262,7 +296,7 @@ fn release_of(state: &State, attempt: u64) -> Value {
             Wait::Question(id) => unanswered.push(id),
             Wait::Children(_) => has_calls = true,
             Wait::Event { name, .. } => _ = awaited.insert(name, state.events.known_number(name)),
-            Wait::Sleep(_) | Wait::Backoff { .. } => {}
+            Wait::Sleep(_) | Wait::Backoff { .. } | Wait::Handover => {}
         }
     }
     let tasks = state.awaited_children();

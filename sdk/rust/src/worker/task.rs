@@ -29,7 +29,7 @@ use crate::task_type::decode;
 ///
 /// After a wait or a lost worker the handler runs again from its top, so code outside [`Task::step`] may run twice.
 ///
-/// The handler's future is dropped when its task is cancelled or parked.
+/// The handler's future is dropped when its task is cancelled or parked. [`Task::stop_reason`] says why.
 #[derive(Clone)]
 pub struct Task(pub(super) Arc<Attempt>);
 
@@ -64,6 +64,12 @@ impl Task {
         self.0.number
     }
 
+    /// Whether the last attempt or turn ran on a worker with another [name](super::Worker::name), so local files may be missing.
+    #[must_use]
+    pub fn moved(&self) -> bool {
+        self.0.has_moved
+    }
+
     /// The end user that it is for.
     #[must_use]
     pub fn user(&self) -> Option<&str> {
@@ -95,9 +101,10 @@ impl Task {
     }
 
     /// Whether this run of the handler is over. For blocking work, which nothing can interrupt.
+    /// Inside [`Self::run_blocking`], it is also true once the step has timed out or lost a race.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
-        self.0.ended.is_cancelled()
+        self.0.check_running().is_err()
     }
 
     /// Adds text to the answer. It waits only if much is unsent.
@@ -177,7 +184,7 @@ impl Task {
         F: Future<Output = Result<T>>,
     {
         let mut function = Some(function);
-        Step::new(name).run(&self.0, || function.take().map(|function| function())).await
+        Step::new(name).with_user_code().run(&self.0, || function.take().map(|function| function())).await
     }
 
     /// Like [`Self::step`], with an id, a former name, retries or a timeout.
@@ -186,7 +193,7 @@ impl Task {
         T: Serialize + DeserializeOwned,
         F: Future<Output = Result<T>>,
     {
-        step.run(&self.0, || Some(function())).await
+        step.with_user_code().run(&self.0, || Some(function())).await
     }
 
     /// Within a step: a key for its payment, which is the same in all attempts and retries.

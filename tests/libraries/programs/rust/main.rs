@@ -11,6 +11,7 @@ mod bad_values;
 mod dealings;
 mod files;
 mod fleet;
+mod long_running;
 mod scenarios;
 mod schedules;
 mod typed;
@@ -191,7 +192,7 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         name @ ("files" | "read" | "readAll" | "file" | "handOn" | "fileUrl" | "attachments") => {
             Box::pin(files::execute(task, name, [a, b])).await?
         }
-        other => Box::pin(scenarios::execute(task, other, [a, b, c])).await?,
+        other => Box::pin(long_running::execute(task, other, [a, b, c])).await?,
     })
 }
 
@@ -348,6 +349,8 @@ async fn main() -> Result {
             "version" => options.version(number(value)),
             "continues" => options.continues(&list(value).iter().map(number).collect::<Vec<_>>()),
             "timeoutMs" => options.timeout(ms(value)),
+            "sticky" if value == true => options.sticky(),
+            "stickyMs" => options.sticky_for(ms(value)),
             _ => options,
         });
     let worker = if has_key_fn { Worker::with_key_fn(&url, read_key) } else { Worker::from_env() }?;
@@ -355,7 +358,7 @@ async fn main() -> Result {
     let worker = if settings["probe"] == true { worker.task("probe", 1, async |_| Ok(())) } else { worker };
     let worker = if settings["sells"].is_null() { worker } else { dealings::add_handlers(worker, &settings) };
     let handlers = Arc::new(settings["handlers"].clone());
-    worker
+    long_running::configure(worker, &settings)
         .drain_timeout(ms(&settings["drainMs"]))
         .task_with(text(&settings["capability"]), options, move |task| handle(task, Arc::clone(&handlers)))
         .run()

@@ -12,6 +12,7 @@ fn with_terms(scheduling: Scheduling, terms: &Value) -> Scheduling {
         "everyMs" => scheduling.every(ms(value)),
         "at" => scheduling.at(text(value)),
         "afterMs" => scheduling.after(ms(value)),
+        "latestMs" => scheduling.latest(ms(value)),
         "timeZone" => scheduling.time_zone(text(value)),
         "ifBusy" => scheduling.if_busy(text(value)),
         "lateMs" => scheduling.late(ms(value)),

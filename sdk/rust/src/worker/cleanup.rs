@@ -1,0 +1,143 @@
+//! Defers cleanup tasks, which the server submits when the handler's task ends.
+
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::attempt::Attempt;
+use super::fleet::request_step;
+use super::records::checked_depth;
+use super::steps::Step;
+use super::task::Task;
+use super::waits::digest;
+use crate::client::api::task_path;
+use crate::client::text;
+use crate::error::{Error, Result};
+use crate::task_type::as_task_input;
+
+/// Registers a cleanup when it is awaited. See [`Task::defer`].
+#[must_use = "nothing is deferred until this is awaited"]
+pub struct Defer {
+    task: Task,
+    capability: String,
+    input: Result<Value>,
+    when: &'static str,
+    is_typed: bool,
+}
+
+/// A cleanup that has been deferred. Dropping this value does not withdraw it.
+#[derive(Clone)]
+pub struct Cleanup {
+    task: Task,
+    capability: String,
+    id: String,
+}
+
+/// How the task ended that deferred a cleanup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Outcome<'a> {
+    /// The id of that task.
+    pub task_id: &'a str,
+    /// `completed`, `failed` or `cancelled`.
+    pub status: &'a str,
+    /// Its output. This is null if it has none, or if it was deleted or erased.
+    pub output: &'a Value,
+    /// Its error, with `type` and `message`. This is null if it has none, or if it was deleted or erased.
+    pub error: &'a Value,
+}
+
+impl Task {
+    /// Registers a task that the server submits when this one ends, even if it is cancelled while it is parked.
+    ///
+    /// Several cleanups run one after another, in reverse order. Deferring is a step, so a replay does not repeat it.
+    ///
+    /// ```no_run
+    /// # async fn handler(task: muster_agents::worker::Task) -> muster_agents::Result {
+    /// let sandbox: u32 = task.step("create", async || Ok(17)).await?;
+    /// task.defer("release-sandbox", muster_agents::json!({ "sandbox": sandbox })).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn defer(&self, capability: &str, input: impl Serialize) -> Defer {
+        let input = serde_json::to_value(input)
+            .map_err(|error| Error::fatal(format!("a cleanup's input must be JSON: {error}")))
+            .and_then(|input| checked_depth("a cleanup's input", input));
+        Defer {
+            task: self.clone(),
+            capability: capability.to_owned(),
+            input,
+            when: "always",
+            is_typed: false,
+        }
+    }
+
+    /// If this task is a cleanup, returns how the task ended that deferred it.
+    #[must_use]
+    pub fn outcome(&self) -> Option<Outcome<'_>> {
+        let outcome = &self.0.task["outcome"];
+        Some(Outcome {
+            task_id: outcome["task_id"].as_str()?,
+            status: text(&outcome["status"]),
+            output: &outcome["output"],
+            error: &outcome["error"],
+        })
+    }
+}
+
+impl Defer {
+    /// Runs the cleanup only if the task fails or is cancelled, for example to undo a booking.
+    pub fn if_unsuccessful(self) -> Self {
+        Self { when: "unsuccessful", ..self }
+    }
+
+    pub(crate) fn typed(self) -> Self {
+        Self { is_typed: true, ..self }
+    }
+
+    async fn run(self) -> Result<Cleanup> {
+        let Self { task, capability, input, when, is_typed } = self;
+        let input = match input? {
+            typed if is_typed => as_task_input(typed, false),
+            Value::String(text) => json!({ "text": text }),
+            other => other,
+        };
+        // The input is part of the step's key, because a repeated step may create a second resource that needs its own cleanup.
+        let step = Step::new(&format!("defer {capability}")).id(digest(json!([input, when])));
+        let request = json!({ "capability": capability, "input": input, "when": when });
+        let deferring = async { Ok(text(&send(&task.0, "/cleanups", request).await?["id"]).to_owned()) };
+        let id = request_step(&task, step, deferring).await?;
+        Ok(Cleanup { task, capability, id })
+    }
+}
+
+impl IntoFuture for Defer {
+    type Output = Result<Cleanup>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+impl Cleanup {
+    /// The id that the task's list of cleanups shows for it.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Withdraws the cleanup, so that it does not run. This is a step too.
+    pub async fn withdraw(&self) -> Result {
+        let Self { task, capability, id } = self;
+        let withdrawing = async { send(&task.0, "/cleanups/withdraw", json!({ "id": id })).await.map(drop) };
+        request_step(task, Step::new(&format!("withdraw {capability}")).id(id), withdrawing).await
+    }
+}
+
+/// Sends a request with the key of the current step, from which the server knows whether a retry keeps its effect.
+async fn send(attempt: &Attempt, path: &str, mut request: Value) -> Result<Value> {
+    request["attempt"] = attempt.number.into();
+    request["step"] = attempt.scope()?.into();
+    let answer = attempt.ending_if_lost(attempt.api.post(&task_path(attempt.id(), path), &request).await)?;
+    attempt.check_running().map(|()| answer)
+}
