@@ -1,13 +1,15 @@
-"""A graph counts its model calls, and stops between its nodes when a budget is spent."""
+"""A graph counts its model calls, and stops between its nodes when a budget is spent or its worker drains."""
 
 import asyncio
 
-from comparison import cost, usage_of
+from comparison import Pattern, cost, usage_of
 from interrupted_answers import check_interrupted_answers
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.runnables import RunnableConfig
 from langgraph_support import answering, calling, model_of, pattern_of, sequence, tool_of
+
+from muster_agents.langgraph import run
 
 
 def test_an_agent_stops_before_a_tool_and_within_a_subagent(comparison):
@@ -74,3 +76,17 @@ def test_a_fallback_does_not_get_around_a_budget_that_fails(comparison):
 
 def test_the_stated_tokens_of_an_interrupted_answer_count(comparison):
     check_interrupted_answers(comparison, pattern_of(lambda world: create_agent(model_of(world))).on_muster)
+
+
+def test_a_draining_worker_finishes_a_node_and_leaves_the_next_to_another(comparison):
+    async def handler(world, task):
+        async def first(state):
+            task._attempt.stop.is_draining = True
+            world.effect("first", task.attempt)
+
+        await run(
+            task, sequence(first=first, second=lambda _: world.effect("second", task.attempt)).compile()
+        )
+
+    world = comparison.on_muster(Pattern("drain", None, None, handler, turns=("one",)))
+    assert world.effects == [["first", 1], ["second", 2]]

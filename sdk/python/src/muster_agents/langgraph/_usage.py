@@ -1,4 +1,4 @@
-"""Counts the model calls of a graph, and holds its nodes while a budget is spent.
+"""Counts the model calls of a graph, and holds its nodes while a budget is spent or the worker is draining.
 
 A held node has not begun. Once the graph has nothing else under way and all is recorded, its step parks the task, and
 the replay begins with that node.
@@ -14,6 +14,7 @@ from langchain_core.outputs import ChatGeneration, LLMResult
 
 from .._attempt.attempt import Attempt
 from .._frameworks.model_usage import ModelMeter, ModelUsage, stated_usage, warn_of_unstated_usage
+from .._operations.handover import hold_if_draining
 from .._operations.meters import has_room, wait_for_budget
 from .._shared.notifier import Notifier
 from ._journal import Journal, Node
@@ -97,7 +98,8 @@ class Usage:
         """Returns when the node may begin."""
         await self.await_reports()
         attempt = self._attempt
-        if not attempt.is_spent and (not attempt.checks_budget or await has_room(attempt)):
+        has_budget = not attempt.is_spent and (not attempt.checks_budget or await has_room(attempt))
+        if has_budget and not attempt.stop.is_draining:
             return
         self._held.add(node.id)
         self._changed.notify()
@@ -114,6 +116,7 @@ class Usage:
             if not self._held:
                 await self._changed.wait()
             elif journal.can_resume_at(self._held):
+                await hold_if_draining(attempt, attempt.scope())
                 await wait_for_budget(attempt, attempt.scope())
                 self._release()
             elif (left := self._next_ask - time.monotonic()) > 0:
@@ -129,7 +132,7 @@ class Usage:
 
     async def _ask(self, journal: Journal) -> None:
         """A graph that stays idle, but would lose work by parking, goes on until it would not."""
-        is_free = await has_room(self._attempt)
+        is_free = not self._attempt.stop.is_draining and await has_room(self._attempt)
         is_idle = journal.is_idle_but_for(self._held) and not journal.can_resume_at(self._held)
         if is_free or (is_idle and self._was_idle):
             self._release()
