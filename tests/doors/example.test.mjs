@@ -12,7 +12,7 @@ import { becomes } from "../harness/hosted-world.mjs";
 import { NODE } from "../harness/javascript.mjs";
 import { codeBlocks, inRepository } from "../harness/manual.mjs";
 import { binary, Server, until } from "../harness/server.mjs";
-import { Project, PYTHON, SHORT_GRACE } from "../libraries/lib/project.mjs";
+import { Project, PYTHON, SHORT_GRACE, textOf } from "../libraries/lib/project.mjs";
 import { listen, recording } from "./lib/http.mjs";
 
 const EXAMPLE = inRepository("examples/use-chat");
@@ -292,6 +292,9 @@ worker = Worker()
 async def shout(task):
     if task.text == "where":
         await task.write("In " + await task.ask("Where?"))
+    elif task.text == "listen":
+        messages = task.messages()
+        await task.write(f"Heard {await anext(messages)} and {await anext(messages)}")
     elif task.text == "plan":
         await task.write("Asking. ")
         await asyncio.gather(task.call("part", "quick"), task.call("part", "slow"))
@@ -380,6 +383,22 @@ test("the hooks of a chat", async (t) => {
     });
     await texts(page, "p", "where", "In Lisbon");
     assert.equal(await page.evaluate(() => globalThis.calls.length), 1);
+  });
+
+  await t.test("steer begins a turn if none is open, and otherwise reaches the running one in order", async () => {
+    await show("ToolChat", { id: "c" });
+    await page.waitForFunction(() => globalThis.chat.id === "c" && !globalThis.chat.isLoading);
+    const ids = await page.evaluate(() => Promise.all(["listen", "left", "right"].map(globalThis.chat.steer)));
+    await texts(page, "p", "listen", "Heard left and right");
+    const parts = await page.evaluate(() => globalThis.chat.messages[1].parts);
+    assert.deepEqual(ids, [undefined, ...parts.filter(({ type }) => type === "data-steering").map(({ id }) => id)]);
+  });
+
+  await t.test("steer passes over the turns that are queued behind the running one", async () => {
+    const running = await add("c", "listen");
+    for (const text of ["a", "b", "c"]) await add("c", text);
+    await page.evaluate(() => Promise.all(["up", "down"].map(globalThis.chat.steer)));
+    assert.equal(await textOf(running), "Heard up and down");
   });
   assert.deepEqual(problems, []);
 });

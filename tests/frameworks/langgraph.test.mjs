@@ -9,6 +9,7 @@ const FILES = [
   "tests/frameworks/python/test_langgraph_patterns.py",
   "tests/frameworks/python/test_langgraph_runs.py",
   "tests/frameworks/python/test_langgraph_saver.py",
+  "tests/frameworks/python/test_langgraph_steering.py",
   "tests/frameworks/python/test_langgraph_upgrade.py",
   "tests/frameworks/python/test_langgraph_usage.py",
   "examples/langgraph/test_graph.py",

@@ -12,6 +12,7 @@ import { readMessages } from "./memory.js";
 import { answersTo } from "./questions.js";
 import { type Approver, currentRun, Run } from "./run.js";
 import { type AgentSettings, type Result, type Settings, starterOf } from "./settings.js";
+import { Steering } from "./steering.js";
 import { checkedSummary, summarise, type Summary, type SummaryOptions } from "./summary.js";
 import type { Cost } from "./usage.js";
 
@@ -37,6 +38,8 @@ export interface RunOptions {
   memory?: string | null;
   /** Shows nothing but its questions. That is the default within another agent, as in a tool. */
   quiet?: boolean;
+  /** Passes the task's new steering messages to the model before each request. */
+  steering?: boolean;
   /** Replaces the older turns of a long conversation with a rolling summary, in the prompt and in the memory. */
   summary?: boolean | SummaryOptions;
 }
@@ -81,11 +84,12 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
   if (!("isStepCount" in ai)) throw new Fatal("muster-agents/ai-sdk needs version 7 of the package 'ai'");
   const isAgent = "stream" in agent;
   const given = (isAgent ? options : { ...agent, ...options }) as Settings & RunOptions;
-  const { approver, cost, quiet, memory, summary, prompt, messages, ...settings } = given;
+  const { approver, cost, quiet, memory, summary, steering: isSteered, prompt, messages, ...settings } = given;
   const { id, instructions } = isAgent ? ((agent as ai.ToolLoopAgent).settings ?? {}) : { id: undefined, ...settings };
   const input = prompt ?? messages;
   const own = new Run(task, approver, quiet, cost);
-  const start = starterOf(own, isAgent ? agent : undefined, settings, input === undefined);
+  const steering = isSteered ? new Steering(own) : undefined;
+  const start = starterOf(own, isAgent ? agent : undefined, settings, input === undefined, steering);
 
   const byDefault = input === undefined ? `ai-sdk${id ? `:${id}` : ""}` : null;
   const name = own.isInStep || memory === null ? null : (memory ?? byDefault);
@@ -107,7 +111,7 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
     for (let call: Settings = first; ; call = { messages: [...said] }) {
       const result = await finish(own, await start(call));
       const added = await result.responseMessages;
-      said.push(...added);
+      said.push(...(steering?.mergeInto(added) ?? added));
       await own.showRest(added);
       const answers = await answersTo(own, await result.finalStep);
       if (answers.length === 0) return Promise.resolve(result.output).catch(finalIfOfSdk);

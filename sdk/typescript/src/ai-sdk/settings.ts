@@ -6,6 +6,7 @@ import { Fatal } from "../worker/errors.js";
 import { outcomeOf, valueOf } from "./errors.js";
 import { recordedModel } from "./model.js";
 import type { Run } from "./run.js";
+import type { Steering } from "./steering.js";
 import { recordedApproval, recordedTools } from "./tools.js";
 
 type StreamTextOptions = Parameters<typeof ai.streamText<ai.ToolSet>>[0];
@@ -20,7 +21,7 @@ export type Result = ReturnType<typeof ai.streamText<ai.ToolSet>>;
 /** With the reason. A step shows a response while it comes, and the SDK gets it once it is recorded. */
 const REFUSED = {
   experimental_transform: "readers would see the text unchanged; change it in a middleware of the model",
-  experimental_steering: "a replay would lack its messages",
+  experimental_steering: "a replay would lack its messages; use the option steering",
   experimental_toolCallers: "a caller would run its tools outside steps",
   streamRetries: "maxRetries also covers errors within a stream",
   "timeout.chunkMs": "the SDK gets a response only when it is whole; use stepMs",
@@ -37,6 +38,7 @@ export function starterOf(
   agent: object | undefined,
   settings: Settings,
   readsConversation: boolean,
+  steering?: Steering,
 ): (input: Settings) => Result | Promise<Result> {
   refuseUnsupported(settings);
   const abortSignal = settings.abortSignal ? AbortSignal.any([run.signal, settings.abortSignal]) : run.signal;
@@ -45,7 +47,7 @@ export function starterOf(
   const onError = (): void => {};
   // A conversation has no system message of an end user, and with one from a backend the SDK would refuse each turn.
   const prepared = (given: Settings): Settings => ({
-    ...recorded(run, given),
+    ...recorded(run, given, steering),
     allowSystemInMessages: given.allowSystemInMessages ?? readsConversation,
   });
   if (!agent) return (input) => ai.streamText({ onError, ...prepared(call), ...input } as StreamTextOptions);
@@ -68,7 +70,7 @@ function refuseUnsupported(settings: Fields): void {
   }
 }
 
-function recorded(run: Run, settings: Settings): Settings {
+function recorded(run: Run, settings: Settings, steering: Steering | undefined): Settings {
   refuseUnsupported(settings);
   const { tools, toolApproval, prepareStep, maxRetries = 2, experimental_refineToolInput } = settings;
   const ownRepair = settings.repairToolCall ?? settings.experimental_repairToolCall;
@@ -85,8 +87,12 @@ function recorded(run: Run, settings: Settings): Settings {
     ...(repair && { repairToolCall: repair, experimental_repairToolCall: repair }),
     prepareStep: async (options) => {
       await run.showRest(options.responseMessages);
-      const prepared = await prepareStep?.(options);
-      return { ...prepared, model: recordedModel(run, prepared?.model ?? options.model, { maxRetries, changesCalls }) };
+      const message = steering && (await steering.take(options.responseMessages));
+      const messages = message ? [...options.messages, message] : options.messages;
+      const prepared = await prepareStep?.({ ...options, messages });
+      const model = recordedModel(run, prepared?.model ?? options.model, { maxRetries, changesCalls });
+      // The SDK carries these messages forward to its later steps.
+      return { ...prepared, model, ...(message && { messages: prepared?.messages ?? messages }) };
     },
   };
 }

@@ -38,6 +38,21 @@ export function addressOf(client: UserClient, chatId: string): ChatAddress & { d
   return { target: decodeURIComponent(target), id: decodeURIComponent(id), door, path: `${door}/${id}` };
 }
 
+/** Dispatches an event with a chat's id as its type whenever Muster has accepted a request of that chat. */
+const posts = new EventTarget();
+
+/** Resolves once Muster has accepted a chat's next request, or `sending` has ended without one. @internal */
+export function whenPosted(chatId: string, sending: Promise<void>): Promise<void> {
+  return new Promise((resolve) => {
+    const end = (): void => {
+      posts.removeEventListener(chatId, end);
+      resolve();
+    };
+    posts.addEventListener(chatId, end);
+    sending.then(end, end);
+  });
+}
+
 async function* chunksOf(exchange: Exchange): AsyncGenerator<UIMessageChunk, void> {
   for await (const events of exchange.events()) {
     for (const { data } of events) {
@@ -79,6 +94,7 @@ function transportOf<Message extends UIMessage>(client: UserClient): ChatTranspo
         const post = (): Promise<Exchange | undefined> => client.open(door, { method: "POST", body, accept, signal });
         const exchange = await (isSafeToRepeat ? patiently(post) : post());
         if (!exchange) throw interrupted();
+        posts.dispatchEvent(new Event(chatId));
         return streamOf(exchange);
       } catch (error) {
         if (error instanceof Error) sendErrors.add(error);

@@ -4,8 +4,9 @@ import type { AbstractChat, ChatRequestOptions, FileUIPart, UIMessage } from "ai
 import { useCallback, useEffect, useMemo, useState } from "react";
 import { Unavailable } from "../client/errors.js";
 import { CatchUp, type Chat } from "./catch-up.js";
-import { addressOf, sendErrors } from "./chat-options.js";
+import { addressOf, sendErrors, whenPosted } from "./chat-options.js";
 import { asError, type LiveStatus, LOADING, type Update, useLive } from "./live.js";
+import { steerRunningTurn } from "./steering.js";
 import { patiently, type UserClient } from "./user-client.js";
 
 /** What is used of the result of `useChat`. */
@@ -25,6 +26,11 @@ export interface LiveChat<Message extends UIMessage> extends LiveStatus {
   isUploading: boolean;
   /** Uploads the message's files, and sends it with their references. It may be called during an answer. */
   sendMessage: (message?: NewMessage<Message>, options?: ChatRequestOptions) => Promise<void>;
+  /**
+   * Sends a steering message to the running answer without stopping it, and returns the message's id. If no answer is
+   * running, it calls `sendMessage` instead and returns `undefined`. It rejects if the steering message cannot be sent.
+   */
+  steer: (text: string) => Promise<string | undefined>;
   /** Asks for another answer, as in `useChat`. */
   regenerate: AbstractChat<Message>["regenerate"];
   /** Cancels the answer at its worker, for all devices. */
@@ -95,6 +101,34 @@ function actionsOf<Message extends UIMessage>(
   };
 }
 
+function withSteer<Message extends UIMessage>(
+  client: UserClient,
+  chatId: string,
+  actions: Actions<Message>,
+): Actions<Message> & Pick<LiveChat<Message>, "steer"> {
+  // Each call waits until Muster has the messages before it. Otherwise it could overtake one, or miss its turn and stop that.
+  let earlier: Promise<unknown> = Promise.resolve();
+  function tracked(answered: Promise<void>): Promise<void> {
+    earlier = Promise.all([earlier, whenPosted(chatId, answered)]);
+    return answered;
+  }
+  function steer(text: string): Promise<string | undefined> {
+    const sent = earlier.then(async () => {
+      const id = await steerRunningTurn(client, addressOf(client, chatId).id, text);
+      if (!id) await whenPosted(chatId, actions.sendMessage({ text }));
+      return id;
+    });
+    earlier = sent.catch(() => {});
+    return sent;
+  }
+  return {
+    ...actions,
+    steer,
+    sendMessage: (...args) => tracked(actions.sendMessage(...args)),
+    regenerate: (options) => tracked(actions.regenerate(options)),
+  };
+}
+
 /** Takes the result of `useChat(chatOptions(client, …))`, and gives it back with the members of `LiveChat`. */
 export function useLiveChat<Message extends UIMessage, Helpers>(
   client: UserClient,
@@ -112,13 +146,12 @@ export function useLiveChat<Message extends UIMessage, Helpers>(
   const idle = { catchUp, uploads: 0, error: undefined };
   const [own, setOwn] = useState<ActionState & { catchUp: unknown }>(idle);
   if (own.catchUp !== catchUp) setOwn(idle);
-  const actions = useMemo(
-    () =>
-      actionsOf(client, { id, sendMessage, regenerate, stop, clearError }, catchUp, (changed) =>
-        setOwn((last) => (last.catchUp === catchUp ? { ...last, ...changed(last) } : last)),
-      ),
-    [client, id, sendMessage, regenerate, stop, clearError, catchUp],
-  );
+  const actions = useMemo(() => {
+    const basic = actionsOf(client, { id, sendMessage, regenerate, stop, clearError }, catchUp, (changed) =>
+      setOwn((last) => (last.catchUp === catchUp ? { ...last, ...changed(last) } : last)),
+    );
+    return withSteer(client, id, basic);
+  }, [client, id, sendMessage, regenerate, stop, clearError, catchUp]);
 
   const isCut = chat.error instanceof Unavailable && !sendErrors.has(chat.error);
   // A lost answer says less than the reason why it cannot be joined again.

@@ -108,6 +108,22 @@ export async function* messages(attempt: Attempt, waits: boolean): AsyncGenerato
   }
 }
 
+interface SteeringMessage {
+  id: string;
+  content: string;
+  inserted_at: string;
+}
+
+/** Returns all steering messages of the task, oldest first. Those that it has taken are in `attempt.messageIds`. */
+export async function readSteering({ api, task, messageIds, replay }: Attempt): Promise<SteeringMessage[]> {
+  const steering = await api.request<SteeringMessage[]>("GET", `${pathOf("tasks", task.id)}/messages?steering=true`);
+  if (steering.every(({ id }) => messageIds.has(id))) return steering;
+  // A framework module takes a message by writing it in a step, which a replay may not have reached yet.
+  for (const { status, output = [] } of replay.records.all())
+    for (const part of output) if (status === "completed" && part.type === "message") messageIds.add(part.id);
+  return steering;
+}
+
 /** Returns false if there is no new message. */
 async function takeMessage(
   attempt: Attempt,
@@ -119,8 +135,7 @@ async function takeMessage(
   const { outcomes, messageIds } = attempt;
   if (isListener) outcomes.messageReaders += 1;
   try {
-    const path = `${pathOf("tasks", attempt.task.id)}/messages?steering=true`;
-    const steering = await attempt.api.request<{ id: string; content: string; inserted_at: string }[]>("GET", path);
+    const steering = await readSteering(attempt);
     attempt.throwIfEnded(scope);
     const next = steering.find(({ id }) => !messageIds.has(id));
     if (!next) return false;

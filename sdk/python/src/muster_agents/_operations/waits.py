@@ -11,7 +11,7 @@ from .._replay.records import Record, state_of
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import path_of
 from .._shared.errors import Fatal, MusterError
-from .._shared.values import Duration, milliseconds, ms_of
+from .._shared.values import Duration, Object, milliseconds, ms_of
 from .rivals import hold, order_timer, timer_start
 
 _DAY_MS = 86_400_000
@@ -107,16 +107,30 @@ async def messages(attempt: Attempt, wait: bool) -> AsyncGenerator[str, None]:
         yield replay.records.get(key)["result"]
 
 
+async def unread_messages(attempt: Attempt) -> list[Object]:
+    """Returns the steering messages that the task has not taken yet, oldest first."""
+    path = f"{path_of('tasks', attempt.task['id'])}/messages"
+    steering = await attempt.api.request("GET", path, steering=True)
+    if any(message["id"] not in attempt.message_ids for message in steering):
+        # A framework module takes a message by writing it in a step, which a replay may not have reached yet.
+        attempt.message_ids.update(
+            part["id"]
+            for record in attempt.replay.records.all()
+            if record.get("status") == "completed"
+            for part in record.get("output", ())
+            if part["type"] == "message"
+        )
+    return [message for message in steering if message["id"] not in attempt.message_ids]
+
+
 async def _take_message(
     attempt: Attempt, scope: Scope, key: str, contender: Contender | None, is_listener: bool
 ) -> bool:
     """Returns False if there is no new message."""
     attempt.outcomes.message_readers += is_listener
     try:
-        path = f"{path_of('tasks', attempt.task['id'])}/messages"
-        steering = await attempt.api.request("GET", path, steering=True)
+        message = next(iter(await unread_messages(attempt)), None)
         attempt.raise_if_ended(scope)
-        message = next((message for message in steering if message["id"] not in attempt.message_ids), None)
         if not message:
             return False
         end = contender and contender.position_of(ms_of(message["inserted_at"]))

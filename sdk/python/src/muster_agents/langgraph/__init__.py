@@ -17,9 +17,10 @@ from ._invocation import Invocation, Run
 from ._memory import Graph, Memory
 from ._questions import Questions
 from ._saver import Saver
+from ._steering import Inbox, steering
 from ._view import View
 
-__all__ = ["Graph", "ModelUsage", "run"]
+__all__ = ["Graph", "ModelUsage", "run", "steering"]
 
 _OWN_OPTIONS = ("stream_mode", "subgraphs", "version")
 _TIME_TRAVEL = ("checkpoint_id", "checkpoint_ns", "checkpoint_map")
@@ -59,7 +60,8 @@ async def run(
     saver = Saver(thread, getattr(graph.checkpointer, "serde", None))
     graph = copy.copy(graph)
     graph.checkpointer = saver
-    own = Run(task, graph, config, options, saver, View(stream), Memory(task, graph, input, memory))
+    kept = Memory(task, graph, input, memory)
+    own = Run(task, graph, config, options, saver, View(stream), kept, Inbox(task._attempt))
     questions = Questions(task, own.view, to, approvals)
     try:
         with metering(task._attempt, cost):
@@ -81,6 +83,11 @@ def _refuse_unsupported(graph: Graph, input: Any, config: RunnableConfig, option
         raise Fatal(f"run() needs a compiled graph or an entrypoint, not a {type(graph).__name__}")
     if names := [name for name in _OWN_OPTIONS if name in options]:
         raise Fatal(f"run() streams the graph itself, and takes no {names[0]}")
+    if options.get("steering"):
+        raise Fatal(
+            "a graph is steered by a node, not by an option: put muster_agents.langgraph.steering in front of the "
+            "model's node, or give create_agent the middleware before_model(steering)"
+        )
     if names := [name for name in _TIME_TRAVEL if _configurable(graph, config).get(name)]:
         raise Fatal(f"run() takes no {names[0]}: to go back, regenerate a turn or retry a task")
     if isinstance(input, Command) and input.resume is not None:

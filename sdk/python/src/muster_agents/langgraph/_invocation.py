@@ -32,6 +32,7 @@ from ._limits import Limits
 from ._memory import Graph, Memory
 from ._records import Row, StepResult, Stop
 from ._saver import Saver, Writes
+from ._steering import Inbox, node_steering
 from ._usage import Usage
 from ._view import View
 
@@ -56,6 +57,7 @@ class Run:
     saver: Saver
     view: View
     memory: Memory
+    inbox: Inbox
     # From its first step. The others have it as their id.
     id: str | None = None
 
@@ -188,7 +190,9 @@ class Invocation:
         if self._input is ...:
             self._input = await self._run.memory.conversation()
         loop = asyncio.get_running_loop()
-        self._journal = Journal(self._run.view, lambda: loop.call_soon_threadsafe(self._changed.notify))
+        self._journal = Journal(
+            self._run.view, self._run.inbox, lambda: loop.call_soon_threadsafe(self._changed.notify)
+        )
         self._callbacks = Callbacks(self._journal, self._run.view, self._usage)
         self._run.saver.listener = self
         self._running = loop.create_task(self._run_graph(self._journal, self._callbacks))
@@ -196,6 +200,7 @@ class Invocation:
 
     async def _run_graph(self, journal: Journal, callbacks: Callbacks) -> None:
         node_output.set(lambda part: journal.write(_calling_node(), part))
+        node_steering.set(lambda: self._run.inbox.take(_calling_node()))
         node_key.set(_idempotency_key)
         node_started.set(lambda request: journal.note_started(_calling_node(), request))
         try:

@@ -23,6 +23,7 @@ from .._shared.parts import WorkerPart
 from .._shared.values import Object
 from ._records import Row, Stop
 from ._saver import Writes
+from ._steering import Inbox
 from ._view import Output, View, content_parts
 
 _ERROR = "__error__"
@@ -69,7 +70,8 @@ class Entry:
 
 
 class Journal:
-    def __init__(self, view: View, on_change: Callable[[], object]) -> None:
+    def __init__(self, view: View, inbox: Inbox, on_change: Callable[[], object]) -> None:
+        self._inbox = inbox
         self._view = view
         self._on_change = on_change
         self._lock = threading.RLock()
@@ -269,6 +271,7 @@ class Journal:
         entry = Entry(self._release(lambda inner: node.id in inner.lineage))
         for ns in [ns for ns in self._before_node if self._owners.get(ns) == node.id]:
             entry.extend(self._before_node.pop(ns))
+        entry.output.parts += self._inbox.pop_written(writes)
         if not node.is_private:
             entry.output.extend(self._view.of_writes(writes))
         entry.output.texts[node.id] = None

@@ -47,13 +47,15 @@ async def run(
     memory: str | EllipsisType | None = ...,
     use_last_agent: bool = True,
     cost: Cost | None = None,
+    steering: bool = False,
     **options: Any,
 ) -> Any:
     """Answers the conversation, or else `input`, and returns the final output. `options` are those of `Runner.run`.
 
     `context` is the task by default. A tool that needs approval asks the `approver`. The next turn gets this run's
     items from the state named `memory`, and with `use_last_agent` begins at the agent that has answered.
-    `cost` gives the cost of a model's request.
+    `cost` gives the cost of a model's request. With `steering`, the model gets the task's new steering messages
+    before each request.
     """
     options = {"context": task, **options}
     given = options.pop("run_config", None)
@@ -66,7 +68,7 @@ async def run(
         memory = f"openai_agents:{agent.name}" if input is None else None
     if steps.began_in_checkpoint or steps.is_inside_step:
         memory = None
-    recorder = Recorder(steps, approver, config)
+    recorder = Recorder(steps, approver, config, steering=steering)
     try:
         with metering(task._attempt, cost):
             return await _answer(recorder, agent, input, Memory(task, memory, agent), use_last_agent, options)
@@ -113,6 +115,9 @@ async def _answer(
         raise
     await recorder.view.show_end(result)
     memory.keep(
-        result, recorder.original_of(result.last_agent), bool(options.get("auto_previous_response_id"))
+        result,
+        recorder.items_of(result),
+        recorder.original_of(result.last_agent),
+        bool(options.get("auto_previous_response_id")),
     )
     return result.final_output

@@ -86,10 +86,12 @@ class Memory:
     def _keep(self, state: _State, items: list[Any], name: str) -> None:
         self._task.keep({**state, "items": self._files.stripped(items), **self._files.field()}, name)
 
-    def keep(self, result: RunResult, last_agent: Agent[Any], has_response_ids: bool) -> None:
+    def keep(
+        self, result: RunResult, run_items: list[Any], last_agent: Agent[Any], has_response_ids: bool
+    ) -> None:
         if self._name is None:
             return
-        items = [*self._items[: self._sent], *result.to_input_list()]
+        items = [*self._items[: self._sent], *run_items]
         places = (place for place, agent in enumerate(self._named(last_agent.name)) if agent is last_agent)
         state: _State = {"upto": self._task.id, "agent": last_agent.name, "namesake": next(places, None)}
         if has_response_ids and result.last_response_id and _ends_with_response(result):

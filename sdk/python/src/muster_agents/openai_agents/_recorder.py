@@ -31,6 +31,7 @@ from .._worker.task import Respondent
 from ._callbacks import recorded_guardrails, recorded_hooks
 from ._model import RecordedModel, RecordedProvider
 from ._refusals import STORE_OPTIONS, target_of
+from ._steering import Steering
 from ._steps import Steps, as_json, call
 from ._tools import Tools
 from ._usage import MeteringHooks
@@ -51,10 +52,16 @@ def _called_by(recorder: "Recorder | None") -> Iterator[None]:
 
 class Recorder:
     def __init__(
-        self, steps: Steps, approver: Respondent, config: RunConfig, is_nested: bool = False
+        self,
+        steps: Steps,
+        approver: Respondent,
+        config: RunConfig,
+        is_nested: bool = False,
+        steering: bool = False,
     ) -> None:
         self.steps = steps
         self.view = View(steps, is_hidden=is_nested)
+        self._steering = Steering(steps, self.view) if steering else None
         self._tools = Tools(steps, self.view, self._invoke)
         self._approver = approver
         self._config = config
@@ -82,6 +89,8 @@ class Recorder:
         """Runs an agent to its end, and asks for each approval."""
         _Runner.install()
         agent, options = self._agent(original), self._options(options)
+        if self._steering:
+            options["run_config"] = self._steering.configure(agent, options)
         # A resumed run has its context from the state, with the approvals.
         context = options.pop("context", None)
         try:
@@ -102,6 +111,12 @@ class Recorder:
             # A resumed run counts in a copy.
             vars(context.usage).update(vars(result.context_wrapper.usage))
         return result
+
+    def items_of(self, result: RunResult) -> list[Any]:
+        """Returns a run's input and new items, including its steering messages."""
+        items = result.to_input_list()
+        input_length = 1 if isinstance(result.input, str) else len(result.input)
+        return self._steering.inserted(items, input_length) if self._steering else items
 
     def nested(self, agent: Agent[Any], options: Object) -> "Recorder":
         steps = Steps(self.steps.task, options.get("context"), agent.name, self.steps)
@@ -161,6 +176,8 @@ class Recorder:
         async def get_all_tools(context: RunContextWrapper[Any]) -> list[Tool]:
             # The SDK lists an agent's tools, with those of MCP servers, before each call of a model.
             self.view.begin_response(agent, self._may_reject_answer(agent))
+            if self._steering:
+                self._steering.context = context
             return [self._tools.recorded(tool) for tool in await type(agent).get_all_tools(agent, context)]
 
         vars(agent)["get_all_tools"] = get_all_tools

@@ -24,6 +24,7 @@ from ._memory import input_of, keep_messages, kept_files, read_conversation
 from ._model import RecordModel
 from ._output import RecordOutput
 from ._run import RecordRun
+from ._steering import Steering
 from ._steps import Steps
 from ._tools import RecordTools
 from ._usage import counted_by_steps
@@ -46,13 +47,15 @@ async def run(
     memory: str | EllipsisType | None = ...,
     prompt: str | Sequence[UserContent] | None = None,
     cost: Cost | None = None,
+    steering: bool = False,
     **options: Any,
 ) -> Output:
     """Answers the conversation, and returns the agent's output. `options` are those of `agent.run`.
 
     `deps` is the task by default. A tool that requires approval asks the `approver`. The agent's messages are kept
     for the next turn under the name `memory`. With a `prompt` or a `message_history`, the agent gets only those.
-    `cost` gives the cost of a model's request.
+    `cost` gives the cost of a model's request. With `steering`, the model gets the task's new steering messages
+    before each request.
     """
     if "conversation" in options:
         raise Fatal(
@@ -80,6 +83,7 @@ async def run(
         RecordModel(steps, view),
         RecordTools(steps, view, approver),
         RecordOutput(steps, view),
+        *([Steering(steps)] if steering else []),
     ]
     token = _is_in_run.set(True)
     try:

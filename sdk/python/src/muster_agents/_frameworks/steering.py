@@ -1,0 +1,34 @@
+"""Takes a task's new steering messages for an agent's next model request.
+
+The messages are the output of a step. They therefore count as read exactly when that step is stored, and a replay
+gives them to the same request. The server makes a new turn of any message that no step has written.
+"""
+
+from .._attempt.attempt import Attempt
+from .._operations.waits import unread_messages
+from .._shared.parts import MessagePart
+
+STEERING_STEP = "steering"
+
+
+async def reserve_messages(attempt: Attempt) -> list[MessagePart]:
+    """Returns the unread messages as parts, and hides them from this attempt's other readers."""
+    messages = await unread_messages(attempt)
+    attempt.message_ids.update(message["id"] for message in messages)
+    return [{"type": "message", "id": message["id"], "text": message["content"]} for message in messages]
+
+
+def joined_text(parts: list[MessagePart]) -> str:
+    """Joins messages as the server does when they become a turn. Providers refuse a blank message."""
+    return "\n\n".join(part["text"] for part in parts if part["text"].strip())
+
+
+async def take_steering(attempt: Attempt) -> str:
+    """The function of the steering step. Returns the text of the new messages, which is empty if there are none."""
+    # If a deploy has switched steering on, the next request may be a recorded one that no model will see again.
+    if any(scope.is_replaying for scope in attempt.scope().path):
+        return ""
+    parts = await reserve_messages(attempt)
+    for part in parts:
+        await attempt.write(part)
+    return joined_text(parts)

@@ -1,0 +1,110 @@
+"""Passes a task's steering messages to an agent of the OpenAI Agents SDK.
+
+The SDK accepts new input only while a run is paused. This module therefore inserts the messages into each request
+with an input filter, and at the end into the items that are kept for the next turn.
+"""
+
+import dataclasses
+from collections import defaultdict
+from typing import Any, NamedTuple
+
+from agents import Agent, InputGuardrail, InputGuardrailTripwireTriggered, RunConfig, RunContextWrapper
+from agents.run import CallModelData, ModelInputData
+
+from .._frameworks.steering import STEERING_STEP, take_steering
+from .._shared.values import Object
+from ._steps import Steps, call
+from ._view import View
+
+_SERVER_HISTORY_OPTIONS = ("auto_previous_response_id", "previous_response_id", "conversation_id")
+
+
+def _identity(item: Any) -> object:
+    return (item.get("type"), item["call_id"]) if item.get("call_id") else item
+
+
+class _Anchor(NamedTuple):
+    """The item that a message follows. An index would not do, because a handoff's filter may remove items."""
+
+    identity: object
+    # How many equal items come before it.
+    occurrence: int
+
+    @classmethod
+    def at_end(cls, items: list[Any]) -> "_Anchor":
+        # None stands for the start of the list.
+        identities: list[object] = [None, *map(_identity, items)]
+        return cls(identities[-1], identities.count(identities[-1]) - 1)
+
+    def index_after(self, items: list[Any]) -> int | None:
+        found = [index for index, it in enumerate([None, *map(_identity, items)]) if it == self.identity]
+        return found[self.occurrence] if self.occurrence < len(found) else None
+
+
+@dataclasses.dataclass
+class _Message:
+    text: str
+    anchors: list[_Anchor]
+
+    def index_in(self, items: list[Any]) -> int | None:
+        indexes = (anchor.index_after(items) for anchor in self.anchors)
+        return next((index for index in indexes if index is not None), None)
+
+
+def _user_item(text: str) -> Any:
+    return {"role": "user", "content": text}
+
+
+class Steering:
+    def __init__(self, steps: Steps, view: View) -> None:
+        self._steps = steps
+        self._view = view
+        self._messages: list[_Message] = []
+        # Guardrails need the run's context wrapper, which the SDK does not give to an input filter.
+        self.context: RunContextWrapper[Any] = RunContextWrapper(None)
+
+    def configure(self, first: Agent[Any], options: Object) -> RunConfig:
+        """Returns the run's configuration with a filter that adds the messages before the application's own filter."""
+        config: RunConfig = options["run_config"]
+        sends_only_new_items = any(options.get(name) for name in _SERVER_HISTORY_OPTIONS)
+
+        async def add_messages(data: CallModelData[Any]) -> ModelInputData:
+            request, items = data.model_data, data.model_data.input
+            guardrails = [*first.input_guardrails, *(config.input_guardrails or [])]
+            guardrails += [] if data.agent is first else data.agent.input_guardrails
+            # Readers get the tools' results before the message that follows them.
+            await self._view.show_open_results(items)
+            if text := await self._take(data.agent, guardrails):
+                self._messages.append(_Message(text, [_Anchor.at_end(items)]))
+            if not sends_only_new_items:
+                request.input = self.inserted(items, len(items))
+            elif text:
+                request.input = [*items, _user_item(text)]
+            if config.call_model_input_filter:
+                request = await call(config.call_model_input_filter, data)
+            return request
+
+        return dataclasses.replace(config, call_model_input_filter=add_messages)
+
+    def inserted(self, items: list[Any], fallback: int) -> list[Any]:
+        """Returns the items with all messages so far. A message whose anchor is gone moves to the index `fallback`."""
+        by_index: defaultdict[int, list[Any]] = defaultdict(list)
+        index = 0
+        for message in self._messages:
+            if (found := message.index_in(items)) is None:
+                message.anchors.append(_Anchor.at_end(items[:fallback]))
+            # A message never moves in front of an earlier one.
+            index = max(index, fallback if found is None else found)
+            by_index[index].append(_user_item(message.text))
+        result = list(items)
+        for index, messages in reversed(by_index.items()):
+            result[index:index] = messages
+        return result
+
+    async def _take(self, agent: Agent[Any], guardrails: list[InputGuardrail[Any]]) -> str:
+        text: str = await self._steps.run(STEERING_STEP, lambda: take_steering(self._steps.task._attempt))
+        for guardrail in guardrails if text else ():
+            verdict = await guardrail.run(agent, [_user_item(text)], self.context)
+            if verdict.output.tripwire_triggered:
+                raise InputGuardrailTripwireTriggered(verdict)
+        return text

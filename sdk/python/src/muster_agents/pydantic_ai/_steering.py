@@ -1,0 +1,25 @@
+"""Passes a task's steering messages to a pydantic-ai agent."""
+
+from dataclasses import dataclass
+from typing import Any
+
+from pydantic_ai import ModelRequestNode, RunContext
+from pydantic_ai.capabilities import AbstractCapability
+
+from .._frameworks.steering import STEERING_STEP, take_steering
+from ._steps import Steps
+
+
+@dataclass
+class Steering(AbstractCapability[Any]):
+    steps: Steps
+
+    async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
+        """This hook runs before history processors and request hooks, so that they see the message too."""
+        if isinstance(node, ModelRequestNode):
+            attempt = self.steps.task._attempt
+            if text := await self.steps.run(STEERING_STEP, lambda: take_steering(attempt)):
+                # A try that repeated an earlier request might end without reaching this message.
+                self.steps.note_progress()
+                ctx.enqueue(text)
+        return node

@@ -1,0 +1,44 @@
+// Passes a task's steering messages to the model.
+//
+// The messages are the output of a step. They therefore count as read exactly when that step is stored, and a replay
+// gives them to the same request. The server makes a new turn of any message that no step has written.
+
+import type { ModelMessage } from "ai";
+import type { Attempt } from "../worker/attempt.js";
+import { readSteering } from "../worker/waits.js";
+import type { Run } from "./run.js";
+
+export class Steering {
+  readonly #run: Run;
+  /** The messages of the SDK's current call, each with the number of response messages before it. */
+  readonly #taken: { index: number; message: ModelMessage }[] = [];
+
+  constructor(run: Run) {
+    this.#run = run;
+  }
+
+  /** Returns the new messages as one message from the user, which follows `responses`. */
+  async take(responses: ModelMessage[]): Promise<ModelMessage | undefined> {
+    const content = await this.#run.step({ name: "steering" }, () => takeUnread(this.#run.attempt));
+    if (!content) return undefined;
+    this.#taken.push({ index: responses.length, message: { role: "user", content } });
+    return { role: "user", content };
+  }
+
+  /** Ends a call of the SDK, and returns its response messages with the steering messages in their places. */
+  mergeInto(responses: ModelMessage[]): ModelMessage[] {
+    const merged = [...responses];
+    for (const { index, message } of this.#taken.splice(0).reverse()) merged.splice(index, 0, message);
+    return merged;
+  }
+}
+
+async function takeUnread(attempt: Attempt): Promise<string> {
+  // If a deploy has switched steering on, the next request may be a recorded one that no model will see again.
+  if (attempt.scope().path.some((scope) => scope.isReplaying)) return "";
+  const unread = (await readSteering(attempt)).filter(({ id }) => !attempt.messageIds.has(id));
+  for (const { id } of unread) attempt.messageIds.add(id);
+  for (const { id, content } of unread) await attempt.write({ type: "message", id, text: content });
+  // Providers refuse a blank message.
+  return unread.flatMap(({ content }) => (content.trim() ? content : [])).join("\n\n");
+}

@@ -1,0 +1,44 @@
+// Sends a steering message to the turn that is running in a conversation.
+
+import { pathOf } from "../client/api.js";
+import { MusterError, NotFound } from "../client/errors.js";
+import { randomKey, type Turn } from "../client/values.js";
+import { patiently, type UserClient } from "./user-client.js";
+
+const TURNS_PER_PAGE = 3;
+
+/** Returns the id of the oldest open turn. Any later ones are queued behind it. */
+async function runningTurn(client: UserClient, conversation: string): Promise<string | undefined> {
+  const path = `${pathOf("conversations", conversation)}/turns?files=reference&limit=${TURNS_PER_PAGE}`;
+  for (let query = ""; ; ) {
+    const { data: turns } = await client.json<{ data: Turn[] }>(path + query);
+    const oldest = turns.find(({ status }) => status === "pending" || status === "in_progress");
+    if (!oldest || oldest !== turns[0] || turns.length < TURNS_PER_PAGE) return oldest?.id;
+    query = `&task_id=${oldest.id}`;
+  }
+}
+
+/** Returns the message's id, or `undefined` if no turn is open and nothing was sent. */
+export async function steerRunningTurn(
+  client: UserClient,
+  conversation: string,
+  content: string,
+): Promise<string | undefined> {
+  for (let ended: string | undefined; ; ) {
+    const turn = await patiently(() => runningTurn(client, conversation)).catch((error: unknown) => {
+      // A conversation exists only from its first turn on.
+      if (error instanceof NotFound) return undefined;
+      throw error;
+    });
+    if (!turn || turn === ended) return undefined;
+    const path = `${pathOf("tasks", turn)}/messages`;
+    const sending = { method: "POST", body: { content, idempotency_key: randomKey() } };
+    try {
+      return (await patiently(() => client.json<{ data: { id: string } }>(path, sending))).data.id;
+    } catch (error) {
+      if (!(error instanceof MusterError) || error.code !== "task_not_active") throw error;
+      // The turn has just ended, and another may have begun.
+      ended = turn;
+    }
+  }
+}

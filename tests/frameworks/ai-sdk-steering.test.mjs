@@ -1,0 +1,86 @@
+// Steering messages reach an agent of the AI SDK before its next request.
+
+import assert from "node:assert/strict";
+import { after, before, test } from "node:test";
+import { currentTask } from "muster-agents/ai-sdk";
+import { sized } from "../harness/size.mjs";
+import { call, say, ToolLoopAgent, z } from "./lib/ai-sdk.mjs";
+import { Comparison } from "./lib/comparison.mjs";
+
+const STEERING = "user: Use tabs.\n\nBe brief.";
+const CALL = ["assistant: tool-call", "tool: tool-result"];
+
+let comparison;
+before(async () => (comparison = await Comparison.start()));
+after(() => comparison.server.close());
+
+const promptsOf = ({ requests }) =>
+  requests.map(({ prompt }) => prompt.map(({ role, content }) => `${role}: ${content[0].text ?? content[0].type}`));
+
+/** Returns a function that sends these messages, but only once, however often a crash repeats it. */
+function sender(...unsent) {
+  return async () => {
+    for (const text of unsent.splice(0)) await comparison.server.client.task(currentTask().id).send(text);
+    return "done";
+  };
+}
+
+/** The model calls three tools in turn. The user writes during the first, and during the last, which needs approval. */
+function steered({ isOn = () => true, ...settings } = {}) {
+  const inputSchema = z.object({});
+  const tools = {
+    look: { inputSchema, execute: sender("Use tabs.", "Be brief.") },
+    think: { inputSchema, execute: sender() },
+    pay: { inputSchema, execute: sender("Thanks."), needsApproval: true },
+  };
+  return {
+    turns: ["one", "two"],
+    script({ prompt }) {
+      const name = Object.keys(tools)[prompt.filter(({ role }) => role === "assistant").length];
+      return name ? call(name) : say("Done.");
+    },
+    turn: (world, _, task) =>
+      world.run(new ToolLoopAgent({ model: world.model, tools, ...settings }), { steering: isOn(task) }),
+  };
+}
+
+test("the model, the stream and the memory get each message once, also after a crash", async () => {
+  const all = ["user: one", ...CALL, STEERING, ...CALL, ...CALL, "user: Thanks.", "assistant: Done.", "user: two"];
+  async function check(crashAt) {
+    const world = await comparison.onMuster(steered(), crashAt);
+    assert.deepEqual(
+      [...new Set(promptsOf(world).map(String))],
+      [1, 4, 6, 9, 11].map((length) => String(all.slice(0, length))),
+    );
+    assert.deepEqual(
+      world.partsOf(0, "message").map(({ text }) => text),
+      ["Use tabs.", "Be brief.", "Thanks."],
+    );
+    return world;
+  }
+  const [{ commits }] = (await check()).counts;
+  for (const number of sized(
+    [5],
+    Array.from({ length: commits }, (_, index) => index + 1),
+  ))
+    await check(number);
+});
+
+test("prepareStep sees a message, and may change it", async () => {
+  const redact = (message) => (`${message.content}`.includes("tabs") ? { ...message, content: "Hidden." } : message);
+  const world = await comparison.onMuster(
+    steered({ prepareStep: ({ messages }) => ({ messages: messages.map(redact) }) }),
+  );
+  assert.deepEqual(promptsOf(world)[1], ["user: one", ...CALL, "user: Hidden."]);
+});
+
+test("a deploy that switches steering on gives no message to a recorded request", async () => {
+  const world = await comparison.onMuster({ ...steered({ isOn: (task) => task.attempt > 1 }), turns: ["one"] });
+  assert.deepEqual(promptsOf(world).at(-1), ["user: one", ...CALL, ...CALL, ...CALL, `${STEERING}\n\nThanks.`]);
+});
+
+test("a message that arrives during the last request becomes the next turn", async () => {
+  const send = sender("Too late.");
+  const world = await comparison.onMuster({ ...steered(), turns: ["one"], script: async () => say(await send()) });
+  assert.deepEqual(promptsOf(world), [["user: one"], ["user: one", "assistant: done", "user: Too late."]]);
+});

@@ -1,0 +1,93 @@
+"""The steering cases that all framework modules share."""
+
+import asyncio
+import uuid
+
+import pytest
+from comparison import Pattern, crash_points
+from scripted_model import Reply, call, say, text_of
+
+from muster_agents import TaskFailed
+
+MESSAGES = ["Use tabs.", "Be brief."]
+STEERED = ["user: one", "assistant: ", "tool: looked", "user: Use tabs.\n\nBe brief."]
+PAID = [*STEERED, "assistant: ", "tool: paid"]
+PARTS = ["tool_call", "tool_result", "message", "message", "tool_call", "tool_result", "text"]
+
+
+class SteeredChat:
+    """The model calls `look`, during which the user sends two messages, and then `pay`.
+
+    `answer(world, task, look, pay)` runs an agent with these tools. It should ask for approval of `pay`, so that the
+    task is replayed.
+    """
+
+    def __init__(self, comparison, answer, replies=None):
+        self.server, self.name, self._answer = comparison.server, uuid.uuid4().hex, answer
+        self.replies = replies or [call("look"), call("pay"), say("Done.")]
+        self.unsent = list(MESSAGES)
+        # What the model has seen in each request.
+        self.prompts = []
+        self.world = comparison.world_type(Pattern("steered", self._script, None, self._handle))
+        comparison._worlds[self.name] = self.world
+
+    def _script(self, request):
+        self.prompts.append(
+            [f"{it['role']}: {text_of(it)}" for it in request.messages if it["role"] != "system"]
+        )
+        results = sum(it["role"] == "tool" for it in request.messages)
+        return self.replies[min(results, len(self.replies) - 1)]
+
+    async def _handle(self, world, task):
+        async def look() -> str:
+            """Looks."""
+            while self.unsent:
+                await asyncio.to_thread(self.server.client.task(task.id).send, self.unsent.pop(0))
+            return "looked"
+
+        async def pay() -> str:
+            """Pays."""
+            return "paid"
+
+        await self._answer(world, task, look, pay)
+
+    def send(self, text):
+        return self.server.run("agent", text, conversation=self.name, tries_max=1, answers=lambda _: True)
+
+    def turns(self):
+        return self.server.client.conversation(self.name).turns()
+
+    def assert_delivered_once(self, outcome):
+        assert [it["type"] for it in outcome.parts] == PARTS
+        assert [it["text"] for it in outcome.parts if it["type"] == "message"] == MESSAGES
+        assert set(map(tuple, self.prompts)) == {("user: one",), tuple(STEERED), tuple(PAID)}
+        self.send("two")
+        assert self.prompts[-1] == [*PAID, "assistant: Done.", "user: two"]
+        assert len(self.turns()) == 2
+
+
+def check_crashes(comparison, answer):
+    controls = comparison.server._controls
+
+    def count_commits(crash_at):
+        chat = SteeredChat(comparison, answer)
+        controls.crash_at(crash_at)
+        outcome = chat.send("one")
+        commits = crash_at - controls.countdown
+        controls.crash_at(0)
+        chat.assert_delivered_once(outcome)
+        return commits
+
+    for number in crash_points("steering", count_commits(10**9)):
+        count_commits(number)
+
+
+def check_retry(comparison, answer):
+    chat = SteeredChat(comparison, answer)
+    chat.replies[1] = Reply("The model is down.", status=500)
+    with pytest.raises(TaskFailed):
+        chat.send("one")
+    [failed] = chat.turns()
+    chat.replies[1] = call("pay")
+    retry = chat.server.client.task(failed["id"]).retry()
+    chat.assert_delivered_once(chat.server._finish(retry, lambda _: True, {}))
