@@ -135,6 +135,36 @@ describeUnless(whyNot(), "the rendered manifests", () => {
     );
   });
 
+  test("the worker is valid, reaches the nodes, has time to drain, and scales as the manual says", async () => {
+    await writeFile(files.file("worker.yaml"), await render(path.join(deploy, "kubernetes/worker")));
+    for (const version of VERSIONS) await validate(files.file("worker.yaml"), version);
+
+    const readme = await text("README.md");
+    const overlay = files.file("with-worker/overlays/my-worker");
+    await cp(path.join(deploy, "kubernetes"), files.file("with-worker"), { recursive: true });
+    await mkdir(overlay);
+    await writeFile(path.join(overlay, "kustomization.yaml"), /### Workers.*?```yaml\n(.*?)```/s.exec(readme)[1]);
+    const all = new Rendered(await render(overlay));
+    const [scaler] = all.of("ScaledObject");
+    const { metadata, spec: pod } = all.get("Deployment", scaler.spec.scaleTargetRef.name).spec.template;
+    const [container] = pod.containers;
+    const env = Object.fromEntries(container.env.map(({ name, value, valueFrom }) => [name, value ?? valueFrom]));
+    assert.equal(container.image, "registry.example/my-worker:1.0.0");
+
+    const url = new URL(env.MUSTER_URL);
+    const service = rendered.cluster.get("Service", url.hostname).spec;
+    assert.equal(service.ports[0].port, Number(url.port));
+    assert.ok(!picks(service.selector, metadata.labels), "clients are not routed to workers");
+    const { name, key } = env.MUSTER_KEY.secretKeyRef;
+    assert.ok(readme.includes(`secret generic ${name} --from-literal=${key}=`));
+
+    assert.deepEqual(container.ports, [{ name: "probes", containerPort: Number(env.MUSTER_PROBE_PORT) }]);
+    assert.deepEqual(container.readinessProbe.httpGet, { path: "/ready", port: "probes" });
+    assert.deepEqual(container.livenessProbe.httpGet, { path: "/live", port: "probes" });
+    assert.ok(pod.terminationGracePeriodSeconds >= Number(env.MUSTER_DRAIN_SECONDS) + 20);
+    assert.ok((await text("../docs/node.md")).includes(scaler.spec.triggers[0].metadata.query));
+  });
+
   for (const overlay of OVERLAYS) {
     describe(overlay, () => {
       for (const version of VERSIONS) {
@@ -368,7 +398,8 @@ describeUnless(whyNot(), "the rendered manifests", () => {
     await cp(path.join(deploy, "kubernetes"), folder, { recursive: true });
     const own = path.join(folder, "overlays/own");
     await mkdir(own);
-    const blocks = [...(await text("README.md")).matchAll(/```yaml\n([^`]*)```/g)].map(([, lines]) => lines);
+    const [forNodes] = (await text("README.md")).split("### Workers");
+    const blocks = [...forNodes.matchAll(/```yaml\n([^`]*)```/g)].map(([, lines]) => lines);
     assert.equal(blocks.length, 2);
     await writeFile(path.join(own, "kustomization.yaml"), blocks.join(""));
     const all = new Rendered(await render(own));
