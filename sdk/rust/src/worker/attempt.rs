@@ -212,7 +212,7 @@ impl Attempt {
     /// Fails the task, even if the handler deals with the error.
     pub fn fail_with(&self, error: Error) -> Error {
         self.state.lock().fault.get_or_insert_with(|| error.clone());
-        self.ended.cancel();
+        self.stop(StopReason::Lost);
         error
     }
 

@@ -298,7 +298,7 @@ async fn call_handler(consumer: Arc<Consumer>, task: Task, claim: Value) -> Resu
     let attempt = task.0.clone();
     if let Err(error) = attempt.load(claim).await {
         (attempt.log)(&format!("task {}: its records cannot be read: {error}", attempt.id()));
-        attempt.ended.cancel();
+        attempt.stop(StopReason::Lost);
         return Ok(Value::Null);
     }
     // A replay may have nothing new to pay for.

@@ -2,8 +2,9 @@
 
 use std::future::pending;
 
+use super::attempt::PLACE;
 use super::operation::Operation;
-use super::records::Kind;
+use super::records::{Kind, ROOT};
 use super::replay::Replay;
 use super::scope::{Scope, Wait};
 use crate::error::Result;
@@ -11,22 +12,25 @@ use crate::error::Result;
 /// Called before a step or a race starts new work. If the next worker is to do that work, this waits until the attempt ends.
 pub async fn hold_if_draining(operation: &Operation) -> Result {
     let Operation { attempt, key, .. } = operation;
-    if !attempt.process.drain.is_cancelled() || !may_hold(&attempt.state.lock().replay, key) {
+    let is_spawned = PLACE.try_with(|_| ()).is_err();
+    if !attempt.process.drain.is_cancelled() || !may_hold(&attempt.state.lock().replay, key, is_spawned) {
         return Ok(());
     }
     Box::pin(operation.wait(Wait::Handover, attempt.unless_ended(pending()))).await
 }
 
-fn may_hold(replay: &Replay, key: &str) -> bool {
+fn may_hold(replay: &Replay, key: &str, is_spawned: bool) -> bool {
     let path = &replay.scope(key).path;
-    let is_inside = |kind| path.iter().any(|outer| outer != key && replay.scope(outer).identity.kind == kind);
-    // While the handover waits for another step, a held branch could lose a race that it would have won.
-    let could_lose =
-        is_inside(Kind::Race) && replay.scopes().any(|scope| is_running_step(scope) && scope.path != *path);
+    let enclosing = || path.iter().filter(|outer| *outer != key && *outer != ROOT);
+    let is_inside = |kind| enclosing().any(|outer| replay.scope(outer).identity.kind == kind);
+    // While the handover waits for another step, a held branch could lose a race that it would have won. That step may
+    // also be waiting for a task that it has spawned.
+    let cannot_wait = (is_inside(Kind::Race) || is_spawned)
+        && replay.scopes().any(|scope| is_running_step(scope) && scope.path != *path);
     // If a replay would fail, the task's only chance is to finish on this worker.
     let cannot_replay = !is_requested(replay)
         && replay.scopes().flat_map(|scope| scope.namesakes.values()).any(|steps| steps.is_ambiguous);
-    !(is_inside(Kind::Step) || could_lose || cannot_replay)
+    !(is_inside(Kind::Step) || cannot_wait || cannot_replay)
 }
 
 fn is_running_step(scope: &Scope) -> bool {
@@ -48,7 +52,6 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::worker::records::ROOT;
     use crate::worker::scope::{Identity, Recognition};
 
     fn first_attempt() -> Replay {
@@ -68,9 +71,9 @@ mod tests {
             let branch = enter(replay, &race, Kind::Branch, name);
             enter(replay, &branch, Kind::Step, name)
         });
-        assert!(!may_hold(replay, &own));
+        assert!(!may_hold(replay, &own, false));
         replay.leave(&rival);
-        assert!(may_hold(replay, &own));
+        assert!(may_hold(replay, &own, false));
         replay.set_wait(&own, Some(Wait::Handover));
         assert!(is_due(replay));
     }
@@ -79,8 +82,8 @@ mod tests {
     fn a_task_whose_steps_a_replay_cannot_tell_apart_is_not_handed_over() {
         let replay = &mut first_attempt();
         let first = enter(replay, ROOT, Kind::Step, "tool");
-        assert!(may_hold(replay, &first));
+        assert!(may_hold(replay, &first, false));
         let second = enter(replay, ROOT, Kind::Step, "tool");
-        assert!(!may_hold(replay, &second));
+        assert!(!may_hold(replay, &second, false));
     }
 }

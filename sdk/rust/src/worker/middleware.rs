@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 use super::operation::Operation;
 use super::task::Task;
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// Awaiting this runs the remaining middleware and then the handler or step, and gives its result as JSON.
 pub type Next = BoxFuture<'static, Result<Value>>;
@@ -56,7 +56,8 @@ pub fn wrap(call: &Invocation, work: Next) -> Next {
         attempt.state.lock().anchor();
         let outcome = work.await;
         // Operations return an error once the task is parked or cancelled, which must not be reported as a failure.
-        if attempt.stop_reason().is_some() { pending().await } else { outcome }
+        let is_interrupted = attempt.stop_reason().is_some() && !outcome.as_ref().is_err_and(Error::is_fatal);
+        if is_interrupted { pending().await } else { outcome }
     });
     call.task.0.process.middleware.iter().rev().fold(innermost, |next, middleware| {
         let (middleware, call) = (middleware.clone(), call.clone());

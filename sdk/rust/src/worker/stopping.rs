@@ -29,7 +29,7 @@ pub enum StopReason {
     Deadline,
     /// The worker is shutting down, and another worker will continue the task.
     Shutdown,
-    /// The worker lost its claim for another reason, such as a long network outage.
+    /// The claim ended for another reason, such as a long network outage or a replay that diverged.
     Lost,
 }
 

@@ -58,10 +58,8 @@ impl Supervisor<'_> {
             never = watch_children(attempt, self.consumer) => never,
             never = self.refresh_outcomes() => never,
         };
-        if ended.as_ref().is_err_and(|refusal| refusal.code() == Some("not_found")) {
-            attempt.stop(StopReason::Lost);
-        }
-        attempt.ended.cancel();
+        // The handler is still running only if the server has refused a chunk.
+        attempt.stop(StopReason::Lost);
         match async { self.report(ended?).await }.await {
             Err(error) => self.fail(&error.into_fatal(), None).await,
             reported => reported,
@@ -143,7 +141,7 @@ impl Supervisor<'_> {
                     attempt.stop(StopReason::Shutdown);
                     return Ok(Outcome::Stopped);
                 }
-                state.replay.check_waits().inspect_err(|_| attempt.ended.cancel())?;
+                state.replay.check_waits().inspect_err(|_| attempt.stop(StopReason::Lost))?;
                 attempt.stop(StopReason::Parked);
                 return Ok(Outcome::Waiting(release_of(&state, attempt.number)));
             }
