@@ -174,11 +174,12 @@ export const HANDLER_CASES = {
     const { id } = await market.ok(planner, "POST /tasks", { capability, audience: "anybody", price: "4" });
     const claimed = async () => (await market.ok(seller, "POST /tasks/claim")).map(({ task }) => task.id);
     assert.deepEqual(await claimed(), [id]);
-    await market.ok(seller, "PUT /agents/me", { base_price: "5" });
-    await market.ok(seller, `POST /tasks/${id}/release`, { attempt: 1 });
-    assert.deepEqual(await claimed(), []);
     await declare(market, { [capability]: { price: "5" } });
+    await market.ok(seller, `POST /tasks/${id}/release`, { attempt: 1, delay_ms: 0 });
     await until("the seller continues", async () => (await claimed()).includes(id));
+    await market.ok(seller, "PUT /agents/me", { base_price: "5", handlers: { [capability]: null } });
+    await market.ok(seller, `POST /tasks/${id}/release`, { attempt: 2, delay_ms: 0 });
+    assert.deepEqual(await claimed(), []);
   },
 
   async "a task's vote closes with the last ballot, or without a winner when the task ends"(market) {
