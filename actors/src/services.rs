@@ -45,6 +45,7 @@ use crate::tasks::bulk::BulkActions;
 use crate::tasks::cancellation::Cancellation;
 use crate::tasks::channel::TaskChannels;
 use crate::tasks::children::Children;
+use crate::tasks::cleanups::Cleanups;
 use crate::tasks::effects::EffectPublisher;
 use crate::tasks::endings::Endings;
 use crate::tasks::events::Events;
@@ -77,6 +78,7 @@ pub struct Tasks {
     pub assignments: Arc<Assignments>,
     pub files: Arc<TaskFiles>,
     pub children: Arc<Children>,
+    pub cleanups: Arc<Cleanups>,
     pub submitter: Arc<Submitter>,
     pub retries: Arc<Retries>,
     pub hirings: Arc<Hirings>,

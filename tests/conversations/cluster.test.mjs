@@ -47,6 +47,56 @@ describe("conversations on a cluster", () => {
     assert.deepEqual([refused, await reasons()], [Array(4).fill("upgrade_pending"), Array(4).fill(undefined)]);
   });
 
+  test("a turn waits for its sticky worker at another node, until that disconnects", async () => {
+    const fleet = await newFleet();
+    const [chat, ready] = [new Chat(fleet), { name: "first", sticky_ms: 600_000 }];
+    const first = await fleet.worker({ ...ready, does: shout, ...at(1) });
+    await chat.exchange("one");
+    const second = await fleet.worker({ name: "second", ...at(2) });
+    for (const n of range(3)) await fleet.reaches(await chat.send("more", {}, at(n)), "completed");
+    await first.push("work.ready", { ...ready, slots: 0 });
+    const last = await chat.send("last", {}, at(2));
+    first.close();
+    const { task, moved } = await second.next();
+    assert.deepEqual([task.id, moved], [last.id, true]);
+  });
+
+  test("exactly the accepted cleanups run when deferring, completing and cancelling race at three nodes", async () => {
+    const fleet = await newFleet();
+    const [worker, agent] = [await fleet.worker(), await fleet.agent({ capabilities: ["release"] })];
+    const cleaner = await fleet.worker({
+      agent,
+      slots: 5,
+      does: (claim, line) => line.say("complete", claim),
+      ...at(2),
+    });
+    const accepted = [];
+    for (const n of range(RACES)) {
+      const { id } = await new Chat(fleet).send("Hi");
+      const claim = await worker.next();
+      const defer = async (step, node) => {
+        const body = { step, input: step, capability: "release" };
+        const { error } = await fleet.ask(worker.agent, `POST /${id}/cleanups`, body, at(node));
+        if (error) assert.equal(error.code, "TASK_NOT_ACTIVE");
+        else accepted.push(step);
+      };
+      await defer(`early ${n}`, n);
+      await Promise.all([
+        ...range(3).map((node) => defer(`late ${n} ${node}`, node)),
+        fleet.ask(fleet.client, `POST /${id}/cancel`, {}, at(1)),
+        sleep(n % 10).then(() => worker.say("complete", claim)),
+      ]);
+    }
+    await becomes(() => cleaner.all("task.assigned").length, accepted.length);
+    assert.deepEqual(
+      cleaner
+        .all("task.assigned")
+        .map(({ task }) => task.input)
+        .sort(),
+      accepted.sort(),
+    );
+  });
+
   test("uploads are refused and inline files stay in their turns while a node without files is active", async () => {
     const [fleet, { postgres }] = [await newFleet(), world.cluster];
     const part = partFor({ url: dataUrl(Buffer.alloc(32 * KIB)), media_type: "application/pdf" });

@@ -76,6 +76,21 @@ describe("with a retention of an hour", () => {
     await assertSound(server);
   });
 
+  test("a task stays until its cleanup has ended", async () => {
+    const fleet = await world.fleet();
+    const [worker, task] = [await fleet.worker(), await fleet.give()];
+    const claim = await worker.next();
+    await fleet.ok(worker.agent, `POST /${task.id}/cleanups`, { step: "a", capability: "release" });
+    await act(worker, "complete", claim, { output: 7 });
+    await later(2);
+    const cleaner = await fleet.worker({ agent: await fleet.agent({ capabilities: ["release"] }) });
+    const cleanup = await cleaner.next();
+    assert.equal(cleanup.task.outcome.output, 7);
+    await act(cleaner, "complete", cleanup);
+    await later(2);
+    assert.deepEqual(await statuses(fleet, [task, cleanup.task]), [404, 404]);
+  });
+
   test("open tasks, their children and the turns of a conversation are spared", async () => {
     const fleet = await world.fleet();
     const worker = await fleet.worker({ slots: 2 });

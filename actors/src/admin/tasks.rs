@@ -1,6 +1,6 @@
 //! Explains one task.
 
-use muster_protocol::admin::report::{PeriodRow, TaskReport, TriggerRow};
+use muster_protocol::admin::report::{CleanupRow, PeriodRow, TaskReport, TriggerRow};
 use muster_protocol::admin::stored::{StoredRow, TaskRow};
 use muster_protocol::admin::{AgentRef, Filter, StoredList};
 use muster_protocol::agents::handlers::ON_VOTE;
@@ -10,11 +10,12 @@ use muster_protocol::tasks::lifecycle::periods::{Period, periods};
 use muster_protocol::tasks::record::Task;
 
 use super::Admin;
-use crate::ports::store::{PageRequest, StepSelection, StoreResult};
+use crate::ports::store::{PageRequest, StepSelection, StoreResult, if_found};
 use crate::tasks::access::{Inspector, Role};
 
 const PERIODS_MAX: usize = 500;
 const CHILDREN_MAX: usize = 100;
+const CLEANUP_TASKS_MAX: usize = 100;
 const STEPS_MAX: usize = 200;
 
 impl Admin {
@@ -35,7 +36,8 @@ impl Admin {
         } else {
             self.task_rows(Filter { parent: Some(task.id), only_priced: true, ..Filter::all(user) }).await?
         };
-        let mut periods = periods(&self.core.tasks.queries.timeline_for(task.id, roles).await?);
+        let (tasks, inspector) = (&self.core.tasks, user.map_or(Inspector::Operator, Inspector::User));
+        let mut periods = periods(&tasks.access.timeline_for(task.id, roles, inspector).await?);
         periods.drain(..periods.len().saturating_sub(PERIODS_MAX));
         let names = self.names(periods.iter().filter_map(|period| period.agent_id).collect(), user).await?;
         let now = self.core.environment.now();
@@ -52,7 +54,6 @@ impl Admin {
             }
         };
         let answer = Box::pin(self.core.conversations.view_of(task)).await?;
-        let (tasks, inspector) = (&self.core.tasks, user.map_or(Inspector::Operator, Inspector::User));
         let (steps, step_count) =
             tasks.steps.list(task, StepSelection::Notable { limit: STEPS_MAX }, inspector).await?;
         let events = Box::pin(tasks.events.previews(task, inspector)).await?;
@@ -70,6 +71,8 @@ impl Admin {
             priced_children,
             priced_child_count,
             trigger: self.trigger_row(task, user).await?,
+            cleanup_of: task.cleanup().map(|cleanup| cleanup.task_id),
+            cleanups: Box::pin(self.cleanup_rows(task, user)).await?,
             last_seq: answer.as_ref().map_or(0, |answer| answer.last_seq),
             parts: answer.and_then(|answer| answer.parts),
             questions: task.questions().cloned().collect(),
@@ -77,6 +80,21 @@ impl Admin {
             events,
             error_reason: task.view().error_reason,
         })
+    }
+
+    async fn cleanup_rows(&self, task: &Task, user: Option<UserId>) -> StoreResult<Vec<CleanupRow>> {
+        let (mut rows, mut reads) = (Vec::new(), 0);
+        for cleanup in self.core.store.cleanups(task.id).await? {
+            let mut task_status = None;
+            if let Some(id) = cleanup.task_id.filter(|_| reads < CLEANUP_TASKS_MAX) {
+                reads += 1;
+                let found = if_found(self.core.store.task_without_input(id).await)?;
+                task_status =
+                    found.filter(|task| user.is_none() || task.client_owner == user).map(|task| task.status);
+            }
+            rows.push(CleanupRow { cleanup, task_status });
+        }
+        Ok(rows)
     }
 
     async fn trigger_row(&self, task: &Task, user: Option<UserId>) -> StoreResult<Option<TriggerRow>> {

@@ -1,6 +1,7 @@
 //! Passes a hosted agent's tasks to its code, and appends the output to their streams. Open tasks are read from the
 //! store, so none is missed that was assigned or left unfinished while no host or node was running.
 
+use std::borrow::Cow;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -178,8 +179,12 @@ impl StandIn {
                     }
                 }
             };
+            let trying = async {
+                let task = marketplace.core.tasks.assignments.with_outcome(Cow::Borrowed(&task)).await?;
+                self.try_once(&task, again, None).await
+            };
             let tried = tokio::select! {
-                tried = self.try_once(&task, again, None) => tried,
+                tried = Box::pin(trying) => tried,
                 () = until_withdrawn => return,
             };
             match tried {

@@ -24,6 +24,7 @@ use crate::tasks::assignments::Assignments;
 use crate::tasks::bulk::BulkActions;
 use crate::tasks::cancellation::Cancellation;
 use crate::tasks::children::Children;
+use crate::tasks::cleanups::Cleanups;
 use crate::tasks::continuation::Continuation;
 use crate::tasks::effects::EffectPublisher;
 use crate::tasks::end_user_shares::EndUserShares;
@@ -125,6 +126,7 @@ pub(super) fn build(
         rules: service!(Rules: context, queues),
         usage,
         tasks: Arc::new(Tasks {
+            cleanups: service!(Cleanups: context, queues, access),
             queries,
             access,
             traces,

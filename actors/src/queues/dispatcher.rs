@@ -22,6 +22,7 @@ use super::deferred::{self, Deferred};
 use super::hints::Hints;
 use super::notifier::{BatchListener, Notifier};
 use super::state::{QueueState, new_id};
+use super::sticky::StickyTopics;
 use super::worker_table::WorkerTable;
 use crate::runtime::inbox::Wake;
 use crate::runtime::reply::Reply;
@@ -166,6 +167,8 @@ impl Dispatcher {
             claims_max: self.state.settings.claims_per_agent_max,
             require_base_price: self.require_base_price,
             may_store_answers: context.upgrades.has_allowed(Feature::StepRecords),
+            may_store_last_worker: context.upgrades.has_allowed(Feature::Cleanups),
+            sticky_workers: Some(Arc::new(StickyTopics(context.pubsub.clone()))),
             may_defer: true,
             limits: context.limits.clone(),
             ..Batch::default()
@@ -209,7 +212,9 @@ impl Dispatcher {
         let grace_until = self.state.grace_until();
         let worker_events = self.state.workers.lock().record_claims(batch, &result, grace_until);
         self.hints.committed(&result);
-        replies.tasks.into_iter().for_each(|(task, reply)| reply.send(Ok(!result.repeated.contains(&task))));
+        for (task, reply) in replies.tasks {
+            reply.send(result.rejected.remove(&task).map_or(Ok(!result.repeated.contains(&task)), Err));
+        }
         replies.commits.into_iter().for_each(|reply| reply.send(Ok(())));
         for (place, (turn, reply)) in batch.new_turns.iter().zip(replies.turns).enumerate() {
             reply.send(added_turn(&result, place, turn.job.id));

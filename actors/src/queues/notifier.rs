@@ -30,6 +30,8 @@ fn kind_of_addition(task: &Task) -> Option<&'static str> {
         Some("child")
     } else if task.turn_of().is_some() {
         Some("turn")
+    } else if task.cleanup().is_some() {
+        (!is_retry).then_some("cleanup")
     } else {
         (task.schedule().is_some() && !is_retry).then_some("scheduled")
     }
@@ -38,7 +40,7 @@ fn kind_of_addition(task: &Task) -> Option<&'static str> {
 /// Hears what a batch has committed. The task services implement it, so the queues need not depend on them.
 pub(crate) trait BatchListener: Send + Sync {
     fn conversations_changed(&self, changes: &ConversationChanges);
-    /// The batch has added a turn, a child or a scheduled task.
+    /// The batch has added a turn, a child, a cleanup or a scheduled task.
     fn created(&self, task: &Task);
     fn changed(&self, job: &Job, task: &Task, effect: &Effect);
     fn charged(&self, task: &Task, paid: Paid);
@@ -119,8 +121,10 @@ impl Notifier {
             Effect::Ended(..) if task.hiring.is_none() => {
                 _ = self.state.rated_agents.lock().insert(task.provider)
             }
-            // A named task may have joined its queue without being admitted.
-            Effect::Settle if !job.work.policy.is_named => self.quota.remove(position::quota_key(task)),
+            // A named task may have joined its queue without being admitted, and a cleanup always has.
+            Effect::Settle if !job.work.policy.is_named && task.cleanup().is_none() => {
+                self.quota.remove(position::quota_key(task))
+            }
             _ => {}
         }
     }

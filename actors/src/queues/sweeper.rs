@@ -99,6 +99,7 @@ impl Sweeper {
         queues.stats.forget_old(self.state.monotonic_ms());
         queues.quota.forget_old(self.state.monotonic_ms());
         self.state.context.upgrades.allows(Feature::CreatedStreams).await?;
+        self.state.context.upgrades.allows(Feature::Cleanups).await?;
         queues.groups.refresh().await
     }
 

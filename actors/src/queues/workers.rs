@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, TaskId};
+use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limits::Limit;
 use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::queues::request::{ClaimRef, WorkRequest};
-use muster_protocol::tasks::lifecycle::event::{Act, Event};
+use muster_protocol::tasks::lifecycle::event::{Act, Event, Reason};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::terms::Lane;
 use parking_lot::Mutex;
@@ -68,6 +69,10 @@ impl WorkerHandle {
 
     /// The tasks that this worker's agent is eligible for, narrowed by `filter`.
     pub async fn source(&self, filter: WorkFilter) -> Result<WorkSource, Refusal> {
+        if filter.name.is_some() {
+            // Batches cannot wait for this answer, and need it from the worker's first claim on.
+            self.state.context.upgrades.allows(Feature::Cleanups).await?;
+        }
         let mut found = self.state.context.store.candidates(vec![self.agent], self.state.now()).await?;
         let candidate = found.remove(&self.agent).ok_or(ErrorCode::Unauthorized)?;
         let lanes = candidate.lanes(&filter);
@@ -117,6 +122,20 @@ impl WorkerHandle {
             }
         }
         Ok(lost)
+    }
+
+    /// Finds the lost tasks that were cancelled or have missed their deadline.
+    pub async fn reasons_for(&self, lost: &[TaskId]) -> HashMap<TaskId, Reason> {
+        let mut reasons = HashMap::new();
+        for answer in self.calls.apply_all(lost.iter().map(|task| (*task, Event::Tick)).collect()).await {
+            if let Ok((job, attempt)) = answer
+                && job.record().is_some_and(|record| record.workers.contains(&self.agent))
+                && let Some(reason @ (Reason::Cancelled | Reason::Deadline)) = job.why_revoked(attempt)
+            {
+                reasons.insert(job.id, reason);
+            }
+        }
+        reasons
     }
 }
 

@@ -1,5 +1,6 @@
 //! Decides what a caller is to a task. All doors ask here.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use muster_protocol::agents::account::Principal;
@@ -11,7 +12,7 @@ use muster_protocol::conversations::request::TurnRequest;
 use muster_protocol::doors::forwarded;
 use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::tasks::record::questions::Respondent;
-use muster_protocol::tasks::record::{Ending, NOBODY, Task, TaskRequest, TaskStatus};
+use muster_protocol::tasks::record::{Ending, NOBODY, Task, TaskRequest, TaskStatus, TimelineEntry};
 use muster_protocol::tasks::worker_check::check_provider;
 
 use crate::context::Context;
@@ -244,7 +245,34 @@ impl TaskAccess {
 
     /// A result may hold the worker's secrets, so the task's client sees it only if both have one owner.
     pub(crate) async fn may_see_results(&self, task: &Task, inspector: Inspector) -> StoreResult<bool> {
-        let worker = last_worker(task).unwrap_or(NOBODY);
+        self.is_on_side_of(inspector, last_worker(task).unwrap_or(NOBODY)).await
+    }
+
+    /// A task's timeline. A provider does not see what the workers before it have said, and nobody sees the host names
+    /// of another owner's workers.
+    pub async fn timeline_for(
+        &self,
+        id: TaskId,
+        roles: &[Role],
+        inspector: Inspector,
+    ) -> StoreResult<Vec<TimelineEntry>> {
+        let mut timeline = self.context.store.timeline(id).await?;
+        let named: BTreeSet<AgentId> =
+            timeline.iter().filter_map(|entry| entry.worker_name.as_ref().and(entry.agent_id)).collect();
+        let mut own = BTreeSet::new();
+        for agent in named {
+            if self.is_on_side_of(inspector, agent).await? {
+                own.insert(Some(agent));
+            }
+        }
+        for entry in &mut timeline {
+            entry.message.take_if(|_| !roles.contains(&Role::Client));
+            entry.worker_name.take_if(|_| !own.contains(&entry.agent_id));
+        }
+        Ok(timeline)
+    }
+
+    async fn is_on_side_of(&self, inspector: Inspector, worker: AgentId) -> StoreResult<bool> {
         let is_of_owner = match inspector {
             Inspector::Agent(agent) => {
                 let owner = self.owner_of(agent).await?;

@@ -12,11 +12,11 @@ use muster_protocol::tasks::lifecycle::job::{Assignment, Job};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::progress::Checkpoint;
 
-use super::access::TaskAccess;
+use super::access::{Inspector, TaskAccess};
 use super::endings::Endings;
 use super::queries::TaskQueries;
 use crate::context::Context;
-use crate::ports::store::{Page, PageRequest, StoreResult};
+use crate::ports::store::{Page, PageRequest, StoreResult, if_found};
 
 pub struct Assignments {
     pub(crate) context: Arc<Context>,
@@ -43,7 +43,7 @@ impl Assignments {
         if !self.access.may_replay(&task, agent).await? {
             return Err(ErrorCode::NotFound.into());
         }
-        let task = self.queries.with_input(&task).await?;
+        let task = self.with_outcome(self.queries.with_input(&task).await?).await?;
         let record = task.queue.as_ref().ok_or(ErrorCode::NotFound)?;
         let checkpoint = store.worker_checkpoint(id).await?;
         let records = match record.recorded {
@@ -64,6 +64,7 @@ impl Assignments {
             conversation: conversation.as_ref().map(|conversation| conversation.name.as_str()),
             check_budget: false,
             has_room: false,
+            moved: false,
         }))
     }
 
@@ -95,6 +96,32 @@ impl Assignments {
         if damage::stops(&whole, checkpoint) {
             return Err(self.endings.end_damaged(task.id).await);
         }
-        Ok(whole)
+        self.with_outcome(whole).await
+    }
+
+    /// Gives a cleanup task the output or error of the task that deferred it.
+    pub(crate) async fn with_outcome<'a>(&self, mut task: Cow<'a, Task>) -> Result<Cow<'a, Task>, Refusal> {
+        let Some(ended) = task.cleanup().map(|cleanup| cleanup.task_id) else { return Ok(task) };
+        let document = Box::pin(self.ending_document(ended, &task)).await?;
+        if let Some(cleanup) = task.to_mut().queue.as_mut().and_then(|record| record.cleanup_of.as_mut()) {
+            cleanup.document = document;
+        }
+        Ok(task)
+    }
+
+    async fn ending_document(&self, ended: TaskId, cleanup: &Task) -> StoreResult<Option<Json>> {
+        let store = &self.context.store;
+        let Some(ended) = if_found(store.task_without_input(ended).await)? else { return Ok(None) };
+        let Some(record) = ended.queue.as_ref().filter(|record| !record.is_erased) else { return Ok(None) };
+        // A deletion cancels a conversation's tasks before it erases them.
+        if let Some(conversation) = record.links.conversation
+            && store.conversation(conversation).await?.is_none()
+        {
+            return Ok(None);
+        }
+        // A worker that has left the task must not learn what another owner's worker has answered.
+        let may_see = cleanup.client_owner.is_some() && cleanup.client_owner == ended.client_owner
+            || self.access.may_see_results(&ended, Inspector::Agent(cleanup.client)).await?;
+        Ok(ended.output.or(ended.error).filter(|_| may_see))
     }
 }

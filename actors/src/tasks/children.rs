@@ -221,7 +221,14 @@ impl Children {
                 let (new, copied_bytes) = match continued {
                     Err(refusal) if refusal.field.as_deref() == Some("from") => {
                         if former.parent() != Some(parent.id) {
-                            return Err(not_continued(former.id, "ran a step after its failure"));
+                            return Err(not_continued(
+                                former.id,
+                                if former.has_cleanups() {
+                                    "ran a cleanup after its failure"
+                                } else {
+                                    "ran a step after its failure"
+                                },
+                            ));
                         }
                         // The child may have undone its steps, and nobody can give `from` to an automatic try.
                         child.deduct_charges_of(&former);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::conversations::steering::is_steering;
+use muster_protocol::tasks::cleanups::check_none_submitted;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::terms::QueueRecord;
 use muster_protocol::tasks::steps::retry::RetryRequest;
@@ -28,6 +29,9 @@ impl Continuation {
         old: &Task,
         request: &RetryRequest,
     ) -> Result<(Submission, usize), Refusal> {
+        if request.from.is_none() && old.has_cleanups() {
+            check_none_submitted(&self.context.store.cleanups(old.id).await?)?;
+        }
         let records = self.context.store.step_outlines(old.id).await?;
         let inheritance = request.plan(old.id, old.status, &records)?;
         if let Some(record) = &mut task.queue {

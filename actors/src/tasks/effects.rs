@@ -66,7 +66,7 @@ impl EffectPublisher {
             let payload = task_payload(task, Side::Provider);
             context.pubsub.publish(&agent_topic(task.provider), event::TASK_CREATED, payload);
         };
-        if !task.lacks_input() && !damage::in_task(task) {
+        if !task.needs_loading() && !damage::in_task(task) {
             return publish(&self.context, task);
         }
         let (context, assignments, task) = (self.context.clone(), self.assignments.clone(), task.clone());

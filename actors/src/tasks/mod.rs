@@ -10,6 +10,7 @@ pub mod bulk;
 pub mod cancellation;
 pub mod channel;
 pub mod children;
+pub mod cleanups;
 pub mod continuation;
 pub(crate) mod effects;
 pub mod end_user_shares;

@@ -9,7 +9,6 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::record::{Task, TimelineEntry};
 
-use super::access::Role;
 use crate::context::Context;
 use crate::files::Files;
 use crate::ports::store::{Page, PageRequest, StoreResult, TaskFilter};
@@ -77,15 +76,6 @@ impl TaskQueries {
 
     pub async fn timeline(&self, id: TaskId) -> StoreResult<Vec<TimelineEntry>> {
         self.context.store.timeline(id).await
-    }
-
-    /// A provider does not see what the workers before it have said.
-    pub async fn timeline_for(&self, id: TaskId, roles: &[Role]) -> StoreResult<Vec<TimelineEntry>> {
-        let mut timeline = self.timeline(id).await?;
-        if !roles.contains(&Role::Client) {
-            timeline.iter_mut().for_each(|entry| entry.message = None);
-        }
-        Ok(timeline)
     }
 
     pub async fn dead_letters(&self, of: Owner, page: PageRequest) -> StoreResult<Page<Task>> {

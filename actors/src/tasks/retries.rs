@@ -108,7 +108,9 @@ impl Retries {
         Box::pin(self.checks.check_task(&old)).await?;
         let parent = self.checks.parent_to_join(&old).await?;
         let named = match record.terms.policy.is_named.then_some(old.provider) {
-            Some(provider) if provider == client.id && parent.is_some() => Some(client.clone()),
+            Some(provider) if provider == client.id && (parent.is_some() || old.cleanup().is_some()) => {
+                Some(client.clone())
+            }
             provider => self.admission.provider_if_named(client, provider).await?,
         };
         if let Some(agreement) = record.agreement {

@@ -53,7 +53,7 @@ use self::admin::{actions, instances, report};
 use self::conversations::states;
 use self::realtime::{history, interventions, rest as v1, tokens};
 use self::schedules::delegation;
-use self::tasks::{bulk, events, hirings, questions, steps};
+use self::tasks::{bulk, cleanups, events, hirings, questions, steps};
 use crate::http::endpoint::endpoints;
 use crate::http::needs::{BodyLimit, Credential, Duration, Form, Idempotency, Needs, Output};
 use crate::http::routes::Routes;
@@ -84,7 +84,9 @@ const REALTIME: Needs = Needs {
 };
 
 pub fn routes(routes: Routes) -> Routes {
-    [accounts, work, storage, scheduling, dealings, node].into_iter().fold(routes, |routes, add| add(routes))
+    [accounts, work, collaboration, storage, scheduling, dealings, node]
+        .into_iter()
+        .fold(routes, |routes, add| add(routes))
 }
 
 fn accounts(routes: Routes) -> Routes {
@@ -176,6 +178,8 @@ fn work(routes: Routes) -> Routes {
         .endpoint(endpoints!(steps::list_parked))
         .endpoint(endpoints!(steps::replay))
         .endpoint(endpoints!(steps::create_children))
+        .endpoint(endpoints!(cleanups::list_cleanups, cleanups::defer_cleanup))
+        .endpoint(endpoints!(cleanups::withdraw_cleanup))
         .endpoint(endpoints!(usage::show_task_usage, usage::report_usage))
         .endpoint(endpoints!(usage::change_budget))
         .endpoint_with(endpoints!(states::read_state, states::keep_state), STATE)
@@ -189,6 +193,10 @@ fn work(routes: Routes) -> Routes {
         .endpoint(endpoints!(usage::sum_usage))
         .endpoint(endpoints!(rules::list_rules))
         .endpoint(endpoints!(rules::show_rule, rules::set_rule, rules::remove_rule))
+}
+
+fn collaboration(routes: Routes) -> Routes {
+    routes
         .area("conversations", ALSO_END_USER)
         .endpoint_with(
             endpoints!(conversations::list),

@@ -20,4 +20,6 @@ pub enum Feature {
     /// Declared handlers, `up_to`, the keys of escalations, and tasks that wait for a negotiation or a vote. An older node would pay all of `up_to`, and
     /// would wake nobody.
     Handlers,
+    /// Deferred cleanups, a conversation's last worker, a rule's `open` and a schedule's `latest_ms`. An older node would ignore them.
+    Cleanups,
 }

@@ -14,6 +14,7 @@ use crate::limits::Limits;
 use crate::tasks::lifecycle::event::Signal;
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Task;
+use crate::tasks::record::last_worker::LastWorker;
 
 const NAME_CHARS_MAX: usize = 128;
 /// How many posted results and reminders may wait in one conversation. Its row lists them, and is rewritten for each.
@@ -91,6 +92,8 @@ pub struct Conversation {
     pub patched_version: u64,
     /// Whether the conversation is gone for clients, while its turns are still being erased.
     pub is_deleted: bool,
+    /// The worker that last claimed one of its turns.
+    pub last_worker: Option<Box<LastWorker>>,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
 }
@@ -237,6 +240,7 @@ impl Conversation {
             base_version: 0,
             patched_version: 0,
             is_deleted: false,
+            last_worker: None,
             created_at: first.created_at,
             updated_at: first.created_at,
         }

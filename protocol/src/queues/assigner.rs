@@ -3,6 +3,7 @@
 
 mod events;
 mod rules;
+mod sticky;
 #[cfg(test)]
 mod tests;
 
@@ -10,6 +11,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use super::batch::{Batch, BatchResult};
 use super::matching::{Candidate, WorkFilter};
+use super::open_limits;
 use super::planner::{Scan, Scanned};
 use super::relations::{Missing, Relations};
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -133,9 +135,17 @@ impl<'a> Assigner<'a> {
                 }
                 let answer = self.apply(*id, event);
                 self.result.answers.push(answer);
-            } else if let Some(turn) = batch.new_turns.get(self.result.placed.len()) {
-                self.result.placed.push(self.relations.add_turn(&mut self.jobs, turn, &batch.limits));
+                continue;
+            }
+            let rules = self.admission.rules();
+            self.relations.open_counts.count_events(rules, self.jobs.values());
+            if let Some(turn) = batch.new_turns.get(self.result.placed.len()) {
+                if let Some(missing) = self.relations.missing_for_turn(&self.jobs, turn) {
+                    return Some(missing);
+                }
+                self.result.placed.push(self.relations.add_turn(&mut self.jobs, turn, &batch.limits, rules));
             } else {
+                open_limits::check_new_jobs(&mut self.relations.open_counts, rules, batch, &mut self.result);
                 self.jobs.retain(|_, job| !job.is_direct());
                 return None;
             }
@@ -227,11 +237,18 @@ impl<'a> Assigner<'a> {
         if is_only_offered || self.relations.missing_conversation(job).is_some() {
             return None;
         }
-        let position = rotation.workers.iter().position(|id| self.matches(*id, job))?;
+        let previous = self.previous_worker(job).cloned();
+        let awaited = previous.as_ref().filter(|worker| self.waits_for(job, worker));
+        let fits =
+            |id: &u64| awaited.is_none_or(|worker| self.is_socket_of(*id, worker)) && self.matches(*id, job);
+        let position = rotation.workers.iter().position(fits)?;
         let id = rotation.workers.remove(position)?;
         let chosen = batch.workers.get(&id)?;
         job.apply(&Event::Claim(chosen.worker, chosen.lease_ms), batch.now, batch.chance).ok()?;
         job.work.version = chosen.filter.records.as_ref().and_then(|reader| reader.version);
+        if let Some(name) = &chosen.filter.name {
+            job.note_worker(chosen.worker.agent, name, chosen.filter.sticky_ms, previous.as_ref());
+        }
         self.admission.count_claim(job);
         self.result.assigned.push((id, job.id));
         *self.claims.entry(chosen.worker.agent).or_default() += 1;
@@ -354,7 +371,7 @@ impl<'a> Assigner<'a> {
     /// A child is added only if its parent has accepted it, and has not ended later in the same batch. The retry of a
     /// child may also join a parent that had ended before.
     fn is_accepted(&self, job: &Job) -> bool {
-        if self.result.repeated.contains(&job.id) {
+        if self.result.repeated.contains(&job.id) || self.result.rejected.contains_key(&job.id) {
             return false;
         }
         let Some(parent) = job.task().and_then(Task::parent) else { return true };
@@ -410,6 +427,7 @@ impl<'a> Assigner<'a> {
     #[must_use]
     pub fn finish(mut self) -> (Vec<Job>, RuleChanges, BatchResult) {
         self.note_leased_loads();
+        self.note_workers_of_turns();
         self.expire_needless_questions();
         for job in self.jobs.values_mut() {
             let conversation = job.turn_of().and_then(|id| self.relations.conversations.get(&id));

@@ -20,6 +20,7 @@ use crate::tasks::lifecycle::event::{Event, Worker};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::state::Serving;
 use crate::tasks::lifecycle::suspects::Load;
+use crate::tasks::record::last_worker::LastWorker;
 use crate::tasks::record::terms::Lane;
 
 /// A worker with free slots.
@@ -32,6 +33,12 @@ pub struct FreeWorker {
     pub free: usize,
     /// The load of the worker's socket. For a worker without a socket, the store is asked.
     pub load: Load,
+}
+
+/// A node's view of the sticky workers in its cluster. It answers from memory.
+pub trait StickyWorkers: std::fmt::Debug + Send + Sync {
+    /// Whether the worker is connected to any node, and wants its tasks of this capability back.
+    fn is_connected(&self, worker: &LastWorker, capability: &str) -> bool;
 }
 
 /// Shows other nodes that the claims of this node's sockets are alive.
@@ -74,6 +81,9 @@ pub struct Batch {
     pub require_base_price: bool,
     /// Whether all nodes know that a task's older answers are in a table of their own.
     pub may_store_answers: bool,
+    /// Whether all nodes keep a conversation's last worker up to date.
+    pub may_store_last_worker: bool,
+    pub sticky_workers: Option<Arc<dyn StickyWorkers>>,
     /// Whether the store may leave out the tasks whose locks another transaction keeps, instead of waiting for those.
     pub may_defer: bool,
     /// The tasks that the previous batch has left out.
@@ -137,6 +147,8 @@ pub struct BatchResult {
     pub answers: Vec<Result<u32, Refusal>>,
     /// The new jobs that were not added, because a task has their key.
     pub repeated: HashSet<TaskId>,
+    /// The new jobs that were not added, because a rule limits open tasks.
+    pub rejected: HashMap<TaskId, Refusal>,
     /// Per new turn.
     pub placed: Vec<Result<Placed, Refusal>>,
     pub conversations: ConversationChanges,

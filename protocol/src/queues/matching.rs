@@ -38,6 +38,10 @@ pub struct WorkFilter {
     pub min_price: Option<Amount>,
     /// Set if the worker reads step records.
     pub records: Option<RecordReader>,
+    /// The name of the worker's process.
+    pub name: Option<String>,
+    /// How long the work that this worker has begun waits for it.
+    pub sticky_ms: Option<i64>,
 }
 
 impl WorkFilter {
@@ -121,7 +125,7 @@ impl Candidate {
         let keeps_its_price = task.queue.as_ref().is_some_and(|record| record.workers.contains(&agent.id))
             && agent.handlers.terms(&task.capability).price.is_some();
         let client = Viewer { agent: Some(task.client), owner: task.client_owner };
-        (agent.id != task.client || task.parent().is_some())
+        (agent.id != task.client || task.admits_own_client())
             && agent.status == AgentStatus::Active
             && has(&agent.capabilities, &task.capability)
             && self.audiences().any(|audience| audience == terms.audience)
@@ -129,7 +133,7 @@ impl Candidate {
             && terms.admit(agent.id, agent.reputation())
             && !self.blocked.contains(&task.client)
             && agent.takes_work_from.admits(agent.id, agent.owner, &client)
-            && (keeps_its_price || task.pays_enough(agent, require_base_price))
+            && (keeps_its_price || task.cleanup().is_some() || task.pays_enough(agent, require_base_price))
             && filter.min_price.is_none_or(|least| task.fixed_price().unwrap_or_default() >= least)
     }
 }

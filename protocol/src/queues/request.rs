@@ -28,6 +28,8 @@ use crate::tasks::steps::versions::RecordReader;
 /// Maximum slots per connection.
 pub const SLOTS_MAX: usize = 100;
 const HOLDING_MAX: usize = 1_000;
+const NAME_CHARS_MAX: usize = 200;
+const HOUR_MS: i64 = 3_600_000;
 const SLEEP_MS_MAX: i64 = 100 * DEADLINE_MS_MAX;
 
 /// A request's reference to a claim.
@@ -44,6 +46,10 @@ pub struct Ready {
     capabilities: Option<Vec<String>>,
     min_price: Option<Amount>,
     records: Option<RecordReader>,
+    name: Option<String>,
+    sticky_ms: Option<i64>,
+    /// The server closes the socket when it has been silent for this long.
+    pub silence_ms: Option<i64>,
     /// The claims that the process is still working on.
     pub holding: Option<Vec<ClaimRef>>,
 }
@@ -55,10 +61,19 @@ impl Ready {
         if self.holding.as_ref().is_some_and(|holding| holding.len() > HOLDING_MAX) {
             return Err(misfit("holding", format!("at most {HOLDING_MAX} claims")));
         }
-        Ok((
-            self.slots as usize,
-            filter(self.capabilities.clone(), self.min_price, self.records.clone(), limits)?,
-        ))
+        within("silence_ms", self.silence_ms, 1_000..=HOUR_MS)?;
+        let sticky_ms = within("sticky_ms", self.sticky_ms, 1..=HOUR_MS)?;
+        if sticky_ms.is_some() && self.name.is_none() {
+            return Err(misfit("name", "is required with sticky_ms"));
+        }
+        let filter = filter(
+            self.capabilities.clone(),
+            self.min_price,
+            self.records.clone(),
+            self.name.clone(),
+            limits,
+        )?;
+        Ok((self.slots as usize, WorkFilter { sticky_ms, ..filter }))
     }
 }
 
@@ -66,12 +81,21 @@ fn filter(
     capabilities: Option<Vec<String>>,
     min_price: Option<Amount>,
     records: Option<RecordReader>,
+    name: Option<String>,
     limits: &Limits,
 ) -> Result<WorkFilter, Refusal> {
+    let is_valid =
+        |name: &str| (1..=NAME_CHARS_MAX).contains(&name.chars().count()) && !name.contains(char::is_control);
+    if !name.as_deref().is_none_or(is_valid) {
+        return Err(misfit(
+            "name",
+            format!("must have 1 to {NAME_CHARS_MAX} characters, and no control characters"),
+        ));
+    }
     let capabilities = capabilities.filter(|capabilities| !capabilities.is_empty());
     capabilities.as_ref().map(|capabilities| check_capabilities(capabilities, limits)).transpose()?;
     records.iter().try_for_each(RecordReader::check)?;
-    Ok(WorkFilter { capabilities, min_price, records })
+    Ok(WorkFilter { capabilities, min_price, records, name, sticky_ms: None })
 }
 
 /// Which tasks a worker without a socket asks for.
@@ -83,6 +107,8 @@ pub struct WorkRequest {
     pub min_price: Option<Amount>,
     /// Without this, the worker gets no task that has step records.
     pub records: Option<RecordReader>,
+    /// The name of the worker's process, which the task's timeline shows.
+    pub name: Option<String>,
     /// Maximum number of tasks; defaults to 1.
     #[schema(minimum = 1, maximum = 10)]
     pub max: Option<i64>,
@@ -103,7 +129,13 @@ impl WorkRequest {
         Ok((
             max as usize,
             wait_ms.unsigned_abs(),
-            filter(self.capabilities.clone(), self.min_price, self.records.clone(), limits)?,
+            filter(
+                self.capabilities.clone(),
+                self.min_price,
+                self.records.clone(),
+                self.name.clone(),
+                limits,
+            )?,
         ))
     }
 }

@@ -65,8 +65,9 @@ pub struct Need<'a> {
     rule: &'a Rule,
 }
 
-fn matches(rule: &Rule, task: &Task) -> bool {
-    rule.wanted.as_ref().is_none_or(|wanted| task.has_tags(wanted))
+/// No rule applies to a cleanup, because holding or failing it would keep a resource from being released.
+pub(super) fn matches(rule: &Rule, task: &Task) -> bool {
+    task.cleanup().is_none() && rule.wanted.as_ref().is_none_or(|wanted| task.has_tags(wanted))
 }
 
 /// The tag by which a task takes turns with others.

@@ -7,6 +7,7 @@ pub mod bulk;
 pub mod channel;
 mod charging;
 pub mod chunk_request;
+pub mod cleanups;
 pub mod damage;
 pub mod escrow;
 pub mod events;

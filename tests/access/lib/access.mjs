@@ -612,6 +612,13 @@ export const REQUESTS = {
     in: await cast.claimed(),
     body: { children: [{ task: { provider_agent_id: cast.bystander.id, capability: "code" } }] },
   }),
+  "GET /tasks/{id}/cleanups": onTask(),
+  "POST /tasks/{id}/cleanups": made("claimed", { step: "a", capability: "code" }),
+  "POST /tasks/{id}/cleanups/withdraw": async (cast) => {
+    const task = await cast.claimed();
+    const { id } = await cast.ok(`POST /tasks/${task.id}/cleanups`, cast.provider, { step: "a", capability: "code" });
+    return { in: task, body: { step: "b", id } };
+  },
   "GET /teams": listing("team"),
   "POST /teams": () => ({ body: { name: "Crew" } }),
   "GET /teams/{id}": made("team"),

@@ -4,6 +4,7 @@ use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::step_records::log::LogLine;
 use muster_protocol::step_records::record::{RecordPage, StepRecord};
+use muster_protocol::tasks::cleanups::{CleanupId, CleanupTotals, CleanupView};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::steps::view::EndedWait;
 
@@ -35,6 +36,10 @@ pub trait StepStore: Send + Sync + 'static {
     /// All records, with only what a retry is planned from.
     async fn step_outlines(&self, task: TaskId) -> StoreResult<Vec<StepRecord>>;
     async fn step_bytes(&self, task: TaskId) -> StoreResult<usize>;
+    /// The cleanups that the task has deferred, oldest first.
+    async fn cleanups(&self, task: TaskId) -> StoreResult<Vec<CleanupView>>;
+    /// Counts the task's cleanups, and looks for the one with this id.
+    async fn cleanup_totals(&self, task: TaskId, id: CleanupId) -> StoreResult<CleanupTotals>;
     /// The retry that carries this task's work on, usually the last of its chain. It may have been deleted since.
     async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
     /// The child that a retry's record continues.

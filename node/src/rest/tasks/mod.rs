@@ -1,6 +1,7 @@
 //! Tasks over REST: creating, listing and ending them, and their messages and timelines.
 
 pub mod bulk;
+pub mod cleanups;
 pub mod events;
 pub mod hirings;
 pub mod questions;
@@ -8,7 +9,7 @@ pub mod steps;
 
 use http::header::HeaderMap;
 use muster_actors::ports::store::TaskFilter;
-use muster_actors::tasks::access::Requester;
+use muster_actors::tasks::access::{Inspector, Requester};
 use muster_actors::tasks::factory::Created;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, HiringId, TaskId};
@@ -407,7 +408,7 @@ pub async fn reassign(
     responses((status = 200, body = Envelope<Vec<TimelineEntry>>), Refusals))]
 pub async fn timeline(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
     let (_, roles) = visible(&app, &caller, id).await?;
-    Answer::ok(&app.core.tasks.queries.timeline_for(id, &roles).await?)
+    Answer::ok(&app.core.tasks.access.timeline_for(id, &roles, Inspector::of(&caller.principal)).await?)
 }
 
 /// Which messages about a task.

@@ -110,6 +110,7 @@ const STORE: &[Step] = &[
     step!("55_transfer_receipts"),
     step!("56_paid_work"),
     step!("57_handlers"),
+    step!("58_cleanups"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
@@ -217,10 +218,10 @@ fn check_version(current: usize, newest: usize) -> StoreResult<()> {
 
 /// Applies all pending migrations.
 async fn run(sql: &Sql<'_>, texts: &[&'static str]) -> Result<(), Failure> {
-    let mut is_waiting = false;
+    let (mut is_waiting, mut is_first) = (false, true);
     loop {
-        match run_next(sql, texts).await {
-            Ok(true) => is_waiting = false,
+        match run_next(sql, texts, is_first).await {
+            Ok(true) => (is_waiting, is_first) = (false, false),
             Ok(false) => return Ok(()),
             Err(failure) if failure.is_lock_conflict() => {
                 if !is_waiting {
@@ -236,14 +237,14 @@ async fn run(sql: &Sql<'_>, texts: &[&'static str]) -> Result<(), Failure> {
 }
 
 /// Applies the next pending migration, if any.
-async fn run_next(sql: &Sql<'_>, texts: &[&'static str]) -> Result<bool, Failure> {
+async fn run_next(sql: &Sql<'_>, texts: &[&'static str], is_first: bool) -> Result<bool, Failure> {
     let (begin, afterwards) = match sql.dialect() {
         // A step may replace a table that others refer to.
         Dialect::Sqlite => ("PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE", "; PRAGMA foreign_keys = ON"),
         Dialect::Postgres => (BEGIN_PATIENTLY, ""),
     };
     sql.batch(begin).await?;
-    let migrated = run_locked(sql, texts).await;
+    let migrated = run_locked(sql, texts, is_first).await;
     let end = if migrated.is_ok() { "COMMIT" } else { "ROLLBACK" };
     sql.batch(&format!("{end}{afterwards}")).await?;
     if let Ok(Some(version)) = migrated {
@@ -252,11 +253,12 @@ async fn run_next(sql: &Sql<'_>, texts: &[&'static str]) -> Result<bool, Failure
     Ok(migrated?.is_some())
 }
 
-async fn run_locked(sql: &Sql<'_>, texts: &[&'static str]) -> Result<Option<usize>, Failure> {
+async fn run_locked(sql: &Sql<'_>, texts: &[&'static str], is_first: bool) -> Result<Option<usize>, Failure> {
     let current = version(sql).await?;
     check_version(current, texts.len())?;
     let Some(text) = texts.get(current) else { return Ok(None) };
-    if sql.dialect() == Dialect::Postgres {
+    // One check covers all pending migrations.
+    if is_first && sql.dialect() == Dialect::Postgres {
         check_names(sql, texts, current).await?;
     }
     sql.batch(text).await?;

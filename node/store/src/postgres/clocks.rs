@@ -46,6 +46,7 @@ pub fn any_node_without(feature: Feature) -> String {
         Feature::DealKeys => any_writer_before(51),
         Feature::PaidWork => any_writer_before(52),
         Feature::Handlers => any_writer_before(53),
+        Feature::Cleanups => any_writer_before(54),
     }
 }
 

@@ -12,6 +12,7 @@ use crate::base::text_forms::text_forms;
 use crate::base::time::{DAY_MS, Timestamp};
 use crate::step_records::writes::StepWrites;
 use crate::streams::chunk::{NewCheckpoint, ServerPart};
+use crate::tasks::cleanups::CleanupChange;
 use crate::tasks::events::event::{AwaitedEvents, NewEvent};
 use crate::tasks::record::amounts::Amounts;
 use crate::tasks::record::budget::Asked;
@@ -87,6 +88,7 @@ pub struct Wait {
     pub listens: bool,
     /// How much of its `up_to` the task pays in all from now on.
     pub charged: Option<Amount>,
+    pub cleanup: Option<Arc<CleanupChange>>,
 }
 
 impl Wait {
@@ -106,6 +108,7 @@ impl Wait {
             until_first: None,
             listens: false,
             charged: None,
+            cleanup: None,
         }
     }
 
@@ -130,7 +133,7 @@ pub enum Signal {
     CancelIfAsking(Json),
     /// Like `Cancel`, for the turns that a new one follows. A batch does not deliver it to a held instruction.
     Interrupt(Json),
-    /// All older turns have ended.
+    /// All older turns have ended, or the cleanup that runs before this one has.
     Begin,
     /// This child has ended, and whether it has completed.
     ChildEnded(TaskId, bool),
@@ -307,6 +310,7 @@ impl Event {
                     .as_bytes()
                     .len()
                     + wait.steps.as_ref().map_or(0, |writes| writes.bytes())
+                    + wait.cleanup.as_ref().map_or(0, |change| change.bytes())
             }
             Self::Answers(request, _) => request.bytes(),
             _ => 0,
@@ -404,6 +408,8 @@ pub enum Effect {
     Checkpoint(NewCheckpoint),
     /// Store what this agent has written.
     Steps(AgentId, Arc<StepWrites>),
+    /// Store this change to the task's cleanups.
+    Cleanup(Arc<CleanupChange>),
     /// The task sleeps for this many milliseconds, so its ancestors need that time too.
     NeedsTime(i64),
     /// The task is parked for this many milliseconds, during which its ancestors must not expire.

@@ -20,6 +20,7 @@ pub struct TimelineEvent {
     pub at: Timestamp,
     pub reason: Option<String>,
     pub message: Option<String>,
+    pub worker_name: Option<String>,
 }
 
 /// The entries that a job's changes add, in order.
@@ -30,17 +31,26 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
     if let Some(created) = &job.as_created {
         let at = task.created_at;
         let is_delayed = created.queue.as_ref().is_some_and(|record| record.available_at > at);
+        let held_behind = if task.cleanup().is_some() { "cleanup" } else { "turn" };
         let reason =
-            created.is_withheld().then_some("turn").or(is_delayed.then_some("delay")).map(Into::into);
+            created.is_withheld().then_some(held_behind).or(is_delayed.then_some("delay")).map(Into::into);
         events.push(TimelineEvent {
             name: "task_created",
             agent: Some(task.client),
             at,
             reason,
             message: None,
+            worker_name: None,
         });
         if created.status == TaskStatus::Failed {
-            events.push(TimelineEvent { name: "task_failed", agent: None, at, reason: None, message: None });
+            events.push(TimelineEvent {
+                name: "task_failed",
+                agent: None,
+                at,
+                reason: None,
+                message: None,
+                worker_name: None,
+            });
         }
     }
     let is_start = job.work.policy.is_named && job.work.attempt == 1;
@@ -71,7 +81,9 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
         };
         // PostgreSQL stores no U+0000.
         let message = message.map(|text| cut_middle(text, MESSAGE_CHARS_MAX).replace('\0', " "));
-        events.push(TimelineEvent { name, agent, at: task.updated_at, reason, message });
+        let claimed = job.record().filter(|_| matches!(effect, Effect::Claimed(_)));
+        let worker_name = claimed.and_then(|record| record.last_worker()).map(|worker| worker.name.clone());
+        events.push(TimelineEvent { name, agent, at: task.updated_at, reason, message, worker_name });
     }
     events
 }

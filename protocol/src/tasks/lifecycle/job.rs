@@ -3,6 +3,7 @@
 mod assignment;
 mod place;
 mod records;
+mod worker_names;
 
 use std::sync::Arc;
 
@@ -102,6 +103,8 @@ pub struct Job {
     pub rules_have_room: bool,
     /// Whether a direct task came with a handoff that was accepted.
     pub is_accepted_handoff: bool,
+    /// Whether the job was just assigned to another worker than the one on which its work last ran.
+    pub has_changed_worker: bool,
 }
 
 impl Job {
@@ -128,6 +131,7 @@ impl Job {
             has_rule_budget: false,
             rules_have_room: false,
             is_accepted_handoff: false,
+            has_changed_worker: false,
         }
     }
 
@@ -236,6 +240,13 @@ impl Job {
         let Subject::Task(task) = &mut self.subject else { return };
         let Some(record) = &mut task.queue else { return };
         record.links = Links { conversation: Some(conversation), previous, ..Links::default() };
+        self.hold_if(is_held);
+    }
+
+    /// Makes a new task wait for [`Signal::Begin`] if `is_held`, and notes its record as the submitted one.
+    pub fn hold_if(&mut self, is_held: bool) {
+        let Subject::Task(task) = &mut self.subject else { return };
+        let Some(record) = &mut task.queue else { return };
         if is_held && !task.status.is_final() {
             record.waits.is_withheld = true;
             record.waits.paused_at = Some(task.created_at);
@@ -299,9 +310,7 @@ impl Job {
     pub fn apply(&mut self, event: &Event, now: Timestamp, chance: u8) -> Result<(), Refusal> {
         if let Some((task, record)) = self.task().zip(self.record()) {
             match event {
-                Event::Call(worker, ..)
-                    if worker.agent == task.client && task.parent().is_none() && record.trigger.is_none() =>
-                {
+                Event::Call(worker, ..) if worker.agent == task.client && !task.admits_own_client() => {
                     return Err(ErrorCode::Forbidden.into());
                 }
                 Event::Call(worker, ..)
@@ -412,6 +421,7 @@ impl Job {
             record.steering_limits = Some(sender.limits());
         }
         record.links.has_children |= !self.work.children.is_empty();
+        worker_names::note_effects(record, effects);
         for effect in effects {
             match effect {
                 Effect::Claimed(agent) => {
@@ -437,6 +447,7 @@ impl Job {
                 }
                 Effect::Woken | Effect::Admitted => record.available_at = task.updated_at,
                 Effect::OutputRestarted => record.output_restart = Some(self.work.attempt),
+                Effect::Cleanup(_) => record.has_cleanups = true,
                 Effect::DeadLetter => record.is_dead_letter = true,
                 Effect::Options { by, is_forwarded, .. } => record.note_new_options(*by, *is_forwarded),
                 _ => {}

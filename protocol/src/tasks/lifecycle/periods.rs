@@ -27,6 +27,8 @@ pub struct Period {
     pub number: Option<u32>,
     /// An attempt's worker.
     pub agent_id: Option<AgentId>,
+    /// The name of that worker's process.
+    pub worker_name: Option<String>,
     /// Why an attempt ended, or what the task waited for.
     pub reason: Option<String>,
     /// Why an attempt was lost or failed, in words; or the name of the rule that the task waited for.
@@ -35,7 +37,16 @@ pub struct Period {
 
 impl Period {
     const fn new(kind: PeriodKind, started_at: Timestamp, reason: Option<String>) -> Self {
-        Self { kind, started_at, reason, ended_at: None, number: None, agent_id: None, message: None }
+        Self {
+            kind,
+            started_at,
+            reason,
+            ended_at: None,
+            number: None,
+            agent_id: None,
+            worker_name: None,
+            message: None,
+        }
     }
 
     #[must_use]
@@ -57,6 +68,7 @@ impl Period {
     pub fn explanation(&self) -> String {
         let in_words = |reason| match reason {
             "turn" => "behind an earlier turn",
+            "cleanup" => "behind another cleanup",
             "delay" => "scheduled for later",
             "retry" => "for the next try",
             "input" => "for an answer",
@@ -109,6 +121,7 @@ pub fn periods(timeline: &[TimelineEntry]) -> Vec<Period> {
                 Some(Period {
                     number: Some(attempts),
                     agent_id: entry.agent_id,
+                    worker_name: entry.worker_name.clone(),
                     ..Period::new(PeriodKind::Attempt, entry.at, None)
                 })
             }
@@ -150,6 +163,7 @@ mod tests {
             at: Timestamp::from_unix_ms(at),
             event: format!("task_{}", event.split(':').next().unwrap()),
             agent_id: None,
+            worker_name: None,
             reason: event.split(':').nth(1).map(Into::into),
             message: None,
         };

@@ -61,6 +61,7 @@ pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
             let refunded_to = job.task().filter(|task| task.is_refunded()).map(owner_of);
             orphans
                 .map(cancel)
+                .chain(job.next_cleanup().map(|next| (next, Signal::Begin)))
                 .chain(links.parent().map(|parent| (parent, Signal::ChildEnded(job.id, has_completed))))
                 .chain(
                     links.ancestors.iter().filter_map(|task| Some((*task, Signal::Refunded(refunded_to?)))),

@@ -20,7 +20,7 @@ pub enum Phase {
     Delayed(Timestamp),
     Queued,
     Claimed,
-    /// A turn that waits for older turns. Once those have ended, it is delayed until this time.
+    /// A turn or a cleanup that waits for those before it. Once they have ended, it is delayed until this time.
     Held(Timestamp),
     /// The task waits without a worker: for answers, children or a time.
     Parked,

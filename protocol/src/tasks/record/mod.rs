@@ -8,8 +8,10 @@
 pub mod amounts;
 pub mod budget;
 pub mod charges;
+pub mod cleanup;
 mod ending;
 mod errors;
+pub mod last_worker;
 pub mod links;
 mod note;
 pub(crate) mod options;

@@ -3,6 +3,8 @@
 use super::Task;
 use super::amounts::PAID;
 use super::charges::Charges;
+use super::cleanup::CleanupOf;
+use super::last_worker::LastWorker;
 use super::links::Links;
 use super::terms::{QueueRecord, Recorded};
 use super::waits::Waits;
@@ -35,6 +37,9 @@ impl QueueRecord {
             trigger: self.trigger,
             charges: self.charges.map(|_| Charges::default()),
             wakes_parent: self.wakes_parent,
+            cleanup_of: self.cleanup_of.clone().map(|ended| Box::new(CleanupOf { next: None, ..*ended })),
+            has_cleanups: false,
+            named_worker: None,
             retry_of: Some(task),
             attempt: 0,
             tries: 0,
@@ -57,6 +62,8 @@ impl QueueRecord {
         let earlier = old.queue.as_deref();
         self.retry_of = Some(old.id);
         self.keep_paid_limit(old);
+        self.has_cleanups = keeps_records && old.has_cleanups();
+        self.named_worker = earlier.and_then(Self::last_worker).map(LastWorker::inherited);
         self.recorded = keeps_records.then(|| Recorded { version: earlier.and_then(Self::version) });
         self.waits.answering_messages =
             earlier.map(|record| record.waits.answering_messages.clone()).unwrap_or_default();

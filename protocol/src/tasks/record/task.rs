@@ -6,6 +6,7 @@ use super::TaskStatus;
 use super::amounts::PAID;
 use super::budget::{Budget, BudgetWaits, IfSpent};
 use super::charges::Charges;
+use super::cleanup::CleanupOf;
 use super::payment::Payment;
 use super::progress::Progress;
 use super::questions::{Question, Respondent};
@@ -294,6 +295,29 @@ impl Task {
     #[must_use]
     pub fn trigger(&self) -> Option<Trigger> {
         self.queue.as_ref()?.trigger
+    }
+
+    /// The ended task, if this task is one of its cleanups.
+    #[must_use]
+    pub fn cleanup(&self) -> Option<&CleanupOf> {
+        self.queue.as_ref()?.cleanup_of.as_deref()
+    }
+
+    #[must_use]
+    pub fn has_cleanups(&self) -> bool {
+        self.queue.as_ref().is_some_and(|record| record.has_cleanups)
+    }
+
+    /// Whether the task's own client may work on it. This is true of the tasks that are created for a worker.
+    #[must_use]
+    pub fn admits_own_client(&self) -> bool {
+        self.parent().is_some() || self.trigger().is_some() || self.cleanup().is_some()
+    }
+
+    /// Whether something has to be read from the store before a worker can be sent this task.
+    #[must_use]
+    pub fn needs_loading(&self) -> bool {
+        self.lacks_input() || self.cleanup().is_some()
     }
 
     #[must_use]

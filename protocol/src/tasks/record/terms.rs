@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::budget::Budget;
 use super::charges::Charges;
+use super::cleanup::CleanupOf;
+use super::last_worker::LastWorker;
 use super::links::Links;
 use super::policy::{Given, Policy};
 use super::post_chain::PostChain;
@@ -127,6 +129,9 @@ impl Terms {
 /// The queue history in a task's record, kept after the task ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueRecord {
+    /// Set on a cleanup task. The store's query for a bulk cancellation expects this to be the first field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cleanup_of: Option<Box<CleanupOf>>,
     pub terms: Terms,
     /// The newest claim; 0 before the first.
     pub attempt: u32,
@@ -205,6 +210,12 @@ pub struct QueueRecord {
     /// Whether each claim of this child wakes its parent.
     #[serde(default, skip_serializing_if = "is_default")]
     pub wakes_parent: bool,
+    /// Whether the store may have deferred cleanups for this task. The end of any other task does not look for them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_cleanups: bool,
+    /// Read this through [`Self::last_worker`], because a claim without a name does not replace it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub named_worker: Option<Box<LastWorker>>,
 }
 
 /// Whether the task of a handoff may be assigned to its recipient's pool.
@@ -248,7 +259,16 @@ impl QueueRecord {
             trigger: None,
             charges: None,
             wakes_parent: false,
+            cleanup_of: None,
+            has_cleanups: false,
+            named_worker: None,
         })
+    }
+
+    /// The worker of the newest attempt, if it has a name. Before the first attempt, this is the inherited worker.
+    #[must_use]
+    pub fn last_worker(&self) -> Option<&LastWorker> {
+        self.named_worker.as_deref().filter(|worker| worker.attempt == self.attempt)
     }
 
     /// Notes who has set the options of a new task.

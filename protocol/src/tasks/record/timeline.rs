@@ -16,8 +16,11 @@ pub struct TimelineEntry {
     pub event: String,
     /// Which agent did it, if one did.
     pub agent_id: Option<AgentId>,
-    /// Why it was requeued. Otherwise what it waits for from then on, separated by commas: `input`, `tasks`, `time`, `turn`
-    /// or `delay`.
+    /// The name of the worker process that claimed the task. Other owners do not see it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub worker_name: Option<String>,
+    /// Why it was requeued. Otherwise what it waits for from then on, separated by commas: `input`, `tasks`, `time`, `turn`,
+    /// `cleanup` or `delay`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// Why it was requeued, in words. Only for its client.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use super::cleanup::{CleanupOf, CleanupOutcome};
 use super::payment::Escrow;
 use super::questions::Question;
 use super::tags::Tags;
@@ -59,6 +60,9 @@ pub struct TaskView<'a> {
     pub charged: Option<Amount>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trigger: Option<Trigger>,
+    /// Only on a cleanup task.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outcome: Option<CleanupOutcome<'a>>,
     /// The agreement that has set its provider and price.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agreement_id: Option<AgreementId>,
@@ -189,6 +193,7 @@ impl Task {
             up_to: self.charges().and(payment.price),
             charged: self.charges().map(|charges| charges.charged),
             trigger: self.trigger(),
+            outcome: self.cleanup().map(CleanupOf::outcome),
             agreement_id: self.agreement(),
             escrow: payment.escrow,
             created_at: *created_at,

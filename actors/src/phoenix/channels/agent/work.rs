@@ -1,5 +1,7 @@
 //! The work queue events on `agent:<id>`: claiming tasks and ending claims.
 
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +26,9 @@ use crate::egress::Sink;
 use crate::files::holding::attach_output;
 use crate::phoenix::channels::Push;
 use crate::pubsub::Subscription;
-use crate::queues::{Answered, Caller, WorkerEvent, WorkerHandle, pool_topic, revoked, version_topic};
+use crate::queues::{
+    Answered, Caller, WorkerEvent, WorkerHandle, pool_topic, revoked, sticky_topic, version_topic,
+};
 use crate::runtime::reply::Reply;
 use crate::runtime::span;
 
@@ -42,8 +46,8 @@ pub(super) struct Working {
     worker: WorkerHandle,
     /// Shows all nodes that the agent has a pool.
     pool: Option<Subscription>,
-    /// Shows all nodes which versions it continues.
-    versions: Vec<Subscription>,
+    /// Shows all nodes which versions it continues, and for which capabilities it is sticky. The keys are the topics.
+    markers: HashMap<String, Subscription>,
     sink: Arc<Sink>,
     message_bytes_max: usize,
 }
@@ -73,7 +77,7 @@ impl Push<'_> {
             Ok((job, _))
                 if job
                     .task()
-                    .is_some_and(|task| task.lacks_input() || stops(task, job.checkpoint.as_ref())) =>
+                    .is_some_and(|task| task.needs_loading() || stops(task, job.checkpoint.as_ref())) =>
             {
                 span::spawn(async move { reply.send(loader.assignments.of_claim(&job).await) });
             }
@@ -164,7 +168,7 @@ impl AgentChannel {
             Box::new(Working {
                 worker,
                 pool: None,
-                versions: Vec::new(),
+                markers: HashMap::new(),
                 sink: socket.sink().clone(),
                 message_bytes_max,
             })
@@ -216,31 +220,52 @@ impl AgentChannel {
         if reads_records {
             core.upgrades.require(Feature::StepRecords).await?;
         }
+        if let Some(ms) = ready.silence_ms {
+            push.socket.close_after_silence(ms.unsigned_abs());
+        }
         self.joined.join_pool();
-        let Working { worker, pool, versions, .. } = self.working(push)?;
+        let Working { worker, pool, markers, .. } = self.working(push)?;
         if pool.is_none() {
             *pool = Some(core.pubsub.subscribe(&pool_topic(worker.caller().agent), push.outlet).await);
         }
         let source = worker.source(filter.clone()).await?;
-        versions.clear();
-        for version in filter.versions().filter(|_| slots > 0).collect::<Vec<_>>() {
-            for capability in source.capabilities() {
-                let topic = version_topic(worker.caller().agent, capability, version);
-                versions.push(core.pubsub.subscribe(&topic, push.outlet).await);
+        let (agent, mut topics) = (worker.caller().agent, Vec::new());
+        for capability in source.capabilities() {
+            topics.extend(
+                filter
+                    .versions()
+                    .filter(|_| slots > 0)
+                    .map(|version| version_topic(agent, capability, version)),
+            );
+            topics.extend(
+                filter.sticky_ms.and(filter.name.as_ref()).map(|name| sticky_topic(agent, name, capability)),
+            );
+        }
+        // A marker that stays must have no gap, in which another worker could take this one's sticky tasks.
+        markers.retain(|topic, _| topics.contains(topic));
+        for topic in topics {
+            if let Entry::Vacant(marker) = markers.entry(topic) {
+                let subscription = core.pubsub.subscribe(marker.key(), push.outlet).await;
+                marker.insert(subscription);
             }
         }
         let lost = match &ready.holding {
             Some(holding) => worker.hold(holding).await,
             None => Ok(Vec::new()),
         };
-        // Reply before filling slots, or a worker stopping a lost task could stop a new claim of the same task.
-        let reply = |lost| {
-            if reads_records { json!({ "lost": lost, "records": true }) } else { json!({ "lost": lost }) }
-        };
-        let answered =
-            lost.map(|lost| push.outlet.reply(push.reference, Status::Ok, &Json::of(&reply(lost))));
+        if let Ok(lost) = &lost {
+            let mut reply = json!({ "lost": lost });
+            if reads_records {
+                reply["records"] = true.into();
+            }
+            if filter.name.is_some() && !lost.is_empty() {
+                let reasons = worker.reasons_for(lost).await;
+                reply["reasons"] = json!(reasons);
+            }
+            // Reply before filling slots, or a worker stopping a lost task could stop a new claim of the same task.
+            push.outlet.reply(push.reference, Status::Ok, &Json::of(&reply));
+        }
         worker.set_slots(slots, source);
-        answered?;
-        Ok(Answer::Later)
+        lost.map(|_| Answer::Later)
     }
 }

@@ -132,7 +132,8 @@ async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
     stream_expiry::drop_streams(sql, &ids).await?;
     tasks::erase_copies(sql, &ids).await?;
     let ids = [Value::ids(ids)];
-    let saved = ["worker_checkpoints", "task_checkpoints", "steps", "task_logs", "answered_questions"];
+    let saved =
+        ["worker_checkpoints", "task_checkpoints", "steps", "cleanups", "task_logs", "answered_questions"];
     for table in
         ["turns", "turn_parts", "turn_states", "notes", "task_events", "callbacks"].into_iter().chain(saved)
     {

@@ -41,7 +41,7 @@ use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 const SEARCHED_MAX: usize = 10_000;
 
 const FIXED: &str = "id, client, external_client, name, created_at, base_version";
-const CHANGING: &str = "head, head_depth, last_turn, turn_count, open_turns, version, patched_version, is_deleted, updated_at, title, metadata";
+const CHANGING: &str = "head, head_depth, last_turn, turn_count, open_turns, version, patched_version, is_deleted, updated_at, title, metadata, last_worker";
 
 /// Takes [`inserted`].
 static INSERT: LazyLock<String> = LazyLock::new(|| {
@@ -84,6 +84,7 @@ fn read(row: &mut Row<'_>) -> Result<(Conversation, bool), Failure> {
             .cell()?
             .json_or(SUBSTITUTE, Damage::somewhere_in("conversations"))
             .ok_or_else(broken)?,
+        last_worker: serde_json::from_slice(row.cell()?.bytes()).ok(),
     };
     Ok((conversation, is_intact))
 }
@@ -101,6 +102,7 @@ fn changing(conversation: &Conversation) -> impl IntoIterator<Item = Value<'_>> 
         conversation.updated_at,
         &conversation.title,
         &conversation.metadata,
+        conversation.last_worker.as_ref().map(Json::of),
     ]
 }
 

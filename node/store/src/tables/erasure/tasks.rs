@@ -30,7 +30,8 @@ pub const DOCUMENT_KIB: &str = "(octet_length(input) + coalesce(octet_length(out
     + coalesce((SELECT sum(1 + coalesce(octet_length(body), 0) / 1024)::bigint FROM task_events WHERE task = tasks.id), 0)";
 
 /// The next tasks that ended before the cutoff, and whether each may go now. A task stays while one of its
-/// ancestors, or a retry of it or of them, is open or can still be retried.
+/// ancestors, or a retry of it or of them, is open or can still be retried. It also stays while one of its cleanups is open,
+/// because that reads its outcome.
 pub async fn expired(
     sql: &Sql<'_>,
     ended_before: Timestamp,
@@ -41,6 +42,8 @@ pub async fn expired(
     let query = "SELECT ended_at, id,
             (SELECT 1 FROM tasks c WHERE c.parent = t.id ORDER BY c.parent, c.id LIMIT 1) IS NULL
             AND (SELECT 1 FROM deliveries WHERE subject = t.id LIMIT 1) IS NULL
+            AND (SELECT 1 FROM cleanups WHERE task = t.id
+                AND (SELECT c.ended_at IS NULL FROM tasks c WHERE c.id = submitted) LIMIT 1) IS NULL
             AND (parent IS NULL AND (SELECT 1 FROM retry_links WHERE task = t.id LIMIT 1) IS NULL OR NOT EXISTS (
                 WITH RECURSIVE above (id) AS (SELECT t.id
                         UNION ALL SELECT (SELECT parent FROM tasks WHERE tasks.id = above.id) FROM above WHERE above.id IS NOT NULL),

@@ -95,11 +95,14 @@ impl TaskList {
         }
     }
 
-    fn admits(&mut self, action: &Action) {
+    fn admits(&mut self, action: &Action, selected: &Selection) {
         let list = &mut self.builder;
         list.statuses(if matches!(action, Action::Retry) { &["failed", "cancelled"] } else { &OPEN });
         let condition = selection::admits("tasks", action, &mut |value| list.value(value));
         list.and(&condition);
+        if let Some(condition) = selection::spares_cleanups("tasks", action, selected) {
+            list.and(&condition);
+        }
     }
 }
 
@@ -108,7 +111,7 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> List {
     filter.capability.iter().for_each(|capability| tasks.find_by_capability(capability));
     filter.external_client.iter().for_each(|name| tasks.of_end_user(name));
     filter.parent.into_iter().for_each(|parent| tasks.of_parent(parent));
-    filter.admits.iter().for_each(|action| tasks.admits(action));
+    filter.admits.iter().for_each(|action| tasks.admits(action, &filter.selection));
     let mut list = tasks.builder;
     filter.status.into_iter().for_each(|status| list.statuses(&[status.as_str()]));
     if let Some(capability) = filter.capability.clone().map(|capability| list.value(capability)) {

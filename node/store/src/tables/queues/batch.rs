@@ -8,9 +8,11 @@ use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::queues::assigner::{Assigner, Cursor};
 use muster_protocol::queues::batch::{Batch, BatchResult};
+use muster_protocol::queues::open_limits::submissions;
 use muster_protocol::queues::planner::Scan;
 use muster_protocol::queues::relations::Missing;
 use muster_protocol::rules::admission::RuleChanges;
+use muster_protocol::rules::allowance::AllowanceId;
 use muster_protocol::rules::rulebook::Rulebook;
 use muster_protocol::rules::wanted::Purpose;
 use muster_protocol::tasks::lifecycle::event::{Act, Effect, Event};
@@ -26,7 +28,7 @@ use crate::tables::rules::RuleCache;
 use crate::tables::rules::allowances::Allowances;
 use crate::tables::rules::batch::Loader;
 use crate::tables::tasks::jobs::{self, Assumptions, QueueChanges, locks, positions};
-use crate::tables::tasks::{events, steps, waits};
+use crate::tables::tasks::{cleanups, events, steps, waits};
 use crate::tables::{conversations, rules};
 
 /// What a batch is decided by, apart from its own rows.
@@ -54,8 +56,11 @@ pub async fn apply(
         deferred = blocked.tasks;
     }
     let batch = rest.as_ref().unwrap_or(batch);
+    let limited =
+        submissions(batch, rules).iter().flat_map(|task| rules::open::allowances_of(rules, task)).collect();
+    let open_limits = Box::pin(rules::open::lock(sql, rules, limited, batch.now)).await?;
     let outcomes = Box::pin(KnownOutcomes::read(sql, ending_agents(batch), locks));
-    let deciding = Box::pin(decide(sql, batch, rules, &mut loader));
+    let deciding = Box::pin(decide(sql, batch, rules, &mut loader, open_limits));
     let (outcomes, decided) = match locks {
         Locks::Wait => try_join(outcomes, deciding).await?,
         // Deciding may then roll back to a savepoint, which would also undo a statement that ran beside it.
@@ -76,6 +81,8 @@ pub async fn apply(
     }
     conversations::batch::write(sql, &result.conversations).await?;
     read_earlier_output(sql, &mut jobs).await?;
+    let cleanups = Box::pin(cleanups::apply(sql, &jobs, batch.now)).await?;
+    jobs.extend(cleanups);
     let queue = QueueChanges {
         positions: positions::take(sql, &jobs, &batch.floors, batch.now).await?,
         heartbeat: batch.heartbeat.as_ref(),
@@ -83,6 +90,7 @@ pub async fn apply(
         outcomes,
     };
     jobs::save(sql, &mut jobs, &queue, batch.now).await?;
+    Box::pin(rules::open::add_new(sql, rules, &jobs)).await?;
     Box::pin(rules::batch::write(sql, &mut rule_changes, &loader.allowances)).await?;
     result.allowance_due_at = rule_changes.due_at();
     let new_messages = batch.new_jobs.iter().filter_map(|job| Some((job.lane, job.position()?)));
@@ -110,6 +118,7 @@ async fn decide(
     batch: &Batch,
     rules: &Rulebook,
     loader: &mut Loader<'_>,
+    open_limits: Vec<AllowanceId>,
 ) -> Result<(Vec<Job>, RuleChanges, BatchResult), Failure> {
     let claimants = batch.claimants();
     let uncounted = claimants.iter().copied().filter(|agent| !batch.claims.contains_key(agent)).collect();
@@ -125,7 +134,7 @@ async fn decide(
     let mut assigner = Assigner::new(batch, rules, candidates, claims);
     assigner.skip_repeated(taken_keys);
     assigner.inboxes = inboxes;
-    apply_events(sql, batch, &mut assigner, loader, jobs).await?;
+    apply_events(sql, batch, &mut assigner, loader, jobs, open_limits).await?;
     assigner.want_allowances_after_events();
     if batch.has_due_allowances {
         assigner.admission.want_due(rules::batch::due(sql, batch.now).await?);
@@ -167,8 +176,12 @@ async fn apply_events(
     assigner: &mut Assigner<'_>,
     loader: &mut Loader<'_>,
     mut jobs: Vec<Job>,
+    open_limits: Vec<AllowanceId>,
 ) -> Result<(), Failure> {
     conversations::batch::read(sql, batch, &jobs, &mut assigner.relations).await?;
+    // The conversations are locked by now, so the counts agree with the turns that a new one may replace.
+    assigner.relations.open_counts =
+        Box::pin(rules::open::read(sql, assigner.admission.rules(), open_limits)).await?;
     assigner.want_allowances_for_events(&jobs);
     if assigner.admission.has_wanted() {
         // Whoever has one of them may be waiting for an allowance, so they must be locked before those.

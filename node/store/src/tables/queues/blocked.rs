@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::Batch;
+use muster_protocol::queues::open_limits::submissions;
 use muster_protocol::rules::rulebook::Rulebook;
 use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::record::Task;
@@ -14,7 +15,7 @@ use muster_protocol::usage::paid::possible_payers;
 use crate::sql::locks::{Lockable, SharedRows};
 use crate::sql::{Failure, Sql, Value};
 use crate::tables::conversations;
-use crate::tables::rules::allowances;
+use crate::tables::rules::{allowances, open};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 
 type Id = [u8; 16];
@@ -64,6 +65,10 @@ impl NeededRows {
     fn add_task(&mut self, task: &Task) {
         [task.client, task.provider].iter().for_each(|agent| self.add(AGENTS, agent.as_bytes(), task.id));
         task.client_owner.iter().for_each(|user| self.add(USERS, user.as_bytes(), task.id));
+        task.cleanup()
+            .and_then(|cleanup| cleanup.next)
+            .into_iter()
+            .for_each(|next| self.add_job(next, task.id));
         let Some(links) = task.queue.as_ref().map(|record| &record.links) else { return };
         links.conversation.iter().for_each(|id| self.add(CONVERSATIONS, id.as_bytes(), task.id));
         links.ancestors.iter().for_each(|ancestor| self.add_job(*ancestor, task.id));
@@ -138,6 +143,13 @@ pub async fn find(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bloc
     for task in stored.iter().chain(new) {
         needed.add_task(task);
         shared.add_allowances(task, rules, batch.now, task.id);
+    }
+    for task in submissions(batch, rules) {
+        shared.add(
+            allowances::SHARED_ROWS,
+            open::allowances_of(rules, &task).into_iter().map(|(id, _)| id),
+            task.id,
+        );
     }
     for task in batch.affected_tasks(|_| true) {
         needed.add(STREAMS, task.as_bytes(), task);

@@ -43,6 +43,7 @@ fn task_bytes() -> String {
         ("step", "task_usage"),
         ("headers, body", "task_events"),
         ("name", "callbacks"),
+        ("input", "cleanups"),
         ("parts", "turn_parts"),
         ("delta", "turn_states"),
         ("context", "handoffs"),

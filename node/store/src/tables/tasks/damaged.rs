@@ -56,6 +56,7 @@ pub fn record(cell: Cell<'_>, task: TaskId, links: Links) -> Result<Option<Box<Q
         let mut record = QueueRecord::named(NOBODY, Timestamp::default(), None);
         record.terms.policy.tries_max = NO_TRIES;
         record.links = links;
+        record.has_cleanups = true;
         record
     };
     Ok(Some(cell.document_unless(Damage::of("tasks", task))?.unwrap_or_else(substitute)))

@@ -23,7 +23,7 @@ use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::tags::{error_tag_ids, tag_id};
 use muster_protocol::webhooks::WebhookEvent;
 
-use super::{columns, events, reads, retries, rules_version, steps};
+use super::{cleanups, columns, events, reads, retries, rules_version, steps};
 use crate::logs::journals;
 use crate::sql::{Dialect, Failure, Sql, Writes, values};
 use crate::tables::outcomes::KnownOutcomes;
@@ -92,7 +92,9 @@ async fn write_rows(
         queue.heartbeat.map(|beat| Vec::from(values![beat.holder, beat.node.as_str(), now])),
     );
     let Some(Assumptions { rules_version, has_webhooks }) = queue.assumptions else {
-        let query = format!("SELECT EXISTS ({})", webhooks::ANY);
+        // Reading the version waits for a change of the rules, which may be counting the ended task as open.
+        let version = if jobs.iter().any(Job::has_just_ended) { rules_version::VERSION } else { "0" };
+        let query = format!("SELECT EXISTS ({}), {version}", webhooks::ANY);
         return Ok(writes.run_with(sql, &query, |row| row.take()).await?.unwrap_or(false));
     };
     let mut condition = format!("{} = ?1", rules_version::VERSION);
@@ -145,6 +147,7 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
     );
 }
 
+/// A claim has no message, so that column holds its worker's name.
 fn write_timelines<'a>(jobs: &'a [Job], writes: &mut Writes<'a>) {
     let mut first = Vec::new();
     let mut later = Vec::new();
@@ -158,7 +161,7 @@ fn write_timelines<'a>(jobs: &'a [Job], writes: &mut Writes<'a>) {
                 event.name,
                 event.agent,
                 event.reason,
-                event.message
+                event.message.or(event.worker_name)
             ]));
         }
     }
@@ -180,6 +183,9 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
             let retry_of = job.record().and_then(|record| record.retry_of);
             if let Some(inheritance) = &job.inheritance {
                 Box::pin(steps::retry::copy(sql, job.id, inheritance)).await?;
+                if task.has_cleanups() {
+                    Box::pin(cleanups::copy_to_retry(sql, inheritance.from, job.id)).await?;
+                }
             }
             if let Some(old) = retry_of {
                 Box::pin(retries::add(sql, old, job.id)).await?;

@@ -1,6 +1,7 @@
 //! The tables of tasks. `columns` maps a task to its row, and `jobs` writes what the lifecycle has decided.
 
 pub(crate) mod channels;
+pub(crate) mod cleanups;
 pub(crate) mod columns;
 pub(crate) mod damaged;
 pub(crate) mod events;
@@ -17,6 +18,8 @@ pub(crate) mod steps;
 pub mod waits;
 pub(crate) mod writes;
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use muster_actors::ports::store::{
     Finish, HiringFilter, Page, PageRequest, Reassign, StoreResult, TaskFilter, TaskStore,
@@ -32,7 +35,12 @@ use crate::{Database, SqlStore};
 #[async_trait]
 impl TaskStore for SqlStore {
     async fn create_task(&self, task: Task, hiring: Option<Hiring>) -> StoreResult<()> {
-        self.write(transaction!(|sql| hirings::create_task(sql, &task, hiring.as_ref()).await)).await
+        let task = Arc::new(task);
+        self.write_submission(
+            task.clone(),
+            transaction!(|sql| hirings::create_task(sql, &task, hiring.as_ref()).await),
+        )
+        .await
     }
 
     async fn task(&self, id: TaskId) -> StoreResult<Task> {
@@ -95,6 +103,8 @@ impl TaskStore for SqlStore {
     }
 
     async fn retry_hiring(&self, id: HiringId, task: Task) -> StoreResult<Hiring> {
-        self.write(transaction!(|sql| hirings::retry_hiring(sql, id, &task).await)).await
+        let task = Arc::new(task);
+        self.write_submission(task.clone(), transaction!(|sql| hirings::retry_hiring(sql, id, &task).await))
+            .await
     }
 }

@@ -64,13 +64,18 @@ pub async fn tasks(
 pub async fn timeline(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TimelineEntry>, Failure> {
     let list = "SELECT at, event, agent, reason, message FROM timeline WHERE task = ?1 ORDER BY entry";
     let read = |row: &mut Row<'_>| {
-        Ok(TimelineEntry {
+        let mut entry = TimelineEntry {
             at: row.take()?,
             event: row.take()?,
             agent_id: row.take()?,
             reason: row.take()?,
             message: row.take()?,
-        })
+            worker_name: None,
+        };
+        if matches!(entry.event.as_str(), "task_claimed" | "task_started") {
+            entry.worker_name = entry.message.take();
+        }
+        Ok(entry)
     };
     sql.many(list, &values![id], read).await
 }

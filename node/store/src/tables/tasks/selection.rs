@@ -78,6 +78,13 @@ pub fn asks_owner(table: &str, bind: Bind<'_>) -> String {
     format!("{table}.status IN ('pending', 'in_progress') AND strpos({table}.queue, {for_owner}) > 0")
 }
 
+/// The condition that spares cleanups in a bulk cancellation, which would otherwise end those that it has just caused.
+/// A selection that names a capability means the cleanups of that capability too.
+pub fn spares_cleanups(table: &str, action: &Action, selection: &Selection) -> Option<String> {
+    (matches!(action, Action::Cancel) && selection.tags.get(tags::CAPABILITY).is_none())
+        .then(|| format!("coalesce(strpos({table}.queue, '{{\"cleanup_of\":') <> 1, true)"))
+}
+
 /// The condition that an action can still be done to a task in `table`.
 pub fn admits(table: &str, action: &Action, bind: Bind<'_>) -> String {
     let is_open = format!("{table}.status IN ('pending', 'in_progress')");

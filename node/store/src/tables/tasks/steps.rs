@@ -9,11 +9,12 @@ use muster_actors::ports::store::{Page, PageRequest, StepList, StepSelection, St
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::step_records::log::LogLine;
 use muster_protocol::step_records::record::{RecordPage, StepKind, StepRecord, StepStatus};
+use muster_protocol::tasks::cleanups::{CleanupId, CleanupTotals, CleanupView};
 use muster_protocol::tasks::damage::SUBSTITUTE;
 use muster_protocol::tasks::record::Task;
 
 use super::columns::{WITHOUT_INPUT, read_task};
-use super::retries;
+use super::{cleanups, retries};
 use crate::SqlStore;
 use crate::append::steps::{DOCUMENTS, OUTLINE, hash_of};
 use crate::damage::Damage;
@@ -190,6 +191,14 @@ impl StepStore for SqlStore {
     async fn step_bytes(&self, task: TaskId) -> StoreResult<usize> {
         let query = "SELECT coalesce(sum(bytes), 0)::bigint FROM steps WHERE task = ?1";
         self.read_shared(transaction!(|sql| sql.one(query, &values![task], |row| row.take()).await)).await
+    }
+
+    async fn cleanups(&self, task: TaskId) -> StoreResult<Vec<CleanupView>> {
+        self.read(transaction!(|sql| cleanups::list(sql, task).await)).await
+    }
+
+    async fn cleanup_totals(&self, task: TaskId, id: CleanupId) -> StoreResult<CleanupTotals> {
+        self.read_shared(transaction!(|sql| cleanups::totals(sql, task, id).await)).await
     }
 
     async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>> {

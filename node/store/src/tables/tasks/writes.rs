@@ -62,8 +62,12 @@ async fn save(sql: &Sql<'_>, mut job: Job, now: Timestamp) -> Result<Task, Failu
 pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure> {
     let head = streams::lock(sql, finish.task).await?;
     let task = locks::direct(sql, finish.task).await?;
-    // The task has just joined its queue, and only a batch can end its children and its questions.
-    if task.queue.as_ref().is_some_and(|record| record.links.has_children || record.waits.parts > 0) {
+    // The task has just joined its queue, and only a batch can end its children and its questions, or submit its cleanups.
+    if task
+        .queue
+        .as_ref()
+        .is_some_and(|record| record.links.has_children || record.has_cleanups || record.waits.parts > 0)
+    {
         return Err(StoreError::Conflict.into());
     }
     // The provider may have found the task in a list, and worked on the substitute.

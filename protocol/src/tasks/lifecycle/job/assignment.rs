@@ -35,6 +35,10 @@ pub struct Assignment<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub has_room: bool,
+    /// True if this worker has a name, and the last attempt or the previous turn ran on another worker.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub moved: bool,
 }
 
 impl Job {
@@ -48,6 +52,7 @@ impl Job {
             last_seq: self.last_seq.filter(|_| self.work.attempt > 1).unwrap_or(0),
             checkpoint: self.checkpoint.as_ref(),
             records: None,
+            moved: self.has_changed_worker,
             conversation: self.conversation_name.as_deref(),
             check_budget: self.has_rule_budget || self.task()?.budget_root().is_some(),
             has_room: self.rules_have_room && self.task()?.budget_root().is_none(),

@@ -80,13 +80,20 @@ impl Job {
         if self.is_limited() { id_of(&[&self.entry_lane(), &party]) } else { party }
     }
 
-    /// Its ancestors and its open children.
+    /// The cleanup that begins when this one has ended.
+    #[must_use]
+    pub fn next_cleanup(&self) -> Option<TaskId> {
+        self.task()?.cleanup()?.next
+    }
+
+    /// Its ancestors, its open children and the next cleanup.
     pub fn relatives(&self) -> impl Iterator<Item = TaskId> {
         self.record()
             .into_iter()
             .flat_map(|record| &record.links.ancestors)
             .chain(&self.work.children)
             .copied()
+            .chain(self.next_cleanup())
     }
 
     #[must_use]

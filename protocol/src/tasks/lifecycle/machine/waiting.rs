@@ -97,6 +97,7 @@ impl Step<'_> {
     pub(super) fn wait(&mut self, claim: Claim, wait: &Wait) {
         self.effects.extend(wait.checkpoint.clone().map(Effect::Checkpoint));
         self.effects.extend(wait.charged.map(Effect::Charge));
+        self.effects.extend(wait.cleanup.clone().map(Effect::Cleanup));
         if let Some(writes) = &wait.steps {
             self.effects.push(Effect::Steps(claim.agent, writes.clone()));
             self.withdraw_questions(writes);

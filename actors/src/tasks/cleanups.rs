@@ -1,0 +1,78 @@
+//! Defers and withdraws cleanups. The batch that ends a task submits them.
+
+use std::sync::Arc;
+
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::cluster::feature::Feature;
+use muster_protocol::tasks::cleanups::{
+    CleanupChange, CleanupId, CleanupView, DeferRequest, WithdrawCleanupRequest,
+};
+use muster_protocol::tasks::lifecycle::event::{Act, Event, Report, Wait, Worker};
+use muster_protocol::tasks::record::Task;
+
+use super::access::TaskAccess;
+use crate::context::Context;
+use crate::files::holding::attach_output;
+use crate::ports::store::StoreResult;
+use crate::queues::Queues;
+
+pub struct Cleanups {
+    pub(crate) context: Arc<Context>,
+    pub(crate) queues: Arc<Queues>,
+    pub(crate) access: Arc<TaskAccess>,
+}
+
+impl Cleanups {
+    /// Stores a cleanup for a task that the worker holds.
+    pub async fn defer(
+        &self,
+        worker: &Agent,
+        task: TaskId,
+        request: DeferRequest,
+    ) -> Result<CleanupId, Refusal> {
+        let task = self.access.held_task(worker, task, "task_id").await?;
+        let attempt = request.attempt;
+        let cleanup = request.read(worker, &task, &self.context.limits)?;
+        attach_output(&self.context, worker.id, task.id, &cleanup.input).await?;
+        let id = cleanup.id;
+        self.apply(worker, &task, attempt, CleanupChange::Defer(cleanup)).await.map(|()| id)
+    }
+
+    /// Withdraws a cleanup of a task that the worker holds, even if an earlier worker deferred it.
+    pub async fn withdraw(
+        &self,
+        worker: &Agent,
+        task: TaskId,
+        request: WithdrawCleanupRequest,
+    ) -> Result<(), Refusal> {
+        let task = self.access.held_task(worker, task, "task_id").await?;
+        self.apply(worker, &task, request.attempt, request.read()?).await
+    }
+
+    /// The task's cleanups, oldest first. The caller decides who may see them.
+    pub async fn list(&self, task: &Task) -> StoreResult<Vec<CleanupView>> {
+        if task.has_cleanups() { self.context.store.cleanups(task.id).await } else { Ok(Vec::new()) }
+    }
+
+    /// The change is part of a renewal, so it is stored only while the claim is valid. The limits are checked before that,
+    /// and simultaneous requests can therefore exceed them by their own number.
+    async fn apply(
+        &self,
+        worker: &Agent,
+        task: &Task,
+        attempt: Option<u32>,
+        change: CleanupChange,
+    ) -> Result<(), Refusal> {
+        self.context.upgrades.require(Feature::Cleanups).await?;
+        change.check(self.context.store.cleanup_totals(task.id, change.id()).await?)?;
+        let bytes = change.bytes();
+        let wait =
+            Box::new(Wait { cleanup: Some(Arc::new(change)), ..Wait::new(Act::Renew(Report::default())) });
+        let event = Event::Call(Worker { agent: worker.id, socket: None }, attempt, Act::Wait(wait));
+        self.queues.calls.apply(task.id, event).await?;
+        self.context.quotas.add(task.client_owner, bytes);
+        Ok(())
+    }
+}

@@ -1,0 +1,139 @@
+//! The table `cleanups`. Its rows change only while their task is locked, so the end of a task sees all of them.
+
+use std::collections::HashSet;
+
+use muster_protocol::base::ids::{TaskId, UserId};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::cleanups::{
+    self, Cleanup, CleanupChange, CleanupCondition, CleanupId, CleanupStatus, CleanupTotals, CleanupView,
+    shown_id,
+};
+use muster_protocol::tasks::damage::SUBSTITUTE;
+use muster_protocol::tasks::lifecycle::event::Effect;
+use muster_protocol::tasks::lifecycle::job::Job;
+
+use crate::append::steps::hash_of;
+use crate::damage::Damage;
+use crate::sql::row::broken;
+use crate::sql::{Failure, Row, Sql, Value, values};
+
+const COLUMNS: &str = "id, number, step, agent, runs_when, bytes, capability, input";
+
+/// Stores a batch's changes to cleanups. Returns the new jobs for the cleanups of the tasks that the batch has ended.
+pub async fn apply(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<Vec<Job>, Failure> {
+    let (mut ended, mut reads) = (Vec::new(), Vec::new());
+    for job in jobs {
+        let Some(task) = job.task().filter(|task| task.has_cleanups()) else { continue };
+        for effect in &job.effects {
+            if let Effect::Cleanup(change) = effect {
+                store(sql, job.id, change).await?;
+            }
+        }
+        if job.has_just_ended() {
+            ended.push(task);
+            reads.push(pending(sql, job.id));
+        }
+    }
+    if ended.is_empty() {
+        return Ok(Vec::new());
+    }
+    let found = sql.pipelined(reads).await?;
+    let (mut new, mut submitted) = (Vec::new(), Vec::new());
+    for (task, pending) in ended.into_iter().zip(found) {
+        for (id, cleanup) in cleanups::tasks_for(task, pending, now) {
+            submitted.push(Vec::from(values![task.id, id, cleanup.id]));
+            new.push(Job::new_task(cleanup.into()));
+        }
+    }
+    let held: HashSet<TaskId> = new.iter().filter_map(Job::next_cleanup).collect();
+    for job in &mut new {
+        job.hold_if(held.contains(&job.id));
+    }
+    sql.defer_each("UPDATE cleanups SET submitted = ?3 WHERE task IN (?1) AND id = ?2", &submitted).await?;
+    Ok(new)
+}
+
+async fn store(sql: &Sql<'_>, task: TaskId, change: &CleanupChange) -> Result<(), Failure> {
+    match change {
+        CleanupChange::Defer(Cleanup { id, step, agent, capability, input, when }) => {
+            let insert = format!(
+                "INSERT INTO cleanups (task, {COLUMNS})
+                VALUES (?1, ?2, (SELECT coalesce(max(number), 0) + 1 FROM cleanups WHERE task = ?1), ?3, ?4, ?5, ?6, ?7, ?8)
+                ON CONFLICT (task, id) DO NOTHING"
+            );
+            sql.defer(
+                &insert,
+                &values![task, *id, *step, *agent, when.as_str(), change.bytes(), capability, input],
+            )
+            .await
+        }
+        CleanupChange::Withdraw { id, step } => {
+            let withdraw =
+                "UPDATE cleanups SET withdrawn_by = ?3 WHERE task = ?1 AND id = ?2 AND withdrawn_by IS NULL";
+            sql.defer(withdraw, &values![task, *id, *step]).await
+        }
+    }
+}
+
+/// An erasure bans its agents first, and must not find new tasks of theirs afterwards.
+async fn pending(sql: &Sql<'_>, task: TaskId) -> Result<Vec<(Cleanup, Option<UserId>)>, Failure> {
+    let query = "SELECT id, step, agent, runs_when, capability, input, (SELECT a.owner FROM agents a WHERE a.id = c.agent)
+        FROM cleanups c WHERE task = ?1 AND withdrawn_by IS NULL AND submitted IS NULL
+            AND (SELECT a.status FROM agents a WHERE a.id = c.agent) <> 'banned' ORDER BY number";
+    let read = |row: &mut Row<'_>| {
+        let cleanup = Cleanup {
+            id: row.take()?,
+            step: row.take()?,
+            agent: row.take()?,
+            when: row.named(CleanupCondition::parse)?,
+            capability: row.take()?,
+            input: row.cell()?.json_or(SUBSTITUTE, Damage::somewhere_in("cleanups")).ok_or_else(broken)?,
+        };
+        Ok((cleanup, row.take()?))
+    };
+    sql.many(query, &values![task], read).await
+}
+
+/// Gives a retry the cleanups and withdrawals whose steps it will replay instead of running. Its steps must be stored already.
+pub async fn copy_to_retry(sql: &Sql<'_>, old: TaskId, retry: TaskId) -> Result<(), Failure> {
+    let kept = "SELECT key FROM steps WHERE task = ?1 AND status = 'completed'";
+    let kept = sql.many(kept, &values![retry], |row| Ok(hash_of(&row.take::<String>()?))).await?;
+    let copy = format!(
+        "INSERT INTO cleanups (task, withdrawn_by, {COLUMNS})
+        SELECT ?1::uuid, CASE WHEN withdrawn_by = ANY(?3) THEN withdrawn_by END, {COLUMNS} FROM cleanups
+        WHERE task = ?2 AND step = ANY(?3)"
+    );
+    sql.defer(&copy, &[retry.into(), old.into(), Value::Ids(kept)]).await
+}
+
+pub async fn totals(sql: &Sql<'_>, task: TaskId, id: CleanupId) -> Result<CleanupTotals, Failure> {
+    let query = "SELECT count(*) FILTER (WHERE withdrawn_by IS NULL), coalesce(sum(bytes), 0)::bigint,
+        count(*) FILTER (WHERE id = ?2) > 0 FROM cleanups WHERE task = ?1";
+    let read = |row: &mut Row<'_>| {
+        Ok(CleanupTotals { pending: row.take()?, bytes: row.take()?, is_known: row.take()? })
+    };
+    sql.one(query, &values![task, id], read).await
+}
+
+pub async fn list(sql: &Sql<'_>, task: TaskId) -> Result<Vec<CleanupView>, Failure> {
+    let query = "SELECT submitted, withdrawn_by IS NOT NULL, (SELECT t.ended_at FROM tasks t WHERE t.id = ?1) IS NOT NULL,
+        id, capability, runs_when FROM cleanups WHERE task = ?1 ORDER BY number";
+    let read = |row: &mut Row<'_>| {
+        let (task_id, is_withdrawn, has_ended): (Option<TaskId>, bool, bool) =
+            (row.take()?, row.take()?, row.take()?);
+        let status = match task_id {
+            Some(_) => CleanupStatus::Submitted,
+            None if is_withdrawn => CleanupStatus::Withdrawn,
+            None if has_ended => CleanupStatus::Skipped,
+            None => CleanupStatus::Pending,
+        };
+        Ok(CleanupView {
+            id: shown_id(row.take()?),
+            capability: row.take()?,
+            when: row.named(CleanupCondition::parse)?,
+            status,
+            task_id,
+        })
+    };
+    sql.many(query, &values![task], read).await
+}

@@ -1,0 +1,265 @@
+//! Cleanups: tasks that a worker defers, and that the server submits when the deferring task ends.
+//!
+//! A cleanup task has no parent, conversation, end user, tags or budget, so nothing that stops the ended task reaches it.
+
+use std::collections::HashMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::position::owner_of_client;
+use super::record::cleanup::CleanupOf;
+use super::record::last_worker::LastWorker;
+use super::record::options::misfit;
+use super::record::policy::DEADLINE_MS_DEFAULT;
+use super::record::questions::fingerprint;
+use super::record::terms::{QueueAudience, QueueRecord};
+use super::record::{Task, TaskRequest, TaskStatus};
+use crate::agents::agent::Agent;
+use crate::agents::capability::has;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::idempotency::id_of;
+use crate::base::ids::{AgentId, TaskId, UserId};
+use crate::base::json::Json;
+use crate::base::text_forms::text_forms;
+use crate::base::time::Timestamp;
+use crate::limits::Limits;
+
+/// These bound the transaction that ends a task, which cannot refuse its cleanups any more.
+const INPUT_BYTES_MAX: usize = 64 * 1024;
+const PENDING_MAX: usize = 1_000;
+const TOTAL_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// What a cleanup counts as, apart from its input.
+const FIXED_BYTES: usize = 256;
+/// How long a cleanup waits for a sticky handler on the last worker, if the ended task itself was not sticky.
+const STICKY_MS_DEFAULT: i64 = 30_000;
+
+/// Identifies a cleanup within a task and that task's retries.
+pub type CleanupId = [u8; 16];
+
+/// The id as clients see it.
+#[must_use]
+pub fn shown_id(id: CleanupId) -> String {
+    format!("{:032x}", u128::from_be_bytes(id))
+}
+
+text_forms! {
+    /// The endings after which a cleanup runs.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum CleanupCondition {
+        /// However the task ends.
+        #[default]
+        Always = "always",
+        /// Only if the task fails or is cancelled.
+        Unsuccessful = "unsuccessful",
+    }
+}
+
+/// Defers a cleanup.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+pub struct DeferRequest {
+    /// The claim's attempt number.
+    pub attempt: Option<u32>,
+    /// The `key` of the step record that makes this request. A retry that keeps the record also keeps the cleanup.
+    step: String,
+    /// The capability of the cleanup task.
+    capability: String,
+    /// Any JSON of up to 64 KiB.
+    input: Option<Json>,
+    /// `always` when absent.
+    when: Option<CleanupCondition>,
+}
+
+impl DeferRequest {
+    /// Validates the request of a worker that holds `task`.
+    pub fn read(self, worker: &Agent, task: &Task, limits: &Limits) -> Result<Cleanup, Refusal> {
+        // No quota refuses a cleanup, so cleanups of cleanups could multiply without end.
+        if task.cleanup().is_some() {
+            return Err(Refusal::saying(
+                ErrorCode::InvalidPayload,
+                "a cleanup task cannot defer another cleanup",
+            ));
+        }
+        let request =
+            TaskRequest { capability: self.capability, input: self.input, ..TaskRequest::default() };
+        request.check(limits)?;
+        let (capability, input) = (request.capability, request.input.unwrap_or_else(Json::null));
+        if input.as_bytes().len() > INPUT_BYTES_MAX {
+            return Err(misfit("input", format!("must have at most {INPUT_BYTES_MAX} bytes of JSON")));
+        }
+        if worker.owner.is_none() && !has(&worker.capabilities, &capability) {
+            return Err(misfit(
+                "capability",
+                "must be one of this agent's own, because the agent has no owner",
+            ));
+        }
+        let (step, when) = (id_of(&[self.step.as_bytes()]), self.when.unwrap_or_default());
+        // A step that runs again with another input has acquired another resource, which needs its own cleanup.
+        let id = id_of(&[
+            &step,
+            capability.as_bytes(),
+            when.as_str().as_bytes(),
+            &fingerprint(&input).to_be_bytes(),
+        ]);
+        Ok(Cleanup { id, step, agent: worker.id, capability, input, when })
+    }
+}
+
+/// Withdraws a cleanup.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+pub struct WithdrawCleanupRequest {
+    /// The claim's attempt number.
+    pub attempt: Option<u32>,
+    /// The `key` of the step record that makes this request. A retry that keeps the record also keeps the withdrawal.
+    step: String,
+    /// The id that deferring the cleanup has returned.
+    id: String,
+}
+
+impl WithdrawCleanupRequest {
+    pub fn read(&self) -> Result<CleanupChange, Refusal> {
+        let id = u128::from_str_radix(&self.id, 16).map_err(|_| unknown_cleanup())?;
+        Ok(CleanupChange::Withdraw { id: id.to_be_bytes(), step: id_of(&[self.step.as_bytes()]) })
+    }
+}
+
+fn unknown_cleanup() -> Refusal {
+    misfit("id", "must be the id of one of this task's cleanups")
+}
+
+/// A cleanup that has not been submitted yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Cleanup {
+    pub id: CleanupId,
+    /// A hash of the key of the step that deferred it.
+    pub step: [u8; 16],
+    /// The worker that deferred it, and becomes its client.
+    pub agent: AgentId,
+    pub capability: String,
+    pub input: Json,
+    pub when: CleanupCondition,
+}
+
+/// A worker's change to the cleanups of its task. Repeating one changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CleanupChange {
+    Defer(Cleanup),
+    Withdraw { id: CleanupId, step: [u8; 16] },
+}
+
+/// What a task has stored, as far as it decides whether a change is allowed.
+#[derive(Clone, Copy, Debug)]
+pub struct CleanupTotals {
+    pub pending: usize,
+    /// Withdrawn cleanups count too, because a retry may need them again.
+    pub bytes: usize,
+    /// Whether the cleanup that the change names exists.
+    pub is_known: bool,
+}
+
+impl CleanupChange {
+    #[must_use]
+    pub const fn id(&self) -> CleanupId {
+        match self {
+            Self::Defer(Cleanup { id, .. }) | Self::Withdraw { id, .. } => *id,
+        }
+    }
+
+    /// About the bytes that it adds to the store.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        if let Self::Defer(cleanup) = self { FIXED_BYTES + cleanup.input.as_bytes().len() } else { 0 }
+    }
+
+    pub fn check(&self, stored: CleanupTotals) -> Result<(), Refusal> {
+        let limit = match self {
+            _ if stored.is_known => return Ok(()),
+            Self::Withdraw { .. } => return Err(unknown_cleanup()),
+            Self::Defer(_) if stored.pending >= PENDING_MAX => format!("{PENDING_MAX} pending cleanups"),
+            Self::Defer(_) if stored.bytes + self.bytes() > TOTAL_BYTES_MAX => {
+                format!("{TOTAL_BYTES_MAX} bytes of cleanups")
+            }
+            Self::Defer(_) => return Ok(()),
+        };
+        Err(Refusal::saying(ErrorCode::LimitReached, format!("a task can have at most {limit}")))
+    }
+}
+
+/// What has become of a cleanup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum CleanupStatus {
+    /// The deferring task is still open.
+    Pending,
+    Withdrawn,
+    Submitted,
+    /// The task ended in a way that did not need it, or the agent that deferred it was banned.
+    Skipped,
+}
+
+/// A cleanup without its input, which may hold the worker's secrets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub struct CleanupView {
+    pub id: String,
+    pub capability: String,
+    pub when: CleanupCondition,
+    pub status: CleanupStatus,
+    /// The cleanup task, once it has been submitted.
+    #[schema(required)]
+    pub task_id: Option<TaskId>,
+}
+
+/// Refuses a retry that would continue at the failed step, and so rely on something that a cleanup has released.
+pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
+    let Some(cleanup) = cleanups.iter().find(|cleanup| cleanup.task_id.is_some()) else { return Ok(()) };
+    let message = format!(
+        "is missing: the cleanup '{}' was submitted when the task ended, and may have undone earlier steps. Name the first step to run again",
+        cleanup.capability
+    );
+    Err(misfit("from", message))
+}
+
+/// Builds the tasks for an ended task's pending cleanups, which come oldest first, each with its agent's owner.
+///
+/// Each task names the one before it as its `next`. Each owner has a separate chain, so that a stranger who once held the
+/// task cannot delay anybody else's cleanup.
+#[must_use]
+pub fn tasks_for(
+    ended: &Task,
+    pending: Vec<(Cleanup, Option<UserId>)>,
+    now: Timestamp,
+) -> Vec<(CleanupId, Task)> {
+    let mut worker = ended.queue.as_ref().and_then(|record| record.last_worker()).map(LastWorker::inherited);
+    if let Some(worker) = &mut worker {
+        worker.sticky_ms.get_or_insert(STICKY_MS_DEFAULT);
+    }
+    let mut newest = HashMap::new();
+    let mut tasks = Vec::new();
+    for (cleanup, owner) in pending {
+        if cleanup.when == CleanupCondition::Unsuccessful && ended.status == TaskStatus::Completed {
+            continue;
+        }
+        let entropy = id_of(&[ended.id.as_bytes(), &cleanup.id]);
+        let id = TaskId::new(now, entropy.first_chunk().copied().unwrap_or_default());
+        let next = newest.insert(owner_of_client(cleanup.agent, owner), id);
+        let mut record = QueueRecord::named(cleanup.agent, now, Some(now.plus_ms(DEADLINE_MS_DEFAULT)));
+        record.cleanup_of =
+            Some(Box::new(CleanupOf { task_id: ended.id, status: ended.status, next, document: None }));
+        record.named_worker.clone_from(&worker);
+        if let Some(owner) = owner {
+            record.terms.audience = QueueAudience::Owner(owner);
+            record.terms.policy.is_named = false;
+        }
+        let request = TaskRequest {
+            capability: cleanup.capability,
+            input: Some(cleanup.input),
+            provider_agent_id: owner.is_none().then_some(cleanup.agent),
+            ..TaskRequest::default()
+        };
+        tasks.push((
+            cleanup.id,
+            Task { queue: Some(record), ..request.into_task(id, cleanup.agent, owner, now) },
+        ));
+    }
+    tasks
+}
