@@ -14,6 +14,7 @@ const TUTORIAL = "tests/manual/tutorial.test.mjs";
 const HOSTED = "tests/hosted/package.test.mjs";
 const REALTIME = "tests/manual/realtime.test.mjs";
 const FLEET = "tests/manual/fleet.test.mjs";
+const LONG_RUNNING = "tests/manual/long-running.test.mjs";
 const FRONT_ENDS = "tests/front-ends/pages.test.mjs";
 const DOORS = "tests/doors/example.test.mjs";
 const VECTORS = [
@@ -110,6 +111,7 @@ const CLAIMS = {
   "docs/rules.md": [
     "Tag your tasks",
     "At most 3 for each customer",
+    "Limit open tasks",
     "Let customers take turns",
     "Count what tasks use",
     "Stay under the provider's rate",
@@ -117,9 +119,13 @@ const CLAIMS = {
     "Pause during an incident",
     "Find and retry many tasks",
   ].map((heading) => [heading, "python", "tests/manual/rules.test.mjs"]),
-  "docs/schedules.md": ["Run something every day", "Speak first", "Wait for an event", "Let a service call back"].map(
-    (heading) => [heading, "python", "tests/manual/schedules.test.mjs"],
-  ),
+  "docs/schedules.md": [
+    "Run something every day",
+    "Debounce",
+    "Speak first",
+    "Wait for an event",
+    "Let a service call back",
+  ].map((heading) => [heading, "python", "tests/manual/schedules.test.mjs"]),
   "docs/signing.md": [
     ["", "js", EXAMPLES],
     ...VECTORS.map((purpose) => [`\`${purpose}\``, "text", "protocol/src/signing/statement/tests.rs"]),
@@ -146,6 +152,11 @@ const CLAIMS = {
   "docs/approvals.md": [
     ["Asking", "python", TUTORIAL],
     ["Answering", "python", TUTORIAL],
+  ],
+  "docs/long-running.md": [
+    ["A coding agent", "python sh", LONG_RUNNING],
+    ["Steering", "python", LONG_RUNNING],
+    ["Reporting errors to Sentry", "python", LONG_RUNNING],
   ],
   "docs/mcp.md": [["Configuration", "json", TUTORIAL]],
   "docs/webhooks.md": [["Receiving", "json python", EXAMPLES]],
