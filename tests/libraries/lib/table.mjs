@@ -2,14 +2,20 @@
 // `projects.withWorker(settings)` if it can share that (shared-workers.mjs).
 
 import { describe, test } from "node:test";
+import { CLEANUP_CASES } from "./cleanup-cases.mjs";
+import { DEPLOY_CASES } from "./deploy-cases.mjs";
 import { EVENT_CASES } from "./event-cases.mjs";
 import { FILE_CALLER_CASES, FILE_CASES } from "./file-cases.mjs";
 import { HANDLER_CASES } from "./handler-cases.mjs";
+import { HEALTH_CASES } from "./health-cases.mjs";
+import { MIDDLEWARE_CASES } from "./middleware-cases.mjs";
 import { PROCESS_CASES } from "./process-cases.mjs";
 import { onNode } from "./project.mjs";
 import { SCHEDULE_CASES } from "./schedule-cases.mjs";
 import { sharedWorkers } from "./shared-workers.mjs";
 import { STEP_RESULT_LIMIT } from "./step-cases.mjs";
+import { STICKY_CASES } from "./sticky-cases.mjs";
+import { STOP_CASES } from "./stop-cases.mjs";
 import { USAGE_CASES } from "./usage-cases.mjs";
 import { WAITING_CASES } from "./waiting-cases.mjs";
 
@@ -22,6 +28,15 @@ const CASES = {
   ...FILE_CALLER_CASES,
   ...SCHEDULE_CASES,
   ...PROCESS_CASES,
+};
+
+export const LONG_RUNNING_CASES = {
+  ...HEALTH_CASES,
+  ...DEPLOY_CASES,
+  ...STICKY_CASES,
+  ...STOP_CASES,
+  ...CLEANUP_CASES,
+  ...MIDDLEWARE_CASES,
 };
 
 export function runTable(language, cases = CASES) {
