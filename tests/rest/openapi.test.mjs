@@ -175,6 +175,13 @@ describe("the OpenAPI document", () => {
     for (const list of ["steps", "logs", "records", "children/queued"]) await v1(`GET /tasks/{id}/${list}`, working);
     await v1("GET /tasks/{id}/steps/{number}", { ...working, number: 1 });
     await v1("POST /tasks/{id}/children", { ...working, body: { children: [{ task: { capability: "nobody" } }] } });
+    const step = { attempt: 2, step: "a" };
+    const cleanup = await v1("POST /tasks/{id}/cleanups", {
+      ...working,
+      body: { ...step, capability: queued.capability },
+    });
+    await v1("POST /tasks/{id}/cleanups/withdraw", { ...working, body: { ...step, id: cleanup.id } });
+    await v1("GET /tasks/{id}/cleanups", working);
     await v1("PUT /tasks/{id}/state", { ...working, body: { attempt: 2, state: {} } });
     await v1("GET /tasks/{id}/state", working);
     await v1("POST /tasks/{id}/usage", { ...working, body: { id: "1", step: "a", amounts: { cost: 0.5 } } });
