@@ -22,6 +22,7 @@ mod money;
 mod notify;
 pub mod operator_token;
 mod output;
+mod reload;
 mod rules;
 mod run;
 mod run_files;
@@ -71,6 +72,8 @@ enum Command {
     Init(Server),
     /// Submit a task, print its answer as it comes, and ask its questions.
     Run(run::RunArguments),
+    /// Run a worker, and restart it when its source files change.
+    Watch(reload::Arguments),
     /// Make an agent's own server, or a model server, a worker.
     Connect(connect::ConnectArguments),
     /// Run a node.
@@ -338,6 +341,7 @@ async fn execute(command: Command) -> Result<(), RunError> {
             Ok(())
         }
         Command::Run(arguments) => Box::pin(run::run(arguments)).await,
+        Command::Watch(arguments) => Box::pin(reload::run(arguments)).await,
         Command::Connect(arguments) => Box::pin(connect::run(arguments)).await,
         Command::Demo(arguments) => Box::pin(demo::run(arguments)).await,
         Command::Top(arguments) => Box::pin(top::run(arguments)).await,

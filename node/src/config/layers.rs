@@ -24,17 +24,21 @@ pub(super) const PREFIX: &str = "MUSTER_";
 const OTHER_VARIABLES: [&str; 4] =
     ["MUSTER_ADMIN_TOKEN", "MUSTER_CLUSTER_SECRET", "MUSTER_CONFIG", "MUSTER_URL"];
 /// Variables of clients, scripts and balancers, which often share a shell with a node.
-const OF_CLIENTS: [&str; 10] = [
+const OF_CLIENTS: [&str; 14] = [
     "MUSTER_AGENT_ID",
     "MUSTER_API_KEY",
     "MUSTER_BIN",
     "MUSTER_BIND",
     "MUSTER_CLIENT_KEY",
+    "MUSTER_DRAIN_SECONDS",
     "MUSTER_KEY",
+    "MUSTER_PROBE_HOST",
+    "MUSTER_PROBE_PORT",
     "MUSTER_RESOLVER",
     "MUSTER_SIGNING_KEY",
     "MUSTER_STATS",
     "MUSTER_TOKEN",
+    "MUSTER_WORKER_NAME",
 ];
 /// An unknown variable this close to a setting is taken for a typo.
 const TYPOS_MAX: usize = 2;
