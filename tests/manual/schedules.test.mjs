@@ -14,6 +14,9 @@ from muster_agents.testing import TestServer
 kit, worker = TestServer(), Worker()
 muster = kit.client
 async def model(text): return text.upper()
+indexed = []
+@worker.task("index")
+async def index(task): indexed.append(task.text)
 def search(text): return f"all about {text}"
 def ship(address): return f"Shipped to {address}."
 def is_signed(raw, headers): return headers["x-signature"] == "right"
@@ -26,6 +29,7 @@ kit.run("assistant", "tea", user="u42", conversation="main")
 digest = kit.skip_to("digest", "u42").text
 kit.skip(timedelta(days=3))
 chat = [message["text"] for message in muster.conversation("main", "u42").history()]
+assert indexed == ["doc-7"], indexed
 [order] = muster.tasks(capability="checkout")
 print(json.dumps([digest, chat, muster.task(order["id"]).result(), kit.run("video", "A cat").result]))`;
 

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { onCluster } from "../harness/cluster.mjs";
+import { Chat } from "../harness/conversations.mjs";
 import { inBatches, range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { credit, money } from "../harness/money.mjs";
@@ -10,6 +11,7 @@ import { assertOnTime, IS_EXACT } from "../harness/exact-times.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { App } from "../harness/realtime.mjs";
 import { Rules } from "../harness/rules.mjs";
+import { Schedules } from "../harness/schedules.mjs";
 import { sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 
@@ -31,6 +33,40 @@ describe("queues on a cluster", () => {
     for (const told of [client.all("task.completed"), workers.flatMap((line) => line.all("task.assigned"))]) {
       assert.deepEqual(told.map(({ task }) => task.id).sort(), tasks.map(({ id }) => id).sort());
     }
+  });
+
+  test("100 simultaneous submissions under open=5 admit exactly five", async () => {
+    const fleet = await newFleet();
+    const [{ client, capability }, provider] = [fleet, await fleet.agent()];
+    const rules = new Rules(fleet, world.two);
+    await rules.set("jobs", { open: 5 });
+    const queued = (at) => fleet.ask(client, "POST", { capability }, { at });
+    const direct = (at) => fleet.ask(client, "POST", { capability, provider_agent_id: provider.id }, { at });
+    const turn = (at, n) => new Chat(fleet, `chat-${n}`).trySend("Hi", {}, { at });
+    for (const ways of [[queued], [queued, direct, turn, queued]]) {
+      const answers = await Promise.all(range(100).map((n) => ways[n % ways.length](world.nodes[n % 3], n)));
+      const admitted = answers.filter(({ status }) => status < 300).map(({ data }) => data.id);
+      assert.deepEqual(
+        answers.flatMap(({ error }) => error?.code ?? []),
+        Array(95).fill("OPEN_LIMIT_REACHED"),
+      );
+      const stored = await fleet.ok(client, "GET ?status=pending");
+      assert.deepEqual(stored.map(({ id }) => id).sort(), admitted.sort());
+      for (const id of admitted) await fleet.ok(client, `POST /${id}/cancel`);
+      assert.equal((await rules.use("jobs")).open, 0);
+    }
+  });
+
+  test("a debounced schedule runs while all nodes keep declaring it", async () => {
+    const schedules = new Schedules(await newFleet());
+    async function declareUntilRun(at) {
+      for (const input of range(2_000)) {
+        const { runs } = await schedules.set("index", { after_ms: 300, latest_ms: 300, task: { input } }, at);
+        if (runs.length > 0) return runs[0].outcome;
+      }
+      return "starved";
+    }
+    assert.deepEqual(await Promise.all(world.nodes.map(declareUntilRun)), Array(3).fill("started"));
   });
 
   test("a rule that one node was given holds at all of them", async () => {

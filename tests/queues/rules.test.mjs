@@ -7,11 +7,15 @@ import { muster } from "../harness/cli.mjs";
 import { act, answers, approval, Chat, delegate, idsOf } from "../harness/conversations.mjs";
 import { inBatches, range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
+import { modern } from "../harness/mcp.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { assertRefused } from "../harness/rest.mjs";
 import { Rules } from "../harness/rules.mjs";
+import { Schedules } from "../harness/schedules.mjs";
 
 const of = (org, more) => ({ tags: { org }, ...more });
+const assertFull = (answer) => assertRefused(answer, 409, "OPEN_LIMIT_REACHED");
+const trySubmit = (fleet, more) => fleet.ask(fleet.client, "POST", { capability: fleet.capability, ...more });
 
 describe("rules", () => {
   const world = onQueues();
@@ -168,6 +172,87 @@ describe("rules", () => {
     assert.ok(order.lastIndexOf("small") <= 6, `${order}`);
   });
 
+  test("limit open tasks for each value, counting earlier and parked tasks but not children", async () => {
+    const { fleet, rules } = await ruled({});
+    const worker = await fleet.worker();
+    const first = await fleet.give(of("a"));
+    const claim = await worker.next();
+    await delegate(worker, claim);
+    const rule = { match: { capability: fleet.capability }, per: "org", open: 1, exceptions: { big: { open: 2 } } };
+    assert.equal((await rules.set("jobs", rule)).in_use.open, 1);
+    await delegate(worker, claim);
+    await act(worker, "release", claim, { questions: [approval("q")] });
+    const { error } = await trySubmit(fleet, of("a"));
+    assert.deepEqual([error.code, error.details.rule, error.details.open], ["OPEN_LIMIT_REACHED", "jobs", 1]);
+    await inBatches(2, () => fleet.give(of("big")));
+    assertFull(await trySubmit(fleet, of("big")));
+    await fleet.give(of("big", { capability: "other" }));
+    await fleet.ok(fleet.client, `POST /${first.id}/cancel`);
+    await fleet.give(of("a"));
+    assert.equal((await rules.use("jobs", "big")).open, 2);
+    assert.equal((await rules.set("jobs", { open: 1 })).in_use.open, 4);
+    await rules.delete("jobs");
+    await fleet.give(of("a"));
+  });
+
+  test("limit open tasks however they are submitted, but accept a repeated key", async () => {
+    const { fleet, rules } = await ruled({ one: { open: 1 } });
+    const [{ client, capability, owner }, provider] = [fleet, await fleet.agent()];
+    const kinds = [{}, { input: "x".repeat(70_000) }, { provider_agent_id: provider.id }];
+    let ended;
+    for (const [n, kind] of kinds.entries()) {
+      const task = await fleet.give({ ...kind, key: `key-${n}` });
+      assert.equal((await fleet.give({ ...kind, key: `key-${n}` })).id, task.id);
+      for (const other of kinds) assertFull(await trySubmit(fleet, { ...other, key: `key-${n + 1}` }));
+      ended = await fleet.ok(client, `POST /${task.id}/cancel`);
+    }
+    await fleet.give();
+    assertFull(await fleet.ask(client, `POST /${ended.id}/retry`));
+    assertFull(await new Chat(fleet).trySend("Hi"));
+    const post = (path, who, body) => world.server.request("POST", `/api/v1/${path}`, { ...who, body });
+    // A hiring of an offline agent fails at once, and so is never open.
+    await fleet.line(provider);
+    assertFull(
+      await post(`agents/${provider.did}/hire`, { token: owner.token }, { capability, client_agent_id: client.id }),
+    );
+    assertFull(
+      await post(
+        "messages",
+        { key: client.key },
+        { to_agent_id: provider.id, type: "task_handoff", payload: { task: { capability } } },
+      ),
+    );
+    const byMcp = await modern(world.server, client, "tools/call", { name: "submit_task", arguments: { capability } });
+    assert.match(byMcp.text, /limits open tasks/);
+    const line = await fleet.line(client);
+    const twins = await inBatches(4, () => line.push("task.create", { capability, key: "twin" }));
+    assert.deepEqual(
+      twins.map(({ reason }) => reason),
+      Array(4).fill("open_limit_reached"),
+    );
+    const schedules = new Schedules(fleet);
+    await schedules.set("nightly", { cron: "@yearly" });
+    assert.match((await schedules.ok("POST", "/nightly/run")).reason, /^open_limit_reached/);
+    assert.equal((await rules.use("one")).open, 1);
+    assert.equal((await fleet.ok(client, "GET ?status=pending")).length, 1);
+  });
+
+  test("let a turn take the place of the one that it cancels, and never lose a posted turn", async () => {
+    const { fleet, rules } = await ruled({ one: { per: "conversation", open: 1 } });
+    const chat = new Chat(fleet);
+    await chat.send("First");
+    assertFull(await chat.trySend("Queued"));
+    await chat.send("Second", { if_busy: "interrupt" });
+    await chat.send("Edited", { previous_task_id: null });
+    const worker = await fleet.worker();
+    await act(worker, "release", await worker.next(), { questions: [approval("q")] });
+    const turn = await chat.send("Never mind");
+    await worker.next();
+    await fleet.ok(worker.agent, `POST /${turn.id}/turns`, { instruction: "Report", key: "report" });
+    await new Chat(fleet, "other").send("Hi");
+    assert.equal((await rules.use("one", turn.conversation_id)).open, 2);
+  });
+
   test("are refused if they would not do what they say", async () => {
     const { rules } = await ruled({});
     assertRefused(await rules.ask("PUT", "a", { use: { tasks: 1 } }), 422, "VALIDATION_ERROR", { field: "every_ms" });
@@ -179,11 +264,11 @@ describe("rules", () => {
     const [{ fleet, isHeld }, { server }] = [await ruled({}), world];
     const env = { MUSTER_URL: server.url, MUSTER_ADMIN_TOKEN: server.adminToken };
     const run = (line) => muster(line.split(" "), { env });
-    const set = "rule set each --per org --running 3 --use tasks=60 --every 1m";
+    const set = "rule set each --per org --running 3 --open 5 --use tasks=60 --every 1m";
     assert.match((await run(set)).stderr, /--owner/);
     assert.equal((await run(`${set} --owner ${fleet.owner.id}`)).code, 0);
     env.MUSTER_ADMIN_TOKEN = fleet.owner.token;
-    assert.match((await run("rules")).stdout, /each .* org +3 at once, tasks=60 in 1 ?m/);
+    assert.match((await run("rules")).stdout, /each .* org +3 at once, 5 open, tasks=60 in 1 ?m/);
     assert.equal(JSON.parse((await run("rule show each --value acme")).stdout).in_use.used.tasks, "0");
     assert.equal((await run("rule delete each")).code, 0);
 

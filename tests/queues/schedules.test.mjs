@@ -62,6 +62,27 @@ describe("schedules", () => {
     assert.deepEqual(await schedules.names(), []);
   });
 
+  test("debounce until their latest time, and run with the newest input", async () => {
+    const { fleet, schedules } = await scheduling();
+    const declare = (input) =>
+      schedules.set("index", { after_ms: 3 * HOUR_MS, latest_ms: 4 * HOUR_MS, task: { input } });
+    const { latest_at: latest } = await declare("first");
+    await world.advance(2 * HOUR_MS);
+    assert.deepEqual((await declare("second")).next_times, [latest]);
+    await skipTo(latest);
+    assert.ok((await declare("third")).next_times[0] > latest);
+    const { runs } = await schedules.show("index");
+    assert.deepEqual(
+      runs.map(({ due_at }) => due_at),
+      [latest],
+    );
+    assert.equal((await fleet.show({ id: runs[0].task_id })).input, "second");
+    for (const timing of [{ every_ms: 1_000 }, { after_ms: 2_000 }]) {
+      const answer = await schedules.ask("PUT", "/index", schedules.body({ ...timing, latest_ms: 1_000 }));
+      assertRefused(answer, 422, "VALIDATION_ERROR", { field: "latest_ms" });
+    }
+  });
+
   test("skip, queue or interrupt while the last task is open", async () => {
     const { fleet, schedules } = await scheduling();
     for (const if_busy of [undefined, "queue", "interrupt"])

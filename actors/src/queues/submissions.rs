@@ -93,8 +93,7 @@ impl Submissions {
         let give_up_ms = self.state.monotonic_ms() + self.state.context.limits.store_call_timeout_ms;
         let stored = if may_join_batch(&job) {
             match self.store_in_batch(job, position::owner_of(task), notify.clone()).await {
-                Some(true) => Ok(()),
-                Some(false) => Err(StoreError::AlreadyExists),
+                Some(stored) => stored,
                 None if self.state.monotonic_ms() < give_up_ms => self.store_again(task, notify).await,
                 None => Err(StoreError::Unavailable("the queues cannot be written".into())),
             }
@@ -222,21 +221,25 @@ impl Submissions {
         Ok(())
     }
 
-    /// Returns whether the task was added, or `None` if the batch has failed.
+    /// Returns `None` if the batch has failed.
     async fn store_in_batch(
         &self,
         job: Box<Job>,
         owner: [u8; 16],
         notify: impl FnOnce() + Send + 'static,
-    ) -> Option<bool> {
+    ) -> Option<StoreResult<()>> {
         let share = self.shares.take(AgentId::from_bytes(owner), 1).await;
         let (sender, stored) = oneshot::channel();
-        let reply = Reply::new(move |answer| {
-            let Ok(is_added) = answer else { return };
-            if is_added {
-                notify();
-            }
-            let _caller_gone = sender.send(is_added);
+        let reply = Reply::new(move |answer: Result<bool, Refusal>| {
+            let stored = match answer {
+                Ok(true) => Ok(()),
+                Ok(false) => Err(StoreError::AlreadyExists),
+                Err(refusal) if refusal.code == ErrorCode::OpenLimitReached => {
+                    Err(StoreError::Refused(Box::new(refusal)))
+                }
+                Err(_) => return,
+            };
+            let _caller_gone = sender.send(stored.inspect(|()| notify()));
         });
         self.state.send(Command::AddTask(job, reply.holding(share)));
         stored.await.ok()

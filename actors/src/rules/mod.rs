@@ -21,8 +21,9 @@ impl Rules {
     pub async fn set(&self, owner: UserId, name: String, rule: Rule) -> Result<RuleView, Refusal> {
         rule::check_name(&name)?;
         let rule = rule.checked()?;
-        // An older node would ignore it.
-        self.context.upgrades.require(Feature::StepRecords).await?;
+        // An older node would ignore the rule, or fail to read it.
+        let feature = if rule.limits_open() { Feature::Cleanups } else { Feature::StepRecords };
+        self.context.upgrades.require(feature).await?;
         // Programs declare their rules at every start, and a change makes all nodes repeat a batch.
         if self.context.store.rules(owner).await?.get(&name) != Some(&rule) {
             self.change_rule(owner, name.clone(), Some(rule.clone())).await?;

@@ -18,7 +18,7 @@ use muster_protocol::tasks::record::{Task, TaskRequest};
 
 use super::Schedules;
 use crate::ports::store::schedules::StoredSchedule;
-use crate::ports::store::{StoreError, StoreResult};
+use crate::ports::store::{StoreError, StoreResult, if_found};
 use crate::runtime::pacing::Pacer;
 
 /// Schedules in one transaction. The embedded store's other writes wait for it.
@@ -27,6 +27,8 @@ const FIRED_AT_ONCE: usize = 16;
 const SWEEP_MS_MAX: u64 = 1_000;
 /// A run by hand reads its schedule again if that has changed meanwhile.
 const TRIES_BY_HAND: usize = 20;
+/// A declaration waits only briefly for an overdue run, which cannot start while its owner's queues are nearly full.
+const TRIES_WHEN_OVERDUE: usize = 4;
 const PAUSE_BETWEEN_TRIES: Duration = Duration::from_millis(25);
 
 /// The clients that one batch has read.
@@ -61,6 +63,21 @@ impl Schedules {
             if next.is_none() && !std::mem::take(&mut may_be_more) {
                 break;
             }
+        }
+        Ok(())
+    }
+
+    /// Starts a debounced run that has reached its latest time, before its schedule is declared again. A sweep alone could
+    /// starve, because each declaration changes the version that the sweep has read.
+    pub(super) async fn fire_overdue(&self, id: ScheduleId) -> Result<(), Refusal> {
+        for _ in 0..TRIES_WHEN_OVERDUE {
+            let Some(stored) = if_found(self.store().schedule(id).await)? else { break };
+            if !stored.schedule.is_overdue(self.context.environment.now())
+                || Box::pin(self.fire_due(vec![stored])).await?
+            {
+                break;
+            }
+            tokio::time::sleep(PAUSE_BETWEEN_TRIES).await;
         }
         Ok(())
     }

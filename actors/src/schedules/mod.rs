@@ -75,9 +75,14 @@ impl Schedules {
             .upgrades
             .require(if task.limits_prices() { Feature::PaidWork } else { Feature::StepRecords })
             .await?;
+        if schedule.latest_at().is_some() {
+            // An older node would postpone the run beyond that time.
+            context.upgrades.require(Feature::Cleanups).await?;
+        }
         match self.store().schedule(schedule.id).await {
             // Programs declare their schedules at every start, also when their quota is used up.
             Ok(stored) if stored.schedule.definition == schedule.definition => return Ok(stored.schedule),
+            Ok(stored) if stored.schedule.is_overdue(now) => Box::pin(self.fire_overdue(schedule.id)).await?,
             Ok(_) | Err(StoreError::NotFound) => {}
             Err(error) => return Err(error.into()),
         }

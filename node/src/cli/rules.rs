@@ -27,6 +27,9 @@ pub(super) enum RuleCommand {
         /// How many tasks workers may have at once; 0 is a pause.
         #[arg(long, value_name = "N")]
         running: Option<u32>,
+        /// How many submitted tasks may be open at once. Further submissions are rejected.
+        #[arg(long, value_name = "N")]
+        open: Option<u32>,
         /// How much of a meter a period may have, such as cost=20; tasks=60 limits starts. It may be repeated.
         #[arg(long = "use", value_name = "METER=AMOUNT", value_parser = name_and_value, requires = "every")]
         amounts: Vec<(String, String)>,
@@ -76,6 +79,7 @@ pub(super) const COLUMNS: &[Column] = &[
     ("PER", "/per", Text),
     ("LIMITS", "", With(limits)),
     ("RUNNING", "/in_use/running", Text),
+    ("OPEN", "/in_use/open", Text),
     ("USED", "/in_use/used", With(shown_tags)),
     ("HELD", "/in_use/held", Text),
     ("OWNER", "/owner_id", Text),
@@ -88,6 +92,7 @@ fn limits(rule: &Value) -> String {
         rule["running"]
             .as_u64()
             .map(|most| if most == 0 { "paused".into() } else { format!("{most} at once") }),
+        rule["open"].as_u64().map(|most| format!("{most} open")),
         period.map(|period| format!("{} {period}", shown_tags(&rule["use"]))),
         rule["then"].as_str().map(|then| format!("then {then}")),
         (rule["fair"] == true).then(|| "fair".into()),
@@ -113,6 +118,7 @@ pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
             wanted,
             per,
             running,
+            open,
             amounts,
             every,
             time_zone,
@@ -125,6 +131,10 @@ pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
                 "match": filled(&wanted)?, "per": per, "running": running, "use": filled(&amounts)?,
                 "time_zone": time_zone, "then": then, "fair": fair.then_some(true), "exceptions": exceptions,
             });
+            // An older node rejects the field even if it is null.
+            if let Some(open) = open {
+                rule["open"] = open.into();
+            }
             if let Some((field, value)) = every {
                 rule[field] = value;
             }

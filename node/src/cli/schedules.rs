@@ -58,6 +58,9 @@ pub(super) struct Declaration {
     /// Run once, so long from now, such as 3d.
     #[arg(long, group = "timing", value_name = "TIME", value_parser = length_of_time)]
     after: Option<i64>,
+    /// With --after: setting it again postpones the run until at most this long after the first time.
+    #[arg(long, requires = "after", value_name = "TIME", value_parser = length_of_time)]
+    latest: Option<i64>,
     /// The zone of --cron or --at, such as Europe/Berlin. By default UTC.
     #[arg(long, alias = "timezone", value_name = "NAME")]
     time_zone: Option<String>,
@@ -178,11 +181,14 @@ async fn set(declared: Declaration) -> Result<Value, RunError> {
     if let Some(provider) = declared.provider {
         task["provider_agent_id"] = json!(provider);
     }
-    let request = json!({
+    let mut request = json!({
         "cron": declared.cron, "every_ms": declared.every, "at": declared.at, "after_ms": declared.after,
         "time_zone": declared.time_zone, "if_busy": declared.if_busy, "late_ms": declared.late,
         "spread_ms": declared.spread, "conversation": declared.conversation, "task": task,
     });
+    if let Some(latest) = declared.latest {
+        request["latest_ms"] = latest.into();
+    }
     let named = Named { client, name: declared.name, end_user: declared.end_user };
     named.send(Method::PUT, "", Some(&request)).await
 }

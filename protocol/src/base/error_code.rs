@@ -83,6 +83,7 @@ error_codes! {
     AlreadyAnswered = "already_answered", "ALREADY_ANSWERED", 409, false, "The `question` has another answer already; the first one counts.";
     ConversationBusy = "conversation_busy", "CONVERSATION_BUSY", 409, false, "A turn of the conversation is still open.";
     TaskTaken = "task_taken", "TASK_TAKEN", 409, false, "The task cannot be claimed now: somebody has it, it is delayed, or this worker has just had it.";
+    OpenLimitReached = "open_limit_reached", "OPEN_LIMIT_REACHED", 409, false, "The task was not created, because the `rule` allows only `open` such tasks at once. Submit it again when one has ended.";
     HeldByRule = "held_by_rule", "HELD_BY_RULE", 409, false, "The task may not begin now, because the `rule` of its owner has no room for it.";
     BudgetSpent = "budget_spent", "BUDGET_SPENT", 409, false, "The task may use no more, because its budget or that of a `rule` is spent.";
     TaskNotActive = "task_not_active", "TASK_NOT_ACTIVE", 409, false, "The task is not in a state that allows this; `status` says which it is in.";

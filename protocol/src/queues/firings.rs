@@ -41,8 +41,8 @@ pub fn fired(firings: &[&Firing], result: &BatchResult, now: Timestamp) -> Vec<S
         let mut schedule = schedule.clone();
         if let Some(start) = start {
             let place = if matches!(start.work, NewWork::Turn(_)) { placed.next() } else { None };
-            let run = match place {
-                Some(Err(refusal)) => Run::refused(start.due_at, refusal),
+            let run = match (place, result.rejected.get(&start.job().id)) {
+                (Some(Err(refusal)), _) | (_, Some(refusal)) => Run::refused(start.due_at, refusal),
                 _ => Run {
                     due_at: start.due_at,
                     outcome: Outcome::Started,

@@ -12,6 +12,7 @@ pub mod assigner;
 pub mod batch;
 pub mod firings;
 pub mod matching;
+pub mod open_limits;
 pub mod planner;
 pub mod relations;
 pub mod request;

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use super::batch::{Batch, ConversationChanges};
+use super::open_limits;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, ConversationId, TaskId};
 use crate::base::time::Timestamp;
@@ -17,6 +18,8 @@ use crate::conversations::steering::SteeredTurn;
 use crate::conversations::view::TurnChange;
 use crate::limit;
 use crate::limits::{Limit, Limits};
+use crate::rules::open::OpenCounts;
+use crate::rules::rulebook::Rulebook;
 use crate::tasks::lifecycle::event::{Act, Effect, Event, Signal};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::signals;
@@ -46,6 +49,7 @@ pub struct Relations {
     pub steered_turn: Option<SteeredTurn>,
     /// The open turns that are instructions. The store reads them only for conversations that are nearly full or get a new branch.
     pub open_instructions: HashSet<TaskId>,
+    pub open_counts: OpenCounts,
     new_turns: Vec<TurnEntry>,
     moved_turns: Vec<(TaskId, TaskId)>,
     carried_instructions: Vec<(TaskId, Position)>,
@@ -95,6 +99,14 @@ impl Relations {
     pub(super) fn missing_for(&mut self, jobs: &Jobs, id: TaskId, event: &Event) -> Option<Missing> {
         event.questions().first()?;
         self.request(jobs, jobs.get(&id)?.record()?.links.ancestors.clone())
+    }
+
+    /// Under a limit on open tasks, [`Self::add_turn`] needs the turns that a new one may replace.
+    pub(super) fn missing_for_turn(&mut self, jobs: &Jobs, turn: &NewTurn) -> Option<Missing> {
+        if self.open_counts.is_empty() || turn.cannot_be_resent {
+            return None;
+        }
+        self.request(jobs, self.conversations.get(&turn.conversation.id)?.open.clone())
     }
 
     pub(super) fn check_limits(
@@ -191,6 +203,7 @@ impl Relations {
         jobs: &mut Jobs,
         turn: &NewTurn,
         limits: &Limits,
+        rules: &Rulebook,
     ) -> Result<Placed, Refusal> {
         let stored = self.conversations.get(&turn.conversation.id);
         check_source(jobs, turn, stored.is_some())?;
@@ -231,6 +244,9 @@ impl Relations {
                 && self.open_instructions.contains(id)
         };
         let carried: Vec<TaskId> = signals.extract_if(.., is_carried).map(|(id, _)| id).collect();
+        let signalled = signals.iter().filter_map(|(id, signal)| Some((jobs.get(id)?, signal)));
+        let signalled = signalled.filter(|(job, signal)| !is_spared(job, signal));
+        open_limits::check_turn(&self.open_counts, rules, turn, signalled)?;
         let is_first = conversation.turn_count == 0;
         let may_have_siblings =
             !is_first && previous.map(|previous| previous.task) != Some(conversation.last_turn);
@@ -240,6 +256,7 @@ impl Relations {
         let superseded = signals.iter().map(|(task, _)| *task).collect();
         self.signals.extend(signals);
         self.append(jobs, turn, previous);
+        open_limits::count_turn(&mut self.open_counts, rules, jobs, turn.job.id);
         if let Some(conversation) = self.conversations.get_mut(&turn.conversation.id) {
             self.carried_instructions
                 .extend(carried.into_iter().filter_map(|id| Some((id, conversation.move_to_end(id)?))));

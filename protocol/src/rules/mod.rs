@@ -11,12 +11,13 @@
 //! * [`allowance`]: what is used of one limit; [`window`]: for how long that counts
 //! * [`line`]: the requests that wait in `acquire`; [`wait_lane`]: how wait lanes take turns
 //! * [`admission`]: the allowances and wait lanes within a batch; [`wanted`]: those that it has yet to read
+//! * [`open`]: limits on open tasks, which reject submissions
 
 pub mod admission;
 pub mod allowance;
 pub mod line;
+pub mod open;
 pub mod rule;
-
 pub mod rulebook;
 pub mod wait_lane;
 pub mod wanted;

@@ -47,6 +47,8 @@ pub enum Then {
 pub struct Exception {
     #[serde(skip_serializing_if = "is_default")]
     pub running: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub open: Option<u32>,
     #[serde(rename = "use", skip_serializing_if = "is_default")]
     pub amounts: Option<Amounts>,
 }
@@ -64,6 +66,10 @@ pub struct Rule {
     /// How many tasks workers may have at once; 0 is a pause.
     #[serde(skip_serializing_if = "is_default")]
     pub running: Option<u32>,
+    /// How many submitted tasks may be open at once, not counting children. A further submission is rejected with
+    /// `open_limit_reached`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub open: Option<u32>,
     /// How much of each meter a period may have. The meter `tasks` counts those that get their first worker.
     #[serde(rename = "use", skip_serializing_if = "is_default")]
     pub amounts: Option<Amounts>,
@@ -141,6 +147,11 @@ impl Rule {
         self.running.is_some() || self.all_exceptions().any(|limits| limits.running.is_some())
     }
 
+    #[must_use]
+    pub fn limits_open(&self) -> bool {
+        self.open.is_some() || self.all_exceptions().any(|limits| limits.open.is_some())
+    }
+
     fn all_amounts(&self) -> impl Iterator<Item = &Amounts> {
         self.amounts.iter().chain(self.all_exceptions().flat_map(|limits| &limits.amounts))
     }
@@ -164,8 +175,14 @@ impl Rule {
             return Err(invalid("then", "can only be ask if every is day or month, for which a yes counts"));
         }
         match (meters.len(), self.every_ms, self.every) {
-            (0, None, None) if self.then.is_none() && (self.limits_running() || self.is_fair()) => Ok(()),
-            (0, None, None) => Err(Refusal::invalid("a rule needs running, use or fair, and then needs use")),
+            (0, None, None)
+                if self.then.is_none() && (self.limits_running() || self.limits_open() || self.is_fair()) =>
+            {
+                Ok(())
+            }
+            (0, None, None) => {
+                Err(Refusal::invalid("a rule needs running, open, use or fair, and then needs use"))
+            }
             (0, ..) => Err(invalid("use", "is missing, such as {\"tasks\": 60}")),
             (METERS_MAX.., ..) => Err(invalid("use", "has too many meters, with those of the exceptions")),
             (_, Some(ms), None) if EVERY_MS.contains(&ms) => Ok(()),
@@ -207,6 +224,12 @@ impl Rule {
         self.exception_for(value).and_then(|own| own.running).or(self.running)
     }
 
+    /// The limit on open tasks for a value of its `per` tag.
+    #[must_use]
+    pub fn open_for(&self, value: Option<&str>) -> Option<u32> {
+        self.exception_for(value).and_then(|own| own.open).or(self.open)
+    }
+
     /// The millionths of each meter that a value of its `per` tag may use.
     #[must_use]
     pub fn amounts_for(&self, value: Option<&str>) -> BTreeMap<&str, i64> {
@@ -220,6 +243,9 @@ impl Rule {
 pub struct RuleUse {
     /// The tasks that workers have; null if the rule does not limit those.
     pub running: Option<u64>,
+    /// The submitted tasks that are open; absent if the rule does not limit those.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub open: Option<u64>,
     /// The tasks that wait for this rule, counted up to 10,000.
     pub held: u64,
     /// The amounts that count now. For a rule with `per`, only for one value.

@@ -44,6 +44,8 @@ pub struct ScheduleRequest {
     pub at: Option<String>,
     /// One time, so long after this request. Each further request moves it.
     pub after_ms: Option<i64>,
+    /// With `after_ms`: further requests postpone the run until at most this long after the first of them.
+    pub latest_ms: Option<i64>,
     /// For `cron` and `at`: a name such as `Europe/Berlin`; UTC if absent.
     #[serde(alias = "timezone")]
     pub time_zone: Option<String>,
@@ -67,6 +69,9 @@ pub struct ScheduleRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
     pub timing: Timing,
+    /// The time beyond which a new declaration cannot postpone the pending run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub latest_at: Option<Timestamp>,
     pub if_busy: IfBusy,
     pub late_ms: i64,
     pub spread_ms: i64,
@@ -96,6 +101,7 @@ impl ScheduleRequest {
         limits: &Limits,
     ) -> Result<(Definition, TaskRequest), Refusal> {
         let timing = self.timing(now)?;
+        let latest_at = self.latest_at(now)?;
         let task =
             self.task.ok_or_else(|| invalid("task", "is missing, such as {\"capability\": \"digest\"}"))?;
         check_document(&task, "task", limit!(limits, schedule_task_bytes_max))?;
@@ -105,11 +111,20 @@ impl ScheduleRequest {
             spread_ms: within("spread_ms", self.spread_ms.unwrap_or(0), 0..=DAY_MS)?,
             conversation: self.conversation.flatten(),
             timing,
+            latest_at,
             task,
             inherited_tags,
         };
         let task = definition.task().and_then(|task| task.check(limits).map(|()| task));
         Ok((definition, task.map_err(|refusal| refusal.below("task"))?))
+    }
+
+    fn latest_at(&self, now: Timestamp) -> Result<Option<Timestamp>, Refusal> {
+        let Some(ms) = self.latest_ms else { return Ok(None) };
+        if self.after_ms.is_none_or(|after_ms| ms < after_ms) {
+            return Err(invalid("latest_ms", "needs after_ms, and must be at least as long"));
+        }
+        Ok(Some(now.plus_ms(within("latest_ms", ms, 0..=TEN_YEARS_MS)?)))
     }
 
     fn timing(&self, now: Timestamp) -> Result<Timing, Refusal> {
@@ -147,6 +162,7 @@ impl Definition {
     pub fn damaged() -> Self {
         Self {
             timing: Timing::At(Timestamp::default()),
+            latest_at: None,
             if_busy: IfBusy::Queue,
             late_ms: KEPT_MS,
             spread_ms: 0,

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::request::{Definition, KEPT_MS};
+use super::timing::Timing;
 use crate::base::error_code::Refusal;
 use crate::base::idempotency::id_of;
 use crate::base::ids::{ConversationId, ScheduleId, TaskId};
@@ -144,16 +145,35 @@ impl Schedule {
         times.map(|time| time.plus_ms(self.delay_ms()))
     }
 
+    /// The latest time of a debounced run that has not started yet. A paused schedule has none.
+    #[must_use]
+    pub fn latest_at(&self) -> Option<Timestamp> {
+        self.definition.latest_at.filter(|_| self.next.is_some() && !self.is_paused)
+    }
+
+    /// Whether a debounced run has reached its latest time without starting.
+    #[must_use]
+    pub fn is_overdue(&self, now: Timestamp) -> bool {
+        self.latest_at().is_some_and(|latest| latest.plus_ms(self.delay_ms()) <= now)
+    }
+
     /// Takes over a new declaration, and returns whether anything has changed. The same timing keeps its next time.
     pub fn redeclare(&mut self, declared: &Self) -> bool {
         if self.definition == declared.definition {
             return false;
         }
+        let latest_at = self.latest_at().zip(declared.latest_at()).map(|(first, new)| first.min(new));
         if self.definition.timing != declared.definition.timing {
             self.next = declared.next;
             declared.runs.iter().for_each(|missed| self.note(missed.clone(), declared.updated_at));
         }
         self.definition = declared.definition.clone();
+        if let Some((latest_at, wanted)) = latest_at.zip(declared.next) {
+            let time = wanted.min(latest_at);
+            self.next = Some(time);
+            self.definition.timing = Timing::At(time);
+            self.definition.latest_at = Some(latest_at);
+        }
         self.updated_at = declared.updated_at;
         true
     }

@@ -24,6 +24,8 @@ pub struct ScheduleView {
     pub every_ms: Option<i64>,
     /// Its single time, also if that was given as `after_ms`.
     pub at: Option<Timestamp>,
+    /// With `latest_ms`: the time beyond which the pending run cannot be postponed.
+    pub latest_at: Option<Timestamp>,
     pub if_busy: IfBusy,
     pub late_ms: i64,
     pub spread_ms: i64,
@@ -50,6 +52,7 @@ impl Schedule {
             time_zone: None,
             every_ms: None,
             at: None,
+            latest_at: self.latest_at(),
             if_busy: definition.if_busy,
             late_ms: definition.late_ms,
             spread_ms: definition.spread_ms,

@@ -163,7 +163,9 @@ impl HandoffStore for SqlStore {
         task: Task,
         handoff: Handoff,
     ) -> StoreResult<Accepted> {
-        self.write(transaction!(|sql| create(sql, &message, &task, &handoff).await)).await
+        let task = std::sync::Arc::new(task);
+        self.write_submission(task.clone(), transaction!(|sql| create(sql, &message, &task, &handoff).await))
+            .await
     }
 
     async fn handoff(&self, id: MessageId) -> StoreResult<Handoff> {

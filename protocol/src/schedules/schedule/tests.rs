@@ -47,6 +47,19 @@ fn the_same_timing_keeps_its_next_time_and_after_ms_moves_it() {
 }
 
 #[test]
+fn a_steady_stream_of_declarations_runs_at_each_latest_time() {
+    let debounced = |ms| declare(json!({ "after_ms": 2_000, "latest_ms": 5_000 }), at(ms));
+    let mut schedule = debounced(0);
+    let mut runs = Vec::new();
+    for ms in (1_000..=11_000).step_by(1_000) {
+        runs.extend(schedule.advance(at(ms)));
+        schedule.redeclare(&debounced(ms));
+    }
+    assert_eq!(runs, [at(5_000), at(10_000)]);
+    assert_eq!(schedule.due_at(), Some(at(13_000)));
+}
+
+#[test]
 fn after_an_outage_only_the_newest_time_runs_and_only_within_late_ms() {
     let mut schedule = declare(json!({ "cron": "0 8 * * *", "late_ms": HOUR_MS }), at(0));
     assert_eq!(schedule.advance(at(8 * HOUR_MS - 1)), None);

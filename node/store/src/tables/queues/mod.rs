@@ -1,4 +1,5 @@
-//! Work queues. An operation on a given task waits for its locks, in this order: conversation, stream, root, task, work
+//! Work queues. An operation on a given task waits for its locks, in this order: limits on open tasks,
+//! conversation, stream, root, task, work
 //! row, allowances, agents, budgets for prices, accounts. A claim for the next available work skips locked rows.
 
 mod batch;
@@ -115,7 +116,12 @@ async fn write_to_postgres(
 impl WorkStore for SqlStore {
     async fn queue_task(&self, mut job: Box<Job>, floor: i64) -> StoreResult<Option<i64>> {
         self.rules.get().set_fair_tag(&mut job);
-        self.write(transaction!(|sql| writes::create_job(sql, Job::clone(&job), floor).await)).await
+        let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
+        self.write_submission(
+            task,
+            transaction!(|sql| writes::create_job(sql, Job::clone(&job), floor).await),
+        )
+        .await
     }
 
     async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {

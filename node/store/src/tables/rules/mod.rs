@@ -2,6 +2,7 @@
 
 pub mod allowances;
 pub mod batch;
+pub mod open;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,8 +14,10 @@ use muster_protocol::base::ids::UserId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::rules::allowance::{AllowanceId, AllowanceState, Bound};
+use muster_protocol::rules::open::{OPEN, counting_owner};
 use muster_protocol::rules::rule::{Rule, RuleUse, RuleView};
 use muster_protocol::rules::rulebook::{AllowanceIds, RUNNING, RuleSet, Rulebook, needs_of};
+use muster_protocol::tasks::record::Task;
 use parking_lot::Mutex;
 
 use super::tasks::columns::{WITHOUT_INPUT, read_task};
@@ -22,7 +25,7 @@ use super::tasks::rules_version::VERSION;
 use crate::damage::Damage;
 use crate::sql::pages::counting;
 use crate::sql::row::Cell;
-use crate::sql::{Failure, Row, Sql, Transaction, Typed, Value, transaction, values};
+use crate::sql::{Failure, Output, Row, Sql, Statements, Transaction, Typed, Value, transaction, values};
 use crate::tables::webhooks;
 use crate::{Database, SqlStore};
 
@@ -139,6 +142,7 @@ async fn change(
     if before.as_ref().and_then(counted) != rule.and_then(counted) {
         Box::pin(recount_claims(sql, owner, name, before.as_ref(), rule, now)).await?;
     }
+    Box::pin(open::recount(sql, owner, name, before.as_ref(), rule)).await?;
     if sql.execute("UPDATE wait_lanes SET allowance = ?1 WHERE owner = ?1", &values![owner]).await? > 0 {
         let state = Json::of(&AllowanceState::default());
         let make_due = "INSERT INTO allowances (id, owner, due_at, state) VALUES (?1, ?1, ?2, ?3)
@@ -194,10 +198,16 @@ pub async fn view(
         allowances::STATE
     );
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, allowances::read_state(row.cell()?)));
-    let mut in_use = RuleUse::default();
-    for meter in rule.meters().into_iter().chain(rule.limits_running().then_some(RUNNING)) {
+    let range_of = |meter: &str| {
         let ids = AllowanceIds::of(owner, &name, &rule, meter);
-        let [first, last] = if is_single { [ids.for_value(value); 2] } else { ids.range() };
+        if is_single { [ids.for_value(value); 2] } else { ids.range() }
+    };
+    let mut in_use = RuleUse::default();
+    if rule.limits_open() {
+        in_use.open = Some(open::count(sql, range_of(OPEN)).await?);
+    }
+    for meter in rule.meters().into_iter().chain(rule.limits_running().then_some(RUNNING)) {
+        let [first, last] = range_of(meter);
         let (running, held, state): (u64, u64, AllowanceState) =
             sql.one(&query, &values![first, last], read).await?;
         in_use.held = (in_use.held + held).min(COUNTED_MAX);
@@ -208,6 +218,30 @@ pub async fn view(
         }
     }
     Ok(RuleView { name, owner_id: owner, rule, in_use })
+}
+
+impl SqlStore {
+    /// Like `write`, for a transaction that creates `task` outside a batch. It enforces the limits on open tasks.
+    pub(crate) fn write_submission<T>(&self, task: Arc<Task>, create: Transaction<T>) -> Typed<'_, T> {
+        if counting_owner(&task).is_none() {
+            return self.write(create);
+        }
+        Typed::new(Box::pin(self.write_within_limits(task, Arc::new(create.statements))))
+    }
+
+    async fn write_within_limits(&self, task: Arc<Task>, create: Arc<Statements>) -> StoreResult<Output> {
+        let attempt = |has_stale_rules: bool| -> Transaction<Output> {
+            let (task, create, cache) = (task.clone(), create.clone(), self.rules.clone());
+            transaction!(|sql| {
+                let rules = if has_stale_rules { Box::pin(cache.refresh(sql)).await? } else { cache.get() };
+                Box::pin(open::create_within_limits(sql, &rules, &task, &create)).await
+            })
+        };
+        match self.write(attempt(false)).await {
+            Err(StoreError::Conflict) => self.write(attempt(true)).await,
+            result => result,
+        }
+    }
 }
 
 #[async_trait]

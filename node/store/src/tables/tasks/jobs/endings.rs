@@ -1,7 +1,8 @@
-//! Passes a task's end on to the message that it has handled, and to the negotiations and votes that it has waited for.
+//! Passes a task's end on to the rules that count it, to the message that it has handled, and to the negotiations and votes that it has waited for.
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handling;
+use muster_protocol::rules::open::counting_owner;
 use muster_protocol::tasks::lifecycle::job::Job;
 
 use crate::sql::{Writes, values};
@@ -11,6 +12,10 @@ pub fn write(jobs: &[Job], now: Timestamp, writes: &mut Writes<'_>) {
     writes.add(
         "UPDATE deal_waits SET due_at = ?2, revision = revision + 1 WHERE task IN (?1)",
         ended().map(|task| Vec::from(values![task.id, now])),
+    );
+    writes.add(
+        "DELETE FROM rule_open_tasks WHERE task IN (?1)",
+        ended().filter(|task| counting_owner(task).is_some()).map(|task| Vec::from(values![task.id])),
     );
     writes.add(
         "DELETE FROM handled_messages WHERE task IN (?1)",

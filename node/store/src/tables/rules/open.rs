@@ -1,0 +1,171 @@
+//! Counts open tasks for the rules that limit them.
+//!
+//! Each counted task has a row in `rule_open_tasks`, which is written with the task and deleted by the transaction that ends it.
+//! A submission locks its allowances before any task, and then counts their rows. Ending a task needs no such lock.
+
+use std::collections::HashMap;
+
+use muster_actors::ports::store::StoreError;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::UserId;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::rules::allowance::AllowanceId;
+use muster_protocol::rules::open::{OPEN, OpenCounts, OpenLimit, limits_of};
+use muster_protocol::rules::rule::Rule;
+use muster_protocol::rules::rulebook::{AllowanceIds, Rulebook};
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::tags::{CAPABILITY, Tags};
+
+use super::allowances::Allowances;
+use crate::sql::pages::listed_ids;
+use crate::sql::{Dialect, Failure, Output, Row, Sql, Statements, Value, values};
+use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
+use crate::tables::tasks::rules_version::{VERSION, check_version};
+use crate::tables::tasks::selection::has_tag;
+
+/// The most tasks that a new limit may find open. All batches wait while a rule changes, so counting must be quick.
+const RECOUNTED_MAX: usize = 10_000;
+const INSERT: &str = "INSERT INTO rule_open_tasks (allowance, task) VALUES (?1, ?2)";
+
+/// The allowances that may reject a task, each with its owner.
+pub fn allowances_of(rules: &Rulebook, task: &Task) -> Vec<(AllowanceId, UserId)> {
+    limits_of(rules, task)
+        .filter(|limit| limit.max.is_some())
+        .map(|limit| (limit.allowance, limit.owner))
+        .collect()
+}
+
+/// Locks these allowances, and returns their ids.
+pub async fn lock(
+    sql: &Sql<'_>,
+    rules: &Rulebook,
+    mut wanted: Vec<(AllowanceId, UserId)>,
+    now: Timestamp,
+) -> Result<Vec<AllowanceId>, Failure> {
+    wanted.sort_unstable();
+    wanted.dedup();
+    let ids = wanted.iter().map(|(id, _)| *id).collect();
+    Allowances::new(rules.version, now).lock(sql, wanted).await?;
+    Ok(ids)
+}
+
+/// Counts the tasks of locked allowances. Fails with `Conflict` if the rules have changed.
+pub async fn read(sql: &Sql<'_>, rules: &Rulebook, locked: Vec<AllowanceId>) -> Result<OpenCounts, Failure> {
+    if locked.is_empty() {
+        return Ok(OpenCounts::default());
+    }
+    let ids = [Value::Ids(locked)];
+    let query = format!(
+        "SELECT wanted.value, (SELECT count(*) FROM rule_open_tasks WHERE allowance = wanted.value), {VERSION} FROM {}",
+        listed_ids(sql.dialect())
+    );
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
+    let mut counts = HashMap::new();
+    for (id, count, version) in sql.many(&query, &ids, read).await? {
+        check_version(version, rules.version)?;
+        counts.insert(id, count);
+    }
+    Ok(OpenCounts::new(counts))
+}
+
+fn rows_of(rules: &Rulebook, task: &Task) -> Vec<Vec<Value<'static>>> {
+    let limits = limits_of(rules, task).filter(|_| !task.status.is_final());
+    limits.map(|limit| Vec::from(values![limit.allowance, task.id])).collect()
+}
+
+/// Counts the new tasks among a batch's jobs.
+pub async fn add_new(sql: &Sql<'_>, rules: &Rulebook, jobs: &[Job]) -> Result<(), Failure> {
+    let rows: Vec<_> = jobs
+        .iter()
+        .filter(|job| job.as_created.is_some())
+        .filter_map(Job::task)
+        .flat_map(|task| rows_of(rules, task))
+        .collect();
+    sql.defer_each(INSERT, &rows).await
+}
+
+/// Runs statements that create `task` outside a batch, and fails if that exceeds a limit, or with `Conflict` if the rules have
+/// changed.
+pub async fn create_within_limits(
+    sql: &Sql<'_>,
+    rules: &Rulebook,
+    task: &Task,
+    create: &Statements,
+) -> Result<Output, Failure> {
+    if sql.dialect() == Dialect::Postgres {
+        sql.defer(&format!("SELECT muster_require({VERSION} = ?1)"), &values![rules.version]).await?;
+    } else {
+        check_version(sql.one(&format!("SELECT {VERSION}"), &[], |row| row.take()).await?, rules.version)?;
+    }
+    let locked = lock(sql, rules, allowances_of(rules, task), task.created_at).await?;
+    // The check comes last, because a repeated request creates nothing and must not be rejected.
+    let output = create.run(sql).await?;
+    let rows = rows_of(rules, task);
+    if !rows.is_empty() && sql.exists("SELECT 1 FROM tasks WHERE id = ?1", &values![task.id]).await? {
+        let counts = read(sql, rules, locked).await?;
+        counts.check(rules, task, &[]).map_err(|refusal| StoreError::Refused(Box::new(refusal)))?;
+        sql.defer_each(INSERT, &rows).await?;
+    }
+    Ok(output)
+}
+
+/// The query for an owner's open top-level tasks that a rule may match.
+fn candidates(owner: UserId, rule: &Rule) -> (String, Vec<Value<'static>>) {
+    let mut values = Vec::from(values![owner, RECOUNTED_MAX + 1]);
+    let mut bind = |value| {
+        values.push(value);
+        format!("?{}", values.len())
+    };
+    let mut conditions =
+        vec!["client_owner = ?1 AND status IN ('pending', 'in_progress') AND parent IS NULL".to_owned()];
+    // SQLite ignores the case of ASCII letters only, so it could miss other spellings of a capability.
+    let tags = rule
+        .wanted
+        .iter()
+        .flat_map(Tags::iter)
+        .filter(|(name, value)| *name != CAPABILITY || value.is_ascii());
+    conditions.extend(tags.map(|(name, value)| has_tag("tasks", name, value, &mut bind)));
+    (format!("SELECT {} FROM tasks WHERE {} LIMIT ?2", *WITHOUT_INPUT, conditions.join(" AND ")), values)
+}
+
+/// Rewrites a rule's rows if a change makes it count other tasks. The caller has locked all rules.
+pub async fn recount(
+    sql: &Sql<'_>,
+    owner: UserId,
+    name: &str,
+    before: Option<&Rule>,
+    after: Option<&Rule>,
+) -> Result<(), Failure> {
+    let [before, after] = [before, after].map(|rule| rule.filter(|rule| rule.limits_open()));
+    if before.zip(after).is_some_and(|(old, new)| old.wanted == new.wanted && old.per == new.per) {
+        return Ok(());
+    }
+    for rule in before.into_iter().chain(after) {
+        let range = AllowanceIds::of(owner, name, rule, OPEN).range().map(Value::from);
+        sql.defer("DELETE FROM rule_open_tasks WHERE allowance BETWEEN ?1 AND ?2", &range).await?;
+    }
+    let Some(rule) = after else { return Ok(()) };
+    let (query, values) = candidates(owner, rule);
+    let tasks = sql.many(&query, &values, read_task).await?;
+    if tasks.len() > RECOUNTED_MAX {
+        let message = format!(
+            "cannot be added while more than {RECOUNTED_MAX} matching tasks are open. Narrow `match`, or cancel some of them"
+        );
+        return Err(
+            StoreError::Refused(Box::new(Refusal::field(ErrorCode::LimitReached, "open", message))).into()
+        );
+    }
+    let row = |task: &Task| Some(Vec::from(values![OpenLimit::of(name, rule, task)?.allowance, task.id]));
+    let rows: Vec<_> = tasks.iter().filter_map(row).collect();
+    sql.defer_each(INSERT, &rows).await
+}
+
+/// The number of open tasks in a range of allowances.
+pub async fn count(sql: &Sql<'_>, range: [AllowanceId; 2]) -> Result<u64, Failure> {
+    sql.count(
+        "SELECT count(*) FROM rule_open_tasks WHERE allowance BETWEEN ?1 AND ?2",
+        &range.map(Value::from),
+    )
+    .await
+}
