@@ -39,6 +39,34 @@ describe("explaining a task", () => {
     }
   });
 
+  test("the commands and the console show workers' names and cleanups", async () => {
+    const [fleet, { server }] = [await world.fleet(), world];
+    const env = { MUSTER_URL: server.url, MUSTER_ADMIN_TOKEN: fleet.owner.token };
+    const run = async (...args) => (await muster(args, { env })).stdout;
+    const headers = { cookie: await cookieOf(server, fleet.owner.token) };
+    const page = async (path) => (await server.request("GET", `/console/${path}`, { headers })).text;
+    const worker = await fleet.worker({ name: "<box>:7" });
+    const task = await fleet.give();
+    const claim = await worker.next();
+    for (const when of ["always", "unsuccessful"]) {
+      const cleanup = { attempt: claim.attempt, step: when, capability: fleet.capability, when };
+      await fleet.ok(worker.agent, `POST /${task.id}/cleanups`, cleanup);
+    }
+    assert.match(await run("top", "--once"), /<box>:7/);
+    assert.match(await page("queues"), /&lt;box&gt;:7/);
+    await worker.say("complete", claim);
+    const cleanup = await worker.next();
+    await worker.say("complete", cleanup);
+
+    const { id } = cleanup.task;
+    const shown = await run("task", "show", task.id);
+    assert.match(shown, /^Attempt 1 .*\(<box>:7\)/m);
+    assert.match(shown, new RegExp(`Cleanups:\\ncompleted .* ${id}\\nskipped .*only if unsuccessful`));
+    assert.match(await page(`tasks/${task.id}`), new RegExp(`&lt;box&gt;:7.*Cleanups.*completed.*${id}.*skipped`, "s"));
+    assert.match(await run("task", "show", id), new RegExp(`Cleanup of +${task.id}`));
+    assert.match(await page(`tasks/${id}`), new RegExp(`Cleanup of.*${task.id}`));
+  });
+
   test("a failure's message is for the client, and goes with its conversation", async () => {
     const fleet = await world.fleet();
     const { turn, worker, act } = await eventfulTurn(fleet);

@@ -147,6 +147,9 @@ impl Admin {
                 let of_version = |version| pool.versions.iter().filter(|served| **served == version).count();
                 queue.workers = queue.version.map_or(pool.workers, of_version);
                 queue.free_slots = if queue.workers == 0 { 0 } else { pool.free_slots };
+                if queue.version.is_none() {
+                    queue.worker_names.clone_from(&pool.names);
+                }
             }
             row
         };

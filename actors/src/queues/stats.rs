@@ -62,11 +62,13 @@ impl Stats {
                     workers: 0,
                     free_slots: 0,
                     versions: Vec::new(),
+                    names: Vec::new(),
                 };
                 let pool = pools.entry(normalized(capability)).or_insert_with(new);
                 pool.workers += 1;
                 pool.free_slots += free_slots;
                 pool.versions.extend(filter.versions());
+                filter.name.iter().for_each(|name| pool.add_name(name));
             }
         }
         pools

@@ -55,6 +55,21 @@ fn payment_line(child: &Value) -> String {
     format!("{}  {}  {}", text(&child["id"]), text(&child["capability"]), payment(child))
 }
 
+fn period_line(period: &Value) -> String {
+    let agent = period.get("worker").filter(|agent| !agent.is_null()).map(|agent| agent_name(agent) + " ");
+    let name = period["worker_name"].as_str().map(|name| format!("({name}) "));
+    let worker: String = agent.into_iter().chain(name).collect();
+    let [title, explanation] = ["title", "explanation"].map(|field| text(&period[field]));
+    format!("{title:<12}{:>11}  {worker}{explanation}", took(&period["duration_ms"])).trim_end().into()
+}
+
+fn cleanup_line(cleanup: &Value) -> String {
+    let condition = if cleanup["when"] == "unsuccessful" { " (only if unsuccessful)" } else { "" };
+    let task = cleanup["task_id"].as_str().map(|id| format!("  {id}")).unwrap_or_default();
+    let status = text(cleanup.get("task_status").unwrap_or(&cleanup["status"]));
+    format!("{status:<12}{}{condition}{task}", text(&cleanup["capability"]))
+}
+
 fn step_line(step: &Value) -> String {
     let notes = [
         step["tries"].as_u64().filter(|tries| *tries > 1).map(|tries| format!("{tries} tries")),
@@ -88,6 +103,7 @@ fn lists(task: &Value) -> Vec<String> {
     let shown = items(priced).len();
     let part = if *count == shown { String::new() } else { format!("the newest {shown} of ") };
     add(format!("Payments for children ({part}{count}):"), priced, payment_line);
+    add("Cleanups:".into(), &task["cleanups"], cleanup_line);
     add("Events:".into(), &task["events"], event_line);
     add("Log:".into(), &task["logs"], log_line);
     lines
@@ -108,6 +124,7 @@ pub(super) fn render(task: &Value, now: Timestamp) -> String {
         ("End user", text(&task["external_client"])),
         ("Schedule", scheduled_by(&task["schedule"])),
         ("Trigger", triggered_by(&task["trigger"])),
+        ("Cleanup of", text(&task["cleanup_of"])),
         ("Payment", payment(task)),
         ("Tags", shown_tags(&task["tags"])),
         ("Input", text(&task["preview"])),
@@ -129,18 +146,7 @@ pub(super) fn render(task: &Value, now: Timestamp) -> String {
     let facts = facts.into_iter().chain(questions).filter(|(_, value)| value != "-");
     let mut lines: Vec<String> = facts.map(|(name, value)| format!("{name:<12}{value}")).collect();
     lines.push(String::new());
-    for period in items(&task["periods"]) {
-        let worker =
-            period.get("worker").filter(|worker| !worker.is_null()).map(|worker| agent_name(worker) + " ");
-        let line = format!(
-            "{:<12}{:>11}  {}{}",
-            text(&period["title"]),
-            took(&period["duration_ms"]),
-            worker.unwrap_or_default(),
-            text(&period["explanation"])
-        );
-        lines.push(line.trim_end().into());
-    }
+    lines.extend(items(&task["periods"]).iter().map(period_line));
     lines.extend(lists(task));
     // A line break in a user's text would look like another fact.
     for line in &mut lines {

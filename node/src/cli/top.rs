@@ -24,6 +24,7 @@ const QUEUES: &[Column] = &[
     ("OLDEST", "/oldest_at", Age),
     ("WORKERS", "/workers", Text),
     ("FREE SLOTS", "/free_slots", Text),
+    ("NAMES", "/worker_names", Text),
 ];
 
 #[derive(Args)]

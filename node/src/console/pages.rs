@@ -117,9 +117,17 @@ impl Pages<'_> {
             pools.remove(&normalized(&Object::of(Some(row)).text("capability")));
         }
         pools.retain(|name, _| query.q.as_ref().is_none_or(|text| name.contains(&normalized(text))));
-        rows.items.extend(pools.into_values().map(|PoolRow { capability, workers, free_slots, .. }| {
-            Json::of(&QueueRow { capability, workers, free_slots, ..QueueRow::default() })
-        }));
+        rows.items.extend(pools.into_values().map(
+            |PoolRow { capability, workers, free_slots, names, .. }| {
+                Json::of(&QueueRow {
+                    capability,
+                    workers,
+                    free_slots,
+                    worker_names: names,
+                    ..QueueRow::default()
+                })
+            },
+        ));
         Ok(())
     }
 

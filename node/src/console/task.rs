@@ -57,6 +57,8 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
         ],
     });
     page["trigger"] = json!(report.trigger);
+    page["cleanups"] = json!(report.cleanups);
+    page["cleanup_of"] = json!(report.cleanup_of);
     page["payments"] = json!(payments);
     page["other_payments"] =
         report.priced_child_count.saturating_sub(report.priced_children.len() as u64).into();

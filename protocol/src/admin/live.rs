@@ -58,6 +58,7 @@ impl Part {
                     kept.workers += row.workers;
                     kept.free_slots += row.free_slots;
                     kept.versions.extend(&row.versions);
+                    row.names.iter().for_each(|name| kept.add_name(name));
                 }
                 _ => {}
             }
@@ -86,6 +87,21 @@ pub struct PoolRow {
     /// A version for each worker that has or continues it.
     #[serde(default)]
     pub versions: Vec<u32>,
+    /// The first names of its workers, sorted.
+    #[serde(default)]
+    pub names: Vec<String>,
+}
+
+impl PoolRow {
+    const NAMES_MAX: usize = 20;
+
+    /// Adds a worker's name. A process with several sockets is listed once.
+    pub fn add_name(&mut self, name: &str) {
+        if let Err(index) = self.names.binary_search_by(|known| known.as_str().cmp(name)) {
+            self.names.insert(index, name.to_owned());
+            self.names.truncate(Self::NAMES_MAX);
+        }
+    }
 }
 
 /// A socket, event stream, MCP session or waiting claim.

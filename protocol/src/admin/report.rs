@@ -5,11 +5,13 @@ use utoipa::ToSchema;
 
 use super::AgentRef;
 use super::stored::TaskRow;
-use crate::base::ids::MessageId;
+use crate::base::ids::{MessageId, TaskId};
 use crate::base::json::Json;
 use crate::step_records::log::LogLine;
+use crate::tasks::cleanups::CleanupView;
 use crate::tasks::events::view::TaskEvent;
 use crate::tasks::lifecycle::periods::Period;
+use crate::tasks::record::TaskStatus;
 use crate::tasks::record::questions::Question;
 use crate::tasks::record::terms::ScheduledBy;
 use crate::tasks::steps::view::StepView;
@@ -36,6 +38,16 @@ pub struct TriggerRow {
     pub message_id: Option<MessageId>,
 }
 
+/// A cleanup that a task has deferred.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct CleanupRow {
+    #[serde(flatten)]
+    pub cleanup: CleanupView,
+    /// The status of the task that runs it. Only the first 100 submitted cleanups have it, and only for their owner.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub task_status: Option<TaskStatus>,
+}
+
 /// A task with its periods, its children and its answer.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct TaskReport {
@@ -44,6 +56,10 @@ pub struct TaskReport {
     /// The schedule that has started it.
     pub schedule: Option<ScheduledBy>,
     pub trigger: Option<TriggerRow>,
+    /// The task that deferred this one as its cleanup.
+    pub cleanup_of: Option<TaskId>,
+    /// In the order in which they were deferred.
+    pub cleanups: Vec<CleanupRow>,
     /// The last 500.
     pub periods: Vec<PeriodRow>,
     /// The newest 100 that the caller may see.

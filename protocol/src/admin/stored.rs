@@ -165,6 +165,9 @@ pub struct QueueRow {
     /// The caller's sockets and waiting requests that claim this capability.
     pub workers: usize,
     pub free_slots: usize,
+    /// The names of up to 20 of those workers. Absent in a row for one version.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub worker_names: Vec<String>,
 }
 
 /// A message without its payload.

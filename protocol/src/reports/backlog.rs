@@ -63,8 +63,13 @@ mod tests {
     #[test]
     fn a_queue_has_a_worker_if_a_task_runs_or_its_workers_are_busy() {
         let pool = |free_slots, versions: &[u32]| {
-            let row =
-                PoolRow { capability: "Chat".into(), workers: 1, free_slots, versions: versions.to_vec() };
+            let row = PoolRow {
+                capability: "Chat".into(),
+                workers: 1,
+                free_slots,
+                versions: versions.to_vec(),
+                names: Vec::new(),
+            };
             BTreeMap::from([("chat".to_owned(), row)])
         };
         for (case, waiting, running, version, pools, expected) in [

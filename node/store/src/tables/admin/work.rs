@@ -159,8 +159,7 @@ pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             oldest_at: row.take()?,
             version: row.take()?,
             held: row.take()?,
-            workers: 0,
-            free_slots: 0,
+            ..QueueRow::default()
         };
         Ok((total, StoredRow::Queue(queue)))
     };
