@@ -6,10 +6,39 @@ import signal
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
-from subprocess import DEVNULL, PIPE, CompletedProcess
+from subprocess import DEVNULL, CompletedProcess
 
 # This is shorter than the time that a worker gives a stopped handler to unwind.
 _TERMINATE_SECONDS = 2
+_LAST_OUTPUT_SECONDS = 1
+_OUTPUT_BYTES_MAX = 16 * 1024 * 1024
+
+
+class _Output(asyncio.SubprocessProtocol):
+    """Collects a bounded amount of output, so that one command cannot use up the worker's memory."""
+
+    def __init__(self) -> None:
+        self.exited: asyncio.Future[None] = asyncio.Future()
+        self.closed: asyncio.Future[None] = asyncio.Future()
+        self.overflowed: asyncio.Future[None] = asyncio.Future()
+        self._buffers = {1: bytearray(), 2: bytearray()}
+
+    def pipe_data_received(self, fd: int, data: bytes) -> None:
+        if fd in self._buffers:
+            self._buffers[fd] += data
+        if sum(map(len, self._buffers.values())) > _OUTPUT_BYTES_MAX:
+            self._buffers.clear()
+            self.overflowed.set_result(None)
+
+    def process_exited(self) -> None:
+        self.exited.set_result(None)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.closed.set_result(None)
+
+    def take(self, fd: int) -> str:
+        """Returns the text so far. Later output is discarded."""
+        return self._buffers.pop(fd).decode(errors="replace")
 
 
 async def run_process(
@@ -22,32 +51,37 @@ async def run_process(
 
     If the task is stopped or the step times out, the program and its process group get SIGTERM, and SIGKILL at most two
     seconds later. On Windows only the program itself is ended. The options are those of `subprocess.run`.
+    A program that prints more than 16 MiB is ended too, and the call raises `OverflowError`.
     """
     # A new session also keeps the terminal's Ctrl-C from the program, so that a draining worker can let it finish.
-    process = await asyncio.create_subprocess_exec(
-        *command, cwd=cwd, env=env, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, start_new_session=True
+    process, output = await asyncio.get_running_loop().subprocess_exec(
+        _Output, *map(os.fspath, command), cwd=cwd, env=env, stdin=DEVNULL, start_new_session=True
     )
-    reading = asyncio.ensure_future(process.communicate())
+    output.closed.add_done_callback(lambda _: process.close())
     try:
-        stdout, stderr = [output.decode(errors="replace") for output in await asyncio.shield(reading)]
-    except asyncio.CancelledError:
+        await asyncio.wait([output.exited, output.overflowed], return_when=asyncio.FIRST_COMPLETED)
+        # A process that the program has left in the background keeps the pipes open.
+        await asyncio.wait([output.closed], timeout=_LAST_OUTPUT_SECONDS)
+        code = process.get_returncode()
+        if code is None or output.overflowed.done():
+            raise OverflowError(f"{command[0]} printed more than 16 MiB. Redirect its output to a file.")
+    except BaseException:
         try:
             _signal_group(process, force=False)
-            await asyncio.wait([reading], timeout=_TERMINATE_SECONDS)
+            await asyncio.wait([output.closed], timeout=_TERMINATE_SECONDS)
         finally:
             _signal_group(process, force=True)
-            reading.cancel()
         raise
-    result = CompletedProcess(command, await process.wait(), stdout, stderr)
+    result = CompletedProcess(command, code, output.take(1), output.take(2))
     if check:
         result.check_returncode()
     return result
 
 
-def _signal_group(process: asyncio.subprocess.Process, force: bool) -> None:
+def _signal_group(process: asyncio.SubprocessTransport, force: bool) -> None:
     # macOS raises PermissionError for a group whose processes have all exited.
     with suppress(ProcessLookupError, PermissionError):
         if sys.platform == "win32":
             process.kill()
         else:
-            os.killpg(process.pid, signal.SIGKILL if force else signal.SIGTERM)
+            os.killpg(process.get_pid(), signal.SIGKILL if force else signal.SIGTERM)

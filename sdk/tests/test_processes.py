@@ -1,0 +1,25 @@
+"""`run_process` with commands that misbehave."""
+
+import asyncio
+import os
+import signal
+import unittest
+
+from muster_agents import run_process
+
+
+class Processes(unittest.IsolatedAsyncioTestCase):
+    async def test_both_outputs_and_the_exit_code_are_returned(self):
+        done = await run_process("sh", "-c", "seq 100000; echo failed >&2; exit 3")
+        self.assertEqual((done.returncode, len(done.stdout.split()), done.stderr), (3, 100000, "failed\n"))
+
+    async def test_endless_output_ends_the_command(self):
+        with self.assertRaisesRegex(OverflowError, "more than 16 MiB"):
+            await run_process("yes")
+
+    async def test_a_background_process_does_not_hold_the_call(self):
+        done = await asyncio.wait_for(run_process("sh", "-c", "sleep 60 & echo $!"), 30)
+        os.kill(int(done.stdout), signal.SIGKILL)
+        self.assertEqual(done.returncode, 0)
+        # This lets the event loop close the pipes before the test closes the loop.
+        await asyncio.sleep(0.1)
