@@ -85,6 +85,31 @@ describe("the libraries", { concurrency: true, timeout: 300_000 }, () => {
     });
   });
 
+  test("TypeScript: a task that is assigned during a short block runs once afterwards, and uses no try", async (t) => {
+    const server = await Server.start({ set: ["queue.grace_ms=60000"] });
+    t.after(() => server.end());
+    const project = await Project.open(t, server, "typescript");
+    await project.worker();
+    // The server closes the silent socket before this block ends.
+    const blocking = await project.submit(
+      [
+        ["note", "began"],
+        ["block", 8_000],
+        ["write", "a"],
+      ],
+      { tries_max: 1 },
+    );
+    await project.noted(blocking, "began");
+    const unread = await project.submit(
+      [
+        ["note", "ran"],
+        ["write", "b"],
+      ],
+      { tries_max: 1 },
+    );
+    assert.deepEqual([await textOf(blocking), await textOf(unread), project.notes(unread)], ["a", "b", ["ran"]]);
+  });
+
   test("a handler that blocks or is silent keeps its claim", async (t) => {
     // Longer than the socket's idle timeout and the grace after it.
     const ms = sized(25_000, 110_000);

@@ -1,5 +1,6 @@
 // The agent's channel on one WebSocket, which reconnects and repeats what was not answered.
 
+import { setImmediate as nextTurn } from "node:timers/promises";
 import WebSocket from "ws";
 import { type Api, backOff, headersWith } from "../client/api.js";
 import { Unauthorized, Unavailable } from "../client/errors.js";
@@ -28,6 +29,9 @@ export interface Listener {
   onEvent(event: string, payload: object): void;
 }
 
+/** Resolves after the event loop has polled for input, whichever phase it is in now. */
+const readSockets = (): Promise<void> => nextTurn().then(() => nextTurn());
+
 export class Channel {
   readonly #api: Api;
   readonly #topic: string;
@@ -37,6 +41,7 @@ export class Channel {
   isReady = false;
   #socket: WebSocket | undefined;
   #pushes = 0;
+  #pingedAt = 0;
   #isClosed = false;
 
   constructor(api: Api, agent: string, listener: Listener) {
@@ -94,6 +99,7 @@ export class Channel {
   }
 
   async pushOnce(event: string, payload: string): Promise<Fields> {
+    if (this.#mayBeClosed) await readSockets();
     if (this.#socket?.readyState !== WebSocket.OPEN) throw this.#api.unreachable("disconnected");
     const ref = String((this.#pushes += 1));
     const reply = new Deferred<Reply>();
@@ -102,6 +108,14 @@ export class Channel {
     const { status, response } = await reply.promise.finally(() => this.#replies.delete(ref));
     if (status === "ok") return response;
     throw socketRefusal(response);
+  }
+
+  /**
+   * Whether the server may have closed the socket while the event loop was blocked. A write would then reset the
+   * connection, and lose the assignments that are still unread.
+   */
+  get #mayBeClosed(): boolean {
+    return performance.now() - this.#pingedAt > SILENCE_MS - PING_MS;
   }
 
   /** Serves one connection, and returns why it has ended. */
@@ -117,11 +131,15 @@ export class Channel {
       perMessageDeflate: false,
     }));
     let unansweredPings = 0;
-    const pinging = setInterval(() => {
+    this.#pingedAt = performance.now();
+    const ping = async (): Promise<void> => {
+      if (this.#mayBeClosed) await readSockets();
+      this.#pingedAt = performance.now();
       unansweredPings += 1;
       if (unansweredPings > UNANSWERED_PINGS_MAX) socket.terminate();
       else if (socket.readyState === WebSocket.OPEN) socket.ping();
-    }, PING_MS);
+    };
+    const pinging = setInterval(() => void ping(), PING_MS);
     socket.on("pong", () => (unansweredPings = 0));
     socket.on("open", () => void this.#join().catch(end));
     socket.on("message", (frame: Buffer) => this.#receive(frame.toString()));

@@ -20,10 +20,11 @@ export class Unwinding {
     return [...this.#attempts].filter((attempt) => attempt.transport === transport).length;
   }
 
-  /** Whether a handler of the same task or conversation could still undo this attempt's work. */
-  conflictsWith({ task: { id, conversation_id } }: Attempt): boolean {
+  /** Whether a handler of the same task or conversation, or the one that deferred this cleanup, could still undo its work. */
+  conflictsWith({ task: { id, conversation_id, outcome } }: Attempt): boolean {
     return [...this.#attempts].some(
-      ({ task }) => task.id === id || (conversation_id && task.conversation_id === conversation_id),
+      ({ task }) =>
+        task.id === id || task.id === outcome?.task_id || (conversation_id && task.conversation_id === conversation_id),
     );
   }
 
