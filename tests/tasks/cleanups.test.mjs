@@ -18,7 +18,7 @@ describe("cleanups", () => {
     const fleet = await world.fleet();
     const agent = await fleet.agent({ capabilities: [fleet.capability, RELEASE], ...agentOptions });
     const worker = await fleet.worker({ agent, capabilities: [fleet.capability], records: {}, slots: 2 });
-    const cleaner = await fleet.worker({ agent, capabilities: [RELEASE], slots: 5 });
+    const cleaner = await fleet.worker({ agent, capabilities: [RELEASE], slots: 5, min_price: "1" });
     const post = (path, { task, attempt }, step, body) =>
       fleet.ask(agent, `POST /${task.id}/${path}`, { attempt, step: keyOf(step), ...body });
     const tryDefer = (claim, step, more) =>
@@ -53,6 +53,7 @@ describe("cleanups", () => {
     const first = await defer(claim, "first");
     await defer(claim, "refund", { when: "unsuccessful" });
     await withdraw(claim, "undo", await defer(claim, "withdrawn"));
+    await withdraw(claim, "undo last", await defer(claim, "last"));
     await defer(claim, "last");
     assert.equal(await defer(claim, "first"), first);
     assert.deepEqual(await statuses(claim.task), ["pending", "pending", "withdrawn", "pending"]);
@@ -148,14 +149,15 @@ describe("cleanups", () => {
     assert.deepEqual([(await cleanUp()).input, (await cleanUp()).input], ["c", "a"]);
   });
 
-  test("a stranger who has left the task neither sees its output nor delays other cleanups", async () => {
+  test("a later worker of another owner can neither withdraw nor delay a cleanup, which does not see its output", async () => {
     const { fleet, worker, cleaner, claimed, defer } = await setUp({ owner: await world.server.user() });
     const claim = await claimed({ audience: "anybody" });
-    await defer(claim, "stranger");
+    const id = await defer(claim, "stranger");
     await act(worker, "release", claim);
     const own = await fleet.worker();
     const second = await own.next();
     await fleet.ok(own.agent, `POST /${claim.task.id}/cleanups`, { attempt: 2, step: "own", capability: "unserved" });
+    await fleet.ok(own.agent, `POST /${claim.task.id}/cleanups/withdraw`, { attempt: 2, step: "undo", id });
     await act(own, "complete", second, { output: "secret" });
     const { outcome } = (await cleaner.next()).task;
     assert.deepEqual([outcome.status, outcome.output], ["completed", null]);

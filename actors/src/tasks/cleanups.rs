@@ -40,7 +40,7 @@ impl Cleanups {
         self.apply(worker, &task, attempt, CleanupChange::Defer(cleanup)).await.map(|()| id)
     }
 
-    /// Withdraws a cleanup of a task that the worker holds, even if an earlier worker deferred it.
+    /// Withdraws a cleanup of a task that the worker holds, even if an earlier worker of the same owner deferred it.
     pub async fn withdraw(
         &self,
         worker: &Agent,
@@ -48,7 +48,7 @@ impl Cleanups {
         request: WithdrawCleanupRequest,
     ) -> Result<(), Refusal> {
         let task = self.access.held_task(worker, task, "task_id").await?;
-        self.apply(worker, &task, request.attempt, request.read()?).await
+        self.apply(worker, &task, request.attempt, request.read(worker)?).await
     }
 
     /// The task's cleanups, oldest first. The caller decides who may see them.

@@ -247,7 +247,10 @@ impl<'a> Assigner<'a> {
         job.apply(&Event::Claim(chosen.worker, chosen.lease_ms), batch.now, batch.chance).ok()?;
         job.work.version = chosen.filter.records.as_ref().and_then(|reader| reader.version);
         if let Some(name) = &chosen.filter.name {
-            job.note_worker(chosen.worker.agent, name, chosen.filter.sticky_ms, previous.as_ref());
+            job.note_move(chosen.worker.agent, name, previous.as_ref());
+            if batch.may_store_last_worker {
+                job.note_worker(chosen.worker.agent, name, chosen.filter.sticky_ms);
+            }
         }
         self.admission.count_claim(job);
         self.result.assigned.push((id, job.id));

@@ -81,7 +81,7 @@ pub struct Batch {
     pub require_base_price: bool,
     /// Whether all nodes know that a task's older answers are in a table of their own.
     pub may_store_answers: bool,
-    /// Whether all nodes keep a conversation's last worker up to date.
+    /// Whether all nodes keep the last worker up to date, and hide its name from other owners.
     pub may_store_last_worker: bool,
     pub sticky_workers: Option<Arc<dyn StickyWorkers>>,
     /// Whether the store may leave out the tasks whose locks another transaction keeps, instead of waiting for those.

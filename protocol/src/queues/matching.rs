@@ -34,7 +34,7 @@ pub struct Candidate {
 pub struct WorkFilter {
     /// Limits the worker to these of its agent's capabilities.
     pub capabilities: Option<Vec<String>>,
-    /// Does not apply to tasks that name this provider.
+    /// Does not apply to cleanups, or to tasks that name this provider.
     pub min_price: Option<Amount>,
     /// Set if the worker reads step records.
     pub records: Option<RecordReader>,
@@ -134,7 +134,10 @@ impl Candidate {
             && !self.blocked.contains(&task.client)
             && agent.takes_work_from.admits(agent.id, agent.owner, &client)
             && (keeps_its_price || task.cleanup().is_some() || task.pays_enough(agent, require_base_price))
-            && filter.min_price.is_none_or(|least| task.fixed_price().unwrap_or_default() >= least)
+            && filter
+                .min_price
+                .filter(|_| task.cleanup().is_none())
+                .is_none_or(|least| task.fixed_price().unwrap_or_default() >= least)
     }
 }
 

@@ -96,6 +96,7 @@ impl DeferRequest {
         let (step, when) = (id_of(&[self.step.as_bytes()]), self.when.unwrap_or_default());
         // A step that runs again with another input has acquired another resource, which needs its own cleanup.
         let id = id_of(&[
+            &owner_of_client(worker.id, worker.owner),
             &step,
             capability.as_bytes(),
             when.as_str().as_bytes(),
@@ -117,9 +118,13 @@ pub struct WithdrawCleanupRequest {
 }
 
 impl WithdrawCleanupRequest {
-    pub fn read(&self) -> Result<CleanupChange, Refusal> {
+    pub fn read(&self, worker: &Agent) -> Result<CleanupChange, Refusal> {
         let id = u128::from_str_radix(&self.id, 16).map_err(|_| unknown_cleanup())?;
-        Ok(CleanupChange::Withdraw { id: id.to_be_bytes(), step: id_of(&[self.step.as_bytes()]) })
+        Ok(CleanupChange::Withdraw {
+            id: id.to_be_bytes(),
+            step: id_of(&[self.step.as_bytes()]),
+            owner: owner_of_client(worker.id, worker.owner),
+        })
     }
 }
 
@@ -143,13 +148,16 @@ pub struct Cleanup {
 /// A worker's change to the cleanups of its task. Repeating one changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CleanupChange {
+    /// Also restores the same cleanup if it was withdrawn.
     Defer(Cleanup),
-    Withdraw { id: CleanupId, step: [u8; 16] },
+    /// Has no effect on a cleanup of another owner, whose resource would otherwise leak.
+    Withdraw { id: CleanupId, step: [u8; 16], owner: [u8; 16] },
 }
 
 /// What a task has stored, as far as it decides whether a change is allowed.
 #[derive(Clone, Copy, Debug)]
 pub struct CleanupTotals {
+    /// The pending cleanups, apart from the one that the change names.
     pub pending: usize,
     /// Withdrawn cleanups count too, because a retry may need them again.
     pub bytes: usize,
@@ -173,9 +181,9 @@ impl CleanupChange {
 
     pub fn check(&self, stored: CleanupTotals) -> Result<(), Refusal> {
         let limit = match self {
+            Self::Defer(_) if stored.pending >= PENDING_MAX => format!("{PENDING_MAX} pending cleanups"),
             _ if stored.is_known => return Ok(()),
             Self::Withdraw { .. } => return Err(unknown_cleanup()),
-            Self::Defer(_) if stored.pending >= PENDING_MAX => format!("{PENDING_MAX} pending cleanups"),
             Self::Defer(_) if stored.bytes + self.bytes() > TOTAL_BYTES_MAX => {
                 format!("{TOTAL_BYTES_MAX} bytes of cleanups")
             }

@@ -40,7 +40,7 @@ impl Assigner<'_> {
                 continue;
             };
             let named = job.record().and_then(|record| record.last_worker());
-            if let Some(worker) = named.filter(|_| self.batch.may_store_last_worker) {
+            if let Some(worker) = named {
                 conversation.last_worker = Some(worker.inherited());
             } else if let Some(earlier) = &mut conversation.last_worker {
                 // No worker has an empty name, so the next turn counts as moved.

@@ -59,7 +59,7 @@ async fn store(sql: &Sql<'_>, task: TaskId, change: &CleanupChange) -> Result<()
             let insert = format!(
                 "INSERT INTO cleanups (task, {COLUMNS})
                 VALUES (?1, ?2, (SELECT coalesce(max(number), 0) + 1 FROM cleanups WHERE task = ?1), ?3, ?4, ?5, ?6, ?7, ?8)
-                ON CONFLICT (task, id) DO NOTHING"
+                ON CONFLICT (task, id) DO UPDATE SET withdrawn_by = NULL"
             );
             sql.defer(
                 &insert,
@@ -67,10 +67,11 @@ async fn store(sql: &Sql<'_>, task: TaskId, change: &CleanupChange) -> Result<()
             )
             .await
         }
-        CleanupChange::Withdraw { id, step } => {
+        CleanupChange::Withdraw { id, step, owner } => {
             let withdraw =
-                "UPDATE cleanups SET withdrawn_by = ?3 WHERE task = ?1 AND id = ?2 AND withdrawn_by IS NULL";
-            sql.defer(withdraw, &values![task, *id, *step]).await
+                "UPDATE cleanups SET withdrawn_by = ?3 WHERE task = ?1 AND id = ?2 AND withdrawn_by IS NULL
+                AND (SELECT coalesce(a.owner, a.id) FROM agents a WHERE a.id = cleanups.agent) = ?4";
+            sql.defer(withdraw, &values![task, *id, *step, *owner]).await
         }
     }
 }
@@ -107,7 +108,8 @@ pub async fn copy_to_retry(sql: &Sql<'_>, old: TaskId, retry: TaskId) -> Result<
 }
 
 pub async fn totals(sql: &Sql<'_>, task: TaskId, id: CleanupId) -> Result<CleanupTotals, Failure> {
-    let query = "SELECT count(*) FILTER (WHERE withdrawn_by IS NULL), coalesce(sum(bytes), 0)::bigint,
+    let query =
+        "SELECT count(*) FILTER (WHERE withdrawn_by IS NULL AND id <> ?2), coalesce(sum(bytes), 0)::bigint,
         count(*) FILTER (WHERE id = ?2) > 0 FROM cleanups WHERE task = ?1";
     let read = |row: &mut Row<'_>| {
         Ok(CleanupTotals { pending: row.take()?, bytes: row.take()?, is_known: row.take()? })

@@ -20,19 +20,18 @@ pub(super) fn note_effects(record: &mut QueueRecord, effects: &[Effect]) {
 }
 
 impl Job {
-    /// Notes the worker of a claim that has just begun. `previous` is the worker on which the work last ran.
-    pub(crate) fn note_worker(
-        &mut self,
-        agent: AgentId,
-        name: &str,
-        sticky_ms: Option<i64>,
-        previous: Option<&LastWorker>,
-    ) {
+    /// Compares the worker of a claim that has just begun with `previous`. An unknown earlier worker counts as another one.
+    pub(crate) fn note_move(&mut self, agent: AgentId, name: &str, previous: Option<&LastWorker>) {
+        let has_run = self.work.attempt > 1
+            || self.record().is_some_and(|record| record.recorded.is_some() || record.cleanup_of.is_some());
+        self.has_changed_worker = previous.map_or(has_run, |previous| !previous.is(agent, Some(name)));
+    }
+
+    /// Stores the worker of a claim that has just begun.
+    pub(crate) fn note_worker(&mut self, agent: AgentId, name: &str, sticky_ms: Option<i64>) {
         let Subject::Task(task) = &mut self.subject else { return };
         let Some(record) = &mut task.queue else { return };
         let attempt = self.work.attempt;
-        let has_run = attempt > 1 || record.recorded.is_some() || record.cleanup_of.is_some();
-        self.has_changed_worker = previous.map_or(has_run, |previous| !previous.is(agent, Some(name)));
         record.named_worker = Some(Box::new(LastWorker { agent, name: name.to_owned(), attempt, sticky_ms }));
     }
 
