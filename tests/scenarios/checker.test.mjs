@@ -314,3 +314,95 @@ test("G1: a task's text has each word once and in order, with those of a child o
   assert.equal(reading("write1 "), "G3 streamed output was lost");
   for (const wrong of [reading("step3 write1 "), reading("write1 step3 ", false)]) assert.match(wrong, /wrong place$/);
 });
+
+const cleanup = (id, name, fields) => ({ id, op: name, of: "A", status: "completed", ...fields });
+const printed = (name, id = "A") => ["begun", "returned"].map((type) => line(type, id, name));
+
+test("G1 and G3: a cleanup is submitted once if it is due, and otherwise not at all", () => {
+  const [lost, surplus] = [
+    "G3 a cleanup that was due was not submitted",
+    "G1 a cleanup was submitted that was not due",
+  ];
+  const [always, compensating, hold] = [
+    op("defer1"),
+    op("defer1", { when: "unsuccessful" }),
+    op("hold1", { body: [] }),
+  ];
+  const holding = [line("begun", "A", "hold1"), line("begun", "A", "hold1/body")];
+  for (const [operation, lines, status, withNone, withOne] of [
+    [always, printed("defer1"), "completed", lost, ""],
+    [always, printed("defer1"), "pending", "", surplus],
+    [always, line("begun", "A", "defer1"), "cancelled", "", ""],
+    [always, [], "cancelled", "", surplus],
+    [compensating, printed("defer1"), "failed", lost, ""],
+    [compensating, printed("defer1"), "completed", "", surplus],
+    [hold, holding, "cancelled", lost, ""],
+    [hold, [...holding, line("returned", "A", "hold1/body")], "cancelled", "", ""],
+    [hold, printed("hold1"), "failed", "", surplus],
+  ]) {
+    const submitting = (...ids) =>
+      verdict(
+        [operation],
+        [lines, { ...settled(task("A", status)), cleanups: ids.map((id) => cleanup(id, operation.id)) }],
+      );
+    assert.deepEqual(
+      [submitting(), submitting("X"), submitting("X", "Y")],
+      [withNone, withOne, "G1 a cleanup was submitted twice"],
+    );
+  }
+  assert.equal(verdict([always], [printed("defer1"), settled(task("A", "pending")), settled()]), lost);
+});
+
+test("G2 and G3: a retry after a cleanup names a step, and owes the cleanup inside a step that it keeps", () => {
+  const first = [...printed("defer2"), { ...settled(A), cleanups: [cleanup("X", "defer2")] }];
+  const retrying = (from, ...cleanups) =>
+    verdict(
+      [op("group1", { body: [op("defer2")] }), op("step3")],
+      [first, retry(from), printed("group1", "B"), { ...settled(A, B), cleanups }],
+    );
+  const again = cleanup("Y", "defer2", { of: "B" });
+  assert.equal(retrying("step3", again), "");
+  assert.match(retrying("step3"), /^G3 a cleanup that was due/);
+  assert.match(retrying(undefined, again), /^G2 a retry went on after a cleanup/);
+});
+
+test("G3: cleanups complete in reverse order, and see how their task ended", () => {
+  const running = (status, fields) =>
+    verdict(
+      [op("defer1"), op("defer2")],
+      [
+        printed("defer1"),
+        printed("defer2"),
+        line("returned", "Y", "defer2/outcome", ["A", "failed"]),
+        line("returned", "X", "defer1/outcome", ["A", status]),
+        { ...settled(A), cleanups: [cleanup("X", "defer1", fields), cleanup("Y", "defer2", { completed_at: 2 })] },
+        FINISHED,
+      ],
+    );
+  assert.equal(running("failed", { completed_at: 3 }), "");
+  assert.match(running("failed", { completed_at: 1 }), /reverse order$/);
+  assert.match(running("completed"), /wrong outcome$/);
+  assert.match(running("failed", { status: "cancelled" }), /did not complete$/);
+});
+
+test("G1: a kill may cut a step short, but a drain may not", () => {
+  const cut = line("effect", "A", "step1", "x", { worker: "a" });
+  const after = (type) =>
+    verdict(STEPS, [cut, { type, worker: "a" }, ran("A", "step1", "y", { attempt: 2 }), settled(A)]);
+  assert.deepEqual([after("killed"), after("drained")], ["", "G1 a drain repeated a step"]);
+});
+
+test("G6: a sticky task moves only if its worker has left, and is told so", () => {
+  const parked = [
+    line("begun", "A", "moved1", null, { worker: "a" }),
+    settled(task("A", "pending", { attempt: 1, waiting_for: ["event"] })),
+  ];
+  const waking = (worker, moved, ...between) =>
+    verdict([op("moved1")], [parked, between, line("returned", "A", "moved1", moved, { attempt: 2, worker })], {
+      sticky: true,
+    });
+  const left = { type: "signalled", worker: "a" };
+  assert.deepEqual([waking("a", false), waking("b", true, left)], ["", ""]);
+  assert.match(waking("b", true), /^G6 a sticky task left/);
+  for (const wrong of [waking("a", true), waking("b", false, left)]) assert.match(wrong, /misinformed/);
+});

@@ -6,7 +6,7 @@ import path from "node:path";
 import { parseArgs } from "node:util";
 import { forget, runFolder } from "../chaos/folders.mjs";
 import { runBatch } from "./lib/batch.mjs";
-import { generate, hasSeller } from "./lib/generate.mjs";
+import { generate, hasSeller, isLongRunning } from "./lib/generate.mjs";
 import { byKind, describe, trace } from "./lib/report.mjs";
 import { format, LANGUAGES } from "./lib/scenario.mjs";
 import { shrink } from "./lib/shrink.mjs";
@@ -19,6 +19,7 @@ const USAGE = `Usage: scripts/chaos scenarios [OPTION]… [FILE]…
   --store NAME         embedded or postgres; by default both, and every eighth batch on a cluster
   --cluster            run all on three nodes, two of which are killed in turn
   --market             run only the seeds whose scenarios deal with another owner
+  --long-running       run only the seeds whose scenarios have cleanups and drains
   --minutes N          start no batch after this time, and fail if scenarios are left (40)
   --shrink-minutes N   the time for shrinking afterwards; 0 turns it off (10)
   --batch N            how many scenarios share their nodes (20)
@@ -29,7 +30,7 @@ const NUMBERS = { seed: randomInt(2 ** 30), count: 1_000, minutes: 40, "shrink-m
 
 function readOptions() {
   const strings = [...Object.keys(NUMBERS), "library", "store"].map((name) => [name, { type: "string" }]);
-  const flags = ["cluster", "market", "help"].map((name) => [name, { type: "boolean" }]);
+  const flags = ["cluster", "market", "long-running", "help"].map((name) => [name, { type: "boolean" }]);
   const options = Object.fromEntries([...strings, ...flags]);
   const { values, positionals } = parseArgs({ options, allowPositionals: true });
   for (const [name, standard] of Object.entries(NUMBERS)) {
@@ -99,9 +100,10 @@ async function shrinkResult(result, kind, batchSize, end) {
   return failing.get(JSON.stringify(smallest)) ?? result;
 }
 
-function seedsOf({ seed: first, count, market }) {
+function seedsOf({ seed: first, count, market, "long-running": longRunning }) {
+  const isWanted = (seed) => (!market || hasSeller(seed)) && (!longRunning || isLongRunning(seed));
   const seeds = [];
-  for (let seed = first; seeds.length < count; seed += 1) if (!market || hasSeller(seed)) seeds.push(seed);
+  for (let seed = first; seeds.length < count; seed += 1) if (isWanted(seed)) seeds.push(seed);
   return seeds;
 }
 

@@ -8,11 +8,13 @@ import { describe, trace } from "./lib/report.mjs";
 
 /** These have one slot, and neither rushed actions nor kills at arbitrary lines, so every run takes the same course. */
 const SEEDS = { embedded: [179, 232, 267, 298, 374, 29585, 90373], postgres: [276, 311, 319, 346] };
+/** These have cleanups, a drain and two sticky workers. Either worker may get a new task. */
+const LONG_RUNNING_SEEDS = { embedded: [9666, 19648], postgres: [24960] };
 
 test("generated scenarios keep the guarantees", async (t) => {
   const run = ([shape, seeds]) =>
     runBatch(
-      seeds.map((seed) => generate(seed)),
+      [...seeds, ...LONG_RUNNING_SEEDS[shape]].map((seed) => generate(seed)),
       shape,
     );
   const batches = await Promise.all(Object.entries(SEEDS).map(run));

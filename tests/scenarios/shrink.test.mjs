@@ -50,6 +50,17 @@ test("a few hundred seeds use every dealing with a seller", () => {
   assert.equal(new Set(scenarios.filter(({ setup }) => setup.paid).map(({ setup }) => setup.ifSpent)).size, 3);
 });
 
+test("a few hundred seeds combine each kind of cleanup with drains and sticky workers", () => {
+  const drained = scenarios.filter(
+    ({ setup, handler }) => setup.sticky && flatten(handler).some(({ fault }) => fault === "drain"),
+  );
+  const used = new Set(
+    drained.flatMap(({ handler }) => flatten(handler)).map(({ kind, when = "always" }) => `${kind} ${when}`),
+  );
+  for (const name of ["defer always", "defer unsuccessful", "hold always", "hold unsuccessful"])
+    assert.ok(used.has(name), name);
+});
+
 test("shrinking leaves only what the failure needs", async () => {
   const isFailingChild = ({ fault, around }) => fault === "fatal" && around.at(-1)?.kind === "call";
   const fails = ({ handler, actions }) => flatten(handler).some(isFailingChild) && kindsOf(actions).includes("retry");

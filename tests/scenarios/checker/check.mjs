@@ -1,5 +1,6 @@
 // Checks the log of a run against all guarantees.
 
+import * as cleanups from "./cleanups.mjs";
 import * as dealings from "./dealings.mjs";
 import * as delivery from "./delivery.mjs";
 import { History } from "./history.mjs";
@@ -8,8 +9,11 @@ import * as output from "./output.mjs";
 import * as ownership from "./ownership.mjs";
 import * as progress from "./progress.mjs";
 import * as replay from "./replay.mjs";
+import * as workers from "./workers.mjs";
 
-const CHECKS = [replay, delivery, dealings, progress, ownership, money, output].flatMap(Object.values);
+const CHECKS = [replay, delivery, dealings, progress, ownership, money, output, cleanups, workers].flatMap(
+  Object.values,
+);
 /** After any other violation the work is in a state that no guarantee describes, so later findings would be noise. */
 const LEAVES_WORK_INTACT = /^G[4678] /;
 

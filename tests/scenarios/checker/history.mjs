@@ -8,9 +8,11 @@ import { flatten } from "../lib/scenario.mjs";
  * @property {number} at The time on the shared clock.
  * @property {string} [task]
  * @property {number} [attempt]
+ * @property {string} [worker] The name of the process that printed the line, or that was "signalled" or has "drained".
  * @property {string} [op]
  * @property {unknown} [value]
- * @property {object[]} [tasks] In "settled" and "stuck": all tasks, as the REST API shows them.
+ * @property {object[]} [tasks] In "settled" and "stuck": all tasks except cleanups, as the REST API shows them.
+ * @property {object[]} [cleanups] In the same entries: the cleanup tasks, each with its `op` and the task that it is `of`.
  * @property {object} [market] In the same entries: the `state` of the `Market`, if the scenario has a seller.
  *
  * @typedef {{ kind: string, index: number, detail: string }} Violation Its kind begins with its guarantee.

@@ -3,7 +3,7 @@
 import { ROOT } from "../lib/scenario.mjs";
 import { violation } from "./history.mjs";
 
-const IN_SAME_TASK = ["group", "file", "all", "race", "catch", "cleanup"];
+const IN_SAME_TASK = ["group", "file", "hold", "all", "race", "catch", "cleanup"];
 
 /** Whether every run that got past `op` has completed `inner`, which is a part of its body. */
 function alwaysCompletes(history, op, inner) {

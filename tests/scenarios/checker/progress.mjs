@@ -16,7 +16,9 @@ function badValueBefore(history, entry, task) {
 export function* completion(history) {
   for (const entry of history.all("stuck")) {
     const [bad, task] = [badValueBefore(history, entry, entry.task), history.tasks.get(entry.task)];
-    if (bad && task?.status === "in_progress") yield violation("G10 a bad value hung its task", entry, bad);
+    const cleanup = !task && entry.cleanups?.find(isOpen);
+    if (cleanup) yield violation("G5 a cleanup did not run", entry, cleanup.op);
+    else if (bad && task?.status === "in_progress") yield violation("G10 a bad value hung its task", entry, bad);
     else if (task?.retry_of && task.attempt === 0) yield violation("G5 a retry never started", entry, task.handler);
     else
       yield violation(

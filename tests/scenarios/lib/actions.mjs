@@ -176,13 +176,15 @@ export const ACTIONS = {
   },
   /** Kills the worker that prints the last of so many more lines. Another takes its place. */
   kill: (run, { afterLines }) => (run.linesUntilKill = afterLines),
-  away: (run, { seller }) => (seller ? run.market : run)?.worker.stop(),
-  back: (run, { seller }) => (seller ? run.market : run)?.worker.start(),
+  /** Does the same with SIGTERM. */
+  drain: (run, { afterLines }) => (run.linesUntilDrain = afterLines),
+  away: (run, { seller }) => (seller ? run.market?.worker.stop() : run.stopWorkers()),
+  back: (run, { seller }) => (seller ? run.market?.worker.start() : run.startWorkers()),
   /** Version 2 continues version 1, so a deploy of version 1 is a rollback. */
   async deploy(run, { version, language = run.scenario.language }) {
-    if (version !== run.code.version || language !== run.code.language) await run.worker.stop();
+    if (version !== run.code.version || language !== run.code.language) await run.stopWorkers();
     run.code = { version, language };
-    await run.worker.start();
+    await run.startWorkers();
   },
   async rule(run, { rule }) {
     const [name, limits] = RULES[rule];
@@ -243,6 +245,17 @@ function cannotPay(run, task) {
   return isOverPaidBudget(task) && run.tasks.some((one) => one.id === task.retry_of && isOverPaidBudget(one));
 }
 
+/**
+ * After a cleanup, the user starts over. Work that needs two skips then passes its deadline every time, so the user gives up
+ * once a new start has expired and was cleaned up too.
+ */
+function cannotMeetDeadline(run, task) {
+  const hasStartedOver = run.log.some(({ created, from }) => created === task.id && from === "start");
+  const endedWithIt = (one) => one === task || (one && canBeRetried(one) && endedWithIt(parentOf(run, one)));
+  const wasCleanedUp = run.cleanups.some(({ of }) => endedWithIt(run.tasks.find(({ id }) => id === of)));
+  return task.error?.type === "deadline_exceeded" && hasStartedOver && wasCleanedUp;
+}
+
 /** Does the next thing that the work needs from outside. Returns false if there is none. */
 async function advance(run) {
   const [last, open] = [tasksOf(run, ROOT).at(-1), run.tasks.filter(isOpen)];
@@ -251,7 +264,7 @@ async function advance(run) {
   else if (mustRetryAtOnce(run, last)) await run.act({ kind: "stop" });
   else if (open.some((task) => task.waiting_for?.includes("time"))) await run.act({ kind: "skip" });
   else if (open.length > 0) return false;
-  else if (last && canBeRetried(last) && !wasTried() && !cannotPay(run, last)) {
+  else if (last && canBeRetried(last) && !wasTried() && !cannotPay(run, last) && !cannotMeetDeadline(run, last)) {
     run.note("continuing", { task: last.id });
     // Some retries are accepted, and then fail with the advice to name an earlier step. Others only replay a failure that
     // the handler has caught before it raised an error of its own.

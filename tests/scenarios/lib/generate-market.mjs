@@ -1,10 +1,8 @@
 // Adds dealings with another owner's agent to a generated handler, so that they meet all of its other features.
 
-import { FLOOR, flatten, LANGUAGES, PRICE, WITH_SELLER } from "./scenario.mjs";
+import { FLOOR, flatten, LANGUAGES, PRICE, SEQUENCES, WITH_SELLER } from "./scenario.mjs";
 
 const PAYMENTS = ["price", "deal", "deal", "upTo", "upTo"];
-/** The operations whose bodies may have any operations, one after another. */
-const SEQUENCES = ["group", "file", "call", "start", "item", "post", "remind"];
 
 /** @returns {import("./scenario.mjs").Setup} */
 export function marketSetup({ pick, maybe }) {

@@ -1,8 +1,9 @@
 // Builds a scenario from a seed. Each seed draws a few features and uses only those, so that they meet often.
 
 import { random } from "../../chaos/scenario.mjs";
+import { addLongRunning } from "./generate-long-running.mjs";
 import { addDealings, marketSetup } from "./generate-market.mjs";
-import { flatten, isChat, LANGUAGES, ROOT } from "./scenario.mjs";
+import { DEFERS, flatten, isChat, LANGUAGES, ROOT } from "./scenario.mjs";
 
 const DEPTH_MAX = 2;
 const OPERATIONS_MAX = 9;
@@ -108,6 +109,7 @@ function disturbancesAt({ pick, maybe, some, between }, operations, stop) {
       ...(maybe(0.6, all.retry(task)) ?? []),
     ],
     kill: () => one("kill", { afterLines: between(1, 12) }),
+    drain: () => one("drain", { afterLines: between(1, 12) }),
     late: () => span(one("away"), one("back")),
     lateSeller: () => span(one("away", { seller: true }), one("back", { seller: true })),
     deploy: () => span(deploy(2), deploy(pick([1, 1, 2]))),
@@ -135,6 +137,7 @@ function generateActions(dice, setup, handler) {
       pick(["cancel", "kill", "deploy", "deploy", "rule", "late", "skip", pick(["delete", "erase"])]),
     ),
     ...(setup.rule ? ["rule"] : []),
+    ...(operations.some(({ kind }) => DEFERS.includes(kind)) ? ["cancel", "drain"] : []),
     ...(setup.seller ? ["cancel", pick(["kill", "lateSeller"])] : []),
     ...(isChat(setup) ? some(1, 2, () => pick(["say", "steer", "steer", "regenerate", "stop"])) : []),
   ];
@@ -173,13 +176,19 @@ function generateActions(dice, setup, handler) {
 
 /** Whether a seed's scenario deals with another owner. */
 export const hasSeller = (seed) => seed % 4 === 1;
+/** Whether a seed's scenario has cleanups and drains. Half of these have sticky workers too. */
+export const isLongRunning = (seed) => seed % 7 >= 5;
 
 /** @returns {import("./scenario.mjs").Scenario} */
 export function generate(seed, language = LANGUAGES[seed % LANGUAGES.length]) {
   const dice = diceOf(seed);
   const setup = { ...generateSetup(dice), ...(hasSeller(seed) && marketSetup(dice)) };
-  const plain = generateHandler(dice, setup);
-  const handler = setup.seller ? addDealings(dice, setup, plain) : plain;
+  let handler = generateHandler(dice, setup);
+  if (setup.seller) handler = addDealings(dice, setup, handler);
+  if (isLongRunning(seed)) {
+    setup.sticky = dice.maybe(0.5, true);
+    handler = addLongRunning(dice, handler);
+  }
   // JSON drops the fields that are undefined.
   return JSON.parse(JSON.stringify({ seed, language, setup, handler, actions: generateActions(dice, setup, handler) }));
 }

@@ -23,16 +23,18 @@ function showTask({ id, handler, status, waiting_for, held_by, error, retry_of, 
   return [id, handler, status, waiting_for?.join(), held_by, error?.type, ...money, ...links].filter(Boolean).join(" ");
 }
 
+const showCleanup = ({ id, op, of, status }) => `${id} ${op} ${status} cleanup of ${of}`;
+
 /** The log with one line for each entry, in which tasks are called T1, T2 and so on. */
 export function trace({ log, violations }) {
-  const lines = log.flatMap(({ type, at, tasks, language, version, ...fields }, index) => {
+  const lines = log.flatMap(({ type, at, tasks, cleanups = [], language, version, ...fields }, index) => {
     const values = Object.entries(fields).filter(([, value]) => value !== null && value !== undefined);
     const text =
-      tasks?.map(showTask).join("; ") ??
+      tasks?.map(showTask).concat(cleanups.map(showCleanup)).join("; ") ??
       values.map(([name, value]) => `${name}=${JSON.stringify(value).slice(0, 200)}`).join(" ");
     const found = violations.filter((one) => one.index === index).map(({ kind }) => `^^^ ${kind}`);
     return [`day ${Math.round((at - log[0].at) / DAY_MS)} ${type} ${text.replaceAll('"', "")}`, ...found];
   });
-  const ids = [...new Set(log.flatMap(({ tasks = [] }) => tasks.map(({ id }) => id)))];
+  const ids = [...new Set(log.flatMap(({ tasks = [], cleanups = [] }) => [...tasks, ...cleanups].map(({ id }) => id)))];
   return ids.reduce((text, id, place) => text.replaceAll(id, `T${place + 1}`), lines.join("\n"));
 }

@@ -14,6 +14,8 @@ import { GIVE_UP_MS } from "./world.mjs";
 const PROBES_MAX = 35;
 const CHILD_POLL_MS_MAX = 15_000;
 const LINES_MAX = 5_000;
+/** No scenario takes this long, so a task that waits for an absent worker counts as stuck. */
+const STICKY_MS = 3_600_000;
 
 class Ended extends Error {}
 
@@ -22,30 +24,39 @@ export class Run {
   log = [];
   /** The owner's tasks when they were last read, the oldest first. */
   tasks = [];
+  /** Cleanup tasks are kept apart, because they have no end user, and no action targets them. */
+  cleanups = [];
   rules = new Map();
   /** Ends the responses that pages are still reading. */
   pages = new AbortController();
   linesUntilKill = Infinity;
-  worker = new Worker(this, () => ({
-    ...this.code,
-    handlers: this.market?.handlers ?? handlersOf(this.scenario),
-    env: this.market?.buyerEnvironment,
-  }));
+  linesUntilDrain = Infinity;
+  /** The workers of the scenario's own agent. They always have the same code, and are away together. */
+  #ownWorkers;
   /** @type {Market | undefined} */
   market;
-  #cleanups = [];
+  #closers = [];
 
   /** The run ends early once `isDecided(log)` is true. */
   constructor(world, scenario, isDecided) {
     Object.assign(this, { world, scenario, isDecided, code: { version: 1, language: scenario.language } });
+    const { sticky } = scenario.setup;
+    const settings = () => ({
+      ...this.code,
+      ...(sticky && { stickyMs: STICKY_MS }),
+      handlers: this.market?.handlers ?? handlersOf(scenario),
+      env: this.market?.buyerEnvironment,
+    });
+    this.#ownWorkers = Array.from({ length: sticky ? 2 : 1 }, () => new Worker(this, settings));
   }
 
   async play() {
     try {
-      this.project = await Project.open({ after: (cleanup) => this.#cleanups.push(cleanup) }, this.world.node);
+      this.project = await Project.open({ after: (close) => this.#closers.push(close) }, this.world.node);
       if (this.scenario.setup.seller) this.market = new Market(this);
       await this.market?.open();
-      await this.worker.start();
+      if (this.world.isCluster) this.note("cluster");
+      await this.startWorkers();
       for (const action of this.scenario.actions.filter(({ early }) => early)) await this.act(action);
       await submit(this);
       for (const action of this.scenario.actions.filter(({ early }) => !early)) {
@@ -60,7 +71,7 @@ export class Run {
     } finally {
       this.pages.abort();
       for (const worker of this.workers) await worker.stop();
-      for (const cleanup of this.#cleanups) await cleanup();
+      for (const close of this.#closers) await close();
     }
     return this.log;
   }
@@ -102,18 +113,25 @@ export class Run {
   }
 
   get workers() {
-    return this.market ? [this.worker, this.market.worker] : [this.worker];
+    return this.market ? [...this.#ownWorkers, this.market.worker] : this.#ownWorkers;
+  }
+
+  get #hasWorker() {
+    return this.#ownWorkers[0].isPresent;
+  }
+
+  startWorkers() {
+    return Promise.all(this.#ownWorkers.map((worker) => worker.start()));
+  }
+
+  stopWorkers() {
+    return Promise.all(this.#ownWorkers.map((worker) => worker.stop()));
   }
 
   async #replaceIfDead(worker) {
-    if (worker.program?.process.killed) {
-      await worker.stop();
-      this.note("killed");
-      await worker.start();
-    } else if (worker.program?.code !== undefined) {
-      this.note("crashed", { message: worker.program.err.slice(-500) });
-      throw new Ended();
-    }
+    if (await worker.replaceIfEnded()) return;
+    this.note("crashed", { message: worker.program.err.slice(-500) });
+    throw new Ended();
   }
 
   /** All items of a list, the oldest first. */
@@ -126,7 +144,12 @@ export class Run {
   async readTasks() {
     const read = (capability) => this.list(`/tasks?capability=${capability}&descendants=true`, this.owner);
     const tasks = [...(await read("script")), ...(this.market ? await read(this.market.name) : [])];
-    this.tasks = tasks.map(({ input, ...task }) => ({ ...task, handler: handlerOf({ input }) }));
+    this.cleanups = tasks
+      .filter(({ outcome }) => outcome)
+      .map(({ input, ...task }) => ({ ...task, op: handlerOf({ input })?.split("/")[0], of: task.outcome.task_id }));
+    this.tasks = tasks
+      .filter(({ outcome }) => !outcome)
+      .map(({ input, ...task }) => ({ ...task, handler: handlerOf({ input }) }));
     return this.tasks;
   }
 
@@ -174,14 +197,14 @@ export class Run {
     if (task.held_by && ["pause", "day", "month"].some((rule) => [...this.rules.values()].includes(rule))) return false;
     if (waits.length > 0 && !task.held_by) return false;
     if (isSold) return this.market.worker.isPresent;
-    return this.worker.isPresent && (task.version ?? 0) <= this.code.version;
+    return this.#hasWorker && (task.version ?? 0) <= this.code.version;
   }
 
   /** Sends a task through the same node and each worker. Counting these measures time in the machine's own speed. */
   async #probe() {
     await sleep(1_000);
     for (const worker of this.workers.filter(({ isPresent }) => isPresent)) {
-      const provider = worker === this.worker ? {} : { provider_agent_id: this.market.sellerId };
+      const provider = this.#ownWorkers.includes(worker) ? {} : { provider_agent_id: this.market.sellerId };
       const { id } = await this.ok("POST /tasks", { capability: "probe", input: { text: "probe" }, ...provider });
       const isOver = async () => worker.program.code !== undefined || !isOpen(await this.ok(`GET /tasks/${id}`));
       await until("the probe has ended", isOver, GIVE_UP_MS);
@@ -193,14 +216,16 @@ export class Run {
     const begun = Date.now();
     for (let [last, unchanged, probes] = ["", 0, 0]; ; ) {
       for (const worker of this.workers) await this.#replaceIfDead(worker);
-      const state = JSON.stringify([await this.readTasks(), await this.market?.read(), this.log.length]);
+      const state = JSON.stringify([await this.readTasks(), this.cleanups, await this.market?.read(), this.log.length]);
       [last, unchanged, probes] = state === last ? [last, unchanged + 1, probes] : [state, 0, 0];
       const busy = this.tasks.filter(isBusy);
-      const isAtRest = busy.length === 0 && !this.market?.isBusy;
+      const isCleaningUp = this.#hasWorker && this.cleanups.some(isOpen);
+      const isAtRest = busy.length === 0 && !isCleaningUp && !this.market?.isBusy;
       if (unchanged > 0 && isAtRest) break;
       if (probes === PROBES_MAX || this.log.length > LINES_MAX) {
         this.note("stuck", {
           tasks: this.tasks,
+          cleanups: this.cleanups,
           market: this.market?.state,
           task: (busy.find(({ status }) => status !== "pending") ?? busy.at(-1))?.id,
         });
@@ -210,7 +235,7 @@ export class Run {
       if (unchanged < 10) await sleep(isAtRest ? 60 : 150 + 50 * unchanged);
       else await this.#probe().then(() => (probes += 1));
     }
-    this.note("settled", { tasks: this.tasks, market: this.market?.state });
+    this.note("settled", { tasks: this.tasks, cleanups: this.cleanups, market: this.market?.state });
     await this.#readUsage();
     await this.market?.noteDeliveries();
     await this.market?.noteOutput();

@@ -16,6 +16,7 @@
  * @property {"fail" | "wait" | "ask"} [ifSpent] Gives the work a budget.
  * @property {string} [rule] A rule that exists before the work is submitted.
  * @property {number} [slots]
+ * @property {boolean} [sticky] The agent has two workers, and its handler is sticky.
  * @property {string} [seller] The language of another owner's agent, which takes paid calls, messages and votes.
  * @property {string} [paid] The budget's limit on prices. It needs `ifSpent`.
  *
@@ -43,6 +44,9 @@ export const TEAM = "desk";
 export const BALLOT = "yes";
 export const CHANNEL = "progress";
 export const WITH_SELLER = ["message", "publish", "vote"];
+export const DEFERS = ["defer", "hold"];
+/** The operations whose bodies may have any operations, one after another. */
+export const SEQUENCES = ["group", "file", "hold", "call", "start", "item", "post", "remind"];
 
 const SELLER_DID = `did:test:${SELLER}`;
 const VOTE_MS = 2 * DAY_MS;
@@ -77,6 +81,8 @@ const FAULTS = {
   later: ["later", DAY_MS],
   // The run kills the worker when it sees this operation begin.
   crash: ["watch", "crash", [["pause", 3_600_000]]],
+  // Here it sends SIGTERM. If the signal arrives after the pause, the drain only begins at a later operation.
+  drain: ["watch", "drain", [["pause", 300]]],
 };
 
 function step({ id, fault, tokens, acquires, retries, writes }) {
@@ -100,12 +106,18 @@ function termsOf({ pay, discovers, offer, atMost, stream = false }) {
 const script = (operations) => operations.map((op) => ["watch", op.id, SCRIPTS[op.kind](op)]);
 const handlerScript = ({ id, body }) => [["watch", `${id}/handler`, script(body)], ["taskId"]];
 const fallback = (id) => script([{ id: `${id}/fallback`, kind: "step" }]);
+const cleanupScript = (id) => [["watch", `${id}/outcome`, [["outcome"]]]];
 
 const SCRIPTS = {
   step: (op) => [step(op)],
   group: ({ id, body }) => [["step", id, script(body)]],
   catch: ({ id, body }) => [["catch", script(body), fallback(id)]],
   cleanup: ({ id, body }) => [["catch", script(body), [...fallback(id), FAULTS.fatal]]],
+  defer: ({ id, when = null }) => [["defer", cleanupScript(id), when]],
+  hold: ({ id, when = null, body }) => [
+    ["deferWhile", cleanupScript(id), when, [["watch", `${id}/body`, script(body)]]],
+  ],
+  moved: () => [["moved"]],
   all: ({ body }) => [["all", ...body.map((op) => script([op]))]],
   race: ({ body }) => [["race", ...body.map((op) => [`${op.id}/branch`, script([op])])]],
   call: (op) => [

@@ -22,6 +22,7 @@ const OPTIONAL = [
   "discovers",
   "abstains",
   "pay",
+  "when",
 ];
 const BODY_LENGTH_MIN = { race: 2, all: 1, map: 1, catch: 1, cleanup: 1, message: 1 };
 const without = (object, field) => Object.fromEntries(Object.entries(object).filter(([name]) => name !== field));

@@ -1,4 +1,4 @@
-// The worker process of one agent in a scenario. Its lines go into the run's log.
+// One worker process in a scenario. Its lines go into the run's log.
 
 import { createInterface } from "node:readline";
 import { until } from "../../harness/server.mjs";
@@ -30,8 +30,11 @@ export class Worker {
     if (this.program) return;
     const { run } = this;
     const { version, language, env, ...settings } = this.settings();
+    const name = `worker${run.project.programs.length + 1}`;
     const program = run.project.startWorker({
       ...settings,
+      name,
+      drainMs: 2 * GIVE_UP_MS,
       language,
       version,
       continues: version === 2 ? [1] : [],
@@ -39,15 +42,18 @@ export class Worker {
       probe: true,
       env: { ...run.world.environment, MUSTER_URL: run.world.workerUrl, ...env },
     });
-    this.program = program;
+    this.program = Object.assign(program, { name });
     programs.add(program);
     createInterface({ input: program.process.stdout }).on("line", (line) => {
       // A kill can cut the last line short.
       if (!line.endsWith("}")) return;
       const { type, ...fields } = JSON.parse(line);
-      run.note(type, { ...fields, version, language });
+      run.note(type, { ...fields, version, language, worker: name });
       if (type === "effect") run.world.killNode();
-      if ((run.linesUntilKill -= 1) === 0 || fields.op === "crash") program.kill();
+      if ((run.linesUntilKill -= 1) === 0 || fields.op === "crash") this.#signal(program, "SIGKILL");
+      // A second SIGTERM would end the drain.
+      if (((run.linesUntilDrain -= 1) === 0 || fields.op === "drain") && !program.signal)
+        this.#signal(program, "SIGTERM");
     });
     await until("the worker serves", () => /Serving/.test(program.err) || program.code !== undefined, GIVE_UP_MS);
     if (/Serving/.test(program.err) || program.process.killed) return;
@@ -57,11 +63,29 @@ export class Worker {
     await this.start();
   }
 
+  #signal(program, signal) {
+    if (program.code === undefined) this.run.note("signalled", { worker: program.name, signal });
+    program.signal = signal;
+    return program.kill(signal);
+  }
+
+  /** Replaces a process that was killed, or that has drained. Returns false if the process has failed by itself. */
+  async replaceIfEnded() {
+    const { program } = this;
+    if (!program?.signal) return program?.code === undefined;
+    await until("the worker has exited", () => program.code !== undefined, GIVE_UP_MS);
+    if (program.signal === "SIGTERM" && program.code !== 0) return false;
+    this.run.note(program.signal === "SIGTERM" ? "drained" : "killed", { worker: program.name });
+    await this.stop();
+    await this.start();
+    return true;
+  }
+
   async stop() {
     const { program } = this;
     if (!program) return;
     this.program = undefined;
-    await program.kill();
+    await this.#signal(program, "SIGKILL");
     programs.delete(program);
     removeClockFiles(program.process.pid);
   }

@@ -1,0 +1,88 @@
+// G1 and G3 for cleanups: each one that is due is submitted exactly once, and no other is submitted.
+
+import { DEFERS, isOpen } from "../lib/scenario.mjs";
+import { violation } from "./history.mjs";
+
+/** The cleanup tasks that had been seen up to an entry, each in its latest state. Retention deletes them later. */
+function cleanupsUpTo(history, { index }) {
+  const seen = history.entries.slice(0, index + 1).flatMap(({ cleanups = [] }) => cleanups);
+  return [...new Map(seen.map((cleanup) => [cleanup.id, cleanup])).values()];
+}
+
+/** The task's id, followed by those of the tasks whose records it may have kept. */
+function sinceStart(history, id) {
+  const lineage = history.lineage(id);
+  const start = lineage.findIndex((one) => history.retryThatMade(one)?.from === "start");
+  return start < 0 ? lineage : lineage.slice(0, start + 1);
+}
+
+/**
+ * Whether an ended task owes the cleanup of `op`, judging by what its handler printed. The answer is undefined if the task
+ * ended during a request to defer or withdraw, or before its replay showed what a retry had kept.
+ */
+function isDue(history, op, task) {
+  const [own, lineage] = [[task.id], sinceStart(history, task.id)];
+  const printed = (tasks, type, id) => history.all(type).some((line) => line.op === id && tasks.includes(line.task));
+  if (op.when === "unsuccessful" && task.status === "completed") return false;
+  if (!printed(lineage, "begun", op.id)) return false;
+  // A replayed step does not print the operations inside it.
+  const hasReturned = [op, ...op.around].some(({ id }) => printed(own, "returned", id));
+  if (hasReturned) return op.kind === "defer";
+  const body = `${op.id}/body`;
+  if (!printed(own, "begun", body) || printed(own, "returned", body)) return undefined;
+  // A retry may have kept an earlier withdrawal, unless it has run a step that comes before that.
+  const isInBody = (line) => line.task === task.id && history.operation(line.op).around.some(({ id }) => id === op.id);
+  return !printed(lineage, "returned", body) || history.all("effect").some(isInBody) ? true : undefined;
+}
+
+export function* submissions(history) {
+  const known = new Map();
+  for (const snapshot of history.all("settled")) {
+    // An open task leaves the list only when an erasure cancels it.
+    for (const [id, task] of known) if (isOpen(task)) known.set(id, { ...task, status: "cancelled" });
+    for (const { id, status } of snapshot.tasks) known.set(id, { ...history.tasks.get(id), status });
+    const cleanups = cleanupsUpTo(history, snapshot);
+    for (const op of history.operations.filter(({ kind }) => DEFERS.includes(kind))) {
+      for (const task of [...known.values()].filter(({ handler }) => handler === op.handler)) {
+        const count = cleanups.filter((cleanup) => cleanup.of === task.id && cleanup.op === op.id).length;
+        const due = !isOpen(task) && isDue(history, op, task);
+        const found = (kind) => violation(kind, snapshot, `${op.id} of a ${task.status} task`);
+        if (count > 1) yield found("G1 a cleanup was submitted twice");
+        if (count === 0 && due) yield found("G3 a cleanup that was due was not submitted");
+        if (count === 1 && due === false) yield found("G1 a cleanup was submitted that was not due");
+      }
+    }
+  }
+}
+
+export function* runs(history) {
+  const [end] = history.all("finished");
+  if (!end) return;
+  const cleanups = cleanupsUpTo(history, end);
+  const reportOf = ({ id }) => history.all("returned").findLast(({ task }) => task === id);
+  const placeOf = ({ op }) => history.operations.indexOf(history.operation(op));
+  const isSequential = ({ op }) => !history.operation(op).around.some(({ kind }) => kind === "all");
+  for (const cleanup of cleanups) {
+    const [report, task] = [reportOf(cleanup), history.tasks.get(cleanup.of)];
+    if (cleanup.status !== "completed" || !report) {
+      yield violation("G3 a cleanup did not complete", end, `${cleanup.op}: ${cleanup.error?.type ?? cleanup.status}`);
+      continue;
+    }
+    const [id, status] = report.value ?? [];
+    if (id !== task?.id || status !== (isOpen(task) ? "cancelled" : task.status))
+      yield violation("G3 a cleanup got a wrong outcome", report, `${cleanup.op}: ${status}`);
+    const later = cleanups.filter((other) => other.of === cleanup.of && placeOf(other) > placeOf(cleanup));
+    if (isSequential(cleanup) && later.some((other) => other.completed_at > cleanup.completed_at))
+      yield violation("G3 cleanups did not run in reverse order", report, cleanup.op);
+  }
+}
+
+/** A cleanup may have undone the steps that a retry would keep. */
+export function* retriesAfterCleanup(history) {
+  for (const { id, retry_of, handler } of history.tasks.values()) {
+    const retry = history.retryThatMade(id);
+    if (!retry || retry.from || history.entries.slice(0, retry.index).some(({ task }) => task === id)) continue;
+    if (cleanupsUpTo(history, retry).some(({ of }) => of === retry_of))
+      yield violation("G2 a retry went on after a cleanup without a retry point", retry, handler);
+  }
+}

@@ -1,0 +1,30 @@
+// Adds cleanups, drains during steps and reports of `task.moved` to a generated handler.
+
+import { flatten, SEQUENCES } from "./scenario.mjs";
+
+const runsAtSeller = (op) => [op, ...op.around].some(({ kind, pay }) => pay || kind === "message");
+
+/** The lists of operations that the scenario's own agent runs one after another. */
+function sequencesOf(handler, kinds = SEQUENCES) {
+  const nested = flatten(handler).filter((op) => kinds.includes(op.kind) && !runsAtSeller(op));
+  return [handler, ...nested.map(({ body }) => body)];
+}
+
+/** @returns {import("./scenario.mjs").Operation[]} */
+export function addLongRunning({ pick, maybe, between }, plain) {
+  const handler = structuredClone(plain);
+  let count = flatten(handler).length;
+  const make = (kind, fields) => ({ id: `${kind}${(count += 1)}`, kind, ...fields });
+  for (let left = between(2, 4); left > 0; left -= 1) {
+    const body = maybe(0.3, handler) ?? pick(sequencesOf(handler));
+    const [place, when] = [between(0, body.length - 1), maybe(0.35, "unsuccessful")];
+    const held = maybe(0.35, true) && body.splice(place, between(1, 2));
+    body.splice(place, 0, held ? make("hold", { when, body: held }) : make("defer", { when }));
+  }
+  for (let left = between(0, 2); left > 0; left -= 1) {
+    const body = pick(sequencesOf(handler));
+    body.splice(between(0, body.length - 1), 0, make("step", { fault: "drain" }));
+  }
+  for (const body of sequencesOf(handler, ["call", "start", "item"])) body.unshift(make("moved"));
+  return handler;
+}
