@@ -83,6 +83,18 @@ export const CLEANUP_CASES = {
     assert.deepEqual(await outputsOf(project, task), ["kept"]);
   },
 
+  async "a retried step is warned that the cleanup which it has withdrawn stays withdrawn"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const flaky = [
+      ["deferWhile", [], null, []],
+      ["once", "withdrawn", [["throw", "flaky"]]],
+    ];
+    const task = await project.submit([["stepWith", { name: "use", retries: 1, backoffMs: 1 }, flaky]]);
+    await task.result();
+    const warning = `task ${task.id}: an earlier run of this step withdrew the cleanup 'script'`;
+    await until("the warning", () => project.programs.some(({ err }) => err.includes(warning)));
+  },
+
   async "a spent budget prevents neither deferring a cleanup nor its steps"(projects) {
     const project = await projects.withWorker();
     const script = [step("create", ["use", { tokens: 5 }]), ["defer", [step("release", ["outcome"])]], step("next")];

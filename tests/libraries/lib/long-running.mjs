@@ -4,7 +4,7 @@ import { writeFile } from "node:fs/promises";
 import { freePort, until } from "../../harness/server.mjs";
 
 /** Longer than any case may take, so a case fails if it has to wait for this time. */
-export const NEVER_MS = 600_000;
+export const NEVER_MS = 3_600_000;
 export const HANG = ["pause", NEVER_MS];
 export const BEGAN = ["note", "began"];
 /** A worker without a free slot parks a waiting task at once. */

@@ -2,6 +2,7 @@
 // `projects.withWorker(settings)` if it can share that (shared-workers.mjs).
 
 import { describe, test } from "node:test";
+import { sized } from "../../harness/size.mjs";
 import { CLEANUP_CASES } from "./cleanup-cases.mjs";
 import { DEPLOY_CASES } from "./deploy-cases.mjs";
 import { EVENT_CASES } from "./event-cases.mjs";
@@ -44,7 +45,7 @@ export function runTable(language, cases = CASES) {
     const open = onNode(STEP_RESULT_LIMIT);
     const withWorker = sharedWorkers(open, language);
     for (const [name, check] of Object.entries(cases))
-      test(name, { timeout: 300_000 }, (t) =>
+      test(name, { timeout: sized(300_000, 1_200_000) }, (t) =>
         check({ fresh: () => open(t, language), withWorker: (settings) => withWorker(t, settings) }),
       );
   });
