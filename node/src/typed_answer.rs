@@ -1,6 +1,7 @@
 //! Reads what a person has typed as the answer to a task's question, in a terminal or in the console.
 
-use serde_json::Value;
+use muster_protocol::base::typed_value;
+use serde_json::{Value, json};
 
 /// `None` if the question has to be asked again. A line stays text unless the question wants something else.
 #[must_use]
@@ -9,15 +10,11 @@ pub fn read_answer(question: &Value, line: &str) -> Option<Value> {
     if line.is_empty() {
         return question.get("default").cloned();
     }
-    if question["kind"] == "approval" || schema["type"] == "boolean" {
-        return match line.to_lowercase().as_str() {
-            "y" | "yes" | "true" => Some(true.into()),
-            "n" | "no" | "false" => Some(false.into()),
-            _ => None,
-        };
+    if question["kind"] == "approval" {
+        return typed_value::read(&json!({ "type": "boolean" }), line);
     }
-    if schema["type"] == "string" || schema.is_null() && question["kind"] == "input" {
+    if schema.is_null() && question["kind"] == "input" {
         return Some(line.into());
     }
-    serde_json::from_str(line).ok().or_else(|| (!schema["type"].is_string()).then(|| line.into()))
+    typed_value::read(schema, line)
 }

@@ -18,6 +18,15 @@ const HOUR_MS = 3_600_000;
 const OPEN_MAX = 50;
 const SECRET = "Remind them of the secret invoice";
 
+/** The other library lacks crontab's rule that both day fields must match if one of them begins with a star. */
+function nextInCrontab(cron, after) {
+  const fields = cron.split(" ");
+  const days = [-3, -1];
+  if (!days.some((place) => fields.at(place).startsWith("*"))) return parseCronExpression(cron).getNextDate(after);
+  const times = days.map((place) => Number(parseCronExpression(fields.with(place, "*").join(" ")).getNextDate(after)));
+  return times[0] === times[1] ? new Date(times[0]) : nextInCrontab(cron, new Date(Math.max(...times) - 1_000));
+}
+
 describe("schedules", () => {
   const world = onQueues(["limits.schedules_per_end_user_max=2", `queue.open_per_owner_max=${OPEN_MAX}`]);
   const nowMs = async () => Date.parse((await world.advance(0)).now);
@@ -165,10 +174,9 @@ describe("schedules", () => {
       const before = new Date(await nowMs());
       const { next_times: times } = await schedules.set("generated", { cron, time_zone: process.env.TZ });
       const after = new Date(await nowMs());
-      const other = parseCronExpression(cron);
       const [first, ...later] = times.map((time) => new Date(time));
-      assert.ok(other.getNextDate(before) <= first && first <= other.getNextDate(after), `${cron}: ${times}`);
-      assert.deepEqual(later, other.getNextDates(2, first), cron);
+      assert.ok(nextInCrontab(cron, before) <= first && first <= nextInCrontab(cron, after), `${cron}: ${times}`);
+      assert.deepEqual(later, [nextInCrontab(cron, first), nextInCrontab(cron, later[0])], cron);
       await schedules.ok("DELETE", "/generated");
     }
   });

@@ -24,8 +24,10 @@ impl Rules {
         // An older node would ignore the rule, or fail to read it.
         let feature = if rule.limits_open() { Feature::Cleanups } else { Feature::StepRecords };
         self.context.upgrades.require(feature).await?;
+        let stored = self.context.store.rules(owner).await?.remove(&name);
+        rule.check_zone(stored.as_ref())?;
         // Programs declare their rules at every start, and a change makes all nodes repeat a batch.
-        if self.context.store.rules(owner).await?.get(&name) != Some(&rule) {
+        if stored.as_ref() != Some(&rule) {
             self.change_rule(owner, name.clone(), Some(rule.clone())).await?;
         }
         self.view_rule(owner, (name, rule), None).await

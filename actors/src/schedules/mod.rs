@@ -15,7 +15,8 @@ use muster_protocol::cluster::feature::Feature;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::limit;
 use muster_protocol::schedules::request::ScheduleRequest;
-use muster_protocol::schedules::schedule::Schedule;
+use muster_protocol::schedules::schedule::{Schedule, schedule_id};
+use muster_protocol::schedules::view::ScheduleView;
 use muster_protocol::tasks::record::tags::Tags;
 use muster_protocol::tasks::record::terms::QueueRecord;
 use tokio::sync::Mutex;
@@ -57,11 +58,17 @@ impl Schedules {
         &self,
         Declarer { client, owner, by }: Declarer<'_>,
         name: String,
-        request: ScheduleRequest,
-    ) -> Result<Schedule, Refusal> {
+        mut request: ScheduleRequest,
+    ) -> Result<ScheduleView, Refusal> {
         let context = &self.context;
         let now = context.environment.now();
         let (by, tags) = by.unzip();
+        let id = schedule_id(&owner, &name)?;
+        let stored = match self.get(id).await {
+            Err(StoreError::NotFound) => None,
+            found => Some(found?),
+        };
+        let warnings = request.reconcile(stored.as_ref().map(|stored| &stored.definition.timing), now)?;
         let (definition, task) = request.read(tags.unwrap_or_default(), now, &context.limits)?;
         // A mistake in the terms would otherwise show only at the first run.
         QueueRecord::requested(&task, client.owner, now).map_err(|refusal| refusal.below("task"))?;
@@ -79,12 +86,13 @@ impl Schedules {
             // An older node would postpone the run beyond that time.
             context.upgrades.require(Feature::Cleanups).await?;
         }
-        match self.store().schedule(schedule.id).await {
+        match stored {
             // Programs declare their schedules at every start, also when their quota is used up.
-            Ok(stored) if stored.schedule.definition == schedule.definition => return Ok(stored.schedule),
-            Ok(stored) if stored.schedule.is_overdue(now) => Box::pin(self.fire_overdue(schedule.id)).await?,
-            Ok(_) | Err(StoreError::NotFound) => {}
-            Err(error) => return Err(error.into()),
+            Some(stored) if stored.definition == schedule.definition => {
+                return Ok(ScheduleView { warnings, ..stored.view() });
+            }
+            Some(stored) if stored.is_overdue(now) => Box::pin(self.fire_overdue(id)).await?,
+            _ => {}
         }
         context.quotas.admit(client.owner, RECORD_BYTES + schedule.definition.task.as_bytes().len()).await?;
         let declaration = Declaration {
@@ -93,7 +101,8 @@ impl Schedules {
             per_agent: limit!(context.limits, schedules_per_agent_max),
             per_end_user: limit!(context.limits, schedules_per_end_user_max),
         };
-        self.store().declare_schedule(declaration).await?
+        let declared = self.store().declare_schedule(declaration).await??;
+        Ok(ScheduleView { warnings, ..declared.view() })
     }
 
     pub async fn get(&self, id: ScheduleId) -> StoreResult<Schedule> {

@@ -83,10 +83,12 @@ impl BulkActions {
             }
             Action::Answer(answer) => {
                 let client = Principal { agent: Some(task.client), ..principal.clone() };
-                self.replies
-                    .answer(Requester::Account(&client), task_id, Action::answers(answer))
-                    .await
-                    .map(drop)
+                match Action::answers(answer, &task) {
+                    Ok(answers) => {
+                        self.replies.answer(Requester::Account(&client), task_id, answers).await.map(drop)
+                    }
+                    Err(refusal) => Err(refusal),
+                }
             }
         };
         outcome.map_err(|refusal| BulkRefusal {

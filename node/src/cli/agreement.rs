@@ -24,11 +24,9 @@ pub fn verify(file: &Path, server_key: Option<&str>) -> Result<String, RunError>
 }
 
 fn read(file: &Path) -> std::io::Result<String> {
-    let mut text = String::new();
     let reader: Box<dyn Read> = match file.to_str() {
         Some("-") => Box::new(std::io::stdin()),
         _ => Box::new(std::fs::File::open(file)?),
     };
-    reader.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
-    Ok(text)
+    super::input::read_text(reader.take(FILE_BYTES_MAX))
 }

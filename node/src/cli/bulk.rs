@@ -8,7 +8,7 @@ use muster_actors::ports::store::COUNTED_MAX;
 use serde_json::{Map, Value, json};
 
 use super::lists::Selection;
-use super::{RunError, Server, output, print};
+use super::{RunError, Server, input, output, print};
 
 const PATH: &str = "/api/v1/tasks/bulk";
 
@@ -22,7 +22,7 @@ pub(super) enum BulkCommand {
     Answer {
         /// Id of the question.
         question: String,
-        /// `true` or `false` for an approval; otherwise JSON, or a text.
+        /// `yes` or `no` for an approval; otherwise JSON or a text, which must fit the question's schema.
         value: String,
         #[command(flatten)]
         filter: Filter,
@@ -65,7 +65,7 @@ pub(super) async fn run(command: BulkCommand) -> Result<(), RunError> {
         BulkCommand::Retry(filter) => ("retry", Map::new(), filter),
         BulkCommand::Cancel(filter) => ("cancel", Map::new(), filter),
         BulkCommand::Answer { question, value, filter } => {
-            let value = serde_json::from_str(&value).unwrap_or(Value::String(value));
+            let value = input::json(&value).unwrap_or(Value::String(value));
             (
                 "answer",
                 Map::from_iter([("question".into(), question.into()), ("value".into(), value)]),

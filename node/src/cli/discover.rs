@@ -32,10 +32,10 @@ pub(super) struct Arguments {
     #[arg(long, value_parser = ["online", "offline", "busy", "away", "any"])]
     status: Option<String>,
     /// The lowest base price.
-    #[arg(long, value_name = "AMOUNT", value_parser = Amount::parse)]
+    #[arg(long, value_name = "AMOUNT", value_parser = super::input::amount)]
     min_price: Option<Amount>,
     /// The highest base price.
-    #[arg(long, value_name = "AMOUNT", value_parser = Amount::parse)]
+    #[arg(long, value_name = "AMOUNT", value_parser = super::input::amount)]
     max_price: Option<Amount>,
     /// The lowest reputation, from 0 to 5.
     #[arg(long, value_name = "NUMBER")]

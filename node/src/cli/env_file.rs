@@ -26,6 +26,12 @@ pub(super) struct EnvFile {
 impl EnvFile {
     /// A missing file is empty.
     pub(super) fn read() -> io::Result<Self> {
+        if fs::metadata(ENV_FILE).is_ok_and(|metadata| metadata.is_dir()) {
+            return Err(named(io::Error::other(
+                "is a folder, but Muster saves its keys in a file of this name. Rename the folder; if it is a \
+                 virtual environment, create that again with `python -m venv .venv`",
+            )));
+        }
         // Reading a named pipe could wait for ever.
         if fs::metadata(ENV_FILE).is_ok_and(|metadata| !metadata.is_file()) {
             return Err(named(io::Error::other("is not a regular file; run this in another folder")));

@@ -7,11 +7,11 @@ use muster_protocol::admin::report;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::output::Format::{Age, Text, With};
 use super::output::{self, Column};
-use super::{RunError, Server, name_and_value, print, rules, schedules};
+use super::{RunError, Server, input, print, rules, schedules};
 
 const PAGE_ROWS: usize = 100;
 
@@ -121,8 +121,8 @@ pub(super) struct AgentOptions {
 #[derive(Args)]
 pub(super) struct Selection {
     /// Only tasks with this tag. It may be repeated.
-    #[arg(long = "tag", value_name = "NAME=VALUE", value_parser = name_and_value)]
-    tags: Vec<(String, String)>,
+    #[arg(long = "tag", value_name = "NAME=VALUE")]
+    tags: Vec<String>,
     /// Only tasks whose error, or last try's error, has this type.
     #[arg(long, value_name = "TYPE")]
     error: Option<String>,
@@ -140,7 +140,7 @@ pub(super) struct Selection {
 impl Selection {
     /// By the names that the API has for them.
     pub(super) fn fields(&self) -> Result<Vec<(&'static str, Option<String>)>, RunError> {
-        let tags = Some(tags_of(&self.tags)?).filter(|tags| !tags.is_empty());
+        let tags = Some(input::tags_of("--tag", &self.tags)?).filter(|tags| !tags.is_empty());
         Ok(vec![
             ("tags", tags.map(|tags| Value::from(tags).to_string())),
             ("error_type", self.error.clone()),
@@ -149,11 +149,6 @@ impl Selection {
             ("created_before", self.before.clone()),
         ])
     }
-}
-
-pub(super) fn tags_of(pairs: &[(String, String)]) -> Result<Map<String, Value>, RunError> {
-    let tags: Map<_, _> = pairs.iter().map(|(name, value)| (name.clone(), value.as_str().into())).collect();
-    if tags.len() < pairs.len() { Err("give each name once".into()) } else { Ok(tags) }
 }
 
 pub(super) fn shown_tags(tags: &Value) -> String {

@@ -17,11 +17,13 @@ mod doctor;
 pub mod documents;
 mod env_file;
 mod init;
+mod input;
 mod lists;
 mod money;
 mod notify;
 pub mod operator_token;
 mod output;
+mod redeclaring;
 mod reload;
 mod rules;
 mod run;
@@ -49,7 +51,6 @@ use muster_cluster::certificates::CertificateArguments;
 use muster_platform::error::{ConfigError, RunError};
 use muster_platform::{system_clock, tls};
 use muster_protocol::agents::account::Secret;
-use muster_protocol::tasks::selection::duration_ms;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::RootCertStore;
 use serde_json::{Value, json};
@@ -206,13 +207,6 @@ struct Serve {
 fn name_and_value(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("NAME=VALUE")?;
     Ok((name.to_owned(), value.to_owned()))
-}
-
-/// In milliseconds. A number without a unit is seconds.
-fn length_of_time(text: &str) -> Result<i64, &'static str> {
-    let text = text.trim().to_lowercase();
-    let ms = duration_ms(&text).or_else(|| duration_ms(&format!("{text}s")));
-    ms.ok_or("give a length of time such as 60s, 15m, 2h or 3d")
 }
 
 impl Serve {
@@ -389,7 +383,7 @@ async fn execute(command: Command) -> Result<(), RunError> {
         Command::Agent(command) => Box::pin(agents::run(command)).await,
         Command::App(command) => Box::pin(apps::run(command)).await,
         Command::Agreement(AgreementCommand::Verify { file, server_key }) => {
-            print(&output::printable(&agreement::verify(&file, server_key.as_deref())?));
+            print(&agreement::verify(&file, server_key.as_deref())?);
             Ok(())
         }
         Command::Cluster(ClusterCommand::Cert(arguments)) => {
@@ -402,13 +396,13 @@ async fn execute(command: Command) -> Result<(), RunError> {
     }
 }
 
-/// Prints the answer of a command, if there is something to say.
+/// Prints the answer of a command, if there is something to say. It escapes control characters in users' text.
 fn print(text: &str) {
     if text.is_empty() {
         return;
     }
     // The reader may have closed the pipe (`muster config | head`).
-    let _gone = writeln!(std::io::stdout(), "{}", text.trim_end());
+    let _gone = writeln!(std::io::stdout(), "{}", output::printable(text.trim_end()));
 }
 
 fn version(as_json: bool) -> String {
@@ -456,14 +450,14 @@ async fn show_from(
     body: Option<Value>,
 ) -> Result<(), RunError> {
     let data = client.send(method, path, body.as_ref()).await?;
-    print(&output::printable(&serde_json::to_string_pretty(&data)?));
+    print(&serde_json::to_string_pretty(&data)?);
     Ok(())
 }
 
 /// Prints a whole list, following its cursors.
 async fn show_all(server: &Server, path: &str) -> Result<(), RunError> {
     let listing = lists::fetch_from(&server.client()?, path, "", usize::MAX).await?;
-    print(&output::printable(&serde_json::to_string_pretty(&listing.rows)?));
+    print(&serde_json::to_string_pretty(&listing.rows)?);
     Ok(())
 }
 

@@ -45,7 +45,7 @@ pub(super) struct Credit {
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     account: String,
     /// A decimal amount, such as 2.50.
-    #[arg(value_parser = Amount::parse)]
+    #[arg(value_parser = super::input::amount)]
     amount: Amount,
     /// The account is a user's id.
     #[arg(long)]
@@ -65,10 +65,10 @@ pub(super) struct Resolve {
     /// Id of the payment channel.
     id: String,
     /// What agent A, the opener, gets. Agent B gets the rest.
-    #[arg(long, value_name = "AMOUNT", value_parser = Amount::parse)]
+    #[arg(long, value_name = "AMOUNT", value_parser = super::input::amount)]
     balance_a: Option<Amount>,
     /// What agent B gets. Agent A gets the rest.
-    #[arg(long, value_name = "AMOUNT", value_parser = Amount::parse)]
+    #[arg(long, value_name = "AMOUNT", value_parser = super::input::amount)]
     balance_b: Option<Amount>,
     /// Print a JSON array.
     #[arg(long)]

@@ -3,12 +3,12 @@
 use clap::{ArgGroup, Args};
 use http::Method;
 use muster_platform::system_clock;
+use muster_protocol::base::charset::without_mark;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::text::hex;
 use serde_json::{Value, json};
 
-use super::lists::tags_of;
-use super::{RunError, Server, name_and_value, output, print, task};
+use super::{RunError, Server, input, output, print, task};
 
 #[derive(Args)]
 #[command(group(ArgGroup::new("recipients").required(true)))]
@@ -21,8 +21,8 @@ pub(super) struct Arguments {
     #[arg(long, group = "recipients", value_name = "ID", value_parser = task::task_id)]
     task: Option<TaskId>,
     /// Sends it to the open and the failed tasks with this tag. With several, a task needs all.
-    #[arg(long, group = "recipients", value_name = "NAME=VALUE", value_parser = name_and_value)]
-    tag: Vec<(String, String)>,
+    #[arg(long, group = "recipients", value_name = "NAME=VALUE")]
+    tag: Vec<String>,
     /// A task takes one event of this name under each key, so the command is safe to repeat.
     #[arg(long)]
     key: Option<String>,
@@ -30,18 +30,19 @@ pub(super) struct Arguments {
     server: Server,
 }
 
-fn read_body(typed: String) -> Result<Value, RunError> {
-    match serde_json::from_str(&typed) {
+fn read_body(typed: &str) -> Result<Value, RunError> {
+    let typed = without_mark(typed);
+    match serde_json::from_str(typed) {
         Ok(body) => Ok(body),
         Err(error) if typed.trim_start().starts_with(['{', '[']) => {
             Err(format!("the body is not valid JSON: {error}").into())
         }
-        Err(_) => Ok(Value::String(typed)),
+        Err(_) => Ok(Value::from(typed)),
     }
 }
 
 pub(super) async fn run(Arguments { name, body, task, tag, key, server }: Arguments) -> Result<(), RunError> {
-    let body = body.map(read_body).transpose()?;
+    let body = body.as_deref().map(read_body).transpose()?;
     let key = key.unwrap_or_else(|| hex(&system_clock::environment().random::<16>()));
     let mut request = json!({ "name": name, "body": body, "key": key });
     let client = server.client()?;
@@ -52,7 +53,7 @@ pub(super) async fn run(Arguments { name, body, task, tag, key, server }: Argume
         print(&format!("{done} to task {}", output::text(&receipt["task_id"])));
         return Ok(());
     }
-    request["tags"] = Value::Object(tags_of(&tag)?);
+    request["tags"] = Value::Object(input::tags_of("--tag", &tag)?);
     let (mut reached, mut refused) = (0, 0);
     loop {
         let mut result = client.send(Method::POST, "/api/v1/events", Some(&request)).await?;

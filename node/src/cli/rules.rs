@@ -2,15 +2,16 @@
 
 use clap::{Args, Subcommand};
 use http::Method;
-use muster_agents::http_client::read_data;
+use muster_agents::http_client::{RequestError, read_data};
 use muster_protocol::admin::report::duration;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use super::lists::{parameter, shown_tags, tags_of};
+use super::lists::{parameter, shown_tags};
 use super::output::Column;
 use super::output::Format::{Text, With};
-use super::{RunError, Server, length_of_time, name_and_value, print};
+use super::redeclaring::{Reading, note_warnings};
+use super::{RunError, Server, input, print};
 
 #[derive(Subcommand)]
 pub(super) enum RuleCommand {
@@ -18,9 +19,9 @@ pub(super) enum RuleCommand {
     Set {
         #[command(flatten)]
         target: Target,
-        /// Only for tasks with this tag, such as capability=mail. It may be repeated.
-        #[arg(long = "match", value_name = "NAME=VALUE", value_parser = name_and_value)]
-        wanted: Vec<(String, String)>,
+        /// Only for tasks with these tags, such as capability=mail,org=acme. It may be repeated.
+        #[arg(long = "match", value_name = "NAME=VALUE")]
+        wanted: Vec<String>,
         /// Give each value of this tag the limits to itself.
         #[arg(long, value_name = "TAG")]
         per: Option<String>,
@@ -31,11 +32,11 @@ pub(super) enum RuleCommand {
         #[arg(long, value_name = "N")]
         open: Option<u32>,
         /// How much of a meter a period may have, such as cost=20; tasks=60 limits starts. It may be repeated.
-        #[arg(long = "use", value_name = "METER=AMOUNT", value_parser = name_and_value, requires = "every")]
-        amounts: Vec<(String, String)>,
+        #[arg(long = "use", value_name = "METER=AMOUNT", requires = "every")]
+        amounts: Vec<String>,
         /// The period: day, month, or the length of a sliding window, such as 60s.
-        #[arg(long, value_name = "TIME", value_parser = period)]
-        every: Option<(&'static str, Value)>,
+        #[arg(long, value_name = "TIME")]
+        every: Option<String>,
         /// The zone of a day or month, such as Europe/Berlin.
         #[arg(long, value_name = "NAME")]
         time_zone: Option<String>,
@@ -46,7 +47,7 @@ pub(super) enum RuleCommand {
         #[arg(long, requires = "per")]
         fair: bool,
         /// Other limits for single values, such as '{"acme": {"running": 10}}'.
-        #[arg(long, value_name = "JSON", requires = "per", value_parser = |text: &str| text.parse::<Value>())]
+        #[arg(long, value_name = "JSON", requires = "per", value_parser = input::json)]
         exceptions: Option<Value>,
     },
     /// Show a rule with its use.
@@ -101,18 +102,9 @@ fn limits(rule: &Value) -> String {
     all.into_iter().flatten().collect::<Vec<String>>().join(", ")
 }
 
-/// The field of a rule, with its value.
-fn period(text: &str) -> Result<(&'static str, Value), &'static str> {
-    let text = text.trim().to_lowercase();
-    if ["day", "month"].contains(&text.as_str()) {
-        return Ok(("every", text.into()));
-    }
-    let ms = length_of_time(&text).map_err(|_| "give day, month, or a length of time such as 60s")?;
-    Ok(("every_ms", ms.into()))
-}
-
 pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
-    let (target, method, query, body) = match command {
+    let mut readings: Vec<Reading> = Vec::new();
+    let (target, method, query, mut body) = match command {
         RuleCommand::Set {
             target,
             wanted,
@@ -126,17 +118,24 @@ pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
             fair,
             exceptions,
         } => {
-            let filled = |pairs: &[_]| tags_of(pairs).map(|map| Some(map).filter(|map| !map.is_empty()));
+            readings.extend(Reading::tags("--match", &["match"], &wanted));
+            let amounts = Some(input::tags_of("--use", &amounts)?).filter(|amounts| !amounts.is_empty());
             let mut rule = json!({
-                "match": filled(&wanted)?, "per": per, "running": running, "use": filled(&amounts)?,
+                "per": per, "running": running, "use": amounts,
                 "time_zone": time_zone, "then": then, "fair": fair.then_some(true), "exceptions": exceptions,
             });
             // An older node rejects the field even if it is null.
             if let Some(open) = open {
                 rule["open"] = open.into();
             }
-            if let Some((field, value)) = every {
-                rule[field] = value;
+            if let Some(every) = every {
+                match every.trim().to_lowercase().as_str() {
+                    period @ ("day" | "month") => rule["every"] = period.into(),
+                    _ => readings.push(
+                        Reading::duration("--every", &["every_ms"], &every)
+                            .advising("For a calendar period, give day or month"),
+                    ),
+                }
             }
             (target, Method::PUT, String::new(), Some(rule))
         }
@@ -147,8 +146,21 @@ pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
     };
     let path = format!("/api/v1/rules/{}{query}", utf8_percent_encode(&target.name, NON_ALPHANUMERIC));
     let owner = target.owner.as_deref().map(|owner| ("x-user-id", owner.trim()));
-    let (status, answer) =
-        target.server.client()?.send_with(method, &path, owner.as_slice(), body.as_ref()).await?;
-    print(&serde_json::to_string_pretty(&read_data(status, &answer)?)?);
+    let client = target.server.client()?;
+    let mut stored = Value::Null;
+    if readings.iter().any(Reading::has_changed) {
+        let (status, answer) = client.send_with(Method::GET, &path, owner.as_slice(), None).await?;
+        match read_data(status, &answer) {
+            Err(RequestError::Refused { status: 403 | 404, .. }) => {}
+            found => stored = found?,
+        }
+    }
+    if let Some(rule) = &mut body {
+        readings.into_iter().try_for_each(|reading| reading.write(rule, &stored))?;
+    }
+    let (status, answer) = client.send_with(method, &path, owner.as_slice(), body.as_ref()).await?;
+    let answer = read_data(status, &answer)?;
+    note_warnings(&answer);
+    print(&serde_json::to_string_pretty(&answer)?);
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! `muster run`: submits a task, prints its answer as it comes, and asks its questions in the terminal.
 
 use std::collections::VecDeque;
-use std::io::IsTerminal;
+use std::io::{BufRead, IsTerminal};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -9,12 +9,13 @@ use clap::Args;
 use futures_util::{StreamExt, stream};
 use muster_agents::client::{File, TaskHandle, Upload};
 use muster_agents::{Client, settings};
+use muster_protocol::base::charset;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::output::text;
 use super::watch::Printer;
-use super::{RunError, asked_to_stop, output, run_files};
+use super::{RunError, asked_to_stop, input, output, run_files};
 use crate::typed_answer::read_answer;
 
 const HINT_AFTER: Duration = Duration::from_secs(2);
@@ -48,7 +49,7 @@ pub(super) async fn run(
     RunArguments { target, text, conversation, files, save_to, user, url }: RunArguments,
 ) -> Result<(), RunError> {
     let client = Client::new(&url.unwrap_or_else(settings::url), &settings::key("MUSTER_CLIENT_KEY")?)?;
-    let text = if text == ["-"] { std::io::read_to_string(std::io::stdin())? } else { text.join(" ") };
+    let text = input::text_or_stdin(&text.join(" "))?;
     let mut submission = client.submit(&target, text).field("external_client", user);
     for path in files {
         submission = submission.file(&Box::pin(client.upload(Upload::path(path))).await?);
@@ -230,7 +231,8 @@ impl Reader {
 pub(super) fn read_lines() -> mpsc::Receiver<String> {
     let (sender, lines) = mpsc::channel(1);
     std::thread::spawn(move || {
-        std::io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.blocking_send(line))
+        let mut typed = std::io::stdin().lock().split(b'\n').map_while(Result::ok);
+        typed.try_for_each(|line| sender.blocking_send(charset::decode(&line, None).into_owned()))
     });
     lines
 }

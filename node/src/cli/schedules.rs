@@ -8,15 +8,17 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args, Subcommand};
 use http::Method;
 use muster_agents::http_client::{HttpClient, RequestError};
+use muster_protocol::base::duration::parse_ms_or_seconds;
 use muster_protocol::base::ids::{AgentId, ScheduleId};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 use super::as_agent::as_client;
-use super::lists::{agent_id, agent_name, tags_of};
+use super::lists::{agent_id, agent_name};
 use super::output::Format::{Text, With};
 use super::output::{self, Column};
-use super::{RunError, Server, length_of_time, name_and_value, print};
+use super::redeclaring::{Reading, note_warnings};
+use super::{RunError, Server, input, print};
 
 #[derive(Subcommand)]
 pub(super) enum ScheduleCommand {
@@ -50,16 +52,16 @@ pub(super) struct Declaration {
     #[arg(long, group = "timing", value_name = "EXPRESSION")]
     cron: Option<String>,
     /// Run at this interval, such as 15m.
-    #[arg(long, group = "timing", value_name = "TIME", value_parser = length_of_time)]
-    every: Option<i64>,
+    #[arg(long, group = "timing", value_name = "TIME")]
+    every: Option<String>,
     /// Run once at this time, such as 2027-01-31T08:00Z. With --time-zone it needs no offset.
     #[arg(long, group = "timing", value_name = "TIME")]
     at: Option<String>,
     /// Run once, so long from now, such as 3d.
-    #[arg(long, group = "timing", value_name = "TIME", value_parser = length_of_time)]
+    #[arg(long, group = "timing", value_name = "TIME", value_parser = parse_ms_or_seconds)]
     after: Option<i64>,
     /// With --after: setting it again postpones the run until at most this long after the first time.
-    #[arg(long, requires = "after", value_name = "TIME", value_parser = length_of_time)]
+    #[arg(long, requires = "after", value_name = "TIME", value_parser = parse_ms_or_seconds)]
     latest: Option<i64>,
     /// The zone of --cron or --at, such as Europe/Berlin. By default UTC.
     #[arg(long, alias = "timezone", value_name = "NAME")]
@@ -68,17 +70,17 @@ pub(super) struct Declaration {
     #[arg(long, value_parser = ["skip", "queue", "interrupt"])]
     if_busy: Option<String>,
     /// How late a run may begin, as after an outage. By default 1d.
-    #[arg(long, value_name = "TIME", value_parser = length_of_time)]
-    late: Option<i64>,
+    #[arg(long, value_name = "TIME")]
+    late: Option<String>,
     /// Delay each run by a part of this time that is fixed for the name.
-    #[arg(long, value_name = "TIME", value_parser = length_of_time)]
-    spread: Option<i64>,
+    #[arg(long, value_name = "TIME")]
+    spread: Option<String>,
     /// Make each run a turn of this conversation, with the text as its instruction.
     #[arg(long, short, value_name = "NAME")]
     conversation: Option<String>,
     /// A tag for its tasks. It may be repeated.
-    #[arg(long = "tag", value_name = "NAME=VALUE", value_parser = name_and_value)]
-    tags: Vec<(String, String)>,
+    #[arg(long = "tag", value_name = "NAME=VALUE")]
+    tags: Vec<String>,
     /// Give its tasks to this agent, and not to any worker.
     #[arg(long, value_name = "ID", value_parser = agent_id)]
     provider: Option<AgentId>,
@@ -131,10 +133,14 @@ struct Named {
 }
 
 impl Named {
-    async fn send(&self, method: Method, suffix: &str, body: Option<&Value>) -> Result<Value, RunError> {
+    fn path(&self, suffix: &str) -> String {
         let escaped = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
         let query = self.end_user.as_deref().map(|user| format!("?external_client={}", escaped(user)));
-        let path = format!("/api/v1/schedules/{}{suffix}{}", escaped(&self.name), query.unwrap_or_default());
+        format!("/api/v1/schedules/{}{suffix}{}", escaped(&self.name), query.unwrap_or_default())
+    }
+
+    async fn send(&self, method: Method, suffix: &str, body: Option<&Value>) -> Result<Value, RunError> {
+        let path = self.path(suffix);
         let error = match self.client.send(method, &path, body).await {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
@@ -170,27 +176,36 @@ impl Target {
 async fn set(declared: Declaration) -> Result<Value, RunError> {
     let client = as_client(declared.url, declared.ca.as_deref())?;
     let mut task = json!({ "capability": declared.target });
-    if declared.text == ["-"] {
-        task["input"] = json!({ "text": std::io::read_to_string(std::io::stdin())? });
-    } else if !declared.text.is_empty() {
-        task["input"] = json!({ "text": declared.text.join(" ") });
-    }
-    if !declared.tags.is_empty() {
-        task["tags"] = Value::Object(tags_of(&declared.tags)?);
+    if !declared.text.is_empty() {
+        task["input"] = json!({ "text": input::text_or_stdin(&declared.text.join(" "))? });
     }
     if let Some(provider) = declared.provider {
         task["provider_agent_id"] = json!(provider);
     }
     let mut request = json!({
-        "cron": declared.cron, "every_ms": declared.every, "at": declared.at, "after_ms": declared.after,
-        "time_zone": declared.time_zone, "if_busy": declared.if_busy, "late_ms": declared.late,
-        "spread_ms": declared.spread, "conversation": declared.conversation, "task": task,
+        "cron": declared.cron, "at": declared.at, "after_ms": declared.after,
+        "time_zone": declared.time_zone, "if_busy": declared.if_busy,
+        "conversation": declared.conversation, "task": task,
     });
     if let Some(latest) = declared.latest {
         request["latest_ms"] = latest.into();
     }
     let named = Named { client, name: declared.name, end_user: declared.end_user };
-    named.send(Method::PUT, "", Some(&request)).await
+    let readings = [
+        declared.every.map(|text| Reading::duration("--every", &["every_ms"], &text)),
+        declared.late.map(|text| Reading::duration("--late", &["late_ms"], &text)),
+        declared.spread.map(|text| Reading::duration("--spread", &["spread_ms"], &text)),
+        Reading::tags("--tag", &["task", "tags"], &declared.tags),
+    ];
+    let mut stored = Value::Null;
+    if readings.iter().flatten().any(Reading::has_changed) {
+        match named.client.send(Method::GET, &named.path(""), None).await {
+            Err(RequestError::Refused { status: 401 | 403 | 404, .. }) => {}
+            found => stored = found?,
+        }
+    }
+    readings.into_iter().flatten().try_for_each(|reading| reading.write(&mut request, &stored))?;
+    named.send(Method::PUT, "", Some(&request)).await.inspect(note_warnings)
 }
 
 fn report(run: &Value) -> Result<(), RunError> {
@@ -198,7 +213,7 @@ fn report(run: &Value) -> Result<(), RunError> {
     if outcome != "started" {
         return Err(format!("the run was {outcome}: {reason}").into());
     }
-    print(&output::printable(&task));
+    print(&task);
     Ok(())
 }
 
@@ -217,6 +232,6 @@ pub(super) async fn run(command: ScheduleCommand) -> Result<(), RunError> {
 }
 
 fn print_json(answer: &Value) -> Result<(), RunError> {
-    print(&output::printable(&serde_json::to_string_pretty(answer)?));
+    print(&serde_json::to_string_pretty(answer)?);
     Ok(())
 }

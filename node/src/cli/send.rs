@@ -7,7 +7,7 @@ use muster_protocol::base::ids::AgentId;
 use serde_json::{Value, json};
 
 use super::as_agent::{AgentServer, with_advice};
-use super::{RunError, output, print, segment};
+use super::{RunError, input, output, print, segment};
 
 #[derive(Args)]
 pub(super) struct Arguments {
@@ -33,18 +33,14 @@ pub(super) struct Arguments {
     server: AgentServer,
 }
 
-fn or_standard_input(text: String) -> std::io::Result<String> {
-    if text == "-" { std::io::read_to_string(std::io::stdin()) } else { Ok(text) }
-}
-
 pub(super) async fn run(
     Arguments { agent, kind, text, payload, key, json, server }: Arguments,
 ) -> Result<(), RunError> {
     let client = server.client()?;
     let payload: Value = match payload {
-        Some(payload) => serde_json::from_str(&or_standard_input(payload)?)
+        Some(payload) => serde_json::from_str(&input::text_or_stdin(&payload)?)
             .map_err(|error| format!("--payload is not JSON: {error}"))?,
-        None => json!({ "text": or_standard_input(text.join(" "))? }),
+        None => json!({ "text": input::text_or_stdin(&text.join(" "))? }),
     };
     // An id is not looked up, because a reply may go to an agent that the sender cannot see.
     let recipient = match agent.trim().parse::<AgentId>() {

@@ -5,10 +5,10 @@ use http::Method;
 use muster_protocol::base::time::Timestamp;
 use serde_json::{Value, json};
 
-use super::lists::{parameter, tags_of};
+use super::lists::parameter;
 use super::output::Format::Text;
 use super::output::{self, Column};
-use super::{RunError, Server, name_and_value, print};
+use super::{RunError, Server, input, print};
 
 const COLUMNS: &[Column] = &[
     ("FROM", "/at", Text),
@@ -26,8 +26,8 @@ pub(super) struct Arguments {
     #[arg(long, value_parser = ["hour", "day"])]
     every: Option<String>,
     /// Only tasks with this tag. It may be repeated.
-    #[arg(long = "tag", value_name = "NAME=VALUE", value_parser = name_and_value)]
-    tags: Vec<(String, String)>,
+    #[arg(long = "tag", value_name = "NAME=VALUE")]
+    tags: Vec<String>,
     /// Only from this time on: an age such as 2h, a day, or a time.
     #[arg(long, value_name = "TIME", default_value = "30d")]
     since: String,
@@ -44,7 +44,7 @@ pub(super) struct Arguments {
 pub(super) async fn run(
     Arguments { per, every, tags, since, before, json, server }: Arguments,
 ) -> Result<(), RunError> {
-    let tags = Some(Value::from(tags_of(&tags)?).to_string());
+    let tags = Some(Value::from(input::tags_of("--tag", &tags)?).to_string());
     let fields = [("since", Some(since)), ("before", before), ("per", per), ("every", every), ("tags", tags)];
     let query: String = fields.iter().map(|(name, value)| parameter(name, value.as_deref())).collect();
     let path = format!("/api/v1/usage{}", query.replacen('&', "?", 1));

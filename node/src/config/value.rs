@@ -1,6 +1,7 @@
 //! Parses setting values leniently, guided by the setting's type: `yes` is true, `10s` becomes milliseconds, and a name
 //! may be a number. Surrounding whitespace and quotes, which env files preserve, are stripped.
 
+use muster_protocol::base::duration;
 use toml::{Table, Value};
 
 use super::Config;
@@ -98,14 +99,7 @@ fn list(text: &str) -> Value {
     Value::Array(items.map(|item| Value::String(item.to_owned())).collect())
 }
 
-/// Names of units, and how many of the setting's unit they are.
-const TIMES_MS: [(&[&str], u64); 5] = [
-    (&["ms", "millis", "milliseconds"], 1),
-    (&["s", "sec", "secs", "second", "seconds"], 1_000),
-    (&["m", "min", "mins", "minute", "minutes"], 60_000),
-    (&["h", "hour", "hours"], 3_600_000),
-    (&["d", "day", "days"], 86_400_000),
-];
+/// Names of units, and how many bytes they are.
 const SIZES: [(&[&str], u64); 7] = [
     (&["b", "byte", "bytes"], 1),
     (&["kb"], 1_000),
@@ -122,22 +116,20 @@ fn number(path: &[String], text: &str) -> Option<Value> {
         return Some(Value::Integer(number));
     }
     let name = path.last()?;
-    let units: &[(&[&str], u64)] = if name.ends_with("_ms") {
-        &TIMES_MS
-    } else if name.contains("_bytes") {
-        &SIZES
-    } else {
-        return None;
-    };
-    let (digits, unit) = text.split_at(text.find(|c: char| c.is_alphabetic())?);
-    // Months taken for minutes would delete nearly everything.
-    if unit == "M" && PERIODS.iter().any(|period| period.setting == path.join(".")) {
+    if name.ends_with("_ms") {
+        // Months taken for minutes would delete nearly everything. Elsewhere M stays minutes, so that nodes still start.
+        let deletes = PERIODS.iter().any(|period| period.setting == path.join("."));
+        let text = if deletes { text.to_owned() } else { text.to_lowercase() };
+        return duration::parse_ms(&text.replace('_', "")).ok().filter(|ms| *ms >= 0).map(Value::Integer);
+    }
+    if !name.contains("_bytes") {
         return None;
     }
+    let (digits, unit) = text.split_at(text.find(|c: char| c.is_alphabetic())?);
     let unit = unit.to_lowercase();
-    let (_, factor) = units.iter().find(|(names, _)| names.contains(&unit.as_str()))?;
+    let (_, factor) = SIZES.iter().find(|(names, _)| names.contains(&unit.as_str()))?;
     let (whole, fraction) = digits.trim().split_once('.').unwrap_or((digits.trim(), ""));
-    // Computed in integers, so that `1.5s` is exactly 1500.
+    // Computed in integers, so that `1.5kB` is exactly 1500.
     let digits: u64 = format!("{whole}{fraction}").replace('_', "").parse().ok()?;
     let scale = 10_u64.checked_pow(u32::try_from(fraction.len()).ok()?)?;
     let product = digits.checked_mul(*factor)?;
@@ -209,6 +201,7 @@ mod tests {
             ("5s", 5_000),
             ("1.5 s", 1_500),
             ("2min", 120_000),
+            ("1m30s", 90_000),
             ("1_000", 1_000),
             ("'250 ms'", 250),
         ] {

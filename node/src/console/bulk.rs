@@ -2,6 +2,7 @@
 
 use axum::response::Response;
 use http::{StatusCode, Uri};
+use muster_protocol::base::charset::without_mark;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::tasks::bulk::BulkResult;
 use muster_protocol::wire::phoenix::params::Params;
@@ -52,7 +53,8 @@ async fn send(
     let mut request = fields.clone();
     request.extend(more.as_object().cloned().unwrap_or_default());
     if let Some(value) = request.get_mut("value") {
-        *value = serde_json::from_str(value.as_str().unwrap_or_default()).unwrap_or_else(|_| value.clone());
+        *value = serde_json::from_str(without_mark(value.as_str().unwrap_or_default()))
+            .unwrap_or_else(|_| value.clone());
     }
     act_for(app, who.caller(), read_body(Value::from(request).to_string().as_bytes(), usize::MAX)?).await
 }

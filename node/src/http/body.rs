@@ -8,6 +8,7 @@ use bytes::Bytes;
 use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use flate2::bufread::{DeflateDecoder, MultiGzDecoder, ZlibDecoder};
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderValue};
+use muster_protocol::base::charset;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use serde::de::IgnoredAny;
 
@@ -146,7 +147,7 @@ pub fn in_utf8<'a>(body: &'a [u8], content_type: Option<&str>) -> Cow<'a, [u8]> 
     if std::str::from_utf8(body).is_ok() {
         return Cow::Borrowed(body);
     }
-    charset(content_type).map_or(Cow::Borrowed(body), |encoding| decoded(encoding, body))
+    charset::declared(content_type).map_or(Cow::Borrowed(body), |encoding| decoded(encoding, body))
 }
 
 /// Which UTF-16 a body is in, if any.
@@ -169,15 +170,6 @@ fn decoded<'a>(encoding: &'static Encoding, text: &'a [u8]) -> Cow<'a, [u8]> {
         Some(Cow::Borrowed(text)) => Cow::Borrowed(text.as_bytes()),
         None => Cow::Borrowed(text),
     }
-}
-
-/// The `charset` parameter of a content type, matched case-insensitively.
-fn charset(content_type: Option<&str>) -> Option<&'static Encoding> {
-    content_type?.split(';').skip(1).find_map(|parameter| {
-        let (name, value) = parameter.split_once('=')?;
-        let is_charset = name.trim().eq_ignore_ascii_case("charset");
-        is_charset.then(|| Encoding::for_label(value.trim().trim_matches(['"', '\'']).as_bytes()))?
-    })
 }
 
 /// The media type in lower case, without parameters.

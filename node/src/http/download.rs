@@ -7,7 +7,8 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use http::header::{
-    CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, HeaderName, HeaderValue, IF_NONE_MATCH, IF_RANGE, RANGE,
+    CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, IF_NONE_MATCH, IF_RANGE,
+    RANGE,
 };
 use http::{Response, StatusCode};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -77,8 +78,16 @@ pub async fn respond(
         Wanted::Unsatisfiable => return Err(Refusal::new(ErrorCode::RangeNotSatisfiable).with("size", &size)),
     };
     response = response.header(CONTENT_LENGTH, HeaderValue::from(range.end - range.start));
+    let is_whole = range == (0..size);
     let mut download = Download { app: app.clone(), tenant, file, range };
     let first = Box::pin(download.next()).await?;
+    if is_whole
+        && let Some(served) =
+            download::type_with_charset(&download.file, first.as_deref().unwrap_or_default())
+        && let (Some(headers), Ok(served)) = (response.headers_mut(), HeaderValue::from_str(&served))
+    {
+        headers.insert(CONTENT_TYPE, served);
+    }
     let rest = stream::try_unfold(download, |mut download| async move {
         Box::pin(download.next()).await.map(|bytes| bytes.map(|bytes| (bytes, download)))
     });

@@ -15,7 +15,9 @@ const FRACTION_DIGITS_MAX: usize = 6;
 
 /// The text is not an amount: negative, an exponent, more than six fraction digits, or too large.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("an amount is a decimal number from 0 with at most six fraction digits")]
+#[error(
+    "an amount is a decimal number from 0 with at most six fraction digits, such as 1020.50, without a comma or a currency"
+)]
 pub struct InvalidAmount;
 
 impl Amount {

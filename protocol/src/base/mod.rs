@@ -3,6 +3,8 @@
 
 pub mod amount;
 pub mod backoff;
+pub mod charset;
+pub mod duration;
 pub mod error_code;
 pub mod fit_error;
 pub mod idempotency;
@@ -17,6 +19,8 @@ pub mod subjects;
 pub mod text;
 pub mod text_forms;
 pub mod time;
+pub mod time_zone;
 pub mod trace_parent;
+pub mod typed_value;
 pub mod unknown_fields;
 pub mod whole_numbers;

@@ -5,6 +5,7 @@ use std::ops::Range;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::file::StoredFile;
+use crate::base::charset;
 use crate::base::text::{cut_middle, hex};
 
 /// Proxies refuse long headers, and an encoded character takes up to twelve bytes.
@@ -63,16 +64,31 @@ fn disposition(file: &StoredFile, is_shown: bool) -> String {
     )
 }
 
+fn served_type(file: &StoredFile) -> &str {
+    let essence = file.media_type.split(';').next().unwrap_or_default();
+    // A page of this origin could load these as its own script, style or service worker.
+    let is_code = ["script", "css", "wasm"].iter().any(|word| essence.contains(word));
+    if is_code { "text/plain" } else { &file.media_type }
+}
+
+/// For a text file that would be served without a charset: its `Content-Type` with the charset of its first bytes.
+#[must_use]
+pub fn type_with_charset(file: &StoredFile, beginning: &[u8]) -> Option<String> {
+    let essence =
+        Some(served_type(file)).filter(|served| served.starts_with("text/") && !served.contains(';'))?;
+    let media_type = Some(file.media_type.as_str());
+    let encoding = charset::detect(beginning, media_type, beginning.len() as u64 == file.size);
+    Some(format!("{essence}; charset={}", encoding.name().to_ascii_lowercase()))
+}
+
 /// The headers that describe a file, and keep it from running on the server's origin.
 #[must_use]
 pub fn headers(file: &StoredFile) -> Vec<(&'static str, String)> {
     let essence = file.media_type.split(';').next().unwrap_or_default();
     let is_recording =
         (essence.starts_with("audio/") || essence.starts_with("video/")) && !essence.contains('+');
-    // A page of this origin could load these as its own script, style or service worker.
-    let is_code = ["script", "css", "wasm"].iter().any(|word| essence.contains(word));
     let mut headers = vec![
-        ("content-type", if is_code { "text/plain".into() } else { file.media_type.clone() }),
+        ("content-type", served_type(file).to_owned()),
         ("content-disposition", disposition(file, is_recording || SHOWN.contains(&essence))),
         ("x-content-type-options", "nosniff".into()),
         ("accept-ranges", "bytes".into()),

@@ -12,6 +12,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::UserId;
 use crate::base::json::{Json, is_default};
 use crate::base::time::{DAY_MS, Timestamp};
+use crate::base::time_zone;
 use crate::tasks::record::amounts::{Amounts, TASKS};
 use crate::tasks::record::tags::{self, Tags};
 
@@ -122,6 +123,11 @@ impl Rule {
             None => {}
         }
         self.check_use()?;
+        if self.zone().is_none() {
+            // The stored name must be one that every node can look up.
+            let zone = time_zone::parse(self.time_zone.as_deref().unwrap_or_default())?;
+            self.time_zone = zone.iana_name().map(str::to_owned);
+        }
         let per = self.per.as_deref().unwrap_or_default();
         if let Some(exceptions) = &mut self.exceptions {
             exceptions.keys().try_for_each(|value| tags::check_value(value, "exceptions"))?;
@@ -131,6 +137,21 @@ impl Rule {
             *exceptions = pairs.collect();
         }
         Ok(self)
+    }
+
+    /// Rejects a misleading zone such as `EST`, unless an earlier release has stored the rule with it.
+    pub fn check_zone(&self, stored: Option<&Self>) -> Result<(), Refusal> {
+        if stored.is_some_and(|stored| stored.time_zone == self.time_zone) {
+            return Ok(());
+        }
+        self.time_zone.iter().try_for_each(|name| time_zone::parse(name).map(drop))
+    }
+
+    /// Says where a stored rule may not do what was meant.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let Err(problem) = self.check_zone(None) else { return Vec::new() };
+        vec![format!("The stored rule keeps its zone, which has no summer time. {}", problem.sentence())]
     }
 
     #[must_use]
@@ -165,8 +186,8 @@ impl Rule {
     fn check_use(&self) -> Result<(), Refusal> {
         self.all_amounts().try_for_each(|amounts| amounts.check_limits("use"))?;
         let meters = self.meters();
-        if self.time_zone.is_some() && (self.every.is_none() || self.zone().is_none()) {
-            return Err(invalid("time_zone", "needs every, and a name such as Europe/Berlin"));
+        if self.time_zone.is_some() && self.every.is_none() {
+            return Err(invalid("time_zone", "needs every to be day or month"));
         }
         if matches!(self.then, Some(Then::Fail | Then::Ask)) && meters.contains(TASKS) {
             return Err(invalid("then", "can only be wait for the meter tasks"));
@@ -262,6 +283,9 @@ pub struct RuleView {
     #[schema(value_type = BTreeMap<String, Json>)]
     pub rule: Rule,
     pub in_use: RuleUse,
+    /// Where a rule from an earlier release may not do what was meant.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 #[cfg(test)]

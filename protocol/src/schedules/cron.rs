@@ -34,7 +34,11 @@ const FIELD_RULES: [&str; 6] = [
     "months must be from 1 to 12, or names",
     "days of the week must be from 0 to 7, or names",
 ];
+/// How many values each field has.
+const FIELD_SIZES: [u32; 6] = [60, 60, 24, 31, 12, 7];
 const HOURS: usize = 2;
+const DAYS: usize = 3;
+const WEEKDAYS: usize = 5;
 
 fn invalid(message: impl Into<String>) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, "cron", message)
@@ -52,21 +56,6 @@ fn with_short_names(field: &str) -> String {
 
 fn parse(fields: &str) -> Option<croner::Cron> {
     CronParser::builder().sloppy_ranges(true).build().parse(fields).ok()
-}
-
-/// Reads a zone's name as people type it.
-pub(super) fn zone(name: &str) -> Result<TimeZone, Refusal> {
-    let name = name.trim().replace(' ', "_");
-    // These two exist, but have no summer time, which nobody who types them expects.
-    let is_misleading = ["EST", "MST"].iter().any(|fixed| fixed.eq_ignore_ascii_case(&name));
-    if let Some(zone) = TimeZone::get(&name).ok().filter(|zone| !is_misleading && !zone.is_unknown()) {
-        return Ok(zone);
-    }
-    let ending = format!("/{}", name.to_lowercase());
-    let similar = jiff::tz::db().available().find(|known| known.as_str().to_lowercase().ends_with(&ending));
-    let example = similar.as_ref().map_or("Europe/Berlin", |known| known.as_str());
-    let message = format!("must be a zone's whole name, such as {example}, and no abbreviation or offset");
-    Err(Refusal::field(ErrorCode::InvalidPayload, "time_zone", message))
 }
 
 pub(super) struct Cron {
@@ -111,6 +100,32 @@ impl Cron {
             }
         }
         Ok(Self { fields, zone })
+    }
+
+    /// Rejects a step such as `*/90`, which starts over with each hour and so does not mean every 90 minutes.
+    pub(super) fn check_steps(&self) -> Result<(), Refusal> {
+        for (field, size) in self.fields.iter().zip(FIELD_SIZES) {
+            let mut steps = field.split(',').filter_map(|item| item.split_once('/')?.1.parse::<u32>().ok());
+            if let Some(step) = steps.find(|step| *step > size) {
+                return Err(invalid(format!(
+                    "the step /{step} is ambiguous, because its field starts over after {size} values; \
+                     for an interval, use every_ms"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// In crontab, a day must match both day fields if one of them begins with `*`. `croner` needs a `+` before the days
+    /// of the week for that. Returns the expression in that form, which older nodes read too, if it needs the `+`.
+    pub(super) fn with_both_day_fields(&self) -> Option<String> {
+        let days = [self.fields[DAYS].as_str(), self.fields[WEEKDAYS].as_str()];
+        let is_settled = days.iter().any(|field| matches!(*field, "*" | "?") || field.starts_with('+'));
+        if is_settled || !days.iter().any(|field| field.starts_with('*')) {
+            return None;
+        }
+        let first = usize::from(self.fields[0] == "0");
+        Some(format!("{} +{}", self.fields[first..WEEKDAYS].join(" "), self.fields[WEEKDAYS]))
     }
 
     /// The first time after `after`; `None` if no day matches.

@@ -2,14 +2,15 @@
 
 use std::ops::RangeInclusive;
 
+use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
-use super::cron::{self, Cron};
+use super::cron::Cron;
 use super::timing::Timing;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::{Json, given};
 use crate::base::time::{DAY_MS, Timestamp};
-use crate::base::unknown_fields;
+use crate::base::{time_zone, unknown_fields};
 use crate::limit;
 use crate::limits::{Limits, check_document};
 use crate::tasks::record::TaskRequest;
@@ -119,6 +120,46 @@ impl ScheduleRequest {
         Ok((definition, task.map_err(|refusal| refusal.below("task"))?))
     }
 
+    /// Rejects or corrects a timing that earlier releases misread. Call it before [`Self::read`]. If that timing is the
+    /// `stored` one, it keeps its meaning, because programs declare their schedules at every start. Returns warnings.
+    pub fn reconcile(&mut self, stored: Option<&Timing>, now: Timestamp) -> Result<Vec<String>, Refusal> {
+        let is_stored = stored == Some(&self.timing(now)?);
+        let zone = self.zone()?;
+        let has_zone = !matches!(zone.iana_name(), Some("UTC" | "Etc/UTC"));
+        let (mut warnings, mut problem) = (Vec::new(), None);
+        if let Some(expression) = &mut self.cron {
+            let cron = Cron::read(expression, zone)?;
+            problem = cron.check_steps().err();
+            match cron.with_both_day_fields() {
+                Some(both) if is_stored => warnings.push(format!(
+                    "The stored schedule keeps its meaning, and runs on days that match either day field. \
+                     To require both, as crontab does, declare it as {both}"
+                )),
+                Some(both) => *expression = both,
+                None => {}
+            }
+        } else if has_zone && self.every_ms.is_some() {
+            let message =
+                "does not apply to an interval, which counts elapsed time; to keep a local hour, use cron";
+            problem = Some(invalid("time_zone", message));
+        } else if has_zone && self.after_ms.is_some() {
+            warnings.push("time_zone does not apply to a delay; for a local time, use at".to_owned());
+        }
+        match problem {
+            Some(problem) if is_stored => warnings.push(format!(
+                "The stored schedule keeps its meaning, but a new one would be rejected. {}",
+                problem.sentence()
+            )),
+            Some(problem) => return Err(problem),
+            None => {}
+        }
+        Ok(warnings)
+    }
+
+    fn zone(&self) -> Result<TimeZone, Refusal> {
+        time_zone::parse(self.time_zone.as_deref().unwrap_or("UTC"))
+    }
+
     fn latest_at(&self, now: Timestamp) -> Result<Option<Timestamp>, Refusal> {
         let Some(ms) = self.latest_ms else { return Ok(None) };
         if self.after_ms.is_none_or(|after_ms| ms < after_ms) {
@@ -128,7 +169,7 @@ impl ScheduleRequest {
     }
 
     fn timing(&self, now: Timestamp) -> Result<Timing, Refusal> {
-        let zone = cron::zone(self.time_zone.as_deref().unwrap_or("UTC"))?;
+        let zone = self.zone()?;
         match (&self.cron, self.every_ms, &self.at, self.after_ms) {
             (Some(expression), None, None, None) => {
                 let time_zone = zone.iana_name().unwrap_or("UTC").to_owned();

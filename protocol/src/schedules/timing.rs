@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::cron::{self, Cron};
+use super::cron::Cron;
 use crate::base::time::Timestamp;
+use crate::base::time_zone;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -28,7 +29,7 @@ impl Timing {
     pub(super) fn next_after(&self, after: Timestamp, known: Timestamp) -> Option<Timestamp> {
         match self {
             Self::Cron { expression, time_zone } => {
-                Cron::read(expression, cron::zone(time_zone).ok()?).ok()?.next_after(after)
+                Cron::read(expression, time_zone::parse(time_zone).ok()?).ok()?.next_after(after)
             }
             Self::EveryMs(ms) => {
                 Some(known.plus_ms((after.ms_since(known).checked_div_euclid(*ms)? + 1) * ms))

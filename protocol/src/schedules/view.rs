@@ -37,6 +37,9 @@ pub struct ScheduleView {
     pub next_times: Vec<Timestamp>,
     /// The last ten, newest first.
     pub runs: Vec<Run>,
+    /// In the response to a declaration: where the schedule may not do what was meant.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl Schedule {
@@ -61,6 +64,7 @@ impl Schedule {
             paused: self.is_paused,
             next_times: self.next_times().take(NEXT_TIMES).collect(),
             runs: self.runs.clone(),
+            warnings: Vec::new(),
         };
         match definition.timing {
             Timing::Cron { expression, time_zone } => {

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::record::TaskStatus;
 use super::record::questions::{Answer, AnswersRequest};
 use super::record::tags::{CAPABILITY, Tags};
+use super::record::{Task, TaskStatus};
 use super::selection::{Selection, TypedSelection};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
@@ -35,7 +35,8 @@ pub struct BulkRequest {
     pub cursor: Option<String>,
     /// For `answer`: the question's id.
     pub question: Option<String>,
-    /// For `answer`: `true` or `false` for an approval, and otherwise any JSON.
+    /// For `answer`: `true` or `false` for an approval, and otherwise JSON that fits the question's schema. A text
+    /// such as `no` or `40` is converted if the schema asks for another type.
     #[serde(default, deserialize_with = "given")]
     pub value: Option<Json>,
     /// A retry takes `cancelled` tasks only if this says so.
@@ -66,9 +67,16 @@ pub enum Action {
 }
 
 impl Action {
-    #[must_use]
-    pub fn answers(answer: &Answer) -> AnswersRequest {
-        AnswersRequest::new(vec![answer.clone()])
+    /// The answer for one task. It is checked against that task's question, because only the first answer counts.
+    pub fn answers(answer: &Answer, task: &Task) -> Result<AnswersRequest, Refusal> {
+        let mut answer = answer.clone();
+        let question = task.questions().find(|open| open.id == answer.question);
+        if let (Some(question), Some(value)) = (question, answer.value.as_mut()) {
+            let message =
+                "must be true or false for an approval, and otherwise JSON that fits the question's schema";
+            *value = question.fitted(value).ok_or_else(|| invalid("value", message))?;
+        }
+        Ok(AnswersRequest::new(vec![answer]))
     }
 }
 

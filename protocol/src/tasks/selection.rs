@@ -1,6 +1,7 @@
 //! The filters that all lists of tasks and the bulk actions have in common.
 
 use super::record::tags::Tags;
+use crate::base::duration::{self, InvalidDuration};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
 
@@ -46,23 +47,19 @@ impl TypedSelection<'_> {
     }
 }
 
-/// Reads a duration such as `90s`, `2h` or `7d`.
-#[must_use]
-pub fn duration_ms(text: &str) -> Option<i64> {
-    let span: jiff::Span = text.parse().ok()?;
-    let duration = span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok()?;
-    i64::try_from(duration.as_millis()).ok()
-}
-
 /// Reads a time, a day, or an age. Without an offset it is in UTC.
 fn read_time(text: &str, field: &'static str, now: Timestamp) -> Result<Timestamp, Refusal> {
     // A query string turns the `+` of an offset into a blank.
     let with_plus = text.rsplit_once(' ').filter(|(time, _)| time.contains(':'));
     let with_plus = with_plus.map(|(time, offset)| format!("{time}+{offset}"));
     let forms = [text.to_owned(), format!("{text}Z"), format!("{text}T00:00Z")].into_iter().chain(with_plus);
-    let time = forms.into_iter().find_map(|form| Timestamp::parse(&form).ok());
-    time.or_else(|| Some(now.plus_ms(-duration_ms(text)?.abs()))).ok_or_else(|| {
-        let message = "must be a time such as 2026-03-01T08:00Z, a day, or an age such as 2h";
+    if let Some(time) = forms.into_iter().find_map(|form| Timestamp::parse(&form).ok()) {
+        return Ok(time);
+    }
+    duration::parse_ms(text).map(|ms| now.plus_ms(-ms.abs())).map_err(|error| {
+        let cause =
+            if error == InvalidDuration::Unknown { String::new() } else { format!(". In an age, {error}") };
+        let message = format!("must be a time such as 2026-03-01T08:00Z, a day, or an age such as 2h{cause}");
         Refusal::field(ErrorCode::InvalidPayload, field, message)
     })
 }

@@ -12,8 +12,10 @@ use muster_protocol::base::json::{
 use muster_protocol::base::json_display::{first_words, indented};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::base::trace_parent::TraceParent;
+use muster_protocol::base::{charset, duration, time_zone, typed_value};
 use muster_protocol::limits::Limits;
 use muster_protocol::signing::PublicKey;
+use muster_protocol::tasks::record::tags::Tags;
 use muster_protocol::tasks::record::{TaskStatus, check_note};
 use muster_protocol::wire::topic::{Mount, Topic};
 use serde_json::Value;
@@ -133,6 +135,7 @@ pub fn names(data: &[u8]) {
             assert_eq!(Amount::parse(&amount.to_string()), Ok(amount));
         }
     }
+    typed_values(data);
     let Ok(text) = std::str::from_utf8(data) else { return };
     if let Ok(id) = text.parse::<AgentId>() {
         let written = id.to_string();
@@ -151,6 +154,25 @@ pub fn names(data: &[u8]) {
 fn digits(id: &str) -> String {
     let id = id.to_ascii_lowercase();
     id.trim_start_matches("urn:uuid:").chars().filter(char::is_ascii_hexdigit).collect()
+}
+
+fn typed_values(data: &[u8]) {
+    let text = charset::decode(data, None);
+    if let Ok(valid) = std::str::from_utf8(data) {
+        assert_eq!(charset::without_mark(&text), charset::without_mark(valid));
+    }
+    if let (Ok(ms), Some(former)) = (duration::parse_ms_or_seconds(&text), duration::former_ms(&text)) {
+        assert_eq!(ms, former, "an accepted duration keeps its meaning");
+    }
+    if let Ok(zone) = time_zone::parse(&text) {
+        assert!(zone.iana_name().is_some_and(|name| time_zone::parse(name).is_ok()));
+    }
+    if let Ok(tags) = Tags::parse(&text, "tags") {
+        assert_eq!(Tags::parse(Json::of(&tags).as_str(), "tags").ok(), Some(tags));
+    }
+    let (schema, typed) = text.split_once('\n').unwrap_or_default();
+    let schema: Value = serde_json::from_str(schema).unwrap_or_default();
+    assert!(typed_value::read(&schema, typed).is_none_or(|value| typed_value::fits(&schema, &value)));
 }
 
 fn amounts(text: &str) {

@@ -41,7 +41,7 @@ pub async fn set_task_schedule(
 ) -> Handled {
     let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
     request.conversation.get_or_insert_with(|| delegation.conversation.clone());
-    Answer::ok(&Box::pin(app.core.schedules.declare(delegation.declarer(), name, request)).await?.view())
+    Answer::ok(&Box::pin(app.core.schedules.declare(delegation.declarer(), name, request)).await?)
 }
 
 /// For a task's worker: deletes a schedule of the task's end user.

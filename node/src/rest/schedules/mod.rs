@@ -84,7 +84,7 @@ pub async fn set_schedule(
 ) -> Handled {
     let declarer =
         Declarer { client: caller.acting()?, owner: owner_of(&app, &caller, of.external_client)?, by: None };
-    Answer::ok(&Box::pin(app.core.schedules.declare(declarer, name, request)).await?.view())
+    Answer::ok(&Box::pin(app.core.schedules.declare(declarer, name, request)).await?)
 }
 
 /// Pauses or resumes a schedule.

@@ -1,6 +1,7 @@
 //! Expressions, zones and changes of the clocks.
 
 use super::*;
+use crate::base::time_zone::parse as zone;
 
 fn at(text: &str) -> Timestamp {
     Timestamp::parse(text).unwrap()

@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 
 use super::event::StoredEvent;
+use crate::base::charset;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
@@ -60,7 +61,10 @@ impl TaskEvent {
     /// For people: the beginning of a body as text, which may end within a character, and no headers.
     #[must_use]
     pub fn preview(event: StoredEvent, may_see_callbacks: bool) -> Self {
-        let body = String::from_utf8_lossy(&event.body).into_owned().into_bytes();
+        let headers: serde_json::Value =
+            event.headers.as_ref().and_then(|headers| headers.parse().ok()).unwrap_or_default();
+        let encoding = charset::detect(&event.body, headers["content-type"].as_str(), false);
+        let body = encoding.decode_with_bom_removal(&event.body).0.into_owned().into_bytes();
         Self { headers: None, ..Self::of(StoredEvent { body, ..event }, may_see_callbacks) }
     }
 }

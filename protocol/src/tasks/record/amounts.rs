@@ -18,6 +18,8 @@ pub const PAID: &str = "@paid";
 /// One whole unit, in the millionths that amounts have.
 pub const ONE: i64 = 1_000_000;
 
+const EXPECTED: &str =
+    "expected decimal numbers from 0 as its values, such as 1020.50, without a comma or a currency";
 const METERS_MAX: usize = 16;
 const NAME_CHARS_MAX: usize = 64;
 /// Low enough for sums of many.
@@ -41,10 +43,7 @@ impl<'de> Deserialize<'de> for Amounts {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let read = |(name, value): (String, Json)| {
             let amount = text_of(&value).and_then(|text| read_amount(text.trim()));
-            Ok((
-                name,
-                amount.ok_or_else(|| D::Error::custom("must have decimal numbers from 0 as its values"))?,
-            ))
+            Ok((name, amount.ok_or_else(|| D::Error::custom(EXPECTED))?))
         };
         BTreeMap::deserialize(deserializer)?.into_iter().map(read).collect::<Result<_, _>>().map(Self)
     }

@@ -3,10 +3,12 @@
 use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::{Json, given};
+use crate::base::typed_value;
 use crate::limit;
 use crate::limits::{Limits, check_document};
 use crate::streams::part::{Part, PartKind};
@@ -95,6 +97,27 @@ impl Question {
     #[must_use]
     pub fn takes(&self, value: &Json) -> bool {
         self.kind != QuestionKind::Approval || value.parse::<bool>().is_ok()
+    }
+
+    /// Reads a value that was given without a look at the schema: `"no"` becomes `false` for a boolean, and `10115`
+    /// becomes text for a string. A value that fits stays as it is. `None` if no reading fits.
+    #[must_use]
+    pub fn fitted(&self, given: &Json) -> Option<Json> {
+        let schema: Value = match &self.schema {
+            _ if self.kind == QuestionKind::Approval => json!({ "type": "boolean" }),
+            Some(schema) => schema.parse().unwrap_or_default(),
+            None => return Some(given.clone()),
+        };
+        let value: Value = given.parse().ok()?;
+        let typed = match &value {
+            _ if typed_value::fits(&schema, &value) => return Some(given.clone()),
+            Value::String(text) => text.as_str(),
+            Value::Bool(_) => given.as_str(),
+            // The sender's JSON library may have respelt an exponent.
+            Value::Number(_) if !given.as_str().contains(['e', 'E']) => given.as_str(),
+            _ => return None,
+        };
+        typed_value::read(&schema, typed).map(|value| Json::of(&value))
     }
 
     /// The question as the root of `task` shows it.
@@ -206,7 +229,7 @@ pub fn fingerprint(document: &Json) -> u64 {
     /// A tree takes many times the memory of its text, so larger documents are compared as they were sent.
     const NORMALISED_BYTES_MAX: usize = 256 * 1024;
     let small = Some(document).filter(|document| document.as_bytes().len() <= NORMALISED_BYTES_MAX);
-    let normal = small.and_then(|document| document.parse::<serde_json::Value>().ok()).map(|mut tree| {
+    let normal = small.and_then(|document| document.parse::<Value>().ok()).map(|mut tree| {
         tree.sort_all_objects();
         Json::of(&tree)
     });

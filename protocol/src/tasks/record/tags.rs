@@ -8,6 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{cause_of, error_type};
 use crate::agents::capability::normalized;
+use crate::base::charset::without_mark;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::idempotency::id_of;
 use crate::base::ids::ConversationId;
@@ -39,7 +40,7 @@ impl<'de> Deserialize<'de> for Tags {
         let mut tags = Self::default();
         for (name, value) in BTreeMap::<String, Json>::deserialize(deserializer)? {
             // Also `null`, as from a variable that was not set: a task would escape its rules, and a filter match all.
-            let text = text_of(&value).ok_or_else(|| D::Error::custom("must have strings as its values"))?;
+            let text = text_of(&value).ok_or_else(|| D::Error::custom("expected strings as its values"))?;
             tags.0.insert(name, text);
         }
         Ok(tags)
@@ -103,16 +104,32 @@ pub fn error_tag_ids(error: &Json) -> BTreeSet<[u8; 16]> {
     types.map(|name| tag_id(ERROR_TYPE, &name)).chain(step).collect()
 }
 
+/// A value in a typed list, without its quotes. `None` if it may contain a further tag, as in `acme plan=pro`, or if
+/// the list was split within its quotes.
+fn listed_value(text: &str) -> Option<&str> {
+    for quote in ['"', '\''] {
+        let inside = text.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote));
+        if inside.is_some_and(|inside| !inside.contains(quote)) {
+            return inside;
+        }
+    }
+    let is_separator = |letter: char| letter.is_whitespace() || matches!(letter, ';' | '&');
+    let has_further_tag = text.split_once('=').is_some_and(|(before, _)| before.contains(is_separator));
+    let is_cut = text.strip_prefix('"').is_some_and(|rest| !rest.contains('"'));
+    (!has_further_tag && !is_cut).then_some(text)
+}
+
 impl Tags {
     /// Reads a JSON object, or `name=value` with commas between several.
     pub fn parse(text: &str, field: &'static str) -> Result<Self, Refusal> {
         let misfit =
             || invalid(field, "must be name=value, with commas between several, or a JSON object of strings");
+        let text = without_mark(text).trim();
         if text.starts_with('{') {
             return serde_json::from_str(text).map_err(|_| misfit());
         }
         let mut pairs: Vec<(&str, String)> = Vec::new();
-        for piece in text.split(',') {
+        for piece in text.trim_end_matches(',').split(',') {
             match (piece.split_once('='), pairs.last_mut()) {
                 (Some((name, value)), _) => pairs.push((name, value.to_owned())),
                 // The comma is part of a value, as in `org=Acme, Inc.`
@@ -120,8 +137,12 @@ impl Tags {
                 (None, None) => return Err(misfit()),
             }
         }
-        let tags: Self =
-            pairs.iter().map(|(name, value)| (name.trim().into(), value.trim().into())).collect();
+        let mut tags = Self::default();
+        for (name, value) in &pairs {
+            let message = "is ambiguous: put commas between several name=value pairs, or give a JSON object";
+            let value = listed_value(value.trim()).ok_or_else(|| invalid(field, message))?;
+            tags.0.insert(name.trim().to_owned(), value.to_owned());
+        }
         if tags.0.len() < pairs.len() { Err(invalid(field, "has a name twice")) } else { Ok(tags) }
     }
 

@@ -217,7 +217,7 @@ pub async fn view(
             in_use.used.get_or_insert_default().add(meter.to_owned(), state.window.total(period, now));
         }
     }
-    Ok(RuleView { name, owner_id: owner, rule, in_use })
+    Ok(RuleView { name, owner_id: owner, warnings: rule.warnings(), rule, in_use })
 }
 
 impl SqlStore {

@@ -301,9 +301,11 @@ impl Step<'_> {
     /// A client's message answers the first open `input` question, or else steers the worker.
     pub(super) fn take_message(&mut self, note: &Note, by: Respondent, terms: &SenderTerms) {
         let question = self.work.waits.text_questions().find(|question| question.admits(by));
-        match question.map(|question| question.id.clone()) {
+        match question {
             Some(question) => {
-                let answer = Answer { question, value: Some(Json::of(&note.content)), ..Answer::default() };
+                let text = Json::of(&note.content);
+                let value = Some(question.fitted(&text).unwrap_or(text));
+                let answer = Answer { question: question.id.clone(), value, ..Answer::default() };
                 self.take_answer(&answer, AnsweredBy::Client);
                 self.work.waits.answering_messages.push(note.id);
             }
