@@ -17,6 +17,7 @@
 pub mod addresses;
 pub mod admission;
 pub mod app;
+pub mod audit;
 pub mod auth;
 pub mod cli;
 pub mod clock_sync;

@@ -170,7 +170,8 @@ onNode("the admin endpoints", HASTY, (world) => {
     const [connection] = await own("connections", { q: "browser-1" });
     await act(operator, "DELETE", `/connections/${connection.id}`);
     assert.deepEqual(await mine.peer.closed, { code: 1001, reason: "disconnected by an administrator" });
-    await until("each change is logged", () => world.server.logs.match(/administrative change/g).length === 5);
+    const actions = /"action":"((cancel|retry|reassign) task|redeliver message|disconnect)"/g;
+    await until("each change is logged", () => world.server.logs.match(actions).length === 5);
   });
 });
 

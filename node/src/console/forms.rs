@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use super::session::{self, Session};
 use super::{bulk, chat, refused, respond, rules, task};
 use crate::app::App;
+use crate::audit::{Change, created_id};
 use crate::http::answer::Refused;
 use crate::http::peer::Origin;
 use crate::rest::admin::administrator::Administrator;
@@ -121,7 +122,8 @@ async fn change(app: State, who: Administrator, path: &[&str], form: &Form) -> R
             admin::instances::remove_instance(app, who, Pair(class, name)).await?;
         }
         ["apps"] => {
-            apps::create(app, caller, body(&json!({ "name": form.field("name") }))?).await?;
+            let made = apps::create(app, caller, body(&json!({ "name": form.field("name") }))?).await?;
+            who.audit_change(&creation("create app", None, &made.data()));
         }
         ["apps", id, "keys"] => {
             let patterns = form
@@ -129,13 +131,13 @@ async fn change(app: State, who: Administrator, path: &[&str], form: &Form) -> R
                 .map(|text| text.split([',', ' ']).filter(|part| !part.is_empty()).collect::<Vec<_>>());
             let request = json!({ "type": form.field("type"), "label": form.field("label"), "channel_patterns": patterns });
             let key = apps::create_key(app.clone(), caller, Id(path_id(id)?), body(&request)?).await?.data();
-            who.audit("create app key", &id);
+            who.audit_change(&creation("create app key", Some(id), &key));
             let page = json!({ "view": "new-key", "title": "New key", "key": key, "back": form.back() });
             return Ok(respond(&app, StatusCode::CREATED, Some(&who), page));
         }
         ["apps", id, "keys", key, "revoke"] => {
             apps::revoke_key(app, caller, Pair(path_id(id)?, key.to_owned())).await?;
-            who.audit("revoke app key", &id);
+            who.audit("revoke app key", &key);
         }
         ["apps", id, "remove"] => {
             apps::remove(app, caller, Id(path_id(id)?)).await?;
@@ -197,7 +199,12 @@ async fn delete(app: State, who: &Administrator, list: &str, id: &str) -> Result
         _ if who.user().is_some() => return Err(ErrorCode::Forbidden.into()),
         _ => erasure::remove_user(app, Operator, Id(path_id(id)?)).await?,
     };
-    who.audit("delete", &id);
+    let action = match list {
+        "tasks" => "delete task",
+        "agents" => "delete agent",
+        _ => "delete user",
+    };
+    who.audit(action, &id);
     Ok(())
 }
 
@@ -220,7 +227,7 @@ async fn change_account(
             let caller = who.standing_in_for(path_id(id)?);
             let issued =
                 keys::create_key(app.clone(), caller, AgentInPath(path_id(id)?), labelled()?).await?;
-            who.audit("create agent key", &id);
+            who.audit_change(&creation("create agent key", Some(id), &issued.data()));
             return Ok(show_secret(&issued.data()["api_key"]));
         }
         ["agents", id, "keys", key, "revoke"] => {
@@ -245,7 +252,7 @@ async fn change_account(
         ["agents", id, "status"] => {
             let status = body(&json!({ "status": form.field("status") }))?;
             admin::set_agent_status(app, as_operator()?, AgentInPath(path_id(id)?), status).await?;
-            who.audit("set agent status", &id);
+            who.audit_change(&new_status("set agent status", id, form.field("status")));
         }
         ["payment-channels", id, "resolve"] => {
             let operator = as_operator()?;
@@ -255,12 +262,14 @@ async fn change_account(
             who.audit("resolve dispute", &id);
         }
         ["users"] => {
-            admin::create_user(app, as_operator()?, body(&json!({ "name": form.field("name") }))?).await?;
+            let request = json!({ "name": form.field("name") });
+            let made = admin::create_user(app, as_operator()?, body(&request)?).await?;
+            who.audit_change(&creation("create user", None, &made.data()));
         }
         ["users", id, "tokens"] => {
             let issued =
                 admin::create_token(app.clone(), as_operator()?, Id(path_id(id)?), labelled()?).await?;
-            who.audit("create token", &id);
+            who.audit_change(&creation("create token", Some(id), &issued.data()));
             return Ok(show_secret(&issued.data()["token"]));
         }
         ["users", id, "tokens", token, verb @ ("revoke" | "revoke-derived")] => {
@@ -273,11 +282,20 @@ async fn change_account(
         ["users", id, status @ ("active" | "suspended")] => {
             let status = body(&json!({ "status": status }))?;
             admin::set_user_status(app, as_operator()?, Id(path_id(id)?), status).await?;
-            who.audit("set user status", &id);
+            who.audit_change(&new_status("set user status", id, path.last().copied()));
         }
         _ => return Err(ErrorCode::RouteNotFound.into()),
     }
     Ok(Redirect::to(form.back()).into_response())
+}
+
+fn creation(action: &'static str, owner: Option<&str>, made: &Value) -> Change {
+    Change { action, id: owner.map(str::to_owned), created: created_id(made), ..Change::default() }
+}
+
+fn new_status(action: &'static str, id: &str, status: Option<&str>) -> Change {
+    let details = Some(json!({ "status": status }).to_string());
+    Change { action, id: Some(id.to_owned()), details, ..Change::default() }
 }
 
 /// Reads fields as the endpoint reads its body, with the same errors.

@@ -62,8 +62,7 @@ pub async fn remove_external_client(app: State, caller: Caller, Id(name): Id<Str
     responses((status = 200, body = Envelope<Erased>), (status = 202, body = Envelope<Erased>), Refusals))]
 pub async fn remove_agent(app: State, caller: Caller, AgentInPath(id): AgentInPath) -> Handled {
     own_agent(&app, &caller, id).await?;
-    let by = caller.principal.credential;
-    erase(&app, Subject::Agent(id)).await.inspect(|_| tracing::info!(%id, %by, "agent deleted"))
+    erase(&app, Subject::Agent(id)).await
 }
 
 /// Deletes a user with their agents, apps, hosted classes and all that those have stored. Open tasks are cancelled. Money
@@ -71,5 +70,5 @@ pub async fn remove_agent(app: State, caller: Caller, AgentInPath(id): AgentInPa
 #[utoipa::path(delete, path = "/api/v1/admin/users/{id}", params(("id" = UserId, Path, description = "The user.")),
     responses((status = 200, body = Envelope<Erased>), (status = 202, body = Envelope<Erased>), Refusals))]
 pub async fn remove_user(app: State, _: Operator, Id(id): Id<UserId>) -> Handled {
-    erase(&app, Subject::User(id)).await.inspect(|_| tracing::info!(%id, "user deleted"))
+    erase(&app, Subject::User(id)).await
 }

@@ -1,5 +1,6 @@
 //! The HTTP server: accepts connections, terminates TLS, and routes each request to its endpoint.
 
+mod audited;
 mod doors;
 mod end_users;
 pub mod listener;

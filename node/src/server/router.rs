@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::DefaultBodyLimit;
+use axum::response::IntoResponse;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use http::header::{ALLOW, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN};
@@ -24,6 +25,7 @@ use muster_protocol::base::trace_parent::TraceParent;
 use muster_protocol::limits::{Limits, Tenant};
 use tower::ServiceExt;
 
+use super::audited::{Audited, action_of};
 use super::refused_output::Output;
 use super::{doors, end_users, paths, tenants};
 use crate::addresses::client_address;
@@ -81,7 +83,17 @@ impl Front {
         let (sent, unread) = (RawRequest::of(&request), IgnoredFields::default());
         let is_get = request.method() == Method::GET;
         request.extensions_mut().insert(unread.clone());
+        let mut audited = None;
+        if let Some(action) = action_of(request.method(), &route.name) {
+            match Box::pin(Audited::begin(&self.app, action, &route.name, &request)).await {
+                Ok(begun) => audited = Some(begun),
+                Err(refusal) => return Answer::refused(refusal).into_response(),
+            }
+        }
         let Ok(mut response) = self.router.clone().oneshot(request.map(Body::from)).await;
+        if let Some(audited) = &mut audited {
+            audited.finish(&response);
+        }
         if let Some(answer) = response.extensions_mut().get_mut::<Answer>() {
             answer.compare(&sent, &unread);
             if is_get {

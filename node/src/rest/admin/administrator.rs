@@ -15,6 +15,7 @@ use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::limits::Tenant;
 
 use crate::app::App;
+use crate::audit::{Actor, Change};
 use crate::auth::{Caller, chosen};
 use crate::http::answer::Refused;
 use crate::http::credentials::presented_secret;
@@ -79,9 +80,12 @@ impl Administrator {
 
     /// Logs a change, since its record may not show who made it.
     pub fn audit(&self, action: &'static str, id: &dyn std::fmt::Display) {
-        let by = self.user().map_or_else(|| "operator".to_owned(), |user| user.to_string());
-        let address = self.0.principal.address.map(|address| address.to_string());
-        tracing::info!(action, %id, by, address, "administrative change");
+        self.audit_change(&Change { action, id: Some(id.to_string()), ..Change::default() });
+    }
+
+    /// Like [`Self::audit`], for a change with more fields.
+    pub fn audit_change(&self, change: &Change) {
+        Actor::of(&self.0.principal).log(change);
     }
 }
 

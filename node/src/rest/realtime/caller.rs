@@ -32,7 +32,7 @@ pub(super) const SERVER: &str = "server";
 
 /// A backend authenticated by a secret key, and within its rate limit.
 pub struct Backend {
-    pub(super) known: KnownKey,
+    pub(crate) known: KnownKey,
     pub(super) secret: String,
 }
 

@@ -1,8 +1,9 @@
 //! One action on all tasks that match a filter.
 
-use muster_protocol::tasks::bulk::{BulkRequest, BulkResult};
+use muster_protocol::tasks::bulk::{ActionName, BulkRequest, BulkResult};
 
 use crate::app::App;
+use crate::audit::{Actor, Change};
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused, write_cursor};
 use crate::rest::extract::{Body, PageParams, State};
@@ -10,10 +11,15 @@ use crate::rest::views::{Envelope, Refusals};
 
 pub async fn act_for(app: &App, caller: &Caller, request: BulkRequest) -> Result<BulkResult, Refused> {
     let after = PageParams { limit: None, cursor: request.cursor.clone() }.request(app)?.after;
-    let action = request.action;
+    let action = match request.action {
+        ActionName::Retry => "retry tasks",
+        ActionName::Cancel => "cancel tasks",
+        ActionName::Answer => "answer tasks",
+    };
     let (result, next) = Box::pin(app.core.tasks.bulk.apply(&caller.principal, request, after)).await?;
     if result.done > 0 {
-        tracing::info!(?action, tasks = result.done, credential = %caller.principal.credential, "bulk action");
+        let details = Some(serde_json::json!({ "tasks": result.done }).to_string());
+        Actor::of(&caller.principal).log(&Change { action, details, ..Change::default() });
     }
     Ok(BulkResult { cursor: next.map(write_cursor), ..result })
 }

@@ -1,0 +1,77 @@
+//! The audit log: one line for each administrative change, with who made it.
+//!
+//! All lines have this module as their target, so `log.level` can keep them while it drops other lines.
+
+use std::net::IpAddr;
+
+use muster_protocol::agents::account::{OPERATOR_CREDENTIAL, Principal};
+
+/// Who has made a change.
+pub struct Actor {
+    /// `operator`, `user`, `agent`, `app`, `end_user` or `anonymous`.
+    pub role: &'static str,
+    /// The id of the user, agent or app.
+    pub id: Option<String>,
+    /// The id of the token or key, never its secret.
+    pub credential: Option<String>,
+    pub address: Option<IpAddr>,
+}
+
+/// What was changed. It must not contain secrets or the names of end users, because no erasure reaches the log.
+#[derive(Default)]
+pub struct Change {
+    pub action: &'static str,
+    /// The id or name of what was changed.
+    pub id: Option<String>,
+    /// The id of what the change has created.
+    pub created: Option<String>,
+    /// The user or agent that the actor has named as the owner.
+    pub on_behalf_of: Option<String>,
+    /// A JSON object with the main values, such as a new status.
+    pub details: Option<String>,
+    /// Whether the request ended with a server error, after which the change may or may not be stored.
+    pub is_uncertain: bool,
+}
+
+/// Finds the id of the new record in the data of a response.
+#[must_use]
+pub fn created_id(data: &serde_json::Value) -> Option<String> {
+    ["/id", "/agent/id", "/credential/id"]
+        .into_iter()
+        .find_map(|path| data.pointer(path)?.as_str())
+        .map(str::to_owned)
+}
+
+impl Actor {
+    /// The actor behind a principal. The operator stays the operator while it acts for an account.
+    #[must_use]
+    pub fn of(principal: &Principal) -> Self {
+        let address = principal.address;
+        if principal.credential == OPERATOR_CREDENTIAL {
+            return Self { role: "operator", id: None, credential: None, address };
+        }
+        let (role, id) = match principal.user {
+            Some(user) => ("user", Some(user.to_string())),
+            None => ("agent", principal.agent.map(|agent| agent.to_string())),
+        };
+        Self { role, id, credential: Some(principal.credential.to_string()), address }
+    }
+
+    /// Writes the line. Every value is a string field, which both log formats escape.
+    pub fn log(&self, change: &Change) {
+        let address = self.address.map(|address| address.to_string());
+        tracing::info!(
+            action = change.action,
+            id = change.id.as_deref(),
+            created = change.created.as_deref(),
+            details = change.details.as_deref(),
+            by = self.id.as_deref().unwrap_or(self.role),
+            role = self.role,
+            credential = self.credential.as_deref(),
+            on_behalf_of = change.on_behalf_of.as_deref(),
+            address,
+            uncertain = change.is_uncertain.then_some(true),
+            "administrative change"
+        );
+    }
+}
