@@ -53,6 +53,8 @@ export async function restored(dump) {
   await run("psql", ["--no-psqlrc", "--quiet", "--set", "ON_ERROR_STOP=1", "--file", dump, url], {
     maxBuffer: 1 << 26,
   });
+  // The tests stand for an upgrade in place, so the node must not notice that this database came from a dump.
+  await run("psql", ["--no-psqlrc", "--quiet", "--command", "DELETE FROM meta WHERE key = 'origin'", url]);
   return url;
 }
 

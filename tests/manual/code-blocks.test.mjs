@@ -102,11 +102,20 @@ const CLAIMS = {
     ["TLS and origins", "sh", EXAMPLES],
     ["Backup and restore", "sh", REST],
   ],
+  "docs/operations.md": [
+    ["Finalize an upgrade", "sh", "tests/operations/rollback.test.mjs"],
+    ["Rotate the database password", "sh", "tests/operations/rotation.test.mjs"],
+  ],
   "docs/realtime.md": [
     ["Getting started", "sh sh js python html", REALTIME],
     ["History and groups", "sh", REALTIME],
     ["Questions to people", "sh", REALTIME],
     ["Agents and tasks", "sh", REALTIME],
+  ],
+  "docs/restore.md": [
+    ["The embedded store", "sh sh", "tests/store/restore.test.mjs"],
+    ["PostgreSQL", "sh sh", "tests/store/restore.test.mjs"],
+    ["Snapshots", "sh", "tests/store/restore.test.mjs"],
   ],
   "docs/rules.md": [
     "Tag your tasks",

@@ -2,6 +2,7 @@
 
 mod dispatch;
 pub mod parts;
+mod recovery;
 mod services;
 mod task_services;
 
@@ -33,6 +34,7 @@ pub struct Actors {
 impl Actors {
     pub async fn start(parts: Parts) -> Result<Arc<Self>, ActorProcessingErr> {
         let session_key = parts.server_key.derive("console sessions");
+        let store = parts.store.clone();
         let core = Arc::new(services::build(parts));
         let (realtime, hosted) = (Realtime::new(&core), Hosted::new(&core));
         let mut children = Vec::from_iter(core.pubsub.children());
@@ -56,6 +58,7 @@ impl Actors {
         actors.realtime.join_nodes().await;
         actors.core.queues.join_nodes().await;
         actors.admin.join_nodes().await;
+        Box::pin(recovery::recover(&actors.core, store.as_ref())).await?;
         Ok(actors)
     }
 

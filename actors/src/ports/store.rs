@@ -22,6 +22,7 @@ mod messages;
 mod negotiations;
 mod news;
 mod payments;
+pub mod restores;
 mod rules;
 pub mod schedules;
 mod stalls;
@@ -465,6 +466,7 @@ pub trait Store:
     + WebhookStore
     + WorkStore
     + RuleStore
+    + restores::RestoreStore
     + schedules::ScheduleStore
     + UsageStore
     + WaitStore
@@ -481,8 +483,8 @@ pub trait Store:
     async fn check(&self, now: Timestamp) -> StoreResult<()>;
     /// The earliest deadline of any payment channel, negotiation, vote, intervention or schedule.
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>>;
-    /// Whether a node that does not support the feature has used the store within the last minute.
-    async fn has_nodes_without(&self, feature: Feature) -> StoreResult<bool>;
+    /// Whether a node without the feature may return in a rollback, or was in the cluster within the last minute.
+    async fn is_feature_blocked(&self, feature: Feature, is_single_node: bool) -> StoreResult<bool>;
     /// Releases what this node no longer needs in a shared store. Call it twice a minute.
     async fn clean_up(&self) -> StoreResult<()>;
 

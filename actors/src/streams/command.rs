@@ -136,6 +136,8 @@ pub struct Reading {
     pub last_seq: u64,
     /// The first seq available to this read; 0 if there is none.
     pub first_seq: u64,
+    /// 0 unless the task has continued after a restore.
+    pub generation: u64,
     /// Whether requested chunks before `first_seq` are missing.
     pub truncated: bool,
     pub status: &'static str,

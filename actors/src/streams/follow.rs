@@ -12,6 +12,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::streams::chunk::restart_before;
+use muster_protocol::streams::generation::start_over;
 use muster_protocol::tasks::record::Ending;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -23,11 +24,13 @@ const RECHECK: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamEvent {
-    /// Comes first. A reader that disconnects now resumes at `after`; the other fields are as in [`Reading`].
+    /// Comes first, except that a reader which must start over after a restore gets a `Restart` before it. A reader that
+    /// disconnects now resumes at `after`; the other fields are as in [`Reading`].
     Joined {
         after: u64,
         seq: u64,
         first_seq: u64,
+        generation: u64,
         status: &'static str,
         truncated: bool,
     },
@@ -120,6 +123,10 @@ impl Cursor {
                 .ok()?
                 .filter(|parties| self.reader.who.may_read_stream(parties))?;
             let events = reading.map(|reading| self.advance(reading)).unwrap_or_else(|refusal| {
+                if refusal.code == ErrorCode::StreamRestored {
+                    (self.reader.after, self.phase) = (Some(0), Phase::Joining);
+                    return vec![StreamEvent::Restart(start_over())];
+                }
                 self.phase = Phase::Done;
                 vec![StreamEvent::Interrupted(refusal)]
             });
@@ -131,12 +138,13 @@ impl Cursor {
     }
 
     fn advance(&mut self, reading: Reading) -> Vec<StreamEvent> {
-        let Reading { chunks, seq, last_seq, first_seq, truncated, status, ending } = reading;
+        let Reading { chunks, seq, last_seq, first_seq, generation, truncated, status, ending } = reading;
         let mut events = Vec::with_capacity(chunks.len());
         if self.phase == Phase::Joining {
             let after = first_seq.checked_sub(1).or(self.reader.after).unwrap_or(last_seq);
             self.reader.after = Some(after);
-            events.push(StreamEvent::Joined { after, seq, first_seq, status, truncated });
+            self.reader.generation = None;
+            events.push(StreamEvent::Joined { after, seq, first_seq, generation, status, truncated });
         }
         let is_behind = chunks.last().is_some_and(|(seq, _)| *seq != last_seq);
         self.phase = if is_behind { Phase::Behind } else { Phase::CaughtUp };

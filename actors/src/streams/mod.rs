@@ -28,6 +28,7 @@ use muster_protocol::cluster::owner::owner_with_producer;
 use muster_protocol::limit;
 use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::streams::chunk::Chunk;
+use muster_protocol::streams::generation::must_start_over;
 use muster_protocol::tasks::record::{Ending, Task, TaskParties};
 use muster_protocol::wire::phoenix::Ref;
 use parking_lot::{Mutex, RwLock};
@@ -188,7 +189,7 @@ impl Streams {
     }
 
     /// Like [`Self::read`], with the text that a restart keeps if the reader knows no parts. The stream ends
-    /// before a lost chunk.
+    /// before a lost chunk. Fails with `stream_restored` if the reader's position may be from before a restore.
     pub async fn read_for(
         &self,
         reader: ReaderOptions,
@@ -196,6 +197,9 @@ impl Streams {
         bytes_max: usize,
     ) -> Result<Reading, Refusal> {
         let mut reading = self.read(task, reader.after, bytes_max).await?;
+        if reader.generation.is_some_and(|named| must_start_over(reader.after, named, reading.generation)) {
+            return Err(Refusal::new(ErrorCode::StreamRestored).with("generation", &reading.generation));
+        }
         if !reader.reads_parts {
             let count = reading.chunks.len();
             self.registry.add_kept_text(task, &mut reading.chunks).await?;

@@ -10,8 +10,10 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::streams::chunk::{Chunk, events_of};
+use muster_protocol::streams::generation::start_over;
 use muster_protocol::tasks::record::Ending;
 use muster_protocol::wire::phoenix::Ref;
+use muster_protocol::wire::topic::event::STREAM_RESTART;
 
 use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId};
 use crate::runtime::reply::{ReplyTo, Requester};
@@ -25,6 +27,8 @@ pub struct ReaderOptions {
     pub after: Option<u64>,
     /// Whether the reader itself retains the text that a restart keeps. If not, it is sent that text again.
     pub reads_parts: bool,
+    /// The generation that a client has named for `after`, or 0. `None` if the server itself has just found that position.
+    pub generation: Option<u64>,
 }
 
 /// How a stream ends for a reader whose next chunk is lost, whatever becomes of the task.
@@ -96,6 +100,7 @@ impl Joining {
             cursor,
             mode: Mode::Live,
             told_end: false,
+            must_start_over: false,
             released: false,
         }
     }
@@ -115,6 +120,8 @@ pub(super) struct Reader {
     pub mode: Mode,
     /// Whether the task's ending has been sent.
     pub told_end: bool,
+    /// Whether it has yet to be told that a restore has made its position invalid.
+    pub must_start_over: bool,
     /// Set on orderly removal. Dropping an unreleased reader reports a crash to its client.
     pub released: bool,
 }
@@ -133,6 +140,13 @@ impl Reader {
             Some(0) => self.send_loss(),
             Some(intact) => self.write_chunks(&chunks[..intact]),
         }
+    }
+
+    /// Tells the reader to discard all that it has read before this join.
+    pub fn send_start_over(&mut self) -> Outcome {
+        let outcome = self.outlet.push(Class::Stream, STREAM_RESTART, &start_over());
+        self.must_start_over = outcome != Outcome::Taken;
+        outcome
     }
 
     /// Ends the reader's stream with [`lost_ending`]. Never returns `Taken`.

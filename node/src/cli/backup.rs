@@ -1,9 +1,12 @@
-//! `muster backup` and `muster restore`.
+//! `muster backup`, `muster restore` and `muster store mark-restored`.
 
 use std::fs::File;
 use std::path::Path;
 
+use muster_actors::ports::store::Store;
+use muster_actors::ports::store::restores::RestoreStore;
 use muster_platform::error::RunError;
+use muster_store::SqlStore;
 use muster_store::sqlite::folder::STORE;
 use muster_store::sqlite::{backup, inspect};
 
@@ -90,6 +93,27 @@ pub fn restore(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
         "{done}\nIts operator token is still the one of the store that was backed up, which is not in the backup: keep the file \
          `operator-token` of that store's folder, or start the node with one of your own in MUSTER_ADMIN_TOKEN."
     ))
+}
+
+/// Makes the next node that starts treat the store as restored.
+pub(super) async fn mark_restored(config: &Config) -> Result<(), RunError> {
+    let (store, limits) = (&config.store, &config.limits);
+    let opened = match store.postgres() {
+        Some(settings) => Box::pin(SqlStore::postgres_with(&settings, limits)).await,
+        None if store.data_dir.join(STORE).exists() => {
+            SqlStore::embedded_with(&store.data_dir, limits, store.allow_readable_files)
+        }
+        None => {
+            let folder = store.data_dir.display();
+            return Err(format!("there is no store in {folder}: set store.url or store.data_dir").into());
+        }
+    };
+    let opened = opened.map_err(backup::problem)?;
+    let marked = opened.mark_restored(muster_platform::system_clock::own_time()).await;
+    opened.close().await;
+    marked.map_err(backup::problem)?;
+    super::print(&format!("The store is marked as restored. Start the nodes.\n{TO_REPEAT}"));
+    Ok(())
 }
 
 fn folder(config: &Config) -> Result<&Path, RunError> {

@@ -1,4 +1,4 @@
-//! `muster store copy`, `distribute` and `index`.
+//! `muster store copy`, `distribute`, `index` and `finalize`.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -39,6 +39,10 @@ pub(super) enum StoreCommand {
     Distribute(StoreSettings),
     /// Add the indexes that a large store from an earlier release lacks. Stop the node first if the store is embedded.
     Index(StoreSettings),
+    /// Tell Muster that the store was restored, for example from a disk snapshot. Run it before you start the nodes.
+    MarkRestored(StoreSettings),
+    /// Turn on all features of this release after an upgrade. Older releases can then no longer run on the store.
+    Finalize(StoreSettings),
 }
 
 #[derive(Args)]
@@ -101,6 +105,10 @@ pub(super) async fn run(command: StoreCommand) -> Result<(), RunError> {
     match command {
         StoreCommand::Copy { from, to, settings } => copy_store(&from, &to, &settings.load()?).await,
         StoreCommand::Index(settings) => index(&settings.load()?).await,
+        StoreCommand::Finalize(settings) => finalize(&settings.load()?).await,
+        StoreCommand::MarkRestored(settings) => {
+            Box::pin(super::backup::mark_restored(&settings.load()?)).await
+        }
         StoreCommand::Distribute(settings) => {
             let config = settings.load()?;
             let workers =
@@ -111,6 +119,23 @@ pub(super) async fn run(command: StoreCommand) -> Result<(), RunError> {
             Ok(())
         }
     }
+}
+
+async fn finalize(config: &Config) -> Result<(), RunError> {
+    if config.drills.next_release {
+        muster_store::act_as_next_release();
+    }
+    let finalized = match config.store.postgres() {
+        Some(settings) => {
+            Box::pin(muster_store::postgres::upgrade::finalize(&settings, &config.limits)).await
+        }
+        None => muster_store::sqlite::finalize(&config.store.data_dir),
+    };
+    finalized.map_err(problem)?;
+    print(
+        "The upgrade is finalized. Nodes need no restart. Going back to an older release now needs a restore.",
+    );
+    Ok(())
 }
 
 async fn index(config: &Config) -> Result<(), RunError> {

@@ -16,8 +16,8 @@ pub(super) enum TaskCommand {
         #[command(flatten)]
         target: Target,
         /// Start after this chunk.
-        #[arg(long, value_name = "SEQ", default_value_t = 0)]
-        after: u64,
+        #[arg(long, value_name = "SEQ", default_value = "0", value_parser = watch::parse_position)]
+        after: String,
     },
     /// Cancel an open task.
     Cancel {

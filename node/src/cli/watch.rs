@@ -9,6 +9,7 @@ use std::time::Duration;
 use muster_agents::http_client::HttpClient;
 use muster_agents::sse::Event;
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::streams::generation::split_event_id;
 use muster_protocol::wire::topic::event::{STREAM_CHUNK, STREAM_DONE, STREAM_ERROR, STREAM_RESTART};
 use serde_json::json;
 
@@ -39,9 +40,21 @@ fn output_file() -> Option<(File, u64)> {
     Some((file, length))
 }
 
-pub(super) async fn run(client: &HttpClient, task: TaskId, after: u64, json: bool) -> Result<(), RunError> {
+/// Checks the value of `--after`: a seq, or the id of an event.
+pub(super) fn parse_position(text: &str) -> Result<String, &'static str> {
+    match split_event_id(text).0.parse::<u64>() {
+        Ok(_) => Ok(text.to_owned()),
+        Err(_) => Err("must be a seq, a whole number from 0"),
+    }
+}
+
+pub(super) async fn run(
+    client: &HttpClient,
+    task: TaskId,
+    mut position: String,
+    json: bool,
+) -> Result<(), RunError> {
     let mut printer = Printer::new(json);
-    let mut position = after.to_string();
     let ended = tokio::select! {
         ended = Box::pin(follow(client, task, &mut position, &mut printer)) => Some(ended),
         () = asked_to_stop() => None,
@@ -61,6 +74,7 @@ async fn follow(
     printer: &mut Printer,
 ) -> Result<(), RunError> {
     let path = format!("/api/v1/tasks/{task}/stream");
+    let is_resumed = position.as_str() != "0";
     let mut failures = 0;
     while failures < RECONNECTS_MAX {
         match client.events(&path, position).await {
@@ -77,6 +91,13 @@ async fn follow(
                             error.get("message").filter(|message| message.is_string()).unwrap_or(error),
                         );
                         return Err(format!("the task did not complete: {why}").into());
+                    }
+                    if event.name == STREAM_RESTART && event.data["restored"] == true {
+                        *position = "0".to_owned();
+                        // The output of an earlier command cannot be taken back.
+                        if is_resumed {
+                            return Err("the store was restored; discard the earlier output, and watch again with --after 0".into());
+                        }
                     }
                     if event.name == STREAM_RESTART && !printer.start_over() {
                         // A pipe would get both attempts, with nothing to tell them apart.

@@ -215,8 +215,12 @@ async fn wait(app: &App, caller: &Caller, arguments: &str, gone: &CancellationTo
 
 async fn until_end_or_question(app: &App, caller: &Caller, id: TaskId) -> Result<(), Refused> {
     let who = app.core.tasks.access.as_reader(Requester::Account(&caller.principal), id).await?;
-    let mut batches =
-        app.core.streams.follow(ReaderOptions { who, after: None, reads_parts: true }, id).await?.boxed();
+    let mut batches = app
+        .core
+        .streams
+        .follow(ReaderOptions { who, after: None, reads_parts: true, generation: None }, id)
+        .await?
+        .boxed();
     let may_ask = |event: &StreamEvent| match event {
         StreamEvent::Chunk { body, .. } => Header::of(body).kind == PartKind::Wait,
         other => matches!(other, StreamEvent::Joined { .. }),

@@ -16,7 +16,9 @@ use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::end_user::general_ending;
-use muster_protocol::wire::event_stream::{Place, write_chunk, write_event, write_retry};
+use muster_protocol::wire::event_stream::{
+    Place, write_chunk, write_event, write_in_generation, write_retry,
+};
 use muster_protocol::wire::topic::event::{STREAM_CHUNK, STREAM_RESTART};
 use muster_protocol::wire::topic::task_stream_topic;
 use serde_json::json;
@@ -33,6 +35,7 @@ pub(super) const RETRY_MS: u64 = 3_000;
 const BUSY_RETRY_MS: u64 = 1_000;
 /// The event that reports why a stream closes before its task ends.
 const INTERRUPTED: &str = "stream.interrupted";
+const JOINED: &str = "stream.joined";
 
 /// Opens a task's event stream after a seq. Fails if the task's stream cannot be opened, or the credential is at its
 /// stream limit.
@@ -54,7 +57,8 @@ pub async fn open(
     let events = app.core.streams.follow(reader, task).await?;
     let is_end_user = party.end_user().is_some();
     let node = app.clone();
-    let encoded = events.map(move |events| encode(&node, events, is_end_user));
+    let mut generation = 0;
+    let encoded = events.map(move |events| encode(&node, events, is_end_user, &mut generation));
     Ok(respond(app, party, origin, headers, task_stream_topic(task), KeepAlive::COMMENT, encoded))
 }
 
@@ -101,16 +105,25 @@ impl Drop for OpenStreamGuard {
     }
 }
 
-fn encode(app: &App, events: Vec<StreamEvent>, is_end_user: bool) -> Bytes {
+/// `current` keeps the generation of the stream from one batch to the next.
+fn encode(app: &App, events: Vec<StreamEvent>, is_end_user: bool, current: &mut u64) -> Bytes {
     let mut out = Vec::new();
     for event in events {
         match event {
-            StreamEvent::Joined { after, seq, first_seq, status, truncated } => {
+            StreamEvent::Joined { after, seq, first_seq, generation, status, truncated } => {
                 let joined =
                     json!({ "seq": seq, "first_seq": first_seq, "status": status, "truncated": truncated })
                         .to_string();
                 write_retry(&mut out, RETRY_MS);
-                write_event(&mut out, Some(Place::After(after)), "stream.joined", joined.as_bytes());
+                *current = generation;
+                if generation == 0 {
+                    write_event(&mut out, Some(Place::After(after)), JOINED, joined.as_bytes());
+                } else {
+                    write_in_generation(&mut out, after, generation, JOINED, joined.as_bytes());
+                }
+            }
+            StreamEvent::Chunk { seq, body } if *current != 0 => {
+                write_in_generation(&mut out, seq, *current, STREAM_CHUNK, body.as_bytes());
             }
             StreamEvent::Restart(body) => write_event(&mut out, None, STREAM_RESTART, body.as_bytes()),
             StreamEvent::Chunk { seq, body } => write_chunk(&mut out, seq, STREAM_CHUNK, body.as_bytes()),

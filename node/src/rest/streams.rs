@@ -12,6 +12,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::conversations::end_user::general_ending;
+use muster_protocol::streams::generation::split_event_id;
 use muster_protocol::tasks::record::Ending;
 use muster_protocol::wire::event_stream::Place;
 use serde::{Deserialize, Serialize};
@@ -48,14 +49,20 @@ pub struct ReadParams {
     _token: Option<String>,
     /// Whether the reader keeps the chunks up to a restart's `keep_seq`. Otherwise it is sent their text again.
     parts: Option<bool>,
+    /// The `generation` of the response from which the position comes, if that had one.
+    generation: Option<u64>,
 }
 
 /// Values that scripts send when they have no position yet.
 const NOTHING: &[&str] = &["", "null", "undefined", "NaN", "None"];
 
-/// The resume position, if given. An invalid one is an error, except for an event stream, which starts from the
-/// beginning because a rejected `EventSource` never reconnects.
-fn place(headers: &HeaderMap, params: &ReadParams, reads_events: bool) -> Result<Option<Place>, Refusal> {
+/// The resume position, if given, with the generation in its event id. An invalid one is an error, except for an event
+/// stream, which starts from the beginning because a rejected `EventSource` never reconnects.
+fn place(
+    headers: &HeaderMap,
+    params: &ReadParams,
+    reads_events: bool,
+) -> Result<Option<(Place, Option<u64>)>, Refusal> {
     let resumed = headers.get("last-event-id").map(|value| value.to_str().unwrap_or("?"));
     // On a reconnect, the last event id overrides the position in the original URL.
     let said = [
@@ -65,14 +72,15 @@ fn place(headers: &HeaderMap, params: &ReadParams, reads_events: bool) -> Result
         ("after", params.after.as_deref()),
     ];
     let said = || said.iter().filter_map(|(name, text)| Some((*name, (*text)?)));
-    if let Some(place) = said().find_map(|(_, text)| Place::read(text)) {
+    let mut ids = said().map(|(_, text)| split_event_id(text));
+    if let Some(place) = ids.find_map(|(text, generation)| Some((Place::read(text)?, generation))) {
         return Ok(Some(place));
     }
     match said().find(|(_, text)| !NOTHING.contains(&text.trim())) {
         Some((name, _)) if !reads_events => {
             Err(Refusal::field(ErrorCode::InvalidPayload, name, "must be a seq, a whole number from 0"))
         }
-        _ => Ok(said().next().map(|_| Place::After(0))),
+        _ => Ok(said().next().map(|_| (Place::After(0), None))),
     }
 }
 
@@ -85,6 +93,9 @@ pub struct Part {
     pub seq: u64,
     /// First seq this reading reaches; 0 when there is none.
     pub first_seq: u64,
+    /// Set if the task has continued after a restore. Pass it together with `after`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u64>,
     /// The task's state.
     pub status: &'static str,
     /// Whether chunks that were asked for are missing before `first_seq`.
@@ -114,6 +125,7 @@ impl From<Reading> for Part {
             chunks: reading.chunks.into_iter().map(|(_, body)| body).collect(),
             seq: reading.seq,
             first_seq: reading.first_seq,
+            generation: (reading.generation != 0).then_some(reading.generation),
             status: reading.status,
             truncated: reading.truncated,
             result,
@@ -159,19 +171,29 @@ pub async fn read_for(
     if reads_events {
         party.principal().require(Scope::Connect)?;
     }
-    let after = match place(headers, params, reads_events)? {
+    let (place, named) = place(headers, params, reads_events)?.unzip();
+    let mut generation = named.flatten().or(params.generation).or(Some(0));
+    let after = match place {
         None => None,
         Some(Place::After(seq)) => Some(seq),
         Some(Place::End(last_seq)) if app.core.streams.has_ended_after(task, last_seq).await? => {
             if reads_events {
                 return Ok(StatusCode::NO_CONTENT.into_response());
             }
+            generation = None;
+            Some(last_seq)
+        }
+        // A restore has undone the end that this reader has seen, so it must be told to start over.
+        Some(Place::End(last_seq))
+            if Box::pin(app.core.streams.read(task, None, 0)).await?.generation != 0 =>
+        {
+            generation = Some(0);
             Some(last_seq)
         }
         // The id belongs to another stream, so start from the beginning.
         Some(Place::End(_)) => Some(0),
     };
-    let reader = ReaderOptions { who, after, reads_parts: params.parts == Some(true) };
+    let reader = ReaderOptions { who, after, reads_parts: params.parts == Some(true), generation };
     if reads_events {
         return Ok(stream_events::open(app, party, origin, headers, task, reader).await?);
     }
@@ -192,6 +214,7 @@ mod tests {
         let uri = format!("/?{query}").parse().unwrap();
         let params = crate::rest::extract::read_query(&uri).unwrap();
         place(&headers.into_iter().collect(), &params, reads_events)
+            .map(|found| found.map(|(place, _)| place))
             .map_err(|refusal| refusal.field.unwrap_or_default().into_owned())
     }
 

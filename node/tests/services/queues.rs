@@ -143,7 +143,7 @@ async fn a_stream_that_began_in_memory_goes_on_from_the_store_after_a_crash() {
 }
 
 fn from_the_start(reader: &Principal) -> ReaderOptions {
-    ReaderOptions { who: reader.into(), after: Some(0), reads_parts: false }
+    ReaderOptions { who: reader.into(), after: Some(0), reads_parts: false, generation: None }
 }
 
 #[tokio::test]

@@ -108,7 +108,8 @@ error_codes! {
     StreamTooLarge = "stream_too_large", "LIMIT_REACHED", 409, false, "The stream has reached `max_bytes` or `max_chunks`.";
     FileDamaged = "file_damaged", "FILE_DAMAGED", 410, false, "A part of this file is damaged, or missing from the store or the bucket.";
     RangeNotSatisfiable = "range_not_satisfiable", "RANGE_NOT_SATISFIABLE", 416, false, "The range begins after the end of the file, which has `size` bytes.";
-    ChunksLost = "chunks_lost", "CHUNKS_LOST", 410, false, "The store has lost chunks of this stream, by damage or by a restore. The task's own result is not affected.";
+    StreamRestored = "stream_restored", "STREAM_RESTORED", 410, false, "The store was restored from a backup, so this position in the stream may no longer be valid. Discard what you have read, and read the stream from its start.";
+    ChunksLost = "chunks_lost", "CHUNKS_LOST", 410, false, "The store has lost chunks of this stream through damage. The task's own result is not affected.";
     MissingChunks = "missing_chunks", "MISSING_CHUNKS", 409, false, "Chunks are missing; `seqs` names them, the first if there are many, and `count` says how many. The stream stays open.";
     ChecksumMismatch = "checksum_mismatch", "CHECKSUM_MISMATCH", 409, false, "The received data does not match: `expected` and `actual` are the checksums, `size` the bytes received. The stream stays open.";
     StaleCheckpoint = "stale_checkpoint", "STALE_CHECKPOINT", 409, false, "There is a newer checkpoint; `seq` says which.";
@@ -125,7 +126,7 @@ error_codes! {
     RateLimited = "rate_limited", "RATE_LIMIT_EXCEEDED", 429, true, "Rate limit exceeded; retry after `retry_after_ms`.";
     Overloaded = "overloaded", "OVERLOADED", 503, true, "The node is at capacity; retry later.";
     Starting = "starting", "STARTING", 503, true, "The node is starting: it opens its store, and migrates it after an update; then it takes work.";
-    UpgradePending = "upgrade_pending", "UPGRADE_PENDING", 503, true, "This needs all nodes to be upgraded. An older node counts until a minute after it has stopped.";
+    UpgradePending = "upgrade_pending", "UPGRADE_PENDING", 503, true, "This feature is unavailable until every node is upgraded, and the upgrade is finalized with `muster store finalize`. An older node counts until a minute after it has stopped.";
     Draining = "draining", "DRAINING", 503, true, "The node is shutting down; another one takes over.";
     StoreUnavailable = "store_unavailable", "STORE_UNAVAILABLE", 503, true, "The store cannot be reached or written now. A write that was under way when it failed may have taken effect.";
     OwnerUnreachable = "owner_unreachable", "OWNER_UNREACHABLE", 503, true, "The node that holds this stream cannot be reached now; send it again under the same idempotency key.";

@@ -471,7 +471,9 @@ fn check_direct_event(task: &Task, event: &Event) -> Result<(), Refusal> {
         {
             task.status.after(TaskAction::Emit).map(drop)
         }
-        Event::Signal(Signal::AskForRule(_)) => task.status.after(TaskAction::Emit).map(drop),
+        Event::Signal(Signal::AskForRule(_)) | Event::Restored { .. } => {
+            task.status.after(TaskAction::Emit).map(drop)
+        }
         Event::Call(worker, ..) if worker.agent == task.provider => {
             let message = "the task is in no queue: there is no claim to renew or release";
             Err(Refusal::field(ErrorCode::ClaimRequired, "task_id", message))

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use smol_str::SmolStr;
 
 use super::chunk::{Chunk, Header, NewChunk};
+use super::generation::split_event_id;
 use super::piece::HighSurrogate;
 use super::summary::Summary;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -291,7 +292,7 @@ pub fn join_reads_parts(payload: &str) -> bool {
 
 /// Parses a seq from a number (some languages send `2.0`) or a string (an SSE event `id`).
 fn read_seq(value: &Json) -> Option<u64> {
-    let text = value.as_str().trim_matches('"');
+    let (text, _) = split_event_id(value.as_str());
     let whole = text.split_once('.').filter(|(_, rest)| rest.bytes().all(|digit| digit == b'0'));
     whole.map_or(text, |(whole, _)| whole).parse().ok()
 }

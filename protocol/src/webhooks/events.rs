@@ -54,7 +54,7 @@ impl WebhookEvent {
         let Some(task) = job.task() else { return Vec::new() };
         let shows_claims = job.work.policy.shows_claims();
         let kinds = |effect: &Effect| match effect {
-            Effect::Claimed(_) if shows_claims || job.work.attempt == 1 && !task.status.is_final() => {
+            Effect::Claimed(_) if shows_claims || job.work.is_first_attempt() && !task.status.is_final() => {
                 vec![EventKind::TaskClaimed, EventKind::TaskInProgress]
             }
             Effect::Requeued(..) if shows_claims => vec![EventKind::TaskRequeued],

@@ -49,6 +49,12 @@ pub fn write_chunk(out: &mut Vec<u8>, seq: u64, name: &str, data: &[u8]) {
     write_event(out, None, name, data);
 }
 
+/// Writes an event of a stream that has continued after a restore. Its `id` also names the stream's generation.
+pub fn write_in_generation(out: &mut Vec<u8>, seq: u64, generation: u64, name: &str, data: &[u8]) {
+    out.extend_from_slice(format!("id: {seq}@{generation}\n").as_bytes());
+    write_event(out, None, name, data);
+}
+
 /// Writes an event, optionally with a resume cursor as its id. `data` is JSON without raw line breaks, so it fits one
 /// `data` line.
 pub fn write_event(out: &mut Vec<u8>, place: Option<Place>, name: &str, data: &[u8]) {

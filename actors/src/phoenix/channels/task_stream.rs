@@ -26,7 +26,12 @@ impl TaskStreamChannel {
             OwnedPayload::Json(json) | OwnedPayload::Cut(json, _) => json.as_str(),
             OwnedPayload::Binary(_) => "{}",
         };
-        let reader = ReaderOptions { who, after: join_cursor(sent)?, reads_parts: join_reads_parts(sent) };
+        let reader = ReaderOptions {
+            who,
+            after: join_cursor(sent)?,
+            reads_parts: join_reads_parts(sent),
+            generation: Some(0),
+        };
         let attachment = socket.core.streams.attach(task, reader, outlet, reference).await?;
         Ok(Self { _attachment: attachment })
     }

@@ -3,6 +3,7 @@
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::streams::chunk::{Chunk, Header, events_of};
+use muster_protocol::streams::generation::must_start_over;
 use muster_protocol::streams::log::Read;
 use muster_protocol::wire::topic::task_stream_topic;
 use serde::Serialize;
@@ -98,7 +99,9 @@ impl State {
     }
 
     pub(super) fn attach(&mut self, joining: Joining, after: Option<u64>) {
-        let (cursor, truncated) = self.start_of(after);
+        // A join cannot name a generation. Starting over at each rejoin costs only a replay.
+        let starts_over = must_start_over(after, 0, self.task.stream_generation());
+        let (cursor, truncated) = self.start_of(if starts_over { Some(0) } else { after });
         #[derive(Serialize)]
         struct Joined {
             seq: u64,
@@ -112,7 +115,8 @@ impl State {
             status: self.task.status.as_str(),
             truncated,
         };
-        let reader = joining.answer(&Json::of(&response), cursor);
+        let mut reader = joining.answer(&Json::of(&response), cursor);
+        reader.must_start_over = starts_over;
         // The task may have been reassigned since the reader was authorised.
         if !reader.who.may_read_stream(&self.task.parties()) {
             reader.outlet.close();
@@ -175,6 +179,7 @@ impl State {
                 read => read,
             };
             let outcome = match read {
+                _ if reader.must_start_over => reader.send_start_over(),
                 Read::Chunks(chunks) => {
                     let chunks: Vec<_> = chunks.iter().map(|chunk| (chunk.seq, chunk.body.clone())).collect();
                     self.registry.context.metrics.chunks_delivered.inc_by(chunks.len() as u64);
@@ -263,6 +268,7 @@ impl State {
             seq: self.newest_readable(),
             last_seq,
             first_seq: if cursor < last_seq { cursor + 1 } else { 0 },
+            generation: self.task.stream_generation(),
             truncated,
             status: self.task.status.as_str(),
             ending: None,

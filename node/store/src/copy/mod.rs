@@ -152,6 +152,8 @@ async fn adapt(target: &Sql<'_>) -> Result<(), Failure> {
         return streams::save_epoch(target, epoch).await;
     }
     target.execute("SELECT setval('stream_epochs', ?1)", &values![epoch]).await?;
+    // A copy has lost nothing, so the first node must not take it for a restored backup.
+    target.batch("UPDATE meta SET value = '' WHERE key = 'origin'").await?;
     // Here a queued task has its stream's row from the start.
     let statements = "SELECT setval('message_seqs', greatest((SELECT max(seq) FROM messages), expired_upto, erased_upto, 1)) FROM messages_swept;
         WITH added AS (INSERT INTO streams (task, epoch, first_seq, last_seq) SELECT id, 0, 1, 0 FROM work WHERE message IS NULL

@@ -20,11 +20,13 @@ mod grants;
 pub mod indexes;
 pub mod inspect;
 mod journal_writer;
+pub(crate) mod origin;
 pub mod privileges;
 mod sharing;
 mod tails;
 #[cfg(test)]
 mod tests;
+pub mod upgrade;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,6 +63,8 @@ pub struct Database {
     pub(crate) filter_indexes: FilterIndexes,
     pub(crate) shared_reads: SharedCalls,
     pub(crate) shared_writes: SharedCalls,
+    /// Whether the upgrade to this release was already finalized when the store was opened.
+    pub(crate) was_finalized: bool,
     shared: Shared,
     target: Target,
     sizes: PoolSizes,
@@ -131,6 +135,7 @@ impl Database {
         let life =
             &format!("SELECT {} | ({NEXT_ID})", first_writer_of(migrations::newest(Dialect::Postgres)));
         shared.tickets.begin_life(pool.read(|c| async move { c.count(life, &[]).await }).await?);
+        let was_finalized = Box::pin(upgrade::admit_node(&pool)).await?;
         let append_pool = Arc::new(Pool::new(&target, shares.appends, shared.clone(), limits, Plans::ByKey)?);
         // Now, before the other pool can take all that a pooler has.
         let reached = append_pool.read(|c| async move { c.count("SELECT 1::bigint", &[]).await }).await;
@@ -149,6 +154,7 @@ impl Database {
             filter_indexes,
             shared_reads,
             shared_writes,
+            was_finalized,
             shared,
             target,
             sizes: shares,
@@ -185,6 +191,7 @@ impl Database {
     pub(crate) async fn clean_up(&self) -> StoreResult<()> {
         self.shared.connections.close_idle();
         self.filter_indexes.check(&self.pool).await?;
+        Box::pin(origin::keep_current(&self.pool)).await?;
         let (writer, settled) = self.shared.tickets.settled();
         let purge = "WITH gone AS (DELETE FROM clocks WHERE at < now() - interval '1 day')
             DELETE FROM writes WHERE writer = $1 AND number < $2 OR at < now() - interval '1 day'";

@@ -12,13 +12,16 @@ use std::path::{Path, PathBuf};
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_platform::private_files;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::conversations::conversation::version_after_restore;
 use rusqlite::{Connection, OpenFlags, params};
 
 use super::configure;
 use super::folder::{self, COPIED, FIGURES, LOCK, STORE};
 use crate::migrations;
 use crate::sql::sqlite::sql_error;
+
+/// Tells the next node that starts to recover from a restore. `?1` is the time in milliseconds, as big-endian bytes.
+pub(crate) const MARK_RESTORED: &str =
+    "INSERT INTO meta (key, value) VALUES ('restored_at', ?1) ON CONFLICT (key) DO UPDATE SET value = ?1";
 
 /// The analytics database is stored in pieces of this size.
 const PIECE_BYTES: usize = 1024 * 1024;
@@ -194,23 +197,11 @@ pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> Sto
     check(&partial.path).map_err(not_ours)?;
     let connection = scratch(&partial.path)?;
     migrations::check(&connection).map_err(not_ours)?;
-    raise_versions(&connection, now)?;
+    connection.execute(MARK_RESTORED, params![now.unix_ms().to_be_bytes().to_vec()]).map_err(sql_error)?;
     let with_figures = Partial::of(&figures)?;
     take_out(&connection, &with_figures)?;
     connection.close().map_err(|(_, error)| sql_error(error))?;
     install(folder, partial, with_figures)
-}
-
-/// Lets devices notice that what they have of a conversation may be undone.
-fn raise_versions(backup: &Connection, now: Timestamp) -> StoreResult<()> {
-    // The first releases had no conversations.
-    if backup.table_exists(None, "conversations").map_err(sql_error)? {
-        let version = version_after_restore(now).cast_signed();
-        backup
-            .execute("UPDATE conversations SET version = max(version, ?1)", [version])
-            .map_err(sql_error)?;
-    }
-    Ok(())
 }
 
 /// Makes two complete files the store of a locked folder.

@@ -28,6 +28,7 @@ pub(crate) mod negotiations;
 mod outcomes;
 pub(crate) mod payments;
 pub(crate) mod queues;
+mod restores;
 pub(crate) mod row_counts;
 pub(crate) mod rules;
 mod schedules;

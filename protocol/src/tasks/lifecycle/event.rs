@@ -232,6 +232,12 @@ pub enum Event {
     Undelivered(u32),
     /// This agent is no longer eligible.
     Disqualify(AgentId),
+    /// The store was restored from a backup at this time, and the task was open in that backup.
+    Restored {
+        at: Timestamp,
+        /// Whether it is the direct task of a handoff that has not been accepted.
+        is_only_offered: bool,
+    },
     /// The provider of a direct task sends its first output.
     Start(AgentId),
     /// Ends the task regardless of any claim: its client cancels it, or the provider of a direct task finishes it.

@@ -53,7 +53,7 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
             });
         }
     }
-    let is_start = job.work.policy.is_named && job.work.attempt == 1;
+    let is_start = job.work.policy.is_named && job.work.is_first_attempt();
     for effect in &job.effects {
         let left_behind = if let Effect::Steps(_, writes) = effect { writes.left_behind() } else { None };
         let (name, agent) = match effect {

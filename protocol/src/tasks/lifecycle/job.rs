@@ -350,6 +350,7 @@ impl Job {
         let is_outdated = |record: &QueueRecord| {
             record.input_needed != self.work.input_needed
                 || record.waits != self.work.waits
+                || self.work.restored_at.is_some_and(|at| record.restored_at != Some(at))
                 || !record.links.has_children && !self.work.children.is_empty()
         };
         if !effects.is_empty() || self.record().is_some_and(is_outdated) {
@@ -415,6 +416,7 @@ impl Job {
         let Some(record) = &mut task.queue else { return };
         record.attempt = self.work.attempt;
         record.tries = self.work.tries_used();
+        record.restored_at = self.work.restored_at.or(record.restored_at);
         record.input_needed = self.work.input_needed;
         record.waits.clone_from(&self.work.waits);
         if let Some(sender) = &self.work.steered_by {

@@ -4,6 +4,7 @@
 mod budget;
 mod continuing;
 mod ending;
+mod restore;
 mod waiting;
 
 pub use self::waiting::INPUT_EXPIRED;
@@ -145,13 +146,12 @@ impl Step<'_> {
             }
             (Event::Disqualify(agent), Some(claim)) if claim.agent == *agent => {
                 self.revoke(Reason::Released);
-                self.work.claim = None;
-                self.requeue(claim, Reason::Released, self.now, None);
+                self.release(claim, None);
             }
             (Event::Undelivered(attempt), Some(claim)) if *attempt == self.work.attempt => {
-                self.work.claim = None;
-                self.requeue(claim, Reason::Released, self.now, None);
+                self.release(claim, None);
             }
+            (&Event::Restored { at, is_only_offered }, _) => self.restore(at, is_only_offered),
             (Event::End(ending, by), _) => {
                 self.revoke(Reason::Cancelled);
                 self.end(ending.clone(), *by);
@@ -175,6 +175,12 @@ impl Step<'_> {
         Ok(())
     }
 
+    /// Returns the job to its queue without using a try.
+    fn release(&mut self, claim: Claim, message: Option<String>) {
+        self.work.claim = None;
+        self.requeue(claim, Reason::Released, self.now, message);
+    }
+
     fn take_input(&mut self, claim: Claim) {
         self.work.input_needed = false;
         self.work.claim = Some(Claim { heard_at: self.now, ..claim });
@@ -196,7 +202,7 @@ impl Step<'_> {
     }
 
     fn claim(&mut self, Worker { agent, socket }: Worker, hold: Hold) {
-        self.work.attempt += 1;
+        self.work.attempt = self.work.attempt.max(self.work.attempt_floor) + 1;
         self.work.phase = Phase::Claimed;
         self.work.claim = Some(Claim::new(agent, socket.map(|socket| socket.id), hold, self.now));
         self.work.refusal = None;
@@ -233,6 +239,7 @@ impl Step<'_> {
         {
             return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, TaskStatus::Pending.as_str()));
         }
+        self.refuse_unclaimed_work()?;
         // Without a socket, a late process is indistinguishable from its successor. Always assuming the late one would
         // never exhaust the tries.
         let is_late = |lost: Claim| {
@@ -289,7 +296,8 @@ impl Step<'_> {
 
     /// A request for a child names no attempt, so any process of the claim's agent may make it.
     fn add_child(&mut self, child: TaskId, agent: AgentId, delay_ms: i64) -> Result<(), Refusal> {
-        let attempt = Some(self.work.attempt).filter(|_| !self.work.policy.is_named);
+        let needs_claim = !self.work.policy.is_named || self.work.is_unclaimed_since_restore();
+        let attempt = needs_claim.then_some(self.work.attempt);
         self.call(Worker { agent, socket: None }, attempt, &Act::Renew(Report::default()))?;
         self.work.children.push(child);
         if delay_ms > 0 {

@@ -150,6 +150,12 @@ pub struct Work {
     /// The tag whose values take turns in the job's lane.
     #[serde(default, skip_serializing_if = "is_default")]
     pub fair_tag: Option<String>,
+    /// When the store was last restored while this job was open.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub restored_at: Option<Timestamp>,
+    /// New attempts get numbers above this one. A restore skips the numbers that workers may still hold.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) attempt_floor: u32,
 }
 
 impl Work {
@@ -175,6 +181,8 @@ impl Work {
             version: None,
             completed_steps: None,
             fair_tag: None,
+            restored_at: None,
+            attempt_floor: 0,
         }
     }
 
@@ -229,7 +237,7 @@ impl Work {
             Event::Call(_, _, act) => act.ends_claim(),
             Event::Confirm(_, heard_at) => heard_at.plus_ms(self.policy.quiet_ms) <= now,
             Event::SocketLost { .. } | Event::HolderLost { .. } => true,
-            Event::End(..) | Event::Disqualify(_) | Event::Undelivered(_) => true,
+            Event::End(..) | Event::Disqualify(_) | Event::Undelivered(_) | Event::Restored { .. } => true,
             _ => false,
         };
         // A batch can mark a task as cancelled before it ticks it.

@@ -208,6 +208,20 @@ fn lease_grace_and_silence_count_from_when_a_node_serves_again() {
 }
 
 #[test]
+fn a_repeated_restore_event_keeps_the_new_claim_and_another_restore_does_not() {
+    let restored = |ms| Event::Restored { at: at(ms), is_only_offered: false };
+    let mut work = claimed_by(ON_SOCKET);
+    for event in [restored(5), Event::Claim(ON_SOCKET, None), restored(5)] {
+        work.after(&event, at(10), 0).1.unwrap();
+    }
+    assert_eq!((work.phase, work.attempt, work.tries_used()), (Phase::Claimed, 6_002, 0));
+    assert!(!work.is_first_attempt());
+    work.after(&restored(6), at(10), 0).1.unwrap();
+    assert!(work.after(&Event::Call(ON_SOCKET, Some(6_002), Act::Hold), at(10), 0).1.is_err());
+    assert_eq!(work.phase, Phase::Queued);
+}
+
+#[test]
 fn each_five_strikes_bar_twice_as_long_up_to_an_hour() {
     let minutes = [4, 5, 6, 10, 30, 35, 500]
         .map(|strikes| barred_until(strikes, at(0)).map_or(0, |until| until.unix_ms() / 60_000));

@@ -40,6 +40,7 @@ impl QueueRecord {
             cleanup_of: self.cleanup_of.clone().map(|ended| Box::new(CleanupOf { next: None, ..*ended })),
             has_cleanups: false,
             named_worker: None,
+            restored_at: None,
             retry_of: Some(task),
             attempt: 0,
             tries: 0,

@@ -185,6 +185,12 @@ impl Task {
         self.queue.as_ref().map_or(0, |record| record.waits.parts)
     }
 
+    /// The generation of the task's stream. It is 0 unless the task has continued after a restore.
+    #[must_use]
+    pub fn stream_generation(&self) -> u64 {
+        self.queue.as_ref().and_then(|record| record.restored_at).map_or(0, |at| at.unix_ms_unsigned())
+    }
+
     /// The value of one of its tags, or of an implied one.
     #[must_use]
     pub fn tag(&self, name: &str) -> Option<Cow<'_, str>> {

@@ -216,6 +216,9 @@ pub struct QueueRecord {
     /// Read this through [`Self::last_worker`], because a claim without a name does not replace it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named_worker: Option<Box<LastWorker>>,
+    /// When the store was last restored while the task was open. Its stream has given out seqs again since then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_at: Option<Timestamp>,
 }
 
 /// Whether the task of a handoff may be assigned to its recipient's pool.
@@ -262,6 +265,7 @@ impl QueueRecord {
             cleanup_of: None,
             has_cleanups: false,
             named_worker: None,
+            restored_at: None,
         })
     }
 

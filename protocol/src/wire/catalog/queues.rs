@@ -76,7 +76,7 @@ pub(super) const TASK_INPUT_NEEDED: EventEntry =
 pub(super) const STREAM_RESTART: EventEntry = pushed(
     event::STREAM_RESTART,
     "A new attempt restarts the text: show only what follows.",
-    r#"{"type":"object","required":["attempt","after_seq"],"properties":{"attempt":{"type":"integer"},"after_seq":{"type":"integer"},"keep_seq":{"type":"integer","description":"A reader that joined with parts keeps the chunks up to this one."}}}"#,
+    r#"{"type":"object","required":["attempt","after_seq"],"properties":{"attempt":{"type":"integer"},"after_seq":{"type":"integer"},"keep_seq":{"type":"integer","description":"A reader that joined with parts keeps the chunks up to this one."},"restored":{"type":"boolean","description":"True after a restore of the store. The reader discards everything, and gets the stream again from seq 1."}}}"#,
 );
 pub(super) const OUTPUT_RESTART: EventEntry = pushed(
     event::OUTPUT_RESTART,

@@ -142,6 +142,7 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
 /// A task's parts, each with its `seq`.
 ///
 /// `{"type": "restart", "keep_seq": n}` takes back the parts after n, except `wait` and `answer`.
+/// With `"restored": true` it takes back all parts, because the store was restored from a backup.
 pub struct Parts {
     events: EventStream,
     reader: PartReader,
@@ -186,6 +187,7 @@ impl PartReader {
                 )));
             }
             "stream.joined" => self.stored_seq = number(&data["seq"]),
+            "stream.restart" if data["restored"] == true => self.start_over(),
             "stream.restart" => self.restart(number(&data["keep_seq"])),
             "stream.chunk" => self.add(data),
             "stream.error" => self.end = Some(Err(Error::of_task(&data["error"]))),
@@ -198,6 +200,14 @@ impl PartReader {
                 self.end = Some(Ok(()));
             }
             _ => {}
+        }
+    }
+
+    fn start_over(&mut self) {
+        self.held.clear();
+        self.first_text_seq = None;
+        if std::mem::take(&mut self.yielded_seq) > 0 {
+            self.ready.push_back(json!({ "type": "restart", "keep_seq": 0, "restored": true }));
         }
     }
 

@@ -65,8 +65,8 @@ export type AnswerPart = Common & {
   by: string;
   task_id?: string;
 };
-/** Another attempt has begun. Discard the parts after `keep_seq`, except `wait` and `answer`. */
-export type RestartPart = Common & { type: "restart"; keep_seq: number };
+/** Another attempt has begun. Discard the parts after `keep_seq`, except `wait` and `answer`; with `restored`, all. */
+export type RestartPart = Common & { type: "restart"; keep_seq: number; restored?: boolean };
 
 /** What a handler may write. It may give a call's arguments as an object. */
 export type WorkerPart<Arguments = unknown> =

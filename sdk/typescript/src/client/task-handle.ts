@@ -24,7 +24,7 @@ export interface ReadOptions {
 
 export type StreamEvent =
   | { event: "stream.joined"; seq: number; truncated: boolean }
-  | { event: "stream.restart"; keep_seq: number }
+  | { event: "stream.restart"; keep_seq: number; restored?: boolean }
   | { event: "stream.chunk"; seq: number; content: string; part?: Part }
   | { event: "stream.error"; error: unknown }
   | { event: "stream.done"; result: unknown };
@@ -61,6 +61,7 @@ export class TaskHandle<Output = Json> {
   /**
    * The parts as they come, each with its `seq`. Throws `TaskFailed` if the task does not complete.
    * `{type: "restart", keep_seq}` takes back the parts after that seq, except `wait` and `answer`.
+   * With `restored` it takes back all parts, because the store was restored from a backup.
    */
   async *parts({ signal }: ReadOptions = {}): AsyncGenerator<Part, void> {
     let storedSeq = 0;
@@ -75,11 +76,12 @@ export class TaskHandle<Output = Json> {
           storedSeq = data.seq;
           break;
         case "stream.restart":
+          if (data.restored) held = [];
           held = held.filter(({ seq, type }) => seq <= data.keep_seq || type === "wait" || type === "answer");
           if (firstTextSeq > data.keep_seq) firstTextSeq = Infinity;
           if (yieldedSeq <= data.keep_seq) break;
           yieldedSeq = data.keep_seq;
-          yield { type: "restart", keep_seq: data.keep_seq };
+          yield { type: "restart", keep_seq: data.keep_seq, ...(data.restored && { restored: true }) };
           break;
         case "stream.chunk": {
           const part = { type: "text", ...data.part, seq: data.seq } as Part & { seq: number };

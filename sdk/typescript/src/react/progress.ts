@@ -36,6 +36,7 @@ export interface Reading {
   status: TaskStatus;
   truncated: boolean;
   more: boolean;
+  generation?: number;
   result?: unknown;
   error?: unknown;
 }
@@ -56,7 +57,9 @@ export class Progress {
   /** Whether all of it has been read. */
   isComplete = false;
   isTruncated = false;
-  readonly #fold = new Fold();
+  /** Set if the task has continued after a restore. The server needs it to resume the stream. */
+  generation: number | undefined;
+  #fold = new Fold();
   #status: TaskStatus = "pending";
   #result: unknown;
   #failure: TaskFailed | undefined;
@@ -80,7 +83,15 @@ export class Progress {
     this.#advance("in_progress");
   }
 
-  take({ chunks, status, truncated, more, result, error }: Reading): void {
+  /** Forgets all that was read, because a restore may have undone it. */
+  startOver(): void {
+    this.#fold = new Fold();
+    this.#status = "pending";
+    this.#children.clear();
+  }
+
+  take({ chunks, status, truncated, more, generation, result, error }: Reading): void {
+    this.generation = generation;
     for (const chunk of chunks) this.add(chunk);
     this.isTruncated ||= truncated && !this.#history;
     if (more) return;

@@ -3,7 +3,7 @@
 
 import { useCallback, useMemo } from "react";
 import { pathOf } from "../client/api.js";
-import { InvalidRequest, NotFound } from "../client/errors.js";
+import { InvalidRequest, MusterError, NotFound } from "../client/errors.js";
 import { randomKey, type Turn } from "../client/values.js";
 import type { Chunk } from "./fold.js";
 import { type LiveStatus, LOADED, LOADING, pause, repeat, type Update, useLive } from "./live.js";
@@ -33,10 +33,11 @@ export interface LiveTask extends LiveStatus {
 
 type State = LiveStatus & Pick<LiveTask, "task">;
 
-const streamPath = ({ id, lastSeq }: Progress): string =>
-  `${pathOf("tasks", id)}/stream?parts=true&after_seq=${lastSeq}`;
+const streamPath = ({ id, lastSeq, generation }: Progress): string =>
+  `${pathOf("tasks", id)}/stream?parts=true&after_seq=${lastSeq}${generation ? `&generation=${generation}` : ""}`;
 
-class Follower {
+/** Reads a task and its descendants for `useTask`, and reports each change. */
+export class Follower {
   readonly #client: UserClient;
   readonly #root: Progress;
   readonly #signal: AbortSignal;
@@ -75,9 +76,14 @@ class Follower {
 
   async #read(progress: Progress): Promise<void> {
     for (let more = true; more; ) {
-      const { data } = await this.#client.json<{ data: Reading }>(streamPath(progress), { signal: this.#signal });
-      progress.take(data);
-      more = data.more;
+      try {
+        const { data } = await this.#client.json<{ data: Reading }>(streamPath(progress), { signal: this.#signal });
+        progress.take(data);
+        more = data.more;
+      } catch (error) {
+        if (!(error instanceof MusterError && error.code === "stream_restored")) throw error;
+        progress.startOver();
+      }
     }
   }
 
@@ -119,6 +125,7 @@ class Follower {
     for await (const events of exchange?.events() ?? []) {
       for (const { name, data } of events) {
         if (name === "stream.interrupted") throw interrupted();
+        if (name === "stream.restart" && (JSON.parse(data) as { restored?: boolean }).restored) return root.startOver();
         if (name === "stream.chunk") root.add(JSON.parse(data) as Chunk);
       }
       this.#show("root");

@@ -22,7 +22,7 @@ pub(super) fn note_effects(record: &mut QueueRecord, effects: &[Effect]) {
 impl Job {
     /// Compares the worker of a claim that has just begun with `previous`. An unknown earlier worker counts as another one.
     pub(crate) fn note_move(&mut self, agent: AgentId, name: &str, previous: Option<&LastWorker>) {
-        let has_run = self.work.attempt > 1
+        let has_run = !self.work.is_first_attempt()
             || self.record().is_some_and(|record| record.recorded.is_some() || record.cleanup_of.is_some());
         self.has_changed_worker = previous.map_or(has_run, |previous| !previous.is(agent, Some(name)));
     }

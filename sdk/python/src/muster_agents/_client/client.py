@@ -55,6 +55,7 @@ class AsyncTaskHandle(Generic[Output]):
         """The parts as they come, each with its `seq`. Raises `TaskFailed` if the task does not complete.
 
         `{"type": "restart", "keep_seq": n}` takes back the parts after n, except `wait` and `answer`.
+        With `"restored": True` it takes back all parts, because the store was restored from a backup.
         """
         stored_seq = 0
         yielded_seq = 0
@@ -67,6 +68,10 @@ class AsyncTaskHandle(Generic[Output]):
                     if data["truncated"]:
                         raise NotFound("the task's stream has expired; read its result", "stream_expired")
                     stored_seq = data["seq"]
+                elif name == "stream.restart" and "restored" in data:
+                    if yielded_seq > 0:
+                        yield {"type": "restart", "keep_seq": 0, "restored": True}
+                    held, yielded_seq, first_text_seq = [], 0, math.inf
                 elif name == "stream.restart":
                     keep_seq = data["keep_seq"]
                     held = [

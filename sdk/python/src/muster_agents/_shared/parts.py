@@ -152,7 +152,12 @@ class AnswerPart(_AnswerFields):
     by: str
 
 
-class RestartPart(_WithOptionalId):
+class _RestartOptions(_WithOptionalId, total=False):
+    restored: bool
+    """Set after a restore from a backup. Discard all parts, because they come again."""
+
+
+class RestartPart(_RestartOptions):
     """Another attempt has begun. Discard the parts after `keep_seq`, except `wait` and `answer`."""
 
     type: Literal["restart"]

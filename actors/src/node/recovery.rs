@@ -1,0 +1,57 @@
+//! Prepares a restored store for the workers and readers that have outlived the restore, before the node serves them.
+//!
+//! Every step may be repeated. So several nodes can start at once, and a node that is killed midway just starts again.
+
+use std::time::Duration;
+
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::conversations::conversation::version_after_restore;
+use muster_protocol::tasks::lifecycle::event::Event;
+
+use crate::ports::store::restores::RestoredTask;
+use crate::ports::store::{Store, StoreError, StoreResult};
+use crate::services::Core;
+
+/// Another node that is starting may have locked the same tasks.
+const TRIES_MAX: usize = 30;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
+    let Some(at) = store.pending_restore(core.environment.now()).await? else { return Ok(()) };
+    tracing::info!("the store was restored from a backup; resetting its open tasks");
+    let mut conversation = None;
+    while let Some(last) = store.raise_conversations(version_after_restore(at), conversation).await? {
+        conversation = Some(last);
+    }
+    let (mut after, mut tasks) = (None, 0_usize);
+    loop {
+        let page = store.restored_tasks(after).await?;
+        let Some(last) = page.last() else { break };
+        after = Some(last.id);
+        tasks += page.len();
+        reset(core, &page, at).await?;
+    }
+    store.finish_restore().await?;
+    tracing::info!(tasks, "the restored store is ready");
+    Ok(())
+}
+
+async fn reset(core: &Core, tasks: &[RestoredTask], at: Timestamp) -> StoreResult<()> {
+    let events: Vec<_> = tasks
+        .iter()
+        .map(|task| (task.id, Event::Restored { at, is_only_offered: task.is_only_offered }))
+        .collect();
+    for _ in 0..TRIES_MAX {
+        let answers = core.queues.calls.apply_all(events.clone()).await;
+        // A task that has ended or was deleted meanwhile is refused with a client error.
+        let has_failed =
+            answers.into_iter().filter_map(Result::err).any(|refusal| refusal.code.http_status() >= 500);
+        if !has_failed {
+            return Ok(());
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    Err(StoreError::Unavailable(
+        "cannot reset the open tasks of the restored store; start the node again".into(),
+    ))
+}

@@ -1,0 +1,92 @@
+//! The recovery from a restore. The row `restored_at` in `meta` exists from the restore until a node has recovered.
+
+use async_trait::async_trait;
+use muster_actors::ports::store::StoreResult;
+use muster_actors::ports::store::restores::{RestoreStore, RestoredTask};
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::time::Timestamp;
+
+use crate::postgres::origin;
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::sqlite::backup::MARK_RESTORED;
+use crate::{Database, SqlStore};
+
+const PAGE_ROWS: usize = 500;
+const PENDING: &str = "SELECT value FROM meta WHERE key = 'restored_at'";
+
+async fn mark(sql: &Sql<'_>, now: Timestamp) -> Result<(), Failure> {
+    sql.execute(MARK_RESTORED, &values![&now.unix_ms().to_be_bytes()]).await?;
+    Ok(())
+}
+
+async fn detect(sql: &Sql<'_>, timeline: Option<u64>, now: Timestamp) -> Result<(), Failure> {
+    if origin::renew(sql, timeline).await? {
+        mark(sql, now).await?;
+    }
+    Ok(())
+}
+
+async fn pending(sql: &Sql<'_>) -> Result<Option<Timestamp>, Failure> {
+    let stored = sql.optional(PENDING, &[], |row| row.take::<[u8; 8]>()).await?;
+    Ok(stored.map(i64::from_be_bytes).map(Timestamp::from_unix_ms))
+}
+
+async fn raise(sql: &Sql<'_>, version: u64, after: [u8; 16]) -> Result<Option<ConversationId>, Failure> {
+    let page = format!(
+        "SELECT id FROM conversations WHERE id > ?1 AND EXISTS ({PENDING}) ORDER BY id LIMIT ?2 FOR UPDATE"
+    );
+    let ids: Vec<ConversationId> = sql.many(&page, &values![after, PAGE_ROWS], |row| row.take()).await?;
+    let last = ids.last().copied();
+    let update = "UPDATE conversations SET version = ?2 WHERE id = ANY(?1) AND version < ?2";
+    sql.execute(update, &[Value::ids(ids), Value::from(version)]).await?;
+    Ok(last)
+}
+
+fn read_task(row: &mut Row<'_>) -> Result<RestoredTask, Failure> {
+    Ok(RestoredTask { id: row.take()?, is_only_offered: row.take()? })
+}
+
+async fn open_tasks(sql: &Sql<'_>, after: [u8; 16]) -> Result<Vec<RestoredTask>, Failure> {
+    let page = format!(
+        "SELECT id, queue IS NULL AND EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id AND accepted_at IS NULL)
+        FROM tasks WHERE status IN ('pending', 'in_progress') AND id > ?1 AND EXISTS ({PENDING}) ORDER BY id LIMIT ?2"
+    );
+    sql.many(&page, &values![after, PAGE_ROWS], read_task).await
+}
+
+async fn finish(sql: &Sql<'_>) -> Result<(), Failure> {
+    sql.execute("DELETE FROM meta WHERE key = 'restored_at'", &[]).await.map(drop)
+}
+
+#[async_trait]
+impl RestoreStore for SqlStore {
+    async fn mark_restored(&self, now: Timestamp) -> StoreResult<()> {
+        self.write(transaction!(|sql| mark(sql, now).await)).await
+    }
+
+    async fn pending_restore(&self, now: Timestamp) -> StoreResult<Option<Timestamp>> {
+        if let Database::Postgres(database) = &self.database {
+            let timeline = Box::pin(origin::timeline(&database.pool)).await;
+            self.write(transaction!(|sql| detect(sql, timeline, now).await)).await?;
+        }
+        self.read(transaction!(|sql| pending(sql).await)).await
+    }
+
+    async fn raise_conversations(
+        &self,
+        version: u64,
+        after: Option<ConversationId>,
+    ) -> StoreResult<Option<ConversationId>> {
+        let after = after.map_or([0; 16], |id| *id.as_bytes());
+        self.write(transaction!(|sql| raise(sql, version, after).await)).await
+    }
+
+    async fn restored_tasks(&self, after: Option<TaskId>) -> StoreResult<Vec<RestoredTask>> {
+        let after = after.map_or([0; 16], |id| *id.as_bytes());
+        self.read(transaction!(|sql| open_tasks(sql, after).await)).await
+    }
+
+    async fn finish_restore(&self) -> StoreResult<()> {
+        self.write(transaction!(|sql| finish(sql).await)).await
+    }
+}

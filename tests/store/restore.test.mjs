@@ -1,0 +1,219 @@
+// Follows docs/restore.md while workers and readers keep running.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { Follower } from "../../sdk/typescript/dist/react/task.js";
+import { UserClient } from "../../sdk/typescript/dist/react/user-client.js";
+import { muster } from "../harness/cli.mjs";
+import { Chat } from "../harness/conversations.mjs";
+import { Terminal } from "../harness/manual.mjs";
+import { Fleet } from "../harness/queues.mjs";
+import { freshDatabase, Server, until } from "../harness/server.mjs";
+import { readByFetch } from "../harness/sse.mjs";
+import { openGate, step } from "../libraries/lib/long-running.mjs";
+import { Project, textOf } from "../libraries/lib/project.mjs";
+
+const PAGE = "docs/restore.md";
+const ON_POSTGRES = Boolean(process.env.TEST_MUSTER_STORE_URL);
+
+/** Starts a node, and returns the manual's procedures for its store. */
+async function operate(t) {
+  const terminal = await Terminal.open();
+  const server = await Server.start({ dataDir: terminal.home.file("muster-data") });
+  const open = [];
+  t.after(async () => {
+    for (const close of open) close();
+    await server.end();
+    await terminal.close();
+  });
+  const [backUp, restore] = await terminal.examples(PAGE, ON_POSTGRES ? "PostgreSQL" : "The embedded store");
+  const paste = (commands) =>
+    terminal.paste(
+      ON_POSTGRES ? `export MUSTER_STORE_URL='${server.launch.env.MUSTER_STORE_URL}'\n${commands}` : commands,
+    );
+  return {
+    server,
+    fleet: await Fleet.make(server, open),
+    backUp: () => paste(backUp),
+    markRestored: async () => paste((await terminal.examples(PAGE, "Snapshots"))[0]),
+    async restore() {
+      await server.kill();
+      const url = await freshDatabase();
+      await paste(`EMPTY_DATABASE_URL='${url}'\n${restore}`);
+      if (url) server.launch.env.MUSTER_STORE_URL = url;
+      await server.startAgain();
+    },
+  };
+}
+
+const claimOf = (fleet, agent, task) => fleet.ok(agent, `POST /${task.id}/claim`, { lease_ms: 600_000 });
+
+async function write(fleet, agent, { task, attempt }, ...words) {
+  for (const content of words) await fleet.ok(agent, `POST /${task.id}/chunk`, { content, attempt });
+}
+
+/** What a reader shows that had `text` before it got these events. */
+function shown(text, events) {
+  for (const { event, data, payload = data } of events) {
+    if (event === "stream.restart") text = "";
+    if (event === "stream.chunk") text += payload.content;
+  }
+  return text;
+}
+
+const counting = (...numbers) => numbers.map((n) => step(`step ${n}`, ["note", `ran ${n}`], ["write", `${n} `]));
+const SCRIPT = [...counting(1, 2), ["gate", "backup"], ...counting(3, 4), ["gate", "restore"], ...counting(5, 6)];
+
+test("each library's worker replays, and its readers start over", async (t) => {
+  const { server, backUp, restore } = await operate(t);
+  const hasSteps = (task, count) =>
+    until(`${count} steps`, async () => (await task.steps()).filter((s) => s.status === "completed").length === count);
+  const runs = await Promise.all(
+    ["python", "typescript", "rust"].map(async (language) => {
+      const project = await Project.open(t, server, language);
+      await project.worker();
+      const task = await project.submit(SCRIPT);
+      await hasSteps(task, 2);
+      const read = project.caller([["task", task.id], ["text"], ["text"]]);
+      return { language, project, task, read, reader: project.programs.at(-1) };
+    }),
+  );
+  await backUp();
+  for (const { project, task, reader } of runs) {
+    await openGate(project, "backup");
+    await hasSteps(task, 4);
+    await until("the reader has four words", () => reader.lines.filter((line) => "note" in line).length === 4);
+  }
+  const page = new AbortController();
+  t.after(() => page.abort());
+  let hook;
+  const client = new UserClient({ url: server.url, token: () => runs[0].project.env.MUSTER_CLIENT_KEY });
+  const texts = new Set();
+  void new Follower(client, runs[0].task.id, page.signal, ({ task }) => texts.add((hook = task)?.text)).run();
+  await until("the page has four words", () => texts.has("1 2 3 4 "));
+  await restore();
+  for (const { project } of runs) await openGate(project, "restore");
+  for (const { language, project, task, read } of runs) {
+    await t.test(language, async () => {
+      assert.equal(await textOf(task), "1 2 3 4 5 6 ");
+      assert.equal((await task.steps()).length, 6);
+      const timesRun = (n) => project.notes(task).filter((note) => note === `ran ${n}`).length;
+      assert.deepEqual([1, 2, 3, 4].map(timesRun), [1, 1, 2, 2]);
+      assert.deepEqual((await read).slice(1), [{ error: "restarted" }, "1 2 3 4 5 6 "]);
+    });
+  }
+  await until("useTask shows the end", () => hook.status === "completed");
+  assert.equal(hook.text, "1 2 3 4 5 6 ");
+});
+
+test("no worker continues after the output that a restore has lost", async (t) => {
+  const { server, fleet, backUp, restore } = await operate(t);
+  const agent = await fleet.agent();
+  const direct = () => fleet.give({ provider_agent_id: agent.id });
+  const [queued, pending, begun, pooled] = [await fleet.give(), await direct(), await direct(), await direct()];
+  const running = await claimOf(fleet, agent, await fleet.give());
+  const once = await claimOf(fleet, agent, await fleet.give({ tries_max: 1 }));
+  await write(fleet, agent, { task: begun }, "kept");
+  await backUp();
+  const late = await claimOf(fleet, agent, queued);
+  const unknown = await claimOf(fleet, agent, await fleet.give());
+  await restore();
+  // Another process of the same agent is quicker than the one that had the task.
+  const successor = await claimOf(fleet, agent, queued);
+  const FAILED = ["TASK_NOT_ACTIVE", "failed", "store_restored"];
+  for (const [name, { task, attempt }, ...expected] of [
+    ["running in the backup", running, "CLAIM_LOST", "pending", undefined],
+    ["claimed after the backup", late, "CLAIM_LOST", "in_progress", undefined],
+    ["running with one try", once, ...FAILED],
+    ["begun without a claim", { task: begun }, ...FAILED],
+    ["pending for a provider without claims", { task: pending }, ...FAILED],
+    ["created after the backup", unknown, "NOT_FOUND", undefined, undefined],
+  ]) {
+    await t.test(name, async () => {
+      const { error } = await server.emit(task, agent, "after the hole", { attempt });
+      const { data } = await fleet.ask(fleet.client, `GET /${task.id}`);
+      assert.deepEqual([error?.code, data?.status, data?.error?.type], expected);
+      assert.ok(await fleet.refusal(agent, `PUT /${task.id}/complete`, { attempt }));
+    });
+  }
+  assert.equal((await fleet.ok(fleet.client, `GET /${running.task.id}`)).tries, 0);
+  for (const { task, attempt } of [successor, await claimOf(fleet, agent, pooled)])
+    assert.equal((await fleet.ok(agent, `PUT /${task.id}/complete`, { attempt })).status, "completed");
+  await write(fleet, agent, { task: await fleet.ok(fleet.client, `POST /${begun.id}/retry`) }, "again");
+});
+
+test("a reader starts over, even if the stream has grown past its position again", async (t) => {
+  const { server, fleet, backUp, restore } = await operate(t);
+  const [agent, chat, { client }] = [await fleet.agent(), new Chat(fleet), fleet];
+  const responses = (method, path, body) =>
+    server.request(method, `/openai/v1/responses${path}`, { token: client.key, body });
+  const response = (await responses("POST", "", { model: fleet.capability, input: "Hi", background: true })).body;
+  const [task] = await fleet.ok(client, "GET");
+  await chat.send("kept");
+  await backUp();
+  await chat.send("lost");
+  const { version } = await chat.ok("GET");
+  await write(fleet, agent, await claimOf(fleet, agent, task), "No, ", "never ");
+  await restore();
+  const claim = await claimOf(fleet, agent, task);
+  await write(fleet, agent, claim, "Yes, ", "do ", "it");
+  await fleet.ok(agent, `PUT /${task.id}/complete`, { attempt: claim.attempt });
+  async function eventsFrom(position) {
+    const reader = await readByFetch(server, client, task, position);
+    await until("the stream ends", () => reader.ended);
+    return reader.events;
+  }
+
+  await t.test("server-sent events", async () => {
+    for (const position of [{ after: 2 }, ...["2", "9", "2-end", "2@1"].map((lastEventId) => ({ lastEventId }))])
+      assert.equal(shown("No, never ", await eventsFrom(position)), "Yes, do it", JSON.stringify(position));
+    const { id } = (await eventsFrom({ after: 0 })).find(({ data }) => data.content === "do ");
+    assert.equal(shown("kept: ", await eventsFrom({ lastEventId: id })), "kept: it");
+  });
+
+  await t.test("a Phoenix channel", async () => {
+    const line = await fleet.line(client, { topic: `task_stream:${task.id}`, params: { after_seq: 2 } });
+    await line.next("stream.done");
+    assert.equal(shown("No, never ", line.heard), "Yes, do it");
+  });
+
+  await t.test("JSON", async () => {
+    assert.equal(await fleet.refusal(client, `GET /${task.id}/stream?after=2`), "STREAM_RESTORED");
+    const { generation } = await fleet.ok(client, `GET /${task.id}/stream?after=0`);
+    const { chunks } = await fleet.ok(client, `GET /${task.id}/stream?after=2&generation=${generation}`);
+    assert.equal(chunks[0].content, "it");
+  });
+
+  await t.test("OpenAI's Responses", async () => {
+    assert.equal((await responses("GET", `/${response.id}?stream=true&starting_after=5`)).status, 410);
+    assert.match((await responses("GET", `/${response.id}?stream=true`)).text, /Yes, do it/);
+  });
+
+  await t.test("muster task watch", async () => {
+    const watch = (after) =>
+      muster(["task", "watch", task.id, "--after", after, "--url", server.url, "--token", fleet.owner.token]);
+    const { code, stdout, stderr } = await watch("2");
+    assert.deepEqual([code, stdout], [1, ""]);
+    assert.match((await watch(/--after (\S+)/.exec(stderr)[1])).stdout, /^Yes, do it/);
+  });
+
+  await t.test("a conversation's events", async () => {
+    for (const message of ["new", "newer"]) await chat.send(message);
+    const events = await chat.events({ lastEventId: `${version}` });
+    assert.equal(await until("an event", () => events.names()[0]), "conversation.reset");
+  });
+});
+
+test("a restart keeps claims, unless the store was marked as restored", async (t) => {
+  const { server, fleet, markRestored } = await operate(t);
+  const [agent, task] = [await fleet.agent(), await fleet.give()];
+  async function renewalAfter(whileStopped) {
+    const { attempt } = await claimOf(fleet, agent, task);
+    await server.kill();
+    await whileStopped();
+    await server.startAgain();
+    return fleet.refusal(agent, `POST /${task.id}/renew`, { attempt });
+  }
+  assert.equal(await renewalAfter(markRestored), "CLAIM_LOST");
+  assert.equal(await renewalAfter(() => {}), undefined);
+});
