@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::attempt::Attempt;
 use super::fleet::request_step;
-use super::records::checked_depth;
+use super::records::{ROOT, checked_depth};
 use super::steps::Step;
 use super::task::Task;
 use super::waits::digest;
@@ -105,7 +105,8 @@ impl Defer {
         let step = Step::new(&format!("defer {capability}")).id(digest(json!([input, when])));
         let request = json!({ "capability": capability, "input": input, "when": when });
         let deferring = async { Ok(text(&send(&task.0, "/cleanups", request).await?["id"]).to_owned()) };
-        let id = request_step(&task, step, deferring).await?;
+        let id: String = request_step(&task, step, deferring).await?;
+        warn_if_withdrawn(&task.0, &capability, &id)?;
         Ok(Cleanup { task, capability, id })
     }
 }
@@ -132,6 +133,21 @@ impl Cleanup {
         let withdrawing = async { send(&task.0, "/cleanups/withdraw", json!({ "id": id })).await.map(drop) };
         request_step(task, Step::new(&format!("withdraw {capability}")).id(id), withdrawing).await
     }
+}
+
+/// A repeated step may have acquired its resource again. Deferring again could run a compensation that was withdrawn.
+fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
+    let scope = attempt.scope()?;
+    let withdrawal = format!("{scope}/step:withdraw {capability}@{id}#1");
+    let is_withdrawn = attempt.state.lock().replay.records.get(&withdrawal).is_some();
+    if is_withdrawn && scope != ROOT {
+        (attempt.log)(&format!(
+            "task {}: an earlier run of this step withdrew the cleanup '{capability}', and it stays withdrawn. \
+             To cover every try, defer and withdraw it outside the step.",
+            attempt.id()
+        ));
+    }
+    Ok(())
 }
 
 /// Sends a request with the key of the current step, from which the server knows whether a retry keeps its effect.

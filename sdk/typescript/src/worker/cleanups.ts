@@ -5,7 +5,7 @@ import { warnOfUnknown } from "../client/options.js";
 import { taskRequest } from "../client/submission.js";
 import { resolve, type TaskType } from "../client/task-type.js";
 import type { Fields, Json, TaskView } from "../client/values.js";
-import type { Attempt } from "./attempt.js";
+import { type Attempt, warn } from "./attempt.js";
 import { digest } from "./digests.js";
 import { checkedJson } from "./encoding.js";
 import { awaitedLater, Fatal, Interrupted, throwFatalIfPermanent } from "./errors.js";
@@ -54,6 +54,16 @@ async function post(attempt: Attempt, route: string, fields: Fields): Promise<{ 
   return answer;
 }
 
+/** A repeated step may have acquired its resource again. Deferring again could run a compensation that was withdrawn. */
+function warnIfWithdrawn(attempt: Attempt, capability: string, id: string): void {
+  const { key, parent } = attempt.scope();
+  if (parent && attempt.replay.records.get(`${key}/step:withdraw ${capability}@${id}#1`))
+    warn(
+      `task ${attempt.task.id}: an earlier run of this step withdrew the cleanup '${capability}', and it stays withdrawn. ` +
+        "To cover every try, defer and withdraw it outside the step.",
+    );
+}
+
 /** @internal */
 export async function defer(
   attempt: Attempt,
@@ -74,6 +84,7 @@ export async function defer(
     step,
     async () => (await post(attempt, "cleanups", { capability, input, when })).id,
   );
+  warnIfWithdrawn(attempt, capability, id);
   const withdraw = async (): Promise<void> => {
     await cleanupStep(attempt, { name: `withdraw ${capability}`, id }, () =>
       post(attempt, "cleanups/withdraw", { id }).then(() => null),

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Any, Literal, get_args
 
-from .._attempt.attempt import Attempt
+from .._attempt.attempt import Attempt, log
 from .._rest.api import path_of
 from .._rest.submissions import task_request
 from .._shared.class_paths import pin_class_paths
@@ -75,7 +75,17 @@ async def defer(attempt: Attempt, target: "str | Typed", given: Any, when: Clean
     # The key covers the input, so a step that creates a second resource in its next try defers a second cleanup.
     step = Step(f"defer {capability}", id=digest([input, when]))
     id = await _request(attempt, step, "cleanups", {"capability": capability, "input": input, "when": when})
+    _warn_if_withdrawn(attempt, capability, id)
     return Cleanup(attempt, capability, id)
+
+
+def _warn_if_withdrawn(attempt: Attempt, capability: str, id: str) -> None:
+    """A repeated step may have acquired its resource again. Deferring again could run a withdrawn compensation."""
+    scope = attempt.scope()
+    if scope.parent and attempt.replay.records.with_stem(f"{scope.key}/step:withdraw {capability}@{id}"):
+        message = "task %s: an earlier run of this step withdrew the cleanup %r, and it stays withdrawn. %s"
+        advice = "To cover every try, defer and withdraw it outside the step."
+        log.warning(message, attempt.task["id"], capability, advice)
 
 
 async def _request(attempt: Attempt, step: Step, route: str, fields: Object) -> Any:
