@@ -63,6 +63,7 @@
 extern crate serde_json_plain as serde_json;
 
 mod amount;
+mod charset;
 pub mod client;
 mod dialer;
 mod error;

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 
+use crate::charset;
 use crate::error::{Error, Result};
 
 pub const ENV_FILE: &str = ".env";
@@ -13,27 +14,29 @@ pub fn read_env_file() -> io::Result<Vec<u8>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         read => read?,
     };
-    let from_utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
-        String::from_utf16_lossy(&units).into_bytes()
-    };
     Ok(match &bytes[..] {
-        [0xff, 0xfe, rest @ ..] => from_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => from_utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => charset::decode(&bytes, None).into_owned().into_bytes(),
         [0xef, 0xbb, 0xbf, rest @ ..] => rest.to_vec(),
         _ => bytes,
     })
 }
 
-/// The last value that these lines give to a variable. URLs and keys have neither blanks nor quotes.
+/// The last value that these lines give to a variable, without its quotes or a comment.
 #[must_use]
 pub fn value_in(lines: &[u8], name: &str) -> Option<String> {
-    String::from_utf8_lossy(lines).lines().rev().find_map(|line| {
-        let (variable, value) = line.split_once('=')?;
-        let is_named = variable.trim().trim_start_matches("export").trim() == name;
-        let value = value.trim().trim_start_matches(['"', '\'']).split([' ', '\t', '"', '\'', '#']).next()?;
-        is_named.then(|| value.to_owned())
-    })
+    let text = charset::decode(lines, None);
+    let mut assignments = text.rsplit(['\r', '\n']).filter_map(|line| line.split_once('='));
+    let (_, value) =
+        assignments.find(|(variable, _)| variable.trim().trim_start_matches("export").trim() == name)?;
+    let value = value.trim();
+    let value = match value.chars().next() {
+        Some(quote @ ('"' | '\'')) => value.split(quote).nth(1)?,
+        _ => value.split('#').next()?,
+    };
+    // A URL, a key or a port ends at a blank. A name does not, and `5 min` must not become five seconds.
+    let is_word = !name.ends_with("_NAME") && !name.ends_with("_SECONDS");
+    let value = if is_word { bare(value).split([' ', '\t', '"', '\'', '#']).next()? } else { value.trim() };
+    Some(value.to_owned())
 }
 
 #[allow(clippy::disallowed_methods, reason = "workers and clients have no other configuration")]

@@ -124,6 +124,7 @@ fn is_text(input: &Value) -> bool {
 
 /// `None` unless the text is an object or an array.
 fn json_in(text: &str) -> Option<Value> {
+    let text = text.trim_start_matches('\u{feff}');
     serde_json::from_str::<Value>(text).ok().filter(|value| value.is_object() || value.is_array())
 }
 

@@ -5,6 +5,7 @@ use serde_json::Value;
 
 use super::Client;
 use super::api::escaped;
+use super::schedules::log_warnings;
 use super::selection::query_of;
 use crate::error::Result;
 
@@ -17,7 +18,7 @@ impl Client {
     ///
     /// `"open"` limits how many submitted tasks may be open at once. A further submission fails with `open_limit_reached`.
     pub async fn rule(&self, name: &str, rule: Value) -> Result<Value> {
-        self.api.request(Method::PUT, &rule_path(name), &rule).await
+        self.api.request(Method::PUT, &rule_path(name), &rule).await.inspect(log_warnings)
     }
 
     /// The owner's rules, each with its use.

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::api::{Api, escaped};
-use super::{Client, Submission, random_key, text};
+use super::{Client, Submission, items, random_key, text};
 use crate::error::Result;
 use crate::worker::waits::milliseconds;
 
@@ -66,7 +66,7 @@ impl Scheduling {
         self.with("latest_ms", milliseconds(limit))
     }
 
-    /// Such as `Europe/Berlin`. Default: UTC.
+    /// For [`Self::cron`] and [`Self::at`], such as `Europe/Berlin`. Default: UTC.
     pub fn time_zone(self, name: &str) -> Self {
         self.with("time_zone", name)
     }
@@ -121,8 +121,15 @@ impl IntoFuture for Scheduling {
         Box::pin(async move {
             let may_be_turn = request.get("conversation") != Some(&Value::Null);
             request["task"] = task.into_scheduled(may_be_turn)?;
-            declare(user, request).await
+            declare(user, request).await.inspect(log_warnings)
         })
+    }
+}
+
+/// Logs where the server says that a declared schedule or rule may not do what was meant.
+pub(super) fn log_warnings(declared: &Value) {
+    for warning in items(&declared["warnings"]) {
+        log::warn!("{}: {}", text(&declared["name"]), text(warning));
     }
 }
 

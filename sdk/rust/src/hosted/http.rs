@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use super::call::Flow;
 use super::frame::Outgoing;
 use super::limits::PART_BYTES;
+use crate::charset;
 use crate::error::{Error, Result};
 
 /// Names and values, in their order.
@@ -70,7 +71,7 @@ impl Request {
     /// # Errors
     /// The body does not fit the type.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
-        Ok(serde_json::from_slice(&self.body)?)
+        Ok(serde_json::from_str(&charset::decode(&self.body, self.header("content-type")))?)
     }
 }
 

@@ -19,6 +19,7 @@ use super::scope::{Identity, Wait};
 use super::state::State;
 use super::steps::{Step, replayed};
 use super::waits::{make_time, make_time_again, milliseconds, ms_of};
+use crate::charset;
 use crate::client::api::{escaped, task_path};
 use crate::client::{items, text};
 use crate::error::{Error, Result};
@@ -43,9 +44,11 @@ impl Event {
             Some(body) => body.as_bytes().to_vec(),
             None => STANDARD.decode(text(&stored["base64"])).map_err(Error::fatal)?,
         };
+        let media_type = stored["headers"]["content-type"].as_str();
+        let body: Value = serde_json::from_str(&charset::decode(&raw, media_type)).unwrap_or_default();
         Ok(Self {
             name: text(&stored["name"]).to_owned(),
-            body: serde_json::from_slice(&raw).unwrap_or_default(),
+            body,
             headers: BTreeMap::deserialize(&stored["headers"]).unwrap_or_default(),
             raw,
         })

@@ -2,9 +2,11 @@
 
 use base64::engine::general_purpose::{GeneralPurpose, NO_PAD, STANDARD};
 use base64::{Engine, alphabet};
+use encoding_rs::Encoding;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
+use crate::charset;
 use crate::client::file::reference_to;
 use crate::client::media_types::UNKNOWN_TYPE as UNKNOWN;
 use crate::client::text;
@@ -50,7 +52,7 @@ pub(super) struct File {
     /// Of a stored file whose part has its content or a signed address.
     reference: Option<String>,
     content: Vec<u8>,
-    is_latin_1: bool,
+    declared_encoding: Option<&'static Encoding>,
     is_in_last_message: bool,
 }
 
@@ -74,8 +76,8 @@ impl File {
         let content = if header.ends_with("base64") { from_base64(&body) } else { body };
         let is_vague = essence(&declared) == UNKNOWN || declared.contains('*');
         let media_type = type_of(&content, essence(if is_vague { &header } else { &declared })).to_owned();
-        let is_latin_1 = declared.contains("iso-8859-1") || header.contains("iso-8859-1");
-        Self { media_type, content, is_latin_1, ..file }
+        let declared_encoding = charset::declared(&declared).or_else(|| charset::declared(&header));
+        Self { media_type, content, declared_encoding, ..file }
     }
 
     pub fn base64(&self) -> String {
@@ -159,14 +161,9 @@ impl File {
         format!("[{label}]\n{decoded}\n[End of file]")
     }
 
-    fn decode(&self, content: &[u8]) -> String {
-        match content {
-            [0xff, 0xfe, rest @ ..] => from_utf16(rest, u16::from_le_bytes),
-            [0xfe, 0xff, rest @ ..] => from_utf16(rest, u16::from_be_bytes),
-            _ if self.is_latin_1 => content.iter().copied().map(char::from).collect(),
-            [0xef, 0xbb, 0xbf, rest @ ..] => String::from_utf8_lossy(rest).into_owned(),
-            _ => String::from_utf8_lossy(content).into_owned(),
-        }
+    /// The whole content decides the encoding, because `shown` may end within a character.
+    fn decode(&self, shown: &[u8]) -> String {
+        charset::detect(&self.content, self.declared_encoding).decode_with_bom_removal(shown).0.into_owned()
     }
 }
 
@@ -259,9 +256,4 @@ fn from_base64(encoded: &[u8]) -> Vec<u8> {
         digit => Some(digit),
     });
     UNPADDED.decode(digits.collect::<Vec<u8>>()).unwrap_or_default()
-}
-
-fn from_utf16(content: &[u8], unit_of: fn([u8; 2]) -> u16) -> String {
-    let (pairs, _) = content.as_chunks::<2>();
-    String::from_utf16_lossy(&pairs.iter().copied().map(unit_of).collect::<Vec<u16>>())
 }
