@@ -30,7 +30,7 @@ use self::links::connections::Dialler;
 use self::links::metric_definitions::ClusterMetrics;
 use self::links::nodes::{Nodes, Parts};
 use self::redis::Redis;
-use self::tls::Certificates;
+use self::tls::load_certificates;
 use self::transport::Transport;
 
 /// The node name and incarnation that identify this process. Fails if the hostname is needed and is not a valid node
@@ -62,7 +62,7 @@ pub async fn open(
     metrics: ClusterMetrics,
 ) -> Result<Arc<Nodes>, RunError> {
     let me = identity(config, environment)?;
-    let tls = Certificates::load(config)?;
+    let tls = load_certificates(config)?;
     let address = config.listen_address()?.filter(|_| config.transport == TransportChoice::Auto);
     let listener = match address {
         Some(address) => Some(

@@ -4,13 +4,12 @@
 //! certificate that names nodes (`muster://node/NAME`, as written by `muster cluster cert`) is valid only for those.
 //! One that names none, such as a shared certificate, is valid for any node.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use muster_platform::error::{ConfigError, RunError};
+use muster_platform::reloading::Reloading;
 use muster_platform::tls::{certificates, provider, trusted};
-use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -33,45 +32,19 @@ pub struct Tls {
 }
 
 /// Reloads [`Tls`] when its files change, so that certificates can be rotated without a restart.
-pub struct Certificates {
-    config: ClusterConfig,
-    current: Mutex<(Option<[SystemTime; 3]>, Tls)>,
-}
+pub type Certificates = Reloading<Tls>;
 
-impl Certificates {
-    /// Like [`Tls::load`], and also records the files' modification times.
-    pub fn load(config: &ClusterConfig) -> Result<Option<Arc<Self>>, ConfigError> {
-        let changed = changed(config);
-        let tls = Tls::load(config)?;
-        let certificates = |tls| Self { config: config.clone(), current: Mutex::new((changed, tls)) };
-        Ok(tls.map(certificates).map(Arc::new))
-    }
-
-    /// The current certificates, or the last valid ones if the files cannot be loaded.
-    pub fn current(&self) -> Tls {
-        let mut current = self.current.lock();
-        let changed = changed(&self.config);
-        if changed.is_some() && changed != current.0 {
-            match Tls::load(&self.config) {
-                Ok(Some(tls)) => {
-                    tracing::info!("reloaded the cluster certificates");
-                    current.1 = tls;
-                }
-                Ok(None) => {}
-                Err(error) => {
-                    tracing::error!(%error, "cannot load the changed cluster certificates")
-                }
-            }
-            current.0 = changed;
-        }
-        current.1.clone()
-    }
-}
-
-/// The modification times of the CA, certificate and key files.
-fn changed(config: &ClusterConfig) -> Option<[SystemTime; 3]> {
-    let changed = |file: &Option<PathBuf>| std::fs::metadata(file.as_ref()?).ok()?.modified().ok();
-    Some([changed(&config.ca)?, changed(&config.certificate)?, changed(&config.key)?])
+/// Like [`Tls::load`], and also follows changes of the files.
+pub fn load_certificates(config: &ClusterConfig) -> Result<Option<Arc<Certificates>>, ConfigError> {
+    let (Some(ca), Some(certificate), Some(key)) = (&config.ca, &config.certificate, &config.key) else {
+        return Ok(None);
+    };
+    let files = vec![ca.clone(), certificate.clone(), key.clone()];
+    let config = config.clone();
+    let loaded = Reloading::new("the cluster certificates", files, move || {
+        Tls::load(&config).map_err(|error| error.0)?.ok_or_else(|| "no certificate is configured".to_owned())
+    });
+    Ok(Some(Arc::new(loaded.map_err(ConfigError)?)))
 }
 
 impl Tls {

@@ -4,5 +4,6 @@ pub mod error;
 pub mod load;
 pub mod net;
 pub mod private_files;
+pub mod reloading;
 pub mod system_clock;
 pub mod tls;

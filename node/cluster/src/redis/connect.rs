@@ -12,6 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use muster_platform::error::ConfigError;
+use muster_platform::reloading::Reloading;
 use muster_platform::tls;
 use redis::aio::MultiplexedConnection;
 use redis::{
@@ -32,7 +33,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 enum Address {
     Tcp(String, u16),
-    Tls(String, u16, TlsConnector),
+    Tls(String, u16, Reloading<TlsConnector>),
     Unix(PathBuf),
 }
 
@@ -64,8 +65,12 @@ impl Server {
         let address = match info.addr() {
             ConnectionAddr::Tcp(host, port) => Address::Tcp(host.clone(), *port),
             ConnectionAddr::TcpTls { host, port, insecure: false, .. } => {
-                let connector = TlsConnector::from(Arc::new(client_config(config.redis_ca.as_deref())?));
-                Address::Tls(host.clone(), *port, connector)
+                let ca = config.redis_ca.clone();
+                let connector = Reloading::new("cluster.redis_ca", Vec::from_iter(ca.clone()), move || {
+                    let client = client_config(ca.as_deref()).map_err(|error| error.0)?;
+                    Ok(TlsConnector::from(Arc::new(client)))
+                });
+                Address::Tls(host.clone(), *port, connector.map_err(ConfigError)?)
             }
             ConnectionAddr::TcpTls { .. } => {
                 return Err(refused(
@@ -123,7 +128,7 @@ impl Server {
             Address::Tls(host, port, connector) => {
                 let stream = self.tcp(host, *port).await?;
                 let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
-                Box::new(connector.connect(name, stream).await?)
+                Box::new(connector.current().connect(name, stream).await?)
             }
             Address::Unix(path) => Box::new(UnixStream::connect(path).await?),
         })

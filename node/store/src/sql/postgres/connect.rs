@@ -2,9 +2,11 @@
 
 use std::fmt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use muster_actors::ports::store::{StoreError, StoreResult};
+use muster_platform::reloading::Reloading;
 use muster_protocol::limits::Limits;
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -21,11 +23,33 @@ pub struct Settings<'a> {
     pub trusted_roles: &'a [String],
 }
 
+/// The parts of a [`Target`] that come from files. Each new connection uses the current ones.
+pub struct Secrets {
+    pub password: Reloading<Option<Vec<u8>>>,
+    pub tls: Reloading<MakeRustlsConnect>,
+}
+
+impl Secrets {
+    fn load(url: String, tls: Tls) -> Result<Self, String> {
+        let passfile = Vec::from_iter(super::url::passfile(&url));
+        let password = Reloading::new("the database password", passfile, move || {
+            super::url::read(&url).map(|(config, _)| config.get_password().map(<[u8]>::to_vec))
+        })?;
+        let roots = tls.roots.as_ref().map(|(_, file)| file.clone());
+        let files = [roots, tls.revoked.clone(), tls.certificate.clone(), tls.key.clone()];
+        let tls =
+            Reloading::new("the database certificates", files.into_iter().flatten().collect(), move || {
+                tls.client_config().map(MakeRustlsConnect::new)
+            })?;
+        Ok(Self { password, tls })
+    }
+}
+
 #[derive(Clone)]
 pub struct Target {
     /// Address, user, password, database.
     pub config: tokio_postgres::Config,
-    pub tls: MakeRustlsConnect,
+    pub secrets: Arc<Secrets>,
     /// The only schema that connections search, once it is known.
     pub schema: Option<String>,
     /// Whether a pooler in transaction mode is in between.
@@ -77,10 +101,10 @@ impl Target {
         if config.get_keepalives_interval().is_none() {
             config.keepalives_interval(Duration::from_secs(1));
         }
-        let tls = MakeRustlsConnect::new(tls.client_config().map_err(StoreError::Unavailable)?);
+        let secrets = Arc::new(Secrets::load(settings.url.to_owned(), tls).map_err(StoreError::Unavailable)?);
         Ok(Self {
             config,
-            tls,
+            secrets,
             schema: settings.schema.map(Into::into),
             is_pooled: super::url::names_pooler(settings.url),
         })

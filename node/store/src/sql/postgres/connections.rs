@@ -54,7 +54,8 @@ impl Connections {
         siblings: Arc<Siblings>,
     ) -> StoreResult<Arc<Self>> {
         let config = ManagerConfig { recycling_method: RecyclingMethod::Fast };
-        let manager = Manager::from_connect(target.config.clone(), Servers::new(target.tls.clone()), config);
+        let manager =
+            Manager::from_connect(target.config.clone(), Servers::new(target.secrets.clone()), config);
         let prepared = Hook::async_fn(move |client: &mut deadpool_postgres::ClientWrapper, _| {
             let session = session.clone();
             Box::pin(async move { client.batch_execute(&session).await.map_err(HookError::Backend) })

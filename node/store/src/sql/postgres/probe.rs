@@ -47,7 +47,7 @@ pub async fn probe(target: &Target, timeout: Duration) -> Result<Probed, StoreEr
 }
 
 async fn try_probe(target: &Target) -> Result<Probed, Failure> {
-    let servers = Servers::new(target.tls.clone());
+    let servers = Servers::new(target.secrets.clone());
     let (first, _) = servers.find(target.config.clone()).await?;
     let second = tokio::time::timeout(SECOND_WITHIN, servers.find(target.config.clone())).await;
     let is_pooled = match second {

@@ -9,6 +9,7 @@
 //! return.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use deadpool_postgres::Connect;
@@ -21,14 +22,15 @@ use tokio::net::lookup_host;
 use tokio::task::JoinHandle;
 use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::{Client, Config, Error};
-use tokio_postgres_rustls::MakeRustlsConnect;
+
+use super::connect::Secrets;
 
 /// Delay before the next candidate is tried concurrently, so that a hung server does not block the others.
 const NEXT_AFTER: Duration = Duration::from_millis(500);
 
 /// Connects to whichever server is writable.
 pub struct Servers {
-    tls: MakeRustlsConnect,
+    secrets: Arc<Secrets>,
     /// The last server connected to, which is tried first.
     last: Mutex<Option<Place>>,
 }
@@ -47,11 +49,14 @@ type Connected = Result<(Client, JoinHandle<()>), Error>;
 
 impl Servers {
     #[must_use]
-    pub fn new(tls: MakeRustlsConnect) -> Self {
-        Self { tls, last: Mutex::new(None) }
+    pub fn new(secrets: Arc<Secrets>) -> Self {
+        Self { secrets, last: Mutex::new(None) }
     }
 
-    pub(super) async fn find(&self, config: Config) -> Connected {
+    pub(super) async fn find(&self, mut config: Config) -> Connected {
+        if let Some(password) = self.secrets.password.current() {
+            config.password(password);
+        }
         let mut places = places(&config).await;
         let last = self.last.lock().clone();
         places.sort_by_key(|place| last.as_ref() != Some(place));
@@ -82,7 +87,7 @@ impl Servers {
     }
 
     async fn ask(&self, config: &Config, place: Place) -> (Place, Connected) {
-        let connected = at(config, &place).connect(self.tls.clone()).await;
+        let connected = at(config, &place).connect(self.secrets.tls.current()).await;
         let connected = connected.map(|(client, connection)| {
             let carrying = runtime::spawn(async move {
                 if let Err(error) = connection.await {

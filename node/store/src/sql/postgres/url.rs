@@ -73,6 +73,13 @@ pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
     Ok((config, read.tls))
 }
 
+/// The password file that the URL names.
+pub(super) fn passfile(url: &str) -> Option<PathBuf> {
+    let mut files = split(url).1.rsplit('&').filter_map(|pair| pair.strip_prefix("passfile="));
+    let file = files.find(|file| !file.is_empty())?;
+    Some(percent_decode_str(file).decode_utf8_lossy().into_owned().into())
+}
+
 /// Whether the URL says that it leads to a pooler in transaction mode, as those made for Prisma do.
 pub(super) fn names_pooler(url: &str) -> bool {
     split(url).1.split('&').any(|pair| pair == "pgbouncer=true")
