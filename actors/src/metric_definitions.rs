@@ -12,8 +12,8 @@ use prometheus_client::registry::Registry;
 /// One label of a few fixed values.
 pub type Label = [(&'static str, &'static str); 1];
 
-/// Counted where a store's error becomes a refusal, which has no node at hand.
-pub(crate) static STORE_FAILURES: LazyLock<Counter> = LazyLock::new(Counter::default);
+/// Counted where a store call fails, and where such an error becomes a refusal. Neither place has a node at hand.
+pub static STORE_FAILURES: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 /// Declares a struct of metrics and its `register`, so that a metric is written once:
 /// `field: Type = "name" in Unit, "help", value`. Unit and value are optional. Other fields follow after `with`.
@@ -104,7 +104,7 @@ metrics! {
             "Broadcasts dropped because their topic was behind";
         pub tasks_deleted: Counter = "tasks_deleted", "Tasks that this node has deleted, by retention or erasure";
         pub store_failures: Counter = "store_failures",
-            "Requests and checks that failed because the store was unavailable", STORE_FAILURES.clone();
+            "Failed database calls, plus requests that were refused because the database or bucket was unavailable", STORE_FAILURES.clone();
         pub figures_dropped: Counter = "figures_dropped",
             "Analytics entries dropped because their store is unavailable or slow";
         pub webhook_attempts: Family<Label, Counter> = "webhook_attempts",

@@ -8,7 +8,6 @@ use muster_protocol::reports::alerts::{self, Kind, Lasting, Severity, Subject};
 use muster_protocol::reports::backlog::{Load, Queue, by_capability};
 
 use super::Admin;
-use crate::metric_definitions::STORE_FAILURES;
 use crate::ports::store::{AdminQuery, PageRequest, StoreResult};
 
 /// The most queues, and the most owners, that have an alert at once.
@@ -39,9 +38,6 @@ impl Admin {
         }
         let queues = self.check_queues().await;
         let checked = self.check_quotas().await.and(queues);
-        if checked.is_err() {
-            STORE_FAILURES.inc();
-        }
         let ended_ms = self.core.environment.monotonic_ms();
         self.watch.lock().next_check_ms =
             ended_ms + ((ended_ms - began_ms) * PAUSE_PER_CHECK).min(PAUSE_MS_MAX);

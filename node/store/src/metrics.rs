@@ -4,8 +4,9 @@ use std::future::Future;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use muster_actors::metric_definitions::histogram;
+use muster_actors::metric_definitions::{STORE_FAILURES, histogram};
 use muster_actors::ports::environment::Environment;
+use muster_actors::ports::store::StoreError;
 use muster_platform::system_clock;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
@@ -18,6 +19,13 @@ pub static RULE_LOCK_WAIT: LazyLock<Histogram> = LazyLock::new(|| histogram(0.00
 pub static LOCK_TIMEOUTS: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 static CLOCK: LazyLock<Environment> = LazyLock::new(system_clock::environment);
+
+/// Counts a failed call for the alert `store_failing`. Queues and background jobs retry without refusing any request.
+pub(crate) fn count_failure(error: &StoreError) {
+    if matches!(error, StoreError::Unavailable(_)) {
+        STORE_FAILURES.inc();
+    }
+}
 
 async fn observe<T>(histogram: &Histogram, waiting: impl Future<Output = T>) -> T {
     let began_us = CLOCK.monotonic_us();

@@ -104,7 +104,10 @@ impl<T: 'static> Future for Typed<'_, T> {
         Poll::Ready(match ready!(self.0.as_mut().poll(context)).map(Output::downcast) {
             Ok(Ok(result)) => Ok(*result),
             Ok(Err(_)) => Err(StoreError::Unavailable("a transaction returned another type".into())),
-            Err(error) => Err(error),
+            Err(error) => {
+                crate::metrics::count_failure(&error);
+                Err(error)
+            }
         })
     }
 }

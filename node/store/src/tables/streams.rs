@@ -193,7 +193,9 @@ impl StreamStore for SqlStore {
     }
 
     async fn append_chunks(&self, append: Append, done: AppendDone) {
-        let done = AppendReply::to(done);
+        let counted: AppendDone =
+            Box::new(move |result: StoreResult<()>| done(result.inspect_err(crate::metrics::count_failure)));
+        let done = AppendReply::to(counted);
         match &self.database {
             Database::Embedded(database) => database.append(append, done).await,
             Database::Postgres(database) => database.appends.append(append, done).await,
