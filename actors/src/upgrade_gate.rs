@@ -1,4 +1,4 @@
-//! Keeps each [`Feature`] off until every running node supports it.
+//! Keeps each [`Feature`] off until every running node supports it, and no rollback can bring back one that does not.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +11,7 @@ use crate::ports::store::{Store, StoreResult};
 pub struct UpgradeGate {
     store: Arc<dyn Store>,
     is_single_node: bool,
-    /// One bit for each feature. A bit stays set, because an older node cannot start on a newer store.
+    /// One bit for each feature. A bit stays set, because an older node cannot start once the upgrade is finalized.
     allowed: AtomicU64,
 }
 
@@ -24,7 +24,7 @@ impl UpgradeGate {
     /// Whether every running node supports the feature. This asks the store until the answer is yes.
     pub async fn allows(&self, feature: Feature) -> StoreResult<bool> {
         if !self.has_allowed(feature) {
-            if !self.is_single_node && self.store.has_nodes_without(feature).await? {
+            if self.store.is_feature_blocked(feature, self.is_single_node).await? {
                 return Ok(false);
             }
             self.allowed.fetch_or(1 << feature as u8, Ordering::Relaxed);

@@ -166,6 +166,9 @@ fn batch_writes() {
 
 /// The stores that the settings name: PostgreSQL by its URL, otherwise the embedded one.
 async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureStore>), RunError> {
+    if config.drills.next_release {
+        muster_store::act_as_next_release();
+    }
     let (store, limits) = (&config.store, &config.limits);
     let opened = match store.postgres() {
         Some(settings) => SqlStore::postgres_with(&settings, limits).await?,

@@ -35,6 +35,8 @@ const SETTINGS = [
 /** A node that is started, stopped and broken; a new process each time, of the same name and with the same store. */
 export class Node extends Server {
   launches = 0;
+  /** Further settings for the next launches. */
+  extraSettings = [];
   #shape;
 
   constructor(name, shape) {
@@ -76,7 +78,7 @@ export class Node extends Server {
       `${this.address}:${this.port}`,
       "--data-dir",
       this.dataDir,
-      ...set.flatMap((setting) => ["--set", setting]),
+      ...[...set, ...this.extraSettings].flatMap((setting) => ["--set", setting]),
     ];
     this.child = new Child({ name: this.name, command, args, env, log: this.log, wrap: host.wrap });
     this.launches++;

@@ -1,10 +1,12 @@
 // Nodes behind a balancer that are drained and restarted in turn, under their clients.
 
 import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
 import { describe, test } from "node:test";
 import { FIXED_OWNERS, onCluster } from "../harness/cluster.mjs";
 import { join, push, resuming } from "../harness/phoenix.mjs";
 import { assertStored, Producer, tryRest } from "../harness/producers.mjs";
+import { Fleet } from "../harness/queues.mjs";
 import { sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 import { range } from "../harness/streams.mjs";
@@ -14,6 +16,43 @@ const [PAUSE_MS, CHUNKS_BETWEEN] = sized([300, 3], [20, 10]);
 
 // Drains that tests wait for are short; the balancer has to see them all the same.
 const world = onCluster({ set: [FIXED_OWNERS, "drain.unready_ms=2500", "drain.timeout_ms=3000"] });
+
+const NEXT_RELEASE = ["drills.enabled=true", "drills.next_release=true"];
+
+/** Submits, claims and completes tasks through the balancer. The result stops that, and checks every task. */
+async function runTasks() {
+  const fleet = await Fleet.make(world.front, world.open);
+  const [worker, ids] = [await fleet.agent(), []];
+  let isStopped = false;
+  world.open.push(() => (isStopped = true));
+  const call = async (who, route, body) => {
+    const headers = { "idempotency-key": randomUUID() };
+    const answer = await until(route, async () => {
+      const tried = await fleet.ask(who, route, body, { headers }).catch(() => null);
+      return tried?.status < 500 && tried;
+    });
+    assert.ok(answer.status < 300, answer.text);
+    return answer.data;
+  };
+  const running = (async () => {
+    while (!isStopped) {
+      const { id } = await call(fleet.client, "POST", { capability: fleet.capability });
+      ids.push(id);
+      await call(worker, `POST /${id}/claim`);
+      await call(worker, `PUT /${id}/complete`, { output: { id } });
+      await sleep(2 * PAUSE_MS);
+    }
+  })();
+  return async () => {
+    isStopped = true;
+    await running;
+    for (const id of ids) {
+      const { status, output } = await fleet.show({ id });
+      assert.deepEqual([status, output], ["completed", { id }]);
+    }
+    return ids.length;
+  };
+}
 
 describe("nodes that are drained", () => {
   /** A socket by way of the balancer that joins and pushes again wherever it comes back. */
@@ -25,7 +64,7 @@ describe("nodes that are drained", () => {
     return { who, socket };
   }
 
-  test("all nodes are restarted one after another under load: nothing acknowledged is lost, and all come back elsewhere", async (context) => {
+  test("under load, the nodes go to a release with one more migration and back, one by one, and lose nothing", async (context) => {
     const streams = [];
     for (const node of world.nodes) {
       const parties = await world.cast(node);
@@ -50,7 +89,12 @@ describe("nodes that are drained", () => {
       streams.push({ parties, producers, back, readers });
     }
     const all = streams.flatMap(({ producers }) => producers);
-    for (const node of world.nodes) {
+    const checkTasks = await runTasks();
+    const number = async (sql) => Number(await world.cluster.postgres.query(sql));
+    const format = await number("SELECT max(version) FROM muster_schema");
+    for (const node of [...world.nodes, ...world.nodes]) {
+      const isUpgrade = node.launches === 1;
+      node.extraSettings = isUpgrade ? NEXT_RELEASE : [];
       await Promise.all(all.map((producer) => producer.more(CHUNKS_BETWEEN)));
       const begun = Date.now();
       assert.equal(await node.stop(60_000), true, `${node.name} ended in order`);
@@ -64,11 +108,14 @@ describe("nodes that are drained", () => {
       await Promise.all(all.map((producer) => producer.more(CHUNKS_BETWEEN)));
       await world.cluster.restart(node.name);
       await world.cluster.seen();
+      assert.equal(await number("SELECT max(version) FROM muster_schema"), format + 1);
+      assert.equal(await number(`SELECT format FROM clocks WHERE node = '${node.name}'`), format + Number(isUpgrade));
       // Both checks of the balancer, before the next one goes.
       await sleep(2_500);
     }
     await Promise.all(all.map((producer) => producer.more(CHUNKS_BETWEEN)));
     await Promise.all(all.map((producer) => producer.stop()));
+    context.diagnostic(`${await checkTasks()} queued tasks completed`);
     context.diagnostic(`the longest wait was ${Math.max(...all.map(({ longestMs }) => longestMs))} ms`);
     for (const { parties, producers, back } of streams) {
       const stored = await assertStored(world.cluster.running(), producers, parties);

@@ -36,6 +36,9 @@ impl Config {
         self.protocol.table()?;
         self.check_negotiation()?;
         self.cluster.check()?;
+        if self.drills.next_release && !self.drills.enabled {
+            return Err(named("drills.next_release", "requires drills.enabled".into()));
+        }
         log_filter::filter(&self.log.level).map_err(|problem| named("log.level", problem))?;
         Networks::parse(&self.http.trusted_proxies).map_err(|error| named("http.trusted_proxies", error))?;
         Networks::parse(&self.limits.ip_limit_exempt)

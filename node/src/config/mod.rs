@@ -260,6 +260,9 @@ pub struct DrillsConfig {
     /// Lets the event `muster.drill.crash` crash its channel, and operators crash a stream, to test how clients
     /// recover. Never enable it in production.
     pub enabled: bool,
+    /// Makes the node act as a release with one more migration, to rehearse an upgrade and a rollback. It requires
+    /// `drills.enabled`. Use a disposable store, because later releases refuse to run on it.
+    pub next_release: bool,
 }
 
 /// `[protocol]`

@@ -49,6 +49,7 @@ use crate::tables::rules::RuleCache;
 use crate::tables::tasks::writes::begin_streaming;
 use crate::tables::{accounts, agents, deadlines};
 
+pub use self::migrations::drill::act_as_next_release;
 pub use self::tables::figures::SqlFigures;
 
 /// Timeout of a health check, whose callers wait less than those of a store call.
@@ -227,8 +228,21 @@ impl Store for SqlStore {
         self.read(transaction!(|sql| deadlines::next(sql).await)).await
     }
 
-    async fn has_nodes_without(&self, feature: Feature) -> StoreResult<bool> {
-        if let Database::Embedded(_) = self.database {
+    async fn is_feature_blocked(&self, feature: Feature, is_single_node: bool) -> StoreResult<bool> {
+        let (was_finalized, is_shared) = match &self.database {
+            Database::Embedded(database) => (database.was_finalized, false),
+            Database::Postgres(database) => (database.was_finalized, !is_single_node),
+        };
+        if !was_finalized {
+            let format = postgres::clocks::first_format_with(feature);
+            if self
+                .read(transaction!(|sql| migrations::rollback::is_possible_before(sql, format).await))
+                .await?
+            {
+                return Ok(true);
+            }
+        }
+        if !is_shared {
             return Ok(false);
         }
         let query = format!("SELECT 1 WHERE {}", postgres::clocks::any_node_without(feature));

@@ -37,6 +37,7 @@ pub async fn read(
     }
     let _lock = folder::lock_for_reading(folder)?;
     let mut main = open(&folder.join(STORE))?;
+    migrations::check_copyable(&Sql::Sqlite(&main)).await?;
     let is_ready = format!(
         "SELECT 1 FROM pragma_user_version WHERE user_version = {} AND NOT EXISTS (SELECT 1 FROM chunk_journal)",
         migrations::newest(Dialect::Sqlite)

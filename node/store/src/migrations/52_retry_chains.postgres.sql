@@ -7,6 +7,9 @@ CREATE TABLE retry_links (
     last_event bigint
 );
 CREATE INDEX retry_links_by_task ON retry_links (task);
+-- Creating the trigger blocks writes, so the rows are copied first, and only the latest ones afterwards.
+INSERT INTO retry_links (retry, task, is_fork) SELECT retry, task, false FROM retried_tasks WHERE retry IS NOT NULL
+    ON CONFLICT DO NOTHING;
 
 -- An older node records a retry only in `retried_tasks`.
 CREATE FUNCTION muster_link_retry() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -17,7 +20,7 @@ END $$;
 CREATE TRIGGER link_retries AFTER INSERT OR UPDATE ON retried_tasks FOR EACH ROW WHEN (NEW.retry IS NOT NULL)
     EXECUTE FUNCTION muster_link_retry();
 INSERT INTO retry_links (retry, task, is_fork) SELECT retry, task, false FROM retried_tasks WHERE retry IS NOT NULL
-    ON CONFLICT DO NOTHING;
+    AND NOT EXISTS (SELECT FROM retry_links l WHERE l.retry = retried_tasks.retry) ON CONFLICT DO NOTHING;
 
 -- The retry from which on the event is not delivered, because that retry repeats the work that it reports on.
 ALTER TABLE task_events ADD COLUMN withheld_from uuid;

@@ -6,13 +6,16 @@
 //! In PostgreSQL the nodes share a migration lock. A step waits only briefly for a table and is then retried, because
 //! every other query on that table queues behind it, and a backup may hold the table for hours.
 
+pub mod drill;
 pub mod filter_indexes;
+pub mod rollback;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use muster_actors::ports::store::{StoreError, StoreResult};
-use rusqlite::Connection;
+use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
+use rusqlite::{Connection, OptionalExtension};
 
 use crate::sql::pages::whole;
 use crate::sql::sqlite::{Embedded, sql_error};
@@ -118,23 +121,30 @@ const FIGURES: &[Step] = &[step!("figures_01", sqlite), step!("figures_02", sqli
 
 /// Key of the advisory lock held while migrating: `muster` in ASCII.
 const LOCK: i64 = 0x6d_75_73_74_65_72;
-/// How long a migration waits for a table lock, blocking other queries meanwhile. It exceeds the one second
-/// (`deadlock_timeout`) after which PostgreSQL cancels a conflicting autovacuum.
+/// This wait exceeds the one second (`deadlock_timeout`) after which PostgreSQL cancels a conflicting autovacuum.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1500ms'";
+/// How long a migration waits for a table while other queries queue behind it.
+const SHORT_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '250ms'";
+/// The migrations up to this PostgreSQL version keep the longer wait, because they lock many busy tables at once.
+const LAST_BLOCKING_VERSION: usize = 47;
 /// No timeout for a migration, or for waiting on another node's: one that timed out would restart forever.
 const BEGIN_PATIENTLY: &str = "BEGIN; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0";
 /// Delay before a migration is retried after a lock timeout, so that the queries it blocked can run.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// The SQL of the steps that apply to a dialect.
-fn texts(steps: &[Step], dialect: Dialect) -> Vec<&'static str> {
-    steps.iter().filter_map(|step| step.text(dialect)).collect()
+fn steps() -> impl Iterator<Item = &'static Step> {
+    STORE.iter().chain(drill::step())
+}
+
+/// The SQL of the store's steps that apply to a dialect.
+fn store_texts(dialect: Dialect) -> Vec<&'static str> {
+    steps().filter_map(|step| step.text(dialect)).collect()
 }
 
 /// The version of a database that has had all its migrations.
 #[must_use]
 pub fn newest(dialect: Dialect) -> usize {
-    texts(STORE, dialect).len()
+    store_texts(dialect).len()
 }
 
 /// How often `phrase` occurs in a database's migrations, for checks at compile time.
@@ -167,17 +177,15 @@ const fn occurrences_in(mut text: &[u8], phrase: &[u8]) -> usize {
 /// Brings a store to the newest version.
 ///
 /// # Errors
-/// The database is newer than this program, or cannot be written.
+/// The database needs a newer release, or cannot be written.
 pub async fn migrate(sql: &Sql<'_>) -> Result<(), Failure> {
-    run(sql, &texts(STORE, sql.dialect())).await
+    run(sql, &store_texts(sql.dialect())).await
 }
 
 /// Like [`migrate`], but within the caller's PostgreSQL transaction. It writes nothing to a store that is up to date.
 pub async fn migrate_uncommitted(sql: &Sql<'_>) -> Result<(), Failure> {
-    let texts = texts(STORE, Dialect::Postgres);
-    let current =
-        sql.one("SELECT coalesce(max(version), 0) FROM muster_schema", &[], |row| row.take()).await?;
-    check_version(current, texts.len())?;
+    let texts = store_texts(Dialect::Postgres);
+    let current = check_copyable(sql).await?;
     for text in &texts[current..] {
         sql.batch(text).await?;
     }
@@ -189,12 +197,38 @@ pub fn sqlite(database: &Embedded) -> StoreResult<()> {
     ready(migrate(&Sql::Sqlite(database)))
 }
 
-/// [`migrate`] for the embedded analytics database.
-pub fn figures(database: &Embedded) -> StoreResult<()> {
-    ready(run(&Sql::Sqlite(database), &texts(FIGURES, Dialect::Sqlite)))
+/// Runs an embedded database's migrations with [`skip_table_checks`], for a node whose clients are waiting.
+pub fn without_table_checks(
+    database: &mut Embedded,
+    apply: fn(&Embedded) -> StoreResult<()>,
+) -> StoreResult<()> {
+    database.get_mut().authorizer(Some(skip_table_checks)).map_err(sql_error)?;
+    let migrated = apply(database);
+    database.get_mut().authorizer(None::<fn(AuthContext<'_>) -> Authorization>).map_err(sql_error)?;
+    migrated
 }
 
-/// Fails if the database is not an embedded store, or its schema is newer than this program.
+/// After adding a column to a STRICT table, SQLite checks all its rows, which takes over a second for each million. A
+/// migration's columns are valid for every existing row, so that check is skipped.
+fn skip_table_checks(context: AuthContext<'_>) -> Authorization {
+    match context.action {
+        AuthAction::Pragma { pragma_name: "quick_check", .. } => Authorization::Ignore,
+        _ => Authorization::Allow,
+    }
+}
+
+/// [`migrate`] for the embedded analytics database.
+pub fn figures(database: &Embedded) -> StoreResult<()> {
+    let sql = Sql::Sqlite(database);
+    let texts: Vec<_> = FIGURES.iter().filter_map(|step| step.sqlite).collect();
+    // The main database's record decides whether this release may run on a newer schema.
+    if ready(stored_version(&sql))? > texts.len() {
+        return Ok(());
+    }
+    ready(run(&sql, &texts))
+}
+
+/// Fails if the database is not an embedded store, or needs a newer release.
 pub fn check(connection: &Connection) -> StoreResult<()> {
     let version: usize =
         connection.pragma_query_value(None, "user_version", |row| row.get(0)).map_err(sql_error)?;
@@ -203,24 +237,31 @@ pub fn check(connection: &Connection) -> StoreResult<()> {
     if version == 0 || tables < 2 {
         return Err(StoreError::Unavailable("it has other tables".into()));
     }
-    check_version(version, newest(Dialect::Sqlite))
+    if version <= newest(Dialect::Sqlite) {
+        return Ok(());
+    }
+    let record: Option<Vec<u8>> =
+        connection.query_row(rollback::READ_RECORD, [], |row| row.get(0)).optional().map_err(sql_error)?;
+    rollback::check_record(record.as_deref()).map(drop)
 }
 
-fn check_version(current: usize, newest: usize) -> StoreResult<()> {
+/// Returns the store's version, or fails if a copy would leave out tables and columns that this program does not know.
+pub async fn check_copyable(sql: &Sql<'_>) -> Result<usize, Failure> {
+    let (current, newest) = (stored_version(sql).await?, newest(sql.dialect()));
     if current <= newest {
-        return Ok(());
+        return Ok(current);
     }
     let problem = format!(
         "the database has version {current}, this program knows versions up to {newest}: use a newer one"
     );
-    Err(StoreError::Unavailable(problem))
+    Err(StoreError::Unavailable(problem).into())
 }
 
 /// Applies all pending migrations.
 async fn run(sql: &Sql<'_>, texts: &[&'static str]) -> Result<(), Failure> {
     let (mut is_waiting, mut is_first) = (false, true);
     loop {
-        match run_next(sql, texts, is_first).await {
+        match run_next(sql, texts, is_first, is_waiting).await {
             Ok(true) => (is_waiting, is_first) = (false, false),
             Ok(false) => return Ok(()),
             Err(failure) if failure.is_lock_conflict() => {
@@ -237,14 +278,19 @@ async fn run(sql: &Sql<'_>, texts: &[&'static str]) -> Result<(), Failure> {
 }
 
 /// Applies the next pending migration, if any.
-async fn run_next(sql: &Sql<'_>, texts: &[&'static str], is_first: bool) -> Result<bool, Failure> {
+async fn run_next(
+    sql: &Sql<'_>,
+    texts: &[&'static str],
+    is_first: bool,
+    is_retry: bool,
+) -> Result<bool, Failure> {
     let (begin, afterwards) = match sql.dialect() {
         // A step may replace a table that others refer to.
         Dialect::Sqlite => ("PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE", "; PRAGMA foreign_keys = ON"),
         Dialect::Postgres => (BEGIN_PATIENTLY, ""),
     };
     sql.batch(begin).await?;
-    let migrated = run_locked(sql, texts, is_first).await;
+    let migrated = run_locked(sql, texts, is_first, is_retry).await;
     let end = if migrated.is_ok() { "COMMIT" } else { "ROLLBACK" };
     sql.batch(&format!("{end}{afterwards}")).await?;
     if let Ok(Some(version)) = migrated {
@@ -253,13 +299,26 @@ async fn run_next(sql: &Sql<'_>, texts: &[&'static str], is_first: bool) -> Resu
     Ok(migrated?.is_some())
 }
 
-async fn run_locked(sql: &Sql<'_>, texts: &[&'static str], is_first: bool) -> Result<Option<usize>, Failure> {
+async fn run_locked(
+    sql: &Sql<'_>,
+    texts: &[&'static str],
+    is_first: bool,
+    is_retry: bool,
+) -> Result<Option<usize>, Failure> {
     let current = version(sql).await?;
-    check_version(current, texts.len())?;
+    if current > texts.len() {
+        rollback::check(sql).await?;
+    }
     let Some(text) = texts.get(current) else { return Ok(None) };
     // One check covers all pending migrations.
     if is_first && sql.dialect() == Dialect::Postgres {
         check_names(sql, texts, current).await?;
+    }
+    if sql.dialect() == Dialect::Postgres && current >= LAST_BLOCKING_VERSION {
+        if is_retry {
+            interrupt_autovacuum(sql, text).await?;
+        }
+        sql.batch(SHORT_LOCK_TIMEOUT).await?;
     }
     sql.batch(text).await?;
     let reached = current + 1;
@@ -270,6 +329,25 @@ async fn run_locked(sql: &Sql<'_>, texts: &[&'static str], is_first: bool) -> Re
         }
     }
     Ok(Some(reached))
+}
+
+/// Locks the tables that a migration changes, in a mode that conflicts with a vacuum but not with reads or writes. It can
+/// therefore wait until PostgreSQL cancels an autovacuum.
+async fn interrupt_autovacuum(sql: &Sql<'_>, text: &str) -> Result<(), Failure> {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let named: Vec<&str> = words
+        .windows(2)
+        .filter(|pair| matches!(pair[0], "TABLE" | "ON" | "REFERENCES"))
+        .map(|pair| pair[1])
+        .collect();
+    let existing = "SELECT oid::regclass::text FROM pg_class
+        WHERE relkind = 'r' AND relname = ANY(string_to_array(?1, ',')) AND pg_table_is_visible(oid)";
+    let tables: Vec<String> =
+        sql.many(existing, &values![named.join(",").as_str()], |row| row.take()).await?;
+    if tables.is_empty() {
+        return Ok(());
+    }
+    sql.batch(&format!("LOCK TABLE {} IN SHARE UPDATE EXCLUSIVE MODE", tables.join(", "))).await
 }
 
 /// The tables, sequences and indexes that these migrations create.
@@ -286,7 +364,7 @@ fn relations(texts: &[&'static str]) -> BTreeSet<&'static str> {
 /// The names of all that a node has in its PostgreSQL schema, separated by commas.
 #[must_use]
 pub fn postgres_relations() -> String {
-    relations(&texts(STORE, Dialect::Postgres))
+    relations(&store_texts(Dialect::Postgres))
         .into_iter()
         .chain(["muster_schema"])
         .collect::<Vec<_>>()
@@ -295,8 +373,10 @@ pub fn postgres_relations() -> String {
 
 /// Fails if the PostgreSQL schema cannot be migrated from version `current`. Returns whether it needs to be.
 pub async fn check_postgres(sql: &Sql<'_>, current: usize) -> Result<bool, Failure> {
-    let texts = texts(STORE, Dialect::Postgres);
-    check_version(current, texts.len())?;
+    let texts = store_texts(Dialect::Postgres);
+    if current > texts.len() {
+        return rollback::check(sql).await.map(|_| false);
+    }
     check_names(sql, &texts, current).await.map(|()| current < texts.len())
 }
 
@@ -330,7 +410,7 @@ pub async fn begin_locked(sql: &Sql<'_>) -> Result<(), Failure> {
 /// Reads the schema version and locks out other migrations until the transaction ends.
 async fn version(sql: &Sql<'_>) -> Result<usize, Failure> {
     if sql.dialect() == Dialect::Sqlite {
-        return sql.one("PRAGMA user_version", &[], |row| row.take()).await;
+        return stored_version(sql).await;
     }
     sql.lock("SELECT pg_advisory_xact_lock(?1)", &values![LOCK]).await?;
     sql.batch(LOCK_TIMEOUT).await?;
@@ -340,7 +420,16 @@ async fn version(sql: &Sql<'_>) -> Result<usize, Failure> {
             "CREATE TABLE muster_schema (version bigint PRIMARY KEY, at timestamptz NOT NULL DEFAULT now())";
         sql.batch(make).await?;
     }
-    sql.one("SELECT coalesce(max(version), 0) FROM muster_schema", &[], |row| row.take()).await
+    stored_version(sql).await
+}
+
+/// The number of migrations that were applied to the database.
+pub async fn stored_version(sql: &Sql<'_>) -> Result<usize, Failure> {
+    let query = match sql.dialect() {
+        Dialect::Sqlite => "PRAGMA user_version",
+        Dialect::Postgres => "SELECT coalesce(max(version), 0) FROM muster_schema",
+    };
+    sql.one(query, &[], |row| row.take()).await
 }
 
 #[cfg(test)]
@@ -349,7 +438,7 @@ pub(crate) mod tests {
 
     /// Brings a database to the newest of all steps and one more.
     pub async fn migrate_beyond(sql: &Sql<'_>, next: &'static str) -> Result<(), Failure> {
-        let mut texts = texts(STORE, sql.dialect());
+        let mut texts = store_texts(sql.dialect());
         texts.push(next);
         run(sql, &texts).await
     }
@@ -359,7 +448,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn migrating_twice_changes_nothing_and_a_newer_database_is_refused() {
+    fn migrating_twice_changes_nothing_and_a_newer_database_without_a_record_is_refused() {
         let database = in_memory();
         sqlite(&database).unwrap();
         sqlite(&database).unwrap();
@@ -369,9 +458,23 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn adding_a_column_reads_no_rows() {
+        let mut database = in_memory();
+        // Reading this row would fail the migration.
+        let invalid = "CREATE TABLE t (a INTEGER CHECK (a > 0)) STRICT; PRAGMA ignore_check_constraints = ON;
+            INSERT INTO t VALUES (0); PRAGMA ignore_check_constraints = OFF";
+        database.lock().execute_batch(invalid).unwrap();
+        without_table_checks(&mut database, |database| {
+            ready(run(&Sql::Sqlite(database), &["ALTER TABLE t ADD COLUMN b TEXT"]))
+        })
+        .unwrap();
+        assert!(database.lock().execute_batch("ALTER TABLE t ADD COLUMN c TEXT").is_err());
+    }
+
+    #[test]
     fn what_was_released_has_the_versions_it_had() {
         let released = |dialect, version: usize, table: &str| {
-            let texts = texts(STORE, dialect);
+            let texts = store_texts(dialect);
             assert!(texts[version - 1].contains(table), "{dialect:?} {version}");
         };
         released(Dialect::Sqlite, 14, "deliveries_by_part");
@@ -390,7 +493,7 @@ pub(crate) mod tests {
 
     #[test]
     fn tables_that_are_replaced_keep_their_columns_indexes_triggers_and_references() {
-        let (database, all) = (in_memory(), texts(STORE, Dialect::Sqlite));
+        let (database, all) = (in_memory(), store_texts(Dialect::Sqlite));
         let step = all.iter().position(|text| text.contains("new_tasks")).unwrap();
         let shape = "SELECT type || name FROM sqlite_schema WHERE sql IS NOT NULL
             UNION SELECT t.name || c.name || c.type || c.\"notnull\" || coalesce(c.dflt_value, '')
@@ -410,7 +513,7 @@ pub(crate) mod tests {
     #[test]
     fn hirings_of_before_have_the_state_of_their_task() {
         let database = in_memory();
-        let all = texts(STORE, Dialect::Sqlite);
+        let all = store_texts(Dialect::Sqlite);
         ready(run(&Sql::Sqlite(&database), &all[..12])).unwrap();
         let rows = "PRAGMA foreign_keys = OFF;
             INSERT INTO tasks (id, status, client, provider, capability, input, hiring, created_at, updated_at)

@@ -6,6 +6,7 @@ use muster_protocol::cluster::clocks::Clocks;
 use muster_protocol::cluster::feature::Feature;
 
 use crate::migrations;
+use crate::migrations::rollback::or_possible_before;
 use crate::sql::Dialect;
 use crate::sql::pages::whole;
 use crate::sql::postgres::pool::{Connection, Failure};
@@ -13,40 +14,56 @@ use crate::sql::postgres::tickets::first_writer_of;
 
 const IS_ACTIVE: &str = "at > clock_timestamp() - interval '1 minute'";
 
-/// A condition: whether an active node does not know this format yet. A format counts PostgreSQL's migrations only, so
-/// it is lower than the number in the name of its file.
+/// A condition: whether a node that does not know this format is active, or may return in a rollback. A format counts
+/// PostgreSQL's migrations only, so it is lower than the number in the name of its file.
 pub fn any_node_before(format: usize) -> String {
+    or_possible_before(any_clock_before(format), format)
+}
+
+fn any_clock_before(format: usize) -> String {
     format!("EXISTS (SELECT FROM clocks WHERE format < {format} AND {IS_ACTIVE})")
 }
 
 /// Like [`any_node_before`], for formats from 38 on. It also finds the nodes that record no clock, since every node
 /// writes twice a minute.
 pub fn any_writer_before(format: usize) -> String {
+    or_possible_before(any_active_writer_before(format), format)
+}
+
+/// Like [`any_writer_before`], whether or not a rollback is possible.
+pub(super) fn any_active_writer_before(format: usize) -> String {
     let has_written =
         format!("SELECT FROM writes WHERE writer < {} AND {IS_ACTIVE}", first_writer_of(format));
-    format!("({} OR EXISTS ({has_written}))", any_node_before(format))
+    format!("({} OR EXISTS ({has_written}))", any_clock_before(format))
 }
 
 /// Like [`any_writer_before`], and also true for a day after such a node has fallen silent, which is how long both tables keep
 /// their rows. Use it if a node that returns from a pause or an outage would otherwise compute wrong results.
 pub fn any_recent_writer_before(format: usize) -> String {
-    format!(
+    let is_recorded = format!(
         "(EXISTS (SELECT FROM clocks WHERE format < {format}) OR EXISTS (SELECT FROM writes WHERE writer < {}))",
         first_writer_of(format)
-    )
+    );
+    or_possible_before(is_recorded, format)
 }
 
 /// A condition: whether an active node does not support the feature.
 pub fn any_node_without(feature: Feature) -> String {
+    let format = first_format_with(feature);
+    if feature == Feature::Waits { any_node_before(format) } else { any_writer_before(format) }
+}
+
+/// The first format whose nodes support the feature.
+pub const fn first_format_with(feature: Feature) -> usize {
     match feature {
-        Feature::Waits => any_node_before(35),
-        Feature::StepRecords | Feature::CreatedStreams => any_writer_before(43),
-        Feature::Files => any_writer_before(47),
-        Feature::RetryChains => any_writer_before(48),
-        Feature::DealKeys => any_writer_before(51),
-        Feature::PaidWork => any_writer_before(52),
-        Feature::Handlers => any_writer_before(53),
-        Feature::Cleanups => any_writer_before(54),
+        Feature::Waits => 35,
+        Feature::StepRecords | Feature::CreatedStreams => 43,
+        Feature::Files => 47,
+        Feature::RetryChains => 48,
+        Feature::DealKeys => 51,
+        Feature::PaidWork => 52,
+        Feature::Handlers => 53,
+        Feature::Cleanups => 54,
     }
 }
 

@@ -583,6 +583,8 @@ async fn nodes_that_start_at_once_migrate_once_and_a_newer_database_is_refused()
         store.close().await;
     }
     let _none = server.query("migrated", "INSERT INTO muster_schema (version) VALUES (99)");
+    open(&url).await.close().await;
+    let _none = server.query("migrated", "UPDATE meta SET value = '0999 9.0.0' WHERE key = 'oldest_release'");
     let refused = SqlStore::postgres(&url, None, &Limits::default()).await.err().unwrap();
     assert!(refused.to_string().contains("use a newer one"), "{refused}");
     let _none = server.query("postgres", "CREATE DATABASE latin ENCODING 'LATIN1' TEMPLATE template0");

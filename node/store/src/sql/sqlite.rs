@@ -20,6 +20,10 @@ impl Embedded {
         self.0.lock()
     }
 
+    pub(crate) fn get_mut(&mut self) -> &mut Connection {
+        self.0.get_mut()
+    }
+
     /// Runs a statement; returns the number of changed rows.
     pub(crate) fn execute(&self, sql: &str, values: &[Value<'_>]) -> Result<usize, Failure> {
         let connection = self.lock();

@@ -29,7 +29,7 @@ use self::writer::{Answer, Write, Writer};
 use crate::append::AppendReply;
 use crate::append::BeginTasks;
 use crate::migrations;
-use crate::migrations::filter_indexes;
+use crate::migrations::{filter_indexes, rollback};
 use crate::sql::sqlite::{Embedded, sql_error};
 use crate::sql::{Execution, Output, Sql, Statements, Typed, ready, transaction};
 
@@ -40,6 +40,8 @@ pub struct Database {
     /// Chunks that are durable but not in their table yet.
     pub(crate) memtable: Arc<Mutex<Memtable>>,
     pub(crate) has_filter_indexes: bool,
+    /// Whether the upgrade to this release was already finalized when the store was opened.
+    pub(crate) was_finalized: bool,
     /// Whether a reader has kept the write-ahead log from being emptied.
     is_log_due: AtomicBool,
     /// Held as long as the store is open: two processes on one folder would keep fencing each other off.
@@ -87,8 +89,9 @@ impl Database {
         connection.pragma_update(None, "journal_size_limit", 8 * WAL_PAGES * 4_096).map_err(sql_error)?;
         connection.pragma_update(None, "foreign_keys", true).map_err(sql_error)?;
         configure(&connection)?;
-        let connection = Embedded::new(connection);
-        migrations::sqlite(&connection)?;
+        let mut connection = Embedded::new(connection);
+        migrations::without_table_checks(&mut connection, migrations::sqlite)?;
+        let was_finalized = ready(rollback::admit_node(&Sql::Sqlite(&connection)))?;
         vacuum::convert(&connection.lock(), folder)?;
         let has_filter_indexes = ready(filter_indexes::create_if_quick(&Sql::Sqlite(&connection)))?;
         if !has_filter_indexes {
@@ -108,6 +111,7 @@ impl Database {
             writer,
             readers,
             has_filter_indexes,
+            was_finalized,
             memtable,
             is_log_due: false.into(),
             _lock: lock,
@@ -185,6 +189,23 @@ pub fn create_indexes(folder: &Path) -> StoreResult<()> {
     ready(filter_indexes::create(&Sql::Sqlite(&Embedded::new(connection))))
 }
 
+/// Makes this release the oldest that can run on the store. Its node may be running.
+///
+/// # Errors
+/// The folder has no store, or the store has the schema of another release.
+pub fn finalize(folder: &Path) -> StoreResult<()> {
+    let file = folder.join(folder::STORE);
+    let connection =
+        Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(|error| {
+            StoreError::Unavailable(format!(
+                "{error}. Name the store with --config, or with --set store.data_dir=FOLDER"
+            ))
+        })?;
+    configure(&connection)?;
+    migrations::check(&connection)?;
+    ready(rollback::finalize(&Sql::Sqlite(&Embedded::new(connection))))
+}
+
 /// The analytics database. It uses `synchronous=NORMAL`, so commits do not fsync.
 pub struct FiguresDatabase {
     /// None once the database is closed.
@@ -199,7 +220,7 @@ impl FiguresDatabase {
     /// Opens the database in the store's folder, which has been made and locked.
     ///
     /// # Errors
-    /// It cannot be written, or is a newer one.
+    /// It cannot be written.
     pub fn open(folder: &Path) -> StoreResult<Self> {
         let path = folder.join(folder::FIGURES);
         folder::database(&path)?;
@@ -208,8 +229,8 @@ impl FiguresDatabase {
         connection.pragma_update(None, "journal_mode", "WAL").map_err(sql_error)?;
         connection.pragma_update(None, "synchronous", "NORMAL").map_err(sql_error)?;
         configure(&connection)?;
-        let connection = Embedded::new(connection);
-        migrations::figures(&connection)?;
+        let mut connection = Embedded::new(connection);
+        migrations::without_table_checks(&mut connection, migrations::figures)?;
         let readers = Arc::new(Readers::open(&path, FIGURE_READERS)?);
         Ok(Self { writer: Arc::new(Mutex::new(Some(connection))), readers })
     }

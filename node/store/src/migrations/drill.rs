@@ -1,0 +1,36 @@
+//! The drill `next_release`, in which this process acts as a build with one more migration.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use muster_actors::ports::store::StoreError;
+
+use super::{STORE, Step};
+use crate::sql::{Failure, Sql};
+
+const TEXT: &str = "CREATE TABLE drill_rows (id bigint PRIMARY KEY);\nALTER TABLE tasks ADD COLUMN drill bigint NOT NULL DEFAULT 0;";
+static STEP: Step = Step { sqlite: Some(TEXT), postgres: Some(TEXT) };
+static IS_ON: AtomicBool = AtomicBool::new(false);
+
+/// Adds the drill's migration for every store that this process opens afterwards.
+pub fn act_as_next_release() {
+    IS_ON.store(true, Ordering::Relaxed);
+}
+
+pub(super) fn step() -> Option<&'static Step> {
+    IS_ON.load(Ordering::Relaxed).then_some(&STEP)
+}
+
+/// Marks the store of a drill, and refuses one that an earlier release has marked. The drill's migration has used up a
+/// number there, so a real migration would be skipped.
+pub(super) async fn check_store(sql: &Sql<'_>) -> Result<(), Failure> {
+    let schema = format!("{:04}", STORE.len()).into_bytes();
+    if step().is_some() {
+        let mark = "INSERT INTO meta (key, value) VALUES ('drilled_at', ?1) ON CONFLICT (key) DO NOTHING";
+        sql.execute(mark, &[schema.clone().into()]).await?;
+    }
+    if sql.exists("SELECT 1 FROM meta WHERE key = 'drilled_at' AND value < ?1", &[schema.into()]).await? {
+        let problem = "this store was used with drills.next_release, so it cannot be upgraded";
+        return Err(StoreError::Unavailable(problem.into()).into());
+    }
+    Ok(())
+}

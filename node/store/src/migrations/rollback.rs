@@ -1,0 +1,117 @@
+//! Records the oldest release that can run on a store.
+//!
+//! Migrations only add, so an older release can run on a newer schema until a feature writes data that it would misread.
+//! Such features stay off until the operator finalizes the upgrade, which raises the record.
+//!
+//! The record is a row of `meta`, such as `0058 0.1.0`: the number of the release's last migration file, and its version.
+//! The number is the same for both databases, so it survives a copy. It is padded so that SQL can compare it.
+
+use muster_actors::ports::store::{StoreError, StoreResult};
+
+use super::{STORE, drill, newest, steps, stored_version};
+use crate::sql::{Failure, Sql};
+
+pub(super) const READ_RECORD: &str = "SELECT value FROM meta WHERE key = 'oldest_release'";
+const INSERT_RECORD: &str = "INSERT INTO meta (key, value) VALUES ('oldest_release', ?1) ON CONFLICT (key)";
+const RELEASE: &str = env!("CARGO_PKG_VERSION");
+/// No record is lower than this, because earlier builds wrote none.
+const FIRST_RECORDED: usize = 58;
+
+fn own_schema() -> usize {
+    steps().count()
+}
+
+fn own_record() -> Vec<u8> {
+    format!("{:04} {RELEASE}", own_schema()).into_bytes()
+}
+
+/// The number of the migration file that brings PostgreSQL to this format.
+fn schema_of(format: usize) -> usize {
+    let mut numbered = (1_usize..).zip(STORE).filter(|(_, step)| step.postgres.is_some());
+    numbered.nth(format.saturating_sub(1)).map_or(STORE.len() + 1, |(number, _)| number)
+}
+
+/// Returns the record's schema number, or fails unless the record allows this program to run.
+pub(super) fn check_record(record: Option<&[u8]>) -> StoreResult<usize> {
+    let text = String::from_utf8_lossy(record.unwrap_or_default());
+    let (schema, release) = text.split_once(' ').unwrap_or_default();
+    let needed = match schema.parse::<usize>() {
+        Ok(schema) if schema <= own_schema() => return Ok(schema),
+        Ok(schema) => format!("needs Muster {release} (schema {schema}) or later"),
+        Err(_) => "does not record which releases can run on it".to_owned(),
+    };
+    Err(StoreError::Unavailable(format!(
+        "the store {needed}, and this program is Muster {RELEASE} (schema {}): use a newer one, or restore a backup from \
+         before the upgrade",
+        own_schema()
+    )))
+}
+
+/// Like [`check_record`], for the store's record.
+pub(super) async fn check(sql: &Sql<'_>) -> Result<usize, Failure> {
+    let record: Option<Vec<u8>> = sql.optional(READ_RECORD, &[], |row| row.take()).await?;
+    Ok(check_record(record.as_deref())?)
+}
+
+/// Checks that a node may run on a migrated store, and returns whether the upgrade to this release is finalized.
+///
+/// A store without a record is new, or comes from a release that refuses newer schemas. There is nothing to go back to,
+/// so it is finalized at once.
+pub async fn admit_node(sql: &Sql<'_>) -> Result<bool, Failure> {
+    drill::check_store(sql).await?;
+    sql.execute(&format!("{INSERT_RECORD} DO NOTHING"), &[own_record().into()]).await?;
+    let is_finalized = check(sql).await? == own_schema();
+    if !is_finalized {
+        tracing::warn!(
+            "this upgrade can still be rolled back, so the features that would prevent that are off. To turn them on, run \
+             `muster store finalize`"
+        );
+    }
+    Ok(is_finalized)
+}
+
+/// Whether a release from before this PostgreSQL format may still start.
+pub async fn is_possible_before(sql: &Sql<'_>, format: usize) -> Result<bool, Failure> {
+    let query = format!("{READ_RECORD} AND value < ?1");
+    let schema = format!("{:04}", schema_of(format)).into_bytes();
+    sql.exists(&query, &[schema.into()]).await
+}
+
+/// Extends a PostgreSQL condition so that it is also true while [`is_possible_before`] is.
+pub fn or_possible_before(condition: String, format: usize) -> String {
+    match schema_of(format) {
+        ..=FIRST_RECORDED => condition,
+        schema => format!("({condition} OR EXISTS ({READ_RECORD} AND value < '{schema:04}'))"),
+    }
+}
+
+/// Makes this release the oldest that can run on the store.
+pub async fn finalize(sql: &Sql<'_>) -> Result<(), Failure> {
+    if stored_version(sql).await? != newest(sql.dialect()) {
+        let problem = "the store has the schema of another release. Upgrade the nodes first, and run this command with \
+                       the release that last migrated the store";
+        return Err(StoreError::Unavailable(problem.into()).into());
+    }
+    let raise =
+        format!("{INSERT_RECORD} DO UPDATE SET value = excluded.value WHERE meta.value < excluded.value");
+    sql.execute(&raise, &[own_record().into()]).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_readable_record_up_to_the_own_schema_admits_this_program() {
+        assert_eq!(check_record(Some("0058 0.1.0".as_bytes())), Ok(58));
+        for record in [None, Some(""), Some("58"), Some("x 1.0.0"), Some("9999 9.0.0")] {
+            assert!(check_record(record.map(str::as_bytes)).is_err(), "{record:?}");
+        }
+    }
+
+    #[test]
+    fn only_conditions_about_later_formats_read_the_record() {
+        assert_eq!(or_possible_before("false".into(), 54), "false");
+        assert!(or_possible_before("false".into(), 55).contains("value < '0059'"));
+    }
+}

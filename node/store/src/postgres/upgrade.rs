@@ -1,0 +1,54 @@
+//! Admits nodes and finalizes upgrades on a database that nodes of several releases share.
+
+use std::time::Duration;
+
+use muster_actors::ports::store::{StoreError, StoreResult};
+use muster_protocol::limits::Limits;
+
+use super::{Settings, clocks, privileges};
+use crate::migrations::{newest, rollback, stored_version};
+use crate::sql::postgres::connect::Target;
+use crate::sql::postgres::pool::{Pool, Shared};
+use crate::sql::postgres::probe::probe;
+use crate::sql::postgres::session::Plans;
+use crate::sql::{Dialect, Failure, Sql};
+
+/// See [`rollback::admit_node`].
+pub(super) async fn admit_node(pool: &Pool) -> StoreResult<bool> {
+    let version = pool.read(|c| async move { stored_version(&Sql::Postgres(&c)).await }).await?;
+    if version > newest(Dialect::Postgres) {
+        // The ticket of this write shows the other nodes that an older one is active. If the upgrade is being finalized
+        // right now, either they see the ticket before they turn a feature on, or this node sees the new record.
+        pool.write(|c| async move { c.count("SELECT 1::bigint", &[]).await }).await?;
+    }
+    pool.repeatable(|c| async move { rollback::admit_node(&Sql::Postgres(&c)).await }).await
+}
+
+/// Makes this release the oldest that can run on the store.
+///
+/// # Errors
+/// The database cannot be reached, has the schema of another release, or is in use by an older node.
+pub async fn finalize(settings: &Settings<'_>, limits: &Limits) -> StoreResult<()> {
+    let mut target = Target::new(settings, limits)?;
+    let probed = Box::pin(probe(&target, Duration::ZERO)).await;
+    let probed = probed.map_err(|error| privileges::explained(error, &target))?;
+    target.schema = probed.schema;
+    target.is_pooled = probed.is_pooled;
+    let pool = Pool::new(&target, 1, Shared::default(), limits, Plans::ByStatistics)?;
+    let finalized =
+        Box::pin(pool.repeatable(|c| async move { finalize_if_upgraded(&Sql::Postgres(&c)).await })).await;
+    pool.close();
+    finalized
+}
+
+async fn finalize_if_upgraded(sql: &Sql<'_>) -> Result<(), Failure> {
+    let older = clocks::any_active_writer_before(newest(Dialect::Postgres));
+    let problem = if !sql.exists("SELECT 1 WHERE to_regclass('clocks') IS NOT NULL", &[]).await? {
+        "there is no store in this database. If it has a schema of its own, set store.schema"
+    } else if sql.exists(&format!("SELECT 1 WHERE {older}"), &[]).await? {
+        "a node of an older release is still active. Upgrade every node, wait one minute, and try again"
+    } else {
+        return rollback::finalize(sql).await;
+    };
+    Err(StoreError::Unavailable(problem.into()).into())
+}
