@@ -1,130 +1,109 @@
 //! An S3-compatible bucket. Each piece of a file is an object of its own, so a cut upload leaves no hidden parts.
 
+mod settings;
+mod transport;
+
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use http::{Method, Request, StatusCode};
-use http_body_util::{BodyExt, Limited};
 use muster_actors::ports::bucket::Bucket;
 use muster_actors::ports::store::{StoreError, StoreResult};
-use muster_agents::connector::{Connector, with_causes};
+use muster_agents::connector::Connector;
 use muster_platform::error::ConfigError;
 use muster_protocol::base::ids::FileId;
-use muster_protocol::files::pieces::{CHECKSUM_BYTES, IN_BUCKET_BYTES};
+use object_store::aws::AmazonS3;
+use object_store::path::Path;
+use object_store::{BackoffConfig, ObjectStoreExt, RetryConfig};
 use rustls::RootCertStore;
-use rusty_s3::{Credentials, S3Action, UrlStyle};
 
-use crate::config::FilesConfig;
+use self::transport::{RequestError, Transport};
+use crate::config::{self, FilesConfig};
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(20);
-const SIGNED_FOR: Duration = Duration::from_secs(900);
-/// The pauses before further tries. Amazon asks its clients to repeat requests that fail with 5xx.
-const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
+/// A client waits for each request, so the retries end much sooner than the library's default of three minutes.
+const RETRIES: RetryConfig = RetryConfig {
+    backoff: BackoffConfig {
+        init_backoff: Duration::from_millis(250),
+        max_backoff: Duration::from_secs(2),
+        base: 3.0,
+    },
+    max_retries: 3,
+    retry_timeout: Duration::from_secs(45),
+};
 
 pub struct S3Bucket {
-    bucket: rusty_s3::Bucket,
-    credentials: Credentials,
-    prefix: String,
-    connector: Connector,
+    client: AmazonS3,
+    /// The part of `files.prefix` after its last slash. The part before it is in the client's URL.
+    name_prefix: String,
 }
 
-/// The `Code` of an error's XML. Its message is left out, since that may repeat the signed request.
-fn error_code(body: &[u8]) -> &str {
-    let code = std::str::from_utf8(body).ok().and_then(|xml| xml.split_once("<Code>")?.1.split_once('<'));
-    code.map(|(code, _)| code).filter(|code| code.len() <= 64).unwrap_or_default()
+fn unavailable(error: object_store::Error) -> StoreError {
+    StoreError::Unavailable(match RequestError::cause_of(&error) {
+        Some(cause) => cause.to_string(),
+        None => format!("the bucket cannot be used: {error}"),
+    })
 }
 
-fn refused(status: StatusCode, body: &[u8]) -> StoreError {
-    StoreError::Unavailable(format!("the bucket answers {status} {}", error_code(body)))
+/// Turns a missing object into `None`. Any other 404, such as that of a missing bucket, stays an error.
+fn optional<T>(result: object_store::Result<T>) -> StoreResult<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if RequestError::cause_of(&error).is_some_and(|cause| cause.is_missing_object) => Ok(None),
+        Err(error) => Err(unavailable(error)),
+    }
 }
 
 impl S3Bucket {
     /// `None` if no bucket is set.
     pub fn new(
-        config: &FilesConfig,
+        files: &FilesConfig,
         roots: impl FnOnce() -> RootCertStore,
     ) -> Result<Option<Self>, ConfigError> {
-        let Some(name) = &config.bucket else { return Ok(None) };
-        let credentials = Credentials::from_env().ok_or_else(|| {
-            ConfigError(
-                "files.bucket: needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment".into(),
-            )
-        })?;
-        let (endpoint, style) = match &config.endpoint {
-            Some(endpoint) => (format!("{}/", endpoint.trim_end_matches('/')), UrlStyle::Path),
-            // Amazon's certificate does not cover a name with dots.
-            None if name.contains('.') => {
-                (format!("https://s3.{}.amazonaws.com", config.region), UrlStyle::Path)
-            }
-            None => (format!("https://s3.{}.amazonaws.com", config.region), UrlStyle::VirtualHost),
-        };
-        let bucket = endpoint
-            .parse()
-            .ok()
-            .and_then(|endpoint| {
-                rusty_s3::Bucket::new(endpoint, style, name.clone(), config.region.clone()).ok()
-            })
-            .ok_or_else(|| {
-                ConfigError(
-                    "files.bucket: gives no valid address with files.endpoint and files.region".into(),
-                )
-            })?;
-        let prefix = config.prefix.trim_start_matches('/').to_owned();
-        Ok(Some(Self { bucket, credentials, prefix, connector: Connector::new(roots()) }))
+        let Some(name) = &files.bucket else { return Ok(None) };
+        let client = settings::builder(name, files, &config::environment()?)?
+            .with_http_connector(Transport(Connector::new(roots())))
+            .with_retry(RETRIES)
+            // Each piece already ends in a checksum.
+            .with_unsigned_payload(true)
+            .with_disable_bulk_delete(true)
+            .build()
+            .map_err(|error| ConfigError(format!("files.bucket: {error}")))?;
+        let name_prefix = files.prefix.rsplit('/').next().unwrap_or_default().to_owned();
+        Ok(Some(Self { client, name_prefix }))
     }
 
-    fn key(&self, file: FileId, number: u64) -> String {
-        format!("{}{file}/{number}", self.prefix)
+    fn path(&self, name: &str) -> StoreResult<Path> {
+        Path::parse(format!("{}{name}", self.name_prefix))
+            .map_err(|error| StoreError::Unavailable(format!("files.prefix: {error}")))
     }
 
-    async fn exchange(&self, request: Request<Bytes>) -> Result<(StatusCode, Bytes), String> {
-        let response = self.connector.send(request).await.map_err(|error| with_causes(&error))?;
-        let (head, body) = response.into_parts();
-        let body = Limited::new(body, IN_BUCKET_BYTES as usize + CHECKSUM_BYTES).collect().await;
-        Ok((head.status, body.map_err(|error| error.to_string())?.to_bytes()))
-    }
-
-    /// The body of a success. `None` if there is no such object.
-    async fn send(&self, method: Method, url: &str, body: Bytes) -> StoreResult<Option<Bytes>> {
-        let request = Request::builder().method(method).uri(url).body(body);
-        let request =
-            request.map_err(|error| StoreError::Unavailable(format!("the bucket's address: {error}")))?;
-        let mut pauses = PAUSES.into_iter();
-        loop {
-            let error = match tokio::time::timeout(ANSWER_WITHIN, self.exchange(request.clone())).await {
-                Ok(Ok((status, body))) if status.is_success() => return Ok(Some(body)),
-                Ok(Ok((StatusCode::NOT_FOUND, body))) if error_code(&body) == "NoSuchKey" => return Ok(None),
-                Ok(Ok((status, body)))
-                    if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS =>
-                {
-                    refused(status, &body)
-                }
-                Ok(Ok((status, body))) => return Err(refused(status, &body)),
-                Ok(Err(cause)) => StoreError::Unavailable(format!("the bucket cannot be reached: {cause}")),
-                Err(_) => StoreError::Unavailable("the bucket does not answer".into()),
-            };
-            tokio::time::sleep(pauses.next().ok_or(error)?).await;
-        }
+    /// Tries every permission that a node needs, with a small object that it deletes again.
+    pub async fn probe(&self) -> StoreResult<()> {
+        let path = self.path("muster-doctor")?;
+        // Without the permission to list the bucket, S3 returns 403 for a missing object.
+        optional(self.client.get(&path).await)?;
+        self.client.put(&path, Bytes::from_static(b"probe").into()).await.map_err(unavailable)?;
+        let read = optional(self.client.get(&path).await).map(drop);
+        optional(self.client.delete(&path).await)?;
+        read
     }
 }
 
 #[async_trait]
 impl Bucket for S3Bucket {
     async fn put(&self, file: FileId, number: u64, stored: Bytes) -> StoreResult<()> {
-        let url = self.bucket.put_object(Some(&self.credentials), &self.key(file, number)).sign(SIGNED_FOR);
-        let answer = self.send(Method::PUT, url.as_str(), stored).await?;
-        answer.map(drop).ok_or_else(|| refused(StatusCode::NOT_FOUND, &[]))
+        let path = self.path(&format!("{file}/{number}"))?;
+        self.client.put(&path, stored.into()).await.map(drop).map_err(unavailable)
     }
 
     async fn get(&self, file: FileId, number: u64) -> StoreResult<Option<Bytes>> {
-        let url = self.bucket.get_object(Some(&self.credentials), &self.key(file, number)).sign(SIGNED_FOR);
-        self.send(Method::GET, url.as_str(), Bytes::new()).await
+        let path = self.path(&format!("{file}/{number}"))?;
+        let Some(object) = optional(self.client.get(&path).await)? else { return Ok(None) };
+        object.bytes().await.map(Some).map_err(unavailable)
     }
 
     async fn delete(&self, file: FileId, number: u64) -> StoreResult<()> {
-        let url =
-            self.bucket.delete_object(Some(&self.credentials), &self.key(file, number)).sign(SIGNED_FOR);
-        self.send(Method::DELETE, url.as_str(), Bytes::new()).await.map(drop)
+        let path = self.path(&format!("{file}/{number}"))?;
+        optional(self.client.delete(&path).await).map(drop)
     }
 }

@@ -1,5 +1,5 @@
-//! `muster doctor`: checks this machine and a configuration. It changes nothing, and contacts only the configured
-//! database and the address given with `--url`.
+//! `muster doctor`: checks this machine and a configuration. It leaves nothing changed, and contacts only the configured
+//! database and bucket, and the address given with `--url`.
 
 mod balancer;
 mod certificates;
@@ -15,6 +15,7 @@ use serde_json::json;
 use super::{RunError, Serve, Server, output, print};
 use crate::config::{self, Config, OPEN_REGISTRATION};
 use crate::http::places::{SPARE_DESCRIPTORS, connections_within};
+use crate::outbound::bucket::S3Bucket;
 
 /// Clock differences below this are within the error of one measurement.
 const SKEW_WARN_MS: i64 = 2_000;
@@ -119,6 +120,7 @@ pub(super) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
             descriptors(&config, &mut report);
             io_uring(&config, &mut report);
             Box::pin(store::check(&config, &mut report)).await;
+            Box::pin(bucket(&config, &mut report)).await;
             certificates::check(&config, &mut report);
             balancer::check_settings(&config, &mut report);
         }
@@ -139,6 +141,18 @@ pub(super) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
             Err(format!("{failed} of {} checks failed; follow the advice given for each", report.0.len())
                 .into())
         }
+    }
+}
+
+async fn bucket(config: &Config, report: &mut Report) {
+    let advice = "Check the [files] settings and the credentials. They must allow listing the bucket, and putting, getting and deleting objects.";
+    match S3Bucket::new(&config.files, muster_platform::tls::system_roots) {
+        Ok(None) => {}
+        Ok(Some(bucket)) => match Box::pin(bucket.probe()).await {
+            Ok(()) => report.ok("bucket", "a test object was written, read and deleted"),
+            Err(error) => report.fail("bucket", error, advice),
+        },
+        Err(error) => report.fail("bucket", error, advice),
     }
 }
 

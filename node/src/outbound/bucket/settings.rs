@@ -1,0 +1,142 @@
+//! Configures the S3 client from `[files]` and the standard `AWS_*` variables.
+
+use http::Uri;
+use muster_agents::connector::is_http;
+use muster_platform::error::ConfigError;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+use crate::config::{self, FilesConfig};
+
+type Environment = [(String, String)];
+
+const ENCODED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+
+/// The variables that each source of credentials requires, in order of precedence.
+const CREDENTIAL_SOURCES: [&[(&str, Key)]; 4] = [
+    &[("AWS_ACCESS_KEY_ID", Key::AccessKeyId), ("AWS_SECRET_ACCESS_KEY", Key::SecretAccessKey)],
+    &[("AWS_WEB_IDENTITY_TOKEN_FILE", Key::WebIdentityTokenFile), ("AWS_ROLE_ARN", Key::RoleArn)],
+    &[("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", Key::ContainerCredentialsRelativeUri)],
+    &[
+        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", Key::ContainerCredentialsFullUri),
+        ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", Key::ContainerAuthorizationTokenFile),
+    ],
+];
+/// Where two variables set the same key, the later one wins.
+const CREDENTIAL_OPTIONS: [(&str, Key); 5] = [
+    ("AWS_SESSION_TOKEN", Key::Token),
+    ("AWS_ROLE_SESSION_NAME", Key::RoleSessionName),
+    ("AWS_ENDPOINT_URL", Key::StsEndpoint),
+    ("AWS_ENDPOINT_URL_STS", Key::StsEndpoint),
+    ("AWS_EC2_METADATA_SERVICE_ENDPOINT", Key::MetadataEndpoint),
+];
+const NO_CREDENTIALS: &str = "files.bucket: needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, \
+    or a workload identity. To use an EC2 instance's role, set AWS_EC2_METADATA_DISABLED=false";
+
+fn variable(environment: &Environment, name: &str) -> Option<String> {
+    environment.iter().find(|(known, _)| known == name).and_then(|(_, value)| config::given(value))
+}
+
+fn amazon_url(service: &str, region: &str) -> String {
+    let suffix = if region.starts_with("cn-") { ".cn" } else { "" };
+    format!("https://{service}.{region}.amazonaws.com{suffix}")
+}
+
+fn credentials(region: &str, environment: &Environment) -> Result<AmazonS3Builder, ConfigError> {
+    let get = |name: &str| variable(environment, name);
+    let mut builder = AmazonS3Builder::new().with_config(Key::StsEndpoint, amazon_url("sts", region));
+    for (name, key) in CREDENTIAL_OPTIONS {
+        if let Some(value) = get(name) {
+            builder = builder.with_config(key, value);
+        }
+    }
+    let Some(source) = CREDENTIAL_SOURCES.into_iter().find(|source| get(source[0].0).is_some()) else {
+        // The client falls back to the instance's role. That is opt-in, so that a forgotten key is reported at startup.
+        let uses_instance_role =
+            get("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("false"));
+        return if uses_instance_role { Ok(builder) } else { Err(ConfigError(NO_CREDENTIALS.into())) };
+    };
+    for &(name, key) in source {
+        let missing = || ConfigError(format!("files.bucket: {} is set, but {name} is not", source[0].0));
+        builder = builder.with_config(key, get(name).ok_or_else(missing)?);
+    }
+    Ok(builder)
+}
+
+fn bucket_url(name: &str, files: &FilesConfig, region: &str, environment: &Environment) -> String {
+    let get = |name: &str| variable(environment, name);
+    let custom =
+        files.endpoint.clone().or_else(|| get("AWS_ENDPOINT_URL_S3")).or_else(|| get("AWS_ENDPOINT_URL"));
+    // Amazon's certificate does not cover a name with dots.
+    let is_virtual_hosted = files.virtual_hosted.unwrap_or(custom.is_none() && !name.contains('.'));
+    let endpoint = custom.unwrap_or_else(|| amazon_url("s3", region));
+    let endpoint = endpoint.trim_end_matches('/');
+    if is_virtual_hosted {
+        endpoint.replacen("://", &format!("://{name}."), 1)
+    } else {
+        format!("{endpoint}/{name}")
+    }
+}
+
+/// The prefix up to its last slash, as a URL's path. The client rejects object names such as `a//b` and `./a`, but
+/// existing installations may have such a prefix.
+fn folder_path(prefix: &str) -> String {
+    let Some((folder, _)) = prefix.trim_start_matches('/').rsplit_once('/') else { return String::new() };
+    let mut path = String::new();
+    for segment in folder.split('/').filter(|segment| *segment != ".") {
+        if segment == ".." {
+            path.truncate(path.rfind('/').unwrap_or(0));
+        } else {
+            path.push('/');
+            path.extend(utf8_percent_encode(segment, ENCODED_IN_PATH));
+        }
+    }
+    path
+}
+
+/// A builder that has the bucket's URL, region and source of credentials.
+pub(super) fn builder(
+    name: &str,
+    files: &FilesConfig,
+    environment: &Environment,
+) -> Result<AmazonS3Builder, ConfigError> {
+    let get = |name: &str| variable(environment, name);
+    let region = files.region.clone().or_else(|| get("AWS_REGION")).or_else(|| get("AWS_DEFAULT_REGION"));
+    let region = region.unwrap_or_else(|| "us-east-1".into());
+    let url = format!("{}{}", bucket_url(name, files, &region, environment), folder_path(&files.prefix));
+    if !url.parse::<Uri>().is_ok_and(|url| is_http(&url)) {
+        return Err(ConfigError(
+            "files.bucket: gives no valid address with files.endpoint and files.region".into(),
+        ));
+    }
+    Ok(credentials(&region, environment)?
+        .with_region(region)
+        .with_bucket_name(name)
+        .with_endpoint(url)
+        // In this mode the client takes the URL as it is.
+        .with_virtual_hosted_style_request(true))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bucket_is_named_in_the_host_or_in_the_path() {
+        let custom = Some("https://s3.example:9000/");
+        for (name, region, endpoint, virtual_hosted, url) in [
+            ("a", "eu-west-1", None, None, "https://a.s3.eu-west-1.amazonaws.com"),
+            ("a.b", "eu-west-1", None, None, "https://s3.eu-west-1.amazonaws.com/a.b"),
+            ("a", "cn-north-1", None, Some(false), "https://s3.cn-north-1.amazonaws.com.cn/a"),
+            ("a", "auto", custom, None, "https://s3.example:9000/a"),
+            ("a", "auto", custom, Some(true), "https://a.s3.example:9000"),
+        ] {
+            let files = FilesConfig {
+                endpoint: endpoint.map(String::from),
+                virtual_hosted,
+                ..FilesConfig::default()
+            };
+            assert_eq!(bucket_url(name, &files, region, &[]), url);
+        }
+    }
+}
