@@ -2,7 +2,7 @@
 
 use axum::Extension;
 use bytes::Bytes;
-use http::HeaderMap;
+use http::{HeaderMap, Uri};
 use muster_actors::ports::store::{EventFilter, Recipients};
 use muster_actors::tasks::access::{Inspector, Requester};
 use muster_protocol::base::ids::TaskId;
@@ -122,12 +122,12 @@ pub async fn callback_url(
 /// What the sender of a callback is told.
 #[derive(Serialize, ToSchema)]
 pub struct CallbackReceipt {
-    /// True if its `webhook-id` or `Idempotency-Key` was known, so that it was dropped.
+    /// True if its delivery id, such as `webhook-id`, or its `Idempotency-Key` was known, so that it was dropped.
     pub existed: bool,
 }
 
-/// Makes a request an event of the URL's task. The body may be of any type, and is kept byte for byte with the headers.
-/// A task that has completed or was cancelled answers 410.
+/// Makes a request an event of the URL's task. The body may be of any type, and is kept byte for byte with the headers
+/// and the query string. A task that has completed or was cancelled answers 410.
 #[utoipa::path(post, path = "/api/v1/callbacks/{secret}", request_body = Json, security(()),
     params(("secret" = String, Path, description = "The end of the callback URL.")),
     responses((status = 200, body = Envelope<CallbackReceipt>), Refusals))]
@@ -135,11 +135,13 @@ pub async fn call_back(
     app: State,
     Id(secret): Id<String>,
     Extension(unread): Extension<IgnoredFields>,
+    uri: Uri,
     headers: HeaderMap,
     body: Bytes,
 ) -> Handled {
-    // The whole body is used, so the answer must not list its fields as ignored.
+    // The whole body and query are used, so the answer must not list their fields as ignored.
     unread.of_body::<Json>(Vec::new());
+    unread.of_query(Vec::new(), Vec::new());
     let mut kept = Vec::new();
     for (name, value) in &headers {
         // One character per byte, as in the Fetch API.
@@ -148,7 +150,9 @@ pub async fn call_back(
             kept.push((name.as_str().to_owned(), value));
         }
     }
-    let callback = Callback { body: body.to_vec(), headers: kept, key: key_text(&app, &headers)? };
+    let parameters = uri.query().unwrap_or_default().split('&');
+    let query = parameters.filter(|parameter| !reveals(&app, parameter)).collect::<Vec<_>>().join("&");
+    let callback = Callback { body: body.to_vec(), headers: kept, query, key: key_text(&app, &headers)? };
     let receipt = Box::pin(app.core.tasks.events.call_back(secret, callback)).await?;
     Answer::ok(&CallbackReceipt { existed: receipt.existed })
 }

@@ -33,6 +33,22 @@ const DROPPED_HEADERS: [&str; 11] = [
     "upgrade",
 ];
 
+/// The headers in which services send an id that stays the same when they deliver a request again.
+const DELIVERY_ID_HEADERS: [&str; 8] = [
+    "webhook-id",
+    "svix-id",
+    "x-github-delivery",
+    "x-shopify-webhook-id",
+    "x-amz-sns-message-id",
+    "x-atlassian-webhook-identifier",
+    "linear-delivery",
+    "twitch-eventsub-message-id",
+];
+
+/// A callback's query string is stored among its headers under this name. It is a valid header name, because a node of
+/// an earlier release passes it on as a header.
+pub(super) const STORED_QUERY: &str = "muster-callback-query";
+
 /// What is kept of the key by which a repeated event is recognised.
 pub type EventKey = [u8; 16];
 
@@ -123,17 +139,21 @@ impl NewEvent {
     /// A request to a callback URL. The names of `headers` are in lower case.
     pub fn callback(
         name: String,
-        Callback { body, headers, key }: Callback,
+        Callback { body, headers, query, key }: Callback,
         limits: &Limits,
     ) -> Result<Self, Refusal> {
         let mut kept: BTreeMap<String, String> = BTreeMap::new();
         for (header, value) in headers {
-            if !DROPPED_HEADERS.contains(&header.as_str()) {
+            if header != STORED_QUERY && !DROPPED_HEADERS.contains(&header.as_str()) {
                 kept.entry(header).and_modify(|all| *all = format!("{all}, {value}")).or_insert(value);
             }
         }
+        if !query.is_empty() {
+            kept.insert(STORED_QUERY.into(), query);
+        }
         // The sender's own id comes first: a proxy may give each try another `Idempotency-Key`.
-        let own_id = kept.get("webhook-id").filter(|id| !id.is_empty());
+        let own_id =
+            DELIVERY_ID_HEADERS.into_iter().find_map(|header| kept.get(header).filter(|id| !id.is_empty()));
         let key = key_of(b"callback", &name, own_id.or(key.as_ref()).map(String::as_str));
         let event = Self { name, key, body, headers: Some(Json::of(&kept)) };
         let limit = limit!(limits, task_event_bytes_max);
@@ -154,6 +174,8 @@ impl NewEvent {
 pub struct Callback {
     pub body: Vec<u8>,
     pub headers: Vec<(String, String)>,
+    /// Its query string, without the question mark.
+    pub query: String,
     /// Its `Idempotency-Key`.
     pub key: Option<String>,
 }

@@ -24,7 +24,7 @@ fn sent(name: &str, key: Option<&str>) -> NewEvent {
 
 fn called(headers: &[(&str, &str)], key: Option<&str>) -> NewEvent {
     let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-    let callback = Callback { body: vec![0xFF, 0], headers, key: key.map(Into::into) };
+    let callback = Callback { body: vec![0xFF, 0], headers, query: String::new(), key: key.map(Into::into) };
     NewEvent::callback("paid".into(), callback, &Limits::default()).unwrap()
 }
 

@@ -1,10 +1,12 @@
 //! Events as their senders, their workers and people see them.
 
+use std::collections::BTreeMap;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 
-use super::event::StoredEvent;
+use super::event::{STORED_QUERY, StoredEvent};
 use crate::base::charset;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
@@ -32,6 +34,16 @@ pub struct TaskEvent {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
     pub headers: Option<Json>,
+    /// A callback's query string as it was sent, without the question mark.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub query: Option<String>,
+}
+
+/// Separates a callback's query string from the headers that it is stored with.
+fn split_query(stored: Json) -> (Option<Json>, Option<String>) {
+    let mut headers: BTreeMap<String, String> = stored.parse().unwrap_or_default();
+    let query = headers.remove(STORED_QUERY);
+    (Some(if query.is_some() { Json::of(&headers) } else { stored }), query)
 }
 
 impl TaskEvent {
@@ -46,16 +58,8 @@ impl TaskEvent {
             Ok(text) => (Some(text), None),
             Err(binary) => (None, Some(STANDARD.encode(binary.as_bytes()))),
         };
-        Self {
-            number,
-            name,
-            at,
-            taken: is_taken,
-            callback,
-            text,
-            base64,
-            headers: headers.filter(|_| is_shown),
-        }
+        let (headers, query) = headers.filter(|_| is_shown).map(split_query).unwrap_or_default();
+        Self { number, name, at, taken: is_taken, callback, text, base64, headers, query }
     }
 
     /// For people: the beginning of a body as text, which may end within a character, and no headers.
@@ -65,7 +69,7 @@ impl TaskEvent {
             event.headers.as_ref().and_then(|headers| headers.parse().ok()).unwrap_or_default();
         let encoding = charset::detect(&event.body, headers["content-type"].as_str(), false);
         let body = encoding.decode_with_bom_removal(&event.body).0.into_owned().into_bytes();
-        Self { headers: None, ..Self::of(StoredEvent { body, ..event }, may_see_callbacks) }
+        Self { headers: None, query: None, ..Self::of(StoredEvent { body, ..event }, may_see_callbacks) }
     }
 }
 
