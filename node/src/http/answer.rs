@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::response::IntoResponse;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use http::header::{CACHE_CONTROL, CONTENT_RANGE, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
 use muster_actors::ports::store::{Page, StoreError};
 use muster_protocol::agents::protocol_version::Deprecation;
@@ -248,6 +248,7 @@ impl Answer {
         if let Err(refusal) = &self.content {
             // For transports that must report the error in another form, such as event streams.
             response.extensions_mut().insert(refusal.clone());
+            response.headers_mut().extend(unsatisfied_range(refusal).map(|range| (CONTENT_RANGE, range)));
         }
         if let Some(secret) = content.and_then(|content| content.secret) {
             response.extensions_mut().insert(secret);
@@ -270,6 +271,15 @@ impl Answer {
         }
         response
     }
+}
+
+/// The `Content-Range` of a 416. It tells a client that resumes a download whether it already has the whole file.
+fn unsatisfied_range(refusal: &Refusal) -> Option<HeaderValue> {
+    if refusal.code != ErrorCode::RangeNotSatisfiable {
+        return None;
+    }
+    let (_, size) = refusal.details.iter().find(|detail| detail.0 == "size")?;
+    HeaderValue::try_from(format!("bytes */{}", size.as_str())).ok()
 }
 
 /// Appends a field to an object that already has one.

@@ -64,7 +64,7 @@ pub async fn respond(
         response = response.header(name, value);
     }
     let invalid = |_| Refusal::from(ErrorCode::Internal);
-    if text(asked, IF_NONE_MATCH).is_some_and(|known| known.contains(&tag)) {
+    if text(asked, IF_NONE_MATCH).is_some_and(|known| known == "*" || known.contains(&tag)) {
         return response.status(StatusCode::NOT_MODIFIED).body(Body::empty()).map_err(invalid);
     }
     let range = text(asked, RANGE).filter(|_| text(asked, IF_RANGE).is_none_or(|known| known == tag));

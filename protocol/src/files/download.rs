@@ -23,19 +23,28 @@ pub enum Wanted {
     Unsatisfiable,
 }
 
+/// Reads one end of a range, which may have any number of digits.
+fn position(digits: &str) -> Option<u64> {
+    let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
+    is_number.then(|| digits.parse().unwrap_or(u64::MAX))
+}
+
 impl Wanted {
     /// Reads a `Range` header. HTTP lets a server answer one that is malformed, or has several ranges, with the whole.
     #[must_use]
     pub fn read(header: &str, size: u64) -> Self {
+        let header = header.to_ascii_lowercase();
         let Some((first, last)) =
             header.trim().strip_prefix("bytes=").and_then(|range| range.split_once('-'))
         else {
             return Self::Whole;
         };
-        let range = match (first.parse::<u64>(), last.parse::<u64>()) {
-            (Ok(first), Ok(last)) if first <= last => first..size.min(last.saturating_add(1)),
-            (Ok(first), _) if last.is_empty() => first..size,
-            (_, Ok(length)) if first.is_empty() => size.saturating_sub(length)..size,
+        let range = match (position(first), position(last)) {
+            (Some(first), Some(last)) if first <= last => first..size.min(last.saturating_add(1)),
+            (Some(first), _) if last.is_empty() => first..size,
+            // The end of an empty file is satisfiable, but `Content-Range` cannot describe it.
+            (_, Some(1..)) if size == 0 => return Self::Whole,
+            (_, Some(length)) if first.is_empty() => size.saturating_sub(length)..size,
             _ => return Self::Whole,
         };
         if range.is_empty() { Self::Unsatisfiable } else { Self::Part(range) }
