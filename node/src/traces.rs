@@ -24,14 +24,17 @@ use opentelemetry::{Context, InstrumentationScope, KeyValue};
 use opentelemetry_otlp::{SpanExporter, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
+use opentelemetry_sdk::resource::TelemetryResourceDetector;
 use opentelemetry_sdk::trace::{
     BatchConfigBuilder, BatchSpanProcessor, Config, SamplingDecision, ShouldSample, SpanData, SpanEvents,
     SpanLinks, SpanProcessor,
 };
+use percent_encoding::percent_decode_str;
 
 use crate::config;
 use crate::outbound::otlp::OtlpClient;
 
+const SERVICE_NAME: &str = "service.name";
 const TIMEOUT_MS: u64 = 10_000;
 /// The default of `OTEL_BSP_MAX_QUEUE_SIZE`.
 const QUEUED_MAX: usize = 2_048;
@@ -87,7 +90,7 @@ impl Otlp {
         if !is_wanted || get("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
             return Ok(None);
         }
-        if otlp("PROTOCOL").is_some_and(|protocol| protocol != "http/protobuf") {
+        if otlp("PROTOCOL").is_some_and(|protocol| !protocol.eq_ignore_ascii_case("http/protobuf")) {
             return Err(
                 "OTEL_EXPORTER_OTLP_PROTOCOL must be http/protobuf, which collectors serve on port 4318"
                     .into(),
@@ -98,19 +101,21 @@ impl Otlp {
             roots.add_parsable_certificates(tls::certificates(file.as_ref())?);
         }
         let timeout_ms = otlp("TIMEOUT").and_then(|ms| ms.parse().ok()).unwrap_or(TIMEOUT_MS);
-        let client = OtlpClient::new(roots, Duration::from_millis(timeout_ms));
+        // OpenTelemetry defines a timeout of zero as no limit.
+        let timeout = if timeout_ms == 0 { Duration::MAX } else { Duration::from_millis(timeout_ms) };
+        let client = OtlpClient::new(roots, timeout);
         let exporter = SpanExporter::builder().with_http().with_http_client(client).build()?;
         let queued = Arc::new(AtomicUsize::new(0));
-        let queued_max =
-            get("OTEL_BSP_MAX_QUEUE_SIZE").and_then(|size| size.parse().ok()).unwrap_or(QUEUED_MAX);
+        let queued_max = get("OTEL_BSP_MAX_QUEUE_SIZE")
+            .and_then(|size| size.parse::<usize>().ok())
+            .filter(|size| *size > 0)
+            .unwrap_or(QUEUED_MAX);
         let mut processor =
             BatchSpanProcessor::builder(CountingExporter { exporter, queued: queued.clone() })
                 .with_batch_config(BatchConfigBuilder::default().with_max_queue_size(queued_max).build())
                 .build();
-        let is_named = get("OTEL_SERVICE_NAME").is_some()
-            || get("OTEL_RESOURCE_ATTRIBUTES").is_some_and(|pairs| pairs.contains("service.name="));
-        let name = (!is_named).then(|| KeyValue::new("service.name", "muster"));
-        processor.set_resource(&Resource::builder().with_attributes(name).build());
+        let attributes = get("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
+        processor.set_resource(&resource(&attributes, get("OTEL_SERVICE_NAME")));
         Ok(Some(Self { processor, sampler: Config::default().sampler, queued, queued_max }))
     }
 
@@ -131,6 +136,21 @@ impl Otlp {
         let _failed =
             tokio::task::spawn_blocking(move || self.processor.shutdown_with_timeout(CLOSE_WITHIN)).await;
     }
+}
+
+/// Describes this node. The SDK reads the same variables, but does not percent-decode the attributes.
+fn resource(attributes: &str, service_name: Option<String>) -> Resource {
+    let decoded = |text: &str| percent_decode_str(text.trim()).decode_utf8_lossy().into_owned();
+    let pairs = attributes.split(',').filter_map(|pair| pair.split_once('='));
+    let pairs = pairs.map(|(key, value)| (decoded(key), decoded(value)));
+    let pairs = pairs.filter(|(key, value)| key != SERVICE_NAME || !value.is_empty());
+    // Each call overrides the earlier ones.
+    Resource::builder_empty()
+        .with_detector(Box::new(TelemetryResourceDetector))
+        .with_attributes([KeyValue::new(SERVICE_NAME, "muster")])
+        .with_attributes(pairs.map(|(key, value)| KeyValue::new(key, value)))
+        .with_attributes(service_name.map(|name| KeyValue::new(SERVICE_NAME, name)))
+        .build()
 }
 
 fn context(TraceParent { trace, span, flags }: TraceParent, is_remote: bool) -> SpanContext {
