@@ -12,8 +12,10 @@ use crate::sql::postgres::probe::probe;
 use crate::sql::postgres::session::Plans;
 use crate::sql::{Failure, Sql};
 
-/// A table takes as long as it takes, and each side of a copy is idle while the other works.
-pub(super) const NO_TIMEOUTS: &str = "SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET jit = off";
+/// A table takes as long as it takes, and each side of a copy is idle while the other works. Older versions of
+/// PostgreSQL lack the last two settings, so `SET` would fail there.
+pub(super) const NO_TIMEOUTS: &str = "SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET jit = off; \
+    SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN ('transaction_timeout', 'idle_session_timeout')";
 
 /// Runs a call on one connection, and passes it the schema's name.
 pub async fn connected<T>(
