@@ -122,6 +122,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_most_specific_endpoint_wins() {
+        let environment =
+            [("AWS_ENDPOINT_URL", "https://all.example"), ("AWS_ENDPOINT_URL_S3", "https://s3.example")]
+                .map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let mut files = FilesConfig::default();
+        assert_eq!(bucket_url("a", &files, "auto", &environment[..1]), "https://all.example/a");
+        assert_eq!(bucket_url("a", &files, "auto", &environment), "https://s3.example/a");
+        files.endpoint = Some("https://own.example".into());
+        assert_eq!(bucket_url("a", &files, "auto", &environment), "https://own.example/a");
+    }
+
+    #[test]
     fn the_bucket_is_named_in_the_host_or_in_the_path() {
         let custom = Some("https://s3.example:9000/");
         for (name, region, endpoint, virtual_hosted, url) in [
