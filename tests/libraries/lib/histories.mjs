@@ -1,6 +1,9 @@
 // Makes up conversations from seeds, as the server shows them, and notes what was said in them.
 
+import { readFileSync } from "node:fs";
 import { random } from "../../chaos/scenario.mjs";
+
+const { encodings } = JSON.parse(readFileSync(new URL("../../../sdk/tests/spellings.json", import.meta.url), "utf8"));
 
 export const base64 = (bytes) => Buffer.from(bytes, "latin1").toString("base64");
 export const inline = (type, bytes) => `data:${type};base64,${base64(bytes)}`;
@@ -36,9 +39,14 @@ export const FILES = [
   file("text/plain", "buy milk", text("buy milk")),
   file("Text/CSV; charset=UTF-8", "\xef\xbb\xbfcaf\xc3\xa9;1\r\n", text("café;1\r\n")),
   file("text/plain;charset=ISO-8859-1", "caf\xe9", text("café")),
-  file("application/vnd.ms-excel", "caf\xe9;1", text("caf\ufffd;1")),
+  file("application/vnd.ms-excel", "caf\xe9;1", text("café;1")),
   file("text/plain", "\xff\xfeh\0\xe9\0", text("hé")),
   file("text/plain", "\xfe\xff\0h\0\xe9", text("hé")),
+  ...encodings.map((row) => file(row.media_type, Buffer.from(row.hex, "hex"), row.text ? text(row.text) : NOTE)),
+  file("text/plain", "\x80\x81", text("€\x81")),
+  file("text/plain; charset=shift_jis", "\x87\x40", text("①")),
+  file("text/plain; charset=unicode_escape", "a\\n", text("a\\n")),
+  ["text/plain", inline("text/plain;charset=koi8-r", "\xc4\xc1"), text("да")],
   file("text/plain", "", NOTE),
   file("application/json", '{"a":1}', text('{"a":1}')),
   file("", "# Notes", text("# Notes")),

@@ -1,13 +1,10 @@
 // What `#env-file` is in Node.
 
 import { readFileSync } from "node:fs";
+import { decodeText } from "./charset.js";
 
-/** In UTF-8, or in the UTF-16 that Windows writes. */
-export function readText(file: string): string {
-  const content = readFileSync(file);
-  const encoding = { fffe: "utf-16le", feff: "utf-16be" }[content.toString("hex", 0, 2)];
-  return new TextDecoder(encoding).decode(content);
-}
+/** Reads a text file, also in the encodings that Windows writes. */
+export const readText = (file: string): string => decodeText(readFileSync(file));
 
 export function readEnvFile(): string {
   try {

@@ -1,5 +1,6 @@
 // A history's files: what each one is, which APIs take it, and the text that stands for it at the others.
 
+import { decodeText } from "./charset.js";
 import { InvalidRequest } from "./errors.js";
 import { referenceTo, UNKNOWN_TYPE as UNKNOWN } from "./file-values.js";
 import { isFields, type Part } from "./values.js";
@@ -40,7 +41,8 @@ export class File {
   readonly reference: string;
   /** One character for each byte, since browsers have no `Buffer`. */
   readonly #content: string = "";
-  readonly #isLatin1: boolean = false;
+  /** The media types of the part and of its URL, whose parameters may name a charset. */
+  readonly #declaredTypes: string = "";
   readonly #isInLastMessage: boolean;
 
   constructor(part: Part, isInLastMessage = false) {
@@ -57,7 +59,7 @@ export class File {
     }
     const body = percentDecoded(url.slice(prefix.length));
     this.#content = header.endsWith("base64") ? fromBase64(body) : body;
-    this.#isLatin1 = (declared + header).includes("iso-8859-1");
+    this.#declaredTypes = `${declared};${header}`;
     const isVague = essence(declared) === UNKNOWN || declared.includes("*");
     this.mediaType = typeOf(this.#content, essence(isVague ? header : declared));
   }
@@ -113,7 +115,8 @@ export class File {
   /** A text file's content, or else a note. */
   asText(bytesMax = Infinity): string {
     const shown = this.#isInLastMessage ? this.#content : this.#content.slice(0, EARLIER_TEXT_BYTES_MAX);
-    const text = this.#isImageOrPdf || shown.length > bytesMax ? "" : this.#decode(shown);
+    if (this.#isImageOrPdf || shown.length > bytesMax) return this.note;
+    const text = decodeText(bytesOf(this.#content), this.#declaredTypes, shown.length);
     if (!text || CONTROL_CHARACTER.test(text)) return this.note;
     if (shown.length === this.#content.length) return `[${this.#label}]\n${text}\n[End of file]`;
     return `[${this.#label}${this.#place}]\n${text}\n[The rest of the file is not shown]`;
@@ -131,12 +134,6 @@ export class File {
   get #place(): string {
     const address = this.reference || this.link;
     return address && [...address].length <= URL_CHARS_MAX ? ` at ${address}` : "";
-  }
-
-  #decode(content: string): string {
-    if (content.startsWith("\xff\xfe")) return new TextDecoder("utf-16le").decode(bytesOf(content));
-    if (content.startsWith("\xfe\xff")) return new TextDecoder("utf-16be").decode(bytesOf(content));
-    return this.#isLatin1 ? content : new TextDecoder().decode(bytesOf(content));
   }
 }
 

@@ -3,6 +3,7 @@
 import type { Analytics, AnalyticsOptions, Balance, Team } from "./accounts.js";
 import { Api, type ConnectionOptions, pathOf } from "./api.js";
 import { Conversation } from "./conversation.js";
+import { declare } from "./declarations.js";
 import { type AgentSummary, discover, type DiscoveredAgent, type DiscoverOptions } from "./discovery.js";
 import { NotFound, Unauthorized } from "./errors.js";
 import type { FileLike, StoredFile } from "./file-values.js";
@@ -34,13 +35,13 @@ import {
   type QuestionFilter,
   type TaskFilter,
   type TaskListOptions,
-  wantedTags,
 } from "./selection.js";
 import { taskRequest } from "./submission.js";
 import { addressed, agentId, type AgentTarget, type Deal, type Target, withProviderId } from "./targets.js";
 import { TaskHandle } from "./task-handle.js";
 import type { TaskType } from "./task-type.js";
 import { type FileData, type FileUrlOptions, Transfers, type UploadOptions } from "./transfers.js";
+import { explicitEntries, explicitOptions } from "./unset-values.js";
 import { type UsageQuery, type UsageSum, usageSums } from "./usage.js";
 import { type ConversationView, type Fields, type OpenQuestion, randomKey, type TaskView } from "./values.js";
 
@@ -193,7 +194,7 @@ export class Client {
 
   /** Creates or replaces a rule of this client's owner. */
   async rule(name: string, rule: Rule): Promise<RuleView> {
-    return this.#api.request("PUT", pathOf("rules", name), { ...rule, match: rule.match && wantedTags(rule.match) });
+    return declare(this.#api, pathOf("rules", name), { ...rule, match: explicitEntries(rule.match) });
   }
 
   /** The owner's rules, each with its use. */
@@ -225,7 +226,7 @@ export class Client {
     { user, conversation = null, ...terms }: ScheduleTerms & ScheduleOwner = {},
   ): Promise<ScheduleView> {
     const request = scheduleRequest(target, input, { ...terms, conversation });
-    return this.#api.request("PUT", pathOf("schedules", name) + queryOf({ user }), request);
+    return declare(this.#api, pathOf("schedules", name) + queryOf({ user }), request);
   }
 
   /** An end user's schedules, or else the client's own, sorted by name. */
@@ -305,7 +306,7 @@ export class Client {
     if (!Array.isArray(targets))
       throw new TypeError('name the targets, as in userToken("u42", { targets: ["support"] })');
     const expiresInSec = Math.ceil(expiresInMs / 1_000);
-    const body = { peerId: user, targets, metadata: claims, tags: tags && wantedTags(tags), expiresInSec };
+    const body = explicitOptions({ peerId: user, targets, metadata: claims, tags, expiresInSec });
     try {
       return (await this.#api.request<{ token: string }>("POST", "/v1/tokens", body)).token;
     } catch (error) {

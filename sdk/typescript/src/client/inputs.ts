@@ -18,7 +18,7 @@ const isText = (input: unknown): input is { text: string } =>
 /** Nothing unless the text is an object or an array. */
 function jsonIn(text: string): object | undefined {
   try {
-    const value: unknown = JSON.parse(text);
+    const value: unknown = JSON.parse(text.replace(/^\ufeff+/, ""));
     return typeof value === "object" ? (value ?? undefined) : undefined;
   } catch {
     return undefined;

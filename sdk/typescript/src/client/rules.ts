@@ -35,5 +35,7 @@ export interface Rule extends RuleLimits {
 /** A stored rule, with how much of it is in use. */
 export interface RuleView extends Rule {
   name: string;
+  /** Where it may not do what was meant. The library logs these when it is declared. */
+  warnings?: string[];
   in_use: { running: number | null; open?: number | null; held: number; used: Record<string, string> | null };
 }

@@ -69,6 +69,8 @@ export interface ScheduleView extends Fields {
   conversation: string | null;
   task: Fields;
   paused: boolean;
+  /** Where it may not do what was meant. The library logs these when it is declared. */
+  warnings?: string[];
   /** Up to three; none while it is paused. */
   next_times: string[];
   /** The time beyond which further declarations cannot postpone its run. */
@@ -115,6 +117,8 @@ export function scheduleRequest(
   const isPlain = conversation === null;
   const input = isPlain ? given : asScheduledInput(given, Boolean(type), terms.options !== undefined);
   const task = taskRequest(name, input, terms, Boolean(type) && isPlain);
+  // `declare` checks the options as they were given, and recorded steps have their digest in that form.
+  for (const [option, value] of Object.entries(terms)) if (option in task && option !== "input") task[option] = value;
   return {
     cron,
     every_ms: whole("every_ms", every_ms),

@@ -3,6 +3,7 @@
 import type { Api } from "./api.js";
 import { Conflict } from "./errors.js";
 import type { Tags } from "./options.js";
+import { explicitEntries } from "./unset-values.js";
 import { type Fields, type OpenQuestion, randomKey, type TaskView } from "./values.js";
 
 /** Selects tasks. A time may also be a text: a day, or an age such as `2h`. */
@@ -68,10 +69,6 @@ const FIELDS: Record<keyof TaskFilter, string> = {
   status: "status",
 };
 
-/** JSON would leave out a tag that is `undefined`, and so match more tasks. The server refuses `null`. */
-export const wantedTags = (tags: Tags): Fields =>
-  Object.fromEntries(Object.entries(tags).map(([name, value]) => [name, value ?? null]));
-
 /** `names` has the API's name for each field. */
 export function fieldsOf(filter: object, names: Record<string, string> = FIELDS): Record<string, string> {
   const entries = Object.entries(filter).map(([name, value]: [string, TaskFilter[keyof TaskFilter] | null]) => {
@@ -80,7 +77,7 @@ export function fieldsOf(filter: object, names: Record<string, string> = FIELDS)
       throw new TypeError(`${name}: ${JSON.stringify(value)} is no filter of tasks`);
     const field = names[name];
     if (value instanceof Date) return [field, value.toISOString()];
-    return [field, typeof value === "object" ? JSON.stringify(wantedTags(value)) : `${value}`];
+    return [field, typeof value === "object" ? JSON.stringify(explicitEntries(value)) : `${value}`];
   });
   return Object.fromEntries(entries) as Record<string, string>;
 }
@@ -136,7 +133,7 @@ export async function notify(api: Api, tags: Tags, event: Fields): Promise<numbe
     const page: { tasks: number; refused: typeof refused; cursor: string | null } = await api.request(
       "POST",
       "/api/v1/events",
-      { ...event, tags: wantedTags(tags), cursor },
+      { ...event, tags: explicitEntries(tags), cursor },
     );
     count += page.tasks;
     refused.push(...page.refused);

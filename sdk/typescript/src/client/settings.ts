@@ -3,13 +3,19 @@
 import { readEnvFile } from "#env-file";
 import { InvalidRequest, Unauthorized } from "./errors.js";
 
-const ASSIGNMENT = /^[ \t]*(?:export[ \t]+)?(MUSTER_\w+)[ \t]*=[ \t]*["']?([^\s"'#]*)/gm;
+const ASSIGNMENT = /^[ \t]*(?:export[ \t]+)?(MUSTER_\w+)[ \t]*=[ \t]*(?:"([^"\r\n]*)|'([^'\r\n]*)|([^#\r\n]*))/gm;
 const LOOPBACK = /^(localhost|127(\.\d+){3}|\[::1\])(:|\/|$)/i;
 
 const bare = (pasted: string): string => pasted.replaceAll(/^[\s"']+|[\s"']+$/g, "");
 
+function assigned([, name = "", ...forms]: string[]): [string, string] {
+  const value = forms.join("").trim();
+  // A URL, a key or a port ends at a blank. A name does not, and "5 min" must not become five seconds.
+  return [name, /_(NAME|SECONDS)$/.test(name) ? value : value.replace(/[\s"'#].*/, "")];
+}
+
 export function setting(names: string[]): string | undefined {
-  const saved = new Map([...readEnvFile().matchAll(ASSIGNMENT)].map(([, name, value]) => [name, value]));
+  const saved = new Map([...readEnvFile().matchAll(ASSIGNMENT)].map(assigned));
   return names.map((name) => globalThis.process?.env?.[name] || saved.get(name)).find(Boolean);
 }
 

@@ -13,6 +13,7 @@ import {
 import { isDid, isId } from "./targets.js";
 import { resolve, type TaskType } from "./task-type.js";
 import { withTrace } from "./tracing.js";
+import { explicitOptions } from "./unset-values.js";
 import { type Fields, isFields, randomKey } from "./values.js";
 
 export const ONLY_CALLS_STREAM = "`stream` is an option only of task.call(), which waits for its one child";
@@ -20,7 +21,12 @@ export const ONLY_CALLS_STREAM = "`stream` is an option only of task.call(), whi
 function submission(target: string | undefined, fields: Fields): Fields {
   if (fields.stream) throw new TypeError(ONLY_CALLS_STREAM);
   const name = isId(target ?? "") || isDid(target) ? "provider_agent_id" : "capability";
-  return { [name]: target, ...fields, key: fields.key ?? randomKey(), metadata: withTrace(fields.metadata) };
+  return {
+    [name]: target,
+    ...explicitOptions(fields),
+    key: fields.key ?? randomKey(),
+    metadata: withTrace(fields.metadata),
+  };
 }
 
 export function turnRequest(

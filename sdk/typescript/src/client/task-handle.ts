@@ -5,6 +5,7 @@ import { NotFound, Restarted, TaskFailed } from "./errors.js";
 import { type Amounts, type TaskOptions, warnOfUnknown } from "./options.js";
 import { eventRequest, type NotifyOptions } from "./selection.js";
 import { decodeOutput, type TaskType } from "./task-type.js";
+import { explicitOptions } from "./unset-values.js";
 import type { TaskUsage } from "./usage.js";
 import {
   isAnswerText,
@@ -180,7 +181,7 @@ export class TaskHandle<Output = Json> {
 
   /** Gives some meters of its budget new totals. */
   async setBudget(budget: Amounts): Promise<void> {
-    await this.#api.request("PUT", `${this.#path}/budget`, { budget });
+    await this.#api.request("PUT", `${this.#path}/budget`, explicitOptions({ budget }));
   }
 
   #events(afterSeq: number, signal: AbortSignal | undefined): AsyncGenerator<StreamEvent> {

@@ -7,6 +7,7 @@ import { type FileLike, idOf, type StoredFile, urlOf } from "./file-values.js";
 import { inlineBytes } from "./files.js";
 import { mediaTypeOf } from "./media-types.js";
 import type { Disk } from "./route.js";
+import { explicitOptions } from "./unset-values.js";
 
 /** The content of a file to store. A string is the file's text. A file on disk is `{ path }`. */
 export type FileData =
@@ -119,7 +120,8 @@ export class Transfers {
   async url(file: FileLike, { expiresInMs }: FileUrlOptions = {}): Promise<string> {
     if (!idOf(file) && /^(data:|https?:\/\/)/i.test(urlOf(file))) return urlOf(file);
     const path = this.#path(storedId(file), "/url");
-    return (await this.#api.request<{ url: string }>("POST", path, { expires_in_ms: expiresInMs })).url;
+    return (await this.#api.request<{ url: string }>("POST", path, explicitOptions({ expires_in_ms: expiresInMs })))
+      .url;
   }
 
   #path(id: string, rest: string): string {

@@ -1,6 +1,7 @@
 // The steps with which a handler leaves work for later: children that it does not await, instructions and schedules.
 
 import { pathOf } from "../client/api.js";
+import { declare } from "../client/declarations.js";
 import { MusterError } from "../client/errors.js";
 import { identityOf } from "../client/file-values.js";
 import type { TurnOptions } from "../client/options.js";
@@ -109,7 +110,14 @@ export async function schedule(
   if ("user" in terms) throw new Fatal("a handler's schedule is for its task's end user, and takes no user");
   const request: Fields = ofSchedules.scheduleRequest(target, checkedJson("a schedule's input", input), terms);
   const path = schedulePath(attempt, name);
-  const put = (): Promise<unknown> => attempt.api.request("PUT", path, checkedJson("a schedule", request) as Fields);
+  const readStored = async (): Promise<unknown> => {
+    const stored = await ofSchedules.listSchedules(attempt.api, `${taskPath(attempt)}/schedules`);
+    return stored.find((one) => one.name === name);
+  };
+  const put = (): Promise<unknown> => {
+    checkedJson("a schedule", request);
+    return declare(attempt.api, path, request, readStored);
+  };
   return libraryStep(attempt, { name: `schedule ${name}` }, put, [request]);
 }
 

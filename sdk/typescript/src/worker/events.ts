@@ -2,6 +2,7 @@
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { pathOf } from "../client/api.js";
+import { decodeText } from "../client/charset.js";
 import { InvalidRequest, MusterError } from "../client/errors.js";
 import type { Json } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
@@ -34,9 +35,9 @@ export interface ReceiveOptions {
   default?: unknown;
 }
 
-function parsed(text: string | undefined): unknown {
+function parsed(text: string): unknown {
   try {
-    return JSON.parse(text ?? "null");
+    return JSON.parse(text);
   } catch {
     return null;
   }
@@ -44,7 +45,7 @@ function parsed(text: string | undefined): unknown {
 
 function eventOf({ name, text, base64 = "", headers }: StoredEvent): TaskEvent {
   const raw = new Uint8Array(text === undefined ? Buffer.from(base64, "base64") : Buffer.from(text));
-  return { name, body: parsed(text), raw, headers: { ...headers } };
+  return { name, body: parsed(decodeText(raw, headers?.["content-type"])), raw, headers: { ...headers } };
 }
 
 const timedOut = (name: string): TimedOut => new TimedOut(`the event '${name}' has not come in time`);

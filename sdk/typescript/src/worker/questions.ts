@@ -30,6 +30,8 @@ export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, se
           `the question '${name}' differs from the one that an earlier attempt asked under this id`,
         );
       if (!record) checkedDepth("a question", checkedJson("a question", { ...question, timeoutMs }));
+      if (!record && Number.isNaN(Number(timeoutMs ?? 0)))
+        throw new Fatal("timeoutMs must be a number of milliseconds");
       if (isFinished(record)) await attempt.replayOutput(scope, record);
       else await run(attempt, scope, record, name, question, send ?? sendAlone);
       const answer = decodeResult(attempt.replay.records.get(scope.key) ?? {}) as Part;

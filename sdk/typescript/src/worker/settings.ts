@@ -48,6 +48,7 @@ export function nameOf(options: WorkerOptions): string {
 function drainMsOf({ drainTimeoutMs }: WorkerOptions): number {
   const seconds = setting(["MUSTER_DRAIN_SECONDS"]);
   if (seconds && !(Number(seconds) >= 0)) throw invalid("MUSTER_DRAIN_SECONDS must be a number that is 0 or more.");
+  if (Number.isNaN(Number(drainTimeoutMs ?? 0))) throw invalid("drainTimeoutMs must be a number of milliseconds.");
   return Math.min(seconds ? Number(seconds) * 1_000 : (drainTimeoutMs ?? DRAIN_MS), TIMER_MS_MAX);
 }
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, cast, overload
 from .._messages.history import History
 from .._rest.api import Api, path_of
 from .._rest.attachments import Attachments, HistoryFiles
-from .._rest.schedules import delete_schedule, list_schedules, schedule_request
+from .._rest.schedules import declare, delete_schedule, list_schedules, schedule_request
 from .._rest.settings import KeyFunction
 from .._rest.submissions import task_request, turn_request
 from .._rest.targets import callee_of, with_provider_id
@@ -29,7 +29,7 @@ from .._shared.values import Duration, Object, milliseconds, without_none
 from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, encode_input, resolve
 from . import selection
 from .marketplace import MarketplaceClient
-from .rules import Rule, UsageQuery
+from .rules import Rule, UsageQuery, rule_request
 from .selection import BulkAction, BulkResult, OpenQuestion, QuestionFilter, TaskFilter
 
 if TYPE_CHECKING:
@@ -394,10 +394,7 @@ class AsyncClient(MarketplaceClient):
 
     async def rule(self, name: str, **rule: Unpack[Rule]) -> Object:
         """Creates or replaces a rule of this client's owner. Returns it with its use."""
-        body: Object = dict(rule)
-        if not isinstance(every := rule.get("every"), str | None):
-            body |= {"every": None, "every_ms": milliseconds(every)}
-        return dict(await self._api.request("PUT", path_of("rules", name), to_json(body)))
+        return await declare(self._api, path_of("rules", name), rule_request(rule))
 
     async def rules(self) -> list[Object]:
         """The owner's rules, each with its use."""
@@ -426,7 +423,7 @@ class AsyncClient(MarketplaceClient):
         With a `conversation`, each run is a turn there, and the input is its instruction.
         """
         body = schedule_request(target, input, conversation, options)
-        return dict(await self._api.request("PUT", path_of("schedules", name), body, external_client=user))
+        return await declare(self._api, path_of("schedules", name), body, user)
 
     async def schedules(self, *, user: str | None = None) -> list[Object]:
         """An end user's schedules, or else the client's own. Each has its `next_times` and last `runs`."""
@@ -472,7 +469,9 @@ class AsyncClient(MarketplaceClient):
     ) -> str:
         """A token with which an end user's page converses with these targets. Their tasks get the `tags`."""
         seconds = milliseconds(expires_in) // 1000
-        body = without_none(peerId=user, targets=targets, metadata=claims, tags=tags, expiresInSec=seconds)
+        body = without_none(
+            peerId=user, targets=targets, metadata=claims, tags=to_json(tags), expiresInSec=seconds
+        )
         try:
             return str((await self._api.request("POST", "/v1/tokens", body))["token"])
         except Unauthorized as error:

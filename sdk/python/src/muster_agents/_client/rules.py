@@ -1,11 +1,13 @@
 """An owner's limits on their tasks, and the sums of what those use."""
 
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import date, timedelta, tzinfo
 from typing import Literal, TypedDict
 
+from .._rest.schedules import option_ms, zone_name
+from .._shared.encoding import to_json
 from .._shared.options import Amounts, Tags
-from .._shared.values import Duration
+from .._shared.values import Duration, Object
 
 
 class RuleLimits(TypedDict, total=False):
@@ -28,7 +30,7 @@ class Rule(RuleLimits, total=False):
     """A tag, such as "org". Each of its values has the limits to itself."""
     every: Duration | Literal["day", "month"]
     """The period of `use`."""
-    time_zone: str
+    time_zone: str | tzinfo
     """The zone in which a day or month begins, such as "Europe/Berlin"."""
     then: Literal["wait", "fail", "ask"]
     """Makes `use` a budget, and says what happens once that is spent."""
@@ -36,6 +38,18 @@ class Rule(RuleLimits, total=False):
     """Whether the values of `per` take turns in a queue."""
     exceptions: Mapping[str, RuleLimits]
     """Other limits for single values of `per`."""
+
+
+def rule_request(rule: Rule) -> Object:
+    body: Object = dict(rule)
+    every = rule.get("every")
+    if isinstance(every, str) and (period := every.strip().lower()) in ("day", "month"):
+        body["every"] = period
+    elif every is not None:
+        body |= {"every": None, "every_ms": option_ms("every", every)}
+    if "time_zone" in rule:
+        body["time_zone"] = zone_name(rule["time_zone"])
+    return dict(to_json(body))
 
 
 class UsageQuery(TypedDict, total=False):
@@ -46,6 +60,6 @@ class UsageQuery(TypedDict, total=False):
     every: Literal["hour", "day"]
     """Gives a sum for each hour or day."""
     tags: Tags
-    since: datetime | str
+    since: date | timedelta | str
     """A time may also be a text: a day, or an age such as "2h". By default it is 30 days ago."""
-    before: datetime | str
+    before: date | timedelta | str

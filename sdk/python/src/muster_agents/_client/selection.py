@@ -3,7 +3,7 @@
 import uuid
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import date, datetime, timedelta
 from typing import Any, Literal, TypedDict
 
 from .._rest.api import Api
@@ -11,7 +11,7 @@ from .._shared.class_paths import pin_class_paths
 from .._shared.encoding import to_json
 from .._shared.errors import Conflict
 from .._shared.options import Tags
-from .._shared.values import Object, as_text
+from .._shared.values import Object, as_text, milliseconds
 
 BulkAction = Literal["retry", "cancel", "answer"]
 """What `bulk` does with each task."""
@@ -21,8 +21,8 @@ class QuestionFilter(TypedDict, total=False):
     """Selects questions by the tasks that ask them. A time may also be a text: a day, or an age such as `2h`."""
 
     capability: str
-    created_after: datetime | str
-    created_before: datetime | str
+    created_after: date | timedelta | str
+    created_before: date | timedelta | str
     tags: Tags
     user: str
 
@@ -54,8 +54,8 @@ class TaskFilter(TypedDict, total=False):
     """Selects tasks. A time may also be a text: a day, or an age such as `2h`."""
 
     capability: str
-    created_after: datetime | str
-    created_before: datetime | str
+    created_after: date | timedelta | str
+    created_before: date | timedelta | str
     error_type: str
     """The `type` of the task's error."""
     failed_step: str
@@ -78,14 +78,19 @@ class BulkResult:
     """The tasks that did not allow it. Each has a `task_id`, a `code` and a `message`."""
 
 
+def _filter_text(value: Any) -> str:
+    if isinstance(value, timedelta):
+        return f"{milliseconds(abs(value))}ms"
+    return as_text(to_json(value.astimezone() if isinstance(value, datetime) else value))
+
+
 def fields_of(given: Mapping[str, Any], names: Container[str] = TaskFilter.__optional_keys__) -> Object:
     fields = {}
     for name, value in given.items():
         # Left out in silence, either would select more tasks than were meant.
         if name not in names or value is None:
             raise TypeError(f"{name}={value!r} is no filter of tasks")
-        text = value.astimezone().isoformat() if isinstance(value, datetime) else value
-        fields["external_client" if name == "user" else name] = as_text(text)
+        fields["external_client" if name == "user" else name] = _filter_text(value)
     return fields
 
 

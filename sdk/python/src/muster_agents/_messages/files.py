@@ -1,13 +1,13 @@
 """A history's files: what each one is, which APIs take it, and the text that stands for it at the others."""
 
 import base64
-import codecs
 import re
 import sys
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote_to_bytes
 
+from .._shared.charset import decode_text
 from .._shared.class_paths import pin_class_paths
 from .._shared.errors import InvalidRequest
 from .._shared.file_values import reference_to
@@ -49,7 +49,8 @@ class File:
     # None if the file has its content.
     link: str | None
     content: bytes = b""
-    is_latin_1: bool = False
+    # The media types of the part and of its URL, whose parameters may name a charset.
+    declared_types: str = ""
     is_in_last_message: bool = False
     # Of a stored file whose part has its content or a signed address.
     reference: str | None = None
@@ -69,8 +70,7 @@ class File:
             content = _from_base64(content)
         is_vague = _essence(declared) == _UNKNOWN or "*" in declared
         media_type = _type_of(content, _essence(header if is_vague else declared))
-        is_latin_1 = "iso-8859-1" in declared + header
-        return cls(name, media_type, None, content, is_latin_1, is_in_last_message, reference)
+        return cls(name, media_type, None, content, f"{declared};{header}", is_in_last_message, reference)
 
     @property
     def base64(self) -> str:
@@ -117,7 +117,9 @@ class File:
     def as_text(self, bytes_max: int = sys.maxsize) -> str:
         """A text file's content, or else a note."""
         shown = self.content if self.is_in_last_message else self.content[:_EARLIER_TEXT_BYTES_MAX]
-        text = "" if self.is_image or self.is_pdf or len(shown) > bytes_max else self._decode(shown)
+        if self.is_image or self.is_pdf or len(shown) > bytes_max:
+            return self.note
+        text = decode_text(self.content, self.declared_types, len(shown))
         if not text or _CONTROL_CHARACTER.search(text):
             return self.note
         if len(shown) == len(self.content):
@@ -137,11 +139,6 @@ class File:
         """With a reference a tool can read the file."""
         address = self.reference or self.link
         return f" at {address}" if address and len(address) <= _URL_CHARS_MAX else ""
-
-    def _decode(self, content: bytes) -> str:
-        if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-            return content.decode("utf-16", "replace")
-        return content.decode("latin-1" if self.is_latin_1 else "utf-8-sig", "replace")
 
 
 def inline_bytes(url: str) -> bytes:

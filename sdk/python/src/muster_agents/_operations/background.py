@@ -146,7 +146,7 @@ async def schedule(
     request = checked_json(
         "a schedule", rest_schedules.schedule_request(target, input, conversation, options)
     )
-    declare = functools.partial(attempt.api.request, "PUT", _schedule_path(attempt, name), request)
+    declare = functools.partial(rest_schedules.declare, attempt.api, _schedule_path(attempt, name), request)
     return dict(await run_once(attempt, Step(f"schedule {name}"), declare, request))
 
 

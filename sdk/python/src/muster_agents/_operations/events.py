@@ -4,6 +4,7 @@ import asyncio
 import base64
 import json
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,6 +14,7 @@ from .._replay.records import Record, RecordState, is_finished, state_of
 from .._replay.results import UNDECLARED
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import path_of
+from .._shared.charset import decode_text
 from .._shared.class_paths import pin_class_paths
 from .._shared.documents import TaskEvent
 from .._shared.encoding import checked_str
@@ -41,11 +43,12 @@ class Event:
 
 def _event_of(stored: TaskEvent) -> Event:
     raw = stored["text"].encode() if "text" in stored else base64.b64decode(stored["base64"])
-    try:
-        body = json.loads(raw)
-    except (ValueError, RecursionError):
-        body = None
-    return Event(stored["name"], body, raw, dict(stored.get("headers", {})))
+    headers = dict(stored.get("headers", {}))
+    # In bytes, `json` also recognises UTF-16 and UTF-32 that nothing declares.
+    for source in (decode_text(raw, headers.get("content-type", "")), raw):
+        with suppress(ValueError, RecursionError):
+            return Event(stored["name"], json.loads(source), raw, headers)
+    return Event(stored["name"], None, raw, headers)
 
 
 async def receive(attempt: Attempt, name: str, timeout: Duration | None, default: Any) -> Any:

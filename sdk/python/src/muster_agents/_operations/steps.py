@@ -48,6 +48,9 @@ class Step:
     """For each try. One that takes longer is cancelled, and fails with `TimedOut`."""
 
     def __post_init__(self) -> None:
+        if isinstance(self.backoff, str):
+            # Otherwise a misspelling would be noticed only when the step fails.
+            milliseconds(self.backoff)
         if (self.retries or 0) < 0 or (self.timeout is not None and not milliseconds(self.timeout)):
             raise Fatal(f"step {self.name!r} needs retries from 0, and a timeout above 0")
 

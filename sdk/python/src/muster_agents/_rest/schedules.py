@@ -1,15 +1,16 @@
 """Declares, lists and deletes schedules, for a client and for a handler."""
 
+import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import date, datetime, time, timedelta, tzinfo
 from types import EllipsisType
 from typing import Any
 
 from .._shared.class_paths import pin_class_paths
 from .._shared.encoding import to_json
 from .._shared.errors import InvalidRequest, NotFound
-from .._shared.values import Object, milliseconds, without_none
+from .._shared.values import Duration, Object, milliseconds, without_none
 from .._typed.inputs import as_scheduled_input
 from .._typed.task_type import Typed, encode_input, resolve
 from .api import Api
@@ -34,22 +35,50 @@ def _invalid(message: str) -> InvalidRequest:
     return InvalidRequest(message, "invalid_payload")
 
 
+def option_ms(name: str, duration: Duration) -> int:
+    try:
+        return milliseconds(duration)
+    except (TypeError, ValueError, OverflowError) as error:
+        raise InvalidRequest(f"{name}: {error}", "invalid_payload", {"field": name}) from None
+
+
+def zone_name(zone: str | tzinfo | None) -> str | None:
+    """The server checks the name, and says what to write in place of a fixed offset."""
+    return str(getattr(zone, "key", None) or zone) if isinstance(zone, tzinfo) else zone
+
+
+async def declare(api: Api, path: str, request: Object, user: str | None = None) -> Object:
+    """Sends a schedule or a rule, and logs where the server says that it may not do what was meant."""
+    declared: Object = await api.request("PUT", path, request, external_client=user)
+    for warning in declared.get("warnings", ()):
+        logging.getLogger("muster_agents").warning("%s: %s", declared["name"], warning)
+    return declared
+
+
 def _take_timing(given: Object) -> Object:
     """Takes the schedule's own options out, which leaves those of its task."""
     zone, alias = given.pop("time_zone", None), given.pop("timezone", None)
     if zone is not None and alias is not None:
         raise _invalid("timezone is another name of time_zone: give only one of them")
     timing = {name: given.pop(name, None) for name in ("cron", "at", "if_busy")}
-    timing["time_zone"] = alias if zone is None else zone
+    timing["time_zone"] = zone_name(alias if zone is None else zone)
     if isinstance(at := timing["at"], datetime):
         if at.utcoffset() is None and timing["time_zone"] is None:
             raise _invalid("at is a naive datetime: give it a tzinfo, or give the schedule a time_zone")
         timing["at"] = at.isoformat()
+    elif isinstance(at, date):
+        if timing["time_zone"] is None:
+            raise _invalid("at is a date: give the schedule the time_zone in which that day begins")
+        timing["at"] = datetime.combine(at, time.min).isoformat()
+    elif isinstance(at, time | timedelta):
+        raise _invalid("at needs a date: use cron for a time of each day, and after for a delay")
     for name in ("every", "after", "latest", "late", "spread"):
         duration, ms = given.pop(name, None), given.pop(f"{name}_ms", None)
         if duration is not None and ms is not None:
             raise _invalid(f"{name}_ms is {name} in milliseconds: give only one of them")
-        timing[f"{name}_ms"] = ms if duration is None else milliseconds(duration)
+        if isinstance(ms, timedelta):
+            duration = ms
+        timing[f"{name}_ms"] = ms if duration is None else option_ms(name, duration)
     return without_none(**timing)
 
 

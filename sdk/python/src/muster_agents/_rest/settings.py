@@ -1,7 +1,6 @@
 """Finds the server's URL and a key: in the arguments, the environment or ./.env."""
 
 import asyncio
-import codecs
 import inspect
 import os
 import re
@@ -10,14 +9,13 @@ from pathlib import Path
 
 import httpx
 
+from .._shared.charset import decode_text
 from .._shared.errors import InvalidRequest, MusterError, Unauthorized
 
 KeyFunction = Callable[[], str | Awaitable[str | None] | None]
 """Gives a key that may change. It is called for each request, stream and socket."""
 
-_ASSIGNMENT = re.compile(
-    r"""^[ \t]*(?:export[ \t]+)?(MUSTER_\w+)[ \t]*=[ \t]*["']?([^\s"'#]*)""", re.MULTILINE
-)
+_ASSIGNMENT = re.compile(r"""\s*(?:export\s+)?(MUSTER_\w+)\s*=\s*(?:"([^"]*)|'([^']*)|([^#]*))""")
 _LOOPBACK = re.compile(r"(localhost|127(\.\d+){3}|\[::1\])(:|/|$)", re.IGNORECASE)
 _BLANKS_AND_QUOTES = " \t\r\n\"'"
 
@@ -27,8 +25,12 @@ def read_env_file(path: Path) -> dict[str, str]:
         content = path.read_bytes()
     except OSError:
         return {}
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return dict(_ASSIGNMENT.findall(content.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")))
+    saved = {}
+    for match in filter(None, map(_ASSIGNMENT.match, decode_text(content).splitlines())):
+        name, value = match[1], (match[2] or match[3] or match[4] or "").strip()
+        # A URL, a key or a port ends at a blank. A name does not, and "5 min" must not become five seconds.
+        saved[name] = value if name.endswith(("_NAME", "_SECONDS")) else re.split(r"""[\s"'#]""", value)[0]
+    return saved
 
 
 def setting(*names: str) -> str:

@@ -2,6 +2,7 @@
 
 import uuid
 from collections.abc import Mapping
+from datetime import timedelta
 from typing import Any, cast
 
 from .._shared.documents import TaskRequest
@@ -10,7 +11,7 @@ from .._shared.errors import InvalidRequest
 from .._shared.file_values import Files, part_of
 from .._shared.options import warn_of_unknown
 from .._shared.tracing import with_trace
-from .._shared.values import Object
+from .._shared.values import Object, milliseconds
 from .._typed.inputs import as_message, as_task_input
 from .._typed.task_type import Typed, encode_input, resolve
 from .targets import is_agent
@@ -24,6 +25,10 @@ def _submission(target: str | None, fields: Object) -> TaskRequest:
         name: to_json(body.get(name))
         for name in ("budget", "user_budget_max", "price", "max_price", "up_to", "tags")
     }
+    for name, value in fields.items():
+        # Its JSON form would be seconds.
+        if name.endswith("_ms") and isinstance(value, timedelta):
+            body[name] = milliseconds(value)
     # Only there does null differ from a missing field: it starts a conversation over.
     body = {name: value for name, value in body.items() if value is not None or name == "previous_task_id"}
     return cast(TaskRequest, body)

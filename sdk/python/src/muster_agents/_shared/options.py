@@ -4,7 +4,7 @@ import difflib
 import functools
 import logging
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime
+from datetime import date, tzinfo
 from decimal import Decimal
 from typing import Any, Literal, TypedDict
 
@@ -106,15 +106,15 @@ class ScheduleOptions(_Common, total=False):
     """Five fields, or six with the second first, or a name such as `@daily`."""
     every: Duration | None
     """An interval of a second or more."""
-    at: datetime | str | None
-    """One time. A naive datetime needs a `time_zone`."""
+    at: date | str | None
+    """One time. A naive datetime, or a date for its midnight, needs a `time_zone`."""
     after: Duration | None
     """One time, so long from now. Each further declaration moves it."""
     latest: Duration | None
     """With `after`: further declarations postpone the run until at most this long after the first one."""
-    time_zone: str | None
-    """Such as "Europe/Berlin". Default: UTC."""
-    timezone: str | None
+    time_zone: str | tzinfo | None
+    """For `cron` and `at`: a `ZoneInfo`, or a name such as "Europe/Berlin". Default: UTC."""
+    timezone: str | tzinfo | None
     """Another spelling of `time_zone`."""
     if_busy: Literal["skip", "queue", "interrupt"] | None
     """What a run does if the last run's task is still open."""

@@ -6,12 +6,13 @@ import time
 from datetime import datetime, timedelta
 from typing import Any
 
+from .durations import parse_ms
 from .file_values import without_signatures
 
 Object = dict[str, Any]
 """A JSON object."""
-Duration = float | timedelta
-"""A number of seconds, or a `timedelta`."""
+Duration = float | timedelta | str
+"""A number of seconds, a `timedelta`, or a text such as "15m"."""
 
 # How far a test has moved the clock.
 skipped_ms = 0
@@ -39,8 +40,16 @@ def digest(value: Any) -> str:
 
 
 def milliseconds(duration: Duration) -> int:
+    if isinstance(duration, str):
+        return parse_ms(duration)
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
-    return max(0, round(seconds * 1000))
+    try:
+        return max(0, round(seconds * 1000))
+    except (TypeError, ValueError, OverflowError) as error:
+        expected = 'a finite number of seconds, a timedelta, or a text such as "15m"'
+        raise type(error)(
+            f"a duration must be {expected}, which this {type(duration).__name__} is not"
+        ) from None
 
 
 def now_ms() -> int:

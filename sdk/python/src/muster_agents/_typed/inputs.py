@@ -69,7 +69,7 @@ def _is_text(input: Any) -> bool:
 def _json_in(text: str) -> Any:
     """None unless the text is an object or an array."""
     with suppress(ValueError, RecursionError):
-        if isinstance(value := json.loads(text), dict | list):
+        if isinstance(value := json.loads(text.lstrip("\ufeff")), dict | list):
             # Python reads NaN and 1e999, which are no JSON.
             json.dumps(value, allow_nan=False)
             return value

@@ -1,6 +1,6 @@
 // Reads a project's wrangler.jsonc, wrangler.json or wrangler.toml, and its files of secrets.
 
-import { existsSync } from "node:fs";
+import { existsSync, statSync } from "node:fs";
 import path from "node:path";
 import { parse as parseDotenv } from "dotenv";
 import { expand } from "dotenv-expand";
@@ -142,10 +142,10 @@ export function readConfig(file: string, environment?: string): Config {
   }
 }
 
-/** From `.dev.vars`, or if there is none from the `.env` files. */
+/** From `.dev.vars`, or if there is none from the `.env` files. It skips a folder, such as a virtual environment. */
 export function readSecrets(folder: string, environment: string | undefined): Record<string, string> {
   const existing = (...names: string[]) =>
-    names.map((name) => path.join(folder, name)).filter((file) => existsSync(file));
+    names.map((name) => path.join(folder, name)).filter((file) => existsSync(file) && !statSync(file).isDirectory());
   const suffix = environment === undefined ? "" : `.${environment}`;
   const [devVars] = existing(`.dev.vars${suffix}`, ".dev.vars");
   const files = devVars ? [devVars] : existing(".env", ".env.local", `.env${suffix}`, `.env${suffix}.local`);

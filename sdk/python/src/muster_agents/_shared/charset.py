@@ -1,0 +1,56 @@
+"""Decodes text by its byte order mark, then its declared charset, then as UTF-8, and then as Windows-1252."""
+
+import codecs
+import re
+from contextlib import suppress
+from encodings.aliases import aliases
+
+_MARKS = {codecs.BOM_UTF8: "utf_8_sig", codecs.BOM_UTF16_LE: "utf_16", codecs.BOM_UTF16_BE: "utf_16"}
+_CHARSET = re.compile(r""";\s*charset\s*=\s*["']?([\w.:-]+)""")
+# Browsers and the other libraries read these labels as the larger encodings that Windows saves under them.
+_WEB_MEANINGS = {
+    "latin_1": "cp1252",
+    "iso8859_1": "cp1252",
+    "iso8859_9": "cp1254",
+    "iso8859_11": "cp874",
+    "tis_620": "cp874",
+    "windows_874": "cp874",
+    "shift_jis": "cp932",
+    "windows_31j": "cp932",
+    "euc_kr": "cp949",
+    "windows_949": "cp949",
+    "big5": "cp950",
+    "gb2312": "gb18030",
+    "gbk": "gb18030",
+    "utf_16": "utf_16_le",
+}
+# A sender must not select a codec such as unicode_escape. ASCII is ignored, as programs declare it for any content.
+_WEB_ENCODING = re.compile(
+    r"utf_16_[lb]e|cp(125\d|866|874|932|949|950)|iso8859_\d\d?|koi8_[ru]|mac_roman|gb18030|big5hkscs|(euc|iso2022)_jp"
+)
+# Python leaves five bytes of Windows-1252 undefined, which Windows reads as control characters.
+_WINDOWS_1252 = {byte: bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(256)}
+
+
+def _encoding_of(content: bytes, media_type: str) -> str:
+    for mark, encoding in _MARKS.items():
+        if content.startswith(mark):
+            return encoding
+    label = match[1].replace("-", "_") if (match := _CHARSET.search(media_type.lower())) else ""
+    name = aliases.get(label, label)
+    declared = _WEB_MEANINGS.get(name, name)
+    if declared == "cp1252":
+        return declared
+    for encoding in [declared, "utf_8"] if _WEB_ENCODING.fullmatch(declared) else ["utf_8"]:
+        with suppress(UnicodeError, LookupError):
+            content.decode(encoding)
+            return encoding
+    return "cp1252"
+
+
+def decode_text(content: bytes, media_type: str = "", bytes_max: int | None = None) -> str:
+    """The whole content decides the encoding, because its first `bytes_max` may end within a character."""
+    encoding, wanted = _encoding_of(content, media_type), content[:bytes_max]
+    if encoding == "cp1252":
+        return wanted.decode("latin_1").translate(_WINDOWS_1252)
+    return wanted.decode(encoding, "replace")

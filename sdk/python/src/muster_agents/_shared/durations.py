@@ -1,0 +1,36 @@
+"""Reads durations such as "15m". It follows the cases of sdk/tests/spellings.json, as the commands do."""
+
+import re
+from fractions import Fraction
+
+_UNITS = {
+    "w|wks?|weeks?": 604_800_000,
+    "d|days?": 86_400_000,
+    "h|hrs?|hours?": 3_600_000,
+    "m|mins?|minutes?": 60_000,
+    "s|secs?|seconds?": 1_000,
+    "ms|msecs?|millis?|milliseconds?": 1,
+}
+_NUMBER = r"([0-9]+(?:[.,][0-9]+)?|\.[0-9]+)"
+_TERMS = re.compile("".join(f"(?:{_NUMBER} ?(?:{names})(?:,? )?)?" for names in _UNITS))
+_ISO_8601 = re.compile(f"p(?:{_NUMBER}w)?(?:{_NUMBER}d)?(?:t(?:{_NUMBER}h)?(?:{_NUMBER}m)?(?:{_NUMBER}s)?)?")
+_MISLEADING = {
+    r"^[\d., ]+M(?![A-Za-z])": "M is ambiguous: write m for minutes, or give months in days, such as 30d",
+    r"\d,\d{3}(?!\d)": "a comma before three digits is ambiguous: write a number such as 3600s or 3.6s",
+    r"(?i)\d ?(mo|y)|^p\d+m": "months and years have no fixed length: give days, such as 30d",
+    r"(?i)[a-z:] ?[\d.]+$": "the last number is ambiguous without a unit: give each number one, such as 1h30m",
+}
+
+
+def parse_ms(typed: str) -> int:
+    """A number without a unit is seconds. Raises a `ValueError` that says what to write."""
+    text = " ".join(typed.split())
+    for pattern, reason in _MISLEADING.items():
+        if re.search(pattern, text):
+            raise ValueError(f"{typed!r} is not a duration, because {reason}")
+    text = f"{text}s" if re.fullmatch(_NUMBER, text) else text.lower()
+    match = _TERMS.fullmatch(text) or _ISO_8601.fullmatch(text)
+    if not match or not any(match.groups()):
+        raise ValueError(f"{typed!r} is not a duration such as 60s, 15m, 2h or 3d")
+    terms = zip(match.groups("0"), _UNITS.values(), strict=False)
+    return round(sum(Fraction(number.replace(",", ".")) * ms for number, ms in terms))

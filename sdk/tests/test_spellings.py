@@ -1,0 +1,79 @@
+"""The durations of spellings.json, and Python's own types for times, against the Python library."""
+
+import json
+import random
+import unittest
+from datetime import date, time, timedelta, timezone
+from pathlib import Path
+from unittest.mock import AsyncMock
+from zoneinfo import ZoneInfo
+
+from muster_agents import InvalidRequest, RetryLater
+from muster_agents._client.rules import rule_request
+from muster_agents._client.selection import fields_of
+from muster_agents._rest.schedules import declare, schedule_request
+from muster_agents._shared.charset import decode_text
+from muster_agents._shared.values import milliseconds
+
+TABLE = json.loads(Path(__file__).with_name("spellings.json").read_text(encoding="utf-8"))
+
+
+def schedule(**options):
+    return schedule_request("report", "Go", None, options)
+
+
+class Spellings(unittest.IsolatedAsyncioTestCase):
+    def test_a_duration_is_read_or_rejected_with_the_reason(self):
+        places = [
+            (lambda text: schedule(every=text)["every_ms"], InvalidRequest),
+            (lambda text: rule_request({"every": text})["every_ms"], InvalidRequest),
+            (lambda text: RetryLater(text).after_ms, ValueError),
+        ]
+        for row in [*TABLE["durations"], {"text": "90", "ms": 90_000}]:
+            for read, error in places:
+                with self.subTest(row):
+                    if "ms" in row:
+                        self.assertEqual(read(row["text"]), row["ms"])
+                    else:
+                        self.assertRaisesRegex(error, row["rejected"], read, row["text"])
+
+    def test_a_random_text_is_a_duration_or_a_clear_error(self):
+        dice = random.Random(1)
+        for _ in range(3_000):
+            text = "".join(dice.choices("0159.,: -PTMdhms²٣", k=dice.randrange(7)))
+            try:
+                self.assertGreaterEqual(milliseconds(text), 0)
+            except ValueError as error:
+                self.assertIn("is not a duration", str(error))
+
+    def test_a_zone_may_be_an_object(self):
+        east = timezone(timedelta(hours=2))
+        for zone, name in [
+            (ZoneInfo("Asia/Tokyo"), "Asia/Tokyo"),
+            (timezone.utc, "UTC"),
+            (east, "UTC+02:00"),
+        ]:
+            self.assertEqual(schedule(cron="@daily", timezone=zone)["time_zone"], name)
+            self.assertEqual(
+                rule_request({"every": "Day", "time_zone": zone}), {"every": "day", "time_zone": name}
+            )
+
+    def test_dates_and_timedeltas_are_read_as_meant(self):
+        day, hour = date(2031, 3, 1), timedelta(hours=1)
+        self.assertEqual(schedule(at=day, time_zone="UTC")["at"], "2031-03-01T00:00:00")
+        self.assertRaisesRegex(InvalidRequest, "time_zone", schedule, at=day)
+        self.assertRaisesRegex(InvalidRequest, "cron", schedule, at=time(9))
+        self.assertRaisesRegex(InvalidRequest, "after: a duration", schedule, after=day)
+        request = schedule(every_ms=hour, deadline_ms=hour)
+        self.assertEqual([request["every_ms"], request["task"]["deadline_ms"]], [3_600_000] * 2)
+        fields = fields_of({"created_before": day, "created_after": hour})
+        self.assertEqual(fields, {"created_before": "2031-03-01", "created_after": "3600000ms"})
+
+    def test_a_cut_within_a_character_does_not_change_the_encoding(self):
+        self.assertEqual(decode_text("üü".encode(), bytes_max=3), "ü\ufffd")
+
+    async def test_the_warnings_about_a_declaration_are_logged(self):
+        api = AsyncMock(**{"request.return_value": {"name": "daily", "warnings": ["It runs hourly."]}})
+        with self.assertLogs("muster_agents") as logs:
+            await declare(api, "/api/v1/schedules/daily", {})
+        self.assertEqual(logs.output, ["WARNING:muster_agents:daily: It runs hourly."])

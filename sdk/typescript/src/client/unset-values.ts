@@ -1,0 +1,23 @@
+// JSON drops a tag or an amount that is `undefined`, and turns a limit that is NaN into `null`, which means no limit.
+// These functions keep such values in a request, so that the server rejects it and names the field.
+
+import { type Fields, isFields } from "./values.js";
+
+/** The options whose value has tags or amounts by name. */
+export const NAMED_VALUES = ["tags", "budget", "user_budget_max", "use"];
+
+/** Tags or amounts with `null` for `undefined`. A text or an array is left for the server to read or reject. */
+export function explicitEntries(given: unknown): unknown {
+  if (!isFields(given) || typeof given.toJSON === "function") return given;
+  const entries = given instanceof Map ? [...(given as Map<string, unknown>)] : Object.entries(given);
+  return Object.fromEntries(entries.map(([name, value]) => [name, value ?? null]));
+}
+
+/** A whole option that is `undefined` still counts as not given. */
+export function explicitOptions(options: Fields): Fields {
+  const explicit = (name: string, value: unknown): unknown => {
+    if (NAMED_VALUES.includes(name)) return explicitEntries(value);
+    return Number.isNaN(value) && name !== "input" && name !== "metadata" ? "NaN" : value;
+  };
+  return Object.fromEntries(Object.entries(options).map(([name, value]) => [name, explicit(name, value)]));
+}
