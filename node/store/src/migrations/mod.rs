@@ -128,7 +128,8 @@ const SHORT_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '250ms'";
 /// The migrations up to this PostgreSQL version keep the longer wait, because they lock many busy tables at once.
 const LAST_BLOCKING_VERSION: usize = 47;
 /// No timeout for a migration, or for waiting on another node's: one that timed out would restart forever.
-const BEGIN_PATIENTLY: &str = "BEGIN; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0";
+const BEGIN_PATIENTLY: &str = "BEGIN; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0;
+    SELECT set_config('transaction_timeout', '0', true) WHERE current_setting('transaction_timeout', true) IS NOT NULL";
 /// Delay before a migration is retried after a lock timeout, so that the queries it blocked can run.
 const PAUSE: Duration = Duration::from_secs(2);
 
