@@ -428,7 +428,7 @@ test("a broken connection or a busy server fails the attempt; a refusal, an erro
   const first = delta({ content: "a" });
   let respond;
   const server = await recording(world.open, (response, { headers }) =>
-    headers["muster-attempt"] === "1" ? respond(response) : response.end(sse(first, "[DONE]")),
+    headers["muster-attempt"] === "1" ? respond(response) : response.end(sse(first, delta({}, "stop"), "[DONE]")),
   );
   const { fleet } = await behind("openai", server);
   for (const [reply, tries_max, expected] of [

@@ -125,8 +125,12 @@ impl<E: Encoder + Send + 'static> Following<E> {
             Some(batches) => batches,
             // The handler has found the client to be the task's.
             None => {
-                let reader =
-                    ReaderOptions { who: ReaderIdentity::GRANTED, after: Some(after), reads_parts: true };
+                let reader = ReaderOptions {
+                    who: ReaderIdentity::GRANTED,
+                    after: Some(after),
+                    reads_parts: true,
+                    generation: None,
+                };
                 self.batches.insert(Box::pin(app.core.streams.follow(reader, self.task)).await?.boxed())
             }
         };
@@ -145,7 +149,9 @@ impl<E: Encoder + Send + 'static> Following<E> {
                     Box::pin(load).await?;
                 }
                 StreamEvent::Ended { ending, .. } => {
-                    if E::NEEDS_USAGE && self.follower.after().is_some() {
+                    if self.follower.after().is_some()
+                        && self.follower.encoder.needs_usage(self.follower.output.parts())
+                    {
                         let task = Box::pin(self.client.task(self.task)).await?;
                         let usage = Box::pin(app.core.usage.of_task(&task)).await?;
                         self.follower.encoder.set_usage(&task, &usage.tree);

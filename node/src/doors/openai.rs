@@ -1,16 +1,19 @@
 //! The door for OpenAI's chat completions. Its clients can neither resume nor stop, so closing cancels.
 
+use std::sync::Arc;
+
 use axum::Extension;
 use axum::response::Response;
 use http::HeaderValue;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::doors::follower::Silent;
+use muster_protocol::doors::follower::{Encoder, Output, Silent};
+use muster_protocol::doors::object::Object;
 use muster_protocol::doors::openai::encoder::CompletionEncoder;
 use muster_protocol::doors::openai::request::Request;
 use muster_protocol::doors::openai::{self, OPENAI};
 use muster_protocol::doors::target::Target;
-use muster_protocol::tasks::record::TaskStatus;
+use muster_protocol::tasks::record::{Ending, TaskStatus};
 
 use super::client::{Client, Start, is_too_late};
 use super::files::BodyWithFiles;
@@ -44,16 +47,52 @@ pub async fn complete(
     let permit = client.store_permit(Some(body.len())).await?;
     let request = Request::read(&client.read(&body)?)?;
     let (start, after_seq) = Box::pin(enter(&client, &request)).await?;
-    let encoder = CompletionEncoder::new(&request, start.task, after_seq, client.app.core.environment.now());
+    let mut encoder =
+        CompletionEncoder::new(&request, start.task, after_seq, client.app.core.environment.now());
     if request.is_streamed {
         return Ok(Following::new(client, start, encoder).cancelling().respond());
     }
     drop((permit, body, request));
-    let output = Following::new(client, start, Silent).cancelling().wait(hung_up.cancelled()).await;
+    let (client, task) = (Arc::new(client), start.task);
+    let waited = async {
+        let output =
+            Following::new(client.clone(), start, Silent).cancelling().wait(hung_up.cancelled()).await?;
+        load_usage(&client, task, &output, &mut encoder).await?;
+        Ok::<_, Refusal>(output)
+    };
+    let output = Box::pin(waited).await;
     Ok(match output.map(|output| encoder.whole(output)) {
         Ok(Ok(completion)) => json_response(200, completion.encode()),
-        Ok(Err(error)) => not_to_repeat(json_response(500, error.encode())),
+        Ok(Err(error)) => Box::pin(failed(&client, task, error)).await,
         Err(refusal) => not_to_repeat(refused(&refusal)),
+    })
+}
+
+/// Gives an encoder the usage of a task, if the task has ended and the encoder needs it.
+pub async fn load_usage(
+    client: &Client,
+    task: TaskId,
+    output: &Output,
+    encoder: &mut impl Encoder,
+) -> Result<(), Refusal> {
+    if output.ending().is_some() && encoder.needs_usage(output.parts()) {
+        let ended = client.task(task).await?;
+        let usage = Box::pin(client.app.core.usage.of_task(&ended)).await?;
+        encoder.set_usage(&ended, &usage.tree);
+    }
+    Ok(())
+}
+
+/// The reply for a task that did not complete: a 400 if a provider rejected its request, or else a 500 with `error`.
+/// The task is read again, because the error that an end user sees lacks the provider's status.
+pub async fn failed(client: &Client, task: TaskId, error: Object) -> Response {
+    let ending =
+        client.app.core.tasks.queries.get_without_input(task).await.ok().and_then(|task| Ending::of(&task));
+    not_to_repeat(match ending.filter(openai::is_rejection) {
+        Some(ending) => {
+            json_response(400, openai::rejection(&client.requester().shown_ending(ending)).encode())
+        }
+        None => json_response(500, error.encode()),
     })
 }
 

@@ -7,16 +7,18 @@ use axum::response::Response;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::conversations::request::{IfBusy, TurnRequest};
-use muster_protocol::doors::follower::{Encoder, Output};
+use muster_protocol::doors::follower::Output;
 use muster_protocol::doors::history::Turn;
 use muster_protocol::doors::object::Object;
 use muster_protocol::doors::responses::continuation::Continuation;
 use muster_protocol::doors::responses::encoder::{ResponseEncoder, error_of};
 use muster_protocol::doors::responses::head::Head;
 use muster_protocol::doors::responses::ids::ResponseId;
+use muster_protocol::doors::responses::references::References;
 use muster_protocol::doors::responses::request::{Request, no_compaction, no_such_previous};
 use muster_protocol::doors::responses::{RESPONSES, takes_text_back};
 use muster_protocol::doors::target::Target;
+use muster_protocol::limit;
 use muster_protocol::tasks::record::Task;
 use serde::Deserialize;
 
@@ -24,7 +26,7 @@ use super::client::{Client, Start, is_too_late};
 use super::files::BodyWithFiles;
 use super::following::Following;
 use super::json_response;
-use super::openai::{not_to_repeat, refused};
+use super::openai::{failed, load_usage, not_to_repeat, refused};
 use crate::http::answer::Refused;
 use crate::http::peer::HungUp;
 use crate::rest::extract::{Id, Params};
@@ -42,7 +44,7 @@ pub async fn create(
 ) -> Result<Response, Refused> {
     let body = Box::pin(client.read_with_files(body)).await?;
     let permit = client.store_permit(Some(body.len())).await?;
-    let mut request = Request::read(&client.read(&body)?)?;
+    let mut request = Request::read(&Box::pin(client.resolve_references(client.read(&body)?)).await?)?;
     Box::pin(client.describe_files(&mut request)).await?;
     let id = Box::pin(enter(&client, &request)).await?;
     let task = client.task(id.task).await?;
@@ -67,7 +69,7 @@ pub async fn create(
     Ok(match Box::pin(waited).await {
         Ok(response) => match error_of(&response) {
             None => json_response(200, response.encode()),
-            Some(error) => not_to_repeat(json_response(500, error.encode())),
+            Some(error) => Box::pin(failed(&client, id.task, error)).await,
         },
         Err(refusal) => not_to_repeat(refused(&refusal)),
     })
@@ -83,6 +85,9 @@ pub async fn retrieve(
         return Ok(json_response(200, whole(&client, head, id, &output).await?.encode()));
     }
     client.admit_stream()?;
+    if starting_after.is_some() && task.stream_generation() != 0 {
+        return Err(Refusal::new(ErrorCode::StreamRestored).into());
+    }
     // The turn's folded parts would give other events, under the numbers that the client has.
     if client.has_expired_chunks(&task) {
         let message = "is no longer possible, since the response's events have expired: retrieve it whole";
@@ -128,6 +133,24 @@ impl Client {
             return Err(Refusal::saying(ErrorCode::NotFound, "the response has expired"));
         }
         Ok(task)
+    }
+
+    /// Replaces each `item_reference` in a request's body. The items may be as large as a request.
+    async fn resolve_references(&self, body: Object) -> Result<Object, Refusal> {
+        let Some(mut references) = References::find(&body)? else { return Ok(body) };
+        while let Some((id, not_found)) = references.next_task() {
+            let task = match self.task_with_output(id).await {
+                Err(refusal) if refusal.code == ErrorCode::NotFound => return Err(not_found),
+                task => task?,
+            };
+            let output = self.start(&task).await?.output;
+            references.resolve(&task, &output)?;
+            let limit = limit!(self.app.config.limits, http_body_bytes_max);
+            if references.added_bytes > limit.value {
+                return Err(limit.refusal(ErrorCode::PayloadTooLarge));
+            }
+        }
+        Ok(body.with("input", &references.into_input()))
     }
 
     async fn cancel_if_open(&self, task: &Task) -> Result<(), Refusal> {
@@ -189,13 +212,8 @@ fn from_first_chunk(id: ResponseId) -> Start {
 }
 
 async fn whole(client: &Client, head: Head, id: ResponseId, output: &Output) -> Result<Object, Refusal> {
-    let mut usage = None;
-    if output.ending().is_some() {
-        let ended = client.task(id.task).await?;
-        usage = Some((Box::pin(client.app.core.usage.of_task(&ended)).await?.tree, ended));
-    }
     let mut encoder = ResponseEncoder::silent(head);
-    usage.iter().for_each(|(usage, ended)| encoder.set_usage(ended, usage));
+    Box::pin(load_usage(client, id.task, output, &mut encoder)).await?;
     Ok(encoder.whole(output))
 }
 

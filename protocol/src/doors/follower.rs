@@ -30,8 +30,6 @@ pub trait Encoder {
     const ENDS_WITH_DONE: bool = false;
     /// Whether [`Self::set_history`] has to precede each restart.
     const NEEDS_HISTORY: bool = false;
-    /// Whether [`Self::set_usage`] has to precede the end.
-    const NEEDS_USAGE: bool = false;
     /// Whether a server-sent event has its `type` as its name too.
     const NAMES_EVENTS: bool = false;
     /// Whether every reading from the first chunk gives the same events. Chunks then never share an event, and
@@ -40,6 +38,10 @@ pub trait Encoder {
 
     /// The turns before the task, and the task without its parts.
     fn set_history(&mut self, _earlier: Vec<Turn>, _own: Turn) {}
+    /// Whether [`Self::set_usage`] has to precede the end of this output.
+    fn needs_usage(&self, _parts: &[Part]) -> bool {
+        false
+    }
     /// The task as it has ended, and what it has used together with its descendants.
     fn set_usage(&mut self, _ended: &Task, _usage: &Amounts) {}
     /// The output so far. `is_all`: nothing follows but [`Self::wait`] or [`Self::end`].

@@ -6,11 +6,13 @@
 //! * [`mcp`]: a door without a stream or a relay
 //! * [`follower`]: gives an encoder the parts of a stream; [`relay`]: gives a decoder the events of a response
 //! * [`history`], [`questions`], [`target`], [`extra`], [`object`]: what all protocols need
+//! * [`tokens`], `citations`: translate a model's usage and sources between protocols
 //! * [`trimming`]: drops the oldest messages of a request that is too large
 
 pub mod a2a;
 pub mod ag_ui;
 pub mod ai_sdk;
+mod citations;
 pub mod extra;
 #[cfg(test)]
 mod fixture;
@@ -24,4 +26,5 @@ pub mod questions;
 pub mod relay;
 pub mod responses;
 pub mod target;
+pub mod tokens;
 pub mod trimming;

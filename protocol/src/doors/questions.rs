@@ -72,6 +72,7 @@ pub fn text_answer(question: &Question, text: &str) -> Answer {
     }
     let wants_json = !matches!(&*Object::of(question.schema.as_ref()).kind(), "" | "string");
     let json = serde_json::from_str::<Json>(text).ok().filter(|_| wants_json);
+    let json = json.or_else(|| question.fitted(&Json::of(text)));
     json.map_or_else(|| answer(question, text), |json| answer(question, &json))
 }
 
@@ -98,6 +99,35 @@ pub(super) fn error_text(result: &Part) -> Option<String> {
 pub(super) fn result_text(result: &Part) -> String {
     let denial = result.is("denied").then(|| "The call was denied.".to_owned());
     denial.or_else(|| error_text(result)).or_else(|| result.get("output").map(as_text)).unwrap_or_default()
+}
+
+/// The reasons that people gave for denying calls.
+#[derive(Default)]
+pub(super) struct Denials {
+    calls_of_questions: HashMap<String, String>,
+    reasons_of_calls: HashMap<String, String>,
+}
+
+impl Denials {
+    pub fn note(&mut self, part: &Part) {
+        for question in asked_in(part) {
+            self.calls_of_questions
+                .extend(own_call(&question).map(|call| (question.id.clone(), call.to_owned())));
+        }
+        if part.kind == PartKind::Answer {
+            let call = part.string("question").and_then(|id| self.calls_of_questions.remove(&id));
+            self.reasons_of_calls.extend(call.zip(part.string("reason")));
+        }
+    }
+
+    /// A result as text for a model, with the reason if the call was denied.
+    pub fn explain(&mut self, result: &Part) -> String {
+        let reason = result.string("call").and_then(|call| self.reasons_of_calls.remove(&call));
+        match reason.filter(|reason| result.is("denied") && !reason.is_empty()) {
+            Some(reason) => format!("The call was denied: {reason}"),
+            None => result_text(result),
+        }
+    }
 }
 
 /// The calls that clients were asked to run, by the ids of their questions.

@@ -203,16 +203,34 @@ fn missing_results(parts: &[Part]) -> Vec<Part> {
         /// Set if a descendant asks, about a call in its own stream.
         task_id: Option<String>,
     }
-    let of_kind = |kind| parts.iter().filter(move |part| part.kind == kind);
-    let answered: HashSet<String> =
-        of_kind(PartKind::Answer).filter_map(|part| part.string("question")).collect();
-    let questions =
-        of_kind(PartKind::Wait).filter_map(|part| part.get("questions")?.parse::<Vec<Question>>().ok());
-    let run_by_client = questions.flatten().filter(|question| {
-        question.kind == "tool" && question.task_id.is_none() && answered.contains(&question.id)
-    });
-    let mut closed: HashSet<String> = run_by_client.filter_map(|question| question.call).collect();
-    closed.extend(of_kind(PartKind::ToolResult).filter_map(|part| part.string("call")));
+    let mut called: HashSet<String> = HashSet::new();
+    let mut closed: HashSet<String> = HashSet::new();
+    let mut calls_of_questions: HashMap<String, String> = HashMap::new();
+    for part in parts {
+        match part.kind {
+            PartKind::ToolCall => {
+                // A model may reuse an id, and the earlier call's result is not this call's.
+                if let Some(reused) = called.replace(part.string("id").unwrap_or_default()) {
+                    closed.remove(&reused);
+                }
+            }
+            PartKind::Wait => {
+                let questions =
+                    part.get("questions").and_then(|questions| questions.parse::<Vec<Question>>().ok());
+                let run_by_client = questions
+                    .into_iter()
+                    .flatten()
+                    .filter(|question| question.kind == "tool" && question.task_id.is_none());
+                calls_of_questions
+                    .extend(run_by_client.filter_map(|question| Some((question.id, question.call?))));
+            }
+            PartKind::Answer => {
+                closed.extend(part.string("question").and_then(|id| calls_of_questions.remove(&id)))
+            }
+            PartKind::ToolResult => closed.extend(part.string("call")),
+            _ => {}
+        }
+    }
     let close = |call: &Part| {
         let id = call.string("id").filter(|id| closed.insert(id.clone()))?;
         let result = Part::new(PartKind::ToolResult)
@@ -220,7 +238,7 @@ fn missing_results(parts: &[Part]) -> Vec<Part> {
             .with("error", "the task ended before this call did");
         Some(call.get("parent").into_iter().fold(result, |result, parent| result.with("parent", parent)))
     };
-    of_kind(PartKind::ToolCall).filter_map(close).collect()
+    parts.iter().filter(|part| part.kind == PartKind::ToolCall).filter_map(close).collect()
 }
 
 /// The text that survives restarts, for a reader that knows no parts and so discards everything.

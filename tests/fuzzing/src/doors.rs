@@ -83,6 +83,9 @@ pub fn door_requests(bytes: &[u8]) {
         );
         request.task(true).iter().for_each(relay);
     }
+    if let Ok(Some(mut references)) = responses::references::References::find(&body) {
+        let _any = references.resolve(&task(), &Output::default());
+    }
     if let Ok(request) = responses::request::Request::read(&body) {
         let _any = request.with_history(&task(), &parts);
         for answer in request.after(&task(), &parts).into_iter().flat_map(|next| next.answers) {

@@ -18,6 +18,7 @@ use muster_protocol::doors::object::Object;
 use muster_protocol::doors::relay::response::ResponseReader;
 use muster_protocol::doors::relay::{Claimed, Failure, Outcome, chunks};
 use muster_protocol::doors::responses::decoder::{refuses_encrypted_reasoning, without_encrypted_reasoning};
+use muster_protocol::doors::tokens::used_tokens;
 use muster_protocol::doors::{a2a, ag_ui, ai_sdk, openai, responses};
 use muster_protocol::streams::part::Part;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
@@ -191,7 +192,7 @@ impl Attempt {
             let next = tokio::time::sleep(JOIN_FOR);
             let has_deltas = reads.iter().flatten().any(|part| part.text.is_some());
             self.remote_task = reads.iter().flatten().find_map(remote_task).or(self.remote_task.take());
-            for used in reads.iter().flatten().filter_map(openai::decoder::used_tokens).collect::<Vec<_>>() {
+            for used in reads.iter().flatten().filter_map(used_tokens).collect::<Vec<_>>() {
                 self.claim.report(used).await.map_err(refused)?;
             }
             for chunk in chunks(reads.drain(..).flatten()) {

@@ -1,12 +1,13 @@
 //! The agent's server, as the relay calls it.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use http::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER, USER_AGENT};
+use http::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, USER_AGENT};
 use http::{Method, Request, Response, Uri};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use muster_agents::connector::{Connector, ResponseBody, with_causes};
+use muster_platform::system_clock;
 use muster_protocol::doors::a2a::CARD_PATH;
 use muster_protocol::doors::a2a::card::Interface;
 use muster_protocol::doors::object::Object;
@@ -20,7 +21,7 @@ const DOCUMENT_BYTES_MAX: usize = 1024 * 1024;
 const EXPLANATION_CHARS_MAX: usize = 500;
 /// Shorter words of a header or the query are no secrets, and would be found in other words.
 const SECRET_BYTES_MIN: usize = 8;
-const RETRY_AFTER_SECONDS_MAX: u64 = 3_600;
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 
 pub(super) struct Server {
     pub url: Uri,
@@ -98,11 +99,15 @@ impl Server {
         if head.status.is_success() {
             return Ok(body);
         }
-        let seconds =
-            head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-        let explanation = self.explanation(&document(body).await.unwrap_or_default());
-        let retry_in_ms = seconds.map(|seconds| seconds.min(RETRY_AFTER_SECONDS_MAX) * 1_000);
-        Err(Failure { retry_in_ms, ..Failure::of_status(head.status.as_u16(), &explanation) })
+        let body = document(body).await.unwrap_or_default();
+        let error = serde_json::from_slice::<Object>(&body).unwrap_or_default().object("error");
+        let should_retry =
+            header_text(&head.headers, "x-should-retry").and_then(|text| text.parse::<bool>().ok());
+        let failure =
+            Failure::of_status(head.status.as_u16(), &self.explanation(&body), &error, should_retry);
+        let retry_in_ms =
+            retry_after(&head.headers).map(|delay| delay.min(RETRY_AFTER_MAX).as_millis() as u64);
+        Err(Failure { retry_in_ms, ..failure })
     }
 
     /// The start of an error's body. Servers and proxies repeat the request there, and the task's client reads this.
@@ -140,6 +145,22 @@ impl Server {
             Failure::transient(format!("the server cannot be reached{route}: {error}"))
         })
     }
+}
+
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// The delay that a server asks for. A date is compared with the server's own `Date`, because the clocks may differ.
+fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let delay = |name: &str, units_per_second: f64| {
+        Duration::try_from_secs_f64(header_text(headers, name)?.parse::<f64>().ok()? / units_per_second).ok()
+    };
+    let date = |name: &str| httpdate::parse_http_date(header_text(headers, name)?).ok();
+    delay("retry-after-ms", 1_000.0).or_else(|| delay("retry-after", 1.0)).or_else(|| {
+        let own_time = UNIX_EPOCH + Duration::from_millis(system_clock::own_time().unix_ms_unsigned());
+        date("retry-after")?.duration_since(date("date").unwrap_or(own_time)).ok()
+    })
 }
 
 /// Empty if it is too large to be a card or an error.

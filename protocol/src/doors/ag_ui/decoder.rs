@@ -291,10 +291,11 @@ impl RunDecoder {
         let mut unanswered = self.open_calls.iter().filter_map(|call| self.arguments.get(call));
         let outcome = event.object("outcome");
         if outcome.kind() != "cancelled" && !unanswered.all(|arguments| are_whole(arguments)) {
+            parts.extend(usage_of_failed(event));
             return Ok(Outcome::Failed(Failure::cut_call()));
         }
         parts.extend(self.open.drain(..).map(|open| open.part.with("done", &true)));
-        let rest = event.without(&["type", "threadId", "runId", "outcome", "result"]).unless_empty();
+        let rest = event.without(&["type", "threadId", "runId", "outcome"]).unless_empty();
         parts.extend(rest.map(|rest| AG_UI.raw(&rest.with("type", "RUN_FINISHED"))));
         if outcome.kind() == "cancelled" {
             return Ok(Outcome::Failed(Failure::lasting("server_error", "the server cancelled its run")));
@@ -321,6 +322,11 @@ impl RunDecoder {
             Outcome::Asking(questions)
         })
     }
+}
+
+/// A provider also bills a run that fails.
+fn usage_of_failed(event: &Object) -> Option<Part> {
+    event.has("usage").then(|| AG_UI.raw(&event.only(&["usage"]).with("type", "RUN_ERROR")))
 }
 
 fn question(interrupt: &Object) -> Result<Question, Refusal> {
@@ -362,6 +368,7 @@ impl Decoder for RunDecoder {
             ("RUN", "STARTED") => {}
             ("RUN", "FINISHED") => return self.finish(event, parts).map(Some),
             ("RUN", "ERROR") => {
+                parts.extend(usage_of_failed(event));
                 let code = event.string("code").unwrap_or_else(|| "server_error".into());
                 return Ok(Some(Outcome::Failed(Failure::lasting(&code, event.text("message")))));
             }

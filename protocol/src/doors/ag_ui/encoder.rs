@@ -7,7 +7,7 @@ use super::replay::replay_newest;
 use super::request::Run;
 use super::retraction::Retraction;
 use super::spans::Spans;
-use super::writer::Writer;
+use super::writer::{Writer, call_ids};
 use super::{AG_UI, langgraph, state};
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
@@ -27,7 +27,8 @@ pub fn is_up_to_date(run: &Run, task: TaskId, parts: &[Part]) -> bool {
         parts.iter().skip_while(|part| open.first().is_none_or(|first| !asked_in(part).contains(first)));
     let has_more = since_wait.into_iter().any(|part| !matches!(part.kind, PartKind::Wait | PartKind::Step));
     let mut messages = Messages::default();
-    messages.apply_all(&Writer::new(&task.to_string()).all(parts));
+    let mut writer = Writer::new(&task.to_string(), run.earlier_calls().collect());
+    messages.apply_all(&writer.all(parts));
     let list = messages.list();
     let last = list.iter().rfind(|message| message.text("role") == "assistant");
     let has_last =
@@ -35,7 +36,8 @@ pub fn is_up_to_date(run: &Run, task: TaskId, parts: &[Part]) -> bool {
     // CopilotKit adds a person's decision as the result of the call that it is about, which would hide the tool's.
     let approved =
         open.iter().filter(|question| question.kind == QuestionKind::Approval).filter_map(own_call);
-    let approved: HashSet<&str> = approved.collect();
+    let approved: HashSet<String> =
+        approved.map(|call| writer.open_call_id(call).unwrap_or_else(|| call.to_owned())).collect();
     let has_decision = run.tool_results().any(|result| approved.contains(&*result.text("toolCallId")));
     has_last && !has_more && !has_decision
 }
@@ -95,14 +97,14 @@ impl RunEncoder {
             known: run.answer_messages().filter_map(|message| message.string("id")).collect(),
             replays: false,
             retraction: None,
-            writer: Writer::default(),
+            writer: Writer::new(&task.to_string(), run.earlier_calls().collect()),
             spans: Spans::default(),
         }
     }
 
     /// Counts the output so far as sent. Returns the events of that output, and the starts of what is still open.
     fn take_over(&mut self, parts: &[Part]) -> (Vec<Object>, Vec<Object>) {
-        self.writer = Writer::new(&self.task);
+        self.writer = Writer::new(&self.task, std::mem::take(&mut self.writer.earlier_calls));
         let mut spans = Spans::default();
         let past: Vec<Object> =
             self.writer.all(parts).into_iter().filter_map(|event| spans.admit(event)).collect();
@@ -186,7 +188,7 @@ impl RunEncoder {
         let interrupt = object! {
             "reason": if question.kind == QuestionKind::Approval { "tool_call" } else { "input_required" },
             "message": question.prompt,
-            "toolCallId": own_call(question).filter(|call| self.writer.has_open_call(call)),
+            "toolCallId": own_call(question).and_then(|call| self.writer.open_call_id(call)),
             "responseSchema": question.schema.as_ref().filter(|schema| schema.as_bytes().starts_with(b"{")),
             "expiresAt": expires_at,
         };
@@ -205,6 +207,17 @@ impl RunEncoder {
     }
 }
 
+/// A handler's return value is private once the handler has streamed text. A relayed AG-UI server's result is meant for
+/// the client.
+fn shows_result(parts: &[Part], result: &Json) -> bool {
+    let has_result = |event: Object| event.kind() == "RUN_FINISHED" && event.has("result");
+    // Without streamed text, the fold has added a result that is a string as the text.
+    let text: String = parts.iter().filter(|part| part.is_answer_text()).map(Part::text).collect();
+    text.is_empty()
+        || result.parse::<String>().is_ok_and(|result| result == text)
+        || parts.iter().any(|part| AG_UI.event(part).is_some_and(has_result))
+}
+
 /// A run on a thread without turns.
 #[must_use]
 pub fn empty_run(run: &Run) -> [Object; 2] {
@@ -219,6 +232,8 @@ impl Encoder for RunEncoder {
         self.earlier_state = state::events_of(earlier.iter());
         self.options.clone_from(&own.options);
         self.history = earlier.into_iter().chain([own]).flat_map(Turn::into_messages).collect();
+        self.writer.earlier_calls =
+            self.history.iter().flat_map(|message| call_ids(&message.parts)).collect();
     }
 
     fn begin(&mut self, parts: &[Part], is_all: bool, events: &mut Vec<Object>) {
@@ -276,7 +291,8 @@ impl Encoder for RunEncoder {
                 continue;
             }
             match own_call(question)
-                .filter(|call| question.kind == QuestionKind::Tool && self.writer.has_open_call(call))
+                .filter(|_| question.kind == QuestionKind::Tool)
+                .and_then(|call| self.writer.open_call_id(call))
             {
                 Some(call) => pending.push(call),
                 None => {
@@ -299,7 +315,9 @@ impl Encoder for RunEncoder {
     fn end(&mut self, parts: &[Part], ending: &Ending, events: &mut Vec<Object>) {
         self.close_all(false, events);
         events.push(match ending.status {
-            TaskStatus::Completed => self.finished(parts).with("result", &ending.document),
+            TaskStatus::Completed => self
+                .finished(parts)
+                .with("result", &shows_result(parts, &ending.document).then_some(&ending.document)),
             TaskStatus::Cancelled => self.finished(parts).with("outcome", &object! { "type": "cancelled" }),
             _ => {
                 let (code, message) = failure(ending);

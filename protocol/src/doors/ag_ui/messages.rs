@@ -1,8 +1,8 @@
 //! History as AG-UI's messages. An answer is built from its events, so joining gives a client the same messages as following.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use super::writer::Writer;
+use super::writer::{Writer, call_ids};
 use super::{AG_UI, content};
 use crate::doors::history::Message;
 use crate::doors::object::{Object, object};
@@ -34,9 +34,10 @@ pub(super) struct Messages {
 impl Messages {
     pub fn of(history: &[Message]) -> Self {
         let mut messages = Self::default();
+        let mut earlier_calls = HashSet::new();
         for message in history {
             match message.role.as_str() {
-                "assistant" => messages.add_answer(message),
+                "assistant" => messages.add_answer(message, &mut earlier_calls),
                 "tool" => {}
                 role => {
                     let said = match message.is_system() {
@@ -52,8 +53,8 @@ impl Messages {
         messages
     }
 
-    fn add_answer(&mut self, answer: &Message) {
-        let mut writer = Writer::new(answer.id());
+    fn add_answer(&mut self, answer: &Message, earlier_calls: &mut HashSet<String>) {
+        let mut writer = Writer::new(answer.id(), std::mem::take(earlier_calls));
         let events = match &answer.parts[..] {
             // An end user's context keeps only a message's text, so the text gets the message's id back.
             [only] if answer.task.is_none() && only.kind == PartKind::Text && only.get("extra").is_none() => {
@@ -62,6 +63,8 @@ impl Messages {
             parts => writer.all(parts),
         };
         self.apply_all(&events);
+        *earlier_calls = writer.earlier_calls;
+        earlier_calls.extend(call_ids(&answer.parts));
     }
 
     pub fn apply_all(&mut self, events: &[Object]) {

@@ -50,10 +50,21 @@ impl Run {
         self.messages.iter().rev().take_while(|message| !is_of_user(message))
     }
 
-    /// The `tool` messages of the last answer, even if a new message follows them.
-    pub fn tool_results(&self) -> impl Iterator<Item = &Object> {
+    /// The ids of the calls that the client has from earlier turns.
+    pub(super) fn earlier_calls(&self) -> impl Iterator<Item = String> {
+        let earlier = self.messages.iter().rev().skip_while(|message| !is_of_user(message));
+        earlier.flat_map(|message| message.objects("toolCalls")).filter_map(|call| call.string("id"))
+    }
+
+    /// The messages of the last answer, newest first, even if a new message follows them.
+    fn last_answer(&self) -> impl Iterator<Item = &Object> {
         let before_new = self.messages.iter().rev().skip_while(|message| is_of_user(message));
-        before_new.take_while(|message| !is_of_user(message)).filter(|message| message.text("role") == "tool")
+        before_new.take_while(|message| !is_of_user(message))
+    }
+
+    /// The `tool` messages among those.
+    pub fn tool_results(&self) -> impl Iterator<Item = &Object> {
+        self.last_answer().filter(|message| message.text("role") == "tool")
     }
 
     /// Whether the run has anything that could answer a question.
@@ -111,6 +122,10 @@ impl Run {
     #[must_use]
     pub fn tool_answer(&self, question: &Question) -> Option<Answer> {
         let call = own_call(question).filter(|_| question.kind == QuestionKind::Tool)?;
+        let prefix = format!("{call}{}", super::writer::REUSED);
+        let calls = self.last_answer().flat_map(|message| message.objects("toolCalls"));
+        let reused = calls.filter_map(|call| call.string("id")).find(|id| id.starts_with(&prefix));
+        let call = reused.as_deref().unwrap_or(call);
         let message = self.tool_results().find(|message| message.text("toolCallId") == call)?;
         let given = match message.string("error").filter(|error| !error.is_empty()) {
             Some(error) => error_answer(question, &error),

@@ -1,6 +1,6 @@
 //! Writes the parts of one answer as events.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::AG_UI;
 use crate::base::json::Json;
@@ -9,10 +9,15 @@ use crate::doors::history::seq_of;
 use crate::doors::object::{Object, object};
 use crate::doors::questions::{ClientCalls, result_text};
 use crate::streams::part::{Part, PartKind};
+use crate::tasks::record::questions::fingerprint;
 
 /// Prefixes of the event types that no `raw` part may have, since the client throws if such an event is out of place.
 const STRUCTURAL: &[&str] =
     &["RUN_", "TEXT_MESSAGE_", "TOOL_CALL_", "REASONING_MESSAGE_", "SUBAGENT_", "THINKING_"];
+
+/// Joins a call's id and a unique suffix if a model has used that id before. The client would otherwise overwrite the
+/// earlier call.
+pub(super) const REUSED: &str = "_reused_";
 
 /// A text, reasoning or call that has started and not ended.
 struct Open {
@@ -40,14 +45,16 @@ pub(super) struct Writer {
     unnamed_text: Option<u64>,
     last_seq: u64,
     calls: HashMap<String, Call>,
+    /// The ids of the calls in the thread's earlier answers.
+    pub earlier_calls: HashSet<String>,
     of_clients: ClientCalls,
     /// The id of the assistant's message that the next call belongs to, and the sub-agent that wrote that message.
     caller: Option<(String, Option<Json>)>,
 }
 
 impl Writer {
-    pub fn new(prefix: &str) -> Self {
-        Self { prefix: prefix.into(), ..Self::default() }
+    pub fn new(prefix: &str, earlier_calls: HashSet<String>) -> Self {
+        Self { prefix: prefix.into(), earlier_calls, ..Self::default() }
     }
 
     pub fn all(&mut self, parts: &[Part]) -> Vec<Object> {
@@ -56,8 +63,9 @@ impl Writer {
         events
     }
 
-    pub fn has_open_call(&self, id: &str) -> bool {
-        self.calls.get(id).is_some_and(|call| call.result_id.is_none())
+    /// The id by which the client knows a call, if that call has no result yet.
+    pub fn open_call_id(&self, id: &str) -> Option<String> {
+        self.calls.get(id).filter(|call| call.result_id.is_none())?.ids.string("toolCallId")
     }
 
     pub fn message_id(&self, part: &Part) -> String {
@@ -126,8 +134,18 @@ impl Writer {
         let seq = seq_of(part);
         if !self.inputs.contains_key(&seq) {
             let id = part.string("id").unwrap_or_default();
+            let mut shown_id = id.clone();
+            let is_reused = match self.calls.get(&id) {
+                Some(call) => call.seq != seq && call.result_id.is_some(),
+                None => self.earlier_calls.contains(&id),
+            };
+            // A relayed AG-UI server needs its own ids back.
+            if is_reused && AG_UI.extra(part).is_empty() {
+                self.calls.remove(&id);
+                shown_id = format!("{id}{REUSED}{:x}", fingerprint(&Json::of(&self.message_id(part))) as u32);
+            }
             let parent_message = if self.calls.contains_key(&id) { None } else { self.parent_message(part) };
-            let ids = object! { "toolCallId": id, "subagentRunId": part.get("parent") };
+            let ids = object! { "toolCallId": shown_id, "subagentRunId": part.get("parent") };
             let call = self.calls.entry(id).or_insert(Call { seq, ids, result_id: None });
             call.seq = seq;
             let event = |stage| call.ids.clone().with("type", &format!("TOOL_CALL_{stage}"));
@@ -162,6 +180,10 @@ impl Writer {
         let event = object! { "type": "TOOL_CALL_RESULT", "role": "tool", "messageId": call.result_id.get_or_insert(own_id) };
         events.push(event.or(call.ids.clone()).or(extra).or(object! { "content": result_text(result) }));
     }
+}
+
+pub(super) fn call_ids(parts: &[Part]) -> impl Iterator<Item = String> {
+    parts.iter().filter(|part| part.kind == PartKind::ToolCall).filter_map(|call| call.string("id"))
 }
 
 fn grow(all: &mut BTreeMap<u64, Open>, part: &Part, events: &mut Vec<Object>) {

@@ -1,8 +1,11 @@
-//! The events of texts, files and data.
+//! The events of texts, files, data and sources, and the finish reason.
 
 use super::AI_SDK;
 use crate::base::json::Json;
+use crate::doors::citations::citations_in;
+use crate::doors::history::seq_of;
 use crate::doors::object::{Object, object};
+use crate::doors::relay::EarlyEnd;
 use crate::streams::part::{Part, PartKind};
 
 pub(super) struct OpenText {
@@ -47,4 +50,24 @@ pub(super) fn whole_part(part: &Part) -> Object {
             .with("transient", &part.get("transient")),
     };
     event.or(AI_SDK.extra(part))
+}
+
+/// The events of a `raw` part: its own event if it is of this protocol, or else the web pages that it cites.
+pub(super) fn raw_events(part: &Part) -> Vec<Object> {
+    if let Some(event) = AI_SDK.event(part) {
+        return vec![event];
+    }
+    let source = |(place, citation): (usize, Object)| {
+        let id = format!("source-{}-{place}", seq_of(part));
+        citation.only(&["url", "title"]).with("type", "source-url").with("sourceId", &id)
+    };
+    citations_in(part).into_iter().filter(|citation| citation.has("url")).enumerate().map(source).collect()
+}
+
+pub(super) fn finish_reason(parts: &[Part]) -> &'static str {
+    match EarlyEnd::of_parts(parts) {
+        Some(EarlyEnd::TokenLimit) => "length",
+        Some(EarlyEnd::ContentFilter) => "content-filter",
+        None => "stop",
+    }
 }

@@ -303,7 +303,8 @@ impl Decoder for StreamDecoder {
     }
 
     fn end(&mut self, is_done: bool, parts: &mut Vec<Part>) -> Option<Outcome> {
-        let finish = self.finish.take().or_else(|| is_done.then(Object::default))?;
+        // A route that writes its own events may leave out `finish`, but a step that has begun must end.
+        let finish = self.finish.take().or_else(|| (is_done && !self.is_in_step).then(Object::default))?;
         let reason = finish.text("finishReason");
         if matches!(&*reason, "error" | "interrupted") {
             return Some(Outcome::Failed(Failure::cut_short(&reason)));
@@ -319,6 +320,10 @@ impl Decoder for StreamDecoder {
         let questions = self.questions();
         if !questions.is_empty() {
             return Some(Outcome::Asking(questions));
+        }
+        // The AI SDK gives these reasons when its model's stream had none.
+        if matches!(&*reason, "other" | "unknown") && !self.has_results {
+            return Some(Outcome::Failed(Failure::no_finish_reason()));
         }
         if !matches!(&*reason, "" | "stop" | "tool-calls") {
             parts.push(AI_SDK.raw(&finish));

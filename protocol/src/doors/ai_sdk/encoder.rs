@@ -8,13 +8,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use super::AI_SDK;
 use super::calls::{Call, approval_prompt, approval_request, question_call, question_call_id, result_event};
 use super::client_copy::ClientCopy;
-use super::content::{OpenText, whole_part};
+use super::content::{OpenText, finish_reason, raw_events, whole_part};
 use super::request::Continuation;
 use crate::doors::follower::{Encoder, Flow, INTERRUPTED, failure, unsent};
 use crate::doors::history::seq_of;
 use crate::doors::object::{Object, object};
 use crate::doors::questions::{ClientCalls, as_result, asked_in, own_call};
-use crate::doors::relay::ends_at_token_limit;
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Question, QuestionKind, Respondent};
 use crate::tasks::record::{Ending, TaskStatus};
@@ -416,7 +415,7 @@ impl Encoder for MessageEncoder {
             PartKind::ToolResult => self.result(part, events),
             PartKind::Wait => self.ask(part, events),
             PartKind::Answer => self.answer(part, events),
-            PartKind::Raw => AI_SDK.event(part).into_iter().for_each(|event| self.raw(event, seq, events)),
+            PartKind::Raw => raw_events(part).into_iter().for_each(|event| self.raw(event, seq, events)),
             PartKind::File if !is_new => {}
             // No client reads a name in a file's event, and early ones throw at it.
             PartKind::File if !self.is_history => {
@@ -432,7 +431,7 @@ impl Encoder for MessageEncoder {
         self.copy = ClientCopy::default();
         let first = self.step_seq.unwrap_or(u64::MAX);
         let is_shown =
-            |part: &&Part| part.is_own() && (part.kind != PartKind::Raw || AI_SDK.event(part).is_some());
+            |part: &&Part| part.is_own() && (part.kind != PartKind::Raw || !raw_events(part).is_empty());
         if discarded.iter().filter(is_shown).any(|part| seq_of(part) >= first) {
             events.push(object! { "type": "reset-step" });
             self.texts.clear();
@@ -471,7 +470,7 @@ impl Encoder for MessageEncoder {
 
     fn end(&mut self, parts: &[Part], ending: &Ending, events: &mut Vec<Object>) {
         self.fail_open_calls(events);
-        let reason = if ends_at_token_limit(parts) { "length" } else { "stop" };
+        let reason = finish_reason(parts);
         let last = match ending.status {
             TaskStatus::Failed => object! { "type": "error", "errorText": failure(ending).1 },
             TaskStatus::Cancelled if !self.is_idle => object! { "type": "abort" },

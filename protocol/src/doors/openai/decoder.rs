@@ -5,10 +5,12 @@ use std::collections::HashSet;
 use super::{OPENAI, REFUSAL, REQUEST_FIELDS, messages};
 use crate::base::error_code::Refusal;
 use crate::doors::ag_ui::AG_UI;
-use crate::doors::history::are_whole;
+use crate::doors::history::{are_whole, file_part};
 use crate::doors::object::{Object, as_text, invalid, object};
 use crate::doors::relay::messages::joined;
-use crate::doors::relay::{Claimed, Decoder, Exchange, FILTERED, Failure, Outcome, tool_question};
+use crate::doors::relay::{
+    Claimed, Decoder, EarlyEnd, Exchange, FILTERED, Failure, Outcome, is_among, tool_question,
+};
 use crate::doors::responses::settings;
 use crate::streams::part::{Part, PartKind};
 
@@ -25,14 +27,12 @@ const DROPPED: &[&str] = &[
     "network_error",
     "timeout",
 ];
-/// The finish reasons at a limit of tokens, which another try would reach too.
-const AT_LIMIT: &[&str] = &["length", "max_tokens", "model_length"];
 
 #[must_use]
 pub fn exchange(claimed: &Claimed, model: &str) -> Exchange {
     let history = claimed.messages();
     let of_responses = settings::of_client(claimed);
-    let messages = instructed(messages::write(&history, claimed), of_responses.string("instructions"));
+    let messages = instructed(messages::write(&history, claimed, false), of_responses.string("instructions"));
     let body = object! { "model": model, "messages": messages, "stream": true, "stream_options": object! { "include_usage": true } };
     let calls =
         history.iter().flat_map(|message| &message.parts).filter(|part| part.kind == PartKind::ToolCall);
@@ -68,17 +68,6 @@ fn options(claimed: &Claimed) -> Object {
     let mut tools = options.objects("tools");
     tools.retain(|tool| matches!(&*tool.kind(), "function" | "custom"));
     options.without(&["tools"]).with("tools", &Some(tools).filter(|tools| !tools.is_empty()))
-}
-
-/// The meters of the tokens that a part reports, if it is the summary of a response.
-#[must_use]
-pub fn used_tokens(part: &Part) -> Option<serde_json::Value> {
-    let usage = OPENAI.event(part)?.object("usage");
-    let [input, output] =
-        ["prompt_tokens", "completion_tokens"].map(|name| usage.json(name).parse::<u32>().ok());
-    let (input, output) = input.or(output).map(|_| (input.unwrap_or(0), output.unwrap_or(0)))?;
-    let tokens = u64::from(input) + u64::from(output);
-    Some(serde_json::json!({ "input_tokens": input, "output_tokens": output, "tokens": tokens }))
 }
 
 pub(in crate::doors) fn refusal(text: &str) -> Part {
@@ -135,6 +124,11 @@ impl ChunkDecoder {
         for call in delta.list("tool_calls")? {
             parts.push(self.call(&call)?);
         }
+        // OpenRouter and LiteLLM send generated images in this field.
+        for image in delta.objects("images") {
+            self.others
+                .extend(image.object("image_url").string("url").map(|url| file_part(&url, None, None)));
+        }
         let unknown = delta.without(&["role", "content", "tool_calls", REFUSAL, REASONING[0], REASONING[1]]);
         let unknown =
             unknown.filter(|name| !matches!(unknown.json(name).as_str(), "[]" | "\"\"")).unless_empty();
@@ -172,42 +166,44 @@ impl ChunkDecoder {
 
 impl Decoder for ChunkDecoder {
     fn event(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<Option<Outcome>, Refusal> {
+        self.summary.update(event.only(&["usage"]));
         let choices = event.list("choices")?;
         // After `event: error`, some servers send the error without a field around it.
         let bare = event.get("message").filter(|_| !event.has("choices") && !event.has("type"));
         if let Some(error) = event.get("error").or_else(|| choices.first()?.get("error")).or(bare) {
-            return Ok(Some(Outcome::Failed(Failure::reported(error))));
+            let failure = Failure::of_model(&Object::of(Some(error)), Failure::reported(error).message);
+            return Ok(Some(Outcome::Failed(failure)));
         }
         if event.has("type") && !event.has("choices") && event.kind() != "ping" {
             return Err(invalid("choices", "is missing: check the URL and --protocol"));
         }
         choices.first().map(|choice| self.choice(choice, parts)).transpose()?;
-        self.summary.update(event.only(&["usage"]));
         Ok(None)
     }
 
     fn end(&mut self, is_done: bool, parts: &mut Vec<Part>) -> Option<Outcome> {
-        let reason = self.summary.string("finish_reason").or_else(|| is_done.then(|| "stop".into()))?;
+        // A gateway also sends `[DONE]` after its provider's stream has broken.
+        let Some(reason) = self.summary.string("finish_reason") else {
+            return is_done.then(|| Outcome::Failed(Failure::no_finish_reason()));
+        };
         let reason = reason.to_lowercase();
-        // Gemini adds its own word, as in `function_call_filter: MALFORMED_FUNCTION_CALL`.
-        let is_among = |known: &[&str]| reason.split(':').any(|word| known.contains(&word.trim()));
-        if is_among(DROPPED) {
+        if is_among(&reason, DROPPED) {
             return Some(Outcome::Failed(Failure::cut_short(&reason)));
         }
-        let is_filtered = is_among(&["content_filter", REFUSAL]);
-        if is_filtered && !self.has_refused {
+        let early_end = EarlyEnd::of_reason(&reason);
+        if early_end == Some(EarlyEnd::ContentFilter) && !self.has_refused {
             parts.push(refusal(FILTERED));
         }
         parts.append(&mut self.others);
         let is_usual = matches!(reason.as_str(), "stop" | "tool_calls");
         parts.extend(
-            self.summary
+            std::mem::take(&mut self.summary)
                 .filter(|name| name == "usage" || !is_usual)
                 .unless_empty()
                 .map(|summary| OPENAI.raw(&summary)),
         );
         // A limit or a filter may have cut the calls short.
-        if self.calls.is_empty() || is_filtered || AT_LIMIT.contains(&reason.as_str()) {
+        if self.calls.is_empty() || early_end.is_some() {
             return Some(Outcome::Completed(None));
         }
         if !self.calls.iter().all(|call| are_whole(&call.arguments)) {
@@ -219,6 +215,10 @@ impl Decoder for ChunkDecoder {
                 .map(|call| Part::new(PartKind::ToolCall).with("id", &call.id).with("done", &true)),
         );
         Some(Outcome::Asking(self.calls.iter().map(|call| tool_question(&call.id)).collect()))
+    }
+
+    fn take_usage(&mut self) -> Option<Part> {
+        std::mem::take(&mut self.summary).only(&["usage"]).unless_empty().map(|event| OPENAI.raw(&event))
     }
 }
 

@@ -9,19 +9,22 @@ use super::deltas::Joined;
 use super::messages::write_call;
 use super::request::Request;
 use super::rounds::{asked_calls, call_id};
-use super::{OPENAI, REFUSAL, error, is_refusal};
+use super::{OPENAI, REFUSAL, error, is_refusal, is_rejection, rejection};
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::doors::a2a::artifact_of;
+use crate::doors::citations::{URL_CITATION, citations_in, shifted};
 use crate::doors::follower::{Encoder, Flow, Follower, INTERRUPTED, Output, failure, unsent};
 use crate::doors::history::{seq_of, text_or_data};
 use crate::doors::object::{Object, object};
 use crate::doors::questions::prompts;
-use crate::doors::relay::ends_at_token_limit;
+use crate::doors::relay::EarlyEnd;
+use crate::doors::tokens::{Tokens, chat_usage};
 use crate::streams::part::{Part, PartKind};
+use crate::tasks::record::amounts::Amounts;
 use crate::tasks::record::questions::Question;
-use crate::tasks::record::{Ending, TaskStatus};
+use crate::tasks::record::{Ending, Task, TaskStatus};
 
 pub struct CompletionEncoder {
     task: TaskId,
@@ -93,7 +96,31 @@ impl CompletionEncoder {
         self.token(if is_refusal(part) { REFUSAL } else { "content" }, delta, events);
     }
 
-    fn finish(&self, reason: &str, events: &mut Vec<Object>) {
+    /// The reply's citations from other protocols. They share one chunk, because clients keep only the last list.
+    fn annotations(&self, parts: &[Part]) -> Vec<Object> {
+        let mut annotations = Vec::new();
+        let (mut text_start, mut text_end) = (0, 0);
+        for part in parts.iter().filter(|part| seq_of(part) > self.after_seq && part.is_own()) {
+            if part.is_answer_text() && !is_refusal(part) {
+                text_start = text_end;
+                text_end += part.text().chars().count();
+            } else if OPENAI.event(part).is_none() {
+                for citation in
+                    citations_in(part).into_iter().filter(|citation| citation.kind() == URL_CITATION)
+                {
+                    let fields = shifted(citation, text_start).without(&["type"]);
+                    annotations.push(object! { "type": URL_CITATION, "url_citation": fields });
+                }
+            }
+        }
+        annotations
+    }
+
+    fn finish(&self, reason: &str, parts: &[Part], events: &mut Vec<Object>) {
+        let annotations = self.annotations(parts);
+        if !annotations.is_empty() {
+            events.push(self.chunk(object! { "delta": object! { "annotations": annotations } }));
+        }
         events.push(self.chunk(object! { "finish_reason": reason }));
         if self.wants_usage && self.summary.has("usage") {
             events.push(self.head.clone().with("choices", &[(); 0]).or(self.summary.only(&["usage"])));
@@ -133,6 +160,17 @@ impl CompletionEncoder {
 
 impl Encoder for CompletionEncoder {
     const ENDS_WITH_DONE: bool = true;
+
+    /// A relayed model server states the usage of each reply. For other workers, the last reply has the task's meters.
+    fn needs_usage(&self, parts: &[Part]) -> bool {
+        self.wants_usage
+            && !parts.iter().any(|part| OPENAI.event(part).is_some_and(|event| event.has("usage")))
+    }
+
+    fn set_usage(&mut self, _: &Task, usage: &Amounts) {
+        self.summary
+            .set("usage", &Tokens::of_meters(usage).map(|tokens| chat_usage(&tokens.responses_usage())));
+    }
 
     fn begin(&mut self, parts: &[Part], _: bool, events: &mut Vec<Object>) {
         events.push(self.chunk(object! { "delta": object! { "role": "assistant" } }));
@@ -198,17 +236,25 @@ impl Encoder for CompletionEncoder {
                 events,
             );
         }
-        self.finish(if calls.is_empty() { "stop" } else { "tool_calls" }, events);
+        self.finish(if calls.is_empty() { "stop" } else { "tool_calls" }, parts, events);
         Flow::End
     }
 
     fn end(&mut self, parts: &[Part], ending: &Ending, events: &mut Vec<Object>) {
         if ending.status == TaskStatus::Completed {
-            let usual = if ends_at_token_limit(parts) { "length" } else { "stop" };
-            return self.finish(self.summary.string("finish_reason").as_deref().unwrap_or(usual), events);
+            let usual = EarlyEnd::of_parts(parts).map_or("stop", EarlyEnd::finish_reason);
+            return self.finish(
+                self.summary.string("finish_reason").as_deref().unwrap_or(usual),
+                parts,
+                events,
+            );
         }
         let (code, message) = failure(ending);
-        events.push(error("server_error", &code, &message, None));
+        events.push(if is_rejection(ending) {
+            rejection(ending)
+        } else {
+            error("server_error", &code, &message, None)
+        });
     }
 
     fn interrupted(&self) -> Object {

@@ -9,10 +9,11 @@ use crate::base::json::Json;
 use crate::doors::extra::except;
 use crate::doors::history::{Message, call_part, file_part, inline_type, text_or_data, whole_arguments};
 use crate::doors::object::{Object, object};
-use crate::doors::questions::{ClientCalls, result_text};
+use crate::doors::questions::{ClientCalls, Denials};
 use crate::doors::relay::Claimed;
 use crate::doors::relay::files::{File, PDF};
 use crate::doors::relay::messages::{NO_MESSAGE, alternating, joined, text_item};
+use crate::doors::responses::phase_of;
 use crate::streams::part::{Part, PartKind};
 
 /// The types of the `raw` items that a user's content may have. Gateways pass any type on, even a forged `tool_result`.
@@ -129,8 +130,8 @@ fn write_sent(message: &Message, claimed: &Claimed) -> Object {
     })
 }
 
-/// `history` is that of the claimed task.
-pub(in crate::doors) fn write(history: &[Message], claimed: &Claimed) -> Vec<Object> {
+/// `history` is that of the claimed task. With `keeps_phases`, a reply's content is a list if its texts have a `phase`.
+pub(in crate::doors) fn write(history: &[Message], claimed: &Claimed, keeps_phases: bool) -> Vec<Object> {
     let mut written = Vec::new();
     let mut call_ids = HashSet::new();
     for message in history {
@@ -139,7 +140,9 @@ pub(in crate::doors) fn write(history: &[Message], claimed: &Claimed) -> Vec<Obj
             continue;
         }
         let mut answer = Vec::new();
-        replies_in(&message.parts).into_iter().for_each(|reply| reply.write(&mut call_ids, &mut answer));
+        replies_in(&message.parts)
+            .into_iter()
+            .for_each(|reply| reply.write(keeps_phases, &mut call_ids, &mut answer));
         answer.first_mut().into_iter().for_each(|first| first.update(message.extra(OPENAI)));
         written.append(&mut answer);
     }
@@ -166,7 +169,8 @@ pub(super) fn write_call(call: &Part, id: &str) -> Object {
 /// One message of the assistant, with the results of its calls.
 #[derive(Default)]
 struct Reply<'a> {
-    text: String,
+    /// Each run of text with its phase.
+    texts: Vec<(Option<String>, String)>,
     /// Under the fields that the server has used. Some models need their reasoning back together with their calls.
     reasoning: Joined,
     calls: Vec<(&'a Part, Option<String>)>,
@@ -187,12 +191,14 @@ fn replies_in(parts: &[Part]) -> Vec<Reply<'_>> {
     let mut replies = Vec::new();
     let mut reply = Reply::default();
     let mut of_clients = ClientCalls::default();
+    let mut denials = Denials::default();
     for part in parts.iter().filter(|part| part.is_own()) {
         let is_output =
             matches!(part.kind, PartKind::Text | PartKind::Reasoning | PartKind::ToolCall | PartKind::Data);
         if reply.steering.is_some() || is_output && reply.calls.iter().any(|(_, result)| result.is_some()) {
             replies.push(std::mem::take(&mut reply));
         }
+        denials.note(part);
         let answered = of_clients.result_in(part);
         if let Some(result) =
             answered.as_ref().or(Some(part)).filter(|part| part.kind == PartKind::ToolResult)
@@ -201,12 +207,12 @@ fn replies_in(parts: &[Part]) -> Vec<Reply<'_>> {
             calls
                 .rfind(|(call, _)| call.string("id") == result.string("call"))
                 .into_iter()
-                .for_each(|call| call.1 = Some(result_text(result)));
+                .for_each(|call| call.1 = Some(denials.explain(result)));
         }
         match part.kind {
-            PartKind::Text => reply.text.push_str(part.text()),
+            PartKind::Text => reply.add_text(phase_of(part), part.text()),
             PartKind::Data if part.string("name").as_deref() == Some("output") => {
-                reply.text.push_str(&text_or_data(part).unwrap_or_default());
+                reply.add_text(None, &text_or_data(part).unwrap_or_default());
             }
             PartKind::Reasoning | PartKind::Raw => {
                 reply.reasoning.add(&reasoning_in(part).unwrap_or_default())
@@ -226,14 +232,34 @@ fn is_valid_id(id: &str) -> bool {
 }
 
 impl Reply<'_> {
-    fn write(self, call_ids: &mut HashSet<String>, messages: &mut Vec<Object>) {
+    fn add_text(&mut self, phase: Option<String>, text: &str) {
+        match self.texts.last_mut() {
+            Some((last_phase, run)) if *last_phase == phase => run.push_str(text),
+            _ => self.texts.push((phase, text.to_owned())),
+        }
+    }
+
+    fn content(&self, keeps_phases: bool) -> Option<Json> {
+        let whole: String = self.texts.iter().map(|(_, text)| text.as_str()).collect();
+        if whole.trim().is_empty() {
+            None
+        } else if keeps_phases && self.texts.iter().any(|(phase, _)| phase.is_some()) {
+            let items: Vec<Object> =
+                self.texts.iter().map(|(phase, text)| text_item(text).with("phase", phase)).collect();
+            Some(Json::of(&items))
+        } else {
+            Some(Json::of(&whole))
+        }
+    }
+
+    fn write(self, keeps_phases: bool, call_ids: &mut HashSet<String>, messages: &mut Vec<Object>) {
         let answered = self.calls.iter().filter_map(|(call, result)| {
             let result = result.as_ref()?;
             let id = unused_id(call.string("id").filter(|id| is_valid_id(id)), call_ids);
             Some((write_call(call, &id), object! { "role": "tool", "tool_call_id": id, "content": result }))
         });
         let (calls, results): (Vec<_>, Vec<_>) = answered.unzip();
-        let content = (!self.text.trim().is_empty()).then(|| Json::of(&self.text));
+        let content = self.content(keeps_phases);
         let said = object! { "role": "assistant" }.with_nullable("content", content.as_ref());
         if !calls.is_empty() {
             messages.push(said.with("tool_calls", &calls).or(self.reasoning.into_object()));

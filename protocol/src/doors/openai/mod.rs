@@ -13,11 +13,13 @@ pub mod request;
 pub(super) mod rounds;
 
 use super::extra::Protocol;
+use super::follower::failure;
 use super::history::Message;
 use super::object::{Object, object};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::Json;
 use crate::streams::part::Part;
+use crate::tasks::record::Ending;
 
 const NO_SUCH_ROUTE: &str = "only /openai/v1/responses, /openai/v1/chat/completions and /openai/v1/models are served; \
     listing and editing items is not supported, a conversation begins when a request names it, \
@@ -42,6 +44,23 @@ pub(super) fn is_refusal(part: &Part) -> bool {
 
 pub(super) fn error(kind: &str, code: &str, message: &str, field: Option<&str>) -> Object {
     object! { "error": object! { "message": message, "type": kind, "code": code }.with_nullable("param", field.map(Json::of).as_ref()) }
+}
+
+/// Whether a task that did not complete has failed because a provider found its request invalid. A provider's 401 or 404
+/// is about the worker's settings, which the client cannot correct.
+#[must_use]
+pub fn is_rejection(ending: &Ending) -> bool {
+    let status = Object::of(Some(&ending.document)).object("details").json("provider_status");
+    matches!(status.as_str(), "400" | "413" | "422")
+}
+
+/// The body of the 400 for such a task. Clients act on the provider's code, such as `context_length_exceeded`.
+#[must_use]
+pub fn rejection(ending: &Ending) -> Object {
+    let (kind, message) = failure(ending);
+    let details = Object::of(Some(&ending.document)).object("details");
+    let (code, param) = (details.string("code").unwrap_or(kind), details.string("param"));
+    error("invalid_request_error", &code, &message, param.as_deref())
 }
 
 /// The status and the body of a refusal.

@@ -23,6 +23,7 @@ fn text_is_read_as_json_only_for_a_schema_that_is_not_a_string() {
         (json!({ "type": "string" }), "7", json!("7")),
         (json!({ "type": "number" }), "7", json!(7)),
         (json!({ "type": "number" }), "seven", json!("seven")),
+        (json!({ "type": "boolean" }), "no", json!(false)),
     ] {
         let question = parsed(json!({ "id": "q", "kind": "input", "schema": schema }));
         assert_eq!(value(text_answer(&question, text).value), expected, "{schema}");

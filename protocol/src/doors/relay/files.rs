@@ -4,6 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use percent_encoding::percent_decode_str;
 
+use crate::base::charset::decode;
 use crate::doors::history::base64_in;
 use crate::streams::part::Part;
 
@@ -15,6 +16,8 @@ pub struct File {
     /// In lower case, and without parameters.
     pub media_type: String,
     pub url: String,
+    /// The part's media type with its parameters, which may name a charset.
+    full_type: String,
 }
 
 fn essence(media_type: &str) -> String {
@@ -25,18 +28,15 @@ fn essence(media_type: &str) -> String {
     }
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> String {
-    String::from_utf16_lossy(&bytes.as_chunks::<2>().0.iter().copied().map(unit).collect::<Vec<_>>())
-}
-
 impl File {
     #[must_use]
     pub fn of(part: &Part) -> Self {
         let url = part.string("url").unwrap_or_default();
-        let declared = essence(&part.string("media_type").unwrap_or_default());
+        let full_type = part.string("media_type").unwrap_or_default();
+        let declared = essence(&full_type);
         let is_vague = declared == UNKNOWN || declared.contains('*');
         let media_type = url.strip_prefix("data:").filter(|_| is_vague).map_or(declared, essence);
-        Self { name: part.string("name"), media_type, url }
+        Self { name: part.string("name"), media_type, url, full_type }
     }
 
     #[must_use]
@@ -70,18 +70,9 @@ impl File {
     #[must_use]
     pub fn text(&self) -> Option<String> {
         let content = self.content().filter(|_| self.media_type != PDF)?;
-        let text = match content.as_slice() {
-            [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes),
-            [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes),
-            bytes => match std::str::from_utf8(bytes) {
-                Ok(text) => text.trim_start_matches('\u{FEFF}').to_owned(),
-                // Latin-1, as old spreadsheets write it.
-                Err(_) if self.media_type.starts_with("text/") => {
-                    bytes.iter().copied().map(char::from).collect()
-                }
-                Err(_) => return None,
-            },
-        };
+        let in_url = self.url.strip_prefix("data:")?.split_once(',')?.0.trim_end_matches(";base64");
+        let has_charset = self.full_type.to_ascii_lowercase().contains("charset");
+        let text = decode(&content, Some(if has_charset { self.full_type.as_str() } else { in_url }));
         let is_binary = text.bytes().any(|byte| matches!(byte, 0x00..=0x08 | 0x0E..=0x1A));
         (!is_binary).then(|| format!("[{}]\n{text}\n[End of file]", self.label()))
     }

@@ -50,6 +50,34 @@ const OPEN_SETTINGS: &[&str] = &[
 ];
 /// Stands for the refusal of a provider that only names its filter.
 pub(super) const FILTERED: &str = "[A content filter has stopped this answer]";
+/// The finish reasons at a limit of tokens, which another try would reach too.
+const AT_LIMIT: &[&str] =
+    &["length", "max_tokens", "max_output_tokens", "model_length", "model_context_window_exceeded"];
+/// The finish reasons of content filters.
+const OF_FILTERS: &[&str] = &[
+    "content_filter",
+    "content-filter",
+    "refusal",
+    "safety",
+    "recitation",
+    "prohibited_content",
+    "sensitive",
+];
+/// The codes of the errors in a model's stream after which another try may succeed.
+const TRANSIENT: &[&str] = &[
+    "overloaded_error",
+    "rate_limit_error",
+    "rate_limit_exceeded",
+    "server_error",
+    "server_is_overloaded",
+    "stream_interrupted",
+    "stream_restarted",
+];
+/// The codes and types of the errors in a model's stream that stand for the status 400.
+const INVALID_REQUEST: &[&str] = &["context_length_exceeded", "invalid_prompt", "invalid_request_error"];
+/// OpenAI sends this code with the status 429, although waiting does not help.
+const NO_CREDIT: &str = "insufficient_quota";
+const ERROR_FIELD_BYTES_MAX: usize = 100;
 /// Within the server's limits for a question's id and for a chunk's content.
 const QUESTION_ID_CHARS_MAX: usize = 120;
 const JOINED_BYTES_MAX: usize = 32 * 1024;
@@ -122,12 +150,20 @@ pub struct Failure {
     pub message: String,
     pub retry: bool,
     pub retry_in_ms: Option<u64>,
+    /// The server's HTTP status as `provider_status`, and the `code` and `param` of its error.
+    pub details: Object,
 }
 
 impl Failure {
     /// A failure that ends the task.
     pub fn lasting(kind: &str, message: impl Into<String>) -> Self {
-        Self { kind: kind.into(), message: message.into(), retry: false, retry_in_ms: None }
+        Self {
+            kind: kind.into(),
+            message: message.into(),
+            retry: false,
+            retry_in_ms: None,
+            details: Object::default(),
+        }
     }
 
     /// A failure that ends only the attempt.
@@ -156,6 +192,32 @@ impl Failure {
         )
     }
 
+    /// The failure for an error in a model's stream. Gateways put the provider's HTTP status into its `code`.
+    pub(super) fn of_model(error: &Object, message: String) -> Self {
+        let kind = error.kind().into_owned();
+        let code = error.get("code").map_or_else(|| kind.clone(), as_text);
+        let is_invalid = INVALID_REQUEST.contains(&code.as_str()) || INVALID_REQUEST.contains(&kind.as_str());
+        let status = code.parse::<u16>().ok().or(is_invalid.then_some(400));
+        let failure = if TRANSIENT.contains(&code.as_str()) || status.is_some_and(is_transient) {
+            Self::transient(message)
+        } else {
+            Self::lasting("server_error", message)
+        };
+        failure.with_details(status, error)
+    }
+
+    fn with_details(self, status: Option<u16>, error: &Object) -> Self {
+        let field = |name: &str| error.string(name).filter(|text| text.len() <= ERROR_FIELD_BYTES_MAX);
+        Self {
+            details: object! { "provider_status": status, "code": field("code"), "param": field("param") },
+            ..self
+        }
+    }
+
+    pub(super) fn no_finish_reason() -> Self {
+        Self::transient("the model's stream ended without a finish reason, so its answer may be incomplete")
+    }
+
     pub(super) fn cut_call() -> Self {
         Self::transient("the arguments of the model's call are not whole JSON")
     }
@@ -163,19 +225,28 @@ impl Failure {
     /// The fields of `task.fail`.
     #[must_use]
     pub fn fields(&self) -> Object {
-        let error = object! { "type": self.kind, "message": self.message };
+        let error = object! { "type": self.kind, "message": self.message, "details": self.details.clone().unless_empty() };
         object! { "error": error, "retry": self.retry, "retry_in_ms": self.retry_in_ms }
     }
 
-    /// The failure for an HTTP status other than 2xx.
+    /// The failure for an HTTP status other than 2xx. `error` is that field of the body, and `should_retry` is the header
+    /// `x-should-retry`, which OpenAI's and Anthropic's clients obey.
     #[must_use]
-    pub fn of_status(status: u16, explanation: &str) -> Self {
+    pub fn of_status(status: u16, explanation: &str, error: &Object, should_retry: Option<bool>) -> Self {
         let message = format!("the server answered HTTP {status} {explanation}");
-        match status {
-            408 | 429 | 500.. => Self::transient(message.trim_end()),
-            _ => Self::lasting("server_refused", message.trim_end()),
-        }
+        let may_succeed =
+            is_transient(status) && error.text("code") != NO_CREDIT && error.kind() != NO_CREDIT;
+        let failure = if should_retry.unwrap_or(may_succeed) {
+            Self::transient(message.trim_end())
+        } else {
+            Self::lasting("server_refused", message.trim_end())
+        };
+        failure.with_details(Some(status), error)
     }
+}
+
+const fn is_transient(status: u16) -> bool {
+    matches!(status, 408 | 429 | 500..=599)
 }
 
 /// Reads one protocol's events as parts.
@@ -190,6 +261,11 @@ pub trait Decoder: Send {
 
     /// The response has ended, with `data: [DONE]` or without. Returns `None` if the response was cut short.
     fn end(&mut self, is_done: bool, parts: &mut Vec<Part>) -> Option<Outcome>;
+
+    /// Returns the usage that is not in a part yet. A provider also bills a response that fails.
+    fn take_usage(&mut self) -> Option<Part> {
+        None
+    }
 }
 
 /// The body of a request, and the decoder for its response.
@@ -203,11 +279,43 @@ pub(super) fn tool_question(call: &str) -> Question {
     }
 }
 
-/// Whether a server has ended its answer at the limit of tokens, in either protocol that can say so.
-pub(super) fn ends_at_token_limit(parts: &[Part]) -> bool {
-    let raw = parts.iter().filter(|part| part.kind == PartKind::Raw);
-    raw.map(|part| Object::of(part.get("event")))
-        .any(|event| event.text("finish_reason") == "length" || event.text("finishReason") == "length")
+/// Why a model stopped before its answer was complete, in a way that a retry would repeat.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum EarlyEnd {
+    TokenLimit,
+    ContentFilter,
+}
+
+impl EarlyEnd {
+    pub fn of_reason(finish_reason: &str) -> Option<Self> {
+        if is_among(finish_reason, AT_LIMIT) {
+            Some(Self::TokenLimit)
+        } else {
+            is_among(finish_reason, OF_FILTERS).then_some(Self::ContentFilter)
+        }
+    }
+
+    /// Reads the finish reason in a task's own output, in either protocol that has one.
+    pub fn of_parts(parts: &[Part]) -> Option<Self> {
+        parts.iter().rev().filter(|part| part.kind == PartKind::Raw && part.is_own()).find_map(|part| {
+            let event = Object::of(part.get("event"));
+            let reason = event.string("finish_reason").or_else(|| event.string("finishReason"))?;
+            Self::of_reason(&reason)
+        })
+    }
+
+    /// The `finish_reason` of chat completions.
+    pub const fn finish_reason(self) -> &'static str {
+        match self {
+            Self::TokenLimit => "length",
+            Self::ContentFilter => "content_filter",
+        }
+    }
+}
+
+/// Gemini adds its own word to a finish reason, as in `function_call_filter: MALFORMED_FUNCTION_CALL`.
+pub(super) fn is_among(finish_reason: &str, known: &[&str]) -> bool {
+    finish_reason.split(':').any(|word| known.iter().any(|name| word.trim().eq_ignore_ascii_case(name)))
 }
 
 /// Joins the deltas of each part, and returns the fields of the chunks.

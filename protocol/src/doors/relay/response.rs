@@ -33,6 +33,12 @@ impl ResponseReader {
     /// Returns the outcome once the last event has come.
     pub fn push(&mut self, bytes: &[u8], parts: &mut Vec<Part>) -> Option<Outcome> {
         self.lines.push(bytes);
+        let outcome = self.read_lines(parts)?;
+        parts.extend(self.decoder.take_usage());
+        Some(outcome)
+    }
+
+    fn read_lines(&mut self, parts: &mut Vec<Part>) -> Option<Outcome> {
         loop {
             let Ok(line) = self.lines.next(EVENT_BYTES_MAX.saturating_sub(self.data.len())) else {
                 return Some(Outcome::Failed(Failure::malformed("an event has more than 32 MiB")));
@@ -112,6 +118,8 @@ impl ResponseReader {
         {
             outcome = outcome.or_else(|| self.dispatch(parts));
         }
-        outcome.or_else(|| self.decoder.end(false, parts))
+        let outcome = outcome.or_else(|| self.decoder.end(false, parts));
+        parts.extend(self.decoder.take_usage());
+        outcome
     }
 }

@@ -144,11 +144,11 @@ fn an_error_that_the_server_reports_fails_the_task_with_its_message() {
 #[test]
 fn only_408_429_and_5xx_are_tried_again() {
     for status in [408, 429, 500, 503] {
-        let failure = Failure::of_status(status, "");
+        let failure = Failure::of_status(status, "", &Object::default(), None);
         assert_eq!((failure.kind.as_str(), failure.retry), ("server_unavailable", true), "{status}");
     }
     for status in [301, 400, 401, 404] {
-        let failure = Failure::of_status(status, "");
+        let failure = Failure::of_status(status, "", &Object::default(), None);
         assert_eq!((failure.kind.as_str(), failure.retry), ("server_refused", false), "{status}");
     }
 }

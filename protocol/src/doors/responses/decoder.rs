@@ -7,24 +7,18 @@ use super::input::reasoning_text;
 use super::prompt::{self, APPROVAL_REQUEST, REASONING_ITEMS};
 use super::{RESPONSES, settings};
 use crate::base::error_code::Refusal;
+use crate::doors::citations::shifted;
 use crate::doors::history::{are_whole, file_part};
 use crate::doors::object::{Object, as_text, invalid, object};
 use crate::doors::openai::decoder::{chat_options, refusal};
 use crate::doors::openai::{OPENAI, messages};
-use crate::doors::relay::{Claimed, Decoder, Exchange, FILTERED, Failure, Outcome, tool_question};
+use crate::doors::relay::{Claimed, Decoder, EarlyEnd, Exchange, FILTERED, Failure, Outcome, tool_question};
+use crate::doors::tokens::chat_usage;
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Question, QuestionKind};
 
 /// Without this, a server that stores nothing cannot take its reasoning back.
 const ENCRYPTED_REASONING: &str = "reasoning.encrypted_content";
-/// The codes of the errors after which another try may succeed.
-const TRANSIENT: &[&str] = &[
-    "server_error",
-    "server_is_overloaded",
-    "rate_limit_exceeded",
-    "stream_interrupted",
-    "stream_restarted",
-];
 /// The items that a server's client has to run, and which no question can carry.
 const FOR_CLIENT: &[&str] = &["custom_tool_call", "computer_call", "local_shell_call", "apply_patch_call"];
 
@@ -59,12 +53,7 @@ pub fn refuses_encrypted_reasoning(failure: &Failure) -> bool {
 
 fn failure(error: &Object) -> Failure {
     let message = error.string("message").unwrap_or_else(|| "the server's response has failed".into());
-    let code = error.string("code").unwrap_or_else(|| error.kind().into_owned());
-    if TRANSIENT.contains(&code.as_str()) {
-        Failure::transient(message)
-    } else {
-        Failure::lasting("server_error", message)
-    }
+    Failure::of_model(error, message)
 }
 
 /// The names by which events refer to an item. Some servers leave one of them out, and some change ids between events.
@@ -85,9 +74,57 @@ struct EventDecoder {
     /// The `raw` parts. Between the tokens they would split the text.
     others: Vec<Part>,
     has_refused: bool,
+    /// The part that the current message's text extends, if that message needs a part of its own.
+    message: Option<Part>,
+    has_text: bool,
+    /// Whether `message` has had text, and so has to be marked as done.
+    is_message_open: bool,
+    /// The response's `usage`, until it is written.
+    usage: Object,
 }
 
 impl EventDecoder {
+    /// A message gets its own part if it has a phase or follows other text, because its citations count from its start.
+    fn begin_message(&mut self, item: &Object, parts: &mut Vec<Part>) {
+        self.end_message(parts);
+        if self.has_text || item.has("phase") {
+            let part = Part::new(PartKind::Text).with("id", "message");
+            self.message = Some(RESPONSES.with_extra(part, item.only(&["phase"])));
+        }
+    }
+
+    fn end_message(&mut self, parts: &mut Vec<Part>) {
+        let was_open = std::mem::take(&mut self.is_message_open);
+        parts.extend(self.message.take().filter(|_| was_open).map(|part| part.with("done", &true)));
+    }
+
+    fn write_text(&mut self, text: &str, parts: &mut Vec<Part>) {
+        if !text.is_empty() {
+            (self.has_text, self.is_message_open) = (true, true);
+            parts.push(self.message.clone().unwrap_or_else(|| Part::new(PartKind::Text)).with_text(text));
+        }
+    }
+
+    /// Writes what the deltas of a message lacked: its citations, or everything if it was not streamed.
+    fn whole_message(&mut self, item: &Object, is_streamed: bool, parts: &mut Vec<Part>) {
+        let pieces = item.objects("content");
+        if !is_streamed {
+            self.begin_message(item, parts);
+            for piece in &pieces {
+                self.write_text(&piece.text("text"), parts);
+                piece.string("refusal").into_iter().for_each(|text| self.refuse(&text, parts));
+            }
+        }
+        self.end_message(parts);
+        let mut chars = 0;
+        for piece in &pieces {
+            parts.extend(
+                piece.objects("annotations").into_iter().map(|cited| RESPONSES.raw(&shifted(cited, chars))),
+            );
+            chars += piece.text("text").chars().count();
+        }
+    }
+
     fn delta(&mut self, event: &Object, kind: &str) -> Result<String, Refusal> {
         self.streamed.extend(names_in(event));
         self.read_kinds.insert(kind.into());
@@ -102,17 +139,14 @@ impl EventDecoder {
     /// Reads a whole item. `is_streamed`: its text has come in deltas.
     fn item(&mut self, item: &Object, is_streamed: bool, parts: &mut Vec<Part>) -> Option<Failure> {
         match &*item.kind() {
-            "message" if is_streamed => {
-                let is_taken_back =
-                    item.text("status") == "incomplete" && item.json("content").as_str() == "[]";
-                return is_taken_back.then(|| Failure::transient("the server has taken its text back"));
+            "message"
+                if is_streamed
+                    && item.text("status") == "incomplete"
+                    && item.json("content").as_str() == "[]" =>
+            {
+                return Some(Failure::transient("the server has taken its text back"));
             }
-            "message" => {
-                for piece in item.objects("content") {
-                    parts.extend(piece.string("text").filter(|text| !text.is_empty()).map(Part::of_text));
-                    piece.string("refusal").into_iter().for_each(|text| self.refuse(&text, parts));
-                }
-            }
+            "message" => self.whole_message(item, is_streamed, parts),
             "reasoning" => {
                 let text = Some(reasoning_text(item)).filter(|text| !is_streamed && !text.is_empty());
                 parts.extend(text.map(|text| Part::new(PartKind::Reasoning).with_text(text)));
@@ -149,8 +183,11 @@ impl EventDecoder {
     /// The response has ended. A server that cannot stream sends nothing else.
     fn response(&mut self, response: &Object, status: &str, parts: &mut Vec<Part>) -> Outcome {
         let reason = response.object("incomplete_details").text("reason").into_owned();
+        let early_end = EarlyEnd::of_reason(&reason);
+        self.usage = response.object("usage");
         match (status, reason.as_str()) {
-            ("completed", _) | ("incomplete", "max_output_tokens" | "max_tokens" | "content_filter") => {}
+            ("completed", _) => {}
+            ("incomplete", _) if early_end.is_some() => {}
             ("failed", _) => return Outcome::Failed(failure(&response.object("error"))),
             (status, "") | (_, status) => return Outcome::Failed(Failure::cut_short(status)),
         }
@@ -161,23 +198,21 @@ impl EventDecoder {
                 return Outcome::Failed(failure);
             }
         }
-        let is_filtered = reason == "content_filter";
-        if is_filtered && !self.has_refused {
+        self.end_message(parts);
+        if early_end == Some(EarlyEnd::ContentFilter) && !self.has_refused {
             parts.push(refusal(FILTERED));
         }
         parts.append(&mut self.others);
-        let is_whole = status == "completed";
-        let finish_reason = (!is_whole).then_some(if is_filtered { "content_filter" } else { "length" });
-        parts.extend(summary(&response.object("usage"), finish_reason));
+        parts.extend(summary(&std::mem::take(&mut self.usage), early_end.map(EarlyEnd::finish_reason)));
         // A limit or a filter may have cut the calls short.
-        if is_whole && !self.calls.is_empty() { self.ask(parts) } else { Outcome::Completed(None) }
+        if early_end.is_none() && !self.calls.is_empty() { self.ask(parts) } else { Outcome::Completed(None) }
     }
 
     fn ask(&mut self, parts: &mut Vec<Part>) -> Outcome {
         let mut questions = Vec::new();
         for item in std::mem::take(&mut self.calls) {
             let arguments = item.get("arguments").map(as_text).unwrap_or_default();
-            if !are_whole(&arguments) {
+            if !are_whole(&arguments) || item.text("status") == "incomplete" {
                 return Outcome::Failed(Failure::cut_call());
             }
             let sent_id = item.string("call_id").or_else(|| item.string("id")).filter(|id| !id.is_empty());
@@ -198,12 +233,7 @@ impl EventDecoder {
 
 /// The end of a response in the form of chat completions, which the relay's meters and the doors read.
 fn summary(usage: &Object, finish_reason: Option<&str>) -> Option<Part> {
-    let usage = object! {
-        "prompt_tokens": usage.get("input_tokens"),
-        "completion_tokens": usage.get("output_tokens"),
-        "total_tokens": usage.get("total_tokens"),
-    };
-    object! { "usage": usage.unless_empty(), "finish_reason": finish_reason }
+    object! { "usage": chat_usage(usage).unless_empty(), "finish_reason": finish_reason }
         .unless_empty()
         .map(|event| OPENAI.raw(&event))
 }
@@ -228,10 +258,12 @@ impl Decoder for EventDecoder {
                     response.string("status").filter(|own| status == "completed" && own != "in_progress");
                 return Ok(Some(self.response(&response, own.as_deref().unwrap_or(status), parts)));
             }
+            "output_item.added" if event.object("item").kind() == "message" => {
+                self.begin_message(&event.object("item"), parts);
+            }
             "output_text.delta" => {
-                parts.extend(
-                    Some(self.delta(event, "message")?).filter(|text| !text.is_empty()).map(Part::of_text),
-                );
+                let text = self.delta(event, "message")?;
+                self.write_text(&text, parts);
             }
             "refusal.delta" => {
                 let text = self.delta(event, "message")?;
@@ -258,6 +290,10 @@ impl Decoder for EventDecoder {
 
     fn end(&mut self, _: bool, _: &mut Vec<Part>) -> Option<Outcome> {
         None
+    }
+
+    fn take_usage(&mut self) -> Option<Part> {
+        summary(&std::mem::take(&mut self.usage), None)
     }
 }
 

@@ -1,22 +1,24 @@
 //! Writes parts as the events of one response, or as the whole response. A stream is always written from the task's first
 //! chunk, so its events have the same numbers at each reading.
 //!
-//! All text of a response is one message, since the Agents SDK takes only the last message for the answer. The worker's own
+//! All text of one phase is one message, since the Agents SDK takes only the last message for the answer. The worker's own
 //! calls are left out, or the client would run them.
 
 use std::collections::HashMap;
 
-use super::SERVER_LABEL;
-use super::head::{Head, usage_of};
+use super::head::Head;
 use super::ids::{APPROVAL, CALL, CALL_ITEM, MESSAGE, PROMPT, REASONING};
 use super::items::{Content, Growing, Items};
 use super::rounds::{Asked, Form, Round, rounds_in};
+use super::{SERVER_LABEL, phase_of};
 use crate::base::time::Timestamp;
+use crate::doors::citations::{citations_in, shifted};
 use crate::doors::follower::{Encoder, Flow, INTERRUPTED, Output, failure, unsent};
 use crate::doors::history::{seq_of, text_or_data, whole_arguments};
 use crate::doors::object::{Object, object};
 use crate::doors::openai::{error, is_refusal};
-use crate::doors::relay::ends_at_token_limit;
+use crate::doors::relay::EarlyEnd;
+use crate::doors::tokens::Tokens;
 use crate::files::references::Reference;
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::amounts::Amounts;
@@ -33,6 +35,8 @@ pub struct ResponseEncoder {
     after_seq: Option<u64>,
     items: Items,
     message: Option<Growing>,
+    /// The messages of earlier phases.
+    closed_messages: Vec<Growing>,
     refusal: Option<Growing>,
     /// With the seq of its part.
     reasoning: Option<(u64, Growing)>,
@@ -63,8 +67,8 @@ fn citation(file: &Part, place: usize) -> Object {
     }
 }
 
-const fn is_in_message(part: &Part) -> bool {
-    matches!(part.kind, PartKind::Text | PartKind::File)
+fn is_in_message(part: &Part) -> bool {
+    matches!(part.kind, PartKind::Text | PartKind::File) || !citations_in(part).is_empty()
 }
 
 impl ResponseEncoder {
@@ -77,6 +81,7 @@ impl ResponseEncoder {
             takes_text_back,
             items: Items::starting_at(starting_after.map_or(0, |number| number.saturating_add(1))),
             message: None,
+            closed_messages: Vec::new(),
             refusal: None,
             reasoning: None,
             closed_reasoning: Vec::new(),
@@ -140,25 +145,47 @@ impl ResponseEncoder {
             self.close_reasoning("completed", events);
         }
         let (_, item) = self.reasoning.get_or_insert_with(|| {
-            (seq, self.items.open(Content::Reasoning, REASONING.write(self.head.id.task, seq), events))
+            (seq, self.items.open(Content::Reasoning, REASONING.write(self.head.id.task, seq), None, events))
         });
         self.items.extend(item, delta, events);
     }
 
-    /// Adds text or a file to the message.
+    /// Closes the message if its text has another phase.
+    fn enter_phase(&mut self, phase: Option<String>, events: &mut Vec<Object>) {
+        if let Some(item) = self.message.take_if(|item| item.phase != phase && !item.text.is_empty()) {
+            self.items.close(&item, "completed", events);
+            self.closed_messages.push(item);
+        } else if let Some(item) = &mut self.message {
+            item.phase = phase;
+        }
+    }
+
+    /// Adds text, a file or citations to the message.
     fn say(&mut self, part: &Part, delta: &str, events: &mut Vec<Object>) {
         self.close_reasoning("completed", events);
+        let begins_text = part.kind == PartKind::Text && delta.len() == part.text().len();
+        if begins_text && !is_refusal(part) {
+            self.enter_phase(phase_of(part), events);
+        }
         let (open, content) = if is_refusal(part) {
             (&mut self.refusal, Content::Refusal)
         } else {
             (&mut self.message, Content::Text)
         };
         let item = open.get_or_insert_with(|| {
-            self.items.open(content, MESSAGE.write(self.head.id.task, seq_of(part)), events)
+            self.items.open(content, MESSAGE.write(self.head.id.task, seq_of(part)), phase_of(part), events)
         });
+        if begins_text {
+            item.part_start = item.text.len();
+        }
         if part.kind == PartKind::File {
             let annotation = citation(part, item.text.chars().count());
             self.items.annotate(item, annotation, events);
+        } else if part.kind == PartKind::Raw {
+            let chars = item.text[..item.part_start].chars().count();
+            for cited in citations_in(part) {
+                self.items.annotate(item, shifted(cited, chars), events);
+            }
         } else {
             self.items.extend(item, delta, events);
         }
@@ -197,8 +224,12 @@ impl ResponseEncoder {
             if asked.form != Form::Call {
                 let prompt = asked.prompt();
                 let gap = if std::mem::replace(&mut has_text, true) { "\n\n" } else { "" };
-                let mut item =
-                    self.items.open(Content::Text, PROMPT.write(self.head.id.task, asked.index), events);
+                let mut item = self.items.open(
+                    Content::Text,
+                    PROMPT.write(self.head.id.task, asked.index),
+                    None,
+                    events,
+                );
                 self.items.extend(&mut item, &format!("{gap}{prompt}"), events);
                 self.items.close(&item, "completed", events);
             }
@@ -217,12 +248,15 @@ impl ResponseEncoder {
 
 impl Encoder for ResponseEncoder {
     const ENDS_WITH_DONE: bool = true;
-    const NEEDS_USAGE: bool = true;
     const NAMES_EVENTS: bool = true;
     const IS_REPEATABLE: bool = true;
 
+    fn needs_usage(&self, _: &[Part]) -> bool {
+        true
+    }
+
     fn set_usage(&mut self, ended: &Task, usage: &Amounts) {
-        (self.ended_at, self.usage) = (ended.ended_at, usage_of(usage));
+        (self.ended_at, self.usage) = (ended.ended_at, Tokens::of_meters(usage).map(Tokens::responses_usage));
     }
 
     fn begin(&mut self, _: &[Part], _: bool, events: &mut Vec<Object>) {
@@ -243,7 +277,7 @@ impl Encoder for ResponseEncoder {
                     delta => self.say(part, delta, events),
                 }
             }
-            PartKind::File if !self.sent.contains_key(&seq) => {
+            PartKind::File | PartKind::Raw if is_in_message(part) && !self.sent.contains_key(&seq) => {
                 self.sent.insert(seq, 0);
                 self.say(part, "", events);
             }
@@ -269,6 +303,10 @@ impl Encoder for ResponseEncoder {
             self.items.forget(index);
         }
         if loses_text {
+            for item in std::mem::take(&mut self.closed_messages) {
+                self.items.take_back(&item, events);
+                self.items.forget(item.index);
+            }
             for item in [self.message.take(), self.refusal.take()].into_iter().flatten() {
                 self.items.take_back(&item, events);
             }
@@ -306,13 +344,19 @@ impl Encoder for ResponseEncoder {
         {
             self.say(output, &text_or_data(output).unwrap_or_default(), events);
         }
-        let is_whole = is_completed && !ends_at_token_limit(parts);
+        let early_end = EarlyEnd::of_parts(parts);
+        let is_whole = is_completed && early_end.is_none();
         self.close_all(if is_whole { "completed" } else { "incomplete" }, events);
         let (kind, response) = if is_whole {
             let completed_at = self.ended_at.map(|at| at.unix_ms() / 1_000);
             ("response.completed", self.response("completed").with("completed_at", &completed_at))
         } else if is_completed {
-            let details = object! { "reason": "max_output_tokens" };
+            let reason = if early_end == Some(EarlyEnd::ContentFilter) {
+                "content_filter"
+            } else {
+                "max_output_tokens"
+            };
+            let details = object! { "reason": reason };
             ("response.incomplete", self.response("incomplete").with("incomplete_details", &details))
         } else {
             let (code, message) = failure(ending);

@@ -1,4 +1,4 @@
-//! The fields of a response besides its output: what it repeats of the request, and what the task has used.
+//! The fields of a response besides its output and usage. Most of them repeat the request.
 
 use super::RESPONSES;
 use super::ids::ResponseId;
@@ -8,7 +8,6 @@ use crate::conversations::request::TurnInput;
 use crate::doors::history::Message;
 use crate::doors::object::{Object, object};
 use crate::streams::part::Part;
-use crate::tasks::record::amounts::{Amounts, ONE};
 use crate::tasks::record::questions::Respondent;
 use crate::tasks::record::{Task, TaskStatus};
 
@@ -94,18 +93,4 @@ impl Head {
             .map(|round| round.asked.iter().any(|asked| is_open(&asked.question.id)));
         !task.status.is_final() && is_waiting.unwrap_or(true)
     }
-}
-
-/// `None` if the task has reported no tokens.
-pub(super) fn usage_of(amounts: &Amounts) -> Option<Object> {
-    let [input, output, all] = ["input_tokens", "output_tokens", "tokens"]
-        .map(|meter| amounts.get(meter).map(|micros| micros / ONE));
-    let (input, output) = input.or(output).or(all).map(|_| (input.unwrap_or(0), output.unwrap_or(0)))?;
-    Some(object! {
-        "input_tokens": input,
-        "output_tokens": output,
-        "total_tokens": all.unwrap_or(0).max(input + output),
-        "input_tokens_details": object! { "cached_tokens": 0 },
-        "output_tokens_details": object! { "reasoning_tokens": 0 },
-    })
 }

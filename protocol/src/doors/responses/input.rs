@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use super::RESPONSES;
 use super::ids::{APPROVAL, CALL, PROMPT};
 use super::rounds::Form;
 use crate::base::error_code::Refusal;
@@ -24,7 +25,6 @@ const HOSTED: &[&str] = &[
     "custom",
     "file_search",
     "image_generation",
-    "item_reference",
     "local_shell",
     "mcp",
     "namespace",
@@ -69,7 +69,6 @@ pub(super) fn read(body: &Object) -> Result<Vec<Message>, Refusal> {
 
 fn read_item(item: &Object) -> Result<Message, Refusal> {
     Ok(match &*item.kind() {
-        "" if !item.has("role") && item.has("id") => return Err(unsupported("item_reference", "given")),
         "" | "message" => read_message(item)?,
         "function_call" => {
             let call = Part::new(PartKind::ToolCall).with("id", &item.required::<String>("call_id")?);
@@ -111,10 +110,13 @@ fn read_message(item: &Object) -> Result<Message, Refusal> {
     if !matches!(role.as_str(), "user" | "assistant" | "system" | "developer") {
         return Err(invalid("role", "must be user, assistant, system or developer"));
     }
-    let parts = match item.string("content") {
+    let mut parts = match item.string("content") {
         Some(text) => vec![Part::of_text(text)],
         None => read_each(item, "content", read_content)?,
     };
+    if role == "assistant" {
+        parts = parts.into_iter().map(|part| RESPONSES.with_extra(part, item.only(&["phase"]))).collect();
+    }
     let id = item.string("id").filter(|id| role == "assistant" && PROMPT.read(id).is_some());
     Ok(Message { id, ..message(&role, parts) })
 }

@@ -19,6 +19,9 @@ pub(super) struct Growing {
     id: String,
     pub index: usize,
     pub text: String,
+    pub phase: Option<String>,
+    /// The byte at which the newest part's text begins. Citations count from there.
+    pub part_start: usize,
     annotations: Vec<Object>,
 }
 
@@ -34,7 +37,7 @@ impl Growing {
     }
 
     fn item(&self, status: &str, pieces: &[Object]) -> Object {
-        let item = object! { "id": self.id, "status": status };
+        let item = object! { "id": self.id, "status": status, "phase": self.phase };
         match self.content {
             Content::Reasoning => item.with("type", "reasoning").with("summary", pieces),
             _ => item.with("type", "message").with("role", "assistant").with("content", pieces),
@@ -97,11 +100,25 @@ impl Items {
         self.done.iter().flatten().collect()
     }
 
-    pub fn open(&mut self, content: Content, id: String, events: &mut Vec<Object>) -> Growing {
+    pub fn open(
+        &mut self,
+        content: Content,
+        id: String,
+        phase: Option<String>,
+        events: &mut Vec<Object>,
+    ) -> Growing {
         let index = self.done.len();
         self.done.push(None);
         let id = if self.ids.insert(id.clone()) { id } else { format!("{id}-{index}") };
-        let item = Growing { content, id, index, text: String::new(), annotations: Vec::new() };
+        let item = Growing {
+            content,
+            id,
+            index,
+            text: String::new(),
+            phase,
+            part_start: 0,
+            annotations: Vec::new(),
+        };
         self.emit(events, || item_event("added", index, &item.item("in_progress", &[])));
         self.emit(events, || item.piece_event("added"));
         item

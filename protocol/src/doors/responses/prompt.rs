@@ -33,7 +33,7 @@ pub(super) fn input(mut history: Vec<Message>, claimed: &Claimed) -> Vec<Object>
     }
     let mut items = Vec::new();
     let mut replaced = Vec::new();
-    for message in messages::write(&history, claimed) {
+    for message in messages::write(&history, claimed, true) {
         if message.text("role") == "tool" {
             let call = message.json("tool_call_id");
             if !replaced.contains(&call) {
@@ -44,9 +44,7 @@ pub(super) fn input(mut history: Vec<Message>, claimed: &Claimed) -> Vec<Object>
             continue;
         }
         items.extend(message.objects(REASONING_ITEMS).into_iter().filter(|item| item.kind() == "reasoning"));
-        items.extend(content(&message).map(|content| {
-            object! { "type": "message", "role": message.json("role"), "content": content }
-        }));
+        items.extend(message_items(&message));
         for call in message.objects("tool_calls") {
             if call.has(ITEMS) {
                 items.extend(call.objects(ITEMS));
@@ -112,12 +110,18 @@ fn output(result: &Object) -> Json {
     Json::of(&pieces.iter().map(|piece| piece.only(OF_CONTENT)).collect::<Vec<_>>())
 }
 
-fn content(message: &Object) -> Option<Json> {
+/// An assistant's reply becomes one item for each phase.
+fn message_items(message: &Object) -> Vec<Object> {
+    let item =
+        |content: &Json| object! { "type": "message", "role": message.json("role"), "content": content };
     let pieces = message.objects("content");
     if pieces.is_empty() {
-        return message.get("content").cloned();
+        message.get("content").map(item).into_iter().collect()
+    } else if message.text("role") == "assistant" {
+        pieces.iter().map(|text| item(&text.json("text")).with("phase", &text.get("phase"))).collect()
+    } else {
+        vec![item(&Json::of(&pieces.into_iter().map(piece).collect::<Vec<_>>()))]
     }
-    Some(Json::of(&pieces.into_iter().map(piece).collect::<Vec<_>>()))
 }
 
 fn piece(of_chat: Object) -> Object {

@@ -104,7 +104,7 @@ fn a_run_has_a_text_the_call_that_belongs_to_it_and_the_result() {
         { "type": "TOOL_CALL_ARGS", "toolCallId": "c", "delta": r#"{"eur":10}"# },
         { "type": "TOOL_CALL_END", "toolCallId": "c" },
         { "type": "TOOL_CALL_RESULT", "toolCallId": "c", "messageId": id(4), "role": "tool", "content": "paid" },
-        { "type": "RUN_FINISHED", "threadId": "thread", "runId": "r", "result": 7 },
+        { "type": "RUN_FINISHED", "threadId": "thread", "runId": "r" },
     ]);
     assert_eq!(value(follow(encoder(), &outputs, Some(&Ending::completed(Json::of(&7))))), expected);
 }

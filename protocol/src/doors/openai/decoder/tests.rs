@@ -61,6 +61,14 @@ fn a_clients_answer_is_its_calls_result_and_arguments_that_were_cut_short_are_re
 }
 
 #[test]
+fn the_model_is_told_why_its_call_was_denied() {
+    let denial = json!({ "type": "answer", "question": "ok", "value": false, "reason": "Offer a voucher." });
+    let denied = json!({ "type": "tool_result", "call": "c", "denied": true });
+    let sent = body(&claimed_after(json!([call("c"), wait(approval()), denial, denied])));
+    assert_eq!(sent["messages"][2]["content"], "The call was denied: Offer a voucher.");
+}
+
+#[test]
 fn a_steering_message_is_the_users_and_a_sub_agents_text_is_left_out() {
     let inner = json!({ "type": "text", "parent": "s", "text": "inner" });
     let output = json!([text("a"), inner, { "type": "message", "id": "n", "text": "faster" }, text("b")]);

@@ -143,7 +143,7 @@ fn text_is_read_once_from_deltas_an_item_or_the_response() {
             (types(&parts), &parts[0], outcome),
             (vec!["text", "raw"], &text("Hi."), Outcome::Completed(None))
         );
-        assert_eq!(openai::decoder::used_tokens(&parsed(&parts[1])).unwrap()["tokens"], 2);
+        assert_eq!(crate::doors::tokens::used_tokens(&parsed(&parts[1])).unwrap()["tokens"], 2);
     }
 }
 

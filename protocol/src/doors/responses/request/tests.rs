@@ -64,7 +64,6 @@ fn what_is_not_served_is_refused_by_name() {
         (json!({ "tools": [{ "type": "mcp", "server_label": "docs" }] }), "tools[0].type", "mcp"),
         (json!({ "context_management": [{ "type": "compaction" }] }), "context_management", "compaction"),
         (json!({ "input": [{ "type": "compaction" }] }), "input[0].type", "compaction"),
-        (json!({ "input": [{ "id": "msg_1" }] }), "input[0].type", "item_reference"),
         (json!({ "prompt": { "id": "p" } }), "prompt", "instructions"),
         (json!({ "input": [] }), "input", "at least one"),
         (

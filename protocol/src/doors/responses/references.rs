@@ -1,0 +1,120 @@
+//! Replaces each `item_reference` in a request with the item of an earlier response that it names.
+
+use std::collections::HashMap;
+
+use super::encoder::ResponseEncoder;
+use super::head::Head;
+use super::ids::{APPROVAL, CALL_ITEM, MESSAGE, PROMPT, REASONING};
+use super::rounds::{Round, respondent_of, rounds_in};
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::TaskId;
+use crate::doors::follower::Output;
+use crate::doors::object::{Object, invalid, object};
+use crate::tasks::record::Task;
+
+/// Each reference may cost a read of a task's whole output.
+const REFERENCES_MAX: usize = 1_000;
+const ADVICE: &str = "send the items themselves, as clients do with store: false";
+
+/// A request's input while its references are being replaced.
+pub struct References {
+    input: Vec<Object>,
+    unresolved: Vec<Reference>,
+    /// The size of the items that have replaced references so far.
+    pub added_bytes: usize,
+}
+
+struct Reference {
+    /// The index in the request's input.
+    place: usize,
+    id: String,
+    task: TaskId,
+    /// The index of a question if `is_question`, or else the seq of a part.
+    number: usize,
+    is_question: bool,
+}
+
+impl Reference {
+    fn read(place: usize, id: &str) -> Option<Self> {
+        // A stream adds a suffix to the id of an item that it begins again.
+        let suffixed = id.rsplit_once('-').filter(|(_, suffix)| suffix.parse::<usize>().is_ok());
+        let id = suffixed.map_or(id, |(id, _)| id);
+        let of_part = MESSAGE.read(id).or_else(|| REASONING.read(id));
+        let (task, number) =
+            of_part.or_else(|| [PROMPT, CALL_ITEM, APPROVAL].into_iter().find_map(|form| form.read(id)))?;
+        Some(Self { place, id: id.to_owned(), task, number, is_question: of_part.is_none() })
+    }
+
+    /// The number of the task's response that has the item.
+    fn response_number(&self, rounds: &[Round<'_>]) -> usize {
+        let found = rounds.iter().position(|round| {
+            if self.is_question {
+                round.asked.iter().any(|asked| asked.index == self.number)
+            } else {
+                round.seq > self.number as u64
+            }
+        });
+        found.unwrap_or(rounds.len())
+    }
+}
+
+fn not_found(place: usize) -> Refusal {
+    let message = format!("must name an item of one of your responses that has not expired: {ADVICE}");
+    Refusal::saying(ErrorCode::NotFound, message).named(format!("input[{place}].id"))
+}
+
+fn is_reference(item: &Object) -> bool {
+    item.kind() == "item_reference" || !item.has("type") && !item.has("role") && item.has("id")
+}
+
+impl References {
+    /// Returns `None` if the request has no references.
+    pub fn find(body: &Object) -> Result<Option<Self>, Refusal> {
+        let input = body.objects("input");
+        let mut unresolved = Vec::new();
+        for (place, item) in input.iter().enumerate().filter(|(_, item)| is_reference(item)) {
+            unresolved.push(Reference::read(place, &item.text("id")).ok_or_else(|| not_found(place))?);
+        }
+        if unresolved.len() > REFERENCES_MAX {
+            return Err(invalid(
+                "input",
+                &format!("may have at most {REFERENCES_MAX} item references: {ADVICE}"),
+            ));
+        }
+        Ok((!unresolved.is_empty()).then_some(Self { input, unresolved, added_bytes: 0 }))
+    }
+
+    /// The next task to pass to [`Self::resolve`], and the error to return if the client cannot read that task.
+    #[must_use]
+    pub fn next_task(&self) -> Option<(TaskId, Refusal)> {
+        self.unresolved.first().map(|reference| (reference.task, not_found(reference.place)))
+    }
+
+    /// Replaces all references to one task.
+    pub fn resolve(&mut self, task: &Task, output: &Output) -> Result<(), Refusal> {
+        let rounds = rounds_in(output.parts(), respondent_of(task));
+        let mut responses: HashMap<usize, Vec<Object>> = HashMap::new();
+        let own: Vec<Reference> =
+            self.unresolved.extract_if(.., |reference| reference.task == task.id).collect();
+        for reference in own {
+            let number = reference.response_number(&rounds);
+            let items = responses.entry(number).or_insert_with(|| {
+                ResponseEncoder::silent(Head::of(task, number)).whole(output).objects("output")
+            });
+            let item = match items.iter().find(|item| item.text("id") == reference.id) {
+                Some(item) => item.clone(),
+                // A stream may have shown reasoning that a later attempt discarded.
+                None if REASONING.read(&reference.id).is_some() => object! { "type": "reasoning" },
+                None => return Err(not_found(reference.place)),
+            };
+            self.added_bytes += item.bytes();
+            self.input[reference.place] = item;
+        }
+        Ok(())
+    }
+
+    #[must_use]
+    pub fn into_input(self) -> Vec<Object> {
+        self.input
+    }
+}

@@ -1,0 +1,135 @@
+//! Counts of tokens, in the forms in which providers report them, meters store them and clients read them.
+
+use serde_json::{Value, json};
+
+use super::ag_ui::AG_UI;
+use super::object::{Object, object};
+use super::openai::OPENAI;
+use crate::streams::part::Part;
+use crate::tasks::record::amounts::{Amounts, ONE};
+
+/// The tokens that a provider billed. `input` includes `cached` and `cache_write`, and `output` includes `reasoning`.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Tokens {
+    input: i64,
+    output: i64,
+    total: i64,
+    cached: i64,
+    cache_write: i64,
+    reasoning: i64,
+}
+
+/// The largest count under any of these names. Gateways send the names that do not apply with a count of 0.
+fn count(usage: &Object, names: &[&str]) -> i64 {
+    let counts = names.iter().filter_map(|name| usage.json(name).parse::<f64>().ok());
+    i64::from(counts.fold(0.0, f64::max) as u32)
+}
+
+impl Tokens {
+    fn of_chat(usage: &Object) -> Self {
+        let of_input =
+            |names: &[&str]| count(usage, names).max(count(&usage.object("prompt_tokens_details"), names));
+        let of_output = usage.object("completion_tokens_details");
+        Self {
+            input: count(usage, &["prompt_tokens", "input_tokens"]),
+            output: count(usage, &["completion_tokens", "output_tokens"]),
+            total: count(usage, &["total_tokens"]),
+            cached: of_input(&["cached_tokens", "prompt_cache_hit_tokens", "cache_read_input_tokens"]),
+            cache_write: of_input(&[
+                "cache_write_tokens",
+                "cache_creation_tokens",
+                "cache_creation_input_tokens",
+            ]),
+            reasoning: count(&of_output, &["reasoning_tokens"]).max(count(usage, &["reasoning_tokens"])),
+        }
+    }
+
+    /// AG-UI has one entry for each model of a run.
+    fn of_ag_ui(entries: &[Object]) -> Self {
+        let sum = |name: &str| entries.iter().map(|entry| count(entry, &[name])).sum::<i64>();
+        Self {
+            input: sum("inputTokens"),
+            output: sum("outputTokens"),
+            total: sum("totalTokens"),
+            cached: sum("cachedInputTokens"),
+            cache_write: sum("cacheWriteInputTokens"),
+            reasoning: sum("reasoningTokens"),
+        }
+    }
+
+    /// Adds the tokens that a provider bills but leaves out of its input and output counts. Anthropic does that with its
+    /// cache, and xAI and Gemini with reasoning.
+    fn with_hidden(mut self) -> Self {
+        if self.cached + self.cache_write > self.input {
+            self.input += self.cached + self.cache_write;
+        }
+        if self.input > 0 && self.total > self.input + self.output {
+            self.output = self.total - self.input;
+        } else if self.total == 0 && self.reasoning > self.output {
+            self.output += self.reasoning;
+        }
+        Self { total: self.total.max(self.input + self.output), ..self }
+    }
+
+    /// Returns `None` if the task has reported no tokens.
+    pub fn of_meters(amounts: &Amounts) -> Option<Self> {
+        let units = |meter: &str| amounts.get(meter).unwrap_or(0) / ONE;
+        let (input, output) = (units("input_tokens"), units("output_tokens"));
+        let tokens = Self {
+            input,
+            output,
+            total: units("tokens").max(input + output),
+            cached: units("cached_tokens"),
+            cache_write: units("cache_write_tokens"),
+            reasoning: units("reasoning_tokens"),
+        };
+        ["input_tokens", "output_tokens", "tokens"]
+            .iter()
+            .any(|meter| amounts.get(meter).is_some())
+            .then_some(tokens)
+    }
+
+    /// The `usage` of a response of the Responses API.
+    pub fn responses_usage(self) -> Object {
+        object! {
+            "input_tokens": self.input,
+            "output_tokens": self.output,
+            "total_tokens": self.total,
+            "input_tokens_details": object! { "cached_tokens": self.cached, "cache_write_tokens": self.cache_write },
+            "output_tokens_details": object! { "reasoning_tokens": self.reasoning },
+        }
+    }
+}
+
+/// Translates a `usage` of the Responses API into that of chat completions.
+pub(super) fn chat_usage(usage: &Object) -> Object {
+    object! {
+        "prompt_tokens": usage.get("input_tokens"),
+        "completion_tokens": usage.get("output_tokens"),
+        "total_tokens": usage.get("total_tokens"),
+        "prompt_tokens_details": usage.get("input_tokens_details"),
+        "completion_tokens_details": usage.get("output_tokens_details"),
+    }
+}
+
+/// The meters to report for a part, if that part holds the usage of a relayed response.
+#[must_use]
+pub fn used_tokens(part: &Part) -> Option<Value> {
+    let stated = match OPENAI.event(part) {
+        Some(event) => Tokens::of_chat(&event.object("usage")),
+        None => {
+            let event = AG_UI.event(part).filter(|event| event.kind().starts_with("RUN_"))?;
+            Tokens::of_ag_ui(&event.objects("usage"))
+        }
+    };
+    let Tokens { input, output, total, cached, cache_write, reasoning } = stated.with_hidden();
+    let mut meters = json!({ "input_tokens": input, "output_tokens": output, "tokens": total });
+    for (meter, amount) in
+        [("cached_tokens", cached), ("cache_write_tokens", cache_write), ("reasoning_tokens", reasoning)]
+    {
+        if amount > 0 {
+            meters[meter] = json!(amount);
+        }
+    }
+    (total > 0).then_some(meters)
+}
