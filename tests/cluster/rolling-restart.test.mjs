@@ -40,7 +40,7 @@ async function runTasks() {
       ids.push(id);
       await call(worker, `POST /${id}/claim`);
       await call(worker, `PUT /${id}/complete`, { output: { id } });
-      await sleep(2 * PAUSE_MS);
+      await sleep(5 * PAUSE_MS);
     }
   })();
   return async () => {

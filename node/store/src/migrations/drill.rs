@@ -7,7 +7,7 @@ use muster_actors::ports::store::StoreError;
 use super::{STORE, Step};
 use crate::sql::{Failure, Sql};
 
-const TEXT: &str = "CREATE TABLE drill_rows (id bigint PRIMARY KEY);\nALTER TABLE tasks ADD COLUMN drill bigint NOT NULL DEFAULT 0;";
+const TEXT: &str = "CREATE TABLE drill_rows (id integer PRIMARY KEY);\nALTER TABLE tasks ADD COLUMN drill integer NOT NULL DEFAULT 0;";
 static STEP: Step = Step { sqlite: Some(TEXT), postgres: Some(TEXT) };
 static IS_ON: AtomicBool = AtomicBool::new(false);
 
