@@ -74,7 +74,8 @@ describe("typed input in the libraries", { timeout: 300_000 }, () => {
         await task.result(),
         CALLBACKS.map(([, body]) => [[...body], "s", JSON.parse(PAID)]),
       );
-      assert.match(JSON.stringify(await project.get(`/tasks/${task.id}`, project.env.MUSTER_KEY)), /"Büro #2"/);
+      const timeline = await project.get(`/tasks/${task.id}/timeline`, project.env.MUSTER_KEY);
+      assert.equal(timeline.find(({ event }) => event === "task_claimed").worker_name, "Büro #2");
     });
   }
 
