@@ -54,14 +54,20 @@ export const EVENT_CASES = {
 
   async "a callback comes byte for byte, also to the retry of a task that has waited in vain"(projects) {
     const project = await projects.withWorker();
-    const task = await project.submit([["url", "video"], receive("video", 1), ["callback", "video"]]);
+    const task = await project.submit([
+      ["url", "video"],
+      receive("video", 1),
+      ["callback", "video"],
+      ["query", "video"],
+    ]);
     assert.equal((await failureOf(task)).details.step, "video");
     const [url, ...later] = project.notes(task);
     assert.deepEqual(later, [], "it has no other try");
     const post = (body) => fetch(url, { method: "POST", body, headers: { "x-signature": "s" } });
     for (const body of ['"first"', new Uint8Array([255, 0, 13])]) assert.equal((await post(body)).status, 200);
+    assert.equal((await fetch(`${url}?outcome=not+paid%21`, { method: "POST" })).status, 200);
     const retry = await task.retry();
-    assert.deepEqual(await retry.result(), ["first", [[255, 0, 13], "s", null]]);
+    assert.deepEqual(await retry.result(), ["first", [[255, 0, 13], "s", null], "outcome=not+paid%21"]);
     assert.deepEqual(project.notes(retry), [url]);
     await assert.rejects(retry.notify("video"), { name: "Conflict", code: "task_ended" });
   },

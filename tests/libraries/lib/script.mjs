@@ -147,6 +147,7 @@ const INSTRUCTIONS = {
   },
   callback: (task, name) =>
     task.receive(name).then(({ raw, headers, body }) => [[...raw], headers["x-signature"], body]),
+  query: (task, name) => task.receive(name).then(({ query = "" }) => query),
   url: async (task, name) => note(task, await task.url(name)),
   /** Why the task exists, and whether its schedule's time is known. It also shows that `schedule` is still a method. */
   cause: ({ isInstruction, text, scheduledBy, schedule }) =>

@@ -250,6 +250,8 @@ async def execute(task, instruction):
         case "receive", name, ms, otherwise:
             event = await task.receive(name, timeout=ms / 1000, default=None)
             return event.body if event else otherwise
+        case "query", name:
+            return (await task.receive(name)).query
         case "callback", name:
             event = await task.receive(name)
             return [list(event.raw), event.headers["x-signature"], event.body]

@@ -36,6 +36,9 @@ pub struct Event {
     pub raw: Vec<u8>,
     /// A callback's headers, by their names in lower case.
     pub headers: BTreeMap<String, String>,
+    /// A callback's query string as it was sent, without the `?`. It is empty if there was none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub query: String,
 }
 
 impl Event {
@@ -50,6 +53,7 @@ impl Event {
             name: text(&stored["name"]).to_owned(),
             body,
             headers: BTreeMap::deserialize(&stored["headers"]).unwrap_or_default(),
+            query: text(&stored["query"]).to_owned(),
             raw,
         })
     }

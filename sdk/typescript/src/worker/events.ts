@@ -27,6 +27,8 @@ export interface TaskEvent<Body = Json> {
   raw: Uint8Array;
   /** A callback's headers, by their names in lower case. */
   headers: Record<string, string>;
+  /** A callback's query string as it was sent, without the `?`. It is absent if there was none. */
+  query?: string;
 }
 
 export interface ReceiveOptions {
@@ -43,9 +45,11 @@ function parsed(text: string): unknown {
   }
 }
 
-function eventOf({ name, text, base64 = "", headers }: StoredEvent): TaskEvent {
+function eventOf({ name, text, base64 = "", headers, query }: StoredEvent): TaskEvent {
   const raw = new Uint8Array(text === undefined ? Buffer.from(base64, "base64") : Buffer.from(text));
-  return { name, body: parsed(decodeText(raw, headers?.["content-type"])), raw, headers: { ...headers } };
+  const event = { name, body: parsed(decodeText(raw, headers?.["content-type"])), raw, headers: { ...headers } };
+  // An event may be a step's argument, so one without a query must keep the hash that released workers have recorded.
+  return query ? { ...event, query } : event;
 }
 
 const timedOut = (name: string): TimedOut => new TimedOut(`the event '${name}' has not come in time`);

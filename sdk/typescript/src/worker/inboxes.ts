@@ -14,6 +14,7 @@ export interface StoredEvent {
   text?: string;
   base64?: string;
   headers?: Record<string, string>;
+  query?: string;
 }
 
 /** The events of one name. */

@@ -107,6 +107,7 @@ async fn event(task: &Task, instruction: &Value) -> Result<Value> {
     let receive = task.receive(text(name));
     Ok(match text(kind) {
         "url" => note(task, &task.url(text(name)).await?).into(),
+        "query" => receive.await?.query.into(),
         "callback" => {
             let event = receive.await?;
             json!([event.raw, event.headers["x-signature"], event.body])
@@ -151,7 +152,7 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "keep" => task.keep(json!({ "n": a }))?.into(),
         "recent" => shown(&recent(task, a).await?)["texts"].take(),
         "place" => json!([task.conversation(), task.metadata()["org"]]),
-        "receive" | "callback" | "url" => Box::pin(event(task, instruction)).await?,
+        "receive" | "callback" | "query" | "url" => Box::pin(event(task, instruction)).await?,
         "use" => task.report(a.clone()).await?.into(),
         "acquire" => task.acquire(a.clone()).await?.into(),
         "sorry" => return Err(Error::for_user(text(a))),

@@ -39,16 +39,30 @@ class Event:
     """The body byte for byte, which a signature covers."""
     headers: dict[str, str]
     """A callback's headers, by their names in lower case."""
+    query = ""
+    """A callback's query string as it was sent, without the `?`. It is empty if there was none."""
+
+
+@dataclass(frozen=True)
+class EventWithQuery(Event):
+    """Only this class has `query` as a field, so other events keep the hash and stored form that released workers use."""
+
+    query: str = ""
+
+
+def _body_of(raw: bytes, media_type: str) -> Any:
+    # In bytes, `json` also recognises UTF-16 and UTF-32 that nothing declares.
+    for source in (decode_text(raw, media_type), raw):
+        with suppress(ValueError, RecursionError):
+            return json.loads(source)
+    return None
 
 
 def _event_of(stored: TaskEvent) -> Event:
     raw = stored["text"].encode() if "text" in stored else base64.b64decode(stored["base64"])
     headers = dict(stored.get("headers", {}))
-    # In bytes, `json` also recognises UTF-16 and UTF-32 that nothing declares.
-    for source in (decode_text(raw, headers.get("content-type", "")), raw):
-        with suppress(ValueError, RecursionError):
-            return Event(stored["name"], json.loads(source), raw, headers)
-    return Event(stored["name"], None, raw, headers)
+    fields = (stored["name"], _body_of(raw, headers.get("content-type", "")), raw, headers)
+    return EventWithQuery(*fields, stored["query"]) if "query" in stored else Event(*fields)
 
 
 async def receive(attempt: Attempt, name: str, timeout: Duration | None, default: Any) -> Any:
