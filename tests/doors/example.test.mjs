@@ -352,6 +352,8 @@ test("the hooks of a chat", async (t) => {
     await show("Chat", { id: "a" });
     await send(page, "hello");
     await texts(page, "p", "hello", "HELLO");
+    assert.equal(await page.locator("form").getAttribute("action"), null, "React 18 has no form actions");
+    assert.equal(await page.locator("input").inputValue(), "");
     await until("the token is renewed", () => tokens.length > 1);
     await add("a", "again");
     await texts(page, "p", "hello", "HELLO", "again", "AGAIN");
