@@ -10,7 +10,7 @@ import { fileURLToPath } from "node:url";
 import { WEBHOOKS_HERE, plantUser } from "../harness/canaries.mjs";
 import { filesIn, muster, scratch } from "../harness/cli.mjs";
 import { Server, binary, freshDatabase, until } from "../harness/server.mjs";
-import { dump, pgDump } from "../harness/stored.mjs";
+import { dump, pgDump, query } from "../harness/stored.mjs";
 import { describeUnless } from "../harness/skips.mjs";
 import { todaysLibraries } from "./libraries.mjs";
 import { compare, restored, startOn, unpack } from "./store.mjs";
@@ -109,6 +109,25 @@ describeUnless(!process.env.TEST_MUSTER_STORE_URL && "needs PostgreSQL", "a copy
     assert.deepEqual(canaries.foundIn(await dump(copied)), canaries.kinds);
     await copied.ok("DELETE", `/api/v1/admin/users/${fleet.owner.id}`, { token: copied.adminToken });
     assert.deepEqual(canaries.foundIn(await dump(copied)), []);
+  });
+
+  test("turns off the database's timeouts, including those of newer PostgreSQL versions", async (t) => {
+    const folder = await scratch();
+    t.after(folder.remove);
+    const source = await Server.start({ dataDir: folder.file("source"), env: { MUSTER_STORE_URL: undefined } });
+    await source.end();
+    const url = await freshDatabase();
+    const sql = (text) => query({ launch: { env: { MUSTER_STORE_URL: url } } }, text);
+    const timeouts = "FROM pg_settings WHERE name ~ '^(statement|transaction|idle_.*session)_timeout$'";
+    // The trigger records the settings of the session that alters the tables.
+    await sql(`CREATE SCHEMA spy; CREATE TABLE spy.seen (setting text);
+      CREATE FUNCTION spy.note() RETURNS event_trigger LANGUAGE plpgsql
+        AS $$ BEGIN INSERT INTO spy.seen SELECT setting ${timeouts}; END $$;
+      CREATE EVENT TRIGGER spy ON ddl_command_end WHEN TAG IN ('ALTER TABLE') EXECUTE FUNCTION spy.note()`);
+    await sql(await sql(`SELECT format('ALTER DATABASE %I SET %s = 600000;', current_database(), name) ${timeouts}`));
+    const { code, stderr } = await tryCopy(folder.file("source"), url);
+    assert.equal(code, 0, stderr);
+    assert.equal(await sql("SELECT DISTINCT setting FROM spy.seen"), "0");
   });
 
   test("of what is no store is refused, and no password is shown", async (t) => {

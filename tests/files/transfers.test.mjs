@@ -96,6 +96,29 @@ describe("a file", () => {
     assert.equal((await files.read(await files.upload(""))).length, 0);
   });
 
+  test("answers unusual ranges and conditions as RFC 9110 specifies", async () => {
+    const files = await filesOf();
+    const [five, empty] = [await files.upload("12345"), await files.upload("")];
+    const huge = "9".repeat(30);
+    for (const [file, headers, ...expected] of [
+      [five, { range: "bytes=5-" }, 416, "bytes */5"],
+      [five, { range: `bytes=${huge}-` }, 416, "bytes */5"],
+      [five, { range: `bytes=1-${huge}` }, 206, "bytes 1-4/5"],
+      [five, { range: "Bytes=1-2" }, 206, "bytes 1-2/5"],
+      [five, { "if-none-match": "*" }, 304, null],
+      [empty, { range: "bytes=0-" }, 416, "bytes */0"],
+      [empty, { range: "bytes=-1" }, 200, null],
+    ]) {
+      for (const response of [
+        await files.fetch(file, { headers }),
+        await fetch(await files.signed(file), { headers }),
+      ]) {
+        await response.arrayBuffer();
+        assert.deepEqual([response.status, response.headers.get("content-range")], expected, JSON.stringify(headers));
+      }
+    }
+  });
+
   test("keeps any name as text, and is refused in a wrapping", async () => {
     const files = await filesOf();
     for (const name of ['Grüße "世界" 🌍.pdf', "../a/b\\c.pdf", "a\r\nset-cookie: b.pdf", `${"長".repeat(900)}.pdf`]) {

@@ -194,6 +194,28 @@ test("a task without a caller's trace begins one, the sampler decides, and a dra
   assert.equal(spans[0]["service.name"], "agents");
 });
 
+test("the variables are read as OpenTelemetry specifies", async (t) => {
+  const { spans, fleet } = await startExporting(t, {
+    OTEL_BSP_SCHEDULE_DELAY: "50",
+    OTEL_BSP_MAX_QUEUE_SIZE: "0",
+    OTEL_EXPORTER_OTLP_TIMEOUT: "0",
+    OTEL_EXPORTER_OTLP_PROTOCOL: "HTTP/Protobuf",
+    OTEL_EXPORTER_OTLP_HEADERS: "x-team=dark%20blue",
+  });
+  for (const [attributes, name, expected] of [
+    ["k8s.service.name=front,site=K%C3%B6ln%2C a+b", "", { "service.name": "muster", site: "Köln, a+b" }],
+    [" service.name = my%20agents ,a%3Db=c,", "", { "service.name": "my agents", "a=b": "c", "a%3Db": undefined }],
+    ["service.name=other", "agents", { "service.name": "agents", team: "dark blue" }],
+  ]) {
+    await fleet.node.kill();
+    Object.assign(fleet.node.launch.env, { OTEL_RESOURCE_ATTRIBUTES: attributes, OTEL_SERVICE_NAME: name });
+    await fleet.node.startAgain();
+    const { id } = await cancel(fleet, await fleet.give());
+    const span = await until("a span", () => spans.find((one) => one["muster.task.id"] === id));
+    for (const [key, value] of Object.entries(expected)) assert.equal(span[key], value, attributes);
+  }
+});
+
 test("spans that the receiver rejects, or that do not fit the queue, are logged", async (t) => {
   // An ExportTraceServiceResponse with 3 rejected spans and a reason.
   const rejection = Buffer.from("\x0a\x0b\x08\x03\x12\x07too old", "latin1");

@@ -208,6 +208,38 @@ describe("events", () => {
     assert.deepEqual(seen, { number: 1, name: "paid", at: events[0].at, taken: false, callback: true });
   });
 
+  test("keep a callback's query string as it was sent, except for Muster's own credentials", async () => {
+    const { fleet, claimed, list, urlOf } = await working({ owner: await world.server.user() });
+    const { task } = await claimed({ audience: "anybody" });
+    const url = await urlOf(task, "paid");
+    const sent = "outcome=declined&a=1+2&a=%FC%00&flag&&token=theirs&api_key=theirs";
+    const response = await fetch(`${url}?${sent}&key=${fleet.client.key}`, { method: "POST" });
+    assert.deepEqual([response.status, (await response.json()).meta.ignored], [200, undefined]);
+    assert.equal(await post(url, undefined, { "muster-callback-query": "a=1" }), 200);
+    assert.equal(await post(`${url}?${"x".repeat(BYTES_MAX)}`), 413);
+    const [first, second] = await list(task);
+    assert.deepEqual([first.query, second.query, first.headers], [sent, undefined, second.headers]);
+    assert.doesNotMatch(JSON.stringify(await list(task, {}, fleet.client)), /declined/);
+  });
+
+  test("count a service's redelivery of a callback once", async () => {
+    const { claimed, untaken, urlOf } = await working();
+    for (const header of [
+      "Svix-Id",
+      "X-GitHub-Delivery",
+      "X-Shopify-Webhook-Id",
+      "X-Amz-Sns-Message-Id",
+      "X-Atlassian-Webhook-Identifier",
+      "Linear-Delivery",
+      "Twitch-Eventsub-Message-Id",
+    ]) {
+      const { task } = await claimed();
+      const url = await urlOf(task, "paid");
+      for (const id of ["a", "b", "a"]) assert.equal(await post(url, id, { [header]: id }), 200);
+      assert.deepEqual(await untaken(task), ["a", "b"], header);
+    }
+  });
+
   test("follow a retry with their URLs and keys, except callbacks for repeated work; other ended tasks answer 410", async () => {
     const { fleet, worker, claimed, send, park, untaken, urlOf, waits } = await working();
     const claim = await claimed();
