@@ -196,7 +196,10 @@ test("the stated tokens of an answer that is stopped or fails count", async () =
       await task.cancel();
     }
     await until("the tokens count", async () => (await task.usage()).own.tokens);
-    assert.deepEqual((await task.usage()).own, { requests: "1", input_tokens: "10", output_tokens: "5", tokens: "15" });
+    const { cached_tokens, reasoning_tokens, ...used } = (await task.usage()).own;
+    assert.deepEqual(used, { requests: "1", input_tokens: "10", output_tokens: "5", tokens: "15" });
+    assert.equal(cached_tokens, chunks.includes(anthropic) ? "6" : undefined);
+    assert.equal(reasoning_tokens, chunks[0].rawValue?.usageMetadata ? "3" : undefined);
   }
 });
 
@@ -211,7 +214,7 @@ test("a provider's errors fail the step, and no other try asks again", async () 
     [() => Promise.reject(providerError(503)), 3, /status 503/],
     [() => Promise.reject(providerError(401)), 1, /status 401/],
     [() => finish("error"), 1, /broke off/],
-    [() => ReadableStream.from(say("Half")), 1, /broke off/],
+    [() => ReadableStream.from(say("Half")), 3, /broke off/],
     [() => new ReadableStream(), 1, /timeout/i, { timeout: 500 }],
   ];
   for (const [script, requests, message, settings] of cases) {

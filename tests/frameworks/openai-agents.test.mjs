@@ -9,6 +9,7 @@ import { pytest } from "./lib/pytest.mjs";
 const FILES = [
   "tests/frameworks/python/test_openai_agents.py",
   "tests/frameworks/python/test_openai_agents_context.py",
+  "tests/frameworks/python/test_openai_agents_providers.py",
   "tests/frameworks/python/test_openai_agents_steering.py",
   "examples/openai-agents/test_travel.py",
 ];

@@ -6,6 +6,7 @@ import { pytest } from "./lib/pytest.mjs";
 
 const FILES = [
   "tests/frameworks/python/test_pydantic_ai.py",
+  "tests/frameworks/python/test_pydantic_ai_providers.py",
   "tests/frameworks/python/test_pydantic_ai_replay.py",
   "tests/frameworks/python/test_pydantic_ai_steering.py",
   "tests/frameworks/python/test_pydantic_ai_turns.py",

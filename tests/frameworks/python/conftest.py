@@ -1,5 +1,6 @@
 import pytest
 from comparison import Comparison
+from provider_table import Table
 
 from muster_agents.testing import TestServer
 
@@ -8,3 +9,9 @@ from muster_agents.testing import TestServer
 def comparison():
     with TestServer(timeout=300) as server:
         yield Comparison(server)
+
+
+@pytest.fixture(scope="module")
+def table():
+    with TestServer(timeout=300) as server:
+        yield Table(server)

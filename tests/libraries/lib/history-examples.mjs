@@ -42,6 +42,33 @@ const [LONG, CUT] = [`${HALF}x${HALF}`, `${HALF} […] ${HALF}`];
 
 export const EXAMPLES = [
   {
+    title: "the AI SDK gets an attachment's name",
+    turns: [turn([{ ...IMAGE, name: "logo.png" }])],
+    lists: { aiSdk: [user([{ type: "file", data: IMAGE.url, mediaType: "image/png", filename: "logo.png" }])] },
+  },
+  {
+    title: "a denial has its reason, which a later call with the same id does not inherit",
+    turns: [
+      turn("a", [
+        call("c"),
+        { type: "wait", questions: [{ id: "q", kind: "approval", call: "c" }] },
+        { type: "answer", question: "q", value: false, reason: "Too much" },
+        { type: "tool_result", call: "c", denied: true },
+        call("c"),
+        { type: "tool_result", call: "c", denied: true },
+      ]),
+    ],
+    lists: {
+      openai: [
+        user("a"),
+        calling("c"),
+        tool("c", "denied: Too much"),
+        calling("call00001"),
+        tool("call00001", "denied"),
+      ],
+    },
+  },
+  {
     title: "the messages around a turn without text are joined",
     turns: [turn("a", [{ type: "reasoning", text: "Hm" }, text("\n")]), turn("b")],
     lists: { openai: [user("a\n\nb")], anthropic: [user("a\n\nb")], aiSdk: [user("a\n\nb")] },

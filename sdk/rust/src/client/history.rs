@@ -178,7 +178,13 @@ fn anthropic_file(file: &File) -> Value {
 }
 
 fn ai_sdk(exchange: &Exchange) -> Vec<Value> {
-    let file = |file: &File| json!({ "type": "file", "data": file.url(), "mediaType": file.media_type });
+    let file = |file: &File| {
+        let mut block = json!({ "type": "file", "data": file.url(), "mediaType": file.media_type });
+        if !file.name.is_empty() {
+            block["filename"] = json!(file.name);
+        }
+        block
+    };
     let mut blocks: Vec<Value> = exchange.files.iter().map(file).collect();
     let mut results = Vec::new();
     for call in &exchange.calls {

@@ -10,6 +10,20 @@ const bigintAsText = (_: string, value: unknown): unknown => (typeof value === "
 export const asJson = <Value>(value: Value): Value =>
   JSON.parse(JSON.stringify(value, bigintAsText) ?? "null") as Value;
 
+/** Leaves room within the server's limit for the part and the request around a value. */
+const LEVELS_MAX = 50;
+
+/** Takes plain JSON. What nests too deeply for the server becomes text. */
+export function flattened(value: unknown, levels = LEVELS_MAX): unknown {
+  if (typeof value !== "object" || value === null) return value;
+  if (levels === 0) return JSON.stringify(value);
+  if (Array.isArray(value)) return value.map((item) => flattened(item, levels - 1));
+  return Object.fromEntries(Object.entries(value).map(([name, item]) => [name, flattened(item, levels - 1)]));
+}
+
+/** A tool's result for a part. */
+export const displayable = (value: unknown): unknown => flattened(asJson(value));
+
 /** It is told only outside steps, so that a replay knows the same. */
 export class Calls {
   readonly #incomplete = new Set<string>();

@@ -1,11 +1,13 @@
 // Decides which errors end a task, which are tried again, and which the model is told of.
 
 import * as ai from "ai";
-import { asText, isFields } from "../client/values.js";
+import { asText, type Fields, isFields } from "../client/values.js";
 import { Fatal, Interrupted, Retry } from "../worker/errors.js";
 
 /** The SDK's own bound on a provider's `retry-after`. */
 const RETRY_AFTER_MS_MAX = 60_000;
+/** These also come within a stream, which has no status, or with the status 429. */
+const PERMANENT_CODES: unknown[] = ["context_length_exceeded", "insufficient_quota", "invalid_prompt"];
 
 /** Another try would get the same answers from its records, or ask a guardrail until that gives way. */
 class AgentFailed extends Fatal {}
@@ -32,13 +34,24 @@ export function finalIfOfSdk(error: unknown): never {
   throw ai.AISDKError.isInstance(error) && !ai.DownloadError.isInstance(error) ? asFinal(error) : error;
 }
 
+/** Providers nest their error object in different ways. */
+function hasPermanentCode(error: unknown, levels = 3): boolean {
+  if (!isFields(error) || levels < 0) return false;
+  const nested = [error.data, error.error, error.response];
+  return PERMANENT_CODES.includes(error.code) || nested.some((inner) => hasPermanentCode(inner, levels - 1));
+}
+
+function retryAfterMs({ "retry-after-ms": ms, "retry-after": after }: Fields): number {
+  if (ms !== undefined) return Number(ms);
+  return Number.isNaN(Number(after)) ? Date.parse(String(after)) - Date.now() : Number(after) * 1_000;
+}
+
 /** What a model's step throws. A provider sends an error within its stream as plain data. */
 export function ofModel(error: unknown): unknown {
   if (!isFields(error)) return asFinal(error);
   const { isRetryable = !(error instanceof Error), responseHeaders } = error;
-  if (!isRetryable) return asFinal(error);
-  const headers = isFields(responseHeaders) ? responseHeaders : {};
-  const afterMs = Number(headers["retry-after-ms"] ?? Number(headers["retry-after"]) * 1_000);
+  if (!isRetryable || hasPermanentCode(error)) return asFinal(error);
+  const afterMs = retryAfterMs(isFields(responseHeaders) ? responseHeaders : {});
   const isTimed = afterMs >= 0 && afterMs < RETRY_AFTER_MS_MAX;
   const retried = isTimed ? new ProviderBusy(afterMs, messageOf(error)) : new Error(messageOf(error));
   return Object.assign(retried, fieldsOf(error));

@@ -17,7 +17,7 @@ import { checkedSummary, summarise, type Summary, type SummaryOptions } from "./
 import type { Cost } from "./usage.js";
 
 export type { SummaryOptions };
-export type { ModelUsage } from "./usage.js";
+export type { BilledUsage, ModelUsage } from "./stated-usage.js";
 
 /** The AI SDK's `runtimeContext`. */
 type Context = Record<string, unknown>;

@@ -33,8 +33,8 @@ export async function withFiles(
   return mapItems(messages, (item) => {
     const part = item.type === "text" && item.text === notes[next] ? parts[next++] : undefined;
     if (!part?.file_id) return item;
-    const { url, mediaType } = new File(part);
-    return { type: "file", data: url, mediaType };
+    const { url, mediaType, name } = new File(part);
+    return { type: "file", data: url, mediaType, ...(name && { filename: name }) };
   });
 }
 

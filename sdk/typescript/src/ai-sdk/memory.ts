@@ -8,6 +8,7 @@ import type { FilePart } from "../client/parts.js";
 import type { Attempt } from "../worker/attempt.js";
 import { attempts, readHistory, type WorkerTask } from "../worker/task.js";
 import { transfersOf } from "../worker/uploads.js";
+import { flattened } from "./calls.js";
 import { bytesAsBase64, withUrl } from "./files.js";
 import { withFiles, withNotes } from "./kept-files.js";
 
@@ -54,7 +55,7 @@ export async function readMessages(
   function keep(): void {
     if (name === null) return;
     const state: State = { upto: task.id, ...withNotes(attachments, withResults(said), files) };
-    task.keep(JSON.parse(JSON.stringify(state, bytesAsBase64)), name);
+    task.keep(flattened(JSON.parse(JSON.stringify(state, bytesAsBase64))), name);
   }
   return { said, keep };
 }

@@ -85,7 +85,10 @@ async function read(
         const timer = setTimeout(cancel, DRAIN_MS);
         while (!usage.isFinal && (await next().catch(() => undefined)));
         clearTimeout(timer);
-        throw chunk.error;
+        // An unreadable event, as from a gateway that cuts one in half, ends the stream without a finish reason.
+        const isUnreadable =
+          ai.JSONParseError.isInstance(chunk.error) || ai.TypeValidationError.isInstance(chunk.error);
+        throw isUnreadable ? Object.assign(chunk.error as Error, { isRetryable: true }) : chunk.error;
       }
       if (chunk.type === "raw" && !includeRawChunks) continue;
       await run.write(parts.of(chunk));
@@ -94,12 +97,17 @@ async function read(
   } finally {
     cancel();
   }
-  const reason = chunks.findLast((chunk) => chunk.type === "finish")?.finishReason.unified;
-  if (reason === undefined || reason === "error" || reason === "interrupted")
-    throw new ai.NoOutputGeneratedError({
-      message: `the model's response broke off (finish reason: ${reason ?? "none"})`,
-    });
+  requireFinishReason(chunks);
   return chunks;
+}
+
+function requireFinishReason(chunks: Chunk[]): void {
+  const { unified = "other", raw } = chunks.findLast((chunk) => chunk.type === "finish")?.finishReason ?? {};
+  // Many providers' classes report "other" for a stream that ended without a finish reason.
+  if (unified === "error" || unified === "interrupted" || (unified === "other" && !raw)) {
+    const message = `the model's response broke off (finish reason: ${raw ?? "none"})`;
+    throw Object.assign(new ai.NoOutputGeneratedError({ message }), { isRetryable: unified !== "error" || !raw });
+  }
 }
 
 /** Joins tokens, each of which would take some fifty bytes in the record. */

@@ -1,7 +1,7 @@
 // Turns the chunks of one response into parts, in the form that the relay gives them and the AI SDK door expects.
 
 import type { ToolSet, wrapLanguageModel } from "ai";
-import { asText, type Fields, type Part } from "../client/values.js";
+import { asText, type Fields, isFields, type Part } from "../client/values.js";
 import { urlOf } from "./files.js";
 
 export type Model = ReturnType<typeof wrapLanguageModel>;
@@ -26,8 +26,10 @@ export class ResponseParts {
   ) {}
 
   of(chunk: Chunk): Part[] {
-    const { providerMetadata } = chunk as { providerMetadata?: unknown };
+    const { providerMetadata } = chunk as { providerMetadata?: Record<string, Fields | undefined> };
     const metadata = extra({ providerMetadata });
+    const phase = Object.values(providerMetadata ?? {}).find((fields) => fields?.phase)?.phase;
+    if (phase && metadata.extra) metadata.extra.responses = { phase };
     const type = chunk.type.startsWith("text") ? "text" : "reasoning";
     switch (chunk.type) {
       case "text-start":
@@ -51,7 +53,7 @@ export class ResponseParts {
       case "tool-result": {
         const result = chunk.isError ? { error: asText(chunk.result) } : { output: chunk.result };
         const fields = { providerExecuted: true, preliminary: chunk.preliminary, dynamic: chunk.dynamic };
-        return [{ type: "tool_result", call: chunk.toolCallId, ...result, ...extra(fields) }];
+        return [{ type: "tool_result", call: chunk.toolCallId, ...result, ...extra(fields) }, ...this.#imageIn(chunk)];
       }
       case "file":
         return [
@@ -72,6 +74,16 @@ export class ResponseParts {
       default:
         return [];
     }
+  }
+
+  /** OpenAI returns a generated image as the result of its own tool, where only the AI SDK's clients would find it. */
+  #imageIn({ toolName, result, preliminary }: Chunk & { type: "tool-result" }): Part[] {
+    const tool = this.tools[toolName];
+    const isImageTool = (tool?.type === "provider" ? tool.id : toolName).endsWith("image_generation");
+    const data = isImageTool && isFields(result) && (result as Fields).result;
+    if (typeof data !== "string" || preliminary) return [];
+    const media_type = data.startsWith("/9j/") ? "image/jpeg" : data.startsWith("UklGR") ? "image/webp" : "image/png";
+    return [{ type: "file", url: urlOf({ data }, media_type), media_type }];
   }
 
   #call(call: Call): Part {

@@ -9,31 +9,70 @@ const fieldsOf = (value: unknown): Fields => (isFields(value) ? value : {});
 const sum = (...counts: unknown[]): number =>
   counts.reduce<number>((total, count) => total + (Number.isSafeInteger(count) ? Number(count) : 0), 0);
 
-/** The input and output tokens so far, in an event of OpenAI's two APIs, Anthropic or Gemini. */
-function tokensIn(event: Fields): [number, number] {
+/** What a model has stated about a request. A count that it has not stated is 0. */
+export interface ModelUsage {
+  inputTokens: number;
+  outputTokens: number;
+}
+
+/** What `cost` gets: a request's usage, with the tokens that providers price differently. */
+export interface BilledUsage extends ModelUsage {
+  /** The part of `inputTokens` that the provider read from its prompt cache. */
+  cachedTokens: number;
+  /** The part of `inputTokens` that the provider wrote to its prompt cache. */
+  cacheWriteTokens: number;
+  /** The part of `outputTokens` that the model used for reasoning. */
+  reasoningTokens: number;
+}
+
+type Counts = Record<"input" | "output" | "cached" | "cacheWrite" | "reasoning" | "total", number>;
+
+/** The tokens so far, in an event of OpenAI's two APIs, Anthropic or Gemini. */
+function countsIn(event: Fields): Counts {
   const usage = fieldsOf(event.usage ?? event.usageMetadata ?? fieldsOf(event.message ?? event.response).usage);
-  if ("prompt_tokens" in usage) return [sum(usage.prompt_tokens), sum(usage.completion_tokens)];
-  if ("promptTokenCount" in usage)
-    return [sum(usage.promptTokenCount), sum(usage.candidatesTokenCount, usage.thoughtsTokenCount)];
-  const input = sum(usage.input_tokens, usage.cache_creation_input_tokens, usage.cache_read_input_tokens);
-  return [input, sum(usage.output_tokens)];
+  const ofInput = fieldsOf(usage.prompt_tokens_details ?? usage.input_tokens_details);
+  const ofOutput = fieldsOf(usage.completion_tokens_details ?? usage.output_tokens_details);
+  const { cache_read_input_tokens: read, cache_creation_input_tokens: written } = usage;
+  return {
+    input: sum(usage.prompt_tokens ?? usage.promptTokenCount) || sum(usage.input_tokens, read, written),
+    output: sum(usage.completion_tokens ?? usage.output_tokens ?? usage.candidatesTokenCount, usage.thoughtsTokenCount),
+    cached: sum(ofInput.cached_tokens ?? read ?? usage.prompt_cache_hit_tokens ?? usage.cachedContentTokenCount),
+    cacheWrite: sum(ofInput.cache_write_tokens ?? written),
+    reasoning: sum(ofOutput.reasoning_tokens ?? usage.thoughtsTokenCount),
+    total: sum(usage.total_tokens),
+  };
 }
 
 export class StatedUsage {
-  input: number | undefined;
-  output: number | undefined;
+  readonly #counts = countsIn({});
   /** Whether the SDK's own counts have arrived. They replace those of raw events. */
   isFinal = false;
 
   add(chunk: Chunk): void {
+    const counts = this.#counts;
     if (chunk.type === "finish") {
       this.isFinal = true;
-      this.input = chunk.usage?.inputTokens?.total ?? this.input;
-      this.output = chunk.usage?.outputTokens?.total ?? this.output;
+      counts.input = chunk.usage?.inputTokens?.total || counts.input;
+      counts.output = chunk.usage?.outputTokens?.total || counts.output;
+      counts.cached = chunk.usage?.inputTokens?.cacheRead || counts.cached;
+      counts.cacheWrite = chunk.usage?.inputTokens?.cacheWrite || counts.cacheWrite;
+      counts.reasoning = chunk.usage?.outputTokens?.reasoning || counts.reasoning;
     } else if (chunk.type === "raw" && !this.isFinal) {
-      const [input, output] = tokensIn(fieldsOf(chunk.rawValue));
-      if (input > (this.input ?? 0)) this.input = input;
-      if (output > (this.output ?? 0)) this.output = output;
+      const stated = countsIn(fieldsOf(chunk.rawValue));
+      for (const name of Object.keys(counts) as (keyof Counts)[]) counts[name] = Math.max(counts[name], stated[name]);
     }
+  }
+
+  billed(): BilledUsage {
+    const { input, output, cached, cacheWrite, reasoning, total } = this.#counts;
+    // Some providers bill reasoning without counting it as output. Their total includes it.
+    const hidden = total ? Math.max(0, total - input - output) : reasoning > output ? reasoning : 0;
+    return {
+      inputTokens: input,
+      outputTokens: output + hidden,
+      cachedTokens: cached,
+      cacheWriteTokens: cacheWrite,
+      reasoningTokens: reasoning || hidden,
+    };
   }
 }

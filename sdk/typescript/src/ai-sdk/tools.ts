@@ -2,7 +2,8 @@
 
 import type { Tool, ToolExecutionOptions, ToolSet } from "ai";
 import { asText } from "../client/values.js";
-import { asJson } from "./calls.js";
+import { encodeResult } from "../worker/encoding.js";
+import { asJson, displayable } from "./calls.js";
 import { asFinal, errorOf, type Outcome, outcomeOf, valueOf } from "./errors.js";
 import { filesOf, type ModelOutput, withUrl } from "./files.js";
 import { extra } from "./parts.js";
@@ -81,7 +82,7 @@ async function executeAndShow(run: Run, name: string, tool: Tool, input: unknown
     if (!isAsyncIterable(returned)) return returned;
     let last: unknown;
     for await (last of returned)
-      await run.write([{ ...result, output: asJson(last), ...extra({ dynamic, preliminary: true }) }]);
+      await run.write([{ ...result, output: displayable(last), ...extra({ dynamic, preliminary: true }) }]);
     return last;
   });
   if (!("value" in outcome)) {
@@ -95,12 +96,22 @@ async function executeAndShow(run: Run, name: string, tool: Tool, input: unknown
     // Here it gets the tool's own value, of which a record keeps no class.
     const forModel = await tool.toModelOutput?.({ toolCallId, input, output: outcome.value });
     const files = filesOf(forModel);
-    const output = files.length > 0 ? textOf(forModel) : asJson(outcome.value);
+    const output = files.length > 0 ? textOf(forModel) : displayable(outcome.value);
     await run.write([{ ...result, output, ...extra({ dynamic }) }, ...files]);
-    return { ...outcome, ...(forModel && { forModel }) };
+    return { value: recordable(outcome.value), ...(forModel && { forModel }) };
   } catch (error) {
     // Another try would run the tool again.
     throw asFinal(error);
+  }
+}
+
+/** A step refuses a value that JSON would empty, such as an `Error`. The SDK accepts it, and sends the model that JSON. */
+function recordable(value: unknown): unknown {
+  try {
+    encodeResult("a tool's result", value);
+    return value;
+  } catch {
+    return asJson(value);
   }
 }
 

@@ -5,24 +5,26 @@ import { warn } from "../worker/attempt.js";
 import { Fatal } from "../worker/errors.js";
 import { use } from "../worker/meters.js";
 import type { Run } from "./run.js";
-import type { StatedUsage } from "./stated-usage.js";
-
-/** What a model has stated about a request. A count that it has not stated is 0. */
-export interface ModelUsage {
-  inputTokens: number;
-  outputTokens: number;
-}
+import type { BilledUsage, StatedUsage } from "./stated-usage.js";
 
 /** Gives the cost of a request from the model's name and its usage. */
-export type Cost = (model: string, usage: ModelUsage) => Amount | null | undefined;
+export type Cost = (model: string, usage: BilledUsage) => Amount | null | undefined;
 
 const warnedModels = new Set<string>();
 
 /** Within the request's step, also after a response that was stopped or broke off. */
-export async function reportUsage(run: Run, model: string, { input, output, isFinal }: StatedUsage): Promise<void> {
-  if (!input && !output) return isFinal ? warnOnce(model) : undefined;
-  const usage = { inputTokens: input ?? 0, outputTokens: output ?? 0 };
-  const tokens = { input_tokens: input, output_tokens: output, tokens: usage.inputTokens + usage.outputTokens };
+export async function reportUsage(run: Run, model: string, stated: StatedUsage): Promise<void> {
+  const usage = stated.billed();
+  if (!usage.inputTokens && !usage.outputTokens) return stated.isFinal ? warnOnce(model) : undefined;
+  const counts = {
+    input_tokens: usage.inputTokens,
+    output_tokens: usage.outputTokens,
+    tokens: usage.inputTokens + usage.outputTokens,
+    cached_tokens: usage.cachedTokens,
+    cache_write_tokens: usage.cacheWriteTokens,
+    reasoning_tokens: usage.reasoningTokens,
+  };
+  const tokens = Object.fromEntries(Object.entries(counts).filter(([, count]) => count > 0));
   let cost: Amount | undefined;
   try {
     cost = checked(run.cost?.(model, usage));

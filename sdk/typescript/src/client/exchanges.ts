@@ -138,6 +138,10 @@ class Reader {
   readonly #callers = new Map<string, Exchange>();
   /** The calls that the client was asked to run, by the ids of their questions. */
   readonly #asked = new Map<unknown, string>();
+  /** The calls that need approval, by the ids of their questions. */
+  readonly #approvals = new Map<unknown, string>();
+  /** The reasons for denials, by their calls. */
+  readonly #reasons = new Map<string, string>();
   readonly #ids = new Set<string>();
 
   constructor(suits: (file: File) => boolean) {
@@ -188,15 +192,21 @@ class Reader {
     if (part.type === "tool_call") {
       this.#addCall(part);
     } else if (part.type === "tool_result") {
-      this.#addResult(part.call, part);
+      const reason = this.#reasons.get(part.call);
+      this.#reasons.delete(part.call);
+      this.#addResult(part.call, reason && part.denied ? { error: `denied: ${reason}` } : part);
     } else if (part.type === "wait" && Array.isArray(part.questions)) {
       for (const { id, kind, call, task_id } of part.questions.map((question) => fieldsAt(question))) {
         if (kind === "tool" && !task_id && typeof call === "string") this.#asked.set(id, call);
+        if (kind === "approval" && !task_id && typeof call === "string") this.#approvals.set(id, call);
       }
     } else if (part.type === "answer") {
       const call = this.#asked.get(part.question);
       this.#asked.delete(part.question);
       if (call !== undefined) this.#addResult(call, { output: part.value, error: part.error });
+      const reviewed = this.#approvals.get(part.question);
+      this.#approvals.delete(part.question);
+      if (reviewed !== undefined && typeof part.reason === "string") this.#reasons.set(reviewed, part.reason);
     }
   }
 

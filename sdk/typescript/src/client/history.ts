@@ -111,7 +111,12 @@ function anthropicFile({ isImage, link, mediaType, base64 }: File): Fields {
 }
 
 function aiSdk(exchange: Exchange): Fields[] {
-  const files = exchange.files.map(({ url, mediaType }) => ({ type: "file", data: url, mediaType }));
+  const files = exchange.files.map(({ url, mediaType, name }) => ({
+    type: "file",
+    data: url,
+    mediaType,
+    ...(name && { filename: name }),
+  }));
   const calls = exchange.calls.map(({ id, name, input, part }) => ({
     type: "tool-call",
     toolCallId: id,

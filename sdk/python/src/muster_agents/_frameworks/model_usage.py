@@ -5,7 +5,8 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from typing import Any
 
 from .._attempt.attempt import Attempt, log
 from .._operations import meters
@@ -20,6 +21,12 @@ class ModelUsage:
 
     input_tokens: int
     output_tokens: int
+    cached_tokens: int = 0
+    """The part of `input_tokens` that the provider read from its prompt cache."""
+    cache_write_tokens: int = 0
+    """The part of `input_tokens` that the provider wrote to its prompt cache."""
+    reasoning_tokens: int = 0
+    """The part of `output_tokens` that the model used for reasoning."""
 
 
 Cost = Callable[[str | None, ModelUsage], Amount | None]
@@ -43,8 +50,7 @@ class ModelMeter:
         """`requests` are those that were sent without being acquired."""
         amounts: dict[str, Amount | None] = {"requests": requests or None}
         if usage:
-            amounts["input_tokens"] = usage.input_tokens or None
-            amounts["output_tokens"] = usage.output_tokens or None
+            amounts |= {meter: count or None for meter, count in asdict(usage).items()}
             amounts["tokens"] = usage.input_tokens + usage.output_tokens
             try:
                 amounts["cost"] = self._cost_of(model, usage)
@@ -77,9 +83,45 @@ def metering(attempt: Attempt, cost: Cost | None) -> Iterator[None]:
         current_meter.reset(token)
 
 
-def stated_usage(input_tokens: int | None, output_tokens: int | None) -> ModelUsage | None:
-    """The frameworks have zeros where a model has stated nothing."""
-    return ModelUsage(input_tokens or 0, output_tokens or 0) if input_tokens or output_tokens else None
+def stated_usage(
+    input: int | None,
+    output: int | None,
+    *,
+    total: int | None,
+    cached: int | None,
+    cache_write: int | None,
+    reasoning: int | None,
+) -> ModelUsage | None:
+    """Returns None if the model has stated nothing, for which the frameworks have zeros."""
+    input, output, reasoning = input or 0, output or 0, reasoning or 0
+    # Some providers bill reasoning without counting it as output. Their total includes it.
+    hidden = max(0, total - input - output) if total else reasoning if reasoning > output else 0
+    usage = ModelUsage(input, output + hidden, cached or 0, cache_write or 0, reasoning or hidden)
+    return usage if usage.input_tokens or usage.output_tokens else None
+
+
+def openai_usage(stated: Any) -> ModelUsage | None:
+    """Reads the usage of chat completions or of the Responses API, as an object or a dict."""
+
+    def field(owner: Any, *names: str) -> Any:
+        values = (
+            owner.get(name) if isinstance(owner, dict) else getattr(owner, name, None) for name in names
+        )
+        return next(filter(None, values), None)
+
+    if not stated:
+        return None
+    of_input = field(stated, "prompt_tokens_details", "input_tokens_details")
+    return stated_usage(
+        field(stated, "prompt_tokens", "input_tokens"),
+        field(stated, "completion_tokens", "output_tokens"),
+        total=field(stated, "total_tokens"),
+        cached=field(of_input, "cached_tokens") or field(stated, "prompt_cache_hit_tokens"),
+        cache_write=field(of_input, "cache_write_tokens") or field(stated, "cache_creation_input_tokens"),
+        reasoning=field(
+            field(stated, "completion_tokens_details", "output_tokens_details"), "reasoning_tokens"
+        ),
+    )
 
 
 @functools.cache

@@ -131,6 +131,9 @@ class _Reader:
         self._callers: dict[str, Exchange] = {}
         # The calls that the client was asked to run, by the ids of their questions.
         self._asked: dict[str, str] = {}
+        # The calls that need approval, by the ids of their questions; and the reasons for denials, by their calls.
+        self._approvals: dict[str, str] = {}
+        self._reasons: dict[str, str] = {}
         self._ids: set[str] = set()
 
     def read(self, message: Object, is_last: bool) -> None:
@@ -183,21 +186,23 @@ class _Reader:
         if part["type"] == "tool_call":
             self._add_call(part)
         elif part["type"] == "tool_result":
-            self._add_result(part["call"], part)
+            reason = self._reasons.pop(part["call"], None)
+            self._add_result(
+                part["call"], {"error": f"denied: {reason}"} if reason and part.get("denied") else part
+            )
         elif part["type"] == "wait" and isinstance(part.get("questions"), list):
             for question in map(object_at, part["questions"]):
-                id, call = question.get("id"), question.get("call")
-                is_own_tool = question.get("kind") == "tool" and question.get("task_id") is None
-                if is_own_tool and isinstance(id, str) and isinstance(call, str):
-                    self._asked[id] = call
-        elif (
-            part["type"] == "answer"
-            and isinstance(asked := part.get("question"), str)
-            and asked in self._asked
-        ):
-            self._add_result(
-                self._asked.pop(asked), {"output": part.get("value"), "error": part.get("error")}
-            )
+                id, call, kind = question.get("id"), question.get("call"), question.get("kind")
+                is_own = kind in ("tool", "approval") and question.get("task_id") is None
+                if is_own and isinstance(id, str) and isinstance(call, str):
+                    (self._asked if kind == "tool" else self._approvals)[id] = call
+        elif part["type"] == "answer" and isinstance(asked := part.get("question"), str):
+            if asked in self._asked:
+                self._add_result(
+                    self._asked.pop(asked), {"output": part.get("value"), "error": part.get("error")}
+                )
+            if (call := self._approvals.pop(asked, None)) is not None and isinstance(part.get("reason"), str):
+                self._reasons[call] = part["reason"]
 
     def _last(self, role: str) -> Exchange | None:
         return self.exchanges[-1] if self._is_open and self.exchanges[-1].role == role else None

@@ -6,7 +6,7 @@ from typing import Any, cast
 from .._shared.class_paths import pin_class_paths
 from .._shared.documents import Message, Turn
 from .._shared.parts import Part
-from .._shared.values import Object, as_text
+from .._shared.values import Object, as_text, without_none
 from .exchanges import Exchange, exchanges_of
 from .files import File
 from .reasoning import is_reasoning, object_at, openai_signature, provider_options
@@ -126,7 +126,13 @@ def _anthropic_file(file: File) -> Object:
 
 def _ai_sdk(exchange: Exchange) -> Iterator[Object]:
     blocks: list[Object] = [
-        {"type": "file", "data": file.url, "mediaType": file.media_type} for file in exchange.files
+        {
+            "type": "file",
+            "data": file.url,
+            "mediaType": file.media_type,
+            **without_none(filename=file.name or None),
+        }
+        for file in exchange.files
     ]
     results = []
     for call in exchange.calls:

@@ -18,6 +18,12 @@ _QUESTION_ID_CHARS = 120
 
 
 async def ask(attempt: Attempt, id: str | None, question: Question, timeout: Duration | None) -> Any:
+    return (await whole_answer(attempt, id, question, timeout)).get("value")
+
+
+async def whole_answer(
+    attempt: Attempt, id: str | None, question: Question, timeout: Duration | None
+) -> Answer:
     expires_ms = None if timeout is None else max(1, milliseconds(timeout))
     asked = digest(checked_depth("a question", question))
     name = str(id or asked)
@@ -34,10 +40,10 @@ async def ask(attempt: Attempt, id: str | None, question: Question, timeout: Dur
             await attempt.replay_output(scope, record)
         else:
             await _run(attempt, scope, record, name, question, expires_ms)
-        answer = decode_result(attempt.replay.records.get(scope.key))
+        answer: Answer = decode_result(attempt.replay.records.get(scope.key))
         if "error" in answer:
             raise Fatal(f"the question {name!r} was answered with an error: {as_text(answer['error'])}")
-        return answer.get("value")
+        return answer
 
 
 async def _run(

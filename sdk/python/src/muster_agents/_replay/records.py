@@ -47,6 +47,7 @@ class RecordState(TypedDict, total=False):
     variant: str  # The digest of a call's capability and agreement, if its key lacks them.
     pull: int  # The pull of a `map` that yielded the child.
     started: str  # The requests of the children that a graph's nodes started, as JSON text.
+    corrected: str  # The parts and the result that a graph's step has left to its next try, as JSON text.
     text: str | None  # From a checkpoint: the child's end is in the stream, and this is its text.
 
 

@@ -469,6 +469,8 @@ class Replay:
             scope.state["idempotency_key"] = state["idempotency_key"]
         if "failures" in state and is_open(record):
             scope.state["failures"] = state["failures"]
+        if goes_on and "corrected" in state:
+            scope.state["corrected"] = state["corrected"]
 
     def _stop_writing(self, scope: Scope) -> None:
         if self._writer is scope:

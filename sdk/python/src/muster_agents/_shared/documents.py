@@ -35,6 +35,7 @@ class Question(TypedDict, total=False):
 class Answer(TypedDict, total=False):
     value: Any
     error: Any
+    reason: str
 
 
 class TaskSummary(TypedDict):
@@ -133,6 +134,7 @@ class TaskEvent(TypedDict):
     text: NotRequired[str]
     base64: NotRequired[str]
     headers: NotRequired[dict[str, str]]
+    query: NotRequired[str]
 
 
 class Message(TypedDict):

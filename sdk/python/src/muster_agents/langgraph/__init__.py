@@ -1,5 +1,9 @@
 """Runs a LangGraph graph for a task. Steps record its checkpoints, and its interrupts become questions."""
 
+# First, so that an unsupported version fails with a clear error.
+from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
+
+# isort: split
 import copy
 from types import EllipsisType
 from typing import Any
@@ -10,6 +14,7 @@ from langgraph.types import Command
 
 from .._attempt.attempt import node_output
 from .._frameworks.model_usage import Cost, ModelUsage, metering
+from .._operations.meters import exempt_from_budget
 from .._shared.errors import Fatal
 from .._shared.values import Object
 from .._worker.task import Respondent, Task, write_withheld
@@ -69,9 +74,22 @@ async def run(
     except Exception as error:
         await own.memory.give_up(error)
         raise
-    await write_withheld(task, own.view.withheld_text(result))
+    await _show_withheld(task, own.view, result)
     own.memory.keep(saver, state)
     return result
+
+
+async def _show_withheld(task: Task, view: View, result: Any) -> None:
+    text, parts = view.withheld(result)
+
+    async def write_parts() -> None:
+        for part in parts:
+            await task.part(part)
+
+    await write_withheld(task, text)
+    if parts:
+        with exempt_from_budget():
+            await task.step("answer parts", write_parts)
 
 
 def _configurable(graph: Graph, config: RunnableConfig) -> Object:

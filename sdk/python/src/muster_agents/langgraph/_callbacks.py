@@ -5,13 +5,14 @@ import concurrent.futures
 import functools
 import re
 import threading
+import traceback
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from typing import Any
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
-from langchain_core.messages import BaseMessage
+from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, LLMResult
 from langgraph.constants import START, TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
@@ -20,11 +21,14 @@ from .._frameworks.model_usage import current_meter
 from .._shared.threads import result_of
 from ._journal import Journal, Node
 from ._limits import counters_in
+from ._replies import ModelFailures, finish_reason_of
 from ._usage import Request, Usage
 from ._view import View
 
 # The nodes of an agent's middleware.
-_HOOK = re.compile(r"\.(before|after)_(agent|model)$")
+_HOOK = re.compile(r"\.(before|after)_(agent|model)$|^(pre|post)_model_hook$")
+# The functions in which `create_agent` calls its model, inside all of the middleware's `wrap_model_call` hooks.
+_AGENT_REQUESTS = ("_execute_model_async", "_execute_model_sync")
 # LangGraph runs a node and then its edges as one sequence.
 _EDGE_TAG = re.compile(r"seq:step:(?!1$)")
 # A thread cannot know whether the event loop, which stores the steps, is blocked by waiting for that very thread.
@@ -46,6 +50,17 @@ def node_id_in(metadata: Mapping[str, Any] | None) -> str:
     return str((metadata or {}).get("langgraph_checkpoint_ns", "")).rpartition(":")[2]
 
 
+def _hides_children(parent: _Run) -> bool:
+    """Whether a run that begins now is private because of where it begins.
+
+    In a node of `create_agent`, only the call stack tells the agent's own request from one that a middleware makes.
+    If LangChain renames those functions, nothing leaks: the answer is then shown when its node ends.
+    """
+    if parent.is_private or not (parent.is_node and parent.node and parent.node.is_of_agent):
+        return parent.is_private
+    return not any(frame.f_code.co_name in _AGENT_REQUESTS for frame, _ in traceback.walk_stack(None))
+
+
 class Callbacks(BaseCallbackHandler):
     """It is called in the thread of whatever it is told about."""
 
@@ -62,6 +77,7 @@ class Callbacks(BaseCallbackHandler):
         self._loop_thread = threading.get_ident()
         self.gate = _Gate()
         self.is_closed = False
+        self.failures = ModelFailures()
 
     def on_chain_start(
         self,
@@ -130,31 +146,43 @@ class Callbacks(BaseCallbackHandler):
 
     def on_llm_new_token(self, *args: Any, run_id: UUID, chunk: Any = None, **kwargs: Any) -> None:
         run = self._runs.get(run_id, _Run())
-        if request := self._requests.get(run_id):
-            request.add_chunk(getattr(chunk, "message", None))
+        if (request := self._requests.get(run_id)) and isinstance(chunk, ChatGenerationChunk):
+            request.add_chunk(chunk.message)
+            request.check.add_chunk(chunk.message)
         if run.node and not run.is_private and isinstance(chunk, ChatGenerationChunk):
             self._journal.add_chunk(run.node, run_id, chunk.message)
 
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
-        self._end_request(run_id, response)
         first = next((it for choices in response.generations for it in choices), None)
-        self._end_call(run_id, first.message if isinstance(first, ChatGeneration) else None)
+        reply = first.message if isinstance(first, ChatGeneration) else None
+        if (request := self._requests.get(run_id)) and isinstance(reply, AIMessage):
+            self.failures.last_reason = finish_reason_of(reply)
+            try:
+                request.check.finish(reply)
+            except Exception as error:
+                self.on_llm_error(error, run_id=run_id)
+                raise
+        self._end_request(run_id, response)
+        self._end_call(run_id, reply)
 
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        if isinstance(error, Exception):
+            self.failures.errors.append(error)
         self._end_request(run_id, None)
         self._end_call(run_id, None)
 
     def _start(self, id: UUID, parent_id: UUID | None, tags: list[str] | None, is_private: bool) -> None:
         parent = self._runs.get(parent_id, _Run())
-        is_private |= parent.is_private or TAG_NOSTREAM in (tags or ())
+        is_private |= _hides_children(parent) or TAG_NOSTREAM in (tags or ())
         self._runs[id] = _Run(parent.node, is_private=is_private)
 
     def _start_node(self, run_id: UUID, parent: _Run, metadata: Mapping[str, Any], state: Any) -> None:
         id, name = node_id_in(metadata), metadata["langgraph_node"]
         ns = metadata["langgraph_checkpoint_ns"].rpartition("|")[0]
         outer = parent.node.lineage if parent.node else frozenset()
-        node = Node(id, name, ns, outer | {id}, parent.is_private)
-        self._runs[run_id] = _Run(node, True, parent.is_private or bool(_HOOK.search(name)))
+        node = Node(id, name, ns, outer | {id}, _hides_children(parent))
+        node.is_of_agent = metadata.get("ls_integration") == "langchain_create_agent"
+        self._runs[run_id] = _Run(node, True, node.is_private or bool(_HOOK.search(name)))
         if not node.is_private:
             self._view.note_state(state)
         stored = self._journal.start_node(node)

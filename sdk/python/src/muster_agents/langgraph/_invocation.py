@@ -22,7 +22,7 @@ from langgraph.types import Command, Send
 from .._attempt.attempt import node_key, node_output, node_started
 from .._operations.meters import only_records
 from .._operations.steps import Step
-from .._shared.errors import Fatal, ReplayDiverged
+from .._shared.errors import Fatal, ReplayDiverged, RetryLater
 from .._shared.notifier import Notifier
 from .._shared.values import Object
 from .._worker.task import Task
@@ -157,20 +157,46 @@ class Invocation:
                 raise ReplayDiverged(f"the graph no longer has the node {missing[0]!r}, which is due")
 
     async def _step(self, *_: Any) -> Any:
-        journal, recorded = self._journal or await self._start(), Entry()
+        """Only a step's next try can take output back.
+
+        So a try that has shown a discarded reply runs to its end, and leaves its result and its corrected output to
+        the next try. No request is repeated.
+        """
+        state = self._run.task._attempt.scope().state
+        if "corrected" in state:
+            parts, result = json.loads(state.pop("corrected"))
+            for part in parts:
+                await self._run.task.part(part)
+        else:
+            recorded, needs_correction = await self._show_entries()
+            result = self._result_of(recorded)
+            if needs_correction:
+                state["corrected"] = json.dumps([recorded.output.parts, result])
+                raise RetryLater(0, "the graph has discarded a reply that was already shown")
+        if started := [request for row in result.get("rows", ()) for request in row.pop("started", ())]:
+            state["started"] = json.dumps(started)
+        return result
+
+    async def _show_entries(self) -> tuple[Entry, bool]:
+        """Returns the entries of one step, and whether readers have got parts that were withdrawn."""
+        journal, recorded, needs_correction = self._journal or await self._start(), Entry(), False
         while not recorded.ends_step:
             await self._usage.until_ready(journal)
             await self._changed.until(lambda: not journal.would_end_step_early(), _BATCH_SECONDS)
             entry, self._stored = journal.take()
             if entry.error:
                 raise entry.error
-            for part in entry.output.parts:
+            for withdrawn in entry.withdrawn:
+                entry.output.remove(withdrawn)
+                needs_correction |= recorded.output.remove(withdrawn)
+            for part in () if needs_correction else entry.output.parts:
                 await self._run.task.part(part)
             recorded.extend(entry)
         await self._usage.await_reports()
         self._usage.raise_if_refused()
-        if started := [request for row in recorded.rows for request in row.pop("started", ())]:
-            self._run.task._attempt.scope().state["started"] = json.dumps(started)
+        return recorded, needs_correction
+
+    def _result_of(self, recorded: Entry) -> Object:
         identity: StepResult = (
             {} if self._run.id else {"run": uuid.uuid4().hex[:8], "after": self._run.memory.upto}
         )
@@ -206,6 +232,7 @@ class Invocation:
         try:
             journal.stop(self._run.saver.values.store(await self._result(callbacks)))
         except Exception as error:
+            callbacks.failures.decide_retry(error)
             journal.fail(error)
         except BaseException:
             journal.fail(RuntimeError("the graph was cancelled"))
@@ -258,7 +285,7 @@ def _idempotency_key() -> str:
     """A node's id comes from its checkpoint, which is stored before the node runs."""
     if id := _calling_node():
         return id
-    raise Fatal("before Python 3.11, an async node has no idempotency_key()")
+    raise Fatal("in a graph, idempotency_key() is only for a node or a @task")
 
 
 def _with_callbacks(config: RunnableConfig, handlers: list[Any]) -> RunnableConfig:

@@ -10,6 +10,7 @@ A step makes all output before it final, and the graph resumes from whatever row
 """
 
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Set
 from concurrent.futures import Future
 from dataclasses import dataclass, field
@@ -17,10 +18,12 @@ from dataclasses import dataclass, field
 from langchain_core.messages import BaseMessage
 from langgraph.constants import START
 
+from .._frameworks.response_parts import Phases
 from .._messages.history import text_of
 from .._shared.documents import TaskRequest
 from .._shared.parts import WorkerPart
 from .._shared.values import Object
+from ._messages import messages_in
 from ._records import Row, Stop
 from ._saver import Writes
 from ._steering import Inbox
@@ -30,6 +33,16 @@ _ERROR = "__error__"
 # Accompanies the error of a node that has an error handler.
 _ERROR_SOURCE = "__error_source_node__"
 _INTERRUPT = "__interrupt__"
+
+
+@dataclass
+class Reply:
+    """What a model call has shown, in case that has to be taken back."""
+
+    output: Output = field(default_factory=Output)
+    phases: Phases = field(default_factory=Phases)
+    # The message's text, once the call has succeeded.
+    text: str | None = None
 
 
 @dataclass
@@ -47,6 +60,10 @@ class Node:
     # Whether running it again would repeat a model call, or a tool other than the one that it is in.
     has_effects: bool = False
     has_called_tool: bool = False
+    # Whether it belongs to `create_agent`, where a reply counts only if the node returns it.
+    is_of_agent: bool = False
+    # By their model calls, until the node has finished.
+    replies: defaultdict[Hashable, Reply] = field(default_factory=lambda: defaultdict(Reply))
 
 
 @dataclass
@@ -55,6 +72,8 @@ class Entry:
 
     output: Output = field(default_factory=Output)
     rows: list[Row] = field(default_factory=list)
+    # The replies in earlier entries that turned out not to be part of the answer.
+    withdrawn: list[Output] = field(default_factory=list)
     # Why the graph has stopped, or failed.
     stop: Stop | None = None
     error: BaseException | None = None
@@ -66,6 +85,7 @@ class Entry:
     def extend(self, later: "Entry") -> None:
         self.output.extend(later.output)
         self.rows += later.rows
+        self.withdrawn += later.withdrawn
         self.stop, self.error = later.stop or self.stop, later.error or self.error
 
 
@@ -84,7 +104,6 @@ class Journal:
         self._ready: list[Entry] = []
         self._deferred: list[Entry] = []
         self._streaming: Hashable = None
-        self._streamed: set[Hashable] = set()
         # By the model call or write that it comes from.
         self._held: dict[Hashable, tuple[Node, Output]] = {}
         # By namespace, what waits for its next node; and the node that runs that subgraph.
@@ -118,6 +137,7 @@ class Journal:
         with self._lock:
             self._running.pop(node.id, None)
             if has_failed:
+                self._withdraw(node, list(node.replies))
                 self._held = {key: held for key, held in self._held.items() if node.id not in held[0].lineage}
             elif node.name != START:
                 self._unwritten[node.id] = node
@@ -196,28 +216,28 @@ class Journal:
     # Output
 
     def add_chunk(self, node: Node, call: Hashable, chunk: BaseMessage) -> None:
-        if self._view.streams and (parts := content_parts(chunk)):
-            with self._lock:
-                self._streamed.add(call)
+        with self._lock:
+            if self._view.streams and (parts := content_parts(chunk, node.replies[call].phases)):
                 if self._may_stream(node):
                     self._streaming = call
                 self._add_output(node, call, Output(parts))
 
-    def end_call(self, node: Node, call: Hashable, reply: BaseMessage | None) -> None:
-        """Without a reply, the call has failed."""
+    def end_call(self, node: Node, call: Hashable, message: BaseMessage | None) -> None:
+        """Without a message, the call has failed."""
         with self._lock:
-            if reply is None:
-                self._held.pop(call, None)
+            reply = node.replies[call]
+            if message is None:
+                self._withdraw(node, [call])
             else:
-                self._add_output(node, call, self._view.of_reply(reply, call in self._streamed))
-            self._streamed.discard(call)
+                reply.text = str(message.text)
+                self._add_output(node, call, self._view.of_reply(message, bool(reply.output.parts)))
             if self._streaming == call:
                 self._end_streaming()
 
     def write(self, node_id: str, part: WorkerPart) -> None:
         """For a node that writes to the task itself."""
         with self._lock:
-            # Before Python 3.11, LangGraph cannot tell which async node is calling.
+            # LangGraph cannot tell which node is calling from outside its context.
             node = self._nodes.get(node_id) or next(reversed(self._nodes.values()))
             self._add_output(node, object(), Output([part]))
 
@@ -267,7 +287,26 @@ class Journal:
         self.expects_rows = False
         self._add(entry)
 
+    def _withdraw(self, node: Node, calls: list[Hashable]) -> None:
+        for call in calls:
+            output = node.replies.pop(call).output
+            self._view.forget(set(output.keys).difference(*(it.output.keys for it in node.replies.values())))
+            self._held.pop(call, None)
+            if output.parts:
+                # Ahead of the deferred entries, whose step would make the reply final.
+                self._ready.append(Entry(withdrawn=[output]))
+                self._on_change()
+            if self._streaming == call:
+                self._end_streaming()
+
     def _finish_node(self, node: Node, row: Row, writes: Writes) -> None:
+        if node.is_of_agent and node.replies:
+            # A middleware may have asked the model again, or replaced its reply.
+            newest = {reply.text: call for call, reply in node.replies.items()}
+            written = messages_in([value for channel, value in writes if channel == "messages"])
+            kept = {newest.get(str(message.text)) for _, message in written}
+            self._withdraw(node, [call for call in node.replies if call not in kept])
+        node.replies.clear()
         entry = Entry(self._release(lambda inner: node.id in inner.lineage))
         for ns in [ns for ns in self._before_node if self._owners.get(ns) == node.id]:
             entry.extend(self._before_node.pop(ns))
@@ -290,6 +329,8 @@ class Journal:
             self._on_change()
         else:
             self._held.setdefault(source, (node, Output()))[1].extend(output)
+        if source in node.replies:
+            node.replies[source].output.extend(output)
 
     def _end_streaming(self) -> None:
         self._streaming = None

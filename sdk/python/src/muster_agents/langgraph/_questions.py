@@ -5,6 +5,7 @@ from typing import Any
 
 from langgraph.types import Interrupt
 
+from .._frameworks.approvals import ask_approval, denial_message
 from .._shared.encoding import checked_json
 from .._shared.values import Object, as_text
 from .._worker.task import Respondent, Task
@@ -61,7 +62,8 @@ class Questions:
     async def _decide(self, id: str, request: Object, call: str | None) -> Object:
         """`call` is None for a call that is not shown, such as that of an agent inside a tool."""
         prompt = request.get("description") or f"Run {request['name']} with {as_text(request['args'])}?"
-        if await self.task.approve(prompt, id, self.to, call=call):
+        is_approved, reason = await ask_approval(self.task._attempt, prompt, id, self.to, call)
+        if is_approved:
             return {"type": "approve"}
         if call:
             self.view.denied.add(call)
@@ -69,4 +71,4 @@ class Questions:
             await self.task.step(
                 "denial", self.task.part, {"type": "tool_result", "call": call, "denied": True}
             )
-        return {"type": "reject"}
+        return {"type": "reject", "message": denial_message(reason)} if reason else {"type": "reject"}

@@ -7,17 +7,25 @@ the replay begins with that node.
 import asyncio
 import time
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
+from langchain_core.messages.ai import UsageMetadata, add_usage
 from langchain_core.outputs import ChatGeneration, LLMResult
 
 from .._attempt.attempt import Attempt
-from .._frameworks.model_usage import ModelMeter, ModelUsage, stated_usage, warn_of_unstated_usage
+from .._frameworks.model_usage import (
+    ModelMeter,
+    ModelUsage,
+    openai_usage,
+    stated_usage,
+    warn_of_unstated_usage,
+)
 from .._operations.handover import hold_if_draining
 from .._operations.meters import has_room, wait_for_budget
 from .._shared.notifier import Notifier
 from ._journal import Journal, Node
+from ._replies import ReplyCheck, is_from_cache
 
 # How often a graph that cannot be parked yet asks whether its held nodes may begin.
 _ASK_SECONDS = 1
@@ -31,7 +39,8 @@ class Request:
     model: str | None
     is_acquired: bool = False
     # From its chunks, since LangChain gives none for a stream that breaks off.
-    streamed: ModelUsage | None = None
+    streamed: UsageMetadata | None = None
+    check: ReplyCheck = field(default_factory=ReplyCheck)
 
     async def acquire(self) -> None:
         await self.meter.acquire_in_place()
@@ -39,30 +48,44 @@ class Request:
 
     def add_chunk(self, chunk: Any) -> None:
         if stated := getattr(chunk, "usage_metadata", None):
-            earlier = self.streamed or ModelUsage(0, 0)
-            self.streamed = stated_usage(
-                earlier.input_tokens + stated["input_tokens"], earlier.output_tokens + stated["output_tokens"]
-            )
+            # Some servers repeat the running totals in each chunk, which LangChain would add up.
+            is_total = self.streamed and stated["input_tokens"] == self.streamed["input_tokens"] > 0
+            self.streamed = stated if is_total else add_usage(self.streamed, stated)
 
     async def report(self, result: LLMResult | None) -> None:
         """Without a result, the call has failed."""
-        usage = self._usage_in(result) if result else self.streamed
+        usage = self._usage_in(result) if result else _usage_of(self.streamed)
         await self.meter.report(self.model, usage, requests=int(not self.is_acquired))
 
     def _usage_in(self, result: LLMResult) -> ModelUsage | None:
         first = next((it for choices in result.generations for it in choices), None)
-        stated = getattr(first.message, "usage_metadata", None) if isinstance(first, ChatGeneration) else None
-        if stated and stated.get("total_cost") == 0:
-            # LangChain's mark on a reply from its cache.
+        reply = first.message if isinstance(first, ChatGeneration) else None
+        if reply and is_from_cache(reply):
             return None
-        if stated:
-            usage = stated_usage(stated.get("input_tokens"), stated.get("output_tokens"))
-        else:
-            older = (result.llm_output or {}).get("token_usage") or {}
-            usage = stated_usage(older.get("prompt_tokens"), older.get("completion_tokens"))
+        usage = _usage_of(self.streamed or getattr(reply, "usage_metadata", None))
+        usage = usage or openai_usage((result.llm_output or {}).get("token_usage"))
         if not usage:
             warn_of_unstated_usage(self.model)
         return usage
+
+
+def _usage_of(stated: Any) -> ModelUsage | None:
+    def detail(side: str, *suffixes: str) -> int:
+        # With OpenAI's service tiers the names have a prefix, as in `priority_cache_read`.
+        details = stated.get(f"{side}_token_details") or {}
+        return sum(count or 0 for name, count in details.items() if name.endswith(suffixes))
+
+    if not stated:
+        return None
+    return stated_usage(
+        stated.get("input_tokens"),
+        stated.get("output_tokens"),
+        total=stated.get("total_tokens"),
+        cached=detail("input", "cache_read"),
+        cache_write=detail("input", "cache_creation")
+        or detail("input", "_5m_input_tokens", "_1h_input_tokens"),
+        reasoning=detail("output", "reasoning"),
+    )
 
 
 class Usage:

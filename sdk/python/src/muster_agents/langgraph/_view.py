@@ -7,11 +7,20 @@ from typing import Any
 from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langgraph.constants import END
 
+from .._frameworks.response_parts import (
+    Phases,
+    call_part,
+    citation_part,
+    displayable,
+    file_part,
+    finish_parts,
+)
 from .._messages.files import without_files
 from .._shared.parts import ToolResultPart, WorkerPart
 from .._shared.values import as_text, digest
 from ._messages import id_of, items_in, messages_in
 from ._records import StepResult
+from ._replies import finish_reason_of
 from ._saver import Writes
 
 # The channels that hold the conversation: of a state with fields, of one without, and of an entrypoint.
@@ -39,6 +48,17 @@ class Output:
         self.calls |= later.calls
         for node, text in later.texts.items():
             self.texts[node] = None if text is None else (self.texts.get(node) or "") + text
+
+    def remove(self, withdrawn: "Output") -> bool:
+        """Returns whether this output had any of those very parts."""
+        ids, count = set(map(id, withdrawn.parts)), len(self.parts)
+        self.parts = [part for part in self.parts if id(part) not in ids]
+        if len(self.parts) == count:
+            return False
+        for node, text in withdrawn.texts.items():
+            if text and (written := self.texts.get(node)):
+                self.texts[node] = written.replace(text, "", 1)
+        return True
 
     def record(self) -> StepResult:
         texts = {node: text for node, text in self.texts.items() if text}
@@ -83,12 +103,15 @@ class View:
 
     def of_reply(self, message: BaseMessage, was_streamed: bool) -> Output:
         """For the end of a model call that is not private."""
-        parts = [] if was_streamed or not self.streams else content_parts(message)
+        parts = [] if was_streamed or not self.streams else content_parts(message, Phases())
+        parts += _parts_after_text(message) if self.streams else []
         return Output(parts, self._note(f"reply {message.id}", f"text {digest(str(message.text))}"))
 
     def of_writes(self, writes: Writes) -> Output:
         """For the new messages of a node that has finished."""
         output = Output()
+        # These calls were never shown. LangChain adds a result for each before the next request.
+        invalid: set[str | None] = set()
         for channel, value in writes:
             for item, message in messages_in(value) if channel in (*_SHOWN_CHANNELS, _RETURN) else ():
                 if message.id:
@@ -96,7 +119,9 @@ class View:
                 else:
                     is_new = id(item) not in self._known_objects
                 is_reply = f"reply {message.id}" in self._keys
-                if is_new and isinstance(message, ToolMessage):
+                if isinstance(message, AIMessage):
+                    invalid = {call["id"] for call in message.invalid_tool_calls}
+                if is_new and isinstance(message, ToolMessage) and message.tool_call_id not in invalid:
                     output.extend(self._of_result(message))
                 elif is_new and isinstance(message, AIMessage) and (is_reply or channel != _RETURN):
                     output.extend(self._of_answer(message, is_reply))
@@ -104,34 +129,37 @@ class View:
                     self._known_objects[id(item)] = item
         return output
 
-    def withheld_text(self, result: Any) -> str:
-        """The text of the run's own messages as they are in its result, unless it was streamed."""
+    def withheld(self, result: Any) -> tuple[str, list[WorkerPart]]:
+        """The text and other parts of the run's own messages as they are in its result, unless they were streamed."""
         answers = [it for _, it in messages_in(result) if isinstance(it, AIMessage) and not self.streams]
-        return "".join(it.text for it in answers if _key_of(it) in self._keys)
+        own = [it for it in answers if _key_of(it) in self._keys]
+        return "".join(it.text for it in own), [part for it in own for part in _parts_after_text(it)]
+
+    def forget(self, keys: set[str]) -> None:
+        """For a reply that was taken back."""
+        self._keys -= keys
 
     def is_open(self, call: str) -> bool:
         return call in self._open_calls
 
     def open_calls(self, name: str, arguments: Any) -> list[str]:
         """The ids of such calls that are shown and have no result."""
-        wanted = digest([name, arguments])
+        wanted = digest([name, displayable(arguments)])
         return [id for id, hash in self._open_calls.items() if hash == wanted]
 
     def _of_answer(self, message: AIMessage, is_reply: bool) -> Output:
         output = Output(keys=self._note(_key_of(message)))
         # A node may copy a model's text into a message of its own.
         if self.streams and not is_reply and f"text {digest(str(message.text))}" not in self._keys:
-            output.parts += content_parts(message)
+            output.parts += content_parts(message, Phases()) + _parts_after_text(message)
         for call in message.tool_calls:
-            id, name = call["id"] or "", call["name"]
-            output.parts.append(
-                {"type": "tool_call", "id": id, "name": name, "arguments": as_text(call["args"])}
-            )
-            output.calls[id] = digest([name, call["args"]])
+            id, name, arguments = call["id"] or "", call["name"], displayable(call["args"])
+            output.parts.append(call_part(id, name, as_text(arguments)))
+            output.calls[id] = digest([name, arguments])
         return output
 
     def _of_result(self, message: ToolMessage) -> Output:
-        call, content = message.tool_call_id, without_files(message.content)
+        call, content = message.tool_call_id, without_files(displayable(message.content))
         part: ToolResultPart = {"type": "tool_result", "call": call}
         part["error" if message.status == "error" else "output"] = content
         return Output([] if call in self.denied else [part], self._note(_key_of(message)), {call: None})
@@ -145,8 +173,37 @@ def _key_of(message: BaseMessage) -> str:
     return f"message {message.id or digest(str(message.text))}"
 
 
-def content_parts(message: BaseMessage) -> list[WorkerPart]:
+def content_parts(message: BaseMessage, phases: Phases) -> list[WorkerPart]:
     """The text and reasoning of a message, or of a chunk of one."""
     blocks: list[Any] = message.content_blocks
-    texts = ((block["type"], block.get(block["type"])) for block in blocks)
-    return [{"type": kind, "text": text} for kind, text in texts if kind in ("text", "reasoning") and text]
+    parts: list[WorkerPart] = []
+    for place, block in enumerate(blocks):
+        kind, index = block["type"], block.get("index", place)
+        if kind in ("text", "refusal"):
+            phases.begin(index, block.get("phase"))
+            parts += phases.text(index, block.get(kind))
+        elif kind == "reasoning" and block.get(kind):
+            parts.append({"type": "reasoning", "text": block[kind]})
+    return parts
+
+
+def _parts_after_text(message: BaseMessage) -> list[WorkerPart]:
+    """The citations, the generated files, and why an answer ended early."""
+    blocks: list[Any] = message.content_blocks
+    parts = []
+    for note in (
+        it for block in blocks for it in block.get("annotations") or () if it.get("type") == "citation"
+    ):
+        span = note.get("start_index"), note.get("end_index")
+        parts.append(
+            citation_part(note.get("url"), note.get("title"), note.get("extras", {}).get("file_id"), span)
+        )
+    for block in (it for it in blocks if it["type"] in ("image", "audio", "video", "file")):
+        media_type = block.get("mime_type") or (
+            "image/png" if block["type"] == "image" else "application/octet-stream"
+        )
+        if block.get("base64"):
+            parts.append(file_part(media_type, block["base64"]))
+        elif block.get("url"):
+            parts.append({"type": "file", "url": block["url"], "media_type": media_type})
+    return parts if getattr(message, "tool_calls", None) else parts + finish_parts(finish_reason_of(message))

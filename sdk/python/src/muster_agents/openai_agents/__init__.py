@@ -1,5 +1,9 @@
 """Runs an agent of the OpenAI Agents SDK for a task. Each model request and each tool's call is a step."""
 
+# First, so that an unsupported version fails with a clear error.
+from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
+
+# isort: split
 from types import EllipsisType
 from typing import Any
 
@@ -16,8 +20,10 @@ from agents import (
     ToolOutputGuardrailTripwireTriggered,
     TResponseInputItem,
 )
+from openai import OpenAIError
 
 from .._frameworks.model_usage import Cost, ModelUsage, metering
+from .._frameworks.provider_errors import PERMANENT_CODES, causes_of, decide_retry
 from .._messages.files import File
 from .._shared.errors import make_fatal
 from .._worker.task import Respondent, Task
@@ -36,6 +42,8 @@ _FINAL_ERRORS = (
     ToolInputGuardrailTripwireTriggered,
     ToolOutputGuardrailTripwireTriggered,
 )
+# The SDK has only its error's message to say that a response reached the token limit, or that the provider rejected it.
+_FINAL_MESSAGES = ("`response.incomplete`", "finish_reason='length'", *PERMANENT_CODES)
 
 
 async def run(
@@ -72,6 +80,12 @@ async def run(
     try:
         with metering(task._attempt, cost):
             return await _answer(recorder, agent, input, Memory(task, memory, agent), use_last_agent, options)
+    except Exception as error:
+        messages = [str(cause) for cause in causes_of(error) if isinstance(cause, ModelBehaviorError)]
+        if any(final in message for message in messages for final in _FINAL_MESSAGES):
+            make_fatal(error)
+        decide_retry(error, lambda cause: isinstance(cause, OpenAIError))
+        raise
     finally:
         # The SDK closes only a provider that it has made itself.
         if not isinstance(given, RunConfig) and "model_provider" not in (given or {}):

@@ -19,21 +19,15 @@ from agents.models.fake_id import normalize_response_id
 from agents.usage import _extract_raw_usage_snapshot, deserialize_usage, serialize_usage
 from openai.types.responses import Response
 
-from .._frameworks.model_usage import ModelUsage, current_meter
+from .._frameworks.model_usage import current_meter, openai_usage
+from .._frameworks.provider_errors import NO_FINISH_REASON
+from .._frameworks.response_parts import CUT_ARGUMENTS, Phases, finish_parts
+from .._shared.parts import WorkerPart
 from .._shared.values import Object, without_none
-from ._chunk_usage import observing_usage
+from ._chat_stream import Observed, observing
 from ._steps import Steps
-from ._usage import name_of, report_response, usage_of
-from ._view import View
-
-
-class _Unreported:
-    """The usage that a model has stated so far about a request, until that is reported."""
-
-    usage: ModelUsage | None = None
-
-    def update(self, usage: ModelUsage | None) -> None:
-        self.usage = usage or self.usage
+from ._usage import name_of, report_response
+from ._view import View, citations_in
 
 
 class RecordedProvider(ModelProvider):
@@ -86,6 +80,7 @@ class RecordedModel(Model):
         ask = self._ask if view.is_hidden else self._stream
         recorded = await self._steps.run("model", lambda: self._counted(ask, request))
         view.withheld_text = recorded.get("withheld", "")
+        view.withheld_parts = recorded.get("withheld_parts", [])
         view.open_calls.update(recorded.get("shown", ()))
         usage = recorded.get("usage") or {}
         return ModelResponse(
@@ -96,23 +91,21 @@ class RecordedModel(Model):
             recorded.get("raw_usage"),
         )
 
-    async def _counted(
-        self, ask: Callable[[Object, _Unreported], Awaitable[Object]], request: Object
-    ) -> Object:
+    async def _counted(self, ask: Callable[[Object, Observed], Awaitable[Object]], request: Object) -> Object:
         meter = current_meter.get()
         await meter.acquire()
-        unreported = _Unreported()
         try:
-            return await ask(request, unreported)
+            with observing() as observed:
+                return await ask(request, observed)
         except (Exception, asyncio.CancelledError) as error:
             # The SDK's error has the usage of a response that failed or reached its token limit.
-            unreported.update(usage_of(getattr(error, "_terminal_usage", None)))
-            await meter.report(self._name, unreported.usage)
+            observed.update(openai_usage(getattr(error, "_terminal_usage", None)))
+            await meter.report(self._name, observed.usage)
             raise
 
-    async def _ask(self, request: Object, unreported: _Unreported) -> Object:
+    async def _ask(self, request: Object, observed: Observed) -> Object:
         response = await self._model.get_response(**request)
-        await report_response(current_meter.get(), self._name, response.usage)
+        await report_response(current_meter.get(), self._name, openai_usage(response.usage))
         return without_none(
             id=response.response_id,
             output=_dumped(response.output),
@@ -121,32 +114,22 @@ class RecordedModel(Model):
             raw_usage=response.raw_usage,
         )
 
-    async def _stream(self, request: Object, unreported: _Unreported) -> Object:
-        view, task = self._view, self._steps.task
+    async def _stream(self, request: Object, observed: Observed) -> Object:
+        view = self._view
         # The run goes on, so that text was not its answer.
-        await self._write(view.withheld_text)
-        response, items = None, []
-        async for event in self._open_stream(request, unreported):
-            unreported.update(usage_of(getattr(getattr(event, "response", None), "usage", None)))
-            if event.type == "response.output_text.delta" and not view.may_reject:
-                await self._write(event.delta)
-            elif event.type == "response.reasoning_summary_text.delta":
-                await task.part({"type": "reasoning", "text": event.delta})
-            elif event.type == "response.output_item.done":
-                items.append(event.item)
-            elif event.type == "response.completed":
-                response = event.response
-        if not response:
-            raise RuntimeError("the model's stream ended before its response was complete")
-        unreported.usage = None
-        await report_response(current_meter.get(), self._name, response.usage)
-        # Some servers do not repeat the items at the end.
-        items = response.output or items
+        await self._write([{"type": "text", "text": view.withheld_text}, *view.withheld_parts])
+        response, items = await self._read_stream(request, observed)
+        billed, observed.usage = observed.usage, None
+        await report_response(current_meter.get(), self._name, billed)
+        output, ending = _dumped(items), finish_parts(observed.finish_reason)
+        calls = [item for item in output if item["type"] == "function_call"]
+        if ending and calls and calls[-1].get("arguments", "") in ("", "{}"):
+            calls[-1]["arguments"] = CUT_ARGUMENTS
         withheld = "".join(ItemHelpers.extract_text(item) or "" for item in items) if view.may_reject else ""
-        if any(item.type == "function_call" for item in items):
-            await self._write(withheld)
-            withheld = ""
-        output = _dumped(items)
+        parts = citations_in(output) + ([] if calls else ending)
+        if calls or not withheld:
+            await self._write([{"type": "text", "text": withheld}, *parts])
+            withheld, parts = "", []
         usage = response.usage and response.usage.model_dump(mode="json", exclude_none=True)
         return without_none(
             id=response.id,
@@ -157,10 +140,33 @@ class RecordedModel(Model):
             if request["model_settings"].preserve_raw_usage
             else None,
             withheld=withheld or None,
+            withheld_parts=parts or None,
             shown=await view.show_output(output, request["tools"]) or None,
         )
 
-    def _open_stream(self, request: Object, unreported: _Unreported) -> AsyncIterator[TResponseStreamEvent]:
+    async def _read_stream(self, request: Object, observed: Observed) -> tuple[Response, list[Any]]:
+        """Shows text and reasoning as they arrive. Returns the response and its items."""
+        response, items, phases = None, [], Phases()
+        async for event in self._open_stream(request):
+            # The chunks of a chat completion have more details than the SDK's copy of their usage.
+            if not (observed.finish_reason and observed.usage):
+                observed.update(openai_usage(getattr(getattr(event, "response", None), "usage", None)))
+            if event.type == "response.output_item.added":
+                phases.begin(event.output_index, getattr(event.item, "phase", None))
+            elif event.type == "response.output_text.delta" and not self._view.may_reject:
+                await self._write(phases.text(getattr(event, "output_index", None), event.delta))
+            elif event.type == "response.reasoning_summary_text.delta":
+                await self._write([{"type": "reasoning", "text": event.delta}])
+            elif event.type == "response.output_item.done":
+                items.append(event.item)
+            elif event.type == "response.completed":
+                response = event.response
+        if not response:
+            raise RuntimeError(NO_FINISH_REASON)
+        # Some servers do not repeat the items at the end.
+        return response, response.output or items
+
+    def _open_stream(self, request: Object) -> AsyncIterator[TResponseStreamEvent]:
         """The SDK passes these by position when it streams, so a model may have other names for them."""
         names = (
             "system_instructions",
@@ -172,12 +178,13 @@ class RecordedModel(Model):
             "tracing",
         )
         others = {name: value for name, value in request.items() if name not in names}
-        model = observing_usage(self._model, unreported.update)
-        return model.stream_response(*(request[name] for name in names), **others)
+        return self._model.stream_response(*(request[name] for name in names), **others)
 
-    async def _write(self, text: str) -> None:
-        self._has_written |= bool(text)
-        await self._steps.task.write(text)
+    async def _write(self, parts: list[WorkerPart]) -> None:
+        for part in parts:
+            if part.get("text") != "":
+                self._has_written = True
+                await self._steps.task.part(part)
 
 
 def _dumped(items: list[Any]) -> list[Object]:

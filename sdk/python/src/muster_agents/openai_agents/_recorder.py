@@ -24,6 +24,7 @@ from agents import (
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 from agents.tool_context import ToolContext
 
+from .._frameworks.approvals import ask_approval, denial_message
 from .._frameworks.model_usage import current_meter
 from .._shared.errors import Fatal
 from .._shared.values import Object
@@ -98,10 +99,11 @@ class Recorder:
             while result.interruptions:
                 state = result.to_state()
                 for item in result.interruptions:
-                    if await self._approve(item):
+                    is_approved, reason = await self._approve(item)
+                    if is_approved:
                         state.approve(item)
                     else:
-                        state.reject(item)
+                        state.reject(item, rejection_message=reason and denial_message(reason))
                 result = await runner(agent, state, **options)
         except Exception:
             self.steps.raise_if_fatal()
@@ -147,7 +149,7 @@ class Recorder:
 
         return handle
 
-    async def _approve(self, item: ToolApprovalItem) -> bool:
+    async def _approve(self, item: ToolApprovalItem) -> tuple[bool, str | None]:
         if self.original_of(item.agent) is item.agent:
             # Its run is one step, so a replay could not continue it.
             raise self.steps.fatal(
@@ -157,12 +159,13 @@ class Recorder:
         is_as_before = self.steps.began_in_checkpoint
         arguments = (item.arguments or "{}") if is_as_before else arguments_of(as_json(item.raw_item))
         id, prompt = str(item.call_id), f"Run {item.name} with {arguments}?"
-        if self.view.is_hidden:
-            return await self.steps.task.approve(prompt, id, self._approver)
-        is_approved = await self.steps.task.approve(prompt, id, self._approver, call=id)
-        if not is_approved:
+        shown_call = None if self.view.is_hidden else id
+        is_approved, reason = await ask_approval(
+            self.steps.task._attempt, prompt, id, self._approver, shown_call
+        )
+        if shown_call and not is_approved:
             await self.view.show_denial(id)
-        return is_approved
+        return is_approved, reason
 
     def _model(self, model: str | Model | None) -> str | Model | None:
         return RecordedModel(model, self.steps, self.view) if isinstance(model, Model) else model

@@ -5,7 +5,7 @@ from typing import Any
 from agents import Agent, Model, ModelResponse, RunConfig, RunHooks
 from agents.lifecycle import RunHooksBase
 
-from .._frameworks.model_usage import ModelMeter, ModelUsage, stated_usage, warn_of_unstated_usage
+from .._frameworks.model_usage import ModelMeter, ModelUsage, openai_usage, warn_of_unstated_usage
 
 
 def name_of(model: str | Model | None) -> str | None:
@@ -13,13 +13,8 @@ def name_of(model: str | Model | None) -> str | None:
     return name if isinstance(name, str) else None
 
 
-def usage_of(stated: Any) -> ModelUsage | None:
-    """Takes the SDK's `Usage`, that of the Responses API, or None."""
-    return stated_usage(stated.input_tokens, stated.output_tokens) if stated else None
-
-
-async def report_response(meter: ModelMeter, model: str | None, stated: Any) -> None:
-    if not (usage := usage_of(stated)):
+async def report_response(meter: ModelMeter, model: str | None, usage: ModelUsage | None) -> None:
+    if not usage:
         warn_of_unstated_usage(model)
     await meter.report(model, usage)
 
@@ -42,7 +37,9 @@ class MeteringHooks(RunHooks[Any]):
 
     async def on_llm_end(self, context: Any, agent: Agent[Any], response: ModelResponse) -> None:
         if self._counts(agent):
-            await report_response(self._meter, name_of(self._model or agent.model), response.usage)
+            await report_response(
+                self._meter, name_of(self._model or agent.model), openai_usage(response.usage)
+            )
         await self._hooks.on_llm_end(context, agent, response)
 
     def _counts(self, agent: Agent[Any]) -> bool:

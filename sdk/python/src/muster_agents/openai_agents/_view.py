@@ -1,13 +1,15 @@
 """What the task's readers are shown of a run of the OpenAI Agents SDK."""
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from agents import Agent, RunResult, Tool
 
+from .._frameworks.response_parts import annotation_part, call_part, displayable, file_part
 from .._messages.files import without_files
 from .._operations.meters import exempt_from_budget
-from .._shared.parts import ToolResultPart
+from .._shared.parts import ToolResultPart, WorkerPart
 from .._shared.values import Object, as_text
 from ._steps import Steps, as_json
 
@@ -35,6 +37,7 @@ class View:
         self.may_reject = False
         # The last response's text, if that is why it was not streamed.
         self.withheld_text = ""
+        self.withheld_parts: list[WorkerPart] = []
         self.has_handled_error = False
         # The ids of the calls that were shown, and whose results were not.
         self.open_calls: set[str] = set()
@@ -57,15 +60,12 @@ class View:
             kind = item["type"]
             if kind == "image_generation_call" and item.get("result"):
                 media_type = f"image/{item.get('output_format') or 'png'}"
-                url = f"data:{media_type};base64,{item['result']}"
-                await self._task.part({"type": "file", "url": url, "media_type": media_type})
+                await self._task.part(file_part(media_type, item["result"]))
             # A handoff is a function's call too, but no tool's.
             elif kind in _CALLS and (kind != "function_call" or item["name"] in names):
                 ids.append(id := item.get("call_id") or item["id"])
                 name = item.get("name") or _CALLS[kind]
-                await self._task.part(
-                    {"type": "tool_call", "id": id, "name": name, "arguments": arguments_of(item)}
-                )
+                await self._task.part(call_part(id, name, arguments_of(item)))
         return ids
 
     async def show_result(self, call: str, output: Any) -> None:
@@ -95,13 +95,20 @@ class View:
                 [item.to_input_item() for item in result.new_items if item.type != "tool_approval_item"]
             )
         if self.withheld_text or self.has_handled_error:
-            text = as_text(as_json(result.final_output))
+            text = as_text(displayable(as_json(result.final_output)))
+            parts: list[WorkerPart] = [{"type": "text", "text": text}] if text else []
+            parts += [] if self.has_handled_error else self.withheld_parts
             with exempt_from_budget():
-                await self._steps.run("answer", lambda: self._task.write(text))
+                await self._steps.run("answer", lambda: self._show_all(parts))
 
-    async def _show_all(self, parts: Iterable[ToolResultPart]) -> None:
+    async def _show_all(self, parts: Iterable[WorkerPart]) -> None:
         for part in parts:
             await self._task.part(part)
+
+
+def citations_in(output: list[Object]) -> list[WorkerPart]:
+    pieces = [piece for item in output if item["type"] == "message" for piece in item.get("content") or ()]
+    return [annotation_part(annotation) for piece in pieces for annotation in piece.get("annotations") or ()]
 
 
 def arguments_of(call: Object) -> str:
@@ -118,7 +125,14 @@ def _output_of(item: Object) -> Any:
 
 
 def _result(call: str, output: Any) -> ToolResultPart:
-    return {"type": "tool_result", "call": call, "output": without_files(_without_file_data(as_json(output)))}
+    # pydantic rejects some values that the SDK accepts, such as a set as a dict's key.
+    with suppress(TypeError, ValueError):
+        output = as_json(output)
+    return {
+        "type": "tool_result",
+        "call": call,
+        "output": without_files(_without_file_data(displayable(output))),
+    }
 
 
 def _without_file_data(output: Any) -> Any:

@@ -1,5 +1,9 @@
 """Runs a pydantic-ai agent for a task. Its model requests, tool calls and output functions are steps."""
 
+# First, so that an unsupported version fails with a clear error.
+from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
+
+# isort: split
 from collections.abc import Sequence
 from contextvars import ContextVar
 from types import EllipsisType
@@ -9,6 +13,11 @@ from pydantic_ai import Agent, UserContent
 from pydantic_ai.capabilities import ReinjectSystemPrompt
 from pydantic_ai.exceptions import (
     ContentFilterError,
+    FallbackExceptionGroup,
+    ModelAPIError,
+    ModelQuotaExceededError,
+    ModelRequestRejectedError,
+    OutputTokenLimitExceeded,
     RunCancelled,
     UnexpectedModelBehavior,
     UsageLimitExceeded,
@@ -17,6 +26,7 @@ from pydantic_ai.exceptions import (
 
 from .._frameworks.kept_files import KeptFiles
 from .._frameworks.model_usage import Cost, ModelUsage, metering
+from .._frameworks.provider_errors import decide_retry
 from .._shared.errors import Fatal, make_fatal
 from .._shared.values import Object
 from .._worker.task import Respondent, Task
@@ -34,6 +44,17 @@ __all__ = ["ModelUsage", "Output", "run"]
 
 Output = TypeVar("Output")
 """The type of the agent's output."""
+
+# Another try would end in the same way.
+_FINAL_ERRORS = (
+    ContentFilterError,
+    ModelQuotaExceededError,
+    ModelRequestRejectedError,
+    OutputTokenLimitExceeded,
+    RunCancelled,
+    UsageLimitExceeded,
+    UserError,
+)
 
 # Whether the caller is a hook or a tool of another run.
 _is_in_run: ContextVar[bool] = ContextVar("muster_pydantic_ai_run", default=False)
@@ -89,11 +110,14 @@ async def run(
     try:
         with metering(task._attempt, cost), counted_by_steps(options) as counted:
             result = await agent.run(**counted)
-    except (UsageLimitExceeded, ContentFilterError, RunCancelled, UserError) as error:
+    except _FINAL_ERRORS as error:
         make_fatal(error)
         raise
     except UnexpectedModelBehavior as error:
         steps.reject_responses(error)
+        raise
+    except Exception as error:
+        decide_retry(error, lambda cause: isinstance(cause, ModelAPIError | FallbackExceptionGroup))
         raise
     finally:
         _is_in_run.reset(token)

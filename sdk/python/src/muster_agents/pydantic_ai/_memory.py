@@ -9,6 +9,7 @@ from pydantic_ai import messages as ai
 
 from .._attempt.attempt import log
 from .._frameworks.kept_files import KeptFiles, KeptState
+from .._frameworks.response_parts import displayable
 from .._messages.exchanges import NO_MESSAGE, Exchange
 from .._messages.files import File
 from .._messages.history import History
@@ -43,7 +44,7 @@ def keep_messages(task: Task, name: str, messages: list[ai.ModelMessage], files:
     else:
         # A model gets a tool's result under its aliases.
         text = ai.ModelMessagesTypeAdapter.dump_json(files.stripped(messages), by_alias=True)
-        task.keep({"upto": task.id, "messages": json.loads(text), **files.field()}, name)
+        task.keep({"upto": task.id, "messages": displayable(json.loads(text)), **files.field()}, name)
 
 
 async def read_conversation(

@@ -15,8 +15,10 @@ from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.settings import ModelSettings
 
 from .._frameworks.model_usage import current_meter
+from .._frameworks.response_parts import Phases
 from .._operations.meters import uninterrupted
 from ._steps import Codec, StepResult, Steps
+from ._streams import WatchedStream, invalidate_cut_call
 from ._usage import report_request
 from ._view import View
 
@@ -39,18 +41,18 @@ class RecordModel(AbstractCapability[Any]):
         self.view.look_at_hooks(ctx.root_capability)
 
 
-def _can_stream(model: Model) -> bool:
+def _can_stream(model: Model, is_retry: bool) -> bool:
     """Whether a streamed request gives the response that a plain one would."""
     if isinstance(model, FallbackModel):
-        # It does not judge a streamed response.
+        # It does not judge a streamed response, and cannot fall back if the stream breaks off again.
         judges = any(rule for name, rule in vars(model._predicates).items() if name != "exception_handlers")
-        return not judges and all(map(_can_stream, model.models))
+        return not (judges or is_retry) and all(_can_stream(it, is_retry) for it in model.models)
     if isinstance(model, FunctionModel):
         return model.stream_function is not None
     if isinstance(model, WrapperModel):
         wraps_request = type(model).request is not WrapperModel.request
         wraps_stream = type(model).request_stream is not WrapperModel.request_stream
-        return (wraps_stream or not wraps_request) and _can_stream(model.wrapped)
+        return (wraps_stream or not wraps_request) and _can_stream(model.wrapped, is_retry)
     return type(model).request_stream is not Model.request_stream
 
 
@@ -96,19 +98,27 @@ class _RecordedModel(WrapperModel):
 
         async def ask() -> StepResult:
             await current_meter.get().acquire()
-            events = None
+            is_streamed = _can_stream(self.wrapped, is_retry=self._steps.task._attempt.scope().tries > 1)
+            stream: WatchedStream | None = None
+
+            async def report(response: ModelResponse | None, error: BaseException | None) -> None:
+                total = stream.total_tokens if stream else None
+                await uninterrupted(report_request(self.wrapped, response, total, error))
+
             try:
-                if is_streamed := _can_stream(self.wrapped):
+                if is_streamed:
                     async with self.wrapped.request_stream(messages, settings, parameters, context) as events:
+                        stream, phases = WatchedStream(events), Phases()
                         async for event in events:
-                            await view.write_event(event)
-                    response = events.get()
+                            await view.write_event(event, phases)
+                    response = stream.finished_response()
                 else:
                     response = await self.wrapped.request(messages, settings, parameters)
             except (Exception, asyncio.CancelledError) as error:
-                await uninterrupted(report_request(self.wrapped, events.get() if events else None, error))
+                await report(stream.response() if stream else None, error)
                 raise
-            await uninterrupted(report_request(self.wrapped, response, None))
+            await report(response, None)
+            invalidate_cut_call(response)
             shown = await view.write_from_model(response, tools, is_streamed)
             return {"response": _RESPONSE.dump(response), "shown": shown, "tools": offered(response)}
 
@@ -122,6 +132,9 @@ class _RecordedModel(WrapperModel):
             self._steps.diverge(
                 f"the model has called {min(names)!r}, and a replay differs in whether the agent has that tool"
             )
+        if response.finish_reason == "length":
+            # If the agent rejects this response, another try would only reach the same limit.
+            self._steps.note_progress()
         view.is_response_shown = recorded["shown"]
         if recorded["shown"]:
             view.note_calls(response, tools)

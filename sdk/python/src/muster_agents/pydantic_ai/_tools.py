@@ -12,6 +12,7 @@ from pydantic_ai import (
     DeferredToolResults,
     ModelRequestNode,
     RunContext,
+    ToolDenied,
     ToolReturn,
     ToolReturnPart,
     ToolsetTool,
@@ -22,6 +23,7 @@ from pydantic_ai.durable_exec import CallToolResult
 from pydantic_ai.durable_exec._toolset import run_args_validator, unwrap_tool_call_result
 from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ModelRetry, RunCancelled, ToolFailed
 
+from .._frameworks.approvals import ask_approval, denial_message
 from .._shared.values import Object
 from .._worker.task import Respondent
 from ._calls import Call
@@ -70,8 +72,11 @@ class RecordTools(AbstractCapability[Any]):
             await self.view.show_call(call)
             self.steps.note_progress()
             question = f"Run {call.tool_name} with {call.args_as_json_str()}?"
-            results.approvals[id] = await self.steps.task.approve(question, id, self.approver, call=id)
-            if not results.approvals[id]:
+            is_approved, reason = await ask_approval(
+                self.steps.task._attempt, question, id, self.approver, id
+            )
+            results.approvals[id] = is_approved or (ToolDenied(denial_message(reason)) if reason else False)
+            if not is_approved:
                 await self.view.show_denial(id)
         return results
 

@@ -26,11 +26,22 @@ class _Delegated:
 _delegated: ContextVar[_Delegated | None] = ContextVar("muster_delegated_usage", default=None)
 
 
-def _usage_of(stated: RequestUsage | RunUsage | None) -> ModelUsage | None:
-    return stated_usage(stated.input_tokens, stated.output_tokens) if stated else None
+def _usage_of(stated: RequestUsage | RunUsage | None, total: int | None = None) -> ModelUsage | None:
+    if not stated:
+        return None
+    return stated_usage(
+        stated.input_tokens,
+        stated.output_tokens,
+        total=total,
+        cached=stated.cache_read_tokens or stated.details.get("prompt_cache_hit_tokens"),
+        cache_write=stated.cache_write_tokens,
+        reasoning=stated.output_reasoning_tokens or stated.details.get("reasoning_tokens"),
+    )
 
 
-async def report_request(model: Model, response: ModelResponse | None, error: BaseException | None) -> None:
+async def report_request(
+    model: Model, response: ModelResponse | None, total_tokens: int | None, error: BaseException | None
+) -> None:
     """After an error, `response` is what has come of it. A `FallbackModel` has acquired only its first request."""
     meter, name = current_meter.get(), model.model_name
     if response:
@@ -44,7 +55,7 @@ async def report_request(model: Model, response: ModelResponse | None, error: Ba
         has_successor = number < len(failed) or not is_exhausted
         await meter.report(attempt.model_name, _usage_of(attempt.usage), requests=int(has_successor))
     if response:
-        usage = _usage_of(response.usage)
+        usage = _usage_of(response.usage, total_tokens)
         if not usage and not error:
             warn_of_unstated_usage(name)
         await meter.report(response.model_name if name.startswith("fallback:") else name, usage)

@@ -9,8 +9,17 @@ from pydantic_ai import messages as ai
 from pydantic_ai.capabilities import AbstractCapability, Hooks, Instrumentation, WrapperCapability
 from pydantic_core import to_json, to_jsonable_python
 
+from .._frameworks.response_parts import (
+    Phases,
+    call_part,
+    citation_part,
+    displayable,
+    file_part,
+    finish_parts,
+)
 from .._messages.files import without_files
 from .._operations.meters import exempt_from_budget
+from .._shared.parts import WorkerPart
 from .._shared.values import Object
 from ._steps import Steps
 
@@ -51,6 +60,7 @@ class View:
         self.is_response_shown = False
         # The text of the last response, if the agent has yet to accept it.
         self._withheld_text = ""
+        self._withheld_parts: list[WorkerPart] = []
         # The calls that are shown without a result, and whether readers may see that.
         self._open_calls: dict[str, bool] = {}
 
@@ -65,16 +75,17 @@ class View:
 
     # Within the step of a request or of a tool
 
-    async def write_event(self, event: ai.ModelResponseStreamEvent) -> None:
+    async def write_event(self, event: ai.ModelResponseStreamEvent, phases: Phases) -> None:
         if isinstance(event, ai.PartStartEvent | ai.PartDeltaEvent):
-            await self._write_piece(event.part if isinstance(event, ai.PartStartEvent) else event.delta)
+            piece = event.part if isinstance(event, ai.PartStartEvent) else event.delta
+            await self._write_piece(piece, event.index, phases)
 
     async def write_from_model(
         self, response: ai.ModelResponse, tools: Sequence[ToolDefinition], is_streamed: bool
     ) -> bool:
         """Writes the rest of a response, if that is safe already. Returns whether it is."""
-        for part in () if is_streamed else response.parts:
-            await self._write_piece(part)
+        for index, part in enumerate(() if is_streamed else response.parts):
+            await self._write_piece(part, index, Phases())
         if self._may_change_response or not (self._streams_text or response.tool_calls):
             return False
         await self._write_response(response, tools, with_text=not self._streams_text)
@@ -101,6 +112,7 @@ class View:
         """Once the hooks have passed a response, or have made it themselves."""
         is_shown, self.is_response_shown = self.is_response_shown, False
         self._withheld_text = "" if is_shown or response.tool_calls else _text_of(response)
+        self._withheld_parts = [] if is_shown or response.tool_calls else _parts_after_text(response)
         if response.tool_calls and not is_shown:
             await self._steps.run("calls", lambda: self._write_response(response, tools, with_text=True))
             self.note_calls(response, tools)
@@ -127,49 +139,71 @@ class View:
         self._open_calls.clear()
 
     async def show_answer(self, output: Any) -> None:
-        if not self._withheld_text or self._is_private:
+        if not (self._withheld_text or self._withheld_parts) or self._is_private:
             return
         if isinstance(output, str):
             text = output
-        elif self._may_change_output:
+        elif self._may_change_output and not isinstance(output, ai.BinaryContent):
             text = to_json(output, serialize_unknown=True, bytes_mode="base64").decode()
         else:
             text = self._withheld_text
         with exempt_from_budget():
-            await self._steps.run("answer", lambda: self._task.write(text))
+            await self._steps.run("answer", lambda: self._write_content(text, self._withheld_parts))
 
-    async def _write_piece(self, piece: ai.ModelResponsePart | ai.ModelResponsePartDelta) -> None:
+    async def _write_content(self, text: str, parts: list[WorkerPart]) -> None:
+        if text:
+            await self._task.write(text)
+        for part in parts:
+            await self._task.part(part)
+
+    async def _write_piece(
+        self, piece: ai.ModelResponsePart | ai.ModelResponsePartDelta, index: int, phases: Phases
+    ) -> None:
         if self._is_private:
             return
         match piece:
             case ai.TextPart(content=text) | ai.TextPartDelta(content_delta=text) if self._streams_text:
-                await self._task.write(text)
+                phases.begin(index, (piece.provider_details or {}).get("phase"))
+                for part in phases.text(index, text):
+                    await self._task.part(part)
             case ai.ThinkingPart(content=thought) | ai.ThinkingPartDelta(content_delta=str(thought)):
                 await self._task.part({"type": "reasoning", "text": thought})
 
     async def _write_response(
         self, response: ai.ModelResponse, tools: Sequence[ToolDefinition], with_text: bool
     ) -> None:
-        if with_text and not self._is_private:
-            await self._task.write(_text_of(response))
+        if not self._is_private:
+            await self._write_content(_text_of(response) if with_text else "", _parts_after_text(response))
         for call, _ in _visible(response, tools):
             await self._write_call(call)
 
     async def _write_call(self, call: ai.ToolCallPart) -> None:
-        names = {"id": call.tool_call_id, "name": call.tool_name}
-        part: Object = {"type": "tool_call", **names, "arguments": call.args_as_json_str()}
-        await self._task.part(part)
+        await self._task.part(call_part(call.tool_call_id, call.tool_name, call.args_as_json_str()))
 
     async def _write_result(self, id: str, outcome: Object) -> None:
         if not self._open_calls[id] and "denied" not in outcome:
             outcome = dict.fromkeys(outcome, _REDACTED)
         plain = to_jsonable_python(outcome, bytes_mode="base64", inf_nan_mode="null")
-        part: Object = {"type": "tool_result", "call": id, **without_files(plain)}
+        part: Object = {"type": "tool_result", "call": id, **without_files(displayable(plain))}
         await self._task.part(part)
 
 
 def _text_of(response: ai.ModelResponse) -> str:
     return "".join(part.content for part in response.parts if isinstance(part, ai.TextPart))
+
+
+def _parts_after_text(response: ai.ModelResponse) -> list[WorkerPart]:
+    """The citations, the generated files, and why an answer ended early."""
+    parts = []
+    for citation in (
+        it for part in response.parts if isinstance(part, ai.TextPart) for it in part.citations or ()
+    ):
+        span = getattr(citation.anchor, "start", None), getattr(citation.anchor, "end", None)
+        for source in citation.sources:
+            url, title, id = (getattr(source, name, None) for name in ("url", "title", "document_id"))
+            parts.append(citation_part(url, title, id, span))
+    parts += [file_part(file.media_type, file.base64) for file in response.files]
+    return parts if response.tool_calls else parts + finish_parts(response.finish_reason)
 
 
 def _visible(

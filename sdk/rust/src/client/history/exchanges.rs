@@ -155,6 +155,10 @@ struct Reader {
     callers: HashMap<String, usize>,
     /// The calls that the client was asked to run, by the ids of their questions.
     asked: HashMap<String, String>,
+    /// The calls that need approval, by the ids of their questions.
+    approvals: HashMap<String, String>,
+    /// The reasons for denials, by their calls.
+    reasons: HashMap<String, String>,
     ids: HashSet<String>,
 }
 
@@ -216,19 +220,31 @@ impl Reader {
     fn read_tools(&mut self, part: &Value) {
         match text(&part["type"]) {
             "tool_call" => _ = self.add_call(part.clone()),
-            "tool_result" => self.add_result(text(&part["call"]), part),
+            "tool_result" => {
+                let call = text(&part["call"]);
+                match self.reasons.remove(call) {
+                    Some(reason) if !reason.is_empty() && part["denied"] == true => {
+                        self.add_result(call, &json!({ "error": format!("denied: {reason}") }));
+                    }
+                    _ => self.add_result(call, part),
+                }
+            }
             "wait" => {
                 for question in items(&part["questions"]) {
-                    if question["kind"] == "tool"
-                        && question["task_id"].is_null()
-                        && question["call"].is_string()
-                    {
-                        self.asked
-                            .insert(text(&question["id"]).to_owned(), text(&question["call"]).to_owned());
+                    let calls = match text(&question["kind"]) {
+                        "tool" => &mut self.asked,
+                        "approval" => &mut self.approvals,
+                        _ => continue,
+                    };
+                    if question["task_id"].is_null() && question["call"].is_string() {
+                        calls.insert(text(&question["id"]).to_owned(), text(&question["call"]).to_owned());
                     }
                 }
             }
             "answer" => {
+                if let Some(call) = self.approvals.remove(text(&part["question"])) {
+                    self.reasons.insert(call, text(&part["reason"]).to_owned());
+                }
                 if let Some(call) = self.asked.remove(text(&part["question"])) {
                     self.add_result(&call, &json!({ "output": part["value"], "error": part["error"] }));
                 }

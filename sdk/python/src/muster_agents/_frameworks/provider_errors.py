@@ -1,0 +1,73 @@
+"""Decides whether a task is tried again after a model provider's error, and when."""
+
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
+
+from .._shared.errors import Fatal, Retry, make_fatal
+
+NO_FINISH_REASON = "the model's stream ended without a finish reason, so its response may be incomplete"
+# These also come within a stream, which has no status, or with the status 429.
+PERMANENT_CODES = ("context_length_exceeded", "insufficient_quota", "invalid_prompt")
+# OpenAI's client raises these for structured output.
+_PERMANENT_CLASSES = ("LengthFinishReasonError", "ContentFilterFinishReasonError")
+_TEMPORARY_STATUSES = (408, 409, 424, 425, 429, 498, 499)
+_RETRY_AFTER_MS_MAX = 600_000
+
+
+def decide_retry(error: Exception, is_of_model: Callable[[BaseException], bool]) -> None:
+    """Makes the error that ends a run `Fatal` if it cannot go away, or a `Retry` if the provider has named a time.
+
+    This must wait until the run has ended, because the framework's own fallbacks and error handlers come first.
+    """
+    cause = next(filter(is_of_model, causes_of(error)), None)
+    if not cause or isinstance(error, Fatal | Retry):
+        return
+    if is_permanent(cause):
+        make_fatal(error)
+    elif (after_ms := _retry_after_ms(_headers_of(cause))) > 0:
+        own = type(error)
+        fields = {"__module__": own.__module__, "after_ms": int(min(after_ms, _RETRY_AFTER_MS_MAX))}
+        error.__class__ = type(own.__name__, (own, Retry), fields)
+
+
+def causes_of(error: BaseException) -> list[BaseException]:
+    """The error and those that it wraps, outermost first."""
+    causes = [error]
+    while (cause := causes[-1].__cause__) and cause not in causes:
+        causes.append(cause)
+    return causes
+
+
+def is_permanent(error: BaseException) -> bool:
+    if group := getattr(error, "exceptions", None):
+        return all(map(is_permanent, group))
+    if _headers_of(error).get("x-should-retry") == "true":
+        return False
+    for cause in causes_of(error):
+        codes = [getattr(cause, name, None) for name in ("status_code", "code", "provider_error_code")]
+        if type(cause).__name__ in _PERMANENT_CLASSES or any(code in PERMANENT_CODES for code in codes):
+            return True
+        if status := next((code for code in codes if isinstance(code, int) and 400 <= code < 600), None):
+            return status < 500 and status not in _TEMPORARY_STATUSES
+    # LangChain classifies the errors of providers that have no HTTP status.
+    return (
+        getattr(error, "is_retryable", None) is False
+        or getattr(error, "type", None) == "invalid_request_error"
+    )
+
+
+def _headers_of(error: BaseException) -> Mapping[str, str]:
+    found = (getattr(getattr(cause, "response", cause), "headers", None) for cause in causes_of(error))
+    return next((headers for headers in found if isinstance(headers, Mapping)), {})
+
+
+def _retry_after_ms(headers: Mapping[str, str]) -> float:
+    with suppress(KeyError, ValueError):
+        return float(headers["retry-after-ms"])
+    with suppress(KeyError, ValueError):
+        return float(headers["retry-after"]) * 1000
+    with suppress(KeyError, ValueError):
+        return (parsedate_to_datetime(headers["retry-after"]).timestamp() - time.time()) * 1000
+    return 0

@@ -1,0 +1,64 @@
+"""Checks how a provider's stream has ended, and reads the usage that pydantic-ai drops."""
+
+import re
+from copy import deepcopy
+from typing import Any
+
+from pydantic_ai import ModelResponse, RequestUsage, ToolCallPart
+from pydantic_ai.exceptions import ModelConnectionError
+from pydantic_ai.models import StreamedResponse
+
+from .._frameworks.provider_errors import NO_FINISH_REASON
+from .._frameworks.response_parts import CUT_ARGUMENTS
+
+# Their APIs end each response with a finish reason. Test models and an application's own classes may have none.
+_PROVIDERS = re.compile(
+    r"pydantic_ai\.models\.(anthropic|bedrock|cohere|google|groq|huggingface|mistral|openai|xai)\b"
+)
+
+
+class WatchedStream:
+    def __init__(self, events: StreamedResponse) -> None:
+        self.events = events
+        # Some servers of OpenAI's protocol bill reasoning tokens that only this total includes.
+        self.total_tokens: int | None = None
+        self._usage: RequestUsage | None = None
+        self._repeats_totals = False
+        if map_usage := getattr(events, "_map_usage", None):
+            vars(events)["_map_usage"] = lambda chunk, *args, **kwargs: self._note(
+                chunk, map_usage(chunk, *args, **kwargs)
+            )
+
+    def _note(self, chunk: Any, usage: RequestUsage) -> RequestUsage:
+        if stated := getattr(chunk, "usage", None):
+            self._repeats_totals = bool(self._usage and self._usage.input_tokens == usage.input_tokens > 0)
+            self._usage, self.total_tokens = deepcopy(usage), getattr(stated, "total_tokens", None)
+        return usage
+
+    def response(self) -> ModelResponse:
+        """The response so far."""
+        response = self.events.get()
+        # Some servers repeat the running totals in each chunk, which pydantic-ai would add up.
+        if self._usage and self._repeats_totals:
+            response.usage = self._usage
+        return response
+
+    def finished_response(self) -> ModelResponse:
+        response = self.response()
+        classes = [it for it in type(self.events).__mro__ if _PROVIDERS.match(it.__module__)]
+        if any(it.__name__ == "OpenAIStreamedResponse" for it in classes):
+            # This class makes up a `finish_reason` if the server has sent none.
+            has_reason = getattr(
+                self.events, "_has_finish_reason", response.finish_reason == "content_filter"
+            )
+        else:
+            has_reason = bool(response.finish_reason) or response.state == "suspended"
+        if classes and not has_reason and "finish_reason" not in (response.provider_details or {}):
+            raise ModelConnectionError(self.events.model_name, NO_FINISH_REASON, phase="read")
+        return response
+
+
+def invalidate_cut_call(response: ModelResponse) -> None:
+    last = response.parts[-1] if response.parts else None
+    if response.finish_reason in ("length", "content_filter") and isinstance(last, ToolCallPart):
+        last.args = last.args or CUT_ARGUMENTS
