@@ -45,7 +45,7 @@ class Event:
 
 @dataclass(frozen=True)
 class EventWithQuery(Event):
-    """Only this class has `query` as a field, so other events keep the hash and stored form that released workers use."""
+    """Only this class has `query` as a field, so other events keep their released hash and stored form."""
 
     query: str = ""
 
