@@ -14,8 +14,8 @@ export class Line extends EventEmitter {
   #asked = new Map();
   #count = 0;
 
-  static async open(node, agent, { topic = `agent:${agent.id}`, params = {}, keeps = true } = {}) {
-    const mount = topic.startsWith("agent:") ? "/socket/agent" : "/socket";
+  static async open(node, agent, { topic = `agent:${agent.id}`, params = {}, keeps = true, mount } = {}) {
+    mount ??= topic.startsWith("agent:") ? "/socket/agent" : "/socket";
     const socket = new WebSocket(`${node.ws}${mount}/websocket?api_key=${agent.key}&vsn=2.0.0`, {
       perMessageDeflate: false,
     });

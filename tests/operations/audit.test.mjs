@@ -72,7 +72,7 @@ test("every kind of change is logged with who made it, and without personal name
     [user, "remove app", `DELETE apps/${app.id}`],
     [user, "set rule", "PUT rules/incident", { running: 0 }],
     [user, "delete rule", "DELETE rules/incident"],
-    [agent, "set schedule", "PUT schedules/nightly", { capability: "c", cron: "0 3 * * *" }],
+    [agent, "set schedule", "PUT schedules/nightly", { task: { capability: "c" }, cron: "0 3 * * *" }],
     [agent, "delete schedule", "DELETE schedules/nightly"],
     [operator, "credit account", "POST admin/ledger/credit", money],
     [operator, "debit account", "POST admin/ledger/debit", money],

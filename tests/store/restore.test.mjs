@@ -1,8 +1,8 @@
 // Follows docs/restore.md while workers and readers keep running.
 
 import assert from "node:assert/strict";
+import { register } from "node:module";
 import { test } from "node:test";
-import { Follower } from "../../sdk/typescript/dist/react/task.js";
 import { UserClient } from "../../sdk/typescript/dist/react/user-client.js";
 import { muster } from "../harness/cli.mjs";
 import { Chat } from "../harness/conversations.mjs";
@@ -12,6 +12,12 @@ import { freshDatabase, Server, until } from "../harness/server.mjs";
 import { readByFetch } from "../harness/sse.mjs";
 import { openGate, step } from "../libraries/lib/long-running.mjs";
 import { Project, textOf } from "../libraries/lib/project.mjs";
+
+// React is only a peer of the library, so it has to come from the tests' packages.
+const RESOLVE_REACT = `export const resolve = (name, context, next) =>
+  next(name === "react" ? ${JSON.stringify(import.meta.resolve("react"))} : name, context);`;
+register(`data:text/javascript,${encodeURIComponent(RESOLVE_REACT)}`);
+const { Follower } = await import("../../sdk/typescript/dist/react/task.js");
 
 const PAGE = "docs/restore.md";
 const ON_POSTGRES = Boolean(process.env.TEST_MUSTER_STORE_URL);
@@ -127,7 +133,7 @@ test("no worker continues after the output that a restore has lost", async (t) =
     ["running with one try", once, ...FAILED],
     ["begun without a claim", { task: begun }, ...FAILED],
     ["pending for a provider without claims", { task: pending }, ...FAILED],
-    ["created after the backup", unknown, "NOT_FOUND", undefined, undefined],
+    ["created after the backup", unknown, "FORBIDDEN", undefined, undefined],
   ]) {
     await t.test(name, async () => {
       const { error } = await server.emit(task, agent, "after the hole", { attempt });
@@ -172,7 +178,11 @@ test("a reader starts over, even if the stream has grown past its position again
   });
 
   await t.test("a Phoenix channel", async () => {
-    const line = await fleet.line(client, { topic: `task_stream:${task.id}`, params: { after_seq: 2 } });
+    const line = await fleet.line(client, {
+      mount: "/socket/agent",
+      topic: `task_stream:${task.id}`,
+      params: { after_seq: 2 },
+    });
     await line.next("stream.done");
     assert.equal(shown("No, never ", line.heard), "Yes, do it");
   });
