@@ -21,8 +21,8 @@ pub async fn timeline(pool: &Pool) -> Option<u64> {
     found.ok().filter(|timeline| *timeline > 0)
 }
 
-/// Returns whether the database was restored since the row was last written, and writes the row again.
-pub async fn renew(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, Failure> {
+/// Locks the row, and returns whether the database was restored since the row was last written.
+pub async fn check(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, Failure> {
     fn read(row: &mut Row<'_>) -> Result<(Vec<u8>, [u64; 3]), Failure> {
         Ok((row.take()?, [row.take()?, row.take()?, row.take()?]))
     }
@@ -33,13 +33,27 @@ pub async fn renew(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, Failure
         FROM meta WHERE key = 'origin'"
     );
     let found = sql.optional(&query, &[], read).await?;
+    Ok(found.is_some_and(|(stored, actual)| was_restored(&stored, actual, timeline)))
+}
+
+/// Writes the row with the current facts.
+pub async fn renew(sql: &Sql<'_>, timeline: Option<u64>) -> Result<(), Failure> {
     let write = format!(
         "INSERT INTO meta (key, value) VALUES ('origin', convert_to(concat_ws(' ', txid_current() % 4294967296, {DATABASE},
             ?1::bigint, (extract(epoch FROM clock_timestamp()) * 1000)::bigint), 'UTF8'))
         ON CONFLICT (key) DO UPDATE SET value = excluded.value"
     );
     sql.execute(&write, &values![timeline.unwrap_or(0)]).await?;
-    Ok(found.is_some_and(|(stored, actual)| was_restored(&stored, actual, timeline)))
+    Ok(())
+}
+
+/// Returns whether the database was restored. The row then stays as it is, so that the next node to start sees that too.
+async fn renew_unless_restored(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, Failure> {
+    let is_restored = check(sql, timeline).await?;
+    if !is_restored {
+        renew(sql, timeline).await?;
+    }
+    Ok(is_restored)
 }
 
 fn was_restored(stored: &[u8], [xmin, database, started_ms]: [u64; 3], timeline: Option<u64>) -> bool {
@@ -51,13 +65,16 @@ fn was_restored(stored: &[u8], [xmin, database, started_ms]: [u64; 3], timeline:
     (writer, old_database) != (xmin, database) || (has_new_timeline && started_ms > written_ms)
 }
 
-/// Renews the row while the node runs, so that the next start does not take a failover or a live migration for a restore.
+/// Renews the row while the node runs, so that the next start does not take a failover for a restore.
 pub async fn keep_current(pool: &Pool) -> StoreResult<()> {
     let timeline = Box::pin(timeline(pool)).await;
-    if pool.write(|c| async move { Box::pin(renew(&Sql::Postgres(&c), timeline)).await }).await? {
+    if pool
+        .write(|c| async move { Box::pin(renew_unless_restored(&Sql::Postgres(&c), timeline)).await })
+        .await?
+    {
         tracing::warn!(
-            "the database was replaced or rewritten while this node was running. If it was restored from a backup, stop all \
-             nodes, run `muster store mark-restored`, and start them again"
+            "the database was restored or rewritten while this node was running, so answers may be incomplete. Stop all \
+             nodes and start them again, which resets the open tasks"
         );
     }
     Ok(())

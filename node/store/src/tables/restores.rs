@@ -20,10 +20,10 @@ async fn mark(sql: &Sql<'_>, now: Timestamp) -> Result<(), Failure> {
 }
 
 async fn detect(sql: &Sql<'_>, timeline: Option<u64>, now: Timestamp) -> Result<(), Failure> {
-    if origin::renew(sql, timeline).await? {
+    if origin::check(sql, timeline).await? {
         mark(sql, now).await?;
     }
-    Ok(())
+    origin::renew(sql, timeline).await
 }
 
 async fn pending(sql: &Sql<'_>) -> Result<Option<Timestamp>, Failure> {
