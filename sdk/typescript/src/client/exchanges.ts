@@ -64,6 +64,12 @@ class ToolCall {
   }
 }
 
+/**
+ * A replay recognises steps and calls by their arguments. So a task that an older library began keeps getting that
+ * library's message lists for these messages, without the reasons for denials and the AI SDK's file names.
+ */
+export const olderMessages = new WeakSet<HistoryMessage>();
+
 /** What every provider takes as one message, with the results of its tool calls. */
 export class Exchange {
   readonly files: File[] = [];
@@ -134,6 +140,7 @@ class Reader {
   /** Whether a text would continue the last paragraph. */
   #isInText = false;
   #isSuspect = false;
+  #withReasons = true;
   /** By a call's id in the history: the newest exchange with such a call. Some models count anew in each reply. */
   readonly #callers = new Map<string, Exchange>();
   /** The calls that the client was asked to run, by the ids of their questions. */
@@ -150,6 +157,7 @@ class Reader {
 
   read(message: HistoryMessage, isLast: boolean): void {
     const role = [...SYSTEM_ROLES, "assistant", "tool"].includes(message.role) ? message.role : "user";
+    this.#withReasons = !olderMessages.has(message);
     this.#open = undefined;
     this.#isSuspect = message.suspect === true && !SYSTEM_ROLES.includes(role);
     for (const part of message.parts.filter(({ parent }) => parent === undefined)) {
@@ -192,7 +200,7 @@ class Reader {
     if (part.type === "tool_call") {
       this.#addCall(part);
     } else if (part.type === "tool_result") {
-      const reason = this.#reasons.get(part.call);
+      const reason = this.#withReasons && this.#reasons.get(part.call);
       this.#reasons.delete(part.call);
       this.#addResult(part.call, reason && part.denied ? { error: `denied: ${reason}` } : part);
     } else if (part.type === "wait" && Array.isArray(part.questions)) {

@@ -1,6 +1,6 @@
 // A conversation as messages, and as the message lists of model providers.
 
-import { type Exchange, exchangesOf, type HistoryMessage } from "./exchanges.js";
+import { type Exchange, exchangesOf, type HistoryMessage, olderMessages } from "./exchanges.js";
 import type { File } from "./files.js";
 import { fieldsAt, isReasoning, openaiSignature, providerOptions } from "./reasoning.js";
 import { asText, type Fields, type Json, type Part, textOf, type Turn } from "./values.js";
@@ -25,11 +25,12 @@ export class History extends Array<HistoryMessage> {
 
   /** The AI SDK's model messages. */
   aiSdk(): Json[] {
-    return exchangesOf(this, (file) => file.suitsAiSdk()).flatMap(aiSdk);
+    const withNames = !this.some((message) => olderMessages.has(message));
+    return exchangesOf(this, (file) => file.suitsAiSdk()).flatMap((exchange) => aiSdk(exchange, withNames));
   }
 }
 
-export function historyOf(turns: Turn[]): History {
+export function historyOf(turns: Turn[], hasOlderLists = false): History {
   const history = new History();
   const suspects = suspectsAmong(turns);
   for (const turn of turns) {
@@ -42,6 +43,7 @@ export function historyOf(turns: Turn[]): History {
       history.push({ role, text: textOf(parts), parts, ...(suspects.has(turn) && { suspect: true }) });
     }
   }
+  if (hasOlderLists) for (const message of history) olderMessages.add(message);
   return history;
 }
 
@@ -110,12 +112,12 @@ function anthropicFile({ isImage, link, mediaType, base64 }: File): Fields {
   return { type: isImage ? "image" : "document", source };
 }
 
-function aiSdk(exchange: Exchange): Fields[] {
+function aiSdk(exchange: Exchange, withNames: boolean): Fields[] {
   const files = exchange.files.map(({ url, mediaType, name }) => ({
     type: "file",
     data: url,
     mediaType,
-    ...(name && { filename: name }),
+    ...(withNames && name && { filename: name }),
   }));
   const calls = exchange.calls.map(({ id, name, input, part }) => ({
     type: "tool-call",

@@ -107,12 +107,15 @@ export class Records {
   readonly #byParent = new Map<string, string[]>();
   readonly #byStem = new Map<string, string[]>();
   readonly #pending = new Map<string, StepRecord>();
+  /** The keys of an older library's records. They never get a language, so that every replay recognises them. */
+  readonly olderKeys: ReadonlySet<string>;
   #revision = 0;
   #lastNumber = 0;
 
   /** `stored` is in the order of the numbers. */
   constructor(stored: StepRecord[], marks: Record<string, string> = {}) {
     this.marks = new Map(Object.entries(marks));
+    this.olderKeys = new Set(stored.filter(({ state }) => !state?.language).map(({ key }) => key));
     const keys = new Map(stored.map(({ number, key }) => [number, key]));
     for (const record of stored) {
       this.#add(record, record.parent === undefined ? ROOT : (keys.get(record.parent) ?? ROOT));
@@ -172,7 +175,9 @@ export class Records {
   takePending(): StepRecord[] {
     const pending = [...this.#pending.values()];
     this.#pending.clear();
-    return pending.map((record) => ({ ...record, state: { ...record.state, language: LANGUAGE } }));
+    return pending.map((record) =>
+      this.olderKeys.has(record.key) ? record : { ...record, state: { ...record.state, language: LANGUAGE } },
+    );
   }
 
   #add(record: StepRecord, parentKey: string): void {

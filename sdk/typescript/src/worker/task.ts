@@ -285,14 +285,17 @@ export const attemptOf = ({ signal }: WorkerTask): Attempt => attempts.get(signa
 
 /** @internal */
 export async function readHistory(
-  { api, task: { id } }: Attempt,
+  { api, replay, task: { id } }: Attempt,
   { after, last }: { after?: string | undefined; last?: number | undefined },
   attachments: Attachments,
 ): Promise<History> {
   const bounds = { ...(after && { after }), ...(last !== undefined && { last: String(last) }) };
   const query = new URLSearchParams({ ...bounds, files: "reference" });
   const turns = await attachments.loadTurns(await api.turns(`${pathOf("tasks", id)}/history?${String(query)}`));
-  return historyOf(turns.map((turn) => (turn.id === id ? { ...turn, parts: [] } : turn)));
+  return historyOf(
+    turns.map((turn) => (turn.id === id ? { ...turn, parts: [] } : turn)),
+    replay.records.olderKeys.size > 0,
+  );
 }
 
 /** @internal */

@@ -92,9 +92,11 @@ class Exchange:
         self.reasoning.deltas += later.reasoning.deltas
 
 
-def exchanges_of(messages: list[Object], suits: Callable[[File], bool]) -> list[Exchange]:
+def exchanges_of(
+    messages: list[Object], suits: Callable[[File], bool], with_reasons: bool = True
+) -> list[Exchange]:
     """A file that does not suit the API becomes text."""
-    reader = _Reader(suits)
+    reader = _Reader(suits, with_reasons)
     for place, message in enumerate(messages, 1):
         reader.read(message, is_last=place == len(messages))
     said = [exchange for exchange in reader.exchanges if exchange.role == "user" or not exchange.is_empty]
@@ -120,9 +122,10 @@ def _alternating(exchanges: list[Exchange]) -> list[Exchange]:
 class _Reader:
     """Splits messages into exchanges, and gives each result to its call."""
 
-    def __init__(self, suits: Callable[[File], bool]) -> None:
+    def __init__(self, suits: Callable[[File], bool], with_reasons: bool) -> None:
         self.exchanges: list[Exchange] = []
         self._suits = suits
+        self._with_reasons = with_reasons
         # Whether the last exchange is of the message that is being read, and whether a text would continue it.
         self._is_open = False
         self._is_in_text = False
@@ -186,7 +189,7 @@ class _Reader:
         if part["type"] == "tool_call":
             self._add_call(part)
         elif part["type"] == "tool_result":
-            reason = self._reasons.pop(part["call"], None)
+            reason = self._reasons.pop(part["call"], None) if self._with_reasons else None
             self._add_result(
                 part["call"], {"error": f"denied: {reason}"} if reason and part.get("denied") else part
             )

@@ -15,6 +15,10 @@ from .reasoning import is_reasoning, object_at, openai_signature, provider_optio
 class History(list[Object]):
     """A conversation's messages as `{role, text, parts}`, oldest first."""
 
+    # A replay recognises steps and calls by their arguments. So a task that an older library began keeps getting that
+    # library's message lists, which lack the reasons for denials and the AI SDK's file names.
+    _has_older_lists = False
+
     @classmethod
     def of(cls, turns: list[Turn] | list[Object]) -> "History":
         """:meta private:"""
@@ -32,7 +36,7 @@ class History(list[Object]):
 
     def exchanges(self, suits: Callable[[File], bool] = File.suits_frameworks) -> list[Exchange]:
         """:meta private:"""
-        return exchanges_of(self, suits)
+        return exchanges_of(self, suits, with_reasons=not self._has_older_lists)
 
     def openai(self) -> list[Any]:
         """The `messages` of OpenAI's chat completions, which LangChain takes too."""
@@ -48,7 +52,11 @@ class History(list[Object]):
 
     def ai_sdk(self) -> list[Any]:
         """The AI SDK's model messages."""
-        return [message for exchange in self.exchanges() for message in _ai_sdk(exchange)]
+        return [
+            message
+            for exchange in self.exchanges()
+            for message in _ai_sdk(exchange, with_names=not self._has_older_lists)
+        ]
 
 
 def text_of(parts: Iterable[Part]) -> str:
@@ -124,13 +132,13 @@ def _anthropic_file(file: File) -> Object:
     return {"type": "image" if file.is_image else "document", "source": source}
 
 
-def _ai_sdk(exchange: Exchange) -> Iterator[Object]:
+def _ai_sdk(exchange: Exchange, with_names: bool) -> Iterator[Object]:
     blocks: list[Object] = [
         {
             "type": "file",
             "data": file.url,
             "mediaType": file.media_type,
-            **without_none(filename=file.name or None),
+            **without_none(filename=(with_names and file.name) or None),
         }
         for file in exchange.files
     ]

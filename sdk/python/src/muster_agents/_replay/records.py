@@ -132,6 +132,8 @@ class Records:
         self._pending: dict[str, Record] = {}
         self._revision: int = max((record["revision"] for record in stored), default=0)
         self._last_number = 0
+        # The keys of an older library's records. They never get a language, so that every replay recognises them.
+        self.older_keys = {record["key"] for record in stored if "language" not in state_of(record)}
         keys: dict[int | None, str] = {record["number"]: record["key"] for record in stored}
         for record in stored:
             self._add(record, keys.get(record.get("parent"), ROOT))
@@ -184,7 +186,10 @@ class Records:
     def take_pending(self) -> list[Record]:
         pending, self._pending = self._pending, {}
         return [
-            {**record, "state": {**state_of(record), "language": LANGUAGE}} for record in pending.values()
+            record
+            if key in self.older_keys
+            else {**record, "state": {**state_of(record), "language": LANGUAGE}}
+            for key, record in pending.items()
         ]
 
     def _add(self, record: Record, parent_key: str) -> None:
