@@ -114,6 +114,12 @@ const CASES = [
   billed("tokens are cached", ["gemini"], {}, [1000, 50, 900, 0, 30]),
   billed("a response at the token limit is billed", ["responses"], { finish: "length" }, [1000, 50, 900, 40, 30]),
   billed("each chunk has the totals", ["chat"], { repeatsUsage: true }, [1000, 50, 900, 40, 30]),
+  billed(
+    "the input lacks the cache",
+    ["chat"],
+    { usage: { ...HIDDEN, total_tokens: 1010, prompt_tokens_details: { cached_tokens: 900 } } },
+    [1000, 10, 900, 0, 0],
+  ),
   billed("only the total has the reasoning", ["chat"], { usage: HIDDEN }, [100, 15, 0, 0, 5]),
   billed(
     "the output lacks the reasoning",

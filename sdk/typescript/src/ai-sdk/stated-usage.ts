@@ -33,12 +33,15 @@ function countsIn(event: Fields): Counts {
   const ofInput = fieldsOf(usage.prompt_tokens_details ?? usage.input_tokens_details);
   const ofOutput = fieldsOf(usage.completion_tokens_details ?? usage.output_tokens_details);
   const { cache_read_input_tokens: read, cache_creation_input_tokens: written } = usage;
+  // Gateways send the names that do not apply with a count of 0.
+  const largest = (...names: string[]): number =>
+    Math.max(...names.flatMap((name) => [usage, ofInput, ofOutput].map((fields) => sum(fields[name]))));
   return {
     input: sum(usage.prompt_tokens ?? usage.promptTokenCount) || sum(usage.input_tokens, read, written),
     output: sum(usage.completion_tokens ?? usage.output_tokens ?? usage.candidatesTokenCount, usage.thoughtsTokenCount),
-    cached: sum(ofInput.cached_tokens ?? read ?? usage.prompt_cache_hit_tokens ?? usage.cachedContentTokenCount),
-    cacheWrite: sum(ofInput.cache_write_tokens ?? written),
-    reasoning: sum(ofOutput.reasoning_tokens ?? usage.thoughtsTokenCount),
+    cached: largest("cached_tokens", "prompt_cache_hit_tokens", "cache_read_input_tokens", "cachedContentTokenCount"),
+    cacheWrite: largest("cache_write_tokens", "cache_creation_tokens", "cache_creation_input_tokens"),
+    reasoning: largest("reasoning_tokens", "thoughtsTokenCount"),
     total: sum(usage.total_tokens),
   };
 }
@@ -64,7 +67,9 @@ export class StatedUsage {
   }
 
   billed(): BilledUsage {
-    const { input, output, cached, cacheWrite, reasoning, total } = this.#counts;
+    const { input: stated, output, cached, cacheWrite, reasoning, total } = this.#counts;
+    // Some gateways leave the cache's tokens out of the input, as Anthropic does.
+    const input = cached + cacheWrite > stated ? stated + cached + cacheWrite : stated;
     // Some providers bill reasoning without counting it as output. Their total includes it.
     const hidden = total ? Math.max(0, total - input - output) : reasoning > output ? reasoning : 0;
     return {

@@ -14,6 +14,10 @@ from .._shared.class_paths import pin_class_paths
 from .._shared.errors import Fatal
 from .._shared.options import Amount
 
+# The names that servers of OpenAI's protocol use.
+CACHED_FIELDS = ("cached_tokens", "prompt_cache_hit_tokens", "cache_read_input_tokens")
+CACHE_WRITE_FIELDS = ("cache_write_tokens", "cache_creation_tokens", "cache_creation_input_tokens")
+
 
 @dataclass(frozen=True)
 class ModelUsage:
@@ -94,6 +98,9 @@ def stated_usage(
 ) -> ModelUsage | None:
     """Returns None if the model has stated nothing, for which the frameworks have zeros."""
     input, output, reasoning = input or 0, output or 0, reasoning or 0
+    # Some gateways leave the cache's tokens out of the input, as Anthropic does.
+    if (of_cache := (cached or 0) + (cache_write or 0)) > input:
+        input += of_cache
     # Some providers bill reasoning without counting it as output. Their total includes it.
     hidden = max(0, total - input - output) if total else reasoning if reasoning > output else 0
     usage = ModelUsage(input, output + hidden, cached or 0, cache_write or 0, reasoning or hidden)
@@ -112,15 +119,14 @@ def openai_usage(stated: Any) -> ModelUsage | None:
     if not stated:
         return None
     of_input = field(stated, "prompt_tokens_details", "input_tokens_details")
+    of_output = field(stated, "completion_tokens_details", "output_tokens_details")
     return stated_usage(
         field(stated, "prompt_tokens", "input_tokens"),
         field(stated, "completion_tokens", "output_tokens"),
         total=field(stated, "total_tokens"),
-        cached=field(of_input, "cached_tokens") or field(stated, "prompt_cache_hit_tokens"),
-        cache_write=field(of_input, "cache_write_tokens") or field(stated, "cache_creation_input_tokens"),
-        reasoning=field(
-            field(stated, "completion_tokens_details", "output_tokens_details"), "reasoning_tokens"
-        ),
+        cached=field(of_input, *CACHED_FIELDS) or field(stated, *CACHED_FIELDS),
+        cache_write=field(of_input, *CACHE_WRITE_FIELDS) or field(stated, *CACHE_WRITE_FIELDS),
+        reasoning=field(of_output, "reasoning_tokens") or field(stated, "reasoning_tokens"),
     )
 
 

@@ -11,7 +11,14 @@ from pydantic_ai._model_request_attempts import carried_attempts
 from pydantic_ai.exceptions import FallbackExceptionGroup
 from pydantic_ai.models import Model
 
-from .._frameworks.model_usage import ModelUsage, current_meter, stated_usage, warn_of_unstated_usage
+from .._frameworks.model_usage import (
+    CACHE_WRITE_FIELDS,
+    CACHED_FIELDS,
+    ModelUsage,
+    current_meter,
+    stated_usage,
+    warn_of_unstated_usage,
+)
 from .._shared.values import Object
 
 
@@ -33,8 +40,9 @@ def _usage_of(stated: RequestUsage | RunUsage | None, total: int | None = None) 
         stated.input_tokens,
         stated.output_tokens,
         total=total,
-        cached=stated.cache_read_tokens or stated.details.get("prompt_cache_hit_tokens"),
-        cache_write=stated.cache_write_tokens,
+        cached=stated.cache_read_tokens or max(stated.details.get(name, 0) for name in CACHED_FIELDS),
+        cache_write=stated.cache_write_tokens
+        or max(stated.details.get(name, 0) for name in CACHE_WRITE_FIELDS),
         reasoning=stated.output_reasoning_tokens or stated.details.get("reasoning_tokens"),
     )
 
