@@ -53,9 +53,10 @@ async def run_process(
     seconds later. On Windows only the program itself is ended. The options are those of `subprocess.run`.
     A program that prints more than 16 MiB is ended too, and the call raises `OverflowError`.
     """
+    arguments = [os.fspath(part) for part in command]
     # A new session also keeps the terminal's Ctrl-C from the program, so that a draining worker can let it finish.
     process, output = await asyncio.get_running_loop().subprocess_exec(
-        _Output, *map(os.fspath, command), cwd=cwd, env=env, stdin=DEVNULL, start_new_session=True
+        _Output, *arguments, cwd=cwd, env=env, stdin=DEVNULL, start_new_session=True
     )
     output.closed.add_done_callback(lambda _: process.close())
     try:
