@@ -20,6 +20,8 @@ const SCRIPTS = {
   },
   private: ({ write, end }) => write("Hello.").then(() => end("complete", { output: { risk: "high" } })),
   returned: ({ end }) => end("complete", { output: "Hello." }),
+  continued: ({ write }) =>
+    write("One", { type: "raw", protocol: "openai", event: { finish_reason: "length" } }, " two."),
   think: ({ write }) => write({ type: "reasoning", text: "Hm." }, "Yes."),
 };
 
@@ -73,6 +75,13 @@ test("an AG-UI client gets the return value only if the worker streamed no text"
 const said = (content) => ({ role: "user", content });
 const referencesTo = ({ output }) => output.map(({ id }) => ({ type: "item_reference", id }));
 const respond = (doors, input) => doors.openai().responses.stream({ model: doors.target, input }).finalResponse();
+
+test("an answer that continues after a token limit is complete", async () => {
+  const { doors } = await setUp();
+  assert.equal((await respond(doors, "continued")).status, "completed");
+  const { choices } = await doors.openai().chat.completions.create(doors.completion("continued"));
+  assert.equal(choices[0].finish_reason, "stop");
+});
 
 test("an item_reference stands for an item of the caller's own response", async () => {
   const { fleet, doors, worker } = await setUp();

@@ -85,6 +85,10 @@ impl CompletionEncoder {
     }
 
     fn text(&mut self, part: &Part, delta: &str, events: &mut Vec<Object>) {
+        // The answer continues after a reply that ended early.
+        if !delta.is_empty() && self.summary.has("finish_reason") {
+            self.summary = self.summary.only(&["usage"]);
+        }
         if let Some((artifact, replaces)) = artifact_of(part) {
             let had = self.artifacts.entry(artifact).or_default();
             // Text cannot be taken back. But an artifact's last version is often the end of its draft.

@@ -295,9 +295,11 @@ impl EarlyEnd {
         }
     }
 
-    /// Reads the finish reason in a task's own output, in either protocol that has one.
+    /// Reads the finish reason in a task's own output, in either protocol that has one. A reason does not count if the
+    /// answer continued after it.
     pub fn of_parts(parts: &[Part]) -> Option<Self> {
-        parts.iter().rev().filter(|part| part.kind == PartKind::Raw && part.is_own()).find_map(|part| {
+        let after_last_text = parts.iter().rev().take_while(|part| !part.is_answer_text());
+        after_last_text.filter(|part| part.kind == PartKind::Raw && part.is_own()).find_map(|part| {
             let event = Object::of(part.get("event"));
             let reason = event.string("finish_reason").or_else(|| event.string("finishReason"))?;
             Self::of_reason(&reason)
