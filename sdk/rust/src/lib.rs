@@ -70,6 +70,7 @@ mod error;
 mod hosted;
 mod key;
 mod limits;
+mod older_lists;
 mod proxy;
 mod signals;
 mod socket;

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import sys
+from unittest.mock import Mock
 
 from muster_agents import History
 
@@ -27,9 +28,11 @@ async def answer(conversations, url):
     tools = [pydantic_ai.Tool(lambda: None, name=name) for name in names]
     model = OpenAIChatModel("m", provider=OpenAIProvider(openai_client=client))
     of_pydantic = pydantic_ai.Agent(model, tools=tools)
+    task = Mock()
+    task._attempt.replay.records.older_keys = set()
     answers = []
     for turns in conversations:
-        items = Memory(None, None, of_openai)._items_of(turns)
+        items = Memory(task, None, of_openai)._items_of(turns)
         messages, prompt = input_of([], History.of(turns).exchanges())
         first = await agents.Runner.run(of_openai, items)
         second = await of_pydantic.run(prompt, message_history=messages)

@@ -12,6 +12,7 @@ use self::files::File;
 pub(super) use self::files::{after_scheme, inline_bytes, note_of};
 use self::reasoning::{add_openai_signature, is_reasoning, provider_options};
 use super::{items, text};
+use crate::older_lists::has_older_lists;
 
 /// What one side has said in a turn.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -180,7 +181,7 @@ fn anthropic_file(file: &File) -> Value {
 fn ai_sdk(exchange: &Exchange) -> Vec<Value> {
     let file = |file: &File| {
         let mut block = json!({ "type": "file", "data": file.url(), "mediaType": file.media_type });
-        if !file.name.is_empty() {
+        if !file.name.is_empty() && !has_older_lists() {
             block["filename"] = json!(file.name);
         }
         block

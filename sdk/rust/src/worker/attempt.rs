@@ -27,6 +27,7 @@ use crate::client::api::{Api, task_path};
 use crate::client::channel::Channel;
 use crate::client::text;
 use crate::error::{Error, Result};
+use crate::older_lists::OLDER_LISTS;
 
 /// A task's `updated_at` may be a few milliseconds ahead of the server's own clock.
 const SKEW_MS_MIN: u64 = 20;
@@ -250,7 +251,12 @@ impl Attempt {
         work: F,
     ) -> impl Future<Output = F::Output> + use<F> {
         self.state.lock().anchor();
-        PLACE.scope((self.clone(), key.to_owned()), work)
+        OLDER_LISTS.scope(self.has_older_records(), PLACE.scope((self.clone(), key.to_owned()), work))
+    }
+
+    /// Whether an older library has written any of the task's records.
+    pub fn has_older_records(&self) -> bool {
+        !self.state.lock().replay.records.older_keys.is_empty()
     }
 
     pub async fn write(&self, part: Value) -> Result {

@@ -50,6 +50,7 @@ fn add(records: &mut Records, entries: &Value, key: &str, attempt: u64, now: u64
     add(records, entries, parent, attempt, now);
     let order = entries[key]["order"].as_u64().and_then(|order| u32::try_from(order).ok());
     records.last_order = records.last_order.max(order.unwrap_or(0));
+    records.older_keys.insert(key.to_owned());
     let record = records.put(key, parent);
     (record.kind, record.name, record.tries, record.attempt) = (kind, name.to_owned(), 1, attempt);
     (record.started_ms, record.ended_ms) = (now, order.and(Some(now)));

@@ -42,18 +42,23 @@ pub struct Event {
 }
 
 impl Event {
-    fn of(stored: &Value) -> Result<Self> {
+    /// The event of an older library's record keeps that library's form, because it may be in a recorded digest.
+    fn of(stored: &Value, is_older: bool) -> Result<Self> {
         let raw = match stored["text"].as_str() {
             Some(body) => body.as_bytes().to_vec(),
             None => STANDARD.decode(text(&stored["base64"])).map_err(Error::fatal)?,
         };
         let media_type = stored["headers"]["content-type"].as_str();
-        let body: Value = serde_json::from_str(&charset::decode(&raw, media_type)).unwrap_or_default();
+        let body: Value = if is_older {
+            serde_json::from_slice(&raw).unwrap_or_default()
+        } else {
+            serde_json::from_str(&charset::decode(&raw, media_type)).unwrap_or_default()
+        };
         Ok(Self {
             name: text(&stored["name"]).to_owned(),
             body,
             headers: BTreeMap::deserialize(&stored["headers"]).unwrap_or_default(),
-            query: text(&stored["query"]).to_owned(),
+            query: if is_older { String::new() } else { text(&stored["query"]).to_owned() },
             raw,
         })
     }
@@ -90,7 +95,8 @@ impl Receive {
             receiver.receive(&operation, timeout, has_default).await
         };
         operation.end(outcome).await?;
-        receiver.held.take().as_ref().map(Event::of).transpose()
+        let is_older = receiver.attempt.state.lock().replay.records.older_keys.contains(&receiver.key);
+        receiver.held.take().map(|stored| Event::of(&stored, is_older)).transpose()
     }
 }
 

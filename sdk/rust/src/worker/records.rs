@@ -1,6 +1,6 @@
 //! A task's step records: those that came with the claim, and those that are still to be sent. It does no I/O.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 pub const ROOT: &str = "";
 /// Begins the key of the call that names a started child. No operation reaches it.
 pub const STARTED: &str = "/started:";
-/// Every record that is sent names this language, because a retry may keep any subset of the records.
+/// Every record that this library creates names this language, because a retry may keep any subset of the records.
 pub const LANGUAGE: &str = "Rust";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +63,9 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RecordState {
+    /// The language of a stored record. Only `Records::take_pending` writes it.
+    #[serde(skip_serializing)]
+    pub language: Option<String>,
     /// Whether `result` is JSON text.
     #[serde(skip_serializing_if = "is_default")]
     pub as_text: bool,
@@ -213,6 +216,8 @@ pub struct Records {
     /// By a scope's key, the operation before which the stream has all of that scope's output.
     pub marks: HashMap<String, String>,
     pub last_order: u32,
+    /// The keys of an older library's records. They never get a language, so that every replay recognises them.
+    pub older_keys: HashSet<String>,
     all: Vec<Record>,
     /// These hold places in `all`.
     by_key: HashMap<String, usize>,
@@ -238,6 +243,9 @@ impl Records {
         let keys: HashMap<_, _> =
             stored.iter().map(|record| (Some(record.number), record.key.clone())).collect();
         for record in stored {
+            if record.state.language.is_none() {
+                records.older_keys.insert(record.key.clone());
+            }
             records.revision = records.revision.max(record.revision);
             records.last_order = records.last_order.max(record.order.unwrap_or(0));
             let parent = keys.get(&record.parent).map_or(ROOT, String::as_str);
@@ -294,7 +302,9 @@ impl Records {
     pub fn take_pending(&mut self) -> Vec<Value> {
         let with_language = |place: usize| {
             let mut record = json!(self.all[place]);
-            record["state"]["language"] = LANGUAGE.into();
+            if !self.older_keys.contains(&self.all[place].key) {
+                record["state"]["language"] = LANGUAGE.into();
+            }
             record
         };
         std::mem::take(&mut self.pending).into_iter().map(with_language).collect()

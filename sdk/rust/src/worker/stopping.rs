@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::attempt::{ABANDONED, PLACE};
 use super::task::Task;
 use crate::error::{Error, Result};
+use crate::older_lists::OLDER_LISTS;
 
 /// Why the worker interrupts a handler. It is displayed in snake case, such as `timed_out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,6 +129,8 @@ impl Task {
         let abandoned = self.0.ended.child_token();
         let _on_drop = abandoned.clone().drop_guard();
         let call = move || task.0.check_running().and_then(|()| function(task));
+        let is_older = self.0.has_older_records();
+        let call = move || OLDER_LISTS.sync_scope(is_older, call);
         let in_step = move || PLACE.sync_scope(place, || ABANDONED.sync_scope(abandoned, call));
         match self.0.running.spawn_blocking(in_step).await {
             Err(error) if error.is_panic() => resume_unwind(error.into_panic()),

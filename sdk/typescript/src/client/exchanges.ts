@@ -54,9 +54,9 @@ class ToolCall {
     }
   }
 
-  end(result: Fields): void {
+  end(result: Fields, isOlder: boolean): void {
     const error = result.denied ? "denied" : (result.error ?? undefined);
-    const text = asText(withoutFiles(error ?? result.output));
+    const text = asText(withoutFiles(error ?? result.output, isOlder));
     this.hasResult = true;
     this.isError = error !== undefined;
     // Anthropic refuses an error without a text.
@@ -66,7 +66,8 @@ class ToolCall {
 
 /**
  * A replay recognises steps and calls by their arguments. So a task that an older library began keeps getting that
- * library's message lists for these messages, without the reasons for denials and the AI SDK's file names.
+ * library's message lists for these messages. They decode fewer charsets, and lack the reasons for denials and the
+ * AI SDK's file names.
  */
 export const olderMessages = new WeakSet<HistoryMessage>();
 
@@ -140,7 +141,7 @@ class Reader {
   /** Whether a text would continue the last paragraph. */
   #isInText = false;
   #isSuspect = false;
-  #withReasons = true;
+  #isOlder = false;
   /** By a call's id in the history: the newest exchange with such a call. Some models count anew in each reply. */
   readonly #callers = new Map<string, Exchange>();
   /** The calls that the client was asked to run, by the ids of their questions. */
@@ -157,7 +158,7 @@ class Reader {
 
   read(message: HistoryMessage, isLast: boolean): void {
     const role = [...SYSTEM_ROLES, "assistant", "tool"].includes(message.role) ? message.role : "user";
-    this.#withReasons = !olderMessages.has(message);
+    this.#isOlder = olderMessages.has(message);
     this.#open = undefined;
     this.#isSuspect = message.suspect === true && !SYSTEM_ROLES.includes(role);
     for (const part of message.parts.filter(({ parent }) => parent === undefined)) {
@@ -181,9 +182,9 @@ class Reader {
       this.#addParagraph(role, asText(part.data));
     } else if (type === "file") {
       const file = new File(part, isLast);
-      if (this.#isSuspect) this.#exchange(role).paragraphs.push(file.asText(HARMLESS_LENGTH_MAX));
+      if (this.#isSuspect) this.#exchange(role).paragraphs.push(file.asText(this.#isOlder, HARMLESS_LENGTH_MAX));
       else if (role === "user" && this.#suits(file)) this.#exchange(role).files.push(file);
-      else this.#addParagraph(role, file.asText());
+      else this.#addParagraph(role, file.asText(this.#isOlder));
       this.#isInText = false;
     } else if (type === "reasoning" && role === "assistant") {
       this.#exchange(role).reasoning.add(part);
@@ -200,7 +201,7 @@ class Reader {
     if (part.type === "tool_call") {
       this.#addCall(part);
     } else if (part.type === "tool_result") {
-      const reason = this.#withReasons && this.#reasons.get(part.call);
+      const reason = !this.#isOlder && this.#reasons.get(part.call);
       this.#reasons.delete(part.call);
       this.#addResult(part.call, reason && part.denied ? { error: `denied: ${reason}` } : part);
     } else if (part.type === "wait" && Array.isArray(part.questions)) {
@@ -277,7 +278,7 @@ class Reader {
     const caller = this.#callers.get(id) ?? this.#addCall({ type: "tool_call", id });
     const calls = caller.calls.filter(({ part }) => part.id === id);
     const call = calls.find(({ hasResult }) => !hasResult) ?? calls.at(-1);
-    call?.end(result);
+    call?.end(result, this.#isOlder);
     if (call) call.result = this.#shown(call.result);
   }
 }

@@ -112,11 +112,11 @@ export class File {
     return (this.#isImageOrPdf && this.#isReachable) || (isRecording && this.#isInlineOrHttps);
   }
 
-  /** A text file's content, or else a note. */
-  asText(bytesMax = Infinity): string {
+  /** A text file's content, or else a note. `isOlder` decodes it as older libraries did. */
+  asText(isOlder: boolean, bytesMax = Infinity): string {
     const shown = this.#isInLastMessage ? this.#content : this.#content.slice(0, EARLIER_TEXT_BYTES_MAX);
     if (this.#isImageOrPdf || shown.length > bytesMax) return this.note;
-    const text = decodeText(bytesOf(this.#content), this.#declaredTypes, shown.length);
+    const text = this.#decode(shown, isOlder);
     if (!text || CONTROL_CHARACTER.test(text)) return this.note;
     if (shown.length === this.#content.length) return `[${this.#label}]\n${text}\n[End of file]`;
     return `[${this.#label}${this.#place}]\n${text}\n[The rest of the file is not shown]`;
@@ -135,6 +135,13 @@ export class File {
     const address = this.reference || this.link;
     return address && [...address].length <= URL_CHARS_MAX ? ` at ${address}` : "";
   }
+
+  #decode(shown: string, isOlder: boolean): string {
+    if (!isOlder) return decodeText(bytesOf(this.#content), this.#declaredTypes, shown.length);
+    if (shown.startsWith("\xff\xfe")) return new TextDecoder("utf-16le").decode(bytesOf(shown));
+    if (shown.startsWith("\xfe\xff")) return new TextDecoder("utf-16be").decode(bytesOf(shown));
+    return this.#declaredTypes.includes("iso-8859-1") ? shown : new TextDecoder().decode(bytesOf(shown));
+  }
 }
 
 /** The content of a `data:` URL. */
@@ -148,25 +155,25 @@ export function inlineBytes(url: string): Uint8Array<ArrayBuffer> {
 }
 
 /** A tool's output with text in place of its files. A model cannot read base64, and pays for each character. */
-export function withoutFiles(output: unknown): unknown {
-  if (Array.isArray(output)) return output.map(withoutFiles);
+export function withoutFiles(output: unknown, isOlder: boolean): unknown {
+  if (Array.isArray(output)) return output.map((item) => withoutFiles(item, isOlder));
   if (typeof output === "string") {
     const [prefix, mediaType] = /^data:(.*?);base64,/s.exec(output) ?? [];
-    return (prefix && encodedAsText(output.slice(prefix.length), mediaType)) ?? output;
+    return (prefix && encodedAsText(output.slice(prefix.length), mediaType, isOlder)) ?? output;
   }
   if (!isFields(output)) return output;
   const declared = TYPE_FIELDS.map((name) => output[name]).find((value) => typeof value === "string");
   const cleaned = Object.entries(output).map(([name, value]) => {
-    const text = CONTENT_FIELDS.includes(name) ? encodedAsText(value, declared) : undefined;
-    return [name, text ?? withoutFiles(value)];
+    const text = CONTENT_FIELDS.includes(name) ? encodedAsText(value, declared, isOlder) : undefined;
+    return [name, text ?? withoutFiles(value, isOlder)];
   });
   return Object.fromEntries(cleaned);
 }
 
-function encodedAsText(encoded: unknown, mediaType: string | undefined): string | undefined {
+function encodedAsText(encoded: unknown, mediaType: string | undefined, isOlder: boolean): string | undefined {
   const isBase64 = typeof encoded === "string" && encoded.length >= BASE64_CHARS_MIN && !/[^\w+/=\r\n-]/.test(encoded);
   if (!isBase64 || mediaType === undefined) return undefined;
-  return new File({ type: "file", url: `data:;base64,${encoded}`, media_type: mediaType }).asText();
+  return new File({ type: "file", url: `data:;base64,${encoded}`, media_type: mediaType }).asText(isOlder);
 }
 
 function essence(mediaType: string): string {

@@ -53,6 +53,7 @@ export function importEntries(
     add(parentKey);
     const order = entries[key]?.order;
     const times = { started_ms: now, ended_ms: order ? now : undefined, began: (order ?? 1) - 1, order };
+    records.olderKeys.add(key);
     records.put(key, { kind: kind as Kind, name, tries: 1, attempt, ...times, ...changesOf(entries[key]) }, parentKey);
   }
   Object.keys(entries).forEach(add);

@@ -45,8 +45,10 @@ function parsed(text: string): unknown {
   }
 }
 
-function eventOf({ name, text, base64 = "", headers, query }: StoredEvent): TaskEvent {
+/** The event of an older library's record keeps that library's form, because it may be in a recorded digest. */
+function eventOf({ name, text, base64 = "", headers, query }: StoredEvent, isOlder: boolean): TaskEvent {
   const raw = new Uint8Array(text === undefined ? Buffer.from(base64, "base64") : Buffer.from(text));
+  if (isOlder) return { name, body: parsed(text ?? "null"), raw, headers: { ...headers } };
   const event = { name, body: parsed(decodeText(raw, headers?.["content-type"])), raw, headers: { ...headers } };
   // An event may be a step's argument, so one without a query must keep the hash that released workers have recorded.
   return query ? { ...event, query } : event;
@@ -77,7 +79,8 @@ export async function receive(attempt: Attempt, name: string, options: ReceiveOp
     // An operation that has lost its race while it waited to leave has given its event back.
     attempt.throwIfEnded(own);
     if (own) inboxes.held.delete(own);
-    return event ? eventOf(event) : options.default;
+    const isOlder = own !== undefined && replay.records.olderKeys.has(own.key);
+    return event ? eventOf(event, isOlder) : options.default;
   } finally {
     if (own && !attempt.hasEnded) attempt.wakeAll(inboxes.withdraw(own, replay.records));
   }

@@ -108,7 +108,7 @@ export class Records {
   readonly #byStem = new Map<string, string[]>();
   readonly #pending = new Map<string, StepRecord>();
   /** The keys of an older library's records. They never get a language, so that every replay recognises them. */
-  readonly olderKeys: ReadonlySet<string>;
+  readonly olderKeys: Set<string>;
   #revision = 0;
   #lastNumber = 0;
 

@@ -51,9 +51,9 @@ class ToolCall:
             return {}
         return object_at(arguments)
 
-    def end(self, result: Mapping[str, object]) -> None:
+    def end(self, result: Mapping[str, object], is_older: bool) -> None:
         error = "denied" if result.get("denied") else result.get("error")
-        text = as_text(without_files(result.get("output") if error is None else error))
+        text = as_text(without_files(result.get("output") if error is None else error, is_older))
         self.has_result, self.is_error = True, error is not None
         # Anthropic refuses an error without a text.
         self.result = "error" if self.is_error and _is_blank(text) else text
@@ -93,10 +93,10 @@ class Exchange:
 
 
 def exchanges_of(
-    messages: list[Object], suits: Callable[[File], bool], with_reasons: bool = True
+    messages: list[Object], suits: Callable[[File], bool], is_older: bool = False
 ) -> list[Exchange]:
     """A file that does not suit the API becomes text."""
-    reader = _Reader(suits, with_reasons)
+    reader = _Reader(suits, is_older)
     for place, message in enumerate(messages, 1):
         reader.read(message, is_last=place == len(messages))
     said = [exchange for exchange in reader.exchanges if exchange.role == "user" or not exchange.is_empty]
@@ -122,10 +122,10 @@ def _alternating(exchanges: list[Exchange]) -> list[Exchange]:
 class _Reader:
     """Splits messages into exchanges, and gives each result to its call."""
 
-    def __init__(self, suits: Callable[[File], bool], with_reasons: bool) -> None:
+    def __init__(self, suits: Callable[[File], bool], is_older: bool) -> None:
         self.exchanges: list[Exchange] = []
         self._suits = suits
-        self._with_reasons = with_reasons
+        self._is_older = is_older
         # Whether the last exchange is of the message that is being read, and whether a text would continue it.
         self._is_open = False
         self._is_in_text = False
@@ -168,13 +168,15 @@ class _Reader:
         elif part["type"] == "file":
             file = File.of(part, is_last)
             if self._is_suspect:
-                self._exchange(role).paragraphs.append(file.as_text(_HARMLESS_LENGTH_MAX))
+                self._exchange(role).paragraphs.append(
+                    file.as_text(_HARMLESS_LENGTH_MAX, is_older=self._is_older)
+                )
                 self._is_in_text = False
             elif role == "user" and self._suits(file):
                 self._exchange(role).files.append(file)
                 self._is_in_text = False
             else:
-                self._add_paragraph(role, file.as_text())
+                self._add_paragraph(role, file.as_text(is_older=self._is_older))
         elif part["type"] == "reasoning" and role == "assistant":
             self._exchange(role).reasoning.add(part)
         elif part["type"] == "raw" and role == "user" and part["protocol"] in ("openai", "ag-ui"):
@@ -189,7 +191,7 @@ class _Reader:
         if part["type"] == "tool_call":
             self._add_call(part)
         elif part["type"] == "tool_result":
-            reason = self._reasons.pop(part["call"], None) if self._with_reasons else None
+            reason = None if self._is_older else self._reasons.pop(part["call"], None)
             self._add_result(
                 part["call"], {"error": f"denied: {reason}"} if reason and part.get("denied") else part
             )
@@ -261,7 +263,7 @@ class _Reader:
             self._add_call({"type": "tool_call", "id": id})
         calls = [call for call in self._callers[id].calls if call.part["id"] == id]
         own = next((call for call in calls if not call.has_result), calls[-1])
-        own.end(result)
+        own.end(result, self._is_older)
         own.result = self._shown(own.result)
 
 

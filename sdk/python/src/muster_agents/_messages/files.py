@@ -1,6 +1,7 @@
 """A history's files: what each one is, which APIs take it, and the text that stands for it at the others."""
 
 import base64
+import codecs
 import re
 import sys
 from dataclasses import dataclass
@@ -114,12 +115,12 @@ class File:
         has_long_side = any(side > _IMAGE_SIDE_PIXELS_MAX for side in sides)
         return self.is_image and (len(self.content) > _IMAGE_BYTES_MAX or has_long_side)
 
-    def as_text(self, bytes_max: int = sys.maxsize) -> str:
-        """A text file's content, or else a note."""
+    def as_text(self, bytes_max: int = sys.maxsize, *, is_older: bool = False) -> str:
+        """A text file's content, or else a note. `is_older` decodes it as older libraries did."""
         shown = self.content if self.is_in_last_message else self.content[:_EARLIER_TEXT_BYTES_MAX]
         if self.is_image or self.is_pdf or len(shown) > bytes_max:
             return self.note
-        text = decode_text(self.content, self.declared_types, len(shown))
+        text = self._decode(shown, is_older)
         if not text or _CONTROL_CHARACTER.search(text):
             return self.note
         if len(shown) == len(self.content):
@@ -140,6 +141,13 @@ class File:
         address = self.reference or self.link
         return f" at {address}" if address and len(address) <= _URL_CHARS_MAX else ""
 
+    def _decode(self, shown: bytes, is_older: bool) -> str:
+        if not is_older:
+            return decode_text(self.content, self.declared_types, len(shown))
+        if shown.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+            return shown.decode("utf-16", "replace")
+        return shown.decode("latin-1" if "iso-8859-1" in self.declared_types else "utf-8-sig", "replace")
+
 
 def inline_bytes(url: str) -> bytes:
     """The content of a `data:` URL."""
@@ -151,27 +159,28 @@ def inline_bytes(url: str) -> bytes:
     return content
 
 
-def without_files(output: Any) -> Any:
+def without_files(output: Any, is_older: bool = False) -> Any:
     """A tool's output with text in place of its files. A model cannot read base64, and pays for each character."""
     if isinstance(output, list):
-        return [without_files(item) for item in output]
+        return [without_files(item, is_older) for item in output]
     if isinstance(output, str) and output.startswith("data:"):
         media_type, _, encoded = output[5:].partition(";base64,")
-        return _encoded_as_text(encoded, media_type) or output
+        return _encoded_as_text(encoded, media_type, is_older) or output
     if not isinstance(output, dict):
         return output
     declared = next((output[name] for name in _TYPE_FIELDS if isinstance(output.get(name), str)), None)
-    cleaned = {name: without_files(value) for name, value in output.items()}
+    cleaned = {name: without_files(value, is_older) for name, value in output.items()}
     for name in _CONTENT_FIELDS:
         if declared is not None and isinstance(output.get(name), str):
-            cleaned[name] = _encoded_as_text(output[name], declared) or cleaned[name]
+            cleaned[name] = _encoded_as_text(output[name], declared, is_older) or cleaned[name]
     return cleaned
 
 
-def _encoded_as_text(encoded: str, media_type: str) -> str | None:
+def _encoded_as_text(encoded: str, media_type: str, is_older: bool) -> str | None:
     if not _BASE64.fullmatch(encoded):
         return None
-    return File.of({"type": "file", "url": f"data:;base64,{encoded}", "media_type": media_type}).as_text()
+    file = File.of({"type": "file", "url": f"data:;base64,{encoded}", "media_type": media_type})
+    return file.as_text(is_older=is_older)
 
 
 def _essence(media_type: str) -> str:

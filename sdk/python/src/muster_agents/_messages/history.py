@@ -16,13 +16,15 @@ class History(list[Object]):
     """A conversation's messages as `{role, text, parts}`, oldest first."""
 
     # A replay recognises steps and calls by their arguments. So a task that an older library began keeps getting that
-    # library's message lists, which lack the reasons for denials and the AI SDK's file names.
+    # library's message lists, which decode fewer charsets and lack the reasons for denials and the AI SDK's file names.
     _has_older_lists = False
 
     @classmethod
-    def of(cls, turns: list[Turn] | list[Object]) -> "History":
+    def of(cls, turns: list[Turn] | list[Object], has_older_lists: bool = False) -> "History":
         """:meta private:"""
         history, turns = cls(), cast(list[Turn], turns)
+        if has_older_lists:
+            history._has_older_lists = True
         for turn, is_suspect in zip(turns, _are_suspect(turns), strict=True):
             mark = {"suspect": True} if is_suspect else {}
             messages = [(message["role"], _parts_in_context(message)) for message in turn["context"] or []]
@@ -36,7 +38,7 @@ class History(list[Object]):
 
     def exchanges(self, suits: Callable[[File], bool] = File.suits_frameworks) -> list[Exchange]:
         """:meta private:"""
-        return exchanges_of(self, suits, with_reasons=not self._has_older_lists)
+        return exchanges_of(self, suits, is_older=self._has_older_lists)
 
     def openai(self) -> list[Any]:
         """The `messages` of OpenAI's chat completions, which LangChain takes too."""

@@ -50,18 +50,21 @@ class EventWithQuery(Event):
     query: str = ""
 
 
-def _body_of(raw: bytes, media_type: str) -> Any:
+def _body_of(*sources: str | bytes) -> Any:
     # In bytes, `json` also recognises UTF-16 and UTF-32 that nothing declares.
-    for source in (decode_text(raw, media_type), raw):
+    for source in sources:
         with suppress(ValueError, RecursionError):
             return json.loads(source)
     return None
 
 
-def _event_of(stored: TaskEvent) -> Event:
+def _event_of(stored: TaskEvent, is_older: bool) -> Event:
+    """The event of an older library's record keeps that library's form, because it may be in a recorded digest."""
     raw = stored["text"].encode() if "text" in stored else base64.b64decode(stored["base64"])
     headers = dict(stored.get("headers", {}))
-    fields = (stored["name"], _body_of(raw, headers.get("content-type", "")), raw, headers)
+    if is_older:
+        return Event(stored["name"], _body_of(raw), raw, headers)
+    fields = (stored["name"], _body_of(decode_text(raw, headers.get("content-type", "")), raw), raw, headers)
     return EventWithQuery(*fields, stored["query"]) if "query" in stored else Event(*fields)
 
 
@@ -97,7 +100,7 @@ async def receive(attempt: Attempt, name: str, timeout: Duration | None, default
         if own and not attempt.has_ended:
             attempt.wake(*inboxes.withdraw(own, attempt.replay.records))
     if "event" in record:
-        return _event_of(record["result"])
+        return _event_of(record["result"], record["key"] in attempt.replay.records.older_keys)
     return None if default is ... else default
 
 

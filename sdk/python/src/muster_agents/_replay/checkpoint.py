@@ -53,6 +53,7 @@ def import_entries(records: Records, entries: dict[str, Object], attempt: int, n
             "order": order,
         }
         own: RecordChanges = {"kind": cast(Kind, kind), "name": name, "tries": 1, "attempt": attempt}
+        records.older_keys.add(key)
         records.put(key, own | times | _changes_of(entry), parent_key)
 
     for key in entries:

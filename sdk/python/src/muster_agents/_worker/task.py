@@ -88,9 +88,8 @@ class Task(TaskFields):
         `files="reference"` loads none. "url" gives images, PDFs and recordings a signed address instead.
         """
         attachments = Attachments(transfers_of(self._attempt), files)
-        history = History.of(await read_turns(self._attempt, attachments, after=after, last=last))
-        history._has_older_lists = bool(self._attempt.replay.records.older_keys)
-        return history
+        turns = await read_turns(self._attempt, attachments, after=after, last=last)
+        return History.of(turns, bool(self._attempt.replay.records.older_keys))
 
     async def file(
         self, data: FileData, name: str | None = None, media_type: str | None = None

@@ -90,7 +90,7 @@ class Memory:
         """The default input: the messages that the graph's state does not have yet."""
         self._turns = self._turns or await read_turns(self._task._attempt, after=self.upto)
         if not self._continues:
-            return {"messages": History.of(self._turns).openai()}
+            return {"messages": self._history_of(self._turns).openai()}
         history = self._unseen_turns()
         # Model APIs refuse a call without a result.
         results = [
@@ -98,14 +98,17 @@ class Memory:
         ]
         return {"messages": [*results, *history.openai()]}
 
+    def _history_of(self, turns: list[Turn]) -> History:
+        return History.of(turns, bool(self._task._attempt.replay.records.older_keys))
+
     def _unseen_turns(self) -> History:
         *turns, own = self._turns
         earlier = [without_message(turn) if self._was_blocked(turn) else turn for turn in turns]
-        exchanges = History.of(earlier).exchanges()
+        exchanges = self._history_of(earlier).exchanges()
         if exchanges and exchanges[-1].role == "user" and exchanges[-1].text != NO_MESSAGE:
             # Otherwise both would be one message, and nodes that read the last would act on the earlier again.
             earlier[-1] = {**earlier[-1], "parts": [{"type": "text", "text": _NO_ANSWER}]}
-        return History.of([*earlier, own])
+        return self._history_of([*earlier, own])
 
     def _was_blocked(self, turn: Turn) -> bool:
         return object_at(turn, "error").get("type") == _BLOCKED or turn["id"] in self._kept.get("blocked", ())

@@ -110,7 +110,8 @@ class Memory:
         return [agent for agent in reachable(self._agent) if agent.name == name]
 
     def _items_of(self, turns: list[Turn]) -> list[Any]:
-        exchanges = History.of(turns).exchanges(self._suits)
+        history = History.of(turns, bool(self._task._attempt.replay.records.older_keys))
+        exchanges = history.exchanges(self._suits)
         calls = [call for exchange in exchanges for call in exchange.calls]
         # Of two calls with one id, the SDK would send only one.
         kept_ids = {item.get("call_id") for item in self._items}

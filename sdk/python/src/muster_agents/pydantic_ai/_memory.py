@@ -52,7 +52,8 @@ async def read_conversation(
 ) -> tuple[list[ai.ModelMessage], list[Exchange]]:
     """The messages that were kept under a name, and what was shown since."""
     state: _State = {} if name is None else await task.state(name)
-    history = History.of(await read_turns(task._attempt, files.attachments, after=state.get("upto")))
+    turns = await read_turns(task._attempt, files.attachments, after=state.get("upto"))
+    history = History.of(turns, bool(task._attempt.replay.records.older_keys))
     await files.load(state)
     kept = ai.ModelMessagesTypeAdapter.validate_python(state.get("messages", []))
     return files.restored(kept), history.exchanges()

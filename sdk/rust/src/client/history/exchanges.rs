@@ -11,6 +11,7 @@ use super::HistoryMessage;
 use super::files::{File, without_files};
 use super::reasoning::{Reasoning, is_reasoning};
 use crate::client::{as_text, items, text};
+use crate::older_lists::has_older_lists;
 
 const NO_MESSAGE: &str = "[No message]";
 const NO_ANSWER: &str = "[No answer]";
@@ -223,7 +224,7 @@ impl Reader {
             "tool_result" => {
                 let call = text(&part["call"]);
                 match self.reasons.remove(call) {
-                    Some(reason) if !reason.is_empty() && part["denied"] == true => {
+                    Some(reason) if !reason.is_empty() && part["denied"] == true && !has_older_lists() => {
                         self.add_result(call, &json!({ "error": format!("denied: {reason}") }));
                     }
                     _ => self.add_result(call, part),

@@ -11,6 +11,7 @@ use crate::client::file::reference_to;
 use crate::client::media_types::UNKNOWN_TYPE as UNKNOWN;
 use crate::client::text;
 use crate::error::{Error, Result};
+use crate::older_lists::has_older_lists;
 
 const PDF: &str = "application/pdf";
 /// The formats that every provider takes, each with the place and the bytes of its signature. Anthropic refuses a
@@ -53,6 +54,8 @@ pub(super) struct File {
     reference: Option<String>,
     content: Vec<u8>,
     declared_encoding: Option<&'static Encoding>,
+    /// Older libraries recognised only this declared charset.
+    is_latin_1: bool,
     is_in_last_message: bool,
 }
 
@@ -77,7 +80,8 @@ impl File {
         let is_vague = essence(&declared) == UNKNOWN || declared.contains('*');
         let media_type = type_of(&content, essence(if is_vague { &header } else { &declared })).to_owned();
         let declared_encoding = charset::declared(&declared).or_else(|| charset::declared(&header));
-        Self { media_type, content, declared_encoding, ..file }
+        let is_latin_1 = declared.contains("iso-8859-1") || header.contains("iso-8859-1");
+        Self { media_type, content, declared_encoding, is_latin_1, ..file }
     }
 
     pub fn base64(&self) -> String {
@@ -163,7 +167,20 @@ impl File {
 
     /// The whole content decides the encoding, because `shown` may end within a character.
     fn decode(&self, shown: &[u8]) -> String {
+        if has_older_lists() {
+            return self.decode_as_older_library(shown);
+        }
         charset::detect(&self.content, self.declared_encoding).decode_with_bom_removal(shown).0.into_owned()
+    }
+
+    fn decode_as_older_library(&self, shown: &[u8]) -> String {
+        match shown {
+            [0xff, 0xfe, rest @ ..] => from_utf16(rest, u16::from_le_bytes),
+            [0xfe, 0xff, rest @ ..] => from_utf16(rest, u16::from_be_bytes),
+            _ if self.is_latin_1 => shown.iter().copied().map(char::from).collect(),
+            [0xef, 0xbb, 0xbf, rest @ ..] => String::from_utf8_lossy(rest).into_owned(),
+            _ => String::from_utf8_lossy(shown).into_owned(),
+        }
     }
 }
 
@@ -256,4 +273,9 @@ fn from_base64(encoded: &[u8]) -> Vec<u8> {
         digit => Some(digit),
     });
     UNPADDED.decode(digits.collect::<Vec<u8>>()).unwrap_or_default()
+}
+
+fn from_utf16(content: &[u8], unit_of: fn([u8; 2]) -> u16) -> String {
+    let (pairs, _) = content.as_chunks::<2>();
+    String::from_utf16_lossy(&pairs.iter().copied().map(unit_of).collect::<Vec<u16>>())
 }
