@@ -12,7 +12,7 @@ files_of() {
       ;;
     protocols)
       lines tests/rest/{http2,hangups,openapi}.test.mjs tests/phoenix/{websocket-frames,longpoll-clients}.test.mjs
-      lines tests/mcp/{sessions,resuming}.test.mjs tests/doors/{mcp-conformance,versions,relay-faults}.test.mjs
+      lines tests/mcp/{sessions,resuming}.test.mjs tests/doors/{mcp-conformance,versions,relay-faults,providers}.test.mjs
       lines tests/streams/{event-source,rates,chunk-lines}.test.mjs tests/{messages/retries,agents/offline-agents}.test.mjs
       ;;
     access) lines tests/access/{access,tenants,shared-address,end-user-defaults,end-user-shares}.test.mjs ;;
@@ -24,8 +24,9 @@ files_of() {
       lines postgres:tests/{tasks/{tasks,report,steps,waits,list-filters},libraries/steps-rust}.test.mjs
       lines postgres:tests/queues/{events,matching,tags,rules,schedules,usage}.test.mjs
       lines postgres:tests/streams/{streams,replay,crashes,packed}.test.mjs pooled:tests/streams/{parts,packed}.test.mjs
-      lines postgres:tests/store/{damage,damage-outside-tasks,erasure,retention,quotas}.test.mjs
+      lines postgres:tests/store/{damage,damage-outside-tasks,erasure,retention,quotas,restore}.test.mjs
       lines postgres:tests/{files/{transfers,holders},conversations/{lists,states}}.test.mjs
+      lines postgres:tests/{tasks/{cleanups,named-workers},operations/{rollback,failing-store}}.test.mjs
       lines postgres:tests/compat/{releases,copy}.test.mjs
       lines postgres:tests/{console/admin-api,rest/null-characters,hosted/durable,money/{recovery,invitations}}.test.mjs
       lines tests/{store/{postgres-providers,round-trips},queues/query-plans,tasks/statement-count}.test.mjs
@@ -36,7 +37,7 @@ files_of() {
       ;;
     operations)
       lines tests/{operations,console,store}/*.test.mjs | not_in postgres cluster browsers scale
-      lines tests/{files/bucket,commands/fleet,commands/doctor-and-bench}.test.mjs
+      lines tests/{files/{bucket,bucket-client},commands/{fleet,doctor-and-bench,spellings,watch}}.test.mjs
       ;;
     examples)
       lines tests/manual/*.test.mjs | not_in packages
@@ -61,7 +62,7 @@ files_of() {
       ;;
     faults)
       lines tests/chaos/*.test.mjs tests/hosted/{partition,failures}.test.mjs tests/cluster/rolling-restart.test.mjs
-      lines tests/libraries/{outages,kills,network,fleet-{python,typescript,rust}}.test.mjs tests/streams/crashes.test.mjs
+      lines tests/libraries/{outages,kills,network,older-values,{fleet,long-running}-{python,typescript,rust}}.test.mjs tests/streams/crashes.test.mjs
       lines tests/scenarios/*.test.mjs
       ;;
   esac

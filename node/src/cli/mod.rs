@@ -108,7 +108,7 @@ enum Command {
     Money(money::MoneyCommand),
     #[command(flatten)]
     Action(actions::ActionCommand),
-    /// Check this machine and a configuration, without changing anything.
+    /// Check this machine and a configuration. It leaves nothing changed.
     Doctor(doctor::DoctorArguments),
     /// Measure streaming throughput and latency, by default on a temporary node.
     Bench(bench::BenchArguments),
