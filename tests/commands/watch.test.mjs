@@ -53,17 +53,17 @@ describe("muster watch", () => {
 
   test("ignores generated files, and stops what a shell has left running", { timeout: 120_000 }, async (t) => {
     const project = await Project.empty(t);
-    const args = ["--ext", ".md", "--ignore", "jobs/", "sh", "-c", "sleep 600 & echo started; wait"];
+    const args = ["--ext", ".jinja", "--ignore", "jobs/", "sh", "-c", "sleep 600 & echo started; wait"];
     // The command's output closes only when no `sleep` holds it any more.
     const { err } = await watching(project, args, async (watch) => {
       await watch.says(/started/);
-      for (const name of [".git/a.py", "node_modules/a.js", "jobs/a.py", "out.log", "src/prompt.md"]) {
+      for (const name of [".git/a.py", "node_modules/a.js", "jobs/a.py", "out.log", "src/prompt.jinja"]) {
         await mkdir(path.dirname(project.home.file(name)), { recursive: true });
         await writeFile(project.home.file(name), "");
       }
       await watch.says(/started\nstarted/);
     });
-    assert.deepEqual(err.match(/[^/]+ changed/g), ["prompt.md changed"]);
+    assert.deepEqual(err.match(/[^/]+ changed/g), ["prompt.jinja changed"]);
   });
 
   test("names a command or path that does not exist", async (t) => {

@@ -64,5 +64,6 @@ fn every_file_that_is_cited_exists() {
 fn no_requirement_is_cited_by_number() {
     let is_number =
         |word: &str| word.strip_prefix(['R', 'Q', 'S']).is_some_and(|digits| digits.parse::<u8>().is_ok());
-    none("numbers of requirements", &words_that(is_number));
+    // S3 is also the name of Amazon's storage service.
+    none("numbers of requirements", &words_that(|word| word != "S3" && is_number(word)));
 }
