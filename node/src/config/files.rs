@@ -12,8 +12,8 @@ pub struct FilesConfig {
     /// The address of the bucket's service, such as `https://s3.example`. The default is `AWS_ENDPOINT_URL_S3`, then
     /// `AWS_ENDPOINT_URL`, then Amazon S3.
     pub endpoint: Option<String>,
-    /// The bucket's region. The default is `AWS_REGION`, then `AWS_DEFAULT_REGION`, then `us-east-1`.
-    pub region: Option<String>,
+    /// The bucket's region. If this is empty, the node uses `AWS_REGION`, then `AWS_DEFAULT_REGION`, then `us-east-1`.
+    pub region: String,
     /// Whether the bucket's name goes before the endpoint's host name instead of into the path. By default, it does so
     /// only on Amazon S3.
     pub virtual_hosted: Option<bool>,

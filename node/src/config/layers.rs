@@ -223,7 +223,6 @@ fn known_settings() -> Result<BTreeMap<String, Setting>, ConfigError> {
     all.http.public_url = Some(String::new());
     all.files.bucket = Some(String::new());
     all.files.endpoint = Some(String::new());
-    all.files.region = Some(String::new());
     all.files.virtual_hosted = Some(false);
     all.store.url = StoreUrl::parse("postgres://").ok();
     all.store.tls_ca = Some(std::path::PathBuf::new());

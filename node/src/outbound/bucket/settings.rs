@@ -101,7 +101,8 @@ pub(super) fn builder(
     environment: &Environment,
 ) -> Result<AmazonS3Builder, ConfigError> {
     let get = |name: &str| variable(environment, name);
-    let region = files.region.clone().or_else(|| get("AWS_REGION")).or_else(|| get("AWS_DEFAULT_REGION"));
+    let region =
+        config::given(&files.region).or_else(|| get("AWS_REGION")).or_else(|| get("AWS_DEFAULT_REGION"));
     let region = region.unwrap_or_else(|| "us-east-1".into());
     let url = format!("{}{}", bucket_url(name, files, &region, environment), folder_path(&files.prefix));
     if !url.parse::<Uri>().is_ok_and(|url| is_http(&url)) {
