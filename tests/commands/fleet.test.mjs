@@ -144,7 +144,7 @@ onNode("fleet commands", [], (world) => {
     await world.ok("POST", "/tasks", client, { capability: "paint", input: {} });
     await live.says(/Queues +1 waiting/);
     assert.equal(await live.stop(), 0);
-    assert.match(await text(["top"], user), /^Agents +0 of 1 online\n.*\npaint +1 +0 +\d+s +0 +0\n/s);
+    assert.match(await text(["top"], user), /^Agents +0 of 1 online\n.*\npaint +1 +0 +\d+s +0 +0 +-\n/s);
     const [totals] = await json(["top"], user);
     assert.deepEqual([totals.tasks_waiting, totals.queues[0].capability], [1, "paint"]);
   });
