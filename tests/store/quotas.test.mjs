@@ -158,6 +158,9 @@ describe("at a quota", () => {
       assert.equal(await refusal(fleet), undefined, kind);
       await store();
       assert.equal(await refusal(fleet), "QUOTA_EXCEEDED", kind);
+      // Soon after a count, a refusal relies on an estimate that the node stores only within the next second.
+      const isStored = async () => (await list(world.server, fleet.owner, "storage"))[0]?.stored_bytes >= QUOTA;
+      await until(`the usage of ${kind} is stored`, isStored);
       return { kind, fleet, store };
     }
     // All at once, so that the kill comes soon after each of them.
