@@ -154,7 +154,7 @@ describe("the takeover", { concurrency: true }, () => {
     const page = await browser.newPage();
     await page.goto(/^Console: (\S+)/.exec(demo.stdout)[1]);
     await page.getByRole("link", { name: "My teapot" }).click();
-    await page.getByText("Worker A lost its connection").waitFor();
+    await page.getByText(/Worker A \(\S+:\d+\) lost its connection/).waitFor();
     await page.getByRole("button", { name: "Approve" }).click();
     await demo.says("Go on? [y/n]");
     await page.reload();

@@ -526,7 +526,7 @@ mod tests {
             (
                 r#"{"inner":{"name":"a","list":[],"price":"secret"}}"#,
                 "inner.price",
-                "inner.price: an amount is a decimal number from 0 with at most six fraction digits",
+                "inner.price: an amount is a decimal number from 0 with at most six fraction digits, such as 1020.50, without a comma or a currency",
             ),
         ] {
             let refusal = read_object::<Outer>(json).unwrap_err();
