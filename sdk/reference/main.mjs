@@ -41,7 +41,7 @@ const TYPESCRIPT = [
     file: "typescript-front-ends.md",
     title: "TypeScript reference: front ends",
     introduction:
-      "[React](../react.md), [assistant-ui](../doors/assistant-ui.md) and [CopilotKit](../doors/copilotkit.md) " +
+      "[React](../react.md), [assistant-ui](../endpoints/assistant-ui.md) and [CopilotKit](../endpoints/copilotkit.md) " +
       "show these in use.",
     modules: ["/react", "/assistant-ui", "/copilotkit"].map((name) => `muster-agents${name}`),
     first: ["UserClient", "chatOptions", "useLiveChat"],

@@ -462,11 +462,11 @@ test("the README's worker answers each door's program", async (t) => {
   await symlink(path.join(import.meta.dirname, "node_modules"), project.home.file("node_modules"));
   await project.start([PYTHON, "-c", (await codeBlocks("README.md", "Quick start"))[0].code]).says(/Serving/);
   for (const page of [
-    "docs/doors/ag-ui.md",
-    "docs/doors/a2a.md",
-    "docs/doors/openai.md",
-    "docs/doors/responses.md",
-    "docs/doors/mcp.md",
+    "docs/endpoints/ag-ui.md",
+    "docs/endpoints/a2a.md",
+    "docs/endpoints/openai.md",
+    "docs/endpoints/responses.md",
+    "docs/endpoints/mcp.md",
   ]) {
     await writeFile(project.home.file("client.mjs"), (await codeBlocks(page))[0].code);
     assert.equal(
@@ -476,7 +476,7 @@ test("the README's worker answers each door's program", async (t) => {
     );
   }
 
-  const [{ code }] = await codeBlocks("docs/doors/ai-sdk.md");
+  const [{ code }] = await codeBlocks("docs/endpoints/ai-sdk.md");
   const session = JSON.stringify({ id: "c", token: await project.client.userToken("ada", { targets: ["shout"] }) });
   const mount = `import { createRoot } from "react-dom/client"; createRoot(document.querySelector("main")).render(<Chat options={await chatOptions(${session})} />);`;
   const page = await browser.newPage();

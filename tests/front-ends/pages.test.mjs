@@ -203,7 +203,7 @@ function testFrontEnd(page, driver, makeBackend) {
 }
 
 describe("assistant-ui", () => {
-  const openPage = testFrontEnd("docs/doors/assistant-ui.md", assistantUi);
+  const openPage = testFrontEnd("docs/endpoints/assistant-ui.md", assistantUi);
 
   test("a message continues the branch that is picked, and a deleted thread is gone", async (t) => {
     const chat = await openPage(t);
@@ -222,5 +222,5 @@ describe("assistant-ui", () => {
 });
 
 describe("CopilotKit", () => {
-  testFrontEnd("docs/doors/copilotkit.md", copilotKit, startBackend);
+  testFrontEnd("docs/endpoints/copilotkit.md", copilotKit, startBackend);
 });

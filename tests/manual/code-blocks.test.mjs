@@ -58,9 +58,9 @@ const CLAIMS = {
     ["Without a library", "sh", REST],
   ],
   "docs/data.md": [["Continuous backup", "sh sh", "tests/store/files.test.mjs"]],
-  "docs/doors/ai-sdk.md": [["", "jsx", DOORS]],
+  "docs/endpoints/ai-sdk.md": [["", "jsx", DOORS]],
   ...Object.fromEntries(
-    ["ag-ui", "a2a", "openai", "responses", "mcp"].map((door) => [`docs/doors/${door}.md`, [["", "js", DOORS]]]),
+    ["ag-ui", "a2a", "openai", "responses", "mcp"].map((door) => [`docs/endpoints/${door}.md`, [["", "js", DOORS]]]),
   ),
   "docs/files.md": [["Read and write a file", "python python", "tests/manual/files.test.mjs"]],
   "docs/fleet.md": [
@@ -77,8 +77,8 @@ const CLAIMS = {
     "jsx",
     DOORS,
   ]),
-  "docs/doors/assistant-ui.md": [["", "jsx", FRONT_ENDS]],
-  "docs/doors/copilotkit.md": [
+  "docs/endpoints/assistant-ui.md": [["", "jsx", FRONT_ENDS]],
+  "docs/endpoints/copilotkit.md": [
     ["The backend", "js", FRONT_ENDS],
     ["The page", "jsx", FRONT_ENDS],
     ["A list of threads", "jsx", FRONT_ENDS],

@@ -1,4 +1,4 @@
-// The page of docs/doors/assistant-ui.md.
+// The page of docs/endpoints/assistant-ui.md.
 
 import { Chat } from "manual:0";
 import { mount } from "./mount.jsx";
