@@ -1,4 +1,5 @@
-//! Every table, with how it is erased and copied. A test fails for a table that is missing here or in `docs/data.md`.
+//! Every table, with how it is erased and copied.
+//! A test fails for a table that is missing here or in `docs/reference/tables.md`.
 
 #[cfg(test)]
 mod tests;

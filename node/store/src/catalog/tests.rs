@@ -82,9 +82,11 @@ fn deleting_a_task_reads_no_whole_table() {
 
 #[test]
 fn the_manual_lists_every_table() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/data.md")).unwrap();
+    let page =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/tables.md"))
+            .unwrap();
     let rows: String = page.lines().filter(|line| line.starts_with("| `")).collect();
     for table in known(&ONLY_SQLITE).union(&known(&ONLY_POSTGRES)) {
-        assert!(rows.contains(&format!("`{table}`")), "docs/data.md says nothing of {table}");
+        assert!(rows.contains(&format!("`{table}`")), "docs/reference/tables.md says nothing of {table}");
     }
 }
