@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
-import { readFile, symlink } from "node:fs/promises";
+import { readdir, readFile, symlink } from "node:fs/promises";
 import path from "node:path";
 import { scratch } from "./cli.mjs";
 import { binary, freePort, Server, until } from "./server.mjs";
@@ -15,22 +15,45 @@ export const INSTALL_MS = 300_000;
 /** The absolute path of a file of the repository. */
 export const inRepository = (file) => path.resolve(import.meta.dirname, "../..", file);
 
-/** The fenced blocks of a Markdown text, as [{ heading, language, code }]. `heading` is the last second-level one, or "". */
+/** The paths of all pages in docs/, relative to the repository. */
+export async function manualPages() {
+  const names = await readdir(inRepository("docs"), { recursive: true });
+  return names.filter((name) => name.endsWith(".md")).map((name) => `docs/${name}`);
+}
+
+/** Whether a block is a titled file or a console session, which tests/manual/guides.test.mjs runs. */
+export const isGuideBlock = ({ language, file }) => language === "console" || file !== undefined;
+
+/**
+ * The fenced blocks of a Markdown text, as [{ heading, language, file, code }]. `heading` is the last second-level
+ * heading, or "". `file` is the block's `title="…"`, if it has one.
+ */
 export function parseBlocks(text) {
   const blocks = [];
   let heading = "";
   const headingOrBlock =
-    /^## (?<title>[^\n]*)|^[ >]*(?<fence>`{3,}|~{3,})(?<language>\w*)[^\n]*\n(?<code>.*?)^[ >]*\k<fence>/gms;
+    /^## (?<title>[^\n]*)|^[ >]*(?<fence>`{3,}|~{3,})(?<language>\w*)(?: title="(?<file>[^"\n]+)")?[^\n]*\n(?<code>.*?)^[ >]*\k<fence>/gms;
   for (const { groups } of text.matchAll(headingOrBlock)) {
-    if (groups.fence) blocks.push({ heading, language: groups.language, code: groups.code });
+    if (groups.fence) blocks.push({ heading, language: groups.language, file: groups.file, code: groups.code });
     else heading = groups.title;
   }
   return blocks;
 }
 
-/** The code blocks of a page, or those under one of its headings. `page` is relative to the repository. */
+/** The code of the first block of a page that has the title `file`. */
+export async function guideFile(page, file) {
+  const block = parseBlocks(await readFile(inRepository(page), "utf8")).find((block) => block.file === file);
+  assert.ok(block, `${page} has no block with the title "${file}"`);
+  return block.code;
+}
+
+/**
+ * The code blocks of a page, or those under one of its headings. `page` is relative to the repository.
+ * The blocks that tests/manual/guides.test.mjs runs are left out.
+ */
 export async function codeBlocks(page, heading) {
-  const all = parseBlocks(await readFile(inRepository(page), "utf8"));
+  const needsClaim = (block) => !(page.startsWith("docs/") && isGuideBlock(block));
+  const all = parseBlocks(await readFile(inRepository(page), "utf8")).filter(needsClaim);
   if (heading === undefined) return all;
   const blocks = all.filter((block) => block.heading === heading);
   assert.ok(blocks.length > 0, `${page} has no code under "${heading}"`);

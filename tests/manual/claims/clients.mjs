@@ -1,0 +1,73 @@
+// The tests that run the code blocks of the pages about tasks, conversations and fleets.
+// ../code-blocks.test.mjs describes the format.
+
+const REST = "tests/manual/rest.test.mjs";
+const EXAMPLES = "tests/manual/examples.test.mjs";
+const FLEET = "tests/manual/fleet.test.mjs";
+const DOORS = "tests/doors/example.test.mjs";
+const VECTORS = [
+  "negotiation.offer",
+  "negotiation.accept",
+  "negotiation.agreement",
+  "payment.propose",
+  "payment.ack",
+  "payment.close",
+  "message",
+  "agent.public_key",
+];
+
+export default {
+  "docs/conversations.md": [
+    ["State across turns", "python", "tests/manual/states.test.mjs"],
+    ["Without a library", "sh", REST],
+  ],
+  "docs/files.md": [["Read and write a file", "python python", "tests/manual/files.test.mjs"]],
+  "docs/fleet.md": [
+    ["", "sh", "tests/examples/fleet.test.mjs"],
+    ["Sell and buy work", "python python", FLEET],
+    ["How a price is agreed", "python", FLEET],
+    ["Pay for what was used", "python python python", FLEET],
+    ["Send messages", "python js", FLEET],
+    ["Vote in a team", "python python python js", FLEET],
+  ],
+  "docs/react.md": ["The client", "A chat", "The user's conversations", "A task and its children"].map((heading) => [
+    heading,
+    "jsx",
+    DOORS,
+  ]),
+  "docs/end-users.md": [["Without a library", "sh", REST]],
+  "docs/waiting.md": [["Try it", "sh", REST]],
+  "docs/messages.md": [
+    ["Sending and receiving", "sh", REST],
+    ["Handoffs", "text", { cannotRun: "it lists a payload's fields and is not code" }],
+  ],
+  "docs/money.md": [["Ledger", "sh", REST]],
+  "docs/rules.md": [
+    "Tag your tasks",
+    "At most 3 for each customer",
+    "Limit open tasks",
+    "Let customers take turns",
+    "Count what tasks use",
+    "Stay under the provider's rate",
+    "Cap the cost",
+    "Pause during an incident",
+    "Find and retry many tasks",
+  ].map((heading) => [heading, "python", "tests/manual/rules.test.mjs"]),
+  "docs/schedules.md": [
+    "Run something every day",
+    "Debounce",
+    "Speak first",
+    "Wait for an event",
+    "Let a service call back",
+  ].map((heading) => [heading, "python", "tests/manual/schedules.test.mjs"]),
+  "docs/signing.md": [
+    ["", "js", EXAMPLES],
+    ...VECTORS.map((purpose) => [`\`${purpose}\``, "text", "protocol/src/signing/statement/tests.rs"]),
+  ],
+  "docs/streams.md": [
+    ["Many chunks in one request", "sh", REST],
+    ["Two-way streams", "js", "tests/phoenix/rejoining.test.mjs"],
+  ],
+  "docs/tasks.md": [["Try it", "sh", EXAMPLES]],
+  "docs/webhooks.md": [["Receiving", "json python", EXAMPLES]],
+};

@@ -1,0 +1,27 @@
+// The tests that run the code blocks of the pages about running Muster.
+// ../code-blocks.test.mjs describes the format.
+
+const REST = "tests/manual/rest.test.mjs";
+const EXAMPLES = "tests/manual/examples.test.mjs";
+
+export default {
+  "docs/cluster.md": [
+    ["From one node to a cluster", "sh", EXAMPLES],
+    ["Setup", "sh", EXAMPLES],
+  ],
+  "docs/data.md": [["Continuous backup", "sh sh", "tests/store/files.test.mjs"]],
+  "docs/node.md": [
+    ["", "sh", EXAMPLES],
+    ["TLS and origins", "sh", EXAMPLES],
+    ["Backup and restore", "sh", REST],
+  ],
+  "docs/operations.md": [
+    ["Finalize an upgrade", "sh", "tests/operations/rollback.test.mjs"],
+    ["Rotate the database password", "sh", "tests/operations/rotation.test.mjs"],
+  ],
+  "docs/restore.md": [
+    ["The embedded store", "sh sh", "tests/store/restore.test.mjs"],
+    ["PostgreSQL", "sh sh", "tests/store/restore.test.mjs"],
+    ["Snapshots", "sh", "tests/store/restore.test.mjs"],
+  ],
+};

@@ -1,0 +1,13 @@
+// The tests that run the code blocks of the README and the configuration page.
+// ../code-blocks.test.mjs describes the format.
+
+const PACKAGES = "tests/libraries/packages.test.mjs";
+const EXAMPLES = "tests/manual/examples.test.mjs";
+
+export default {
+  "README.md": [
+    ["", "sh", { cannotRun: "it makes a release build and starts these tests; demo.test.mjs runs the demo" }],
+    ["Quick start", "python sh", PACKAGES],
+  ],
+  "docs/configuration.md": [["The defaults as a file", "toml", EXAMPLES]],
+};
