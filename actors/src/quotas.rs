@@ -43,8 +43,16 @@ struct CachedUsage {
     bytes: Estimate,
     /// Whether this node's last count reached the quota, and nothing was deleted since.
     is_counted_full: bool,
+    /// The bytes that this node has flushed since its last count. Their rows may not be committed yet.
+    recent_bytes: u64,
     /// Held while the owner's usage is read or counted for a request.
     refreshing: Arc<tokio::sync::Mutex<()>>,
+}
+
+#[derive(Clone, Copy)]
+enum CountReason {
+    Periodic,
+    BeforeRefusal,
 }
 
 pub struct Quotas {
@@ -188,7 +196,12 @@ impl Quotas {
         if self.reached(owner).is_none() || self.estimate(owner).is_paused(began_ms) {
             return Ok(());
         }
-        let counted = self.count(owner).await;
+        let mut counted = self.count(owner, CountReason::BeforeRefusal).await;
+        // The store discards this count if a periodic one ended first, and that one may include deleted data.
+        let has_capacity = self.usage.with(&owner, |usage| usage.is_counted_full) == Some(false);
+        if counted.is_ok() && has_capacity && self.reached(owner).is_some() {
+            counted = self.count(owner, CountReason::BeforeRefusal).await;
+        }
         let ended_ms = self.environment.monotonic_ms();
         self.usage.with(&owner, |usage| usage.bytes.pause_after_count(ended_ms - began_ms, ended_ms));
         counted
@@ -210,22 +223,36 @@ impl Quotas {
         let _alone = self.flushing.lock().await;
         let added = std::mem::take(&mut *self.added.lock());
         for (owner, bytes) in &added {
-            self.usage.with(owner, |usage| usage.bytes.add(*bytes));
+            self.usage.with(owner, |usage| {
+                usage.bytes.add(*bytes);
+                usage.recent_bytes += bytes;
+            });
         }
         if added.is_empty() { Ok(()) } else { self.store.add_usage(added).await }
     }
 
-    async fn count(&self, owner: QuotaOwner) -> StoreResult<()> {
+    async fn count(&self, owner: QuotaOwner, reason: CountReason) -> StoreResult<()> {
         self.flush().await?;
         let before = self.store.begin_count(owner, self.environment.now().plus_ms(COUNT_TIMEOUT_MS)).await?;
         let began_ms = self.environment.monotonic_ms();
-        let bytes = self.store.count_bytes(owner).await?;
+        let recent = self.usage.with(&owner, |usage| std::mem::take(&mut usage.recent_bytes)).unwrap_or(0);
+        let counted = self.store.count_bytes(owner).await?;
+        // A write is estimated before it commits, so the count may have missed it. Recent estimates therefore last until
+        // the next count. A refusal must not rely on them, because the owner may just have deleted that data.
+        let bytes = match reason {
+            CountReason::Periodic => before.bytes.clamp(counted, counted + recent),
+            CountReason::BeforeRefusal => counted,
+        };
+        if recent > 0 && counted < before.bytes {
+            // This schedules the next count, even if the owner writes nothing more.
+            self.add(owner, 0);
+        }
         let pause_ms = (self.environment.monotonic_ms() - began_ms) * PAUSE_PER_COUNT;
         let at = self.environment.now();
         let [earliest_at, due_at] = [CHANGED_EVERY_MS, UNCHANGED_EVERY_MS]
             .map(|least_ms| at.plus_ms(least_ms.max(pause_ms).cast_signed()));
         self.store.save_count(owner, Count { before, bytes, at, earliest_at, due_at }).await?;
-        let is_full = self.of(owner).is_some_and(|limit| bytes >= limit.value);
+        let is_full = self.of(owner).is_some_and(|limit| counted >= limit.value);
         self.usage.with(&owner, |usage| usage.is_counted_full = is_full);
         self.read(owner).await
     }
@@ -234,7 +261,7 @@ impl Quotas {
         let mut pacer = Pacer::new(&self.environment);
         let now = self.environment.now();
         while let Some(owner) = self.store.owner_to_count(now).await? {
-            pacer.run(self.count(owner)).await?;
+            pacer.run(self.count(owner, CountReason::Periodic)).await?;
         }
         Ok(())
     }

@@ -7,12 +7,13 @@ import { bareHost, storedInstance } from "../harness/bare-host.mjs";
 import { muster } from "../harness/cli.mjs";
 import { Chat, act, delegate, write } from "../harness/conversations.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
+import { lockRows } from "../harness/locks.mjs";
 import { onQueues } from "../harness/queues.mjs";
 import { App } from "../harness/realtime.mjs";
 import { assertRefused, restAt } from "../harness/rest.mjs";
 import { until } from "../harness/server.mjs";
 import { commit, logLine, record } from "../harness/step-records.mjs";
-import { query } from "../harness/stored.mjs";
+import { query, urlOf } from "../harness/stored.mjs";
 import { HOUR_MS } from "../harness/time.mjs";
 
 const QUOTA = 200_000;
@@ -30,6 +31,9 @@ describe("at a quota", () => {
     `limits.stored_bytes_per_owner_max=${QUOTA}`,
     `limits.stored_bytes_ownerless_max=${QUOTA}`,
     `tasks.retention_ms=${HOUR_MS}`,
+    // One test blocks a commit until the next periodic count.
+    "limits.store_statement_timeout_ms=30000",
+    "limits.store_call_timeout_ms=60000",
   ]);
   const { ask, ok } = restAt(() => world.server);
   const refusal = (fleet) => fleet.refusal(fleet.client, "POST", { capability: "small" });
@@ -171,6 +175,25 @@ describe("at a quota", () => {
       assert.equal(await refusal(fleet), "QUOTA_EXCEEDED", kind);
       if (kind.includes("messages")) assert.equal((await store()).status, 409, kind);
     }
+  });
+
+  test("a chunk that commits during a periodic count still counts", async (t) => {
+    const { server } = world;
+    if (!urlOf(server)) return t.skip("only PostgreSQL can delay one stream's commit");
+    const fleet = await world.fleet();
+    const provider = await fleet.agent();
+    const task = await server.task(fleet.client, provider);
+    for (let n = 0; n < 9; n += 1) await server.emit(task, provider, TENTH);
+    const unlock = await lockRows({ psql: "psql", url: urlOf(server) }, `streams WHERE task = '${task.id}'`);
+    t.after(unlock);
+    const usage = `storage_usage WHERE owner = (SELECT client_owner FROM tasks WHERE id = '${task.id}')`;
+    const countedAt = async () => Number(await query(server, `SELECT counted_at FROM ${usage}`));
+    const earlier = await countedAt();
+    const emitted = server.emit(task, provider, TENTH);
+    await until("the owner's bytes are counted", async () => (await countedAt()) > earlier);
+    unlock();
+    await emitted;
+    assert.equal(await refusal(fleet), "QUOTA_EXCEEDED");
   });
 
   test("a retry's copy of the steps counts, and steps and logs go when their task is deleted or expires", async () => {
