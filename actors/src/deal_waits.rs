@@ -1,6 +1,8 @@
 //! Sends a task an event when its negotiation or vote has changed, and ends those of a task that has ended.
 //!
 //! Every step here may be repeated, so any node can finish what another has begun.
+//!
+//! A waiting task has a row in `deal_waits`. The transaction that changes the task or the deal marks that row as due.
 
 use std::sync::Arc;
 

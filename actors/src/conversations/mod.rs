@@ -5,6 +5,9 @@
 //! * `states`: what turns keep for later ones
 //! * `targets`, `schemas`, `placing`: whom a door addresses, what input that takes, and where its message goes
 //! * [`events`]: follows a conversation's changes; [`listing`]: an owner's list of them
+//!
+//! A turn's chunks are folded into whole parts at the first read after the turn ends, or just before the chunks expire.
+//! Writing a chunk therefore does no folding.
 
 pub mod events;
 mod history;

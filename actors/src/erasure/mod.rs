@@ -2,6 +2,9 @@
 //!
 //! The store remembers an erasure from its first transaction, which also shuts its accounts out. Every later step may be
 //! repeated, so any node can finish it.
+//!
+//! Afterwards, the embedded store compacts its journal and empties its write-ahead log. On PostgreSQL, deleting a stream
+//! overwrites its records in the journals.
 
 mod accounts;
 mod tasks;

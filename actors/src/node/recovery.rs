@@ -1,6 +1,11 @@
 //! Prepares a restored store for the workers and readers that have outlived the restore, before the node serves them.
 //!
 //! Every step may be repeated. So several nodes can start at once, and a node that is killed midway just starts again.
+//!
+//! `muster restore` marks a store as restored, and `node/store/src/postgres/origin.rs` detects a restore of PostgreSQL.
+//! The node then sends `Event::Restored` to every open task. The state machine revokes the claim and skips attempt
+//! numbers, or fails a task that cannot be replayed, so workers need no special code.
+//! `protocol/src/streams/generation.rs` covers readers.
 
 use std::time::Duration;
 

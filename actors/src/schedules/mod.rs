@@ -2,6 +2,16 @@
 //!
 //! * `firing`: starts their tasks
 //! * `delegation`: what a worker may do for its task's end user and conversation
+//!
+//! One batch stores the tasks of due schedules, and advances each schedule whose version has not changed since it was
+//! read. Any node may therefore try, and exactly one succeeds. These batches are paced and alternate between clients.
+//! They leave a tenth of an owner's limit on open tasks free for requests.
+//!
+//! Every declaration changes the version, which could keep a debounced schedule from ever firing. A declaration after the
+//! schedule's latest time therefore fires the schedule first.
+//!
+//! An *instruction* is a turn's message that only workers and the backend see. `without_backend_fields` hides it from end
+//! users, and `Turn::from` hides it from protocol endpoints.
 
 pub mod delegation;
 mod firing;

@@ -4,6 +4,13 @@
 //!
 //! A chunk is admitted in `emitting`, gets its seq in `actor::appending`, is acknowledged in `actor::storing` and
 //! reaches readers in `actor::delivery`.
+//!
+//! The thread that queues a chunk usually processes the stream's inbox itself. The actor wakes only for a command that
+//! must wait, or for a large fan-out (`actor::scheduling`).
+//!
+//! The server's own `wait` and `answer` parts commit together with the task's change, into the table `server_parts`. The
+//! stream's owner appends them before it accepts another chunk or reader (`actor::parts`), so the stream still has one
+//! writer.
 
 pub mod ack;
 mod actor;

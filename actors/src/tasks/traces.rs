@@ -2,6 +2,9 @@
 //!
 //! The node that ends a task makes all its spans from the timeline. No node thus keeps a span open, and a task that
 //! has waited for days or moved between nodes is traced whole.
+//!
+//! A request's `traceparent` travels in its `Span` to the one place that builds tasks, so protocol endpoints need no code
+//! for it.
 
 use std::sync::{Arc, OnceLock};
 

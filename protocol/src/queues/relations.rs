@@ -3,6 +3,8 @@
 //! A task's effects reach its relatives as signals, in the same transaction and before the next event. A signal never
 //! ends a task, because only the streams of the tasks that events name are locked. It marks the task as cancelled, and
 //! the next event about it, usually the tick that follows at once, ends it.
+//!
+//! Cancelling a large tree therefore takes many small transactions, and any node can finish the cancellation.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 

@@ -2,6 +2,9 @@
 //!
 //! Such a job stays in its lane, where other workers skip it. It needs no timer, because each node's poll looks at skipped
 //! jobs again.
+//!
+//! The task's record and the conversation's row store the name of the last worker. Nodes learn from pubsub topics which
+//! sticky workers are connected.
 
 use super::Assigner;
 use crate::tasks::lifecycle::event::Effect;

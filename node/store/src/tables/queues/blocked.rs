@@ -1,4 +1,7 @@
 //! Finds the parts of a batch that would wait for another transaction, and locks the tasks of all its other parts.
+//!
+//! The dispatcher keeps the skipped events for a later batch. A row that many tasks share is seldom free, so it is
+//! skipped only if an old transaction has locked it.
 
 use std::collections::{BTreeMap, HashSet};
 

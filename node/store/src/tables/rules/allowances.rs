@@ -3,6 +3,10 @@
 //! The row in `allowances` is that lock, and says when the allowance is due. What changes with every task is in
 //! `allowance_versions`, whose key rises with each change, for the reason given in [`crate::tables::outcomes`]. Until a day
 //! after the last older node has run, the state stays in `allowances`, where such nodes read it.
+//!
+//! A batch locks its tasks first, and then the allowances that it knows about, in the order of their ids. If it later
+//! needs an allowance that is locked, it skips that job. A claim reads a meter's allowance without locking it, so claims
+//! do not wait for usage reports. Older nodes use one lock for all allowances, which newer nodes take in shared mode.
 
 use std::collections::{HashMap, HashSet};
 

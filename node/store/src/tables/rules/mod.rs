@@ -1,4 +1,11 @@
 //! Owners' rules. Batches use a copy in memory, and check its version in a statement that they run anyway.
+//!
+//! A task that matches no rule therefore costs no statement. A claim under a rule is a row in `rule_claims` that is
+//! written and deleted together with the claim, so there is no counter that could leak.
+//!
+//! When a rate limit is exhausted, the allowance stores the time at which to check its waiting tasks again. When a rule
+//! changes, all of the owner's wait lanes are attached to one allowance that is due, so that batches check each lane
+//! again. `node/store/src/conformance/rules.rs` simulates this with crashes.
 
 pub mod allowances;
 pub mod batch;

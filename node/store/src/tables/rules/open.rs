@@ -2,6 +2,9 @@
 //!
 //! Each counted task has a row in `rule_open_tasks`, which is written with the task and deleted by the transaction that ends it.
 //! A submission locks its allowances before any task, and then counts their rows. Ending a task needs no such lock.
+//!
+//! A batch can reject one task without failing the others. A transaction that creates a top-level task outside a batch
+//! must use `write_submission`.
 
 use std::collections::HashMap;
 

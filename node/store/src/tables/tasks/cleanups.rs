@@ -1,4 +1,10 @@
 //! The table `cleanups`. Its rows change only while their task is locked, so the end of a task sees all of them.
+//!
+//! A worker stores a cleanup by renewing its claim. The batch that ends the task turns the rows into tasks, and reads
+//! this table only if the task has `has_cleanups`. Cleanup tasks belong to no tree or conversation. They run one at a
+//! time, because the end of each one releases the next.
+//!
+//! The ended task's outcome is read again whenever a cleanup is claimed, so an erasure has no copy of it to find.
 
 use std::collections::HashSet;
 

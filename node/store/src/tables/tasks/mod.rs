@@ -1,4 +1,6 @@
 //! The tables of tasks. `columns` maps a task to its row, and `jobs` writes what the lifecycle has decided.
+//!
+//! `reads` loads tasks. The filters of task lists are in `selection` and in `tables::lists`.
 
 pub(crate) mod channels;
 pub(crate) mod cleanups;

@@ -5,6 +5,11 @@
 //! its last run.
 //!
 //! A retry with `from` beside another that is still open is a *fork*. It begins a second chain, with a snapshot of the events.
+//!
+//! `protocol/src/tasks/record/retry.rs` says which fields a retry keeps. A retry keeps its place in the task tree, and
+//! inherits the children, steering messages and files of its predecessors. Step records are copied in the transaction
+//! that stores the retry, because each task has its own history. Retention keeps a task and its children until its retry
+//! has completed.
 
 mod events;
 

@@ -1,4 +1,8 @@
 //! What tasks have used.
+//!
+//! Usage reports share a transaction (`reports`). Each report adds rows for its task, and changes only the allowances and
+//! the budget that apply to the task. `sums` adds the rows up, page by page, when they are read. Stored bytes are counted
+//! in `tables::storage` instead.
 
 mod pages;
 mod reports;
