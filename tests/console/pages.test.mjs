@@ -183,12 +183,12 @@ onNode("the console", HASTY, (world) => {
     const page = await asOperator(t);
     await page.goto("try");
     const logged = (text) => page.getByRole("log", { name: "Frames" }).getByText(text).waitFor();
-    await page.getByLabel("Agent's key").fill(fleet.client.key);
+    await page.getByLabel("Agent key").fill(fleet.client.key);
     await press(page, "Connect");
     await press(page, "Join");
     await press(page, "Push");
     await logged(/"2","agents:discovery","phx_reply",.*"ok".*Coder/);
-    await page.getByLabel("Recipient's id").fill(fleet.absent.id);
+    await page.getByLabel("Recipient id").fill(fleet.absent.id);
     await page.getByLabel("Text").fill("hello");
     await press(page, "Send message");
     await logged("← 201");

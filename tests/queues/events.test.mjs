@@ -321,6 +321,6 @@ describe("events", () => {
     );
     const headers = { cookie: await cookieOf(server, fleet.owner.token) };
     const page = await server.request("GET", `/console/tasks/${id}`, { headers });
-    assert.match(page.text, /Waits for[^]*&lt;i&gt;[^]*paid[^]*not taken[^]*&lt;b&gt;/);
+    assert.match(page.text, /Waiting for[^]*&lt;i&gt;[^]*paid[^]*not consumed[^]*&lt;b&gt;/);
   });
 });

@@ -60,7 +60,7 @@ async fn send(
 }
 
 fn page_with(fields: &Map<String, Value>) -> Value {
-    json!({ "view": "bulk", "title": "Many tasks at once", "fields": fields })
+    json!({ "view": "bulk", "title": "Bulk actions", "fields": fields })
 }
 
 pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Refused> {
@@ -70,8 +70,8 @@ pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Re
     let mut page = page_with(&fields);
     let has_lost_status =
         form.field("status").is_some_and(|status| status != "open") && !fields.contains_key("status");
-    if has_lost_status || form.field("agent_id").is_some() {
-        let message = "The list's filter by agent or state does not apply here. Without it, an action takes more tasks than were listed.";
+    if has_lost_status || form.field("agent_id").is_some() || form.field("parent").is_some() {
+        let message = "Bulk actions cannot filter by agent, by parent task or by the state that you selected. An action could affect more tasks than were listed, so check the filters below.";
         page["problem"] = problem(&Refusal::invalid(message));
     } else if fields.contains_key("action") {
         match send(app, who, &fields, json!({ "dry_run": true })).await {

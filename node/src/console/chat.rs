@@ -106,7 +106,7 @@ async fn provider(app: &App, who: &Administrator, capability: &str) -> Result<Pr
         let Some(newest) = found.next() else { continue };
         if found.any(|other| other.owner != newest.owner) {
             return Err(Refusal::invalid(
-                "several users have this capability; sign in with the token of the one you mean",
+                "Several users have workers for this capability. Sign in with the token of the user whose worker you want to test.",
             )
             .into());
         }
@@ -114,7 +114,7 @@ async fn provider(app: &App, who: &Administrator, capability: &str) -> Result<Pr
     }
     Err(Refusal::saying(
         ErrorCode::NotFound,
-        "none of your agents has this capability; start its worker first",
+        "None of your agents has this capability. Start a worker for the capability, then try again.",
     )
     .into())
 }
@@ -161,7 +161,7 @@ pub async fn send(app: &App, who: &Administrator, id: ConversationId, message: &
     if client.did != playground_did(app, client.owner) {
         return Err(Refusal::saying(
             ErrorCode::Forbidden,
-            "only the playground's conversations can be continued here",
+            "The console can only continue conversations that were started in the playground.",
         )
         .into());
     }

@@ -24,7 +24,7 @@ pub fn document(json: &Json) -> String {
 fn formatted(text: &str) -> String {
     let shown = &text[..text.floor_char_boundary(DOCUMENT_BYTES_MAX)];
     if shown.len() < text.len() {
-        format!("{}… ({} bytes in all)", indented(shown), text.len())
+        format!("{}… ({} bytes in total)", indented(shown), text.len())
     } else {
         indented(shown)
     }

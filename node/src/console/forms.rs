@@ -243,7 +243,7 @@ async fn change_account(
             if erasure::remove_external_client(app, caller, Id(name)).await?.data()["found"] == false {
                 return Err(Refusal::saying(
                     ErrorCode::NotFound,
-                    "this agent has no data of an end user with that name",
+                    "This agent has no data for that end user. Check the spelling of the name.",
                 )
                 .into());
             }

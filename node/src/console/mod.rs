@@ -16,6 +16,7 @@ pub mod session;
 mod steps;
 mod task;
 mod templates;
+mod timeline;
 mod usage;
 
 use axum::response::{Html, IntoResponse, Redirect, Response};
@@ -138,9 +139,12 @@ async fn stream(
 fn refused(app: &App, who: Option<&Administrator>, refusal: &Refusal, back: &str) -> Response {
     let status =
         StatusCode::from_u16(refusal.code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let (view, title) = if who.is_some() { ("problem", "That did not work") } else { ("sign-in", "Sign in") };
+    let (view, title) =
+        if who.is_some() { ("problem", "The request failed") } else { ("sign-in", "Sign in") };
     let message = match refusal.code {
-        ErrorCode::Unauthenticated => "The token is unknown, revoked or expired, or the session has ended.",
+        ErrorCode::Unauthenticated => {
+            "The token is unknown, revoked or expired, or the session has ended. Sign in with a valid token."
+        }
         code => refusal.message.as_deref().unwrap_or(code.meaning()),
     };
     let problem = json!({ "code": refusal.code.rest_code(), "message": message });

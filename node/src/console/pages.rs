@@ -10,10 +10,12 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, AppId, MessageId};
 use muster_protocol::base::json::Json;
 use muster_protocol::doors::object::Object;
+use muster_protocol::wire::phoenix::params::Params;
 use serde_json::{Value, json};
 
 use super::charts::charts;
 use super::content::document;
+use super::forms::Form;
 use super::{bulk, chat, rules, steps, task, usage};
 use crate::app::App;
 use crate::config::OPEN_REGISTRATION;
@@ -37,14 +39,15 @@ pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
     let (pages, query) = (Pages { app, who }, read_query::<ListQuery>(uri)?);
     let path: Vec<&str> = uri.path().split('/').filter(|part| !part.is_empty()).skip(1).collect();
     let mut page = match path[..] {
-        [] | ["sign-in"] => pages.overview().await?,
+        [] | ["sign-in"] => Box::pin(pages.overview()).await?,
         ["search"] => pages.search(&query).await?,
         ["try"] => json!({ "view": "try", "title": "Try it" }),
         ["bulk"] => Box::pin(bulk::page(app, who, uri)).await?,
         ["usage"] => Box::pin(usage::page(app, who, uri)).await?,
         ["users"] => pages.users(&query).await?,
         ["nodes"] => pages.nodes().await?,
-        ["agents", id] => pages.agent(path_id(id)?).await?,
+        ["agents", id] => Box::pin(pages.agent(path_id(id)?)).await?,
+        ["tasks"] => Box::pin(pages.tasks(query, uri)).await?,
         ["tasks", id] => Box::pin(task::page(app, who, path_id(id)?)).await?,
         ["tasks", id, "steps"] => Box::pin(steps::list(app, who, path_id(id)?, query.cursor)).await?,
         ["tasks", id, "steps", number] => {
@@ -81,6 +84,7 @@ fn section(listing: &Listing, query: &ListQuery, rows: &Page<Json>) -> Value {
         "list": listing, "title": listing.title, "query": query,
         "rows": rows.items, "total": rows.total, "is_capped": rows.total == COUNTED_MAX,
         "next": rows.next.map(write_cursor),
+        "is_top_level": query.is_top_level(), "is_filtered": query.is_filtered(),
     })
 }
 
@@ -102,6 +106,19 @@ impl Pages<'_> {
 
     async fn row(&self, listing: &Listing, query: ListQuery) -> Result<Json, Refused> {
         Ok(query.run(self.app, self.who, listing).await?.items.pop().ok_or(ErrorCode::NotFound)?)
+    }
+
+    async fn tasks(&self, mut query: ListQuery, uri: &Uri) -> Loaded {
+        let params =
+            Params::parse(uri.query().unwrap_or_default()).map_err(|_| ErrorCode::MalformedRequest)?;
+        let form = Form(params);
+        if let Some(id) = form.field("parent") {
+            query.parent = Some(path_id(id)?);
+        }
+        query.children = form.field("children").map(str::to_owned);
+        query.prefers_top_level = query.children.as_deref() != Some("show");
+        let rows = query.run(self.app, self.who, &admin::TASKS).await?;
+        Ok(json!({ "view": "list", "title": "Tasks", "sections": [section(&admin::TASKS, &query, &rows)] }))
     }
 
     /// Adds the capabilities that have workers and no open task, if the list is whole.
@@ -145,15 +162,16 @@ impl Pages<'_> {
             &ListQuery::default(),
             &Page { items, total: waiting.len() as u64, next: None },
         );
-        section["title"] = "Queues in which tasks wait".into();
+        section["title"] = "Queues with waiting tasks".into();
         Ok(section)
     }
 
     async fn overview(&self) -> Loaded {
         let counts = self.app.admin.overview(self.who.user()).await?;
         let alerts = self.excerpt(&admin::ALERTS, ListQuery::default()).await?;
-        let mut tasks = self.excerpt(&admin::TASKS, ListQuery::default()).await?;
-        tasks["title"] = "Latest tasks".into();
+        let top_level = ListQuery { prefers_top_level: true, ..ListQuery::default() };
+        let mut tasks = self.excerpt(&admin::TASKS, top_level).await?;
+        tasks["title"] = "Latest top-level tasks".into();
         let queues =
             if counts.backlog.tasks_waiting > 0 { self.waiting_queues().await? } else { Value::Null };
         let troubles = [queues, alerts].into_iter().filter(|section| !section["rows"][0].is_null());

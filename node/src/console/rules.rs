@@ -40,7 +40,9 @@ pub async fn change(app: &App, who: &Administrator, verb: &str, form: &Form) -> 
     };
     match verb {
         "pause" => {
-            let capability = form.field(CAPABILITY).ok_or_else(|| Refusal::invalid("name a capability"))?;
+            let capability = form
+                .field(CAPABILITY)
+                .ok_or_else(|| Refusal::invalid("Enter the capability whose queue you want to pause."))?;
             let capability = normalized(capability);
             let name = format!("{PAUSE}{capability}");
             let rule = Rule::pause(Some(Tags::from_iter([(CAPABILITY.into(), capability)])));

@@ -121,7 +121,6 @@ pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Refusal> {
     if !is_foreign && origin.zip(host).is_some_and(|((_, origin), host)| origin.eq_ignore_ascii_case(host)) {
         return Ok(());
     }
-    let message =
-        "the request's Origin is not the console's; behind a proxy, pass the Host header on unchanged";
+    let message = "The Origin header of the request does not match the address of the console. If you use a proxy, configure it to forward the Host header unchanged.";
     Err(Refusal::saying(ErrorCode::Forbidden, message))
 }

@@ -24,6 +24,7 @@ static TEMPLATES: LazyLock<Result<Environment<'static>, minijinja::Error>> = Laz
     templates.add_template("parts.html", include_str!("templates/parts.html"))?;
     templates.add_template("answer.html", include_str!("templates/answer.html"))?;
     templates.add_template("task.html", include_str!("templates/task.html"))?;
+    templates.add_template("timeline.html", include_str!("templates/timeline.html"))?;
     templates.add_template("payments.html", include_str!("templates/payments.html"))?;
     templates.add_template("steps.html", include_str!("templates/steps.html"))?;
     templates.add_template("step-parts.html", include_str!("templates/step-parts.html"))?;

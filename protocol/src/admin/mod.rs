@@ -237,6 +237,9 @@ pub struct Filter {
     /// Only tasks with a price or an `up_to`.
     #[serde(skip)]
     pub only_priced: bool,
+    /// Omits child tasks. The only filter that can be combined with this one is `user`.
+    #[serde(skip)]
+    pub only_top_level: bool,
     /// Only for lists from the store, so other nodes need none.
     #[serde(skip)]
     pub selection: Selection,

@@ -103,6 +103,8 @@ pub struct AgentRow {
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct TaskRow {
     pub id: TaskId,
+    /// The task that created this task as its child. Null for a top-level task.
+    pub parent_task_id: Option<TaskId>,
     pub status: TaskStatus,
     pub capability: String,
     pub client: AgentRef,

@@ -82,7 +82,7 @@ function open(path) {
   socket.onclose = ({ reason }) => {
     clearInterval(heartbeat);
     report(
-      `Not connected to ${path}: ${reason || "check that this is an agent's key, and that http.origins allows this page"}.`,
+      `Not connected to ${path}: ${reason || "check that you entered an agent key, and that http.origins allows this page"}.`,
     );
   };
   return socket;

@@ -9,6 +9,7 @@ use muster_protocol::admin::stored::{
 };
 use muster_protocol::admin::{self, Filter, Listing, Overview, Typed};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::rules::rule::RuleView;
 use muster_protocol::tasks::selection::{Selection, TypedSelection};
@@ -40,9 +41,39 @@ pub struct ListQuery {
     pub created_before: Option<String>,
     pub limit: Option<usize>,
     pub cursor: Option<String>,
+    /// Lists only the children of this task. Only the console sets this field and the next two.
+    #[serde(skip_deserializing)]
+    pub parent: Option<TaskId>,
+    /// The console's `children` parameter, which the links to other pages of the list repeat.
+    #[serde(skip_deserializing)]
+    pub children: Option<String>,
+    /// Omits child tasks unless the list is filtered.
+    #[serde(skip)]
+    pub prefers_top_level: bool,
 }
 
 impl ListQuery {
+    /// Returns whether any filter has a value.
+    pub fn is_filtered(&self) -> bool {
+        let filters = [
+            &self.q,
+            &self.status,
+            &self.agent_id,
+            &self.capability,
+            &self.tags,
+            &self.error_type,
+            &self.failed_step,
+            &self.created_after,
+            &self.created_before,
+        ];
+        self.parent.is_some() || filters.into_iter().flatten().any(|text| !text.trim().is_empty())
+    }
+
+    /// Returns whether child tasks are omitted. A filtered list includes them, so that a search finds every match.
+    pub fn is_top_level(&self) -> bool {
+        self.prefers_top_level && !self.is_filtered()
+    }
+
     fn selection(&self) -> TypedSelection<'_> {
         TypedSelection {
             tags: self.tags.as_deref(),
@@ -73,7 +104,12 @@ impl ListQuery {
         if !listing.by_selection && selection != Selection::default() {
             return Err(Refusal::invalid("this list has no filter by tags, error or time").into());
         }
-        let filter = Filter { selection, ..Filter::read(listing, who.user(), typed)? };
+        let filter = Filter {
+            selection,
+            parent: self.parent,
+            only_top_level: self.is_top_level(),
+            ..Filter::read(listing, who.user(), typed)?
+        };
         let page = PageParams { limit: self.limit, cursor: self.cursor.clone() }.request(app)?;
         Ok(app.admin.list(listing.list, filter, page).await?)
     }

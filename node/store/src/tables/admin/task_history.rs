@@ -2,11 +2,16 @@
 
 use muster_actors::ports::store::{Page, PageRequest};
 use muster_protocol::admin::Filter;
+use muster_protocol::base::ids::UserId;
 
 use super::select::cases_of;
-use crate::sql::{Decode, Failure, Sql};
+use crate::sql::pages::{before, page, page_rows};
+use crate::sql::{Decode, Dialect, Failure, Sql};
 use crate::tables::lists::tasks::TaskList;
 use crate::tables::lists::{Builder, List};
+
+/// The numbers of tasks to search for one page of top-level tasks. The small window usually fills the page.
+const TOP_LEVEL_WINDOWS: [u32; 2] = [500, 25_000];
 
 /// The tasks that match all of a filter but its status. Conditions call their table `tasks`.
 pub(super) async fn matching(
@@ -51,4 +56,59 @@ pub(super) async fn ids(
 ) -> Result<Page<[u8; 16]>, Failure> {
     let read: Decode<[u8; 16]> = |row| row.take();
     crate::tables::lists::listed(sql, list, request, 0, read, |id| *id).await
+}
+
+/// Reads the ids of a page of top-level tasks. For a user, that includes the child tasks that other users submitted to
+/// the user's agents, because the user cannot see their parents.
+///
+/// No index contains only top-level tasks, so a page skips a bounded number of children. A page can therefore be short
+/// or empty and still have a next page. Its `total` counts only the page itself.
+pub(super) async fn top_level_ids(
+    sql: &Sql<'_>,
+    user: Option<UserId>,
+    request: &PageRequest,
+) -> Result<Page<[u8; 16]>, Failure> {
+    let mut found = Page { items: Vec::new(), total: 0, next: None };
+    for window in TOP_LEVEL_WINDOWS {
+        let mut submitted = Builder::new(sql.dialect(), "tasks", "id");
+        submitted.role("client_owner", user);
+        let oldest = uncounted_ids(sql, submitted.build("tasks", "id"), request, 1, window).await?.pop();
+        let ids = uncounted_ids(sql, top_level(sql.dialect(), user, oldest), request, page_rows(request), 0)
+            .await?;
+        let total = ids.len().min(request.limit) as u64;
+        found = page(ids, request.limit, total, |id| *id);
+        if found.next.is_some() || oldest.is_none() {
+            break;
+        }
+        found.next = oldest;
+    }
+    Ok(found)
+}
+
+fn top_level(dialect: Dialect, user: Option<UserId>, oldest: Option<[u8; 16]>) -> List {
+    let mut list = Builder::new(dialect, "tasks", "id");
+    if let Some(oldest) = oldest {
+        let oldest = list.value(oldest);
+        list.within(&format!("id >= (SELECT {oldest}::uuid)"));
+    }
+    if let Some(user) = user {
+        let user = list.value(user);
+        list.and(&format!("parent IS NULL OR client_owner IS DISTINCT FROM {user}::uuid"));
+    } else {
+        list.and("parent IS NULL");
+    }
+    list.user("client_owner", "provider", user);
+    list.build("tasks", "id")
+}
+
+async fn uncounted_ids(
+    sql: &Sql<'_>,
+    mut list: List,
+    request: &PageRequest,
+    rows: i64,
+    skip: u32,
+) -> Result<Vec<[u8; 16]>, Failure> {
+    let read: Decode<[u8; 16]> = |row| row.take();
+    list.values.extend([before(request).into(), rows.into(), skip.into()]);
+    sql.many(&list.listing, &list.values, read).await
 }

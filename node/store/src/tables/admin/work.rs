@@ -88,9 +88,12 @@ async fn any_tasks(sql: &Sql<'_>, query: &AdminQuery, mut tasks: TaskList) -> Ro
         Some("dead_letter") => tasks.only_dead_letters(),
         Some(status) => tasks.builder.statuses(TaskStatus::parse(status).map(TaskStatus::as_str).as_slice()),
     }
-    let list = task_history::matching(sql, tasks, &query.filter).await?;
-    let Page { items: ids, total, next } =
-        task_history::ids(sql, &list.build("tasks", "id"), &query.page).await?;
+    let Page { items: ids, total, next } = if query.filter.only_top_level {
+        Box::pin(task_history::top_level_ids(sql, query.filter.user, &query.page)).await?
+    } else {
+        let list = task_history::matching(sql, tasks, &query.filter).await?.build("tasks", "id");
+        task_history::ids(sql, &list, &query.page).await?
+    };
     let mut select = Select::from("tasks t");
     select.with("t.id = ANY(?)", Some(Value::Ids(ids)));
     Ok(Page {
@@ -105,7 +108,7 @@ async fn task_rows(sql: &Sql<'_>, mut select: Select, query: &AdminQuery, reques
     let columns = format!(
         "t.queue, t.id, t.status, t.capability, t.client, t.provider,
         EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND {WAITING}), {OPEN} AND ({stuck}), {INPUT_BEGINNING},
-        t.external_client, t.ended_at - t.created_at, t.created_at, t.updated_at, t.tags, t.price, t.escrow"
+        t.external_client, t.ended_at - t.created_at, t.created_at, t.updated_at, t.tags, t.price, t.escrow, t.parent"
     );
     select.page(sql, Order::Id("t.id"), request, &columns, read_task_row).await
 }
@@ -128,6 +131,7 @@ fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
         updated_at: row.take()?,
         tags: damaged::tags(row.cell()?, id)?,
         payment: TaskPayment::of(row.take()?, row.named(Escrow::parse)?, record.as_ref()),
+        parent_task_id: row.take()?,
         held_by: record.as_ref().and_then(|record| record.waits.holding_rule()).map(Into::into),
         waiting_for: record.as_ref().map(|record| record.waits.reasons()).unwrap_or_default(),
         conversation_id: record.as_ref().and_then(|record| record.links.turn_of()),

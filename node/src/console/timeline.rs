@@ -1,0 +1,237 @@
+//! Lays out the timeline of a task: one bar for each period, child task and step, on a common time axis.
+//!
+//! A bar consists of segments, so that the time spent waiting is distinct from the time spent working.
+
+use muster_protocol::admin::report::TaskReport;
+use muster_protocol::admin::stored::TaskRow;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::step_records::record::{StepKind, StepStatus};
+use muster_protocol::tasks::lifecycle::periods::{Period, PeriodKind};
+use muster_protocol::tasks::record::TaskStatus;
+use muster_protocol::tasks::steps::view::StepView;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+/// The width of the axis, in the units of the template's `viewBox`.
+const SCALE: i64 = 1_000;
+const WIDTH_MIN: i64 = 8;
+/// More labels would overlap on a phone.
+const TICKS_MAX: i64 = 5;
+const DAY_MS: i64 = 86_400_000;
+/// Each unit of the axis, with its length in milliseconds and the multiples that can separate two ticks.
+const UNITS: [(&str, i64, &[i64]); 4] = [
+    ("ms", 1, &[1, 2, 5, 10, 20, 50, 100, 200]),
+    ("s", 1_000, &[1, 2, 5, 10, 15, 30]),
+    ("min", 60_000, &[1, 2, 5, 10, 15, 30]),
+    ("h", 3_600_000, &[1, 2, 3, 6, 12]),
+];
+
+/// What happened during a segment. Later variants are drawn over earlier variants.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Phase {
+    Queued,
+    Backoff,
+    Waiting,
+    Working,
+    Failed,
+    Cancelled,
+    Completed,
+}
+
+impl Phase {
+    fn of(period: &Period) -> Self {
+        match (period.kind, period.reason.as_deref()) {
+            (PeriodKind::Queued, Some("retry")) => Self::Backoff,
+            (PeriodKind::Queued, _) | (PeriodKind::Waiting, Some("rule")) => Self::Queued,
+            (PeriodKind::Waiting, _) => Self::Waiting,
+            (PeriodKind::Attempt, _) if period.has_failed() => Self::Failed,
+            (PeriodKind::Attempt, Some("completed")) => Self::Completed,
+            (PeriodKind::Attempt, Some("cancelled")) => Self::Cancelled,
+            (PeriodKind::Attempt, _) => Self::Working,
+        }
+    }
+
+    const fn is_wait(self) -> bool {
+        matches!(self, Self::Queued | Self::Backoff | Self::Waiting)
+    }
+}
+
+/// A part of a bar. Its bounds are Unix milliseconds.
+#[derive(Clone, Copy)]
+struct Segment {
+    phase: Phase,
+    start: i64,
+    end: i64,
+}
+
+impl Segment {
+    fn of(period: &Period, now: Timestamp) -> Self {
+        let start = period.started_at.unix_ms();
+        Self { phase: Phase::of(period), start, end: period.ended_at.unwrap_or(now).unix_ms().max(start) }
+    }
+}
+
+struct Bar {
+    start: i64,
+    segments: Vec<Segment>,
+    /// The values that the template shows beside the bar.
+    row: Value,
+}
+
+/// Returns the `rows` of the timeline in the order in which they started, and the `ticks` of its axis.
+/// `children` is ordered from newest to oldest.
+pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Timestamp) -> Value {
+    let own: Vec<Segment> = report.periods.iter().map(|row| Segment::of(&row.period, now)).collect();
+    let mut bars: Vec<Bar> = Vec::new();
+    for (row, segment) in report.periods.iter().zip(&own) {
+        let row = json!({ "period": row, "ms": row.duration_ms });
+        bars.push(Bar { start: segment.start, segments: vec![*segment], row });
+    }
+    bars.extend(children.iter().rev().map(|(child, periods)| child_bar(child, periods, now)));
+    let own = without_overlaps(own);
+    let mut inherited = Vec::new();
+    for step in &report.steps {
+        // The row of a child task replaces the row of the call that created it.
+        if children.iter().any(|(child, _)| Some(child.id) == step.child_task_id) {
+            continue;
+        }
+        let mut row = json!({ "step": step, "ms": step.duration_ms });
+        if step.attempt.is_some() {
+            bars.push(Bar { start: step.started_at.unix_ms(), segments: step_segments(step, &own), row });
+        } else {
+            // A retry reuses steps that ran before the task was created. Their bars would compress all other bars.
+            row["segments"] = json!([]);
+            inherited.push(row);
+        }
+    }
+    bars.sort_by_key(|bar| bar.start);
+    let first = bars.first().map_or(0, |bar| bar.start);
+    let total_ms = bars.iter().flat_map(|bar| &bar.segments).map(|part| part.end - first).fold(1, i64::max);
+    let mut rows = inherited;
+    for Bar { segments, mut row, .. } in bars {
+        row["segments"] = Value::Array(rectangles(segments, first, total_ms));
+        rows.push(row);
+    }
+    json!({ "rows": rows, "ticks": ticks(total_ms) })
+}
+
+/// Removes the periods of questions that were open while the handler continued to run.
+fn without_overlaps(mut segments: Vec<Segment>) -> Vec<Segment> {
+    segments.dedup_by(|next, previous| next.phase == Phase::Waiting && next.start < previous.end);
+    segments
+}
+
+fn child_bar(child: &TaskRow, periods: &[Period], now: Timestamp) -> Bar {
+    let start = child.created_at.unix_ms();
+    let ms = child.duration_ms.unwrap_or(now.ms_since(child.created_at)).max(0);
+    let mut segments = without_overlaps(periods.iter().map(|period| Segment::of(period, now)).collect());
+    let waited_ms: i64 =
+        segments.iter().filter(|part| part.phase.is_wait()).map(|part| part.end - part.start).sum();
+    let outcome = match child.status {
+        TaskStatus::Pending | TaskStatus::InProgress => None,
+        TaskStatus::Completed => Some(Phase::Completed),
+        TaskStatus::Failed => Some(Phase::Failed),
+        TaskStatus::Cancelled => Some(Phase::Cancelled),
+    };
+    // A task can end while it waits, in which case no attempt shows its outcome.
+    segments.extend(outcome.map(|phase| Segment { phase, start: start + ms, end: start + ms }));
+    Bar { start, segments, row: json!({ "child": child, "ms": ms, "waited_ms": waited_ms }) }
+}
+
+/// A step cannot run while its task waits, so the waits in `task` interrupt the bar of the step.
+fn step_segments(step: &StepView, task: &[Segment]) -> Vec<Segment> {
+    let phase = match step.status {
+        StepStatus::Pending => return Vec::new(),
+        StepStatus::Running => Phase::Working,
+        StepStatus::Waiting => Phase::Waiting,
+        StepStatus::Completed => Phase::Completed,
+        StepStatus::Failed | StepStatus::Caught => Phase::Failed,
+        StepStatus::Withdrawn => Phase::Cancelled,
+    };
+    let mut start = step.started_at.unix_ms();
+    let end = start + step.duration_ms;
+    if !matches!(step.kind, StepKind::Step | StepKind::Branch) {
+        let mut segments = vec![Segment { phase: Phase::Waiting, start, end }];
+        if !step.status.is_open() {
+            segments.push(Segment { phase, start: end, end });
+        }
+        return segments;
+    }
+    let mut segments = Vec::new();
+    for wait in task {
+        if wait.phase.is_wait() && wait.start >= start && wait.start < end {
+            segments.push(Segment { phase: Phase::Working, start, end: wait.start });
+            start = wait.end.min(end);
+            segments.push(Segment { end: start, ..*wait });
+        }
+    }
+    if segments.is_empty() || start < end || !step.status.is_open() {
+        segments.push(Segment { phase, start, end });
+    }
+    segments
+}
+
+/// Scales segments to the axis. Touching rectangles of one phase are merged, which bounds their number.
+fn rectangles(mut segments: Vec<Segment>, first: i64, total_ms: i64) -> Vec<Value> {
+    segments.sort_by_key(|part| (part.phase, part.start));
+    let mut merged: Vec<(Phase, i64, i64)> = Vec::new();
+    for Segment { phase, start, end } in segments {
+        let left = (SCALE * (start - first) / total_ms).clamp(0, SCALE - WIDTH_MIN);
+        let right = (SCALE * (end - first) / total_ms).max(left + WIDTH_MIN);
+        match merged.last_mut() {
+            Some(last) if last.0 == phase && left <= last.2 => last.2 = right.max(last.2),
+            _ => merged.push((phase, left, right)),
+        }
+    }
+    let describe = |(phase, left, right): (Phase, i64, i64)| {
+        let width = right - left;
+        json!({ "phase": phase, "is_wait": phase.is_wait(), "x": left, "width": width })
+    };
+    merged.into_iter().map(describe).collect()
+}
+
+/// Returns the unit of the axis, the length of that unit, and the number of units between two ticks.
+fn tick_interval(total_ms: i64) -> (&'static str, i64, i64) {
+    for (unit, unit_ms, multiples) in UNITS {
+        for &multiple in multiples {
+            if total_ms < TICKS_MAX * multiple * unit_ms {
+                return (unit, unit_ms, multiple);
+            }
+        }
+    }
+    ("d", DAY_MS, total_ms / (TICKS_MAX * DAY_MS) + 1)
+}
+
+fn ticks(total_ms: i64) -> Vec<Value> {
+    let (unit, unit_ms, multiple) = tick_interval(total_ms);
+    let tick = |index: i64| {
+        let count = index * multiple;
+        let x = SCALE * count * unit_ms / total_ms;
+        let label = if index == 0 { "0".to_owned() } else { format!("{count} {unit}") };
+        json!({ "x": x, "label": label })
+    };
+    (0..=total_ms / (multiple * unit_ms)).map(tick).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_axis_has_a_few_round_ticks_at_any_length() {
+        assert_eq!(ticks(8_000)[1], json!({ "x": 250, "label": "2 s" }));
+        for power in 0..45 {
+            assert!((2..=5).contains(&ticks(1_i64 << power).len()), "2^{power} ms");
+        }
+    }
+
+    #[test]
+    fn thousands_of_short_segments_are_merged() {
+        let segment = |start: i64| {
+            let phase = if start < 5_000 { Phase::Queued } else { Phase::Working };
+            Segment { phase, start, end: start + 1 }
+        };
+        assert_eq!(rectangles((0..10_000).map(segment).collect(), 0, 10_000).len(), 2);
+    }
+}
