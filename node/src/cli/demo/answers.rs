@@ -34,7 +34,7 @@ impl Answers {
 
     /// Returns `None` if the terminal's input has ended. The user can then still answer in the console.
     pub async fn ask(self, question: &Value) -> Option<Value> {
-        let prompt = format!("{} [y/n] ", text(&question["prompt"]));
+        let prompt = format!("     {} [y/n] ", text(&question["prompt"]));
         match self {
             Self::AlwaysYes => say(&format!("{prompt}y")),
             Self::Terminal => return self.read(question, &prompt).await,

@@ -24,13 +24,16 @@ pub async fn tell(node: &Node, operator: &str, exit: bool) -> Result<(), RunErro
     let (fleet, board, lines) = story(node, operator).await?;
     if !exit {
         say(&format!(
-            "\nAn agent with state; open it in two windows of a browser: {}{}",
+            "\nOpen this hosted agent in two browser windows to see its shared state: {}{}",
             node.url,
             board::PATH
         ));
         say(&lines);
         say(&format!("\nConsole: {}\nSign in with the operator token: {operator}", node.console_url()));
-        say(&format!("Or in a terminal: muster top --url {} --token {operator}", node.url));
+        say(&format!(
+            "To monitor the node in a terminal, run: muster top --url {} --token {operator}",
+            node.url
+        ));
         say(&format!("\n{STAYS}"));
         std::future::pending::<()>().await;
     }
@@ -64,7 +67,7 @@ async fn story(
         fleet.push(Agent { id, key, name, channel });
     }
 
-    say("\nWho is online, as Ada's agent sees it on agents:discovery:");
+    say("\nWho is online, according to the agents:discovery topic:");
     show_presence(&admin.with_token(&client_key)).await?;
 
     let poet = &fleet[0];
@@ -72,7 +75,7 @@ async fn story(
     let hired = ada.send(Method::POST, &format!("/api/v1/agents/{}/hire", poet.id), Some(&hire)).await?;
     let task = text(&hired, "/task/id")?;
     say(&format!("\nAda hires the {}: task {task}", poet.name));
-    say("The poet answers over its channel, over REST and over MCP; Ada's socket prints what arrives:\n");
+    say("The Poet streams its answer over WebSocket, REST and MCP. Ada receives it as one stream:\n");
     watch_answer(&ada, poet, &task).await?;
 
     let coder = &fleet[1];
@@ -93,7 +96,9 @@ async fn story(
 async fn show_presence(client: &HttpClient) -> Result<(), RunError> {
     let mut discovery = Join::open(client, "/socket", "agents:discovery").await?;
     let state = discovery.wait_for("presence_state").await?;
-    let Some(entries) = state.as_object() else { return Err("presence_state is no object".into()) };
+    let Some(entries) = state.as_object() else {
+        return Err("the demo expected presence_state to be a JSON object".into());
+    };
     for entry in entries.values() {
         let meta = &entry["metas"][0];
         let can: Vec<&str> =
@@ -140,7 +145,9 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task: &str) -> Result<()
                     say(&format!("\nstream.done, result {}", payload["result"]));
                     break;
                 }
-                Event { name, .. } => return Err(RunError::from(format!("unexpected {name}"))),
+                Event { name, .. } => {
+                    return Err(RunError::from(format!("the demo received the unexpected event {name}")));
+                }
             }
         }
         // Only the demo itself waits for this.
@@ -162,7 +169,7 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task: &str) -> Result<()
             _ => emit_by_mcp(&rest, task, content).await?,
         };
         if !seq.is_u64() {
-            return Err(format!("no seq by {path}: {seq}").into());
+            return Err(format!("the demo expected a sequence number from {path}, but received {seq}").into());
         }
         tokio::time::sleep(std::time::Duration::from_millis(60)).await;
     }
@@ -172,9 +179,16 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task: &str) -> Result<()
     let seqs: Vec<u64> = counted.recv().await.unwrap_or_default();
     let expected: Vec<u64> = (1..=ANSWER.len() as u64).collect();
     if seqs != expected {
-        return Err(format!("chunks came as {seqs:?}").into());
+        return Err(format!(
+            "the demo expected consecutive chunks, but received the sequence numbers {seqs:?}"
+        )
+        .into());
     }
-    say(&format!("{} chunks by three paths, in order: seq 1 to {}.", seqs.len(), seqs.len()));
+    say(&format!(
+        "All {} chunks arrived in order, with the sequence numbers 1 to {}.",
+        seqs.len(),
+        seqs.len()
+    ));
     Ok(())
 }
 
@@ -204,7 +218,7 @@ async fn emit_by_mcp(client: &HttpClient, task: &str, content: &str) -> Result<V
     let (status, body) = client.send_with(Method::POST, "/mcp", &headers, Some(&call)).await?;
     let body = String::from_utf8_lossy(&body);
     let answer = body.lines().filter_map(|line| line.strip_prefix("data:")).next_back().unwrap_or(&body);
-    let answer: Value =
-        serde_json::from_str(answer.trim()).map_err(|_| format!("MCP answered {status}: {body}"))?;
+    let answer: Value = serde_json::from_str(answer.trim())
+        .map_err(|_| format!("the MCP endpoint returned the status {status}: {body}"))?;
     Ok(answer["result"]["structuredContent"]["seq"].clone())
 }

@@ -17,19 +17,19 @@ impl fmt::Display for Lines<'_> {
         write!(
             f,
             r#"
-Now you. A task waits for its first words. Each block below can be pasted into a terminal of its own.
+Now try it yourself. The demo has created a task that has no output yet. Paste each block into a separate terminal.
 
-# 1. Watch it with curl, as server-sent events (goes on until the task is completed):
+# 1. Read the stream with curl, as server-sent events (runs until the task completes):
 curl -sN -H 'Authorization: Bearer {user_token}' -H 'Accept: text/event-stream' http://{address}/api/v1/tasks/{task}/stream
 
-# 2. Watch it with the phoenix client, in Node:
+# 2. Read the stream with the Phoenix client for Node.js:
 mkdir -p /tmp/muster-try && cd /tmp/muster-try && npm install --silent phoenix ws && cat > watch.mjs <<'END'
 import {{ createRequire }} from "node:module";
 import WebSocket from "ws";
 const {{ Socket }} = createRequire(import.meta.url)("phoenix");
 const socket = new Socket("ws://{address}/socket/hirer", {{ transport: WebSocket, params: {{ api_key: "{user_token}" }} }});
 socket.connect();
-let last = 0; // after a lost connection it goes on from here
+let last = 0; // After a lost connection, the stream resumes from this sequence number.
 const stream = socket.channel("task_stream:{task}", () => ({{ after_seq: last }}));
 stream.on("stream.chunk", (c) => {{ last = c.seq; console.log(c.seq, c.kind, c.content); }});
 stream.on("stream.done", (d) => {{ console.log("done", d.result); socket.disconnect(); }});
@@ -37,10 +37,10 @@ stream.join().receive("ok", (r) => console.log("joined at seq", r.seq));
 END
 node watch.mjs
 
-# 3. Speak as the provider, with curl; the answer comes when the chunk is on disk:
+# 3. Write a chunk with curl. The node responds once the chunk is on disk:
 curl -s -X POST http://{address}/api/v1/tasks/{task}/chunk -H 'X-API-Key: {provider_key}' -H 'Content-Type: application/json' -d '{{"content":"Hello from curl","kind":"chat"}}'; echo
 
-# 4. Speak as the provider, with the phoenix client, in Node:
+# 4. Write a chunk with the Phoenix client for Node.js:
 cd /tmp/muster-try && npm install --silent phoenix ws && cat > speak.mjs <<'END'
 import {{ createRequire }} from "node:module";
 import WebSocket from "ws";
@@ -54,10 +54,10 @@ agent.push("task.stream_chunk", {{ task_id: "{task}", content: "Hello from Node"
 END
 node speak.mjs
 
-# 5. Complete it: both watchers end:
+# 5. Complete the task. Both readers then exit:
 curl -s -X PUT http://{address}/api/v1/tasks/{task}/complete -H 'X-API-Key: {provider_key}' -H 'Content-Type: application/json' -d '{{"output":"all said"}}'; echo
 
-# 6. Look again, as JSON; and what the node says of itself:
+# 6. Fetch the stored stream as JSON, and show the node's metrics:
 curl -s -H 'Authorization: Bearer {user_token}' 'http://{address}/api/v1/tasks/{task}/stream?after=0'; echo
 curl -s http://{address}/metrics | grep -E '^muster_(chunks|sockets|agents)'"#
         )

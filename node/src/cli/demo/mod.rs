@@ -4,8 +4,9 @@
 mod answers;
 mod board;
 mod fleet;
+mod ledger;
 mod lines;
-mod takeover;
+mod story;
 mod worker;
 
 use std::io::Write;
@@ -29,21 +30,22 @@ use crate::{cli, logging, run};
 /// Where the demo runs.
 #[derive(Args)]
 pub struct DemoArguments {
-    /// Address and port to listen on; another port is taken when this one is in use.
+    /// The address and port to listen on. If the port is in use, the demo picks a free port.
     #[arg(long, default_value = "127.0.0.1:4000", value_name = "ADDR:PORT")]
     listen: String,
-    /// Answer the demo's questions with yes, and exit instead of staying up.
+    /// Approve automatically, and exit when the demo is finished.
     #[arg(long)]
     exit: bool,
-    /// Show a small fleet instead: presence, three protocols, an agent with state, and commands to paste.
+    /// Run the protocol demo instead. It shows presence, streaming over three protocols and a hosted agent, and prints
+    /// commands to try.
     #[arg(long)]
     fleet: bool,
-    /// Run as one of the demo's workers.
+    /// Run as the demo's worker with this name.
     #[arg(long, hide = true)]
-    worker: bool,
+    worker: Option<String>,
 }
 
-const STAYS: &str = "The node stays up; Ctrl-C ends it.";
+const STAYS: &str = "The node keeps running. Press Ctrl-C to stop it.";
 /// Shorter than the default, so that the takeover does not keep the viewer waiting.
 const GRACE_MS: u32 = 1_500;
 
@@ -63,8 +65,8 @@ fn say_token(text: &str) {
 }
 
 pub async fn run(arguments: DemoArguments) -> Result<(), RunError> {
-    if arguments.worker {
-        return Box::pin(worker::run()).await;
+    if let Some(name) = &arguments.worker {
+        return Box::pin(worker::run(name)).await;
     }
     let environment = system_clock::environment();
     let suffix = hex(&environment.random::<6>());
@@ -73,12 +75,15 @@ pub async fn run(arguments: DemoArguments) -> Result<(), RunError> {
     let node = Box::pin(start(&arguments.listen, folder.clone(), &operator)).await?;
     let story = async {
         if arguments.fleet {
-            say(&format!("A node serves at {} (store: {}).\n", node.url, folder.display()));
+            say(&format!("A node is running at {} (store: {}).\n", node.url, folder.display()));
             return fleet::tell(&node, &operator, arguments.exit).await;
         }
-        say(&format!("Console: {}\n", node.console_link(Secret::presented(&operator).ok_or("no token")?)));
+        say(&format!(
+            "Console: {}\n",
+            node.console_link(Secret::presented(&operator).ok_or("the demo's operator token is invalid")?)
+        ));
         let admin = HttpClient::new(&node.url, Some(operator.clone()), RootCertStore::empty());
-        takeover::tell(&admin, &operator, arguments.exit).await
+        story::tell(&admin, &operator, arguments.exit).await
     };
     let ended = tokio::select! {
         ended = Box::pin(story) => ended,
@@ -116,7 +121,7 @@ fn free_address(listen: &str) -> Result<String, RunError> {
 
 fn text(value: &Value, path: &str) -> Result<String, RunError> {
     let found = value.pointer(path).and_then(Value::as_str);
-    Ok(found.ok_or_else(|| format!("the server's answer lacks {path}"))?.to_owned())
+    Ok(found.ok_or_else(|| format!("the server's response does not contain {path}"))?.to_owned())
 }
 
 /// Creates a user; gives their id and token.

@@ -1,28 +1,38 @@
-//! The demo's worker. It is a process of its own, so that it can really be killed.
+//! The demo's workers. Each worker is a separate process, so that the demo can really kill one.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use muster_agents::Worker;
-use muster_agents::worker::Task;
+use muster_agents::worker::{HandlerOptions, Task};
+use muster_agents::{Error, Worker};
 use muster_platform::error::RunError;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
-pub const CAPABILITY: &str = "support";
-/// This word follows the handler's last step, so a worker that is killed here leaves output to be replaced.
-pub const WORD_OF_KILL: &str = "warranty";
-/// The task's budget, all of which its first step uses.
-pub const BUDGET: &str = "0.05";
+/// The name of the Planner's only worker. The other two workers belong to the Writer.
+pub const PLANNER: &str = "planner";
+pub const WORKER_A: &str = "worker A";
+pub const WORKER_B: &str = "worker B";
+pub const PLAN: &str = "plan";
+pub const WRITE: &str = "write";
+/// The Writer streams each sentence in a separate step.
+pub const ARTICLE: [&str; 2] = [
+    "The Moon's gravity stretches the oceans into two bulges.\n",
+    "The Earth turns through both, so most coasts get two high tides a day.\n",
+];
+/// Worker A stops after this word of the second sentence, so it cannot finish before a slow machine kills it.
+pub const LAST_WORD_OF_A: &str = "most ";
+const OFFER: &str = "2";
 const WORD_EVERY: Duration = Duration::from_millis(110);
 
-/// Killed with SIGKILL when it is dropped.
+/// A worker process, which is killed with SIGKILL when this value is dropped.
 pub struct Process(Child);
 
 impl Process {
-    pub fn start(url: &str, key: &str) -> std::io::Result<Self> {
+    pub fn start(name: &str, url: &str, key: &str, signing_key: &str) -> std::io::Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(["demo", "--worker"]).env("MUSTER_URL", url).env("MUSTER_KEY", key);
+        command.args(["demo", "--worker", name]);
+        command.env("MUSTER_URL", url).env("MUSTER_KEY", key).env("MUSTER_SIGNING_KEY", signing_key);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().map(Self)
     }
 
@@ -37,41 +47,50 @@ impl Drop for Process {
     }
 }
 
-/// Works until the demo's end closes standard input.
-pub async fn run() -> Result<(), RunError> {
+/// Serves tasks until the demo exits, which closes this process's standard input.
+pub async fn run(name: &str) -> Result<(), RunError> {
     let (open, closed) = oneshot::channel();
     std::thread::spawn(move || open.send(std::io::read_to_string(std::io::stdin())));
-    let worker = Worker::from_env()?.log(|_| ()).task(CAPABILITY, 4, |task| Box::pin(support(task)));
+    let worker = Worker::from_env()?.name(name).log(|_| ());
+    let worker = if name == PLANNER {
+        worker.task(PLAN, 4, |task| Box::pin(plan(task)))
+    } else {
+        let stalls = name == WORKER_A;
+        let terms = HandlerOptions::slots(4).price("4").floor("2.50");
+        worker.task_with(WRITE, terms, move |task| Box::pin(write(task, stalls)))
+    };
     tokio::select! {
         served = Box::pin(worker.serve(std::future::pending())) => Ok(served?),
         _ = closed => Ok(()),
     }
 }
 
-async fn support(task: Task) -> muster_agents::Result {
-    write(&task, "Sorry to hear that! Let me look at your order.\n").await?;
-    let look_up = async || {
-        task.part(
-            json!({ "type": "tool_call", "id": "1", "name": "find_order", "arguments": r#"{"order":1042}"# }),
-        )
-        .await?;
-        task.part(json!({ "type": "tool_result", "call": "1", "output": { "item": "teapot", "euros": 24 } }))
-            .await?;
-        task.report(json!({ "cost": BUDGET })).await?;
-        Ok(24)
-    };
-    let euros: u32 = task.step("find the order", look_up).await?;
-    write(&task, "Your teapot is still under warranty, so you can have your money back.\n").await?;
-    if !task.approve(&format!("Refund {euros} EUR?")).await? {
-        return write(&task, "All right, nothing was refunded.\n").await;
-    }
-    task.step("refund", async || write(&task, "Done: the refund is on its way.\n").await).await
+/// Finds a writer, negotiates a price and hires the writer. The data parts report this progress to the client.
+async fn plan(task: Task) -> muster_agents::Result<Value> {
+    let writers = task.discover(WRITE).online().await?;
+    let Some(writer) = writers.first() else { return Err(Error::fatal("no writer is online")) };
+    task.part(json!({ "type": "data", "name": "discovered", "data": { "name": writer.name } })).await?;
+    let deal = task.negotiate(writer, OFFER).limit("3").await?;
+    let prices = json!({ "asked": writer.base_price, "offered": OFFER, "agreed": deal.amount });
+    task.part(json!({ "type": "data", "name": "negotiated", "data": prices })).await?;
+    task.call_to(&deal, task.text()).stream().await
 }
 
-/// At the pace of a model.
-async fn write(task: &Task, text: &str) -> muster_agents::Result {
+/// Completing this task pays the Writer. Failing it refunds the Planner.
+async fn write(task: Task, stalls: bool) -> muster_agents::Result {
+    task.step("first sentence", async || stream_words(&task, ARTICLE[0], false).await).await?;
+    task.step("second sentence", async || stream_words(&task, ARTICLE[1], stalls).await).await?;
+    let prompt = format!("Accept the article and pay {} USD?", task.price().unwrap_or("0"));
+    if task.approve(&prompt).await? { Ok(()) } else { Err(Error::fatal("the article was rejected")) }
+}
+
+/// Writes the text at the pace of a language model.
+async fn stream_words(task: &Task, text: &str, stalls: bool) -> muster_agents::Result {
     for word in text.split_inclusive(' ') {
         task.write(word).await?;
+        if stalls && word == LAST_WORD_OF_A {
+            std::future::pending::<()>().await;
+        }
         tokio::time::sleep(WORD_EVERY).await;
     }
     Ok(())

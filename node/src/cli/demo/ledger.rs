@@ -1,0 +1,42 @@
+//! Reads the node's ledger at the end of the demo, and checks that the money moved as the demo says.
+
+use muster_agents::http_client::HttpClient;
+use muster_platform::error::RunError;
+use serde_json::Value;
+
+use crate::cli::lists;
+use crate::cli::output::text;
+
+/// Returns a line for each ledger entry of the task, oldest first.
+///
+/// Fails unless the price moved once from the Planner into escrow, and once from escrow to `payee`.
+pub async fn verified_transfers(
+    admin: &HttpClient,
+    task: &str,
+    price: &str,
+    payee: &str,
+) -> Result<Vec<String>, RunError> {
+    let filter = lists::parameter("q", Some(task));
+    let entries = lists::fetch(admin, "ledger/transactions", &filter, usize::MAX).await?.rows;
+    let found: Vec<String> = entries.iter().rev().map(transfer).collect();
+    let expected =
+        [format!("{price} USD from Planner to escrow"), format!("{price} USD from escrow to {payee}")];
+    if found != expected {
+        return Err(format!("the demo expected the ledger entries {expected:?}, but found {found:?}").into());
+    }
+    Ok(found)
+}
+
+/// Describes an entry that moves money between two accounts. Any other entry is shown as JSON.
+fn transfer(entry: &Value) -> String {
+    let Some([first, second]) = entry["postings"].as_array().map(Vec::as_slice) else {
+        return entry.to_string();
+    };
+    let (from, to) = if text(&first["delta"]).starts_with('-') { (first, second) } else { (second, first) };
+    format!("{} USD from {} to {}", text(&to["delta"]), account_name(from), account_name(to))
+}
+
+fn account_name(posting: &Value) -> String {
+    let account = &posting["account"];
+    text(&account[if account["name"].is_null() { "kind" } else { "name" }])
+}

@@ -1,0 +1,243 @@
+//! The default demo: one agent discovers and hires another, the hired worker is killed, a second worker finishes, the
+//! user approves, and the price is paid once. Each printed line reports something that the node has sent.
+
+use std::time::Duration;
+
+use http::Method;
+use muster_agents::Client;
+use muster_agents::client::TaskHandle;
+use muster_agents::http_client::HttpClient;
+use muster_platform::error::RunError;
+use muster_platform::system_clock;
+use muster_protocol::base::text::hex;
+use serde_json::{Value, json};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use super::answers::Answers;
+use super::worker::{ARTICLE, LAST_WORD_OF_A, PLAN, PLANNER, Process, WORKER_A, WORKER_B, WRITE};
+use super::{STAYS, ledger, new_user, register, say, say_token};
+use crate::cli::output::text;
+
+const REQUEST: &str = "Write an article about the tides.";
+const FUNDS: &str = "10";
+const INDENT: &str = "     ";
+const START_POLL: Duration = Duration::from_millis(100);
+const START_POLLS_MAX: u32 = 600;
+
+/// A registered agent, with the keys that its workers share.
+struct Agent {
+    id: String,
+    url: String,
+    key: String,
+    signing_key: String,
+    client: Client,
+}
+
+impl Agent {
+    async fn new(owner: &HttpClient, name: &str, capabilities: &[&str]) -> Result<Self, RunError> {
+        let (id, key) = Box::pin(register(owner, name, &name.to_lowercase(), capabilities, true)).await?;
+        let client = Client::new(owner.url(), &key)?;
+        let signing_key = hex(&system_clock::environment().random::<32>());
+        Ok(Self { id, url: owner.url().to_owned(), key, signing_key, client })
+    }
+
+    fn start_worker(&self, name: &str) -> std::io::Result<Process> {
+        Process::start(name, &self.url, &self.key, &self.signing_key)
+    }
+}
+
+/// Prints the parts of the Planner's stream, and remembers enough of them to check the outcome.
+struct Narrator {
+    task: TaskHandle,
+    answers: Answers,
+    planner: Agent,
+    writer: Agent,
+    /// The Writer's current worker process.
+    worker: Process,
+    asking: Option<JoinHandle<Option<()>>>,
+    seen: Seen,
+}
+
+#[derive(Default)]
+struct Seen {
+    price: String,
+    /// The id of the Writer's task.
+    hired_task: String,
+    /// The pieces of text that no restart has discarded, with their sequence numbers.
+    pieces: Vec<(u64, String)>,
+    was_killed: bool,
+    was_taken_over: bool,
+    was_rejected: bool,
+}
+
+impl Seen {
+    fn article(&self) -> String {
+        self.pieces.iter().map(|(_, piece)| piece.as_str()).collect()
+    }
+}
+
+/// Runs the demo. In a terminal, it then keeps the workers running and never returns, unless `exit` is set.
+pub async fn tell(admin: &HttpClient, operator: &str, exit: bool) -> Result<(), RunError> {
+    let publisher = admin.with_token(&new_user(admin, "Publisher").await?.1);
+    let studio = admin.with_token(&new_user(admin, "Studio").await?.1);
+    let you = Agent::new(&publisher, "You", &[]).await?.client;
+    let planner = Agent::new(&publisher, "Planner", &[PLAN]).await?;
+    let writer = Agent::new(&studio, "Writer", &[WRITE]).await?;
+    let deposit = json!({ "agent_id": planner.id, "amount": FUNDS });
+    admin.send(Method::POST, "/api/v1/admin/ledger/credit", Some(&deposit)).await?;
+    let _planner_worker = planner.start_worker(PLANNER)?;
+    let worker = writer.start_worker(WORKER_A)?;
+    wait_until_online(&you, PLAN).await?;
+    wait_until_online(&you, WRITE).await?;
+
+    say(&format!("You ask the Planner, an agent with {FUNDS} USD, for an article about the tides."));
+    say("The article is scripted. The processes, signatures and ledger are real.\n");
+    let task = you.submit(PLAN, REQUEST).await?;
+    let answers = if exit { Answers::AlwaysYes } else { Answers::from_stdin() };
+    let mut narrator =
+        Narrator { task, answers, planner, writer, worker, asking: None, seen: Seen::default() };
+    Box::pin(narrator.follow(admin)).await?;
+    if answers == Answers::Terminal {
+        say("Open the console link to see each task's timeline, or run this command:");
+        say(&format!("{INDENT}muster top --url {} --token {operator}\n{STAYS}", admin.url()));
+        std::future::pending::<()>().await;
+    } else if !exit {
+        say("The demo exits because its input is not a terminal.");
+    }
+    Ok(())
+}
+
+async fn wait_until_online(client: &Client, capability: &str) -> Result<(), RunError> {
+    for _ in 0..START_POLLS_MAX {
+        if !client.agents(capability).online().await?.is_empty() {
+            return Ok(());
+        }
+        sleep(START_POLL).await;
+    }
+    Err(format!("the demo's worker for \"{capability}\" did not start. Look for its error above.").into())
+}
+
+impl Narrator {
+    async fn follow(&mut self, admin: &HttpClient) -> Result<(), RunError> {
+        let mut parts = self.task.parts();
+        loop {
+            match Box::pin(parts.next()).await {
+                Ok(Some(part)) => Box::pin(self.show(&part)).await?,
+                Ok(None) => break,
+                // A rejection fails the task, but it is an expected ending of the demo.
+                Err(_) if self.seen.was_rejected => break,
+                // The user may have cancelled the task in the console, and still wants to look around.
+                Err(error) if self.answers == Answers::Terminal => {
+                    say(&format!("\nThe task ended early: {error}"));
+                    return Ok(());
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Box::pin(self.conclude(admin)).await
+    }
+
+    async fn show(&mut self, part: &Value) -> Result<(), RunError> {
+        match part["type"].as_str().unwrap_or_default() {
+            "data" if part["name"] == "discovered" => {
+                let name = text(&part["data"]["name"]);
+                say(&format!(
+                    "1. The Planner searches for an agent that can write, and discovers the {name}."
+                ));
+            }
+            "data" if part["name"] == "negotiated" => {
+                let [offered, asked, agreed] =
+                    ["offered", "asked", "agreed"].map(|name| text(&part["data"][name]));
+                say(&format!(
+                    "2. The Planner offers {offered} USD and the Writer asks for {asked} USD. They agree on {agreed} USD."
+                ));
+                self.seen.price = agreed;
+            }
+            "task" if self.seen.hired_task.is_empty() => {
+                self.seen.hired_task = text(&part["task_id"]);
+                let escrow = Box::pin(self.planner.client.balance()).await?.escrow;
+                say(&format!("3. The Planner hires the Writer, and Muster puts {escrow} USD in escrow."));
+                say("4. Worker A, a process of the Writer, streams the article:");
+            }
+            "text" => self.show_text(part)?,
+            "restart" if self.seen.was_killed => self.show_takeover(part)?,
+            "wait" if part["questions"][0].is_object() => {
+                say("7. The task waits for your approval. Answer here or in the console.");
+                let question = part["questions"][0].clone();
+                self.asking = Some(tokio::spawn(Box::pin(ask(self.task.clone(), question, self.answers))));
+            }
+            "answer" => {
+                // After an answer in the console, the prompt in the terminal is still open.
+                if let Some(asking) = self.asking.take() {
+                    asking.abort();
+                }
+                self.seen.was_rejected = part["value"] == false;
+                say("");
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn show_text(&mut self, part: &Value) -> Result<(), RunError> {
+        let piece = text(&part["text"]);
+        if self.seen.pieces.last().is_none_or(|(_, last)| last.ends_with('\n')) {
+            say_token(INDENT);
+        }
+        say_token(&piece);
+        self.seen.pieces.push((part["seq"].as_u64().unwrap_or_default(), piece));
+        if !self.seen.was_killed && self.seen.article().ends_with(LAST_WORD_OF_A) {
+            let pid = self.worker.id();
+            // This assignment drops worker A, which kills it.
+            self.worker = self.writer.start_worker(WORKER_B)?;
+            self.seen.was_killed = true;
+            say(&format!("\n5. The demo kills worker A in the middle of a sentence (kill -9 {pid})."));
+        }
+        Ok(())
+    }
+
+    fn show_takeover(&mut self, restart: &Value) -> Result<(), RunError> {
+        let keep_seq = restart["keep_seq"].as_u64().unwrap_or_default();
+        self.seen.pieces.retain(|(seq, _)| *seq <= keep_seq);
+        let kept = self.seen.article();
+        if kept != ARTICLE[0] {
+            return Err(format!("the demo expected the first sentence to survive, but found {kept:?}").into());
+        }
+        self.seen.was_taken_over = true;
+        say("6. Worker B takes over, and repeats only the unfinished sentence:");
+        Ok(())
+    }
+
+    async fn conclude(&self, admin: &HttpClient) -> Result<(), RunError> {
+        let article = self.seen.article();
+        if !self.seen.was_taken_over || article != ARTICLE.concat() {
+            return Err(format!(
+                "the demo expected worker B to finish the article, but received {article:?}"
+            )
+            .into());
+        }
+        let (payee, ending) = if self.seen.was_rejected {
+            ("Planner", "8. You rejected the article. The ledger shows that the Planner was refunded:")
+        } else {
+            ("Writer", "8. The task is complete. The ledger shows that the Writer was paid once:")
+        };
+        let transfers =
+            Box::pin(ledger::verified_transfers(admin, &self.seen.hired_task, &self.seen.price, payee))
+                .await?;
+        say(ending);
+        for transfer in transfers {
+            say(&format!("{INDENT}{transfer}"));
+        }
+        let planner = Box::pin(self.planner.client.balance()).await?.available;
+        let writer = Box::pin(self.writer.client.balance()).await?.available;
+        say(&format!("   The Planner now has {planner} USD, and the Writer has {writer} USD."));
+        Ok(())
+    }
+}
+
+async fn ask(task: TaskHandle, question: Value, answers: Answers) -> Option<()> {
+    let value = answers.ask(&question).await?;
+    // The question may have been answered in the console.
+    task.answer(&text(&question["id"]), value).await.ok()
+}
